@@ -28,6 +28,10 @@ fn compile(files: &[&str], default_stubs: bool, codec: &str) -> Result<(), Box<d
         .btree_map(".")
         // `ctl -o json` prints the operator protocol's messages with these field names.
         .message_attribute(".rdscsi.operator.v1", "#[derive(::serde::Serialize)]")
+        .field_attribute(
+            ".rdscsi.operator.v1.Attachment.export",
+            "#[serde(skip_serializing_if = \"Option::is_none\")]",
+        )
         .generate_default_stubs(default_stubs)
         .codec_path(codec)
         .emit_rerun_if_changed(false)

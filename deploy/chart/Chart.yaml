@@ -1,6 +1,6 @@
 apiVersion: v2
 name: rds-csi
-description: A CSI driver for NVMe/TCP volumes on a MikroTik ROSE Data Server, for KubeVirt VMs that migrate live
+description: A CSI driver for NVMe/TCP volumes on a Linux server or a MikroTik ROSE Data Server, for KubeVirt VMs that migrate live
 type: application
 # Both are the version of the Cargo workspace.
 version: 0.1.0

@@ -1,7 +1,5 @@
 # Prometheus alerts; docs/troubleshooting.md has a section for each. `expr` is a Helm template. `summary` and `description`
 # are passed to Prometheus unchanged.
-alerts: what is wrong, and what to do first. More in docs/troubleshooting.md, a section for each. Expressions may
-# use values; a label's value in a message is written as Prometheus wants it.
 alerts:
   - alert: RdsCsiNoLeader
     expr: sum(rds_csi_raft{fact="leader"}) != 1 or absent(rds_csi_raft{fact="leader"})
@@ -33,6 +31,12 @@ alerts:
     severity: critical
     summary: The leader cannot reach the appliance over SSH
     description: Volumes cannot be created, expanded or newly attached; volumes in use are not affected. Check the appliance, its management address, and the user's key and the host key in the Secret.
+  - alert: RdsCsiPoolNearlyFull
+    expr: sum(rds_csi_pool_bytes{kind="writable"}) < 0.1 * sum(rds_csi_pool_bytes{kind="total"})
+    for: 2m
+    severity: critical
+    summary: Less than 10 % of the Linux server's pool is unwritten
+    description: Volumes are sparse files, and writes to them fail once the file system is full. Grow it, or delete volumes or other files; `rds-csi storage-server check` on the server shows the space.
   - alert: RdsCsiMigrationOverdue
     expr: sum(rds_csi_migration_overdue_migrations) > 0
     for: 5m

@@ -13,8 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 use state_machine::{
-    AccessMode, AccessType, AppliancePath, AttachmentMode, BootId, ByteSize, Command, Entry, FsType,
-    Generation, HostAddress, LedgerTime, MigrationId, MkfsOptions, NodeId, NodeMoment, Nqn, Observed,
+    AccessMode, AccessType, AppliancePath, AttachmentMode, BootId, ByteSize, Command, CutReason, Entry,
+    FsType, Generation, HostAddress, LedgerTime, MigrationId, MkfsOptions, NodeId, NodeMoment, Nqn, Observed,
     OffProof, Problem, ProblemKind, ReapDecision, Response, State, VmiObservation, VolumeId, VolumeName,
     VolumeParameters,
 };
@@ -230,9 +230,46 @@ fn ledger_commands() -> Vec<Command> {
 
 #[test]
 fn commands_and_state_version_1() {
+    assert_hashes(
+        ledger_commands(),
+        "f4093c64a70df449e958b1c933702af443116ff4a40f9a61867f2487fd0f711a",
+        "037b9672be5e484c5f763ece2b88c6c2097feb90b6fad9915d8c843fadaf0bd7",
+    );
+}
+
+/// One cut is confirmed, and one is pending.
+#[test]
+fn commands_and_state_of_cluster_version_4() {
+    let mut commands =
+        vec![Command::RaiseClusterVersion { version: 4 }, Command::SetApplianceCuts { enabled: true }];
+    commands.extend(
+        ledger_commands()
+            .into_iter()
+            .take_while(|command| !matches!(command, Command::ReportDisconnected { .. })),
+    );
+    let second = || NodeId::parse("n2").unwrap();
+    let reason = CutReason::Operator { name: "ann".to_owned() };
+    let problem = Problem { kind: ProblemKind::Unavailable, message: "no answer".to_owned() };
+    commands.extend([
+        Command::Cut {
+            volume: volume(),
+            node: node(),
+            generation: Generation(4),
+            reason: CutReason::NoAnswer,
+        },
+        Command::CutConfirmed { volume: volume(), node: node(), generation: Generation(4) },
+        Command::Cut { volume: volume(), node: second(), generation: Generation(5), reason },
+        Command::CutFailed { volume: volume(), node: second(), generation: Generation(5), problem },
+    ]);
+    let state = assert_hashes(commands, "HASH1", "HASH2");
+    assert!(state.is_being_cut(&volume(), &second()));
+}
+
+/// Checks the hashes of the encoded log and of the state that it gives, and returns that state.
+fn assert_hashes(log: Vec<Command>, log_hash: &str, state_hash: &str) -> State {
     let mut state = State::default();
     let mut commands = Vec::new();
-    for (at, command) in ledger_commands().into_iter().enumerate() {
+    for (at, command) in log.into_iter().enumerate() {
         let entry = Entry { at: LedgerTime(at as u64 * 60_000), command };
         let bytes = encode("an entry", &entry, MAX_ENTRY_BYTES).unwrap();
         assert_eq!(decode::<Entry>("an entry", &bytes, MAX_ENTRY_BYTES, Path::new("")).unwrap(), entry);
@@ -241,13 +278,8 @@ fn commands_and_state_version_1() {
     }
     let bytes = encode("a state", &state, MAX_ENTRY_BYTES).unwrap();
     assert_eq!(decode::<State>("a state", &bytes, MAX_ENTRY_BYTES, Path::new("")).unwrap(), state);
-    assert_eq!(
-        (hash(&commands).as_str(), hash(&bytes).as_str()),
-        (
-            "f4093c64a70df449e958b1c933702af443116ff4a40f9a61867f2487fd0f711a",
-            "037b9672be5e484c5f763ece2b88c6c2097feb90b6fad9915d8c843fadaf0bd7"
-        )
-    );
+    assert_eq!((hash(&commands).as_str(), hash(&bytes).as_str()), (log_hash, state_hash));
+    state
 }
 
 #[test]

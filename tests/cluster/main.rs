@@ -16,6 +16,7 @@
 //! - `roles`: authorization of every RPC
 //! - `migrations`: overdue migrations
 //! - `detach`: an operator force-detaches a volume
+//! - `linux`: a Linux server as the appliance
 //! - `metrics`: the documented metrics
 //! - `clones`: machines that share a node's name or host NQN
 //! - `sessions`: reports of nodes, volumes in use, and disconnection
@@ -34,6 +35,7 @@ mod hand_over;
 mod hotplug;
 mod input;
 mod kubernetes;
+mod linux;
 mod metrics;
 mod migrations;
 mod names;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use backend::{Backend, DiskSpec, RouterOs, RouterOsConfig};
+use backend::{ApplianceConfig, Backend, DiskSpec, RouterOs};
 use serde_json::Value;
 use state_machine::{AppliancePath, ByteSize, Nqn, VolumeId, VolumeName};
 use tests::kubernetes::objects::bound_claim;
@@ -44,7 +44,7 @@ const NODE: &str = "node-a";
 async fn another_installation(lab: &Lab) -> Result<RouterOs> {
     let settings: toml::Table = fs::read_to_string(lab.config_path("controller-1"))?.parse()?;
     let section = settings.get("appliance").context("no [appliance] table")?.clone();
-    let config = RouterOsConfig { fence_name: "another-installation".to_owned(), ..section.try_into()? };
+    let config = ApplianceConfig { fence_name: "another-installation".to_owned(), ..section.try_into()? };
     let backend = RouterOs::new(config)?;
     backend.begin_term(1).await?;
     Ok(backend)

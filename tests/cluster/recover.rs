@@ -9,10 +9,10 @@ use anyhow::{Context, Result, ensure};
 use proto::csi::v1::ControllerGetVolumeRequest;
 use rds_csi::dev::requests::Context as CsiContext;
 use serde_json::{Value, json};
-use tests::Lab;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, create, delete, eventually, publish, retry, unpublish};
+use tests::{Lab, server};
 
 const DRIVER: &str = "rds.csi.srvlab.io";
 const NODE: &str = "node-a";
@@ -213,6 +213,42 @@ async fn a_lost_ledger_is_rebuilt_with_the_nodes_reports() -> Result<()> {
             retry("delete", || csi.delete(delete(&volume.id))).await?;
         }
         lab.settle().await
+    })
+    .await
+}
+
+/// The exports on the server stay as they are, and are cut later, also one that the new ledger knows by another generation.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ledger_is_restored_and_rebuilt_on_a_linux_server() -> Result<()> {
+    Lab::run_on(crate::linux::cluster(), async |lab| {
+        let csi = lab.csi("controller-1")?;
+        let in_backup = ConnectedVolume::create(lab, &csi, "in-backup", NODE).await?;
+        let (backup, objects) = (path(lab, "ledger.backup"), path(lab, "objects.json"));
+        ctl_ok(lab, &["backup", text(&backup)?]).await?;
+        let later = ConnectedVolume::create(lab, &csi, "later", NODE).await?;
+        let mut object = persistent_volume(&later.id, MIB, "");
+        object["spec"]["csi"]["volumeAttributes"] = json!(later.context);
+        fs::write(
+            &objects,
+            list(vec![object, volume_attachment(&later.id, NODE, 1, &CsiContext::new())]).to_string(),
+        )?;
+        lose_everything(lab).await?;
+
+        ctl_eventually_ok(lab, &["restore", text(&backup)?]).await?;
+        eventually("the later volume is imported", async || {
+            ctl_ok(lab, &["rebuild", "--from-json", text(&objects)?, "--apply"]).await?;
+            holders(lab, &later.id).await
+        })
+        .await?;
+        ensure!(server::offered(lab)?.len() == 2, "an export in use was changed");
+        for mut volume in [in_backup, later] {
+            volume.published =
+                retry("publish", || csi.publish(publish(&volume.id, NODE))).await?.publish_context;
+            volume.stage(lab).await?;
+            retry("unpublish", || csi.unpublish(unpublish(&volume.id, NODE))).await?;
+        }
+        ensure!(server::offered(lab)?.is_empty(), "an export outlasts its attachment");
+        Ok(())
     })
     .await
 }

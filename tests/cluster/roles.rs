@@ -14,7 +14,8 @@ use proto::leader::v1::leader_client::LeaderClient;
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
 use proto::node::v1::node_gateway_server::SERVICE_NAME;
 use proto::node::v1::{
-    DescribeVolumesRequest, NodeReport, PermitConnectRequest, RegisterRequest, ReportDisconnectedRequest,
+    CheckExportRequest, DescribeVolumesRequest, NodeReport, PermitConnectRequest, RefreshKeyRequest,
+    RegisterRequest, ReportDisconnectedRequest,
 };
 use proto::operator::v1::operator_client::OperatorClient;
 use proto::operator::v1::{
@@ -114,9 +115,18 @@ fn register(node: &str) -> RegisterRequest {
     RegisterRequest { node_id: node.to_owned(), boot_id: "not a boot id".to_owned(), ..Default::default() }
 }
 
+fn check_export(node: &str) -> CheckExportRequest {
+    CheckExportRequest { node_id: node.to_owned(), volume_id: "pvc-unknown".to_owned(), generation: 1 }
+}
+
+fn refresh_key(node: &str) -> RefreshKeyRequest {
+    RefreshKeyRequest { node_id: node.to_owned(), ..RefreshKeyRequest::default() }
+}
+
 fn permit(node: &str) -> PermitConnectRequest {
     let volume_id = "pvc-unknown".to_owned();
     PermitConnectRequest {
+        can_authenticate: false,
         node_id: node.to_owned(),
         boot_id: "boot".to_owned(),
         volume_id,
@@ -168,6 +178,10 @@ fn calls() -> Vec<Call> {
         call!(Node, NodeGatewayClient.report_disconnected(report(OWN_NODE))),
         call!(Node, NodeGatewayClient.describe_volumes(describe(OWN_NODE))),
         call!(Node, NodeGatewayClient.session(session(OWN_NODE))),
+        call!(Node, NodeGatewayClient.check_export(check_export(OWN_NODE))),
+        call!(Node, NodeGatewayClient.refresh_key(refresh_key(OWN_NODE))),
+        call!(Nobody, NodeGatewayClient.check_export(check_export(OTHER_NODE))),
+        call!(Nobody, NodeGatewayClient.refresh_key(refresh_key(OTHER_NODE))),
         call!(Nobody, NodeGatewayClient.register(register(OTHER_NODE))),
         call!(Nobody, NodeGatewayClient.permit_connect(permit(OTHER_NODE))),
         call!(Nobody, NodeGatewayClient.report_disconnected(report(OTHER_NODE))),

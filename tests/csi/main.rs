@@ -8,14 +8,15 @@
 
 mod image;
 mod leftovers;
+mod package;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, Result, ensure};
-use rds_csi::dev::{Cluster, Fabric};
+use rds_csi::dev::{Appliance, Cluster, Fabric};
 use tests::sanity::{self, Sanity};
-use tests::{Lab, tools};
+use tests::{Lab, server, tools};
 
 use leftovers::Leftovers;
 
@@ -37,32 +38,42 @@ enum Through {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mount_through_the_leader() -> Result<()> {
-    run("mount", Through::Leader).await
+    run(Appliance::RouterOs, "mount", Through::Leader).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mount_through_a_follower() -> Result<()> {
-    run("mount", Through::Follower).await
+    run(Appliance::RouterOs, "mount", Through::Follower).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn block_through_the_leader() -> Result<()> {
-    run("block", Through::Leader).await
+    run(Appliance::RouterOs, "block", Through::Leader).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn block_through_a_follower() -> Result<()> {
-    run("block", Through::Follower).await
+    run(Appliance::RouterOs, "block", Through::Follower).await
 }
 
-async fn run(access_type: &'static str, through: Through) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn mount_on_a_linux_server() -> Result<()> {
+    run(Appliance::Linux, "mount", Through::Follower).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn block_on_a_linux_server() -> Result<()> {
+    run(Appliance::Linux, "block", Through::Leader).await
+}
+
+async fn run(appliance: Appliance, access_type: &'static str, through: Through) -> Result<()> {
     // Root is required for the node plugin's loop devices and mounts.
     ensure!(
         fs::metadata("/proc/self")?.uid() == 0,
         "loop devices and mounts require root: run tests/all as root"
     );
     let program = tools::csi_sanity()?;
-    Lab::run_on(Cluster::builder().fabric(Fabric::Loop), async |lab| {
+    Lab::run_on(Cluster::builder().appliance(appliance).fabric(Fabric::Loop), async |lab| {
         limit_volumes(lab).await?;
         let leftovers = Leftovers::below(lab.directory());
         let controller = match through {
@@ -94,7 +105,15 @@ async fn run(access_type: &'static str, through: Through) -> Result<()> {
             report.skipped
         );
         report.expect_good(&advertised)?;
-        ensure!(lab.appliance()?.is_empty(), "left on the appliance: {:?}", lab.appliance()?);
+        match appliance {
+            Appliance::RouterOs => {
+                ensure!(lab.appliance()?.is_empty(), "left on the appliance: {:?}", lab.appliance()?);
+            }
+            Appliance::Linux => {
+                let (disks, exports) = (server::client(lab)?.list().await?, server::offered(lab)?);
+                ensure!(disks.is_empty() && exports.is_empty(), "left on the server: {disks:?}, {exports:?}");
+            }
+        }
         leftovers.expect_none()
     })
     .await

@@ -1,10 +1,11 @@
 //! Runs `rds-csi ctl`.
 
 use anyhow::{Context, Result, ensure};
+use rds_csi::dev::Cluster;
 use tokio::process::Command;
 
 use crate::requests::eventually;
-use crate::{Lab, tools};
+use crate::tools;
 
 /// The result of a command.
 #[derive(Debug)]
@@ -16,7 +17,7 @@ pub struct Output {
 }
 
 /// Runs `rds-csi ctl` with `arguments`.
-pub async fn ctl(lab: &Lab, arguments: &[&str]) -> Result<Output> {
+pub async fn ctl(lab: &Cluster, arguments: &[&str]) -> Result<Output> {
     let access = lab.operator_access();
     let mut command = Command::new(tools::rds_csi()?);
     command.arg("ctl").arg("--config").arg(access).args(arguments).kill_on_drop(true);
@@ -26,7 +27,7 @@ pub async fn ctl(lab: &Lab, arguments: &[&str]) -> Result<Output> {
 }
 
 /// Runs a command that must succeed, and returns its standard output.
-pub async fn ctl_ok(lab: &Lab, arguments: &[&str]) -> Result<String> {
+pub async fn ctl_ok(lab: &Cluster, arguments: &[&str]) -> Result<String> {
     let output = ctl(lab, arguments).await?;
     ensure!(output.success, "ctl {arguments:?} failed: {}", output.stderr);
     Ok(output.stdout)
@@ -34,6 +35,6 @@ pub async fn ctl_ok(lab: &Lab, arguments: &[&str]) -> Result<String> {
 
 /// Retries a command until it succeeds. A new cluster refuses some commands until every replica has reported
 /// its version.
-pub async fn ctl_eventually_ok(lab: &Lab, arguments: &[&str]) -> Result<String> {
+pub async fn ctl_eventually_ok(lab: &Cluster, arguments: &[&str]) -> Result<String> {
     eventually("the command succeeds", async || ctl_ok(lab, arguments).await).await
 }

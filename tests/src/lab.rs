@@ -60,22 +60,15 @@ impl Lab {
         result
     }
 
-    fn processes(&self) -> Vec<String> {
-        let mut names = vec![self.simulator().to_owned()];
-        names.extend(self.controllers());
-        names.extend(self.nodes());
-        names
-    }
-
     fn expect_all_running(&mut self) -> Result<()> {
-        for name in self.processes() {
+        for name in self.process_names() {
             ensure!(self.pid(&name).is_some(), "{name} exited unexpectedly");
         }
         Ok(())
     }
 
     fn print_logs(&self) {
-        for name in self.processes() {
+        for name in self.process_names() {
             let log = fs::read_to_string(self.log_path(&name)).unwrap_or_default();
             let lines: Vec<_> = log.lines().collect();
             let shown = lines.get(lines.len().saturating_sub(LOG_LINES_SHOWN)..).unwrap_or_default();

@@ -21,6 +21,7 @@ pub mod kubernetes;
 mod lab;
 pub mod requests;
 pub mod sanity;
+pub mod server;
 pub mod tools;
 pub mod vm;
 

@@ -73,6 +73,7 @@ const TABLE: &[Row] = &[
             "controller",
             "node",
             "routeros-simulator",
+            "storage-server",
             "proto",
             "replica",
             "backend",

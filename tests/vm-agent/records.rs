@@ -4,9 +4,13 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::thread;
+use std::time::Duration;
 
 /// Size of a record: one block of the device.
 const RECORD_BYTES: usize = 4096;
+/// Limits the rate, so that the records last for a case on a fast machine, too.
+const PAUSE: Duration = Duration::from_millis(10);
 
 /// The content of a record: every 8 bytes are unique to the record and their offset.
 fn record(number: u64) -> Vec<u8> {
@@ -28,6 +32,7 @@ pub(crate) fn write(path: &Path, count: u64) -> io::Result<()> {
         file.sync_data().map_err(named)?;
         writeln!(output, "{number}")?;
         output.flush()?;
+        thread::sleep(PAUSE);
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Tests the driver with the kernel's NVMe/TCP, in virtual machines with stock kernels ([`tests::vm`]).
 //!
-//! All cases run one after the other in one lab, with their own volumes, and continue after a failed one. The
+//! Each kind of appliance has a lab. Its cases run one after the other, with their own volumes, and continue after a failed one. The
 //! run fails if a case fails, if a machine's console or a program's log has an alarm, or if a machine or
 //! program stopped unexpectedly. At the end it prints the duration of each step of staging and unstaging.
 //!
@@ -11,16 +11,18 @@ mod cases;
 mod durations;
 mod holder;
 mod volume;
+mod writer;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use node::Step;
+use rds_csi::dev::Appliance;
 use tests::vm::{Artifacts, VmLab};
 use tokio::time::timeout;
 
-use cases::Case;
+use cases::{Case, LABS};
 use durations::Durations;
 
 /// Time limit of a case, which only ends one that hangs. The longest takes about 50 s, and 190 s on a busy host.
@@ -38,7 +40,7 @@ async fn main() -> ExitCode {
         std::env::args().skip(1).partition(|word| word.starts_with('-'));
     // Other flags of cargo's test harness are ignored.
     if flags.iter().any(|flag| flag == "--list") {
-        Case::ALL.iter().for_each(|case| println!("{}: test", case.name()));
+        LABS.iter().flat_map(|(_, cases)| *cases).for_each(|case| println!("{}: test", case.name));
         return ExitCode::SUCCESS;
     }
     let run = timeout(Duration::from_secs(RUN_LIMIT_S), run(&words)).await;
@@ -58,12 +60,26 @@ async fn main() -> ExitCode {
 /// Runs the cases whose names contain one of `words`. Returns their number if all passed and there was no
 /// alarm.
 async fn run(words: &[String]) -> Result<usize> {
-    let selected: Vec<Case> = Case::ALL.into_iter().filter(|case| case.matches(words)).collect();
-    ensure!(!selected.is_empty(), "no case name contains one of {words:?}; --list shows all names");
+    let mut results = Vec::new();
+    for (appliance, cases) in LABS {
+        results.push(run_lab(appliance, cases, words).await);
+    }
+    let passed: usize = results.into_iter().sum::<Result<_>>()?;
+    ensure!(passed > 0, "no case name contains one of {words:?}; --list shows all names");
+    Ok(passed)
+}
+
+async fn run_lab(appliance: Appliance, cases: &[Case], words: &[String]) -> Result<usize> {
+    let is_selected =
+        |case: &Case| words.is_empty() || words.iter().any(|word| case.name.contains(word.as_str()));
+    let selected: Vec<Case> = cases.iter().copied().filter(is_selected).collect();
+    if selected.is_empty() {
+        return Ok(0);
+    }
     let started = Instant::now();
     let artifacts = Artifacts::find()?;
     println!("vm: {}", artifacts.versions()?);
-    let mut lab = VmLab::start(artifacts).await.context("cannot start the lab")?;
+    let mut lab = VmLab::start(artifacts, appliance).await.context("cannot start the lab")?;
     println!("vm: the lab is ready after {:.1} s; {} cases", started.elapsed().as_secs_f64(), selected.len());
     let mut durations = Durations::default();
     let (mut failures, mut has_failed) = (0, false);
@@ -71,7 +87,7 @@ async fn run(words: &[String]) -> Result<usize> {
         has_failed = !passes(*case, &mut lab, has_failed).await;
         failures += usize::from(has_failed);
         if let Err(error) = durations.update(&lab).await {
-            println!("vm: cannot read the durations after {}: {error:#}", case.name());
+            println!("vm: cannot read the durations after {}: {error:#}", case.name);
         }
     }
     durations.print();
@@ -82,7 +98,7 @@ async fn run(words: &[String]) -> Result<usize> {
         "{} passed; {failures} failed; 0 ignored; {alarms} alarms",
         selected.len() - failures
     );
-    if selected.len() == Case::ALL.len() {
+    if selected.len() == cases.len() {
         durations.expect(MEASURED)?;
     }
     Ok(selected.len())
@@ -94,22 +110,22 @@ async fn passes(case: Case, lab: &mut VmLab, last_has_failed: bool) -> bool {
     let (started, alarms) = (Instant::now(), lab.alarms().len());
     let work = async {
         lab.start_stopped(last_has_failed).await.context("cannot start stopped machines and programs")?;
-        case.run(lab).await
+        (case.run)(lab).await
     };
     let result = timeout(Duration::from_secs(CASE_LIMIT_S), work)
         .await
         .unwrap_or_else(|_| Err(anyhow!("the case exceeded its limit of {CASE_LIMIT_S} s")));
     let took = started.elapsed().as_secs_f64();
     match &result {
-        Ok(()) => println!("PASS {took:6.1} s  {}", case.name()),
+        Ok(()) => println!("PASS {took:6.1} s  {}", case.name),
         Err(error) => {
-            println!("FAIL {took:6.1} s  {}: {error:#}", case.name());
+            println!("FAIL {took:6.1} s  {}: {error:#}", case.name);
             lab.print_logs().await;
         }
     }
     lab.check_alarms(result.is_err()).await;
     for alarm in lab.alarms().iter().skip(alarms) {
-        println!("ALARM after {}: {alarm}", case.name());
+        println!("ALARM after {}: {alarm}", case.name);
     }
     result.is_ok()
 }

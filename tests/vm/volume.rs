@@ -13,7 +13,7 @@ use proto::csi::v1::{
     NodeUnstageVolumeRequest, VolumeCapability,
 };
 use tests::requests::{MIB, delete, retry_for, unpublish, with_timeout};
-use tests::vm::VmLab;
+use tests::vm::{POOL, VmLab};
 use tonic::{Code, Status};
 
 /// Time limit of a call to a node: kubelet's. Formatting takes seconds under emulation.
@@ -99,6 +99,19 @@ impl Volume {
         format!("/var/lib/kubelet/pods/{}/volume", self.id)
     }
 
+    /// Where a pod writes: the device, or a file.
+    pub(crate) fn data(&self) -> String {
+        match self.kind {
+            Kind::Ext4 | Kind::Xfs => format!("{}/data", self.target()),
+            Kind::Block | Kind::SharedBlock => self.target(),
+        }
+    }
+
+    /// The volume's file on a Linux server.
+    pub(crate) fn file(&self) -> String {
+        format!("{POOL}{}/{}.img", self.context["volumePath"], self.id)
+    }
+
     fn attachment(&self, node: &str) -> ControllerPublishVolumeRequest {
         ControllerPublishVolumeRequest {
             volume_id: self.id.clone(),
@@ -131,7 +144,7 @@ impl Volume {
         Ok(())
     }
 
-    fn publish_context(&self, node: &str) -> Result<BTreeMap<String, String>> {
+    pub(crate) fn publish_context(&self, node: &str) -> Result<BTreeMap<String, String>> {
         self.attached.get(node).cloned().with_context(|| format!("{} is not attached to {node}", self.id))
     }
 

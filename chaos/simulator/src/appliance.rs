@@ -465,6 +465,6 @@ impl Backend for SimBackend {
     }
 
     async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {
-        Ok(Capacity { total_bytes: TOTAL_BYTES, free_bytes: TOTAL_BYTES })
+        Ok(Capacity::allocated(TOTAL_BYTES, TOTAL_BYTES))
     }
 }

@@ -8,7 +8,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backend::{Backend, Presence, RouterOs, RouterOsConfig};
+use backend::{ApplianceConfig, Backend, Presence, RouterOs};
 use routeros_simulator::{Latencies, SimulatorConfig};
 use tokio::task::JoinSet;
 
@@ -20,8 +20,8 @@ const CLAIMS: u32 = 40;
 async fn measure_claims(change_pause_ms: u64) -> Result<Duration, Box<dyn Error>> {
     let lab =
         Lab::start(SimulatorConfig { latencies: Latencies::AS_MEASURED, ..SimulatorConfig::default() }).await;
-    let limits = RouterOsConfig::new(lab.config().address, "".into(), vec![]);
-    let config = RouterOsConfig {
+    let limits = ApplianceConfig::new(lab.config().address, "".into(), vec![]);
+    let config = ApplianceConfig {
         change_pause_ms,
         read_timeout_ms: limits.read_timeout_ms,
         change_timeout_ms: limits.change_timeout_ms,

@@ -1,3 +1,5 @@
+use std::io;
+
 use thiserror::Error;
 
 /// Why an operation on an appliance failed. Callers branch on the variant; the text is for people.
@@ -21,6 +23,23 @@ pub enum BackendError {
     /// The appliance rejected the request, or the request is invalid and was not sent.
     #[error("the appliance rejected the request: {message}")]
     Rejected { message: String },
+}
+
+/// For appliances that the driver implements itself, on files.
+impl From<io::Error> for BackendError {
+    fn from(error: io::Error) -> Self {
+        let kind = error.kind();
+        if matches!(
+            kind,
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge
+        ) {
+            Self::Full
+        } else if kind == io::ErrorKind::AlreadyExists {
+            Self::conflict(error.to_string())
+        } else {
+            Self::unavailable(error.to_string())
+        }
+    }
 }
 
 impl BackendError {

@@ -11,7 +11,9 @@
 //!
 //! A backend opens connections on demand, reconnects after a failure and closes them when it is dropped.
 
+mod config;
 mod error;
+mod exports;
 
 mod fence;
 mod linux;
@@ -19,23 +21,48 @@ mod memory;
 mod routeros;
 #[doc(hidden)]
 pub mod rules;
+mod ssh;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
-use state_machine::{AppliancePath, ByteSize, Nqn, Slot, VolumeId};
+use state_machine::{AppliancePath, ByteSize, NodeId, Nqn, Slot, VolumeId};
 
+pub use config::{ApplianceConfig, ApplianceKind, ConfigErrors};
 pub use error::BackendError;
+pub use exports::{ExportSpec, ExportStatus, Host, IssuedKey, KeyChange};
 pub use fence::MAX_TERM;
 #[doc(hidden)]
 pub use fence::{FenceIssuer, FenceNumber};
-pub use linux::LinuxServer;
+pub use linux::{GREETING, LinuxServer, SERVE_COMMAND};
 pub use memory::{Memory, MemoryAppliance};
-pub use routeros::{ConfigErrors, RouterOs, RouterOsConfig};
+pub use routeros::RouterOs;
 
 #[doc(hidden)]
 pub use routeros::fuzzing;
+
+/// The backend for these settings. It connects on demand, and tells `on_connect` whether each attempt succeeded and how long
+/// it took.
+pub fn open(
+    config: ApplianceConfig,
+    on_connect: impl Fn(bool, Duration) + Send + Sync + 'static,
+) -> Result<Arc<dyn Backend>, ConfigErrors> {
+    Ok(match config.kind {
+        ApplianceKind::RouterOs => Arc::new(RouterOs::with_connect_observer(config, on_connect)?),
+        ApplianceKind::Linux => Arc::new(LinuxServer::with_connect_observer(config, on_connect)?),
+    })
+}
+
+/// What an appliance can do beyond creating, growing and removing volumes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Capabilities {
+    /// Each attachment has its own export: [`Backend::attach`], [`Backend::cut`].
+    pub cuts: bool,
+    /// Volumes take space only as they are written, so the pool can fill up under them.
+    pub is_thin: bool,
+}
 
 /// The disk that a volume needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +98,7 @@ pub struct Disk {
     /// With a leading `/`.
     pub file_path: String,
     pub size_bytes: u64,
-    /// Exported over NVMe/TCP.
+    /// Exported over NVMe/TCP. With one export for each attachment: none of them is missing.
     pub exported: bool,
     /// `None` if the disk has no subsystem NQN or an invalid one.
     pub nqn: Option<Nqn>,
@@ -134,7 +161,17 @@ pub enum Presence {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capacity {
     pub total_bytes: u64,
+    /// What new volumes can get.
     pub free_bytes: u64,
+    /// What is not written yet. Writes to thin volumes fail when this is used up.
+    pub writable_bytes: u64,
+}
+
+impl Capacity {
+    /// A pool whose volumes take their space when they are created.
+    pub fn allocated(total_bytes: u64, free_bytes: u64) -> Self {
+        Self { total_bytes, free_bytes, writable_bytes: free_bytes }
+    }
 }
 
 /// A storage appliance.
@@ -207,6 +244,41 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Total and free space of the pool that contains `directory`.
     async fn capacity(&self, directory: &AppliancePath) -> Result<Capacity, BackendError>;
+
+    /// The methods below are rejected unless this has [`Capabilities::cuts`].
+    async fn capabilities(&self) -> Result<Capabilities, BackendError> {
+        Ok(Capabilities::default())
+    }
+
+    /// Creates an attachment's own export of an existing disk. Idempotent. Fails like [`Backend::export`], and if this export
+    /// was cut before.
+    async fn attach(&self, _spec: &DiskSpec, _export: &ExportSpec) -> Result<(), BackendError> {
+        Err(shared_exports())
+    }
+
+    /// Removes the export `nqn`, and any other one of the volume to this node. Idempotent. Success proves that no write of the
+    /// node is in flight and that it cannot connect again; an error proves nothing.
+    async fn cut(&self, _volume: &VolumeId, _node: &NodeId, _nqn: &Nqn) -> Result<(), BackendError> {
+        Err(shared_exports())
+    }
+
+    /// The exports of one volume, or of all.
+    async fn exports(&self, _volume: Option<&VolumeId>) -> Result<Vec<ExportStatus>, BackendError> {
+        Err(shared_exports())
+    }
+
+    /// The key for all exports to this host; `None` if it has none, or connects without a key.
+    async fn host_key(&self, _host: &Host) -> Result<Option<IssuedKey>, BackendError> {
+        Err(shared_exports())
+    }
+
+    async fn change_host_key(&self, _host: &Host, _change: &KeyChange) -> Result<(), BackendError> {
+        Err(shared_exports())
+    }
+}
+
+fn shared_exports() -> BackendError {
+    BackendError::rejected("it has one export for each volume, not for each attachment")
 }
 
 pub(crate) const FILE_SUFFIX: &str = ".img";

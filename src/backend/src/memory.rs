@@ -213,6 +213,6 @@ impl Backend for Memory {
 
     async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {
         let contents = self.appliance.reachable_contents()?;
-        Ok(Capacity { total_bytes: contents.total_bytes, free_bytes: contents.free_bytes() })
+        Ok(Capacity::allocated(contents.total_bytes, contents.free_bytes()))
     }
 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use backend::{RouterOs, RouterOsConfig};
+use backend::ApplianceConfig;
 use csi::Topology;
 use csi::parse::host_address;
 use replica::Timing;
@@ -26,6 +26,8 @@ const MAX_ORPHAN_SECONDS: u32 = 604_800;
 const MAX_REAP_AFTER_SECONDS: u32 = 600;
 /// Least and largest `reboot_silence_seconds`.
 const REBOOT_SILENCE_RANGE_SECONDS: (u32, u32) = (1, 600);
+/// Least and largest `cut_after_ms`.
+const CUT_AFTER_RANGE_MS: (u32, u32) = (100, 600_000);
 /// Largest `orphans.max_per_pass`.
 const MAX_ORPHANS_PER_PASS: u32 = 1_000;
 
@@ -51,7 +53,7 @@ pub struct ControllerConfig {
     #[serde(default = "default_metrics_address")]
     pub metrics_address: SocketAddr,
     /// The storage appliance.
-    pub appliance: RouterOsConfig,
+    pub appliance: ApplianceConfig,
     /// Defaults for parameters that a StorageClass does not set.
     pub volumes: VolumeDefaults,
     /// Raft's timers.
@@ -73,6 +75,10 @@ pub struct ControllerConfig {
     /// hangs. With a lower value, a cloned machine that registers at such a moment replaces the original.
     #[serde(default = "default_reboot_silence_seconds")]
     pub reboot_silence_seconds: u32,
+    /// With a Linux server: how long a node that is to lose a volume may leave the leader without an answer before it is cut
+    /// off, in ms. A node whose plugin restarts does not answer either.
+    #[serde(default = "default_cut_after_ms")]
+    pub cut_after_ms: u32,
     /// The connection to Kubernetes.
     #[serde(default)]
     pub kubernetes: KubernetesConfig,
@@ -276,6 +282,10 @@ fn default_reboot_silence_seconds() -> u32 {
     40
 }
 
+fn default_cut_after_ms() -> u32 {
+    1_000
+}
+
 fn yes() -> bool {
     true
 }
@@ -307,6 +317,10 @@ impl ControllerConfig {
 
     pub(crate) fn reboot_silence(&self) -> Duration {
         Duration::from_secs(u64::from(self.reboot_silence_seconds))
+    }
+
+    pub(crate) fn cut_after(&self) -> Duration {
+        Duration::from_millis(u64::from(self.cut_after_ms))
     }
 
     pub fn reap_after(&self) -> Duration {
@@ -366,8 +380,7 @@ impl ControllerConfig {
                 found.push(format!("{name}: {mistake}"));
             }
         }
-        // Only checks the settings; it does not connect.
-        if let Err(errors) = RouterOs::new(self.appliance.clone()) {
+        if let Err(errors) = self.appliance.check() {
             found.extend(errors.0.into_iter().map(|error| format!("appliance.{error}")));
         }
         if let Err(mistakes) = Topology::parse(&self.topology) {
@@ -381,18 +394,14 @@ impl ControllerConfig {
         if self.call_timeout_seconds == 0 {
             found.push("call_timeout_seconds: must be at least 1".to_owned());
         }
-        let (least, most) = REBOOT_SILENCE_RANGE_SECONDS;
-        if !(least..=most).contains(&self.reboot_silence_seconds) {
-            found.push(format!(
-                "reboot_silence_seconds: {} is not from {least} to {most}",
-                self.reboot_silence_seconds
-            ));
-        }
-        if self.reap_after_seconds > MAX_REAP_AFTER_SECONDS {
-            found.push(format!(
-                "reap_after_seconds: {} is not from 0 to {MAX_REAP_AFTER_SECONDS}",
-                self.reap_after_seconds
-            ));
+        for (name, value, (least, most)) in [
+            ("reboot_silence_seconds", self.reboot_silence_seconds, REBOOT_SILENCE_RANGE_SECONDS),
+            ("reap_after_seconds", self.reap_after_seconds, (0, MAX_REAP_AFTER_SECONDS)),
+            ("cut_after_ms", self.cut_after_ms, CUT_AFTER_RANGE_MS),
+        ] {
+            if !(least..=most).contains(&value) {
+                found.push(format!("{name}: {value} is not from {least} to {most}"));
+            }
         }
         let RaftTiming { heartbeat_ms, election_min_ms, election_max_ms } = self.timing;
         if heartbeat_ms == 0 || heartbeat_ms >= election_min_ms || election_min_ms >= election_max_ms {

@@ -3,6 +3,7 @@
 //!
 //! At shutdown, [`run`] transfers leadership before it stops serving. A fatal storage error ends the process.
 
+mod appliance;
 mod config;
 mod deadline;
 mod event_poster;
@@ -16,6 +17,7 @@ mod kubernetes;
 mod metrics;
 mod node_callers;
 mod node_gateway;
+mod node_keys;
 mod operator;
 mod orphans;
 mod port;

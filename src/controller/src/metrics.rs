@@ -8,6 +8,7 @@ mod hotplug;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use backend::Capacity;
 use prometheus::{
     Encoder, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
     IntGaugeVec, Opts, Registry, TextEncoder,
@@ -39,6 +40,7 @@ pub(crate) struct Metrics {
     appliance: GaugeVec,
     appliance_connects: IntCounterVec,
     appliance_connect_seconds: Histogram,
+    pool: IntGaugeVec,
     storage: IntGauge,
     appliance_address: String,
     ledger: IntGaugeVec,
@@ -119,6 +121,11 @@ impl Metrics {
                 HistogramOpts::new("rds_csi_rds_reconnect_duration_seconds", "Duration of these attempts.")
                     .buckets(DURATION_BUCKETS_SECONDS.to_vec()),
             )?,
+            pool: gauges(
+                "rds_csi_pool_bytes",
+                "Space of a pool with thin volumes; on the leader only.",
+                "kind",
+            )?,
             storage: IntGauge::new(
                 "rds_csi_storage_bytes",
                 "Disk space used by Raft's log, vote and snapshots on this replica.",
@@ -169,7 +176,7 @@ impl Metrics {
             )?,
             session_cuts: counters(
                 "rds_csi_session_cuts_total",
-                "Disconnects: ordered from a node, held as the volume is in use, or proven by a report.",
+                "Disconnects: ordered from a node, held as the volume is in use, proven by a report, or unanswered.",
                 &["status"],
             )?,
             orphans: gauges(
@@ -219,6 +226,7 @@ impl Metrics {
         self.registry.register(Box::new(self.orphans.clone()))?;
         self.registry.register(Box::new(self.orphans_cleaned.clone()))?;
         self.registry.register(Box::new(self.certificates.clone()))?;
+        self.registry.register(Box::new(self.pool.clone()))?;
         self.hotplug.register(&self.registry)
     }
 
@@ -272,6 +280,16 @@ impl Metrics {
         self.appliance.with_label_values(&[&self.appliance_address]).set(f64::from(u8::from(reached)));
     }
 
+    /// `None`: this replica does not know the pool's space.
+    pub(crate) fn pool(&self, capacity: Option<Capacity>) {
+        let Some(Capacity { total_bytes, free_bytes, writable_bytes }) = capacity else {
+            return self.pool.reset();
+        };
+        for (kind, bytes) in [("total", total_bytes), ("free", free_bytes), ("writable", writable_bytes)] {
+            self.pool.with_label_values(&[kind]).set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        }
+    }
+
     pub(crate) fn sessions_active(&self, count: usize) {
         self.sessions_active.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
@@ -280,7 +298,7 @@ impl Metrics {
         self.session_reports.inc();
     }
 
-    /// `status` is `ordered`, `held` or `proven`.
+    /// `status` is `ordered`, `held`, `proven` or `unanswered`.
     pub(crate) fn session_cut(&self, status: &str) {
         self.session_cuts.with_label_values(&[status]).inc();
     }

@@ -4,21 +4,24 @@
 //! A node may only send requests about itself: the node ID has to match its certificate or token.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use backend::{Host, KeyChange};
 use csi::status;
 use observer::{Event, EventReason, Events, Observer, Subject};
 use proto::node::v1;
 use proto::node::v1::node_gateway_server::NodeGateway;
 use replica::Replica;
 use state_machine::{
-    AttachmentPhase, BootId, Command, Generation, IdError, NodeId, NodeMoment, Nqn, Refusal,
+    AttachmentPhase, BootId, Command, Generation, HostKey, IdError, NodeId, NodeMoment, Nqn, Refusal,
     Response as LedgerResponse, State, VolumeId,
 };
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use crate::appliance;
 use crate::metrics::Metrics;
 use crate::node_callers::{AdmittedNode, NodeCallers};
+use crate::node_keys::NodeKeys;
 use crate::service::refusal_beside_holder;
 use crate::sessions::{LeaderQueries, SessionStream};
 
@@ -32,6 +35,7 @@ pub(crate) struct Gateway {
     pub(crate) replica: Replica,
     pub(crate) leader: LeaderQueries,
     pub(crate) callers: NodeCallers,
+    pub(crate) keys: NodeKeys,
     pub(crate) events: Events,
     pub(crate) observer: Observer,
     pub(crate) metrics: Metrics,
@@ -84,6 +88,17 @@ impl Gateway {
                  them apart; give each its own machine ID, or its own `host_nqn`"
             );
             self.report_duplicate(node, boot, address, &problem);
+        }
+    }
+
+    /// The node as the appliance knows it. A second machine with the node's name is refused.
+    async fn host(&self, node: &NodeId, boot: &str, deadline: Instant) -> Result<Host, Status> {
+        let known = self.replica.read(deadline, |state| state.nodes().get(node).cloned()).await;
+        match known.map_err(|error| status::no_quorum(&error.to_string()))? {
+            Some(known) if known.boot.as_str() == boot => {
+                Ok(Host { node: node.clone(), nqn: known.host_nqn })
+            }
+            Some(_) | None => Err(status::of_refusal(&Refusal::StaleReport { node: node.clone() })),
         }
     }
 
@@ -197,7 +212,61 @@ impl NodeGateway for Gateway {
         let term = self.replica.status().term;
         let generation = generation.0;
         tracing::info!(%volume, %node, generation, term, stands, reason, "node requested to connect");
-        Ok(Response::new(v1::PermitConnectReply { stands, reason }))
+        let mut key = None;
+        if stands && self.replica.read_local(State::appliance_cuts) {
+            let host = self.host(&node, &message.boot_id, deadline).await?;
+            key = self.keys.for_connect(&host, message.can_authenticate).await?;
+        }
+        Ok(Response::new(v1::PermitConnectReply {
+            stands,
+            reason,
+            key: key.map(|key| key.secret().to_owned()),
+        }))
+    }
+
+    async fn refresh_key(
+        &self,
+        request: Request<v1::RefreshKeyRequest>,
+    ) -> Result<Response<v1::RefreshKeyReply>, Status> {
+        let message = request.get_ref();
+        let node = own_node(&request, &message.node_id)?;
+        let host = self.host(&node, &message.boot_id, crate::deadline::of(&request, ANSWER_TIMEOUT)).await?;
+        if let Some(old) = &message.replaces {
+            self.keys.change(&host, &KeyChange::Renew(field("replaces", HostKey::parse(old))?)).await?;
+        }
+        let issued = self.keys.present(&host).await?;
+        let reply = issued.map(|issued| v1::RefreshKeyReply {
+            key: Some(issued.key.secret().to_owned()),
+            is_due: issued.is_due,
+        });
+        Ok(Response::new(reply.unwrap_or_default()))
+    }
+
+    /// The ledger alone cannot prove a cut: after a restore it lacks attachments that are in use.
+    async fn check_export(
+        &self,
+        request: Request<v1::CheckExportRequest>,
+    ) -> Result<Response<v1::CheckExportReply>, Status> {
+        let message = request.get_ref();
+        let node = own_node(&request, &message.node_id)?;
+        let volume = field("volume_id", VolumeId::parse(&message.volume_id))?;
+        let generation = Generation(message.generation);
+        let may_be_cut = |state: &State| {
+            state.volume(&volume).is_some_and(|known| {
+                known.attachments.get(&node).is_none_or(|held| held.generation != generation)
+            })
+        };
+        let may_be_cut = self.replica.read(crate::deadline::of(&request, ANSWER_TIMEOUT), may_be_cut).await;
+        let is_cut = may_be_cut.map_err(|error| status::no_quorum(&error.to_string()))? && {
+            let exports = self
+                .keys
+                .backend
+                .exports(Some(&volume))
+                .await
+                .map_err(|error| appliance::status_of(&error))?;
+            exports.iter().all(|export| export.generation != generation)
+        };
+        Ok(Response::new(v1::CheckExportReply { is_cut }))
     }
 
     async fn report_disconnected(

@@ -1,5 +1,6 @@
 //! The service behind `rds-csi ctl`. Every replica serves it, and the server accepts only operators.
 
+mod detach;
 mod holds;
 pub(crate) mod messages;
 
@@ -10,12 +11,10 @@ use observer::Webhook;
 use proto::operator::v1;
 use proto::operator::v1::operator_server::Operator;
 use replica::{MemberStatus, MembershipError, PeerAddress, Replica, ReplicaRole, ReplicaStatus, Role};
-use state_machine::{
-    Attachment, Command, Generation, IdError, LedgerTime, NodeId, OffProof, Response as LedgerResponse,
-    State, VolumeId,
-};
+use state_machine::{IdError, LedgerTime, State, VolumeId};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::appliance;
 use crate::orphans::Orphans;
 use crate::recovery::{BackupStream, Recovery};
 use messages::{all_migrations, history, volume_message};
@@ -36,6 +35,14 @@ impl OperatorService {
     async fn read<T, R>(&self, request: &Request<R>, read: impl FnOnce(&State) -> T) -> Result<T, Status> {
         let answer = self.replica.read(deadline(request), read).await;
         answer.map_err(|error| status::no_quorum(&error.to_string()))
+    }
+
+    async fn add_exports(&self, volumes: &mut [v1::Volume], only: Option<&VolumeId>) {
+        let are_attached = volumes.iter().any(|volume| !volume.attachments.is_empty());
+        if are_attached && self.replica.read_local(State::appliance_cuts) {
+            let exports = appliance::exports(&*self.recovery.backend, only).await;
+            messages::add_exports(volumes, exports.as_deref());
+        }
     }
 
     /// The ledger's time, and whether it comes from the leader. Only the leader's clock advances without new
@@ -116,7 +123,8 @@ impl Operator for OperatorService {
     ) -> Result<Response<v1::ListVolumesReply>, Status> {
         let all =
             |state: &State| state.volumes().values().map(|volume| volume_message(state, volume)).collect();
-        let volumes = self.read(&request, all).await?;
+        let mut volumes: Vec<v1::Volume> = self.read(&request, all).await?;
+        self.add_exports(&mut volumes, None).await;
         Ok(Response::new(v1::ListVolumesReply { volumes }))
     }
 
@@ -132,9 +140,10 @@ impl Operator for OperatorService {
             Some((v1::Volume { history, ..volume_message(state, volume) }, state.clock()))
         };
         let found = self.read(&request, find).await?;
-        let (volume, clock) =
+        let (mut volume, clock) =
             found.ok_or_else(|| Status::not_found(format!("volume {id} does not exist")))?;
         let (ledger_time_ms, by_leader) = self.time(clock);
+        self.add_exports(std::slice::from_mut(&mut volume), Some(&id)).await;
         Ok(Response::new(v1::Volume { ledger_time_ms, by_leader, ..volume }))
     }
 
@@ -145,54 +154,8 @@ impl Operator for OperatorService {
         let Role::Operator(name) = replica::caller(&request)? else {
             return Err(Status::permission_denied("only an operator may confirm that a node is off"));
         };
-        let message = request.get_ref();
-        let volume = field("volume_id", VolumeId::parse(&message.volume_id))?;
-        let node = field("node_id", NodeId::parse(&message.node_id))?;
-        if !message.node_is_off {
-            return Err(Status::failed_precondition(not_confirmed_off(&volume, &node)));
-        }
-        let held = |state: &State| {
-            let known = state.nodes().get(&node);
-            let held = |attachment: &Attachment| Held {
-                up_to: attachment.generation,
-                message_count: known.map_or(0, |known| known.message_count),
-                is_contested: known.is_some_and(|known| !attachment.may_be_of(&known.boot)),
-            };
-            Some(state.volume(&volume)?.attachments.get(&node).map(held))
-        };
-        let held: Option<Option<Held>> = self.read(&request, held).await?;
-        let held = held.ok_or_else(|| Status::not_found(format!("volume {volume} does not exist")))?;
-        let Some(Held { up_to, message_count, is_contested }) = held else {
-            return Ok(Response::new(v1::DetachVolumeReply::default()));
-        };
-        if is_contested && !message.every_machine_is_off {
-            return Err(Status::failed_precondition(format!(
-                "two machines were registered as node {node}, and either may be connected to volume \
-                 {volume}: make sure that both are off, or disconnected from the appliance, then confirm it \
-                 with --node-is-off --every-machine"
-            )));
-        }
-        let command = Command::NodeIsOff {
-            node: node.clone(),
-            volume: Some(volume.clone()),
-            up_to,
-            message_count,
-            proof: OffProof::Operator { name: name.clone() },
-        };
-        let answer = self.replica.propose(command, deadline(&request)).await;
-        match answer.map_err(|error| status::no_quorum(&error.to_string()))? {
-            LedgerResponse::Done => {}
-            LedgerResponse::Refused(refusal) => return Err(status::of_refusal(&refusal)),
-            other @ (LedgerResponse::Pending { .. }
-            | LedgerResponse::Exists { .. }
-            | LedgerResponse::Attached { .. }
-            | LedgerResponse::Revoking { .. }) => {
-                return Err(Status::internal(format!("unexpected response to a force-detach: {other:?}")));
-            }
-        }
-        let generation = up_to.0;
-        tracing::warn!(by = name, %volume, %node, generation, "volume force-detached by an operator");
-        Ok(Response::new(v1::DetachVolumeReply { was_attached: true }))
+        let was_attached = self.detach(&name, request.get_ref(), deadline(&request)).await?;
+        Ok(Response::new(v1::DetachVolumeReply { was_attached }))
     }
 
     async fn list_migrations(
@@ -266,29 +229,12 @@ impl Operator for OperatorService {
     }
 }
 
-/// A node's attachment of the volume that is to be force-detached.
-struct Held {
-    up_to: Generation,
-    message_count: u64,
-    /// Another machine than the node's present one may have it connected.
-    is_contested: bool,
-}
-
 fn deadline<T>(request: &Request<T>) -> Instant {
     crate::deadline::of(request, ANSWER_TIMEOUT)
 }
 
 fn field<T>(name: &str, parsed: Result<T, IdError>) -> Result<T, Status> {
     parsed.map_err(|error| Status::invalid_argument(format!("{name} {error}")))
-}
-
-/// The error for a force-detach without the confirmation that the node is off.
-fn not_confirmed_off(volume: &VolumeId, node: &NodeId) -> String {
-    format!(
-        "volume {volume} can be force-detached from node {node} only if the node is off: powered off, or \
-         disconnected from the appliance. Check that, then confirm it with --node-is-off. If the node is \
-         still running, two nodes write to the volume and destroy its data"
-    )
 }
 
 fn of_membership(error: MembershipError) -> Status {

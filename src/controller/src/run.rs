@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backend::{Backend, RouterOs};
+use backend::Backend;
 use csi::parse::ClassDefaults;
 use csi::{CsiServer, Socket, SocketPath, Topology};
 use observer::Webhook;
@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
+use crate::appliance::measure_pool;
 use crate::config::{ControllerConfig, LimitsConfig, count};
 use crate::event_poster::EventPoster;
 use crate::evidence::LeaderEvidence;
@@ -31,6 +32,7 @@ use crate::kubernetes::Kubernetes;
 use crate::metrics::Metrics;
 use crate::node_callers::AdmitNodes;
 use crate::node_gateway::Gateway;
+use crate::node_keys::NodeKeys;
 use crate::operator::OperatorService;
 use crate::orphans;
 use crate::port::Port;
@@ -79,8 +81,7 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
     let metrics = Metrics::new(config.appliance.address.as_str())?;
     let counted = metrics.clone();
     let count_connect = move |ok, took| counted.appliance_connect(ok, took);
-    let backend: Arc<dyn Backend> =
-        Arc::new(RouterOs::with_connect_observer(config.appliance.clone(), count_connect)?);
+    let backend = backend::open(config.appliance.clone(), count_connect)?;
     let topology = Topology::parse(&config.topology).map_err(RunError::Topology)?;
     let socket = Socket::bind(&SocketPath::parse(&config.csi_socket)?).await?;
     let http_listener =
@@ -92,7 +93,8 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
 
     let mut tasks = Tasks::default();
     let stop = tasks.stop.clone();
-    let sessions = NodeSessions::new(replica.clone(), metrics.clone(), config.reboot_silence());
+    let sessions =
+        NodeSessions::new(replica.clone(), metrics.clone(), config.reboot_silence(), config.cut_after());
     let kubernetes = Kubernetes::start(&config.kubernetes, metrics.clone(), &stop)?;
     let callers = kubernetes.node_callers.clone();
     let leader_backend = watch::Sender::new(None);
@@ -130,6 +132,7 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
         replica: replica.clone(),
         leader: leader.clone(),
         callers,
+        keys: NodeKeys { backend: backend.clone(), leader_backend: leader_backend.subscribe() },
         events: kubernetes.events.clone(),
         observer: kubernetes.observer.clone(),
         metrics: metrics.clone(),
@@ -145,6 +148,9 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
     };
     let http_connections = count(config.limits.http_connections);
     tasks.run(|stop| http.serve(http_listener, http_connections, stop));
+    let measuring =
+        measure_pool(leader_backend.subscribe(), config.volumes.volume_path.clone(), metrics.clone());
+    tokio::spawn(stop.clone().run_until_cancelled_owned(measuring));
     let shell = Shell {
         replica: replica.clone(),
         runner: StepRunner { backend: backend.clone(), nqn_prefix: config.volumes.nqn_prefix.clone() },

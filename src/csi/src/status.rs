@@ -81,6 +81,8 @@ pub fn of_refusal(refusal: &Refusal) -> Status {
         | Refusal::AttachmentGone { .. }
         | Refusal::NothingToReap { .. }
         | Refusal::Unsound { .. }
+        | Refusal::OtherAppliance { .. }
+        | Refusal::CannotCut
         | Refusal::VersionTooLow { .. } => Code::FailedPrecondition,
     };
     Status::new(code, refusal.to_string())

@@ -11,6 +11,7 @@ mod condition;
 mod config;
 mod credentials;
 mod expand;
+mod exports;
 mod fabric;
 mod fake_machine;
 mod gateway;

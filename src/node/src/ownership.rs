@@ -3,7 +3,7 @@
 //! A host's own disks can have names under the driver's prefix too, so only a volume that is in the ledger
 //! may be disconnected. Each disconnect is reported.
 
-use state_machine::{Generation, VolumeId};
+use state_machine::{Generation, HostKey, VolumeId};
 use tokio::time::Instant;
 
 use crate::fabric::Observed;
@@ -31,7 +31,7 @@ impl NodeVolumes {
         Ok(ours)
     }
 
-    /// Has the controllers confirm the attachment, and record that this node connects the volume.
+    /// Has the controllers confirm the attachment, and record that this node connects the volume. Returns the key for that.
     ///
     /// Called under the volume's operation lock: no other operation connects or disconnects the volume
     /// meanwhile, so no report from this node can contradict the permission.
@@ -40,15 +40,19 @@ impl NodeVolumes {
         volume: &VolumeId,
         generation: Generation,
         until: Instant,
-    ) -> Result<(), NodeError> {
+    ) -> Result<Option<HostKey>, NodeError> {
         if planted::is(planted::Bug::NoPermission) {
-            return Ok(());
+            return Ok(None);
         }
         let mut rejected = String::new();
         for _ in 0..MAX_TRIES {
             let moment = self.identity.moment();
-            match self.gateway.permit_connect(volume, generation, &moment, until).await {
-                Ok(Permission::Granted) => return Ok(()),
+            match self
+                .gateway
+                .permit_connect(volume, generation, &moment, self.fabric.can_authenticate(), until)
+                .await
+            {
+                Ok(Permission::Granted { key }) => return Ok(key),
                 Ok(Permission::Refused { reason }) => {
                     let node = &self.identity.node;
                     tracing::warn!(%volume, %node, %generation, reason, "permission to connect refused");

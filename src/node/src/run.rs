@@ -86,7 +86,9 @@ pub async fn run(config: NodeConfig, stop: CancellationToken) -> Result<(), RunE
         gateway: gateway.clone(),
         metrics: metrics.clone(),
         steps: Steps::new(metrics.clone(), settings.die_after_step),
+        key_lock: Arc::default(),
     };
+    let exports = volumes.clone().maintain_exports(settings.reconcile_interval);
     let reconciler = Reconciler::new(
         volumes.clone(),
         operations.clone(),
@@ -136,7 +138,7 @@ pub async fn run(config: NodeConfig, stop: CancellationToken) -> Result<(), RunE
         server.node(service).serve(socket, serving).await
     };
     let observed = bounded_http::serve(http, routes(observable), HTTP_CONNECTIONS, ending.clone());
-    let (served, ()) = tokio::join!(served, observed);
+    let (served, (), _) = tokio::join!(served, observed, ending.run_until_cancelled(exports));
     operations.drain(settings.drain_limit).await;
     // They end with `ending`, and a panic in one has been logged.
     register.await.ok();

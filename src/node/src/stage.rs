@@ -9,7 +9,7 @@
 use std::path::Path;
 
 use csi::parse::{Access, MountFlag, NodeStage, NodeUnstage};
-use state_machine::{AccessMode, AccessType, FsType, MkfsOptions, VolumeId};
+use state_machine::{AccessMode, AccessType, FsType, HostKey, MkfsOptions, Nqn, VolumeId};
 use tokio::time::Instant;
 
 use crate::fabric::{Connect, Device, Observed};
@@ -35,11 +35,15 @@ impl NodeVolumes {
     async fn try_to_stage(&self, request: &NodeStage, until: Instant) -> Result<(), NodeError> {
         let (volume, generation) = (&request.volume, request.publish.generation);
         let staging = resolve(&request.staging_path).await?;
+        if Nqn::attachment_of(request.publish.nvme_nqn.as_str()).is_some() {
+            self.end_earlier_connection(volume, generation, until).await?;
+        }
         let observed = self.fabric.find(volume).await?;
+        let same_key = self.key_lock.read().await;
         // Also for a connected volume: the permission records in the ledger that this node has it connected.
         let asked = self.ask_permission(volume, generation, until);
-        self.steps.take(Step::Permitted, volume, asked).await?;
-        let connect = connect_of(request);
+        let key = self.steps.take(Step::Permitted, volume, asked).await?;
+        let connect = connect_of(request, key);
         let device = match observed {
             // The fabric checks that the existing connection has the right target and works.
             Observed::Known(_) => self.fabric.connect(&connect).await?,
@@ -47,6 +51,7 @@ impl NodeVolumes {
                 self.steps.take(Step::Connected, volume, self.connect(&connect, generation)).await?
             }
         };
+        drop(same_key);
         let mounted = self.mount_without_stale(&staging, &device).await?;
         match request.access_type() {
             AccessType::Block => match mounted {
@@ -166,11 +171,12 @@ impl NodeVolumes {
     }
 }
 
-fn connect_of(request: &NodeStage) -> Connect {
+fn connect_of(request: &NodeStage, key: Option<HostKey>) -> Connect {
     let parameters = &request.context.parameters;
     Connect {
         volume: request.volume.clone(),
         nqn: request.publish.nvme_nqn.clone(),
+        key,
         address: request.publish.nvme_address.clone(),
         port: request.publish.nvme_port,
         volume_path: parameters.volume_path.clone(),

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use csi::parse::NodePath;
-use state_machine::{Generation, VolumeId};
+use state_machine::{Generation, Nqn, VolumeId};
 use tokio::fs;
+use tokio::sync::RwLock;
 
 use crate::fabric::{Connect, Device, Fabric, Observed};
 use crate::gateway::Gateway;
@@ -27,6 +28,9 @@ pub(crate) struct NodeVolumes {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) metrics: Metrics,
     pub(crate) steps: Steps,
+    /// Read from the permission to connect until the connect, written while the key is renewed. A connect with a wrong key can
+    /// block all connects of the machine for a minute.
+    pub(crate) key_lock: Arc<RwLock<()>>,
 }
 
 impl NodeVolumes {
@@ -44,6 +48,12 @@ impl NodeVolumes {
             volume = %device.volume, node = %self.identity.node, %generation, fabric = self.fabric.name(),
             device = %device.path.display(), nqn = %connect.nqn, "connected"
         );
+        if connect.key.is_none() && Nqn::attachment_of(connect.nqn.as_str()).is_some() {
+            tracing::warn!(
+                volume = %device.volume, kernel_can_authenticate = self.fabric.can_authenticate(),
+                "connected without authentication: the volume is open to any machine that reaches the storage port"
+            );
+        }
         Ok(device)
     }
 

@@ -9,6 +9,7 @@ use crate::ctl::CtlArguments;
 #[cfg(feature = "development")]
 use crate::dev::DevArguments;
 use crate::logging::LoggingArguments;
+use crate::server::ServerArguments;
 #[cfg(feature = "development")]
 use crate::services::SimulatorArguments;
 use crate::services::{ControllerArguments, NodeArguments, ReplicaArguments};
@@ -64,6 +65,11 @@ pub enum Program {
     /// It connects and mounts the volumes that are attached to this node, and asks a controller for
     /// permission before each new connection.
     Node(NodeArguments),
+    /// Use this Linux machine as the storage appliance
+    ///
+    /// Volumes are files in a directory on XFS or btrfs, exported by the kernel's NVMe/TCP target. There is no daemon: the
+    /// controllers start `serve` through SSH. Begin with `check`.
+    StorageServer(ServerArguments),
     /// Run a simulated MikroTik ROSE Data Server (RouterOS over SSH) for tests and development
     ///
     /// With a state file, a host key file and a backing directory it keeps its disks and its identity across

@@ -2,6 +2,7 @@
 //!
 //! - `controller`, `node`, `hand-over`: the CSI driver ([`services`])
 //! - `certificates`: the certificates of a deployment ([`cluster_certificates`])
+//! - `storage-server`: a Linux machine as the appliance
 //! - `ctl`: the operator's tool ([`ctl`])
 //! - `simulator`, `dev`, `bench`: development, with the feature `development`
 
@@ -21,6 +22,7 @@ pub mod logging;
 mod open_files;
 mod output;
 mod program;
+mod server;
 pub mod services;
 mod settings;
 mod table;

@@ -4,7 +4,7 @@ use crate::arguments::{Arguments, Program};
 use crate::failure::Failure;
 #[cfg(feature = "development")]
 use crate::{bench, dev, termination};
-use crate::{cluster_certificates, ctl, logging, services};
+use crate::{cluster_certificates, ctl, logging, server, services};
 
 impl Arguments {
     /// Not `async`: an `async` function is compiled again in each crate that awaits it, and this one contains
@@ -17,7 +17,9 @@ impl Arguments {
             Program::Simulator(_) | Program::Bench(_) => false,
             #[cfg(not(feature = "development"))]
             Program::NotIncluded(_) => true,
-            Program::Ctl(_) | Program::HandOver(_) | Program::Certificates(_) => true,
+            Program::Ctl(_) | Program::HandOver(_) | Program::StorageServer(_) | Program::Certificates(_) => {
+                true
+            }
             Program::Controller(_) | Program::Node(_) => false,
         };
         logging::start(&self.logging, if is_interactive { "warn" } else { "info" })
@@ -39,7 +41,7 @@ impl Arguments {
             Program::Simulator(arguments) => services::simulator(&arguments).await,
             #[cfg(feature = "development")]
             Program::Dev(dev) => dev::run(dev, self.logging.log.as_deref(), termination::on_signal()?).await,
-            Program::Ctl(ctl) => ctl::run(ctl).await,
+            Program::StorageServer(arguments) => server::run(arguments).await, Program::Ctl(ctl) => ctl::run(ctl).await,
             Program::HandOver(replica) => services::hand_over(&replica).await,
             Program::Certificates(arguments) => cluster_certificates::run(&arguments).await,
             #[cfg(feature = "development")]

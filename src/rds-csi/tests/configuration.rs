@@ -12,6 +12,7 @@ use controller::ControllerConfig;
 use node::NodeConfig;
 use schemars::{JsonSchema, schema_for};
 use serde_json::Value;
+use storage_server::ServerConfig;
 
 const INTRODUCTION: &str = "\
 # Configuration
@@ -147,9 +148,10 @@ fn reference() -> String {
     let controller = "rds-csi controller --config FILE";
     let node = "rds-csi node --config FILE";
     format!(
-        "{INTRODUCTION}{}{}",
+        "{INTRODUCTION}{}{}{}",
         Reference::of::<ControllerConfig>("Controller", controller),
         Reference::of::<NodeConfig>("Node plugin", node),
+        Reference::of::<ServerConfig>("Linux server", "/etc/rds-csi/storage-server.toml"),
     )
 }
 

@@ -106,6 +106,7 @@ fn subject(command: &Command) -> Subject {
         Command::SetClusterVersion { .. }
         | Command::RaiseClusterVersion { .. }
         | Command::Restore { .. }
+        | Command::SetApplianceCuts { .. }
         | Command::RaiseEpoch { .. } => Subject::Ledger,
         Command::CreateVolume { id: volume, .. }
         | Command::SlotWasFree { volume, .. }
@@ -123,6 +124,9 @@ fn subject(command: &Command) -> Subject {
         | Command::PermitConnect { volume, .. }
         | Command::ReportDisconnected { volume, .. }
         | Command::Reap { volume, .. }
+        | Command::Cut { volume, .. }
+        | Command::CutConfirmed { volume, .. }
+        | Command::CutFailed { volume, .. }
         | Command::NodeIsOff { volume: Some(volume), .. } => Subject::Volume(volume.clone()),
         Command::AdoptVolume { volume, .. } => Subject::Volume(volume.id.clone()),
         Command::RegisterNode { node, .. }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::AttachmentMode;
+use crate::cut::CutReason;
 use crate::ids::{BootId, ByteSize, NodeId, Nqn, VolumeId, VolumeName};
 use crate::migration::{MigrationId, ReapDecision};
 use crate::observed::{Observed, OffProof};
@@ -14,7 +15,11 @@ use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeP
 /// - 2: restore, raised epochs, imported volumes.
 /// - 3: stricter admission of a second node, memory of replaced boots, creations that a later request corrects, and short
 ///   slots on the appliance.
-pub const CLUSTER_VERSION: u32 = 3;
+/// - 4: appliances that cut attachments.
+pub const CLUSTER_VERSION: u32 = 4;
+
+/// From this cluster version on, the state has the cuts.
+pub(crate) const CUT_VERSION: u32 = 4;
 
 /// From this cluster version on, `apply` uses the stricter rules. Older entries keep their old meaning, so that replicas
 /// of both versions compute the same state from the same log.
@@ -140,6 +145,14 @@ pub enum Command {
     /// Two machines report under one node name: `boot` runs while the recorded boot does, so neither proves that the other
     /// one has ended.
     RunsBeside { node: NodeId, boot: BootId },
+    /// Records whether the appliance has one export for each attachment.
+    SetApplianceCuts { enabled: bool },
+    /// Records the intent to cut an attachment whose node may still be connected.
+    Cut { volume: VolumeId, node: NodeId, generation: Generation, reason: CutReason },
+    /// The attachment's export is gone, and no write through it is in flight.
+    CutConfirmed { volume: VolumeId, node: NodeId, generation: Generation },
+    /// The appliance did not confirm the cut; it will be retried.
+    CutFailed { volume: VolumeId, node: NodeId, generation: Generation, problem: Problem },
 }
 
 impl Command {
@@ -169,6 +182,10 @@ impl Command {
             | Self::NodeIsOff { .. } => 1,
             Self::Restore { .. } | Self::RaiseEpoch { .. } | Self::AdoptVolume { .. } => 2,
             Self::RunsBeside { .. } => 3,
+            Self::SetApplianceCuts { .. }
+            | Self::Cut { .. }
+            | Self::CutConfirmed { .. }
+            | Self::CutFailed { .. } => CUT_VERSION,
         }
     }
 }

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use uuid::Uuid;
 
+use crate::volume::Generation;
+
 /// Longest volume id and CSI volume name, in bytes (CSI 1.12, "Size Limits").
 pub const MAX_VOLUME_ID_BYTES: usize = 128;
 /// Longest node id, in bytes: a Kubernetes node name is a DNS subdomain.
@@ -20,6 +22,9 @@ pub const MAX_PATH_BYTES: usize = 255;
 
 /// Longest slot that every release of RouterOS accepts, in bytes: some refuse or truncate longer ones.
 pub const MAX_SLOT_BYTES: usize = 32;
+
+/// Precedes the generation in the NQN of an attachment.
+const ATTACHMENT_MARK: &str = "attachment-";
 
 /// Namespace of the version 5 UUIDs for volume names other than `pvc-<uuid>`.
 const VOLUME_NAMESPACE: Uuid = Uuid::from_u128(0x6f1d_3c52_8d0e_5b1b_9a35_1c0a_52d5_7c11);
@@ -229,10 +234,27 @@ impl Nqn {
         format!("{prefix}:{volume}")
     }
 
+    /// The NQN of an attachment's own subsystem. It is never used again, so a node that was cut off and keeps reconnecting
+    /// cannot reach a later attachment with its old writes.
+    pub fn of_attachment(prefix: &Nqn, volume: &VolumeId, generation: Generation) -> Result<Self, IdError> {
+        Self::parse(&format!("{prefix}:{ATTACHMENT_MARK}{generation}:{volume}"))
+    }
+
     /// The volume of the subsystem `nqn`: `None` for another prefix, an error if the rest is not a volume ID.
     pub fn volume_of(prefix: &Nqn, nqn: &str) -> Option<Result<VolumeId, IdError>> {
-        nqn.strip_prefix(prefix.as_str())?.strip_prefix(':').map(VolumeId::parse)
+        let rest = nqn.strip_prefix(prefix.as_str())?.strip_prefix(':')?;
+        let after_attachment = rest.split_once(':').filter(|(first, _)| generation_in(first).is_some());
+        Some(VolumeId::parse(after_attachment.map_or(rest, |(_, volume)| volume)))
     }
+
+    /// The generation of the attachment whose own subsystem `nqn` is.
+    pub fn attachment_of(nqn: &str) -> Option<Generation> {
+        generation_in(nqn.rsplit(':').nth(1)?)
+    }
+}
+
+fn generation_in(part: &str) -> Option<Generation> {
+    part.strip_prefix(ATTACHMENT_MARK)?.parse().ok().map(Generation)
 }
 
 /// A volume's size in bytes: positive, a multiple of [`ByteSize::GRANULE`].

@@ -26,6 +26,14 @@ impl State {
                 self.deadlines
             ));
         }
+        for (id, nodes) in &self.cuts.pending {
+            for node in nodes.keys() {
+                let attachment = self.volumes.get(id).and_then(|volume| volume.attachments.get(node));
+                if attachment.is_none_or(|attachment| attachment.phase != AttachmentPhase::Revoking) {
+                    found.push(format!("volume {id}: a cut of node {node} without a revoked attachment"));
+                }
+            }
+        }
         let numbers: Vec<u64> = self.records_after(0).map(|(_, record)| record.number).collect();
         let in_order = numbers.windows(2).all(|pair| pair[0] < pair[1]);
         if !in_order || numbers.last().is_some_and(|last| *last > self.last_record) {
@@ -64,7 +72,7 @@ impl State {
             let leaving = attachment.phase == AttachmentPhase::Revoking;
             let reaped = leaving && attachments.len() == 2;
             require(
-                reaped || !volume.force_detached.contains(node),
+                reaped || self.is_being_cut(&volume.id, node) || !volume.force_detached.contains(node),
                 "the last attachment, or one that is not revoked, is force-detached",
             );
         }

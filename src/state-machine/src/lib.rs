@@ -9,7 +9,9 @@ mod access;
 mod apply;
 mod command;
 mod conflict;
+mod cut;
 mod history;
+mod host_key;
 mod ids;
 mod invariants;
 mod migration;
@@ -27,7 +29,9 @@ mod volume;
 pub use access::{AccessMode, AccessType, AttachmentMode, FsType};
 pub use command::{CLUSTER_VERSION, Command, Entry};
 pub use conflict::{Conflict, ReplacedBoot};
+pub use cut::CutReason;
 pub use history::{BY_UNPUBLISH, Fact, HISTORY_KEPT, PROVEN_OFF, Record};
+pub use host_key::HostKey;
 pub use ids::{
     AppliancePath, BootId, ByteSize, HostAddress, IdError, MAX_NODE_ID_BYTES, MAX_NQN_BYTES, MAX_PATH_BYTES,
     MAX_SLOT_BYTES, MAX_VOLUME_ID_BYTES, NodeId, Nqn, Slot, VolumeId, VolumeName,

@@ -40,6 +40,15 @@ pub enum StepKind {
         /// The host NQNs of all nodes with an attachment.
         hosts: BTreeSet<Nqn>,
     },
+    /// Create the attachment's own export, open only to this host.
+    Attach {
+        node: NodeId,
+        host: Nqn,
+    },
+    /// Remove the attachment's own export.
+    Cut {
+        node: NodeId,
+    },
 }
 
 /// All pending steps, in the order of volume IDs; at most one per volume or attachment.
@@ -73,15 +82,22 @@ fn steps_of(state: &State, volume: &Volume, has_short_slots: bool) -> Vec<Step> 
     let mut steps: Vec<Step> =
         operation.into_iter().map(|kind| step(volume.generation, &volume.problem, kind)).collect();
     for (node, attachment) in &volume.attachments {
-        match attachment.phase {
+        let kind = match attachment.phase {
+            AttachmentPhase::Granting if state.appliance_cuts() => {
+                let Some(known) = state.nodes().get(node) else { continue };
+                StepKind::Attach { node: node.clone(), host: known.host_nqn.clone() }
+            }
             AttachmentPhase::Granting => {
                 let nodes = volume.attachments.keys().filter_map(|node| state.nodes().get(node));
                 let hosts = nodes.map(|node| node.host_nqn.clone()).collect();
-                let kind = StepKind::ConfirmExport { node: node.clone(), hosts };
-                steps.push(step(attachment.generation, &attachment.problem, kind));
+                StepKind::ConfirmExport { node: node.clone(), hosts }
             }
-            AttachmentPhase::Granted | AttachmentPhase::Revoking => {}
-        }
+            AttachmentPhase::Revoking if state.is_being_cut(&volume.id, node) => {
+                StepKind::Cut { node: node.clone() }
+            }
+            AttachmentPhase::Granted | AttachmentPhase::Revoking => continue,
+        };
+        steps.push(step(attachment.generation, &attachment.problem, kind));
     }
     steps
 }

@@ -22,7 +22,8 @@ pub enum Response {
     Attached {
         generation: Generation,
     },
-    /// The attachments of these nodes are `Revoking`, and count until the nodes are proven to be disconnected.
+    /// The attachments of these nodes are `Revoking`, and count until the nodes are proven to be disconnected. A publish
+    /// with this response has to be repeated once they are free.
     Revoking {
         nodes: Vec<NodeId>,
     },
@@ -124,6 +125,15 @@ pub enum Refusal {
          name is off, run `rds-csi ctl detach {volume} {node} --node-is-off --every-machine`"
     )]
     OnOtherMachine { volume: VolumeId, node: NodeId },
+    #[error(
+        "the ledger has volume {volume} on another kind of appliance; correct appliance.kind, or install the driver with \
+         an empty ledger"
+    )]
+    OtherAppliance { volume: VolumeId },
+    #[error(
+        "this appliance cannot cut off a single node; power the node off, and confirm that with --node-is-off"
+    )]
+    CannotCut,
 }
 
 fn two_machines(node: &NodeId, boots: &[BootId]) -> String {

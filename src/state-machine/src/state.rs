@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::VERSION_3_RULES;
 use crate::conflict::Machines;
+use crate::cut::Cuts;
 use crate::ids::{BootId, NodeId, Nqn, VolumeId};
 use crate::migration::{ENDED_MIGRATIONS_KEPT, EndedMigration, MigrationId, MigrationOutcome};
 use crate::volume::{Connection, Generation, LedgerTime, Problem, ProblemKind, Volume, VolumePhase};
@@ -60,6 +61,7 @@ pub struct State {
     pub(crate) last_record: u64,
     pub(crate) migrations_ended: [u64; 3],
     pub(crate) machines: Machines,
+    pub(crate) cuts: Cuts,
 }
 
 impl Default for State {
@@ -77,6 +79,7 @@ impl Default for State {
             last_record: 0,
             migrations_ended: [0; 3],
             machines: Machines::default(),
+            cuts: Cuts::default(),
         }
     }
 }
@@ -110,18 +113,18 @@ impl State {
         let node =
             |(id, n): (&NodeId, &Node)| Self { nodes: [(id.clone(), n.clone())].into(), ..bare.clone() };
         let volume = |(id, volume): (&VolumeId, &Volume)| {
-            let mut piece =
-                Self { volumes: [(id.clone(), self.with_contested(volume))].into(), ..bare.clone() };
+            let mut piece = Self { volumes: [(id.clone(), self.for_backup(volume))].into(), ..bare.clone() };
             while !fits(&piece) && piece.volumes.values_mut().any(|v| v.history.pop_front().is_some()) {}
             piece
         };
         self.nodes.iter().map(node).chain(self.volumes.iter().map(volume)).collect()
     }
 
-    /// The volume for a ledger that does not know the nodes' earlier boots: an attachment that another machine than the
-    /// present one may have connected is contested.
-    fn with_contested(&self, volume: &Volume) -> Volume {
+    /// The volume for a ledger that knows neither the nodes' earlier boots nor the pending cuts: an attachment that another
+    /// machine than the present one may have connected is contested, and one that is being cut is merely revoked.
+    fn for_backup(&self, volume: &Volume) -> Volume {
         let mut volume = volume.clone();
+        volume.force_detached.retain(|node| !self.is_being_cut(&volume.id, node));
         for (node, attachment) in &mut volume.attachments {
             let boot = self.nodes.get(node).map(|known| &known.boot);
             if attachment.connection == Connection::Permitted

@@ -11,14 +11,16 @@ use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::command::CUT_VERSION;
 use crate::conflict::Machines;
+use crate::cut::Cuts;
 use crate::ids::{NodeId, VolumeId};
 use crate::migration::{EndedMigration, MigrationId};
 use crate::state::{Failure, Node, State};
 use crate::volume::{Generation, LedgerTime, Volume};
 
-/// The fields in their order on disk; `machines` from cluster version 3 on.
-const FIELDS: [&str; 12] = [
+/// The fields in their order on disk; `machines` from cluster version 3 on, `cuts` from 4 on.
+const FIELDS: [&str; 13] = [
     "cluster_version",
     "clock",
     "last_generation",
@@ -31,11 +33,13 @@ const FIELDS: [&str; 12] = [
     "last_record",
     "migrations_ended",
     "machines",
+    "cuts",
 ];
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let fields = if self.has_version_3_rules() { FIELDS.len() } else { FIELDS.len() - 1 };
+        let has_cuts = self.cluster_version >= CUT_VERSION;
+        let fields = FIELDS.len() - usize::from(!self.has_version_3_rules()) - usize::from(!has_cuts);
         let mut state = serializer.serialize_struct("State", fields)?;
         state.serialize_field(FIELDS[0], &self.cluster_version)?;
         state.serialize_field(FIELDS[1], &self.clock)?;
@@ -50,6 +54,9 @@ impl Serialize for State {
         state.serialize_field(FIELDS[10], &self.migrations_ended)?;
         if self.has_version_3_rules() {
             state.serialize_field(FIELDS[11], &self.machines)?;
+        }
+        if has_cuts {
+            state.serialize_field(FIELDS[12], &self.cuts)?;
         }
         state.end()
     }
@@ -88,6 +95,9 @@ impl<'de> Visitor<'de> for Fields {
         if state.has_version_3_rules() {
             state.machines = next(&mut fields, 11)?;
         }
+        if state.cluster_version >= CUT_VERSION {
+            state.cuts = next(&mut fields, 12)?;
+        }
         if planted::is(planted::Bug::SnapshotWithoutTombstones) {
             state.volumes.values_mut().for_each(|volume| volume.force_detached.clear());
         }
@@ -116,6 +126,8 @@ struct NamedFields {
     migrations_ended: [u64; 3],
     #[serde(default)]
     machines: Machines,
+    #[serde(default)]
+    cuts: Cuts,
 }
 
 fn next<'de, A: SeqAccess<'de>, T: Deserialize<'de>>(fields: &mut A, index: usize) -> Result<T, A::Error> {

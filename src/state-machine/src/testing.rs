@@ -56,13 +56,16 @@ impl Ledger {
 
     /// Nodes a to d registered, and the volume `V` of 1 GiB ready.
     pub(crate) fn with_volume() -> Self {
-        let mut ledger = Self::of_new_version();
+        Self::of_new_version().and_volume()
+    }
+
+    pub(crate) fn and_volume(mut self) -> Self {
         for name in ["a", "b", "c", "d"] {
-            assert_eq!(ledger.register(name, "boot-1", 0), Response::Done);
+            assert_eq!(self.register(name, "boot-1", 0), Response::Done);
         }
-        let generation = ledger.create(V, 1).generation();
-        ledger.created(V, generation);
-        ledger
+        let generation = self.create(V, 1).generation();
+        self.created(V, generation);
+        self
     }
 
     pub(crate) fn apply(&mut self, command: Command) -> Response {

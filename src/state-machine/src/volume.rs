@@ -222,7 +222,7 @@ pub struct Attachment {
     /// The time of the node's last report about this attachment, in its present boot.
     #[serde(rename = "heard")]
     pub last_report: Option<NodeMoment>,
-    /// The last failure to confirm the export.
+    /// The last failure to confirm the export or the cut.
     pub problem: Option<Problem>,
     pub since: LedgerTime,
     /// The VM that it was published for, if known.

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use state_machine::{
     AccessMode, AccessType, AppliancePath, AttachmentMode, AttachmentPhase, BootId, ByteSize,
-    CLUSTER_VERSION, Command, Connection, Entry, Fact, FsType, Generation, HostAddress, LedgerTime,
-    MigrationId, MigrationPhase, NodeId, NodeMoment, Nqn, Observed, OffProof, Problem, ProblemKind,
-    ReapDecision, Refusal, Response, State, VmiObservation, VolumeId, VolumeName, VolumeParameters, plan,
+    CLUSTER_VERSION, Command, Connection, CutReason, Entry, Fact, FsType, Generation, HostAddress,
+    LedgerTime, MigrationId, MigrationPhase, NodeId, NodeMoment, Nqn, Observed, OffProof, Problem,
+    ProblemKind, ReapDecision, Refusal, Response, State, VmiObservation, VolumeId, VolumeName,
+    VolumeParameters, plan,
 };
 
 const VOLUMES: [&str; 2] =
@@ -80,6 +81,11 @@ enum Draft {
         volume: Option<usize>,
         back: u64,
     },
+    Cut {
+        volume: usize,
+        node: usize,
+        by_operator: bool,
+    },
     Tick,
     Version {
         version: u32,
@@ -107,6 +113,8 @@ fn drafts() -> impl Strategy<Value = Draft> {
             .prop_map(|(volume, node, boot, age)| Draft::Off { volume, node, boot, age }),
         2 => (volume.clone(), node.clone(), 0..2_u64)
             .prop_map(|(volume, node, back)| Draft::Reap { volume, node, back }),
+        2 => (volume.clone(), node.clone(), any::<bool>())
+            .prop_map(|(volume, node, by_operator)| Draft::Cut { volume, node, by_operator }),
         1 => (node, prop::option::of(volume), 0..4_u64)
             .prop_map(|(node, volume, back)| Draft::NodeOff { node, volume, back }),
         2 => Just(Draft::Tick),
@@ -165,6 +173,10 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
         .unwrap_or_default();
     let moment =
         |index, age: u64| NodeMoment { boot: boot(index), since_boot_ns: moment_ns.saturating_sub(age * 7) };
+    let generation_of = |v: usize, n: usize| {
+        let attachment = state.volume(&volume(v)).and_then(|v| v.attachments.get(&node(n)));
+        attachment.map_or(newest, |a| a.generation)
+    };
     match draft {
         Draft::Create { volume: v, gibibytes } => Command::CreateVolume {
             id: volume(v),
@@ -196,8 +208,7 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
             max_volumes,
         },
         Draft::Permit { volume: v, node: n, boot: b, age } => {
-            let attachment = state.volume(&volume(v)).and_then(|v| v.attachments.get(&node(n)));
-            let generation = attachment.map_or(newest, |a| a.generation);
+            let generation = generation_of(v, n);
             Command::PermitConnect { volume: volume(v), node: node(n), generation, moment: moment(b, age) }
         }
         Draft::Off { volume: v, node: n, boot: b, age } => {
@@ -219,6 +230,14 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
             let message_count =
                 state.nodes().get(&node(n)).map_or(0, |node| node.message_count).saturating_sub(back);
             Command::NodeIsOff { node: node(n), volume: v.map(volume), up_to, message_count, proof }
+        }
+        Draft::Cut { volume: v, node: n, by_operator } => {
+            let reason = if by_operator {
+                CutReason::Operator { name: "ann".to_owned() }
+            } else {
+                CutReason::NoAnswer
+            };
+            Command::Cut { volume: volume(v), node: node(n), generation: generation_of(v, n), reason }
         }
         Draft::Tick => Command::Tick,
         Draft::Version { version } => Command::SetClusterVersion { version },
@@ -247,10 +266,14 @@ fn settle(state: &State, pick: usize, how: usize) -> Command {
     let (volume, generation) = (step.volume, step.generation);
     let problem = Problem { kind: ProblemKind::Unavailable, message: "drawn".to_owned() };
     match (step.kind, how) {
-        (StepKind::ConfirmExport { node, .. }, 0) => {
+        (StepKind::ConfirmExport { node, .. } | StepKind::Attach { node, .. }, 0) => {
             Command::GrantFailed { volume, node, generation, problem }
         }
-        (StepKind::ConfirmExport { node, .. }, _) => Command::ExportConfirmed { volume, node, generation },
+        (StepKind::ConfirmExport { node, .. } | StepKind::Attach { node, .. }, _) => {
+            Command::ExportConfirmed { volume, node, generation }
+        }
+        (StepKind::Cut { node }, 0) => Command::CutFailed { volume, node, generation, problem },
+        (StepKind::Cut { node }, _) => Command::CutConfirmed { volume, node, generation },
         (_, 0) => Command::OperationFailed { volume, generation, problem },
         (StepKind::InspectSlot | StepKind::Create | StepKind::Expand { .. }, 1) => {
             Command::OperationAbandoned { volume, generation, problem }
@@ -268,6 +291,7 @@ fn late(volume: VolumeId, node: NodeId, generation: Generation, what: usize) -> 
         1 => Command::VolumeCreated { volume, generation },
         2 => Command::VolumeExpanded { volume, generation },
         3 => Command::VolumeDeleted { volume, generation },
+        4 => Command::CutConfirmed { volume, node, generation },
         _ => Command::ExportConfirmed { volume, node, generation },
     }
 }
@@ -320,7 +344,9 @@ fn check_step(
         let moved = matches!(command, Command::Publish { volume, .. } if *volume == key.0)
             && held.connection == Connection::Disconnected
             && before.cluster_version() >= 3;
-        let allowed = allowed || moved;
+        let was_cut = matches!(command, Command::CutConfirmed { generation, .. } if *generation == old[key])
+            && before.is_being_cut(&key.0, &key.1);
+        let allowed = if before.appliance_cuts() { was_cut } else { allowed || moved };
         assert!(allowed, "{command:?} detached {key:?}");
         if let Command::NodeIsOff { node, up_to, message_count, .. } = command {
             let counted = before.nodes()[node].message_count;
@@ -400,16 +426,26 @@ fn encoded(state: &State) -> Vec<u8> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 800, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_invariant_after_every_command(drafts in prop::collection::vec((drafts(), 0..20_000_u64), 1..120)) {
+    fn every_invariant_after_every_command(
+        drafts in prop::collection::vec((drafts(), 0..20_000_u64), 1..120),
+        appliance_cuts in any::<bool>(),
+    ) {
         let mut state = State::default();
         let (mut log, mut now, mut newest) = (Vec::new(), 0, Generation::default());
         for name in 0..NODES.len() {
             let draft = Draft::Register { node: name, boot: 0, max_volumes: 0 };
             log.push(Entry { at: LedgerTime(0), command: resolve(draft, &state, 0) });
             state.apply(log[name].clone());
+        }
+        if appliance_cuts {
+            for command in [Command::SetClusterVersion { version: CLUSTER_VERSION }, Command::SetApplianceCuts { enabled: true }] {
+                let entry = Entry { at: LedgerTime(0), command };
+                prop_assert_eq!(state.apply(entry.clone()), Response::Done);
+                log.push(entry);
+            }
         }
         for (step, (draft, passed_ms)) in drafts.into_iter().enumerate() {
             now += passed_ms;

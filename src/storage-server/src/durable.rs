@@ -1,60 +1,106 @@
-//! Changes of files that a power cut either undoes or leaves whole.
+//! Changes of files that a power cut either undoes or leaves whole. Only root may read the files.
 //!
 //! A call that is repeated syncs again, even if nothing is left to change: the first one may have been killed in between.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use tempfile::NamedTempFile;
 
-/// Makes changes of the names beside `path` durable.
+/// Adds the path to an error.
+pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+/// `None` if the file does not exist.
+pub(crate) fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// The names in a directory, sorted; none if it does not exist.
+pub(crate) fn names(directory: &Path) -> io::Result<Vec<String>> {
+    let entries = if_there(fs::read_dir(directory)).map_err(at(directory))?.into_iter().flatten();
+    let names = entries.map(|entry| entry.map(|entry| entry.file_name().to_string_lossy().into_owned()));
+    let mut names = names.collect::<io::Result<Vec<_>>>().map_err(at(directory))?;
+    names.sort();
+    Ok(names)
+}
+
+/// Makes changes of the names in a directory durable, if it exists.
+pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
+    if_there(File::open(path).and_then(|directory| directory.sync_all())).map(drop).map_err(at(path))
+}
+
 fn sync_parent(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    path.parent().map_or(Ok(()), sync_directory)
 }
 
 /// Creates a directory and its parents below `root`, if they do not exist.
 pub(crate) fn create_directory(root: &Path, path: &Path) -> io::Result<()> {
-    fs::create_dir_all(path)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at(path))?;
     path.ancestors().take_while(|ancestor| *ancestor != root).try_for_each(sync_parent)
 }
 
 /// Replaces `path` by a file with this content.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut file = NamedTempFile::new_in(directory)?;
-    file.write_all(content)?;
-    file.as_file().sync_all()?;
-    file.persist(path)?;
+    let write = || {
+        let mut file = NamedTempFile::new_in(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
+        file.write_all(content)?;
+        file.as_file().sync_all()?;
+        Ok(file.persist(path)?)
+    };
+    write().map_err(at(path))?;
     sync_parent(path)
+}
+
+/// Overwrites a file of less than a sector with as many bytes. Unlike [`replace`], this works on a full file system.
+pub(crate) fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).open(path).map_err(at(path))?;
+    file.write_all(content).and_then(|()| file.sync_data()).map_err(at(path))
 }
 
 /// Creates a sparse file. Fails if it exists.
 pub(crate) fn create_sparse(path: &Path, size_bytes: u64) -> io::Result<()> {
-    let file = OpenOptions::new().write(true).create_new(true).open(path)?;
-    let sized = file.set_len(size_bytes).and_then(|()| file.sync_all());
-    if let Err(error) = sized {
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map_err(at(path))?;
+    // Without it, btrfs needs new space for each overwrite. Other file systems do not have the flag.
+    let _ = add_flag(&file, IFlags::NOCOW);
+    if let Err(error) = file.set_len(size_bytes).and_then(|()| file.sync_all()) {
         // This call created it, and nothing knows it yet.
         let _ = fs::remove_file(path);
-        return Err(error);
+        return Err(at(path)(error));
     }
     sync_parent(path)
 }
 
+/// Makes each write to the file durable before it completes, as `chattr +S` does.
+///
+/// A host that reconnects after a power cut of this machine repeats its open flush, but not the completed writes before it.
+/// With any cache here, that flush would succeed although the writes are lost.
+pub(crate) fn write_through(path: &Path) -> io::Result<()> {
+    File::open(path).and_then(|file| add_flag(&file, IFlags::SYNC)).map_err(at(path))
+}
+
+fn add_flag(file: &File, flag: IFlags) -> io::Result<()> {
+    let flags = ioctl_getflags(file)?;
+    if !flags.contains(flag) {
+        ioctl_setflags(file, flags | flag)?;
+    }
+    Ok(())
+}
+
 pub(crate) fn grow(path: &Path, size_bytes: u64) -> io::Result<()> {
-    let file = OpenOptions::new().write(true).open(path)?;
-    file.set_len(size_bytes)?;
-    file.sync_all()
+    let file = OpenOptions::new().write(true).open(path).map_err(at(path))?;
+    file.set_len(size_bytes).and_then(|()| file.sync_all()).map_err(at(path))
 }
 
 /// Removes a file, if it exists.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path).and_then(|()| sync_parent(path)) {
-        // The directory may be missing, too.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => match sync_parent(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            synced => synced,
-        },
-        removed => removed,
-    }
+    if_there(fs::remove_file(path)).map_err(at(path))?;
+    sync_parent(path)
 }

@@ -1,19 +1,25 @@
 //! A Linux machine as the storage appliance: each volume is a sparse file, exported through the kernel's NVMe/TCP target.
 //!
-//! Controllers start this program through SSH, and speak with it over its standard streams ([`serve`]). So there may be several
+//! Controllers start this program through SSH, and send it requests over its standard streams ([`serve`]). So there may be several
 //! processes at once, also of deposed leaders. Each change compares its fence number, stores it and is made under one lock: a
 //! deposed leader's change is refused, whenever it arrives.
 //!
-//! - `pool`: the volumes, their records, the lock and the fence number
-//! - `durable`: files that a power cut leaves whole
-//! - `nvmet`: exports
+//! - `pool`: the lock and the fence; volumes, exports and keys
+//! - `records`, `durable`: the pool's files, which a power cut leaves whole
+//! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored
+//! - `check`: what the machine lacks
 //! - `service`: the protocol
 
+mod check;
+mod config;
 mod durable;
+mod firewall;
 mod nvmet;
 mod pool;
+mod records;
 mod service;
 
-pub use nvmet::Nvmet;
-pub use pool::{Change, Pool, PoolSettings};
+pub use check::{Finding, Verdict, check};
+pub use config::ServerConfig;
+pub use pool::{Change, Pool, Restored};
 pub use service::serve;

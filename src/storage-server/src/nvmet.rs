@@ -1,224 +1,278 @@
-//! Exports of volumes through Linux's NVMe/TCP target, nvmet, whose configuration is a directory tree: configfs.
+//! Linux's NVMe/TCP target, nvmet, whose configuration is a directory tree: configfs. The tree is empty after a reboot.
 //!
-//! Each volume has its own subsystem, open only to the hosts that the controllers name. Subsystems of other programs are never
-//! changed: ours have the model [`MODEL`].
-//!
-//! The tree is empty after a reboot. Everything slow is done before the first subsystem is linked to its port: hosts that
-//! reconnect give up for good if the port refuses them.
+//! Subsystems of other programs are never changed: ours have the model [`MODEL`].
 
-use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, Permissions};
 use std::io;
-use std::net::IpAddr;
-use std::os::unix::fs::symlink;
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use state_machine::Nqn;
+use state_machine::{HostKey, Nqn};
 use uuid::Uuid;
 
+use crate::config::ServerConfig;
+use crate::durable::{self, at, if_there, names};
+use crate::firewall;
+
+const CONFIGFS: &str = "/sys/kernel/config/nvmet";
+const TCP_MODULE: &str = "/sys/module/nvmet_tcp";
 /// The model of this program's subsystems.
 const MODEL: &str = "rds-csi";
-/// The namespace ID of every export.
-const NAMESPACE: &str = "1";
+/// The only namespace of a subsystem.
+const NAMESPACE: &str = "namespaces/1";
 /// Maximum length of a subsystem's serial number, in bytes.
 const MAX_SERIAL_BYTES: usize = 20;
-/// The type of configfs in `statfs(2)`.
-const CONFIGFS_MAGIC: i64 = 0x6265_6570;
-
-/// An export as it should be.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Export<'a> {
-    pub(crate) nqn: &'a Nqn,
-    pub(crate) port: u16,
-    pub(crate) file: &'a Path,
-    pub(crate) hosts: &'a BTreeSet<Nqn>,
-}
+/// The attribute of a host with its key. Kernels without authentication do not have it.
+const KEY: &str = "dhchap_key";
 
 /// The kernel's target, or a plain directory in its place: then nothing is exported, and a reader of the directory knows what
 /// would be.
 #[derive(Debug)]
-pub struct Nvmet {
+pub(crate) struct Nvmet {
     configfs: PathBuf,
-    listen: IpAddr,
-    is_plain_directory: bool,
+    listen: SocketAddr,
+    is_simulated: bool,
+}
+
+/// An error that a retry does not resolve.
+pub(crate) fn conflict(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::AlreadyExists, reason)
 }
 
 impl Nvmet {
-    /// `configfs` is `/sys/kernel/config/nvmet` for the kernel's target.
-    pub fn new(configfs: PathBuf, listen: IpAddr) -> io::Result<Self> {
-        let found = rustix::fs::statfs(&configfs).map_err(|error| {
-            let reason =
-                format!("{}: {error}; load the module nvmet-tcp, and mount configfs", configfs.display());
-            io::Error::new(error.kind(), reason)
-        })?;
-        Ok(Self { configfs, listen, is_plain_directory: found.f_type != CONFIGFS_MAGIC })
-    }
-
-    /// Exports a volume, or changes only its hosts if it is exported. Hosts that are connected stay so.
-    pub(crate) fn export(&self, export: Export<'_>) -> io::Result<()> {
-        if self.is_offered(export.nqn, export.port) {
-            return self.set_hosts(export);
+    pub(crate) fn open(config: &ServerConfig) -> io::Result<Self> {
+        let (configfs, listen) = (config.simulated_nvmet.clone(), config.listen);
+        let is_simulated = configfs.is_some();
+        if !is_simulated && !Path::new(TCP_MODULE).exists() {
+            return Err(io::Error::other(
+                "the kernel module nvmet-tcp is not loaded; run `modprobe nvmet-tcp`",
+            ));
         }
-        self.make(export)?;
-        self.offer(export)
+        if !is_simulated && !Path::new(CONFIGFS).exists() {
+            return Err(io::Error::other(format!("{CONFIGFS} does not exist; mount configfs")));
+        }
+        Ok(Self { configfs: configfs.unwrap_or_else(|| CONFIGFS.into()), listen, is_simulated })
     }
 
     /// Whether hosts can connect. The link is created last, and cannot exist without the subsystem.
-    pub(crate) fn is_offered(&self, nqn: &Nqn, port: u16) -> bool {
-        self.port(port).join("subsystems").join(nqn.as_str()).is_symlink()
+    pub(crate) fn is_offered(&self, nqn: &Nqn) -> bool {
+        self.link(nqn).is_symlink()
     }
 
-    /// Fails if another program has a subsystem with this name.
-    pub(crate) fn check_owner(&self, nqn: &Nqn) -> io::Result<()> {
+    /// Whether another program has a subsystem with this name. An empty one is what a crash leaves of ours before it is marked.
+    pub(crate) fn is_foreign(&self, nqn: &Nqn) -> io::Result<bool> {
         let subsystem = self.subsystem(nqn);
-        if subsystem.exists() && !is_ours(&subsystem)? {
-            let reason = format!("the subsystem {nqn} belongs to another program");
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
+        let is_marked = read(&subsystem.join("attr_model"))? == MODEL;
+        let has = |group| names(&subsystem.join(group)).map(|names| !names.is_empty());
+        Ok(!is_marked && (has("namespaces")? || has("allowed_hosts")?))
+    }
+
+    pub(crate) fn check_owner(&self, nqn: &Nqn) -> io::Result<()> {
+        if self.is_foreign(nqn)? {
+            return Err(conflict(format!("the subsystem {nqn} belongs to another program")));
         }
         Ok(())
     }
 
-    /// Creates a subsystem with its namespace and hosts, without a port.
-    pub(crate) fn make(&self, export: Export<'_>) -> io::Result<()> {
-        self.check_owner(export.nqn)?;
-        self.withdraw(export.nqn)?;
-        let subsystem = self.subsystem(export.nqn);
-        fs::create_dir_all(&subsystem)?;
+    /// Creates a subsystem for one existing host, without a port.
+    pub(crate) fn make(&self, nqn: &Nqn, file: &Path, host: &Nqn) -> io::Result<()> {
+        self.withdraw(nqn)?;
+        if !self.is_simulated {
+            durable::write_through(file)?;
+        }
+        let subsystem = self.subsystem(nqn);
+        create_group(&subsystem)?;
         // First, as it marks the subsystem as ours.
         write(&subsystem.join("attr_model"), MODEL)?;
         // Hosts expect the same ones when they reconnect after a reboot of this machine.
-        let uuid = Uuid::new_v5(&Uuid::NAMESPACE_OID, export.nqn.as_str().as_bytes());
+        let uuid = Uuid::new_v5(&Uuid::NAMESPACE_OID, nqn.as_str().as_bytes());
         let serial: String = uuid.simple().to_string().chars().take(MAX_SERIAL_BYTES).collect();
         write(&subsystem.join("attr_serial"), &serial)?;
         write(&subsystem.join("attr_allow_any_host"), "0")?;
-        let namespace = subsystem.join("namespaces").join(NAMESPACE);
-        fs::create_dir_all(&namespace)?;
-        write(&namespace.join("device_path"), &export.file.display().to_string())?;
+        let namespace = subsystem.join(NAMESPACE);
+        create_group(&namespace)?;
+        write(&namespace.join("device_path"), &file.display().to_string())?;
         write(&namespace.join("device_uuid"), &uuid.to_string())?;
-        write(&namespace.join("buffered_io"), "1")?;
         write(&namespace.join("enable"), "1")?;
-        self.set_hosts(export)
+        let allowed = subsystem.join("allowed_hosts");
+        create_group(&allowed)?;
+        symlink(self.host(host), allowed.join(host.as_str())).map_err(at(&allowed))
     }
 
-    /// Adds a subsystem to its port, so that hosts can connect.
-    pub(crate) fn offer(&self, export: Export<'_>) -> io::Result<()> {
-        let port = self.port(export.port);
-        let subsystems = port.join("subsystems");
-        if names(&subsystems)?.is_empty() {
-            fs::create_dir_all(&port)?;
-            for (name, value) in self.port_settings(export.port) {
-                write(&port.join(name), &value)?;
-            }
-            fs::create_dir_all(&subsystems)?;
-        } else if !self.has_expected_settings(export.port) {
-            // The kernel does not change a port in use.
-            return Err(io::Error::other(format!("{} is in use with other settings", port.display())));
-        }
-        symlink(self.subsystem(export.nqn), subsystems.join(export.nqn.as_str()))
+    /// Adds a subsystem to the port, so that its host can connect.
+    pub(crate) fn offer(&self, nqn: &Nqn) -> io::Result<()> {
+        self.check_port_settings()?;
+        symlink(self.subsystem(nqn), self.link(nqn)).map_err(|error| self.cannot_listen(&error))
     }
 
-    /// Makes the kernel read the size of a volume's file again, and tell the hosts.
+    /// Makes the kernel read the size of a volume's file again, and notify the host.
     pub(crate) fn announce_size(&self, nqn: &Nqn) -> io::Result<()> {
-        write(&self.subsystem(nqn).join("namespaces").join(NAMESPACE).join("revalidate_size"), "1")
+        write(&self.subsystem(nqn).join(NAMESPACE).join("revalidate_size"), "1")
     }
 
-    /// Ends an export, if it exists and is ours. When this returns, no write of any host is in flight.
+    /// Ends an export, if it exists. When this returns, no write through it is in flight.
     ///
-    /// The links go first, which disconnects the hosts. In the opposite order, a frozen host would delay the namespace's end
+    /// The links go first, which disconnects the host. In the opposite order, a frozen host would delay the namespace's end
     /// until its keep-alive timeout.
     pub(crate) fn withdraw(&self, nqn: &Nqn) -> io::Result<()> {
         let subsystem = self.subsystem(nqn);
-        if !subsystem.exists() || !is_ours(&subsystem)? {
+        if !subsystem.try_exists()? {
             return Ok(());
         }
+        self.check_owner(nqn)?;
         let ports = self.configfs.join("ports");
         for port in names(&ports)? {
-            ignore_missing(fs::remove_file(ports.join(port).join("subsystems").join(nqn.as_str())))?;
+            unlink(&ports.join(port).join("subsystems").join(nqn.as_str()))?;
         }
-        let namespace = subsystem.join("namespaces").join(NAMESPACE);
-        if namespace.exists() {
+        let namespace = subsystem.join(NAMESPACE);
+        if namespace.try_exists()? {
             write(&namespace.join("enable"), "0")?;
             self.remove_group(&namespace)?;
         }
-        self.set_host_links(&subsystem, &BTreeSet::new())?;
+        let allowed = subsystem.join("allowed_hosts");
+        names(&allowed)?.into_iter().try_for_each(|host| unlink(&allowed.join(host)))?;
         self.remove_group(&subsystem)
     }
 
-    fn set_hosts(&self, export: Export<'_>) -> io::Result<()> {
-        self.set_host_links(&self.subsystem(export.nqn), export.hosts)
+    /// Whether the kernel has DH-HMAC-CHAP. Only a host's attributes show that.
+    pub(crate) fn can_authenticate(&self) -> io::Result<bool> {
+        let probe = self.configfs.join(format!("hosts/{MODEL}-probe-{}", std::process::id()));
+        create_group(&probe)?;
+        let has_attribute = probe.join(KEY).try_exists();
+        self.remove_group(&probe)?;
+        Ok(self.is_simulated || has_attribute?)
     }
 
-    fn set_host_links(&self, subsystem: &Path, hosts: &BTreeSet<Nqn>) -> io::Result<()> {
-        let allowed = subsystem.join("allowed_hosts");
-        for name in names(&allowed)? {
-            if !hosts.iter().any(|host| host.as_str() == name) {
-                fs::remove_file(allowed.join(name))?;
-            }
-        }
-        for host in hosts.iter().filter(|host| !allowed.join(host.as_str()).is_symlink()) {
-            let target = self.configfs.join("hosts").join(host.as_str());
-            fs::create_dir_all(&target)?;
-            fs::create_dir_all(&allowed)?;
-            symlink(target, allowed.join(host.as_str()))?;
+    pub(crate) fn has_host(&self, host: &Nqn) -> bool {
+        self.host(host).exists()
+    }
+
+    /// Creates a host if it is missing, and sets its key. The kernel removes a key only with its host.
+    pub(crate) fn set_host(&self, host: &Nqn, key: Option<&HostKey>) -> io::Result<()> {
+        let path = self.host(host);
+        create_group(&path)?;
+        let Some(key) = key else { return Ok(()) };
+        // The kernel lets every user read the key.
+        fs::set_permissions(&path, Permissions::from_mode(0o700)).map_err(at(&path))?;
+        if read(&path.join(KEY))? != key.secret() {
+            write(&path.join(KEY), key.secret())?;
         }
         Ok(())
+    }
+
+    /// Fails while a subsystem allows the host.
+    pub(crate) fn remove_host(&self, host: &Nqn) -> io::Result<()> {
+        self.remove_group(&self.host(host))
+    }
+
+    pub(crate) fn has_port(&self) -> bool {
+        self.port().exists()
+    }
+
+    /// Creates the port. The kernel listens only while it has a subsystem.
+    pub(crate) fn make_port(&self) -> io::Result<()> {
+        self.check_port_settings()?;
+        let port = self.port();
+        create_group(&port.join("subsystems"))?;
+        for (name, value) in self.port_settings() {
+            if read(&port.join(name))? != value {
+                write(&port.join(name), &value)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the port, unless another program has subsystems there.
+    pub(crate) fn remove_port(&self) -> io::Result<()> {
+        self.check_port_settings()?;
+        if self.is_listening()? { Ok(()) } else { self.remove_group(&self.port()) }
+    }
+
+    /// Checks that the kernel listens, or could.
+    pub(crate) fn check_port(&self) -> io::Result<()> {
+        self.check_port_settings()?;
+        if !self.is_listening()? {
+            TcpListener::bind(self.listen).map_err(|error| self.cannot_listen(&error))?;
+        }
+        Ok(())
+    }
+
+    /// Runs `work` while no host can begin to connect.
+    pub(crate) fn with_port_blocked<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
+        if self.is_simulated { Ok(work()) } else { firewall::with_port_blocked(self.listen.port(), work) }
+    }
+
+    fn is_listening(&self) -> io::Result<bool> {
+        Ok(!names(&self.port().join("subsystems"))?.is_empty())
+    }
+
+    fn check_port_settings(&self) -> io::Result<()> {
+        for (name, wanted) in self.port_settings() {
+            let path = self.port().join(name);
+            let found = read(&path)?;
+            if !found.is_empty() && found != wanted {
+                return Err(conflict(format!(
+                    "{} is {found}, not {wanted}: the port belongs to another program, or the setting `listen` was changed \
+                     since the last boot",
+                    path.display()
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn port_settings(&self) -> [(&'static str, String); 4] {
+        let family = if self.listen.is_ipv4() { "ipv4" } else { "ipv6" };
+        [
+            ("addr_trtype", "tcp".to_owned()),
+            ("addr_adrfam", family.to_owned()),
+            ("addr_traddr", self.listen.ip().to_string()),
+            ("addr_trsvcid", self.listen.port().to_string()),
+        ]
+    }
+
+    fn cannot_listen(&self, error: &io::Error) -> io::Error {
+        conflict(format!("cannot listen on {} (setting `listen`): {error}", self.listen))
     }
 
     fn subsystem(&self, nqn: &Nqn) -> PathBuf {
         self.configfs.join("subsystems").join(nqn.as_str())
     }
 
+    fn host(&self, host: &Nqn) -> PathBuf {
+        self.configfs.join("hosts").join(host.as_str())
+    }
+
     /// The port's name is the number of the TCP port.
-    fn port(&self, port: u16) -> PathBuf {
-        self.configfs.join("ports").join(port.to_string())
+    fn port(&self) -> PathBuf {
+        self.configfs.join("ports").join(self.listen.port().to_string())
     }
 
-    fn port_settings(&self, port: u16) -> [(&'static str, String); 4] {
-        let family = if self.listen.is_ipv4() { "ipv4" } else { "ipv6" };
-        [
-            ("addr_trtype", "tcp".to_owned()),
-            ("addr_adrfam", family.to_owned()),
-            ("addr_traddr", self.listen.to_string()),
-            ("addr_trsvcid", port.to_string()),
-        ]
+    fn link(&self, nqn: &Nqn) -> PathBuf {
+        self.port().join("subsystems").join(nqn.as_str())
     }
 
-    fn has_expected_settings(&self, port: u16) -> bool {
-        self.port_settings(port).iter().all(|(name, value)| {
-            fs::read_to_string(self.port(port).join(name)).is_ok_and(|text| text.trim() == value)
-        })
-    }
-
-    /// Removes a group. The kernel removes its attributes with it.
+    /// Removes a group, if it exists. The kernel removes its attributes with it.
     fn remove_group(&self, path: &Path) -> io::Result<()> {
-        if self.is_plain_directory { fs::remove_dir_all(path) } else { fs::remove_dir(path) }
+        let removed = if self.is_simulated { fs::remove_dir_all(path) } else { fs::remove_dir(path) };
+        if_there(removed).map(drop).map_err(at(path))
     }
 }
 
-/// Whether this program made a subsystem, or ended before it had marked it.
-fn is_ours(subsystem: &Path) -> io::Result<bool> {
-    let is_marked = fs::read_to_string(subsystem.join("attr_model")).is_ok_and(|model| model.trim() == MODEL);
-    let is_empty = |group| names(&subsystem.join(group)).map(|names| names.is_empty());
-    Ok(is_marked || is_empty("namespaces")? && is_empty("allowed_hosts")?)
+fn create_group(path: &Path) -> io::Result<()> {
+    fs::create_dir_all(path).map_err(at(path))
+}
+
+/// An attribute; empty if it is not set or does not exist.
+fn read(path: &Path) -> io::Result<String> {
+    Ok(if_there(fs::read_to_string(path)).map_err(at(path))?.unwrap_or_default().trim().to_owned())
 }
 
 fn write(path: &Path, value: &str) -> io::Result<()> {
-    fs::write(path, value)
-        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+    fs::write(path, value).map_err(at(path))
 }
 
-/// The names in a directory; none if it does not exist.
-fn names(directory: &Path) -> io::Result<Vec<String>> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
-    };
-    entries.map(|entry| entry.map(|entry| entry.file_name().to_string_lossy().into_owned())).collect()
-}
-
-fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
+fn unlink(path: &Path) -> io::Result<()> {
+    if_there(fs::remove_file(path)).map(drop).map_err(at(path))
 }

@@ -5,15 +5,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use backend::{BackendError, Disk, DiskSpec, FenceNumber, Presence};
-use proto::storage::v1::change_volume_request::Change as ChangeMessage;
+use backend::{
+    BackendError, Disk, DiskSpec, ExportSpec, ExportStatus, FenceNumber, Host, KeyChange, Presence,
+};
+use proto::storage::v1::change_request::Change as ChangeMessage;
 use proto::storage::v1::storage_server_server::{StorageServer, StorageServerServer};
 use proto::storage::v1::{
-    AllowedHosts, ChangeVolumeReply, ChangeVolumeRequest, Fence, GetCapacityReply, GetCapacityRequest,
-    GetFenceRequest, GetVolumeReply, ListUnusedFilesReply, ListUnusedFilesRequest, ListVolumesReply,
-    ListVolumesRequest, Volume, VolumeLocation, VolumeSpec,
+    self, Capabilities, ChangeReply, ChangeRequest, Fence, GetCapabilitiesRequest, GetCapacityReply,
+    GetCapacityRequest, GetFenceRequest, GetHostKeyReply, GetVolumeReply, ListExportsReply,
+    ListExportsRequest, ListUnusedFilesReply, ListUnusedFilesRequest, ListVolumesReply, ListVolumesRequest,
+    Volume, VolumeLocation, VolumeSpec,
 };
-use state_machine::{AppliancePath, ByteSize, IdError, Nqn, VolumeId};
+use state_machine::{AppliancePath, ByteSize, Generation, HostKey, IdError, NodeId, Nqn, VolumeId};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_stream::StreamExt;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -94,16 +97,41 @@ impl StorageServer for Service {
     }
 
     async fn get_capacity(&self, _: Request<GetCapacityRequest>) -> Answer<GetCapacityReply> {
-        let capacity = self.run(Pool::capacity).await?;
-        let (total_bytes, free_bytes) = (capacity.total_bytes, capacity.free_bytes);
-        Ok(Response::new(GetCapacityReply { total_bytes, free_bytes }))
+        let backend::Capacity { total_bytes, free_bytes, writable_bytes } = self.run(Pool::capacity).await?;
+        Ok(Response::new(GetCapacityReply { total_bytes, free_bytes, writable_bytes }))
     }
 
-    async fn change_volume(&self, request: Request<ChangeVolumeRequest>) -> Answer<ChangeVolumeReply> {
-        let ChangeVolumeRequest { fence_number, change } = request.into_inner();
+    async fn get_capabilities(&self, _: Request<GetCapabilitiesRequest>) -> Answer<Capabilities> {
+        Ok(Response::new(Capabilities { cuts: true, is_thin: true }))
+    }
+
+    async fn list_exports(&self, request: Request<ListExportsRequest>) -> Answer<ListExportsReply> {
+        let volume =
+            request.into_inner().volume_id.map(|id| parse("volume_id", &id, VolumeId::parse)).transpose()?;
+        let exports = self.run(move |pool| pool.exports(volume.as_ref())).await?;
+        let message = |export: ExportStatus| v1::ExportStatus {
+            volume_id: export.volume.into(),
+            generation: export.generation.0,
+            is_authenticated: export.is_authenticated,
+        };
+        Ok(Response::new(ListExportsReply { exports: exports.into_iter().map(message).collect() }))
+    }
+
+    async fn get_host_key(&self, request: Request<v1::Host>) -> Answer<GetHostKeyReply> {
+        let host = parse_host(Some(request.into_inner()))?;
+        let issued = self.run(move |pool| pool.host_key(&host)).await?;
+        let reply = issued.map(|issued| GetHostKeyReply {
+            key: Some(issued.key.secret().to_owned()),
+            is_due: issued.is_due,
+        });
+        Ok(Response::new(reply.unwrap_or_default()))
+    }
+
+    async fn change(&self, request: Request<ChangeRequest>) -> Answer<ChangeReply> {
+        let ChangeRequest { fence_number, change } = request.into_inner();
         let change = parse_change(change)?;
         let refused = self.run(move |pool| pool.change(FenceNumber::from_raw(fence_number), &change)).await?;
-        Ok(Response::new(ChangeVolumeReply { refused_by: refused.map(FenceNumber::raw) }))
+        Ok(Response::new(ChangeReply { refused_by: refused.map(FenceNumber::raw) }))
     }
 }
 
@@ -128,12 +156,11 @@ fn to_message(disk: Disk) -> Volume {
         nqn: disk.nqn.map(String::from).unwrap_or_default(),
         nvme_port: disk.nvme_port.unwrap_or_default().into(),
         is_exported: disk.exported,
-        allowed_hosts: disk.allowed_hosts,
     }
 }
 
 fn parse<T>(name: &str, text: &str, parser: fn(&str) -> Result<T, IdError>) -> Result<T, Status> {
-    parser(text).map_err(|error| Status::invalid_argument(format!("{name}: {text:?} {error}")))
+    parser(text).map_err(|error| Status::invalid_argument(format!("{name} {error}")))
 }
 
 fn missing(name: &str) -> Status {
@@ -161,16 +188,36 @@ fn parse_spec(spec: VolumeSpec) -> Result<DiskSpec, Status> {
     })
 }
 
+fn parse_host(host: Option<v1::Host>) -> Result<Host, Status> {
+    let host = host.ok_or_else(|| missing("host"))?;
+    Ok(Host {
+        node: parse("node_id", &host.node_id, NodeId::parse)?,
+        nqn: parse("nqn", &host.nqn, Nqn::parse)?,
+    })
+}
+
 fn parse_change(change: Option<ChangeMessage>) -> Result<Change, Status> {
     Ok(match change.ok_or_else(|| missing("change"))? {
         ChangeMessage::Create(spec) => Change::Create(parse_spec(spec)?),
         ChangeMessage::Export(spec) => Change::Export(parse_spec(spec)?),
         ChangeMessage::Resize(spec) => Change::Resize(parse_spec(spec)?),
-        ChangeMessage::AllowHosts(AllowedHosts { volume, hosts }) => {
-            let hosts =
-                hosts.iter().map(|host| parse("hosts", host, Nqn::parse)).collect::<Result<_, _>>()?;
-            Change::AllowHosts(parse_spec(volume.ok_or_else(|| missing("volume"))?)?, hosts)
+        ChangeMessage::Attach(v1::Attach { volume, generation, nqn, host }) => {
+            let export = ExportSpec {
+                generation: Generation(generation),
+                nqn: parse("nqn", &nqn, Nqn::parse)?,
+                host: parse_host(host)?,
+            };
+            Change::Attach(parse_spec(volume.ok_or_else(|| missing("volume"))?)?, export)
         }
+        ChangeMessage::Cut(cut) => Change::Cut(
+            parse("volume_id", &cut.volume_id, VolumeId::parse)?,
+            parse("node_id", &cut.node_id, NodeId::parse)?,
+            parse("nqn", &cut.nqn, Nqn::parse)?,
+        ),
+        ChangeMessage::RenewKey(v1::RenewKey { host, replaces }) => {
+            Change::Key(parse_host(host)?, KeyChange::Renew(parse("replaces", &replaces, HostKey::parse)?))
+        }
+        ChangeMessage::RemoveKey(host) => Change::Key(parse_host(Some(host))?, KeyChange::Remove),
         ChangeMessage::Remove(location) => {
             let (volume, directory) = parse_location(location)?;
             Change::Remove(volume, directory)

@@ -3,15 +3,15 @@
 // A panic fails the test.
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeSet;
 use std::fs;
-use std::net::Ipv4Addr;
-use std::path::Path;
+use std::net::TcpListener;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
 use std::thread;
 
-use backend::{BackendError, DiskSpec, FenceNumber, Presence};
-use state_machine::{AppliancePath, ByteSize, Nqn, VolumeId};
-use storage_server::{Change, Nvmet, Pool, PoolSettings};
+use backend::{BackendError, DiskSpec, ExportSpec, FenceNumber, Host, KeyChange, Presence};
+use state_machine::{AppliancePath, ByteSize, Generation, NodeId, Nqn, VolumeId};
+use storage_server::{Change, Pool, ServerConfig, Verdict};
 use tempfile::TempDir;
 
 const MIB: u64 = 1 << 20;
@@ -20,23 +20,86 @@ const MIB: u64 = 1 << 20;
 struct Machine {
     root: TempDir,
     configfs: TempDir,
+    config: ServerConfig,
 }
 
 impl Machine {
     fn new() -> Self {
-        Self { root: tempfile::tempdir().unwrap(), configfs: tempfile::tempdir().unwrap() }
+        let (root, configfs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let config = ServerConfig {
+            directory: root.path().to_owned(),
+            simulated_nvmet: Some(configfs.path().to_owned()),
+            capacity_bytes: Some(100 * MIB),
+            ..ServerConfig::default()
+        };
+        assert!(Pool::init(&config).unwrap());
+        Self { root, configfs, config }
     }
 
     /// What one process of the program opens.
     fn open(&self) -> Pool {
-        let nvmet = Nvmet::new(self.configfs.path().to_owned(), Ipv4Addr::UNSPECIFIED.into()).unwrap();
-        let settings = PoolSettings { root: self.root.path().to_owned(), capacity_bytes: None };
-        Pool::open(settings, nvmet).unwrap()
+        Pool::open(self.config.clone()).unwrap()
     }
 
-    fn subsystem(&self, name: &str) -> std::path::PathBuf {
-        self.configfs.path().join("subsystems").join(nqn(name).as_str())
+    /// With the volume pvc-1, which is attached to node a under generation 1.
+    fn open_attached(&self) -> Pool {
+        let pool = self.open();
+        make(&pool, &Change::Create(spec("pvc-1", MIB))).unwrap();
+        make(&pool, &attach("pvc-1", "a", 1)).unwrap();
+        pool
     }
+
+    fn subsystem(&self, generation: u64) -> PathBuf {
+        self.configfs.path().join("subsystems").join(nqn(&generation.to_string()).as_str())
+    }
+
+    fn host(&self, node: &str) -> PathBuf {
+        self.configfs.path().join("hosts").join(nqn(node).as_str())
+    }
+
+    fn allowed_hosts(&self, generation: u64) -> Vec<Nqn> {
+        assert_eq!(read(&self.subsystem(generation).join("attr_allow_any_host")), "0");
+        let entries = fs::read_dir(self.subsystem(generation).join("allowed_hosts")).unwrap();
+        entries.map(|entry| Nqn::parse(entry.unwrap().file_name().to_str().unwrap()).unwrap()).collect()
+    }
+
+    fn reboot(&self) -> Pool {
+        fs::remove_dir_all(self.configfs.path()).unwrap();
+        self.open()
+    }
+}
+
+fn host(node: &str) -> Host {
+    Host { node: NodeId::parse(node).unwrap(), nqn: nqn(node) }
+}
+
+fn attach(volume: &str, node: &str, generation: u64) -> Change {
+    attach_host(volume, host(node), generation)
+}
+
+fn attach_host(volume: &str, host: Host, generation: u64) -> Change {
+    Change::Attach(
+        spec(volume, MIB),
+        ExportSpec { generation: Generation(generation), nqn: nqn(&generation.to_string()), host },
+    )
+}
+
+fn cut(volume: &str, node: &str, generation: u64) -> Change {
+    Change::Cut(VolumeId::parse(volume).unwrap(), host(node).node, nqn(&generation.to_string()))
+}
+
+/// Makes a change with the next fence number.
+fn make(pool: &Pool, change: &Change) -> Result<(), BackendError> {
+    let next = FenceNumber::from_raw(pool.fence()?.raw() + 1);
+    pool.change(next, change).map(|refused| assert_eq!(refused, None))
+}
+
+#[track_caller]
+fn assert_refused(pool: &Pool, change: &Change, cause: &str) {
+    let before = pool.exports(None);
+    let error = make(pool, change).unwrap_err().to_string();
+    assert!(error.contains(cause), "{error}");
+    assert_eq!(pool.exports(None), before);
 }
 
 fn nqn(name: &str) -> Nqn {
@@ -107,69 +170,185 @@ fn changes_of_several_processes_do_not_overlap() {
     let pool = machine.open();
     assert_eq!(pool.fence(), Ok(number(4, 20)));
     assert!(!exists(&pool, &volume));
-    assert!(!machine.subsystem("pvc-1").exists());
 }
 
 #[test]
-fn a_volume_is_open_only_to_its_hosts() {
+fn an_export_is_open_only_to_its_host_and_ends_alone() {
     let machine = Machine::new();
-    let pool = machine.open();
-    let volume = spec("pvc-1", MIB);
-    pool.change(number(1, 1), &Change::Create(volume.clone())).unwrap();
-    let subsystem = machine.subsystem("pvc-1");
-    assert_eq!(read(&subsystem.join("attr_allow_any_host")), "0");
-    let allow = |change, hosts: &[&str]| {
-        let hosts = hosts.iter().map(|host| nqn(host)).collect::<BTreeSet<_>>();
-        pool.change(number(1, change), &Change::AllowHosts(volume.clone(), hosts)).unwrap();
-        let mut names: Vec<_> = fs::read_dir(subsystem.join("allowed_hosts"))
-            .unwrap()
-            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-            .collect();
-        names.sort();
-        names
-    };
-    assert_eq!(allow(2, &["a", "b"]), [nqn("a").to_string(), nqn("b").to_string()]);
-    assert_eq!(allow(3, &["b"]), [nqn("b").to_string()]);
+    let pool = machine.open_attached();
+    make(&pool, &attach("pvc-1", "b", 2)).unwrap();
+    assert_eq!(machine.allowed_hosts(1), [nqn("a")]);
+    make(&pool, &cut("pvc-1", "a", 1)).unwrap();
+    assert!(!machine.subsystem(1).exists() && !machine.host("a").exists());
+    assert_eq!(machine.allowed_hosts(2), [nqn("b")]);
+
+    make(&pool, &attach_host("pvc-1", Host { nqn: nqn("reinstalled"), ..host("b") }, 2)).unwrap();
+    assert_eq!(machine.allowed_hosts(2), [nqn("reinstalled")]);
+}
+
+#[test]
+fn a_cut_ends_an_export_whose_record_was_deleted() {
+    let machine = Machine::new();
+    let pool = machine.open_attached();
+    fs::remove_dir_all(machine.root.path().join(".rds-csi/exports/pvc-1")).unwrap();
+    make(&pool, &cut("pvc-1", "a", 1)).unwrap();
+    assert!(!machine.subsystem(1).exists());
 }
 
 #[test]
 fn a_reboot_restores_all_exports_with_their_hosts() {
     let machine = Machine::new();
-    let pool = machine.open();
-    for (change, name) in (1..).zip(["pvc-1", "pvc-2"]) {
-        let hosts = BTreeSet::from([nqn("a")]);
-        pool.change(number(1, 2 * change), &Change::Create(spec(name, MIB))).unwrap();
-        pool.change(number(1, 2 * change + 1), &Change::AllowHosts(spec(name, MIB), hosts)).unwrap();
+    let pool = machine.open_attached();
+    for change in [
+        Change::Create(spec("pvc-0", MIB)),
+        attach("pvc-0", "a", 2),
+        attach("pvc-1", "b", 3),
+        cut("pvc-1", "b", 3),
+    ] {
+        make(&pool, &change).unwrap();
     }
-    let uuid = read(&machine.subsystem("pvc-1").join("namespaces/1/device_uuid"));
-    for group in ["subsystems", "ports", "hosts"] {
-        fs::remove_dir_all(machine.configfs.path().join(group)).unwrap();
-    }
-    let pool = machine.open();
-    assert!(pool.volumes().unwrap().iter().all(|disk| !disk.exported));
-    pool.restore().unwrap();
-    assert!(pool.volumes().unwrap().iter().all(|disk| disk.exported));
-    assert!(machine.subsystem("pvc-2").join("allowed_hosts").join(nqn("a").as_str()).is_symlink());
     // A host drops a namespace whose UUID has changed.
-    assert_eq!(read(&machine.subsystem("pvc-1").join("namespaces/1/device_uuid")), uuid);
+    let kept = [machine.subsystem(1).join("namespaces/1/device_uuid"), machine.host("a").join("dhchap_key")];
+    let before = kept.each_ref().map(|path| read(path));
+    fs::remove_file(machine.root.path().join("csi/pvc-0.img")).unwrap();
+
+    let pool = machine.reboot();
+    assert!(pool.volumes().unwrap().iter().all(|disk| !disk.exported));
+    assert_refused(&pool, &attach("pvc-1", "c", 4), "has not restored its exports");
+    let restored = pool.restore().unwrap();
+    assert!(restored.exports == 1 && restored.problems[0].contains("pvc-0.img is missing"), "{restored:?}");
+    assert_eq!(machine.allowed_hosts(1), [nqn("a")]);
+    assert_eq!(kept.each_ref().map(|path| read(path)), before);
+    assert!(!machine.subsystem(3).exists(), "a cut export came back");
+    make(&pool, &attach("pvc-1", "c", 4)).unwrap();
 }
 
 #[test]
 fn a_subsystem_of_another_program_is_not_changed() {
     let machine = Machine::new();
-    let model = machine.subsystem("pvc-1").join("attr_model");
-    fs::create_dir_all(machine.subsystem("pvc-1").join("namespaces/1")).unwrap();
+    let model = machine.subsystem(2).join("attr_model");
+    fs::create_dir_all(machine.subsystem(2).join("namespaces/1")).unwrap();
     fs::write(&model, "Linux\n").unwrap();
-    let pool = machine.open();
-    let volume = spec("pvc-1", MIB);
-    let refused = pool.change(number(1, 1), &Change::Create(volume.clone())).unwrap_err();
-    assert!(
-        matches!(&refused, BackendError::Conflict { reason } if reason.contains("belongs to another program")),
-        "{refused}"
-    );
-    assert!(!exists(&pool, &volume));
-    pool.change(number(1, 2), &Change::Remove(volume.volume.clone(), volume.directory.clone())).unwrap();
+    let pool = machine.open_attached();
+    assert_refused(&pool, &attach("pvc-1", "b", 2), "belongs to another program");
+    make(&pool, &cut("pvc-1", "b", 2)).unwrap();
     assert_eq!(read(&model), "Linux\n");
+
+    // If one of ours is taken over, there is no proof.
+    fs::write(machine.subsystem(1).join("attr_model"), "Linux\n").unwrap();
+    assert_refused(&pool, &cut("pvc-1", "a", 1), "belongs to another program");
+}
+
+#[test]
+fn hosts_and_ports_of_another_program_are_not_changed() {
+    let machine = Machine::new();
+    let pool = machine.open_attached();
+    fs::create_dir(machine.host("b")).unwrap();
+    assert_refused(&pool, &attach("pvc-1", "b", 2), "another program on the server uses the host NQN");
+    assert!(!machine.host("b").join("dhchap_key").exists());
+
+    let transport = machine.configfs.path().join("ports/4420/addr_trtype");
+    fs::write(&transport, "rdma").unwrap();
+    assert_refused(&pool, &attach("pvc-1", "c", 2), "the port belongs to another program");
+    assert_eq!(read(&transport), "rdma");
+    assert_refused(
+        &pool,
+        &Change::Create(DiskSpec { nvme_port: 4421, ..spec("pvc-2", MIB) }),
+        "nvmePort is 4421",
+    );
+}
+
+#[test]
+fn a_key_is_renewed_once_and_belongs_to_one_node() {
+    let machine = Machine::new();
+    let pool = machine.open_attached();
+    let old = pool.host_key(&host("a")).unwrap().unwrap();
+    assert!(!old.is_due);
+    let renewal = Change::Key(host("a"), KeyChange::Renew(old.key.clone()));
+    make(&pool, &renewal).unwrap();
+    let new = read(&machine.host("a").join("dhchap_key"));
+    assert_ne!(new, old.key.secret());
+    make(&pool, &renewal).unwrap();
+    assert_eq!(pool.host_key(&host("a")).unwrap().unwrap().key.secret(), new);
+
+    let same_nqn = Host { nqn: nqn("a"), ..host("b") };
+    pool.host_key(&same_nqn).unwrap_err();
+    assert_refused(&pool, &attach_host("pvc-1", same_nqn, 2), "have the same host NQN");
+}
+
+#[test]
+fn a_key_is_removed_only_if_authentication_is_not_required() {
+    let machine = Machine::new();
+    let pool = machine.open_attached();
+    let strict = Pool::open(ServerConfig { require_authentication: true, ..machine.config.clone() }).unwrap();
+    let removal = Change::Key(host("a"), KeyChange::Remove);
+    assert_refused(&strict, &removal, "require_authentication");
+    make(&pool, &removal).unwrap();
+    assert!(
+        !pool.exports(None).unwrap()[0].is_authenticated && !machine.host("a").join("dhchap_key").exists()
+    );
+    assert_eq!(machine.allowed_hosts(1), [nqn("a")]);
+
+    machine.reboot();
+    assert_eq!(strict.restore().unwrap().exports, 0);
+}
+
+#[test]
+fn promised_space_counts_whichever_process_promised_it() {
+    let mut machine = Machine::new();
+    machine.config.overcommit_percent = 50;
+    let (one, other) = (machine.open(), machine.open());
+    make(&one, &Change::Create(spec("pvc-1", 50 * MIB))).unwrap();
+    make(&other, &Change::Create(spec("pvc-2", 50 * MIB))).unwrap();
+    make(&other, &Change::Create(spec("pvc-3", 40 * MIB))).unwrap();
+    for pool in [&other, &one] {
+        assert_eq!(make(pool, &Change::Create(spec("pvc-4", 11 * MIB))), Err(BackendError::Full));
+    }
+    make(&one, &Change::Resize(spec("pvc-3", 50 * MIB))).unwrap();
+    assert_eq!(make(&one, &Change::Create(spec("pvc-4", MIB))), Err(BackendError::Full));
+}
+
+#[test]
+fn a_file_that_was_changed_by_hand_is_not_exported() {
+    let machine = Machine::new();
+    let pool = machine.open_attached();
+    let (file, moved) = (machine.root.path().join("csi/pvc-1.img"), machine.root.path().join("moved"));
+    fs::rename(&file, &moved).unwrap();
+    fs::copy(&moved, &file).unwrap();
+    assert_refused(&pool, &attach("pvc-1", "b", 2), "was replaced, and node a still uses the old one");
+    fs::write(&file, "short").unwrap();
+    assert_refused(&pool, &attach("pvc-1", "b", 2), "was truncated");
+    fs::remove_file(&file).unwrap();
+    symlink(&moved, &file).unwrap();
+    assert_refused(&pool, &attach("pvc-1", "b", 2), "is not a regular file");
+}
+
+#[test]
+fn a_mount_point_without_its_disk_is_not_an_empty_pool() {
+    let machine = Machine::new();
+    fs::remove_dir_all(machine.root.path().join(".rds-csi")).unwrap();
+    assert!(Pool::open(machine.config.clone()).unwrap_err().to_string().contains("is not a pool"));
+    assert_eq!(fs::read_dir(machine.root.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn the_check_names_all_problems_at_once() {
+    let machine = Machine::new();
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let keys = machine.root.path().join("authorized_keys");
+    fs::write(&keys, "# a comment\nssh-ed25519 AAAA without a forced command\n").unwrap();
+    let config = ServerConfig {
+        directory: machine.root.path().join("missing"),
+        listen: taken.local_addr().unwrap(),
+        ..machine.config.clone()
+    };
+    let mut failed = storage_server::check(&config, &keys);
+    failed.retain(|finding| finding.verdict == Verdict::Failed);
+    assert_eq!(
+        failed.iter().map(|finding| finding.subject).collect::<Vec<_>>(),
+        ["file system", "pool", "port", "SSH key"]
+    );
+    assert!(failed[3].detail.contains("line 2"), "{failed:?}");
 }
 
 #[test]

@@ -43,7 +43,7 @@ impl Artifacts {
         let root =
             Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("the tests have no parent directory")?;
         let found = Self { directory: root.join("target/vm") };
-        for needed in [found.qemu(), found.busybox()] {
+        for needed in [found.qemu(), found.busybox(), found.sshd()] {
             ensure!(needed.is_file(), "{} is missing: {REMEDY}", needed.display());
         }
         for kernel in [Kernel::Old, Kernel::New] {
@@ -54,8 +54,22 @@ impl Artifacts {
     }
 
     /// The directory of a lab's files.
-    pub(super) fn lab(&self) -> PathBuf {
-        self.directory.join("lab")
+    pub(super) fn lab(&self, name: &str) -> PathBuf {
+        self.directory.join(format!("lab-{name}"))
+    }
+
+    /// sshd and sudo, with the packages that they need and this machine lacks.
+    pub fn server_packages(&self) -> PathBuf {
+        self.directory.join("packages/server")
+    }
+
+    /// The files of these packages.
+    pub(super) fn server_root(&self) -> PathBuf {
+        self.directory.join("server")
+    }
+
+    pub(super) fn sshd(&self) -> PathBuf {
+        self.server_root().join("usr/sbin/sshd")
     }
 
     /// The versions of the emulator and the kernels, in one line.
@@ -75,8 +89,7 @@ impl Artifacts {
 
     /// The paths of the emulator's libraries, for `LD_LIBRARY_PATH`.
     pub fn libraries(&self) -> String {
-        let paths = LIBRARIES.iter().map(|path| self.programs().join(path).display().to_string());
-        paths.collect::<Vec<_>>().join(":")
+        library_path(&self.programs())
     }
 
     /// The paths of the emulator's firmware.
@@ -99,6 +112,12 @@ impl Artifacts {
         let directory = found.into_iter().find(|path| path.is_dir());
         only_entry(&directory.with_context(|| format!("{} has no modules: {REMEDY}", kernel.name()))?, "")
     }
+}
+
+/// `LD_LIBRARY_PATH` for programs in unpacked packages.
+pub(super) fn library_path(root: &Path) -> String {
+    let paths = LIBRARIES.iter().map(|path| root.join(path).display().to_string());
+    paths.collect::<Vec<_>>().join(":")
 }
 
 fn only_entry(directory: &Path, prefix: &str) -> Result<PathBuf> {

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::artifacts::{Artifacts, Kernel};
+use super::artifacts::{Artifacts, Kernel, library_path};
 use super::cpio::Archive;
 use super::modules;
 use crate::tools;
@@ -27,12 +27,14 @@ const MODULES: &[&str] = &[
     "virtio_blk",
     "ext4",
     "xfs",
+    "nf_tables",
 ];
 
 /// The tools, by Debian package.
 const TOOLS: &[(&str, &[&str])] = &[
     ("mount", &["mount", "umount", "losetup"]),
-    ("util-linux", &["blkid", "blockdev", "findmnt", "flock", "wipefs"]),
+    ("util-linux", &["blkid", "blockdev", "findmnt", "flock", "setpriv", "wipefs"]),
+    ("nftables", &["nft"]),
     ("e2fsprogs", &["mkfs.ext4", "e2fsck", "fsck.ext4", "resize2fs", "dumpe2fs", "tune2fs"]),
     ("xfsprogs", &["mkfs.xfs", "xfs_growfs", "xfs_repair", "xfs_io"]),
 ];
@@ -52,6 +54,10 @@ pub(super) fn write(artifacts: &Artifacts, kernel: Kernel, path: &Path) -> Resul
     archive.add("init", INIT.as_bytes());
     archive.add("bin/busybox", &read(&artifacts.busybox())?);
     let mut files = system_tools()?;
+    let server_root = artifacts.server_root();
+    files.extend(libraries_with(&artifacts.sshd(), &library_path(&server_root))?);
+    files.insert(artifacts.sshd());
+    archive.add("usr/lib/rds-csi/serve", include_bytes!("../../../deploy/server/serve"));
     for (name, program) in [("rds-csi", tools::rds_csi()?), ("vm-agent", tools::vm_agent()?)] {
         tools::ensure_current(&program)?;
         archive.add(&format!("bin/{name}"), &stripped(&program, &scratch.join(name))?);
@@ -64,7 +70,7 @@ pub(super) fn write(artifacts: &Artifacts, kernel: Kernel, path: &Path) -> Resul
     let order: String = modules.iter().map(|module| format!("{}\n", module.name)).collect();
     archive.add("modules/order", order.as_bytes());
     for file in files {
-        let name = file.display().to_string();
+        let name = file.strip_prefix(&server_root).unwrap_or(&file).display().to_string();
         archive.add(name.trim_start_matches('/'), &read(&file)?);
     }
     fs::write(path, archive.finish()).with_context(|| format!("cannot write {}", path.display()))
@@ -86,9 +92,9 @@ fn system_tools() -> Result<BTreeSet<PathBuf>> {
     Ok(files)
 }
 
-/// The program without debug information, which is most of the file. Guests keep it in memory.
+/// The program without symbols and debug information, which are most of the file. Guests keep it in memory.
 fn stripped(program: &Path, scratch: &Path) -> Result<Vec<u8>> {
-    let strip = Command::new("strip").arg("--strip-debug").arg("-o").args([scratch, program]).status();
+    let strip = Command::new("strip").arg("--strip-all").arg("-o").args([scratch, program]).status();
     let status = strip.context("cannot run strip: install binutils (tests/all does)")?;
     ensure!(status.success(), "cannot strip {}: {status}", program.display());
     read(scratch)
@@ -96,7 +102,15 @@ fn stripped(program: &Path, scratch: &Path) -> Result<Vec<u8>> {
 
 /// The shared libraries of a program, including the loader.
 fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
-    let output = Command::new("ldd").arg(program).output().context("cannot run ldd")?;
+    libraries_with(program, "")
+}
+
+fn libraries_with(program: &Path, library_path: &str) -> Result<Vec<PathBuf>> {
+    let output = Command::new("ldd")
+        .arg(program)
+        .env("LD_LIBRARY_PATH", library_path)
+        .output()
+        .context("cannot run ldd")?;
     ensure!(output.status.success(), "ldd {} failed: {}", program.display(), output.status);
     Ok(linked(&String::from_utf8_lossy(&output.stdout)))
 }

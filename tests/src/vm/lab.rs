@@ -1,4 +1,4 @@
-//! The complete lab: three controllers on the host, the simulated appliance in one machine, and node plugins
+//! The complete lab: three controllers on the host, the appliance in one machine, and node plugins
 //! in two others.
 
 use std::fs;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use proto::csi::v1::node_client::NodeClient;
 use rds_csi::certificates::{Authority, Owner};
-use rds_csi::dev::{Cluster, ExternalAppliance};
+use rds_csi::dev::{Appliance, Cluster, ExternalAppliance};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -18,33 +18,17 @@ use super::alarms::Alarms;
 use super::artifacts::{Artifacts, Kernel};
 use super::directory::LabDirectory;
 use super::guest::Guest;
-use super::initrd;
-use super::machines::{Maker, Vm, free_port, initrd_path};
+use super::machine::initrd_path;
+use super::machines::{Maker, Vm, free_port};
+use super::{initrd, target};
 use crate::Csi;
 use crate::lab::controller_address;
-
-/// The machine of the simulated appliance.
-const TARGET: &str = "target";
 
 /// Machines with a node plugin. Their names are the node IDs. The first one has the newer kernel.
 pub const NODES: [&str; 2] = ["node-a", "node-b"];
 
 /// The address of the host's loopback interface in a guest, with QEMU's user-mode network.
 const HOST_FROM_GUEST: &str = "10.0.2.2";
-
-/// SSH port of the target.
-const SSH_PORT: u16 = 22;
-
-/// Size of the target's disk. The file is sparse.
-const DISK_BYTES: u64 = 4 << 30;
-
-/// Mount option of the target's disk, so that completed writes are durable. A target that loses its cache in
-/// a power cut also loses data that hosts had flushed: after an outage, a host repeats the flush, but not the
-/// writes before it. No driver can repair that.
-const DISK_OPTIONS: &str = "sync";
-
-/// Mount point of the target's disk, and the simulated appliance's root directory.
-const APPLIANCE: &str = "/appliance";
 
 /// How long a program in a guest may take to become ready.
 const READY_MS: u64 = 60_000;
@@ -57,9 +41,6 @@ const METRICS_ADDRESS: &str = "127.0.0.1:9809";
 
 /// Name of the node plugin's process for the agent.
 const NODE_PLUGIN: &str = "rds-csi-node";
-
-/// Name of the simulated appliance's process for the agent.
-const SIMULATOR: &str = "simulator";
 
 /// Number of lines that are printed of each log after a failure.
 const LOG_LINES_SHOWN: usize = 60;
@@ -74,6 +55,7 @@ pub struct NodeOptions {
 /// The controllers and machines.
 #[derive(Debug)]
 pub struct VmLab {
+    appliance: Appliance,
     target: Vm,
     nodes: Vec<Vm>,
     cluster: Cluster,
@@ -85,16 +67,15 @@ pub struct VmLab {
 
 impl VmLab {
     /// Starts everything, and returns when all programs are ready. If that fails, all logs are printed.
-    pub async fn start(artifacts: Artifacts) -> Result<Self> {
-        let directory = LabDirectory::claim(artifacts.lab())?;
+    pub async fn start(artifacts: Artifacts, appliance: Appliance) -> Result<Self> {
+        let directory = LabDirectory::claim(artifacts.lab(&format!("{appliance:?}").to_lowercase()))?;
         for kernel in [Kernel::Old, Kernel::New] {
             initrd::write(&artifacts, kernel, &initrd_path(directory.path(), kernel))?;
         }
         let ssh = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
         let segment_port = UdpSocket::bind("127.0.0.1:0")?.local_addr()?.port();
         let maker = Maker { artifacts: &artifacts, directory: directory.path(), segment_port };
-        let to_ssh = (ssh.port(), SSH_PORT);
-        let target = maker.vm_with_disk(TARGET, 1, Kernel::New, SIMULATOR, DISK_BYTES, to_ssh)?;
+        let target = maker.target(appliance, ssh.port())?;
         let mut nodes = vec![
             maker.vm(NODES[0], 11, Kernel::New, NODE_PLUGIN)?,
             maker.vm(NODES[1], 12, Kernel::Old, NODE_PLUGIN)?,
@@ -102,16 +83,17 @@ impl VmLab {
         for node in &mut nodes {
             node.machine.start()?;
         }
-        let appliance = ExternalAppliance { ssh, nvme_address: target.address.into() };
+        let addresses = ExternalAppliance { ssh, nvme_address: target.address.into() };
         let cluster = Cluster::builder()
             .directory(directory.path().join("cluster"))
             .nodes(0)
             .log_filter("info,openraft=warn")
-            .external_appliance(appliance)
+            .appliance(appliance)
+            .external_appliance(addresses)
             .start()
             .await?;
         let alarms = Alarms::default();
-        let mut lab = Self { target, nodes, cluster, ssh, alarms, _directory: directory };
+        let mut lab = Self { appliance, target, nodes, cluster, ssh, alarms, _directory: directory };
         if let Err(error) = lab.start_programs().await {
             lab.print_logs().await;
             return Err(error);
@@ -138,7 +120,7 @@ impl VmLab {
         Ok(Csi::new(self.cluster.csi_controller(&name)?, self.cluster.csi_identity(&name)?))
     }
 
-    /// The machine of the simulated appliance.
+    /// The machine of the appliance.
     pub fn target(&self) -> Guest {
         self.target.guest.clone()
     }
@@ -170,27 +152,21 @@ impl VmLab {
         Ok(relay.with_context(|| format!("{name} was not prepared"))?.address())
     }
 
-    /// Boots the target and starts the simulated appliance. The target joins the network only after all
+    /// Boots the target and starts the appliance. The simulated one joins the network only after all
     /// volumes are exported: otherwise a host could be refused, and the newer kernel then gives up the
-    /// connection for good.
+    /// connection for good. The Linux server has to prevent that itself.
     pub async fn start_target(&mut self) -> Result<()> {
         self.target.machine.start()?;
         self.target.wait_until_up().await?;
         let guest = self.target();
-        guest.sh(&format!("mkdir -p {APPLIANCE} && mount -o {DISK_OPTIONS} /dev/vda {APPLIANCE}")).await?;
-        let keys = self.cluster.directory().join("ssh");
-        let read = |name: &str| {
-            fs::read_to_string(keys.join(name)).with_context(|| format!("cannot read ssh/{name}"))
-        };
-        guest.write(&format!("{APPLIANCE}/host_key"), &read("host")?).await?;
-        guest.write("/etc/simulator.toml", &simulator_settings(read("client.pub")?.trim())).await?;
-        guest.run(&["chmod", "600", &format!("{APPLIANCE}/host_key")]).await?;
-        guest
-            .spawn(
-                SIMULATOR,
-                &["/bin/rds-csi", "--log", "info", "simulator", "--config", "/etc/simulator.toml"],
-            )
-            .await?;
+        let client_key = target::copy_keys(&guest, &self.cluster.directory().join("ssh")).await?;
+        match self.appliance {
+            Appliance::RouterOs => target::start_simulator(&guest, &client_key).await?,
+            Appliance::Linux => {
+                self.target.join_segment().await?;
+                target::start_server(&guest, &client_key).await?;
+            }
+        }
         let ssh = self.ssh;
         let limit = Duration::from_millis(READY_MS);
         let ready = guest.eventually("SSH is served", READY_MS, async || {
@@ -284,12 +260,26 @@ impl VmLab {
 
     /// Cuts a node's power, boots it again, and starts its plugin.
     pub async fn reboot_node(&mut self, name: &str) -> Result<()> {
-        let node = self.nodes.iter_mut().find(|vm| vm.guest.name() == name);
-        cut_power(node.with_context(|| format!("there is no node {name}"))?, &mut self.alarms).await?;
+        self.power_off_node(name).await?;
         self.boot_node(name).await
     }
 
-    async fn boot_node(&mut self, name: &str) -> Result<()> {
+    pub async fn power_off_node(&mut self, name: &str) -> Result<()> {
+        let node = self.nodes.iter_mut().find(|vm| vm.guest.name() == name);
+        cut_power(node.with_context(|| format!("there is no node {name}"))?, &mut self.alarms).await
+    }
+
+    /// Stops or continues a node's whole machine.
+    pub fn set_frozen(&self, name: &str, is_frozen: bool) -> Result<()> {
+        self.node(name)?.machine.set_frozen(is_frozen)
+    }
+
+    /// From the target's next start on.
+    pub fn set_target_kernel(&mut self, kernel: Kernel) {
+        self.target.machine.set_kernel(kernel);
+    }
+
+    pub async fn boot_node(&mut self, name: &str) -> Result<()> {
         self.node_mut(name)?.machine.start()?;
         self.prepare_node(name).await?;
         self.start_node(name, &NodeOptions::default()).await
@@ -394,15 +384,6 @@ async fn check_alarms(vm: &mut Vm, alarms: &mut Alarms) {
 async fn cut_power(vm: &mut Vm, alarms: &mut Alarms) -> Result<()> {
     check_alarms(vm, alarms).await;
     vm.machine.kill()
-}
-
-fn simulator_settings(authorized_key: &str) -> String {
-    format!(
-        "listen = \"0.0.0.0:{SSH_PORT}\"\nlatencies = \"none\"\nauthorized_keys = [\"{authorized_key}\"]\n\
-         host_key_file = \"{APPLIANCE}/host_key\"\nstate_file = \"{APPLIANCE}/state.json\"\n\
-         backing_directory = \"{APPLIANCE}/files\"\npools = [{{ name = \"storage-pool\", size_bytes = {DISK_BYTES} }}]\n\
-         [exporter]\nkind = \"nvmet\"\nlisten = \"0.0.0.0\"\n"
-    )
 }
 
 fn print_end(what: &str, text: &str) {

@@ -7,11 +7,12 @@
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::sleep;
 
 use super::artifacts::{Artifacts, Kernel};
@@ -39,8 +40,6 @@ pub(super) struct MachineSettings {
     /// The machine's name, which is also that of its files.
     pub(super) name: String,
     pub(super) kernel: Kernel,
-    /// Path of the initial RAM disk.
-    pub(super) initrd: PathBuf,
     /// Port on the host that is forwarded to the agent.
     pub(super) agent_port: u16,
     /// Other forwarded ports: (port on the host, port in the guest).
@@ -125,7 +124,12 @@ impl Machine {
         add(&["-chardev", &format!("file,id=console,append=on,path={}", self.console_path().display())]);
         add(&["-serial", "chardev:console"]);
         add(&["-kernel", &self.artifacts.kernel(settings.kernel)?.display().to_string()]);
-        add(&["-initrd", &settings.initrd.display().to_string(), "-append", KERNEL_ARGUMENTS]);
+        add(&[
+            "-initrd",
+            &initrd_path(&settings.directory, settings.kernel).display().to_string(),
+            "-append",
+            KERNEL_ARGUMENTS,
+        ]);
         let mut user = "user,id=host".to_owned();
         let agent = (settings.agent_port, AGENT_PORT);
         for (outside, inside) in std::iter::once(&agent).chain(&settings.forwards) {
@@ -148,6 +152,17 @@ impl Machine {
         Ok(arguments)
     }
 
+    /// From the next start on.
+    pub(super) fn set_kernel(&mut self, kernel: Kernel) {
+        self.settings.kernel = kernel;
+    }
+
+    /// Stops or continues the whole machine.
+    pub(super) fn set_frozen(&self, is_frozen: bool) -> Result<()> {
+        let child = self.child.as_ref().context("the machine is off")?;
+        Ok(kill_process(Pid::from_child(child), if is_frozen { Signal::STOP } else { Signal::CONT })?)
+    }
+
     pub(super) fn is_on(&mut self) -> bool {
         self.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
     }
@@ -165,6 +180,11 @@ impl Machine {
         child.kill().context("cannot kill QEMU")?;
         child.wait().context("cannot wait for QEMU's exit").map(drop)
     }
+}
+
+/// The path of the initial RAM disk for this kernel.
+pub(super) fn initrd_path(directory: &Path, kernel: Kernel) -> PathBuf {
+    directory.join(format!("{}.cpio", kernel.name()))
 }
 
 /// A network card without the ROM for booting from the network.

@@ -3,14 +3,16 @@
 use std::fs::File;
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
+use rds_csi::dev::Appliance;
 
 use super::artifacts::{Artifacts, Kernel};
 use super::guest::{Guest, Relay};
 use super::machine::{Machine, MachineSettings};
+use super::target;
 
 /// How long a machine may take to boot. It takes 3 to 10 s, and longer on a busy host.
 const BOOT_MS: u64 = 120_000;
@@ -92,30 +94,29 @@ impl Maker<'_> {
         Ok(self.with(self.settings(name, number, kernel)?, program))
     }
 
-    /// Does the same with an ext4 disk of `disk_bytes` and a forwarded port.
-    pub(super) fn vm_with_disk(
-        &self,
-        name: &str,
-        number: u8,
-        kernel: Kernel,
-        program: &'static str,
-        disk_bytes: u64,
-        forward: (u16, u16),
-    ) -> Result<Vm> {
-        let disk = self.directory.join(format!("{name}.img"));
-        File::create(&disk)?.set_len(disk_bytes)?;
-        let status = Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&disk).status();
-        ensure!(status.context("cannot run mkfs.ext4")?.success(), "cannot create the disk of {name}");
-        let settings = self.settings(name, number, kernel)?;
-        let settings = MachineSettings { disk: Some(disk), forwards: vec![forward], ..settings };
-        Ok(self.with(settings, program))
+    /// The machine of the appliance, with a disk. `ssh_port` on the host is forwarded to it.
+    pub(super) fn target(&self, appliance: Appliance, ssh_port: u16) -> Result<Vm> {
+        let disk = self.directory.join("target.img");
+        File::create(&disk)?.set_len(target::DISK_BYTES)?;
+        let mkfs = match appliance {
+            Appliance::RouterOs => "mkfs.ext4",
+            Appliance::Linux => "mkfs.xfs",
+        };
+        let status = Command::new(mkfs).arg("-q").arg(&disk).status();
+        ensure!(
+            status.with_context(|| format!("cannot run {mkfs}"))?.success(),
+            "cannot create the target's disk"
+        );
+        let settings = self.settings("target", 1, Kernel::New)?;
+        let settings =
+            MachineSettings { disk: Some(disk), forwards: vec![(ssh_port, target::SSH_PORT)], ..settings };
+        Ok(self.with(settings, target::PROGRAM))
     }
 
     fn settings(&self, name: &str, number: u8, kernel: Kernel) -> Result<MachineSettings> {
         Ok(MachineSettings {
             name: name.to_owned(),
             kernel,
-            initrd: initrd_path(self.directory, kernel),
             agent_port: free_port()?,
             forwards: Vec::new(),
             segment_port: self.segment_port,
@@ -133,12 +134,7 @@ impl Maker<'_> {
     }
 }
 
-/// The path of the initial RAM disk for this kernel.
-pub(super) fn initrd_path(directory: &Path, kernel: Kernel) -> PathBuf {
-    directory.join(format!("{}.cpio", kernel.name()))
-}
-
 /// A free TCP port.
-pub(super) fn free_port() -> Result<u16> {
+pub fn free_port() -> Result<u16> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
 }

@@ -2,15 +2,16 @@
 //!
 //! `tests/vm/prepare` downloads and builds the required files ([`Artifacts`]). [`VmLab::start`] creates an
 //! initial RAM disk for each kernel, boots three machines in QEMU (software emulation, without root), and
-//! starts three controllers on the host, the simulated appliance in the target machine, and node plugins in
+//! starts three controllers on the host, the appliance in the target machine, and node plugins in
 //! the other two. Tests control a machine through its agent ([`Guest`]). Dropping the lab kills everything.
-//! Its files stay in `target/vm/lab` until the next lab starts.
+//! Its files stay in `target/vm/lab-*` until the next lab starts.
 //!
 //! - `artifacts`: the prepared files
 //! - `cpio`, `modules`, `initrd`: the initial RAM disks
 //! - `directory`: the lab's directory, used by one lab at a time
 //! - `machine`: QEMU
 //! - `machines`: creates the machines of a lab
+//! - `target`: the two kinds of appliance
 //! - `protocol`, `guest`: communication with the agent
 //! - `alarms`: signs of failures in the logs
 //! - `lab`: the complete lab
@@ -26,7 +27,10 @@ mod machine;
 mod machines;
 mod modules;
 pub mod protocol;
+mod target;
 
 pub use artifacts::{Artifacts, Kernel};
 pub use guest::{Guest, Output, Relay};
 pub use lab::{NODES, NodeOptions, VmLab};
+pub use machines::free_port;
+pub use target::{POOL, SERVER_SETTINGS};

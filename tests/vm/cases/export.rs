@@ -9,7 +9,7 @@ use tests::vm::{NODES, VmLab};
 use crate::volume::{Kind, Volume};
 
 /// Connects to a subsystem like the node plugin, and prints the instance number of the NVMe controller.
-const CONNECT: &str = r#"
+pub(super) const CONNECT: &str = r#"
     exec 3<>/dev/nvme-fabrics
     printf %s "transport=tcp,traddr=10.0.0.1,trsvcid=4420,nqn=$0" >&3
     read -r answer <&3
@@ -17,7 +17,7 @@ const CONNECT: &str = r#"
     echo "${instance%%,*}""#;
 
 /// Time limit for the refusal of a connection.
-const CONNECT_LIMIT: Duration = Duration::from_secs(60);
+pub(super) const CONNECT_LIMIT: Duration = Duration::from_secs(60);
 
 /// Without the node plugin, a kernel can connect to an exported volume, format and mount it, and sees a new
 /// size. After the volume is deleted, the target has no port left and refuses connections.

@@ -19,7 +19,7 @@ pub(super) async fn online(lab: &mut VmLab) -> Result<()> {
         let mut volume = Volume::create(lab, name, kind, &[]).await?;
         volume.bring(lab, node).await?;
         let is_block = kind == Kind::Block;
-        let path = if is_block { volume.target() } else { format!("{}/data", volume.target()) };
+        let path = volume.data();
         let written = write_random(lab, node, &path).await?;
         let before = size_bytes(lab, node, &volume, is_block).await?;
         let wanted = kind.size_bytes() + GROWTH_BYTES;

@@ -48,10 +48,7 @@ pub(super) async fn between_steps(lab: &mut VmLab) -> Result<()> {
         kill_while_staging(lab, node, &volume, first_steps).await?;
         volume.stage(lab, node).await?;
         volume.publish(lab, node).await?;
-        let path = match kind {
-            Kind::Ext4 | Kind::Xfs => format!("{}/data", volume.target()),
-            Kind::Block | Kind::SharedBlock => volume.target(),
-        };
+        let path = volume.data();
         let written = write_random(lab, node, &path).await?;
         volume.unpublish(lab, node).await?;
         kill_while_unstaging(lab, node, &volume).await?;

@@ -1,106 +1,69 @@
 //! The test cases. They call CSI like the sidecars and kubelet, and check the result on the machines.
 
+mod cuts;
 mod export;
 mod grow;
+mod keys;
 mod kills;
 mod leftovers;
 mod life_cycle;
 mod outage;
 mod refusals;
 mod sanity;
+mod server;
 
 use anyhow::Result;
-use tests::vm::VmLab;
+use futures::future::LocalBoxFuture;
+use rds_csi::dev::Appliance;
+use tests::vm::{Kernel, VmLab};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Case {
-    ExportIsUsable,
-    FilesystemLifeCycle,
-    BlockLifeCycle,
-    RwxBlockOnTwoNodes,
-    UnstageRefusedWhileHeld,
-    HeldWithoutOpenFile,
-    GrowOnline,
-    DamagedSuperblockIsNotReformatted,
-    TargetRestartWithIoInFlight,
-    ReconnectWithAnotherDeviceNumber,
-    DeviceNumberReused,
-    StaleMountInUse,
-    DetachedWithoutUnstage,
-    NodePluginKilledBetweenSteps,
-    NodeRebooted,
-    CsiSanityMount,
-    CsiSanityBlock,
+#[derive(Clone, Copy)]
+pub(crate) struct Case {
+    pub(crate) name: &'static str,
+    pub(crate) run: fn(&mut VmLab) -> LocalBoxFuture<'_, Result<()>>,
 }
 
-impl Case {
-    /// All cases, in the order in which they run.
-    pub(crate) const ALL: [Self; 17] = [
-        Self::ExportIsUsable,
-        Self::FilesystemLifeCycle,
-        Self::BlockLifeCycle,
-        Self::RwxBlockOnTwoNodes,
-        Self::UnstageRefusedWhileHeld,
-        Self::HeldWithoutOpenFile,
-        Self::GrowOnline,
-        Self::DamagedSuperblockIsNotReformatted,
-        Self::TargetRestartWithIoInFlight,
-        Self::ReconnectWithAnotherDeviceNumber,
-        Self::DeviceNumberReused,
-        Self::StaleMountInUse,
-        Self::DetachedWithoutUnstage,
-        Self::NodePluginKilledBetweenSteps,
-        Self::NodeRebooted,
-        Self::CsiSanityMount,
-        Self::CsiSanityBlock,
-    ];
-
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::ExportIsUsable => "export_is_usable",
-            Self::FilesystemLifeCycle => "filesystem_life_cycle",
-            Self::BlockLifeCycle => "block_life_cycle",
-            Self::RwxBlockOnTwoNodes => "rwx_block_on_two_nodes",
-            Self::UnstageRefusedWhileHeld => "unstage_refused_while_held",
-            Self::HeldWithoutOpenFile => "held_without_open_file",
-            Self::GrowOnline => "grow_online",
-            Self::DamagedSuperblockIsNotReformatted => "damaged_superblock_is_not_reformatted",
-            Self::TargetRestartWithIoInFlight => "target_restart_with_io_in_flight",
-            Self::ReconnectWithAnotherDeviceNumber => "reconnect_with_another_device_number",
-            Self::DeviceNumberReused => "device_number_reused",
-            Self::StaleMountInUse => "stale_mount_in_use",
-            Self::DetachedWithoutUnstage => "detached_without_unstage",
-            Self::NodePluginKilledBetweenSteps => "node_plugin_killed_between_steps",
-            Self::NodeRebooted => "node_rebooted",
-            Self::CsiSanityMount => "csi_sanity_mount",
-            Self::CsiSanityBlock => "csi_sanity_block",
-        }
-    }
-
-    /// Whether the name contains one of `words`, or there are none.
-    pub(crate) fn matches(self, words: &[String]) -> bool {
-        words.is_empty() || words.iter().any(|word| self.name().contains(word.as_str()))
-    }
-
-    pub(crate) async fn run(self, lab: &mut VmLab) -> Result<()> {
-        match self {
-            Self::ExportIsUsable => export::is_usable(lab).await,
-            Self::FilesystemLifeCycle => life_cycle::filesystem(lab).await,
-            Self::BlockLifeCycle => life_cycle::block(lab).await,
-            Self::RwxBlockOnTwoNodes => life_cycle::shared_block(lab).await,
-            Self::UnstageRefusedWhileHeld => refusals::held(lab).await,
-            Self::HeldWithoutOpenFile => refusals::held_without_open_file(lab).await,
-            Self::GrowOnline => grow::online(lab).await,
-            Self::DamagedSuperblockIsNotReformatted => refusals::damaged_superblock(lab).await,
-            Self::TargetRestartWithIoInFlight => outage::target_restart(lab).await,
-            Self::ReconnectWithAnotherDeviceNumber => outage::another_device_number(lab).await,
-            Self::DeviceNumberReused => outage::device_number_reused(lab).await,
-            Self::StaleMountInUse => leftovers::stale_mount_in_use(lab).await,
-            Self::DetachedWithoutUnstage => leftovers::detached_without_unstage(lab).await,
-            Self::NodePluginKilledBetweenSteps => kills::between_steps(lab).await,
-            Self::NodeRebooted => kills::reboot(lab).await,
-            Self::CsiSanityMount => sanity::run(lab, "mount").await,
-            Self::CsiSanityBlock => sanity::run(lab, "block").await,
-        }
-    }
+macro_rules! case {
+    ($name:literal, $function:path $(, $argument:expr)?) => {
+        Case { name: $name, run: |lab| Box::pin($function(lab $(, $argument)?)) }
+    };
 }
+
+/// The cases of each lab, in the order in which they run.
+pub(crate) const LABS: [(Appliance, &[Case]); 2] =
+    [(Appliance::RouterOs, ROUTEROS), (Appliance::Linux, LINUX)];
+
+const ROUTEROS: &[Case] = &[
+    case!("export_is_usable", export::is_usable),
+    case!("filesystem_life_cycle", life_cycle::filesystem),
+    case!("block_life_cycle", life_cycle::block),
+    case!("rwx_block_on_two_nodes", life_cycle::shared_block),
+    case!("unstage_refused_while_held", refusals::held),
+    case!("held_without_open_file", refusals::held_without_open_file),
+    case!("grow_online", grow::online),
+    case!("damaged_superblock_is_not_reformatted", refusals::damaged_superblock),
+    case!("target_restart_with_io_in_flight", outage::target_restart),
+    case!("reconnect_with_another_device_number", outage::another_device_number),
+    case!("device_number_reused", outage::device_number_reused),
+    case!("stale_mount_in_use", leftovers::stale_mount_in_use),
+    case!("detached_without_unstage", leftovers::detached_without_unstage),
+    case!("node_plugin_killed_between_steps", kills::between_steps),
+    case!("node_rebooted", kills::reboot),
+    case!("csi_sanity_mount", sanity::run, "mount"),
+    case!("csi_sanity_block", sanity::run, "block"),
+];
+
+const LINUX: &[Case] = &[
+    case!("linux_mistakes_are_named", server::mistakes),
+    case!("linux_nqns_open_nothing", keys::nqns_open_nothing),
+    case!("linux_kernel_without_authentication", keys::kernel_without),
+    case!("linux_rwx_block_on_two_nodes", life_cycle::shared_block),
+    case!("linux_grow_online", grow::online),
+    case!("linux_cut_while_writing", cuts::while_writing),
+    case!("linux_silent_node_loses_its_volume", cuts::silent_node),
+    case!("linux_deposed_leader", cuts::deposed_leader),
+    case!("linux_unflushed_write_survives", server::unflushed_write),
+    case!("linux_server_restarts_with_new_kernel", server::restarts, Kernel::New),
+    // Last, because the server keeps this kernel.
+    case!("linux_server_restarts_with_old_kernel", server::restarts, Kernel::Old),
+];

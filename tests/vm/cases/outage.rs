@@ -1,92 +1,61 @@
 //! Outages of the appliance and of the network while volumes are in use.
 
 use anyhow::{Context, Result, bail, ensure};
-use tests::vm::{NODES, VmLab};
+use tests::vm::{NODES, POOL, VmLab};
 
 use super::life_cycle::{expect_checksum, write_random};
 use crate::volume::{Kind, Volume};
+use crate::writer::{PROGRESS_MS, Writer};
 
-/// Name of the process that writes records.
-const WRITER: &str = "writer";
-
-/// Maximum number of records: they fit on the volume, and take longer than the test.
-const MAX_RECORDS: u64 = 12_000;
-
-/// Number of records that have to be acknowledged before the outage, and again after it.
-const RECORDS: u64 = 30;
-
-/// Time limit for these records, including the outage.
-const PROGRESS_MS: u64 = 120_000;
-
-/// The target loses its power during writes to a file system and to a block device, and restarts. The writers
-/// get no error, and both nodes can read every acknowledged record.
+/// The target loses its power, and restarts.
 pub(super) async fn target_restart(lab: &mut VmLab) -> Result<()> {
-    let class = [("reconnectDelay", "1")];
+    under_load(lab, "outage", &[Outage::PowerCut]).await
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outage {
+    PowerCut,
+    /// A Linux server stops its exports and unmounts its pool first.
+    Reboot,
+}
+
+/// The target restarts during writes to a file system and to a block device. The writers get no error, and both nodes can read
+/// every acknowledged record.
+pub(super) async fn under_load(lab: &mut VmLab, name: &str, outages: &[Outage]) -> Result<()> {
     let mut volumes = Vec::new();
     // One volume per kernel.
-    for (name, kind, node) in [("outage-ext4", Kind::Ext4, NODES[0]), ("outage-block", Kind::Block, NODES[1])]
-    {
-        let mut volume = Volume::create(lab, name, kind, &class).await?;
+    for (kind, node) in [Kind::Ext4, Kind::Block].into_iter().zip(NODES) {
+        let mut volume = Volume::create(lab, &format!("{name}-{node}"), kind, &FAST_RECONNECT).await?;
         volume.bring(lab, node).await?;
-        let path = if kind == Kind::Ext4 { format!("{}/records", volume.target()) } else { volume.target() };
-        let max = MAX_RECORDS.to_string();
-        lab.guest(node)?.spawn(WRITER, &["/bin/vm-agent", "write", &path, &max]).await?;
-        volumes.push((volume, node, path));
+        volumes.push((Writer::start(lab, node, &volume).await?, volume, node));
     }
-    for (_, node, _) in &volumes {
-        wait_for_records(lab, node, RECORDS).await?;
+    for outage in outages {
+        if *outage == Outage::Reboot {
+            lab.target().sh(&format!("rds-csi storage-server stop; umount {POOL}")).await?;
+        }
+        lab.restart_target().await?;
+        for (writer, ..) in &volumes {
+            writer.expect_progress().await.with_context(|| format!("after {outage:?}"))?;
+        }
     }
-    lab.restart_target().await?;
-    let mut acknowledged = Vec::new();
-    for (_, node, _) in &volumes {
-        let so_far = records(lab, node).await?;
-        wait_for_records(lab, node, so_far + RECORDS).await?;
-        ensure!(lab.guest(node)?.ended(WRITER).await?.is_none(), "the writer on {node} ended with an error");
-        lab.guest(node)?.kill(WRITER).await?;
-        acknowledged.push(records(lab, node).await?);
+    for (writer, ..) in &volumes {
+        writer.stop().await?;
     }
-    for (volume, node, _) in &volumes {
+    for (writer, mut volume, node) in volumes {
         volume.expect_limited_transfers(lab, node).await?;
-    }
-    for ((volume, node, path), count) in volumes.iter_mut().zip(acknowledged) {
-        check(lab, node, path, count).await?;
+        let count = writer.acknowledged().await?;
+        writer.check(lab, node, count).await?;
         volume.take(lab, node).await?;
-        let other = NODES.into_iter().find(|other| other != node).context("there is only one node")?;
+        let other = NODES.into_iter().find(|other| *other != node).context("there is only one node")?;
         volume.bring(lab, other).await?;
-        check(lab, other, path, count).await?;
+        writer.check(lab, other, count).await?;
         volume.take(lab, other).await?;
-    }
-    for (volume, _, _) in volumes {
         volume.delete(lab).await?;
     }
     Ok(())
 }
 
-/// The number of acknowledged records.
-async fn records(lab: &VmLab, node: &str) -> Result<u64> {
-    let log = lab.guest(node)?.log(WRITER).await?;
-    // The last line may be incomplete. Numbers start at 0.
-    let last = log.lines().filter_map(|line| line.parse::<u64>().ok()).next_back();
-    Ok(last.map_or(0, |last| last + 1))
-}
-
-async fn wait_for_records(lab: &VmLab, node: &str, count: u64) -> Result<()> {
-    let guest = lab.guest(node)?;
-    guest
-        .eventually("records are acknowledged", PROGRESS_MS, async || {
-            let found = records(lab, node).await?;
-            ensure!(found >= count, "{found} of {count}");
-            Ok(())
-        })
-        .await
-}
-
-/// Fails unless the appliance has the first `count` records.
-async fn check(lab: &VmLab, node: &str, path: &str, count: u64) -> Result<()> {
-    let guest = lab.guest(node)?;
-    guest.sh("echo 3 >/proc/sys/vm/drop_caches").await?;
-    guest.run(&["/bin/vm-agent", "check", path, &count.to_string()]).await.map(drop)
-}
+pub(super) const FAST_RECONNECT: [(&str, &str); 1] = [("reconnectDelay", "1")];
 
 /// StorageClass parameters with which the kernel gives up a lost connection within seconds.
 pub(super) const SHORT_TIMEOUTS: [(&str, &str); 3] =

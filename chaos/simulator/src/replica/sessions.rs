@@ -90,7 +90,7 @@ impl Replica {
 
     /// Requests new reports from nodes.
     pub(crate) fn request_reports<'a>(self: &Arc<Self>, nodes: impl IntoIterator<Item = &'a NodeId>) -> u64 {
-        let (number, effects) = self.sessions.lock().core.ask(nodes);
+        let (number, effects) = self.sessions.lock().core.ask(nodes, SimClock.elapsed());
         self.perform_all(effects);
         number
     }

@@ -15,6 +15,11 @@ data:
     require_detach_proof = {{ .Values.controller.requireDetachProof }}
     reap_after_seconds = {{ .Values.controller.reapAfterSeconds }}
     {{- /* Omitted if it is the default: replicas of the previous release refuse unknown settings. */}}
+    {{- with .Values.controller.cutAfterMs }}
+    {{- if ne (int .) 1000 }}
+    cut_after_ms = {{ . }}
+    {{- end }}
+    {{- end }}
     {{- with .Values.controller.rebootSilenceSeconds }}
     {{- if ne (int .) 40 }}
     reboot_silence_seconds = {{ . }}
@@ -27,6 +32,9 @@ data:
     key = "/etc/rds-csi/tls/tls.key"
 
     [appliance]
+    {{- if eq ((.Values.appliance).kind | default "routeros") "linux" }}
+    kind = "linux"
+    {{- end }}
     address = {{ .Values.rds.managementIP | quote }}
     port = {{ .Values.rds.sshPort }}
     user = {{ .Values.rds.sshUser | quote }}

@@ -7,6 +7,7 @@
 use super::script::{DONE, FENCE, FILE_WITHOUT_DISK, STALE};
 use crate::error::BackendError;
 use crate::fence::FenceNumber;
+use crate::ssh::Answer;
 
 /// Maximum length of an appliance message that is repeated in an error, in characters.
 const MAX_MESSAGE_CHARS: usize = 200;
@@ -21,14 +22,6 @@ const ERROR_MESSAGES: &[&str] = &[
     "expected end of command",
     "not enough permissions",
 ];
-
-/// The raw output of a command.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Answer {
-    pub(super) stdout: Vec<u8>,
-    pub(super) stderr: Vec<u8>,
-    pub(super) exit_status: Option<u32>,
-}
 
 /// The outcome of a change.
 #[derive(Debug, PartialEq, Eq)]

@@ -17,13 +17,12 @@
 //! - `config`: settings
 
 mod answer;
-mod config;
+
 pub mod fuzzing;
-mod keys;
+
 mod lookups;
 mod parse;
 mod script;
-mod session;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -36,17 +35,15 @@ use state_machine::{AppliancePath, Nqn, VolumeId};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-pub use config::{ConfigErrors, RouterOsConfig};
-
+use crate::config::{ApplianceConfig, ConfigErrors, Settings};
 use crate::error::BackendError;
 use crate::fence::{FenceIssuer, FenceNumber};
+use crate::ssh::{CommandError, Session};
 use crate::{Backend, Capacity, Disk, DiskSpec, IsUnneeded, Presence, missing_disk_message};
 use answer::ChangeAnswer;
-use config::Settings;
 use lookups::Lookups;
 use parse::{Lookup, ParseError, Record};
 use script::{Location, Query};
-use session::{CommandError, Session};
 
 /// Maximum number of attempts for a change.
 const CHANGE_ATTEMPTS: u32 = 8;
@@ -104,13 +101,13 @@ enum Verdict {
 
 impl RouterOs {
     /// Checks the config and reads the key files. Does not connect yet.
-    pub fn new(config: RouterOsConfig) -> Result<Self, ConfigErrors> {
+    pub fn new(config: ApplianceConfig) -> Result<Self, ConfigErrors> {
         Self::with_connect_observer(config, |_, _| ())
     }
 
     /// As [`RouterOs::new`], but reports every connection attempt: whether it succeeded and how long it took.
-    pub fn with_connect_observer(
-        config: RouterOsConfig,
+    pub(crate) fn with_connect_observer(
+        config: ApplianceConfig,
         on_connect: impl Fn(bool, Duration) + Send + Sync + 'static,
     ) -> Result<Self, ConfigErrors> {
         let settings = Arc::new(Settings::check(config)?);

@@ -9,11 +9,9 @@
 //! store the fence, and that `:tonum` and `:typeof` of its source work as written; the simulator follows
 //! MikroTik's documentation.
 
-use std::fmt;
-
 use state_machine::{AppliancePath, Slot, VolumeId};
 
-use crate::fence::FenceNumber;
+use crate::fence::{FenceName, FenceNumber};
 use crate::{DiskSpec, file_path};
 
 /// The end marker: what a successful change prints last.
@@ -24,27 +22,6 @@ pub(super) const STALE: &str = "stale fence ";
 pub(super) const FILE_WITHOUT_DISK: &str = "file exists without its disk";
 /// What `begin_term` prints before the stored fence number.
 pub(super) const FENCE: &str = "rds-csi-fence=";
-
-/// Maximum length of the name of the fence's script object, in bytes.
-const MAX_FENCE_NAME_BYTES: usize = 64;
-
-/// The name of the script object that stores the fence.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct FenceName(String);
-
-impl FenceName {
-    pub(super) fn parse(text: &str) -> Option<Self> {
-        let is_safe = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        let fits = !text.is_empty() && text.len() <= MAX_FENCE_NAME_BYTES;
-        (fits && text.chars().all(is_safe)).then(|| Self(text.to_owned()))
-    }
-}
-
-impl fmt::Display for FenceName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// Where a volume's disk and file are on the appliance, if they exist: the disk is in one of two slots.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -102,7 +102,8 @@ macro_rules! conformance {
             removes_a_leftover_file, never_removes_a_different_file, removes_only_while_unneeded,
             finds_files_without_a_disk, reports_a_full_pool, lists_own_and_foreign_volumes,
             reports_the_capacity, rejects_changes_before_a_term, rejects_a_deposed_leader,
-            begin_term_is_idempotent, concurrent_calls, reports_the_highest_term, $($more,)*
+            begin_term_is_idempotent, concurrent_calls, reports_the_highest_term,
+            cuts_exactly_if_it_says_so, $($more,)*
         );
     };
     (@kind $kind:ident, $fixture:expr, $($test:ident,)*) => {

@@ -1,7 +1,7 @@
 //! The tests that every backend passes.
 
-use backend::{Backend, BackendError, Disk, Presence};
-use state_machine::Nqn;
+use backend::{Backend, BackendError, Disk, ExportSpec, Host, Presence};
+use state_machine::{Generation, NodeId, Nqn};
 
 use super::support::{GIB, directory, disk_of, spec, volume};
 use super::{Fixture, POOL_BYTES};
@@ -295,4 +295,35 @@ pub(super) async fn reports_the_highest_term(fixture: &impl Fixture) {
     assert_eq!(fixture.connect().highest_term().await, Ok(0));
     leader(fixture, 7).await;
     assert_eq!(fixture.connect().highest_term().await, Ok(7));
+}
+
+/// A successful cut is a proof, so an appliance that cannot cut must not pretend to.
+pub(super) async fn cuts_exactly_if_it_says_so(fixture: &impl Fixture) {
+    let (deposed, leader) = (leader(fixture, 1).await, leader(fixture, 2).await);
+    let spec = spec("pvc-1", GIB);
+    leader.create(&spec).await.unwrap();
+    let [a, b] = [(1, "a"), (2, "b")].map(|(generation, node)| ExportSpec {
+        generation: Generation(generation),
+        nqn: Nqn::parse(&format!("nqn.export:{generation}")).unwrap(),
+        host: Host {
+            node: NodeId::parse(node).unwrap(),
+            nqn: Nqn::parse(&format!("nqn.host:{node}")).unwrap(),
+        },
+    });
+    if !leader.capabilities().await.unwrap().cuts {
+        leader.attach(&spec, &a).await.unwrap_err();
+        leader.cut(&spec.volume, &a.host.node, &a.nqn).await.unwrap_err();
+        return;
+    }
+    for export in [&a, &b, &a] {
+        leader.attach(&spec, export).await.unwrap();
+    }
+    for _ in 0..2 {
+        leader.cut(&spec.volume, &a.host.node, &a.nqn).await.unwrap();
+    }
+    assert_conflict(leader.attach(&spec, &a).await);
+    let late = deposed.cut(&spec.volume, &b.host.node, &b.nqn).await;
+    assert_eq!(late, Err(BackendError::StaleTerm { highest: 2 }));
+    let left = leader.exports(None).await.unwrap();
+    assert_eq!(left.iter().map(|export| export.generation).collect::<Vec<_>>(), [b.generation]);
 }

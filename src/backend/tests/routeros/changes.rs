@@ -130,7 +130,7 @@ async fn a_change_is_unavailable_if_its_result_cannot_be_queried() {
 #[tokio::test]
 async fn a_command_that_takes_effect_after_its_deadline_is_detected() {
     let lab = lab().await;
-    let config = RouterOsConfig { change_timeout_ms: 300, ..lab.config() };
+    let config = ApplianceConfig { change_timeout_ms: 300, ..lab.config() };
     let leader = RouterOs::new(config).unwrap();
     leader.begin_term(1).await.unwrap();
     lab.simulator.inject(Fault::Slow(Duration::from_millis(400)), adds(), 1);
@@ -200,7 +200,7 @@ async fn restrict_hosts_allows_only_nodes_with_the_volume_attached() {
         "restrict_hosts is off"
     );
 
-    let strict = RouterOs::new(RouterOsConfig { restrict_hosts: true, ..lab.config() }).unwrap();
+    let strict = RouterOs::new(ApplianceConfig { restrict_hosts: true, ..lab.config() }).unwrap();
     strict.begin_term(2).await.unwrap();
     for (hosts, expected) in
         [(&one, "nqn.2014-08.a"), (&both, "nqn.2014-08.a,nqn.2014-08.b"), (&one, "nqn.2014-08.a")]
@@ -216,7 +216,7 @@ async fn restrict_hosts_allows_only_nodes_with_the_volume_attached() {
 #[tokio::test]
 async fn there_is_a_pause_between_two_changes() {
     let lab = lab().await;
-    let leader = RouterOs::new(RouterOsConfig { change_pause_ms: 100, ..lab.config() }).unwrap();
+    let leader = RouterOs::new(ApplianceConfig { change_pause_ms: 100, ..lab.config() }).unwrap();
     leader.begin_term(1).await.unwrap();
     let (one, two, three) = (spec("pvc-1", GIB), spec("pvc-2", GIB), spec("pvc-3", GIB));
     let (a, b, c) = tokio::join!(leader.create(&one), leader.create(&two), leader.create(&three));
@@ -234,7 +234,7 @@ async fn there_is_a_pause_between_two_changes() {
 #[tokio::test]
 async fn the_timeout_of_a_change_excludes_its_time_in_the_queue() {
     let lab = lab().await;
-    let config = RouterOsConfig { change_pause_ms: 150, operation_timeout_ms: 400, ..lab.config() };
+    let config = ApplianceConfig { change_pause_ms: 150, operation_timeout_ms: 400, ..lab.config() };
     let leader = RouterOs::new(config).unwrap();
     leader.begin_term(1).await.unwrap();
     let specs: Vec<_> = (0..6).map(|index| spec(&format!("pvc-{index}"), GIB)).collect();
@@ -378,8 +378,8 @@ async fn the_simulator_keeps_its_state_across_restarts() {
         let address = simulator.address();
         let host = state_machine::HostAddress::parse(&address.ip().to_string()).unwrap();
         let keys = vec![simulator.host_public_key().to_owned()];
-        let config = RouterOsConfig::new(host, kept.path().join("key"), keys);
-        RouterOs::new(RouterOsConfig { port: address.port(), ..config }).unwrap()
+        let config = ApplianceConfig::new(host, kept.path().join("key"), keys);
+        RouterOs::new(ApplianceConfig { port: address.port(), ..config }).unwrap()
     };
     let first = Simulator::start(config.clone()).await.unwrap();
     let leader = backend(&first);

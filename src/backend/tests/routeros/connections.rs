@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test]
 async fn a_hanging_appliance_is_unavailable_after_the_timeout() {
     let lab = lab().await;
-    let config = RouterOsConfig {
+    let config = ApplianceConfig {
         read_timeout_ms: 200,
         change_timeout_ms: 200,
         operation_timeout_ms: 600,
@@ -33,7 +33,7 @@ async fn changed_keys_are_used_by_the_next_connection() {
     let (user, host) = (lab.directory().join("user"), lab.directory().join("host"));
     let other = generate_client_key(&user).unwrap();
     std::fs::write(&host, other).unwrap();
-    let config = RouterOsConfig {
+    let config = ApplianceConfig {
         private_key_file: user.clone(),
         host_keys: vec![],
         host_key_file: Some(host.clone()),
@@ -56,7 +56,7 @@ async fn changed_keys_are_used_by_the_next_connection() {
 async fn an_unreachable_appliance_is_unavailable() {
     let lab = lab().await;
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let config = RouterOsConfig { port: free, read_timeout_ms: 1_000, ..lab.config() };
+    let config = ApplianceConfig { port: free, read_timeout_ms: 1_000, ..lab.config() };
     let backend = RouterOs::new(config).unwrap();
     let started = Instant::now();
     for _ in 0..3 {
@@ -85,7 +85,7 @@ async fn the_driver_reconnects_to_a_restarted_appliance() {
 async fn a_wrong_host_key_is_rejected_with_both_fingerprints() {
     let lab = lab().await;
     let other = generate_client_key(&lab.directory().join("other")).unwrap();
-    let backend = RouterOs::new(RouterOsConfig { host_keys: vec![other], ..lab.config() }).unwrap();
+    let backend = RouterOs::new(ApplianceConfig { host_keys: vec![other], ..lab.config() }).unwrap();
     let reason = assert_unavailable(backend.highest_term().await);
     assert_eq!(reason.matches("SHA256:").count(), 2, "{reason}");
     assert_eq!(lab.simulator.commands_seen(), 0);
@@ -103,11 +103,11 @@ async fn an_rsa_host_key_is_verified() {
     let host_public_key = lab.simulator.host_public_key();
     assert!(host_public_key.starts_with("ssh-rsa "), "{host_public_key}");
     let host_keys = vec![format!("# {host_public_key}\r\n10.0.0.2 {host_public_key}\r\n")];
-    RouterOs::new(RouterOsConfig { host_keys, ..lab.config() }).unwrap().highest_term().await.unwrap();
+    RouterOs::new(ApplianceConfig { host_keys, ..lab.config() }).unwrap().highest_term().await.unwrap();
 
     // An RSA key is rejected as the driver's private key.
     let private_key_file = kept.path().join("host");
-    let Err(errors) = RouterOs::new(RouterOsConfig { private_key_file, ..lab.config() }) else {
+    let Err(errors) = RouterOs::new(ApplianceConfig { private_key_file, ..lab.config() }) else {
         panic!("accepted")
     };
     assert!(errors.to_string().contains("ssh-keygen -t ed25519"), "{errors}");
@@ -118,7 +118,7 @@ async fn an_unknown_client_key_is_rejected() {
     let lab = lab().await;
     let path = lab.directory().join("other");
     generate_client_key(&path).unwrap();
-    let backend = RouterOs::new(RouterOsConfig { private_key_file: path, ..lab.config() }).unwrap();
+    let backend = RouterOs::new(ApplianceConfig { private_key_file: path, ..lab.config() }).unwrap();
     let reason = assert_unavailable(backend.highest_term().await);
     assert!(reason.contains("rejected the SSH key"), "{reason}");
     assert_eq!(lab.simulator.commands_seen(), 0);
@@ -127,7 +127,7 @@ async fn an_unknown_client_key_is_rejected() {
 #[tokio::test]
 async fn all_mistakes_in_the_config_are_reported_together() {
     let lab = lab().await;
-    let config = RouterOsConfig {
+    let config = ApplianceConfig {
         private_key_file: "/nonexistent/key".into(),
         host_keys: vec!["no key".to_owned()],
         fence_name: "a\"b".to_owned(),
@@ -139,7 +139,7 @@ async fn all_mistakes_in_the_config_are_reported_together() {
     };
     let Err(errors) = RouterOs::new(config) else { panic!("accepted") };
     assert_eq!(errors.0.len(), 7, "{errors}");
-    let Err(errors) = RouterOs::new(RouterOsConfig { host_keys: vec![], ..lab.config() }) else {
+    let Err(errors) = RouterOs::new(ApplianceConfig { host_keys: vec![], ..lab.config() }) else {
         panic!("accepted")
     };
     assert!(errors.to_string().contains("host key is required"), "{errors}");
@@ -148,7 +148,7 @@ async fn all_mistakes_in_the_config_are_reported_together() {
 #[tokio::test]
 async fn max_sessions_limits_concurrent_commands() {
     let lab = lab().await;
-    let config = RouterOsConfig { max_sessions: 2, read_timeout_ms: 300, ..lab.config() };
+    let config = ApplianceConfig { max_sessions: 2, read_timeout_ms: 300, ..lab.config() };
     let backend = RouterOs::new(config).unwrap();
     backend.highest_term().await.unwrap();
     lab.simulator.inject(Fault::Hang, Scope::Any, 2);

@@ -132,7 +132,7 @@ async fn changes_without_a_term_are_rejected() {
     let lab = lab().await;
     let leader = lab.leader(1).await;
     let other =
-        RouterOs::new(RouterOsConfig { fence_name: "other-fence".to_owned(), ..lab.config() }).unwrap();
+        RouterOs::new(ApplianceConfig { fence_name: "other-fence".to_owned(), ..lab.config() }).unwrap();
     let outcome = other.create(&spec("pvc-1", GIB)).await;
     assert!(matches!(outcome, Err(BackendError::Rejected { .. })), "{outcome:?}");
     // Installations with different fences do not affect each other.

@@ -13,7 +13,7 @@ mod support;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use backend::{Backend, BackendError, DiskSpec, Presence, RouterOs, RouterOsConfig};
+use backend::{ApplianceConfig, Backend, BackendError, DiskSpec, Presence, RouterOs};
 use routeros_simulator::{
     Effect, Fault, Scope, SimulatedDisk, Simulator, SimulatorConfig, generate_client_key,
 };

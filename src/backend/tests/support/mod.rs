@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use backend::{Backend, Disk, DiskSpec, RouterOs, RouterOsConfig};
+use backend::{ApplianceConfig, Backend, Disk, DiskSpec, RouterOs};
 use routeros_simulator::{Simulator, SimulatorConfig, generate_client_key};
 use state_machine::{AppliancePath, ByteSize, HostAddress, Nqn, VolumeId};
 use tempfile::TempDir;
@@ -27,16 +27,16 @@ impl Lab {
     }
 
     /// A config for this appliance, with short timeouts for tests.
-    pub fn config(&self) -> RouterOsConfig {
+    pub fn config(&self) -> ApplianceConfig {
         let address = self.simulator.address();
-        RouterOsConfig {
+        ApplianceConfig {
             port: address.port(),
             connect_timeout_ms: 2_000,
             read_timeout_ms: 2_000,
             change_timeout_ms: 2_000,
             operation_timeout_ms: 10_000,
             change_pause_ms: 0,
-            ..RouterOsConfig::new(
+            ..ApplianceConfig::new(
                 HostAddress::parse(&address.ip().to_string()).unwrap(),
                 self.directory.path().join("key"),
                 vec![self.simulator.host_public_key().to_owned()],

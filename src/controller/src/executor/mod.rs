@@ -328,8 +328,13 @@ fn next_after(step: &Step, action: &Action, outcome: Outcome) -> Next {
         (StepKind::Delete, Action::Step, Outcome::Done) => {
             Next::Propose(Command::VolumeDeleted { volume, generation })
         }
-        (StepKind::ConfirmExport { node, .. }, Action::Step, Outcome::Done) => {
-            Next::Propose(Command::ExportConfirmed { volume, node: node.clone(), generation })
+        (
+            StepKind::ConfirmExport { node, .. } | StepKind::Attach { node, .. },
+            Action::Step,
+            Outcome::Done,
+        ) => Next::Propose(Command::ExportConfirmed { volume, node: node.clone(), generation }),
+        (StepKind::Cut { node }, Action::Step, Outcome::Done) => {
+            Next::Propose(Command::CutConfirmed { volume, node: node.clone(), generation })
         }
         (_, _, Outcome::SlotTaken(what)) => {
             let message = format!(
@@ -357,7 +362,9 @@ fn failed(step: &Step, kind: &StepKind, action: &Action, error: &BackendError) -
             | StepKind::Create
             | StepKind::Expand { .. }
             | StepKind::Delete
-            | StepKind::ConfirmExport { .. },
+            | StepKind::ConfirmExport { .. }
+            | StepKind::Attach { .. }
+            | StepKind::Cut { .. },
             Action::Step | Action::UndoCreate { .. },
         ) => Next::Retry(problem),
     }
@@ -367,7 +374,8 @@ fn failed(step: &Step, kind: &StepKind, action: &Action, error: &BackendError) -
 fn record_problem(step: &Step, problem: Problem) -> Command {
     let (volume, generation) = (step.volume.clone(), step.generation);
     match &step.kind {
-        StepKind::ConfirmExport { node, .. } => {
+        StepKind::Cut { node } => Command::CutFailed { volume, node: node.clone(), generation, problem },
+        StepKind::ConfirmExport { node, .. } | StepKind::Attach { node, .. } => {
             Command::GrantFailed { volume, node: node.clone(), generation, problem }
         }
         StepKind::InspectSlot | StepKind::Create | StepKind::Expand { .. } | StepKind::Delete => {

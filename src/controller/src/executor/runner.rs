@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use backend::{Backend, BackendError, Disk, DiskSpec, Presence};
-use state_machine::{ByteSize, Nqn, Step, StepKind};
+use backend::{Backend, BackendError, Disk, DiskSpec, ExportSpec, Host, Presence};
+use state_machine::{ByteSize, IdError, NodeId, Nqn, Step, StepKind};
 
 use super::{Action, Outcome};
 
@@ -39,6 +39,8 @@ impl StepRunner {
             (Action::Step, StepKind::ConfirmExport { hosts, .. }) => {
                 self.confirm_export(step, hosts).await.into()
             }
+            (Action::Step, StepKind::Attach { node, host }) => self.attach(step, node, host).await.into(),
+            (Action::Step, StepKind::Cut { node }) => self.cut(step, node).await.into(),
         };
         planted::point("step-after");
         outcome
@@ -100,9 +102,22 @@ impl StepRunner {
         self.backend.allow_hosts(&spec, hosts).await
     }
 
+    async fn attach(&self, step: &Step, node: &NodeId, host: &Nqn) -> Result<(), BackendError> {
+        let host = Host { node: node.clone(), nqn: host.clone() };
+        let export = ExportSpec { generation: step.generation, nqn: self.attachment_nqn(step)?, host };
+        self.backend.attach(&self.disk(step, step.size)?, &export).await
+    }
+
+    async fn cut(&self, step: &Step, node: &NodeId) -> Result<(), BackendError> {
+        self.backend.cut(&step.volume, node, &self.attachment_nqn(step)?).await
+    }
+
+    fn attachment_nqn(&self, step: &Step) -> Result<Nqn, BackendError> {
+        Nqn::of_attachment(&self.nqn_prefix, &step.volume, step.generation).map_err(invalid_nqn)
+    }
+
     fn disk(&self, step: &Step, size: ByteSize) -> Result<DiskSpec, BackendError> {
-        let nqn = Nqn::of_volume(&self.nqn_prefix, &step.volume)
-            .map_err(|error| BackendError::Rejected { message: format!("the volume's NQN {error}") })?;
+        let nqn = Nqn::of_volume(&self.nqn_prefix, &step.volume).map_err(invalid_nqn)?;
         Ok(DiskSpec {
             volume: step.volume.clone(),
             slot: step.slot.clone(),
@@ -112,4 +127,8 @@ impl StepRunner {
             nvme_port: step.parameters.nvme_port,
         })
     }
+}
+
+fn invalid_nqn(error: IdError) -> BackendError {
+    BackendError::Rejected { message: format!("the volume's NQN {error}") }
 }

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::runner::StepRunner;
 use super::{Action, Effect, Event, Executor, Outcome, key_of};
+use crate::appliance::record_capabilities;
 use crate::metrics::Metrics;
 
 /// Capacity of the event queue. Each volume has at most one running action, so senders rarely have to wait.
@@ -44,11 +45,7 @@ impl Shell {
                 changed = leadership.changed() => {
                     if changed.is_err() { return }
                     match *leadership.borrow_and_update() {
-                        Some(leadership) => {
-                            self.runner = self.runner.for_another_term();
-                            self.leader_backend.send_replace(Some(self.runner.backend.clone()));
-                            Event::Leading { term: leadership.term }
-                        }
+                        Some(leadership) => self.lead(leadership.term),
                         None => {
                             self.leader_backend.send_replace(None);
                             Event::LostLeadership
@@ -63,10 +60,7 @@ impl Shell {
                     match *leadership.borrow() {
                         // The epoch is part of the fence, so the term has to be written to the appliance
                         // again.
-                        Some(leadership) if epoch != before => {
-                            self.runner = self.runner.for_another_term();
-                            Event::Leading { term: leadership.term }
-                        }
+                        Some(leadership) if epoch != before => self.lead(leadership.term),
                         Some(_) | None => self.planned(begun),
                     }
                 }
@@ -76,6 +70,13 @@ impl Shell {
             };
             self.handle(&mut executor, event, begun, &sender);
         }
+    }
+
+    /// Starts a term with its own client of the appliance.
+    fn lead(&mut self, term: u64) -> Event {
+        self.runner = self.runner.for_another_term();
+        self.leader_backend.send_replace(Some(self.runner.backend.clone()));
+        Event::Leading { term }
     }
 
     /// Handles the event, then plans again.
@@ -103,7 +104,10 @@ impl Shell {
                 // After a restore or rebuild, the epoch puts this cluster's terms above those of the lost
                 // cluster.
                 let epoch = self.replica.read_local(State::epoch);
-                let result = self.runner.begin_term(epoch.saturating_add(term)).await;
+                let result = match record_capabilities(&self.replica, &*self.runner.backend).await {
+                    Ok(()) => self.runner.begin_term(epoch.saturating_add(term)).await,
+                    Err(error) => Err(error),
+                };
                 self.metrics.appliance_reached(!matches!(result, Err(BackendError::Unavailable { .. })));
                 match &result {
                     Ok(()) => tracing::info!(term, "leading; wrote the term to the appliance"),

@@ -1,5 +1,8 @@
 //! Converts the ledger's state to messages of the operator protocol.
 
+use std::collections::BTreeMap;
+
+use backend::ExportStatus;
 use proto::operator::v1;
 use state_machine::{
     Attachment, Connection, EndedMigration, Fact, Migration, MigrationId, MigrationPhase, NodeId, Problem,
@@ -38,6 +41,27 @@ fn attachment_message((node, attachment): (&NodeId, &Attachment)) -> v1::Attachm
         connection: connection.to_owned(),
         problem: problem_text(attachment.problem.as_ref()),
         since_ms: attachment.since.0,
+        export: None,
+    }
+}
+
+/// Adds who can connect to each attachment's own export. `exports` is `None` if the appliance does not respond.
+pub(super) fn add_exports(volumes: &mut [v1::Volume], exports: Option<&[ExportStatus]>) {
+    let found = exports
+        .into_iter()
+        .flatten()
+        .map(|export| ((export.volume.as_str(), export.generation.0), export.is_authenticated));
+    let found: BTreeMap<(&str, u64), bool> = found.collect();
+    for volume in volumes {
+        for attachment in &mut volume.attachments {
+            let export = match found.get(&(volume.id.as_str(), attachment.generation)) {
+                Some(true) => "authenticated",
+                Some(false) => "open",
+                None if exports.is_some() => "missing",
+                None => "unknown",
+            };
+            attachment.export = Some(export.to_owned());
+        }
     }
 }
 

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 use backend::{Backend, BackendError};
 use proto::operator::v1;
 use replica::{MonotonicClock, SystemClock};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::decide::Verdict;
 use super::lookup::LeaderLookup;
 use super::reconciler::{ApplianceObject, Lookup, Orphan, Reconciler, Removal};
+use crate::appliance::LeaderBackend;
 use crate::config::OrphansConfig;
 use crate::metrics::Metrics;
 
@@ -44,8 +45,7 @@ impl Orphans {
 
 pub(crate) struct Shell<L> {
     reconciler: Reconciler<L>,
-    /// The executor's backend while this replica is leader.
-    leader_backend: watch::Receiver<Option<Arc<dyn Backend>>>,
+    leader_backend: LeaderBackend,
     requests: mpsc::Receiver<oneshot::Sender<Answer>>,
     metrics: Metrics,
     clock: SystemClock,
@@ -55,7 +55,7 @@ impl Shell<LeaderLookup> {
     pub(crate) fn new(
         lookup: LeaderLookup,
         settings: OrphansConfig,
-        leader_backend: watch::Receiver<Option<Arc<dyn Backend>>>,
+        leader_backend: LeaderBackend,
         metrics: Metrics,
     ) -> (Orphans, Self) {
         let (sender, requests) = mpsc::channel(REQUEST_QUEUE_SIZE);

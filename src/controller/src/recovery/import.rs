@@ -43,6 +43,9 @@ impl Recovery {
             defaults: &self.defaults,
             rebuild,
         });
+        if apply {
+            self.record_capabilities().await?;
+        }
         if apply && rebuild {
             self.fence_off_lost_cluster(&state, foreign, deadline).await?;
         }

@@ -26,6 +26,7 @@ use proto::operator::v1::FilePart;
 use state_machine::{Command, Nqn, Response, State};
 use tonic::Status;
 
+use crate::appliance;
 use crate::sessions::LeaderQueries;
 
 /// Largest backup, and largest list of Kubernetes objects.
@@ -61,6 +62,12 @@ impl Recovery {
             | Response::Attached { .. }
             | Response::Revoking { .. } => Ok(()),
         }
+    }
+
+    /// The leader may not have reached the appliance yet, and it cannot do this once the ledger has volumes.
+    async fn record_capabilities(&self) -> Result<(), Status> {
+        let recorded = appliance::record_capabilities(&self.leader.replica, &*self.backend).await;
+        recorded.map_err(|error| appliance::status_of(&error))
     }
 
     /// The highest term on the appliance, if it belongs to another cluster: it is above this cluster's terms.

@@ -28,6 +28,7 @@ impl Recovery {
         let present = self.state(deadline).await?;
         refuse_if_in_use(&present)?;
         if apply {
+            self.record_capabilities().await?;
             // The epoch has to be raised first, above the generations and terms in the backup.
             let highest = self.foreign_term(&present).await?.unwrap_or(0).max(restored.epoch());
             if !present.is_restoring() {

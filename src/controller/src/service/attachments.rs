@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::ControllerService;
 use super::second_node::{migration_unknown, wait_for_pod};
-use super::wait::accepted;
+use super::wait::{accepted, wait_for};
 use crate::sessions::{ConnectionState, Usage};
 
 /// How long an unpublish waits for proof of detachment. After that it fails, and the sidecar retries.
@@ -92,7 +92,7 @@ impl ControllerService {
         let mode = wanted.mode(class_fs_type);
         let (generation, index) = self.propose_publish(id, node, mode, deadline).await?;
         let ended = |state: &State| grant_of(state, id, node, generation);
-        let volume = match self.wait_for(index, deadline, ended).await? {
+        let volume = match wait_for(&self.replica, index, deadline, ended).await? {
             Some(Grant::Granted(volume)) => volume,
             Some(Grant::Retrying(problem)) => return Err(status::of_problem(&problem).into()),
             Some(Grant::Gone) => {
@@ -117,7 +117,7 @@ impl ControllerService {
         let context = PublishContext {
             nvme_address: volume.parameters.nvme_address.clone(),
             nvme_port: volume.parameters.nvme_port,
-            nvme_nqn: self.nqn(id)?,
+            nvme_nqn: self.attachment_nqn(id, generation)?,
             fs_type,
             generation,
         };
@@ -160,10 +160,12 @@ impl ControllerService {
             let refusal = match response {
                 Response::Attached { generation } => return Ok((generation, index)),
                 Response::Refused(refusal) => refusal,
-                Response::Done
-                | Response::Pending { .. }
-                | Response::Exists { .. }
-                | Response::Revoking { .. } => {
+                Response::Revoking { nodes } => {
+                    self.wait_until_free(id, &nodes, index, deadline).await?;
+                    holder = self.other_holder(id, node);
+                    continue;
+                }
+                Response::Done | Response::Pending { .. } | Response::Exists { .. } => {
                     return Err(
                         Status::internal(format!("unexpected response to a publish: {response:?}")).into()
                     );
@@ -188,7 +190,7 @@ impl ControllerService {
                 let is_busy = state.volume(other).is_some_and(|other| other.is_being_attached_for(vm));
                 (!is_busy).then_some(())
             };
-            if self.wait_for(index, deadline, granted).await?.is_none() {
+            if wait_for(&self.replica, index, deadline, granted).await?.is_none() {
                 return Err(PublishError::of_refusal(&refusal, node));
             }
         }
@@ -229,11 +231,22 @@ impl ControllerService {
         };
         let Decided { response, index, .. } = accepted(self.propose(command, deadline).await?)?;
         let Response::Revoking { nodes } = response else { return Ok(()) };
+        self.wait_until_free(id, &nodes, index, deadline).await
+    }
+
+    /// Waits for the end of the attachments that the log entry `index` has revoked.
+    async fn wait_until_free(
+        &self,
+        id: &VolumeId,
+        nodes: &[NodeId],
+        index: u64,
+        deadline: Instant,
+    ) -> Result<(), Status> {
         let wait_until = deadline.min(Instant::now() + Duration::from_millis(DETACH_WAIT_MS));
-        let detached = |state: &State| still_revoking(state, id, &nodes).is_empty().then_some(());
-        match self.wait_for(index, wait_until, detached).await? {
+        let detached = |state: &State| still_revoking(state, id, nodes).is_empty().then_some(());
+        match wait_for(&self.replica, index, wait_until, detached).await? {
             Some(()) => Ok(()),
-            None => Err(self.still_revoking_error(id, &nodes, deadline).await),
+            None => Err(self.still_revoking_error(id, nodes, deadline).await),
         }
     }
 
@@ -257,6 +270,10 @@ impl ControllerService {
     /// The error for an unpublish that timed out, with the reason why the volume is still attached.
     async fn still_revoking_error(&self, id: &VolumeId, nodes: &[NodeId], deadline: Instant) -> Status {
         let nodes = self.replica.read_local(|state| still_revoking(state, id, nodes));
+        let cut = |state: &State| nodes.iter().find_map(|node| unconfirmed_cut(state, id, node));
+        if let Some(problem) = self.replica.read_local(cut) {
+            return Status::unavailable(problem);
+        }
         let until = deadline.min(Instant::now() + Duration::from_millis(REASON_TIMEOUT_MS));
         let (in_use, unknown) = self.usage(id, &nodes, false, until).await;
         if in_use.is_empty() {
@@ -303,6 +320,16 @@ fn may_be_connected(state: &State, id: &VolumeId, node: Option<&NodeId>) -> Vec<
     let selected = volume.attachments.iter().filter(|(name, _)| node.is_none_or(|node| node == *name));
     let connected = selected.filter(|(_, attachment)| attachment.connection != Connection::Disconnected);
     connected.map(|(node, _)| node.clone()).collect()
+}
+
+/// What to tell a caller if the attachment waits for its cut.
+pub(crate) fn unconfirmed_cut(state: &State, id: &VolumeId, node: &NodeId) -> Option<String> {
+    let attachment = state.volume(id)?.attachments.get(node).filter(|_| state.is_being_cut(id, node))?;
+    let why = attachment.problem.as_ref().map_or("no response yet", |problem| &problem.message);
+    Some(format!(
+        "the appliance has not confirmed that node {node} is cut off from volume {id} ({why}); without that proof the \
+         volume stays attached, and the cut is retried"
+    ))
 }
 
 fn grant_of(state: &State, id: &VolumeId, node: &NodeId, generation: Generation) -> Option<Grant> {

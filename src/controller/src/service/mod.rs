@@ -22,13 +22,15 @@ use proto::csi::v1;
 use proto::csi::v1::controller_server::Controller;
 use proto::csi::v1::controller_service_capability::{Rpc, Type, rpc};
 use replica::Replica;
-use state_machine::{HostAddress, Nqn, Volume, VolumeId};
+use state_machine::{Generation, HostAddress, IdError, Nqn, State, Volume, VolumeId};
 use tonic::{Request, Response, Status};
 
 use crate::kubernetes::Kubernetes;
 use crate::metrics::Metrics;
 use crate::sessions::LeaderQueries;
+pub(crate) use attachments::unconfirmed_cut;
 pub(crate) use second_node::refusal_beside_holder;
+pub(crate) use wait::wait_for;
 
 #[derive(Clone)]
 pub(crate) struct ControllerService {
@@ -52,8 +54,15 @@ pub(crate) struct ControllerService {
 
 impl ControllerService {
     fn nqn(&self, volume: &VolumeId) -> Result<Nqn, Status> {
-        Nqn::of_volume(&self.nqn_prefix, volume)
-            .map_err(|error| Status::failed_precondition(format!("volume {volume}: its NQN {error}")))
+        Nqn::of_volume(&self.nqn_prefix, volume).map_err(|error| invalid_nqn(volume, &error))
+    }
+
+    /// The subsystem that the node of this attachment connects to.
+    fn attachment_nqn(&self, volume: &VolumeId, generation: Generation) -> Result<Nqn, Status> {
+        if !self.replica.read_local(State::appliance_cuts) {
+            return self.nqn(volume);
+        }
+        Nqn::of_attachment(&self.nqn_prefix, volume, generation).map_err(|error| invalid_nqn(volume, &error))
     }
 
     fn volume_message(&self, volume: &Volume) -> Result<v1::Volume, Status> {
@@ -69,6 +78,10 @@ impl ControllerService {
             ..Default::default()
         })
     }
+}
+
+fn invalid_nqn(volume: &VolumeId, error: &IdError) -> Status {
+    Status::failed_precondition(format!("volume {volume}: its NQN {error}"))
 }
 
 const CAPABILITIES: [rpc::Type; 8] = [

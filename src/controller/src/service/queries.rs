@@ -3,7 +3,6 @@
 use std::ops::Bound;
 use std::time::Instant;
 
-use backend::BackendError;
 use csi::{parse, status};
 use proto::csi::v1;
 use proto::csi::v1::list_volumes_response::{Entry, VolumeStatus};
@@ -12,6 +11,7 @@ use state_machine::{LedgerTime, Refusal, State, Volume, VolumePhase};
 use tonic::Status;
 
 use super::ControllerService;
+use crate::appliance;
 
 /// The largest page of `ListVolumes`, so that it fits into one message.
 const MAX_LIST_ENTRIES: usize = 1_000;
@@ -108,7 +108,7 @@ impl ControllerService {
         let answer = tokio::time::timeout_at(deadline.into(), answer).await;
         let capacity = answer
             .map_err(|_| Status::unavailable("the appliance did not respond in time; try again"))?
-            .map_err(|error| of_backend(&error))?;
+            .map_err(|error| appliance::status_of(&error))?;
         Ok(v1::GetCapacityResponse {
             available_capacity: i64::try_from(capacity.free_bytes).unwrap_or(i64::MAX),
             ..Default::default()
@@ -132,8 +132,4 @@ fn exists(volume: &Volume) -> bool {
 fn nodes_of(volume: &Volume, now: LedgerTime) -> Vec<String> {
     let published = volume.attachments.keys().filter(|node| !volume.needs_publish(node, now));
     published.map(ToString::to_string).collect()
-}
-
-fn of_backend(error: &BackendError) -> Status {
-    status::of_problem(&crate::executor::problem_of(error))
 }

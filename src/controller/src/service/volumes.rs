@@ -8,12 +8,14 @@ use csi::{parse, status};
 use proto::csi::v1;
 use replica::Decided;
 use state_machine::{
-    Command, OperationStatus, ProblemKind, Refusal, Response, Volume, VolumeId, VolumeParameters, VolumePhase,
+    Command, OperationStatus, ProblemKind, Refusal, Response, State, Volume, VolumeId, VolumeParameters,
+    VolumePhase,
 };
 use tonic::Status;
 
 use super::ControllerService;
 use super::wait::accepted;
+use crate::appliance;
 use crate::sessions::ConnectionState;
 
 /// How long a deletion waits until every node that may have the volume connected has reported.
@@ -113,6 +115,12 @@ impl ControllerService {
     async fn refuse_while_connected(&self, id: &VolumeId, deadline: Instant) -> Result<(), Status> {
         let is_not_deleting = |volume: &Volume| volume.phase != VolumePhase::Deleting;
         if !self.read(deadline, |state| state.volume(id).is_some_and(is_not_deleting)).await? {
+            return Ok(());
+        }
+        // A node that was cut off may never report again, and without an export it cannot be connected.
+        if self.replica.read_local(State::appliance_cuts)
+            && appliance::exports(&*self.backend, Some(id)).await.is_some_and(|exports| exports.is_empty())
+        {
             return Ok(());
         }
         let wait_until = deadline.min(Instant::now() + Duration::from_millis(REPORTS_TIMEOUT_MS));

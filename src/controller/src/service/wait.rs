@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use csi::status;
-use replica::Decided;
+use replica::{Decided, Replica};
 use state_machine::{Command, Generation, OperationStatus, Response, State, VolumeId};
 use tonic::Status;
 
@@ -25,29 +25,6 @@ impl ControllerService {
         self.replica.read(deadline, read).await.map_err(|error| status::no_quorum(&error.to_string()))
     }
 
-    /// Waits until `find` returns something for the state; `None` after the deadline.
-    ///
-    /// Only states that contain the log entry `index` count, so that a follower sees what the caller has just
-    /// proposed.
-    pub(super) async fn wait_for<T>(
-        &self,
-        index: u64,
-        deadline: Instant,
-        find: impl Fn(&State) -> Option<T>,
-    ) -> Result<Option<T>, Status> {
-        let mut applied = self.replica.watch_applied();
-        let first = self.replica.read_from(index, deadline, &find).await;
-        let mut found = first.map_err(|error| status::no_quorum(&error.to_string()))?;
-        while found.is_none() {
-            match tokio::time::timeout_at(deadline.into(), applied.changed()).await {
-                Ok(Ok(())) => found = self.replica.read_local(&find),
-                Ok(Err(_)) => return Err(Status::unavailable("the replica is shutting down; try again")),
-                Err(_) => return Ok(None),
-            }
-        }
-        Ok(found)
-    }
-
     /// Waits until the operation that the log entry `index` started has ended or failed an attempt; `Running` after
     /// the deadline.
     pub(super) async fn wait_for_operation(
@@ -60,8 +37,31 @@ impl ControllerService {
         let not_running = |state: &State| {
             Some(state.operation(volume, generation)).filter(|status| *status != OperationStatus::Running)
         };
-        Ok(self.wait_for(index, deadline, not_running).await?.unwrap_or(OperationStatus::Running))
+        Ok(wait_for(&self.replica, index, deadline, not_running).await?.unwrap_or(OperationStatus::Running))
     }
+}
+
+/// Waits until `find` returns something for the state; `None` after the deadline.
+///
+/// Only states that contain the log entry `index` count, so that a follower sees what the caller has just
+/// proposed.
+pub(crate) async fn wait_for<T>(
+    replica: &Replica,
+    index: u64,
+    deadline: Instant,
+    find: impl Fn(&State) -> Option<T>,
+) -> Result<Option<T>, Status> {
+    let mut applied = replica.watch_applied();
+    let first = replica.read_from(index, deadline, &find).await;
+    let mut found = first.map_err(|error| status::no_quorum(&error.to_string()))?;
+    while found.is_none() {
+        match tokio::time::timeout_at(deadline.into(), applied.changed()).await {
+            Ok(Ok(())) => found = replica.read_local(&find),
+            Ok(Err(_)) => return Err(Status::unavailable("the replica is shutting down; try again")),
+            Err(_) => return Ok(None),
+        }
+    }
+    Ok(found)
 }
 
 /// Returns a refusal as an error.

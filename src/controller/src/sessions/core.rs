@@ -14,6 +14,7 @@ use state_machine::{
 use super::connection::{ConnectionState, Observation, Usage};
 use super::reboot::Claims;
 use super::report::{Content, Entry, Report};
+use super::silence::Silence;
 
 /// A session without a report for this long has expired, and the state of its node is unknown. Three report
 /// intervals.
@@ -61,7 +62,7 @@ pub enum Effect {
     },
     /// End the session.
     Close { session: SessionId, why: Refused },
-    /// Propose a proof of detachment, in this term only.
+    /// Propose a proof of detachment or a cut, in this term only.
     Propose { term: u64, command: Command },
     /// Write a log line.
     Note(Note),
@@ -161,16 +162,23 @@ pub struct Sessions {
     /// When each node last reported in this term, and its own time then.
     last_report_at: BTreeMap<NodeId, (Duration, NodeMoment)>,
     /// Nodes whose own time went back within a boot.
-    clock_went_back: BTreeSet<NodeId>,
+    pub(super) clock_went_back: BTreeSet<NodeId>,
     /// The last reports of nodes without a session, kept as long as their entry in `last_report_at`.
     ended: BTreeMap<NodeId, Content>,
     /// New boot IDs that wait until the old boot of their node is silent.
     pub(super) claims: Claims,
     /// Attachments that are being revoked, as of the ledger's last change.
-    revoking: BTreeMap<NodeId, BTreeSet<VolumeId>>,
+    pub(super) revoking: BTreeMap<NodeId, BTreeSet<VolumeId>>,
+    /// How long a node may be silent before it is cut off; `None`: for ever.
+    pub(super) cut_after: Option<Duration>,
+    pub(super) silence: Silence,
 }
 
 impl Sessions {
+    pub fn cutting_after(silence: Duration) -> Self {
+        Self { cut_after: Some(silence), ..Self::default() }
+    }
+
     /// Handles one event. `now` is from a monotonic clock.
     pub fn step(&mut self, event: Event, state: &State, now: Duration) -> Vec<Effect> {
         self.receiving_since(now);
@@ -184,7 +192,7 @@ impl Sessions {
             }
             Event::LostLeadership => self.lose_leadership(),
             Event::LedgerChanged => self.ledger_changed(state, now),
-            Event::Tick => Vec::new(),
+            Event::Tick => self.propose_cuts(state, now),
             Event::ReportReceived { session, node, report } => {
                 match self.accept(session, &node, report, state, now) {
                     Ok(mut effects) => {
@@ -206,15 +214,22 @@ impl Sessions {
 
     /// Requests new reports from these nodes. An [`Observation`] that answers the returned order is newer
     /// than this call.
-    pub fn ask<'a>(&mut self, nodes: impl IntoIterator<Item = &'a NodeId>) -> (u64, Vec<Effect>) {
+    pub fn ask<'a>(
+        &mut self,
+        nodes: impl IntoIterator<Item = &'a NodeId>,
+        now: Duration,
+    ) -> (u64, Vec<Effect>) {
         self.last_order += 1;
         let number = self.last_order;
         if let Some(leader_term) = &mut self.leader_term {
             leader_term.requested = Some(number);
         }
-        let sessions = nodes.into_iter().filter_map(|node| self.sessions.get(node));
-        let order = |session: &Session| Effect::Order { session: session.id, number, cuts: Vec::new() };
-        (number, sessions.map(order).collect())
+        let mut orders = Vec::new();
+        for (node, session) in nodes.into_iter().filter_map(|node| self.sessions.get_key_value(node)) {
+            self.silence.await_report(node, now);
+            orders.push(Effect::Order { session: session.id, number, cuts: Vec::new() });
+        }
+        (number, orders)
     }
 
     /// Whether the volume is connected on the node.
@@ -310,6 +325,7 @@ impl Sessions {
         self.clock_went_back.clear();
         self.ended.clear();
         self.claims.clear();
+        self.silence = Silence::default();
         self.revoking.clear();
         let sessions = std::mem::take(&mut self.sessions);
         let close = |session: Session| Effect::Close { session: session.id, why: Refused::NotLeader };
@@ -318,6 +334,7 @@ impl Sessions {
 
     fn end(&mut self, session: SessionId, node: &NodeId, now: Duration) {
         if self.sessions.get(node).is_some_and(|known| known.id == session) {
+            self.silence.await_report(node, now);
             let session = self.sessions.remove(node);
             self.ended.extend(session.map(|session| (node.clone(), session.content)));
         }
@@ -397,6 +414,7 @@ impl Sessions {
             }
         }
         self.ended.remove(node);
+        self.silence.report_received(node);
         Ok(effects)
     }
 
@@ -413,7 +431,15 @@ impl Sessions {
             }
         }
         let nodes: Vec<NodeId> = self.revoking.keys().cloned().collect();
-        nodes.iter().flat_map(|node| self.reconcile(node, state, now)).collect()
+        let mut effects: Vec<Effect> =
+            nodes.iter().flat_map(|node| self.reconcile(node, state, now)).collect();
+        effects.extend(self.propose_cuts(state, now));
+        effects
+    }
+
+    fn propose_cuts(&mut self, state: &State, now: Duration) -> Vec<Effect> {
+        let Some(LeaderTerm { term, .. }) = self.leader_term else { return Vec::new() };
+        self.due_cuts(state, now).into_iter().map(|command| Effect::Propose { term, command }).collect()
     }
 
     /// Compares a node's last report with the ledger: orders disconnects, proposes proofs, logs problems.
@@ -484,6 +510,7 @@ impl Sessions {
             }
         }
         if needs_report || !cuts.is_empty() {
+            self.silence.await_report(node, now);
             self.last_order += 1;
             effects.push(Effect::Order { session: session.id, number: self.last_order, cuts });
         }
@@ -511,7 +538,7 @@ fn reason_to_disconnect(
             AttachmentPhase::Revoking => Some(Reason::Revoking {
                 generation: attachment.generation,
                 heard_ns: attachment.reported_in(reporting_boot),
-                provable: attachment.may_be_of(reporting_boot),
+                provable: attachment.may_be_of(reporting_boot) && !state.is_being_cut(volume, node),
             }),
         },
     }

@@ -9,6 +9,7 @@
 //! | attachment is being revoked | absent, newer than the node's last message there | proposes it as proof |
 //! | | connected, idle | orders a disconnect, repeated every few seconds |
 //! | | connected, in use | logs it once |
+//! | | none for `cut_after_ms` | proposes a cut, if the appliance can cut |
 //! | volume exists, no attachment | connected, in two reports | logs it, orders a disconnect once idle |
 //! | attachment is not being revoked, or unknown volume | any | nothing |
 //!
@@ -21,6 +22,7 @@
 //! | `core` | state and decisions, without IO or a clock |
 //! | `report`, `connection` | its input and output |
 //! | `reboot` | whether a new boot ID of a node means a reboot |
+//! | `silence` | nodes that do not answer |
 //! | `shell` | lock, clock and tasks around the core |
 //! | `stream` | a node's session on the wire |
 //! | `recheck` | regular validation of a session's token |
@@ -35,6 +37,7 @@ mod reboot;
 mod recheck;
 mod report;
 mod shell;
+mod silence;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -56,6 +56,7 @@ struct Shared {
     reports: watch::Sender<u64>,
     proposals: Arc<Semaphore>,
     reboot_silence: Duration,
+    cut_after: Duration,
 }
 
 #[derive(Default)]
@@ -66,12 +67,18 @@ struct Inner {
 }
 
 impl NodeSessions {
-    pub(crate) fn new(replica: Replica, metrics: Metrics, reboot_silence: Duration) -> Self {
+    pub(crate) fn new(
+        replica: Replica,
+        metrics: Metrics,
+        reboot_silence: Duration,
+        cut_after: Duration,
+    ) -> Self {
         let shared = Shared {
             replica,
             clock: SystemClock::new(),
             metrics,
-            inner: Mutex::default(),
+            inner: Mutex::new(Inner { core: Sessions::cutting_after(cut_after), ..Inner::default() }),
+            cut_after,
             changed: Notify::new(),
             reports: watch::Sender::new(0),
             proposals: Arc::new(Semaphore::new(MAX_CONCURRENT_PROPOSALS)),
@@ -177,7 +184,7 @@ impl NodeSessions {
     }
 
     /// Waits for an observation that answers `order`, a result of [`NodeSessions::ask`]. At the deadline,
-    /// returns the last one.
+    /// returns the last one. That of a node which is to be cut off for its silence is unknown.
     pub(super) async fn connection_after(
         &self,
         order: u64,
@@ -185,15 +192,21 @@ impl NodeSessions {
         node: &NodeId,
         deadline: Instant,
     ) -> Observation {
+        let silent_at = Instant::now() + self.shared.cut_after;
         loop {
             let changed = self.shared.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
+            let now = Instant::now();
             let observation = self.connection(volume, node);
-            if observation.answers(order) || tokio::time::timeout_at(deadline.into(), changed).await.is_err()
-            {
+            if observation.answers(order) || now >= deadline {
                 return observation;
             }
+            if self.shared.replica.read_local(|state| self.lock().core.is_silent(node, state, self.now())) {
+                return Observation::unknown(format!("node {node} does not answer"));
+            }
+            let wake_at = if now < silent_at { silent_at.min(deadline) } else { deadline };
+            let _ = tokio::time::timeout_at(wake_at.into(), changed).await;
         }
     }
 
@@ -201,7 +214,7 @@ impl NodeSessions {
     /// than this call.
     pub(crate) fn ask<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> u64 {
         let mut inner = self.lock();
-        let (order, effects) = inner.core.ask(nodes);
+        let (order, effects) = inner.core.ask(nodes, self.now());
         self.perform(&mut inner, effects);
         order
     }
@@ -288,10 +301,15 @@ impl NodeSessions {
         tokio::spawn(async move {
             let _permit = permit;
             let what = format!("{command:?}");
+            let is_cut = matches!(command, Command::Cut { .. });
             let proposed = replica.propose_as_leader(term, command);
             match tokio::time::timeout(PROPOSAL_TIMEOUT, proposed).await {
                 Ok(Ok(Response::Refused(refusal))) => {
                     tracing::info!(%refusal, "proof of detachment rejected");
+                }
+                Ok(Ok(_)) if is_cut => {
+                    metrics.session_cut("unanswered");
+                    tracing::warn!(cut = what, term, "node does not answer; cutting it off at the appliance");
                 }
                 Ok(Ok(_)) => {
                     metrics.session_cut("proven");

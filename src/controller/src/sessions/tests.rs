@@ -1,5 +1,7 @@
 //! The sessions' core with a real ledger and an injected clock.
 
+mod silence;
+
 use std::time::Duration;
 
 use proto::node::v1::{NodeReport, VolumeReport};
@@ -50,9 +52,27 @@ impl Fixture {
         leader
     }
 
+    /// The same with an appliance that cuts.
+    fn cutting() -> Self {
+        let mut state = State::default();
+        for command in [
+            Command::SetClusterVersion { version: state_machine::CLUSTER_VERSION },
+            Command::SetApplianceCuts { enabled: true },
+        ] {
+            state.apply(LedgerEntry { at: LedgerTime(0), command });
+        }
+        let mut leader = Self::follower_with(state);
+        leader.step(Event::BecameLeader { term: TERM });
+        leader
+    }
+
     fn follower() -> Self {
+        Self::follower_with(State::default())
+    }
+
+    fn follower_with(state: State) -> Self {
         let mut leader =
-            Self { state: State::default(), core: Sessions::default(), now: seconds(100), since_boot_ns: 0 };
+            Self { state, core: Sessions::cutting_after(seconds(2)), now: seconds(100), since_boot_ns: 0 };
         for name in ["a", "b"] {
             leader.register(name, BOOT, None);
         }
@@ -323,11 +343,11 @@ fn the_time_of_the_last_report_is_kept_for_a_while_after_the_session() {
 #[test]
 fn only_a_report_newer_than_the_request_answers_it() {
     let mut leader = Fixture::new();
-    assert_eq!(leader.core.ask([&node("a")]), (1, vec![]), "no session");
+    assert_eq!(leader.core.ask([&node("a")], leader.now), (1, vec![]), "no session");
     // The node cannot have received order 99 in this session.
     leader.report_now(1, "a", 99, &[]);
     assert!(!leader.observe("a").answers(1));
-    let (number, effects) = leader.core.ask([&node("a")]);
+    let (number, effects) = leader.core.ask([&node("a")], leader.now);
     assert_eq!((number, effects), (2, vec![order(1, 2, &[])]));
     leader.report_now(1, "a", 1, &[]);
     assert!(!leader.observe("a").answers(number), "a report from before the request");
@@ -335,21 +355,21 @@ fn only_a_report_newer_than_the_request_answers_it() {
     assert!(leader.observe("a").answers(number));
     leader.report_now(2, "b", 0, &[]);
     let both = [node("a"), node("b")];
-    let (number, effects) = leader.core.ask(&both);
+    let (number, effects) = leader.core.ask(&both, leader.now);
     assert_eq!((number, effects), (3, vec![order(1, 3, &[]), order(2, 3, &[])]));
     leader.report_now(1, "a", 3, &[]);
     assert!(leader.observe("a").answers(3) && !leader.observe("b").answers(3));
     // Numbers continue over terms, so that an old answer never matches a new request.
     leader.step(Event::LostLeadership);
     leader.step(Event::BecameLeader { term: TERM + 1 });
-    assert_eq!(leader.core.ask(&both).0, 4);
+    assert_eq!(leader.core.ask(&both, leader.now).0, 4);
 }
 
 #[test]
 fn a_session_that_starts_after_a_request_receives_it_too() {
     let mut leader = Fixture::new();
     assert_eq!(leader.report_now(1, "b", 0, &[]), [], "no request yet");
-    let (number, _) = leader.core.ask([&node("a")]);
+    let (number, _) = leader.core.ask([&node("a")], leader.now);
     assert_eq!(leader.report_now(2, "a", 0, &[]), [order(2, number, &[])]);
     assert!(!leader.observe("a").answers(number), "the first report is older than the order");
     assert_eq!(leader.report_now(2, "a", number, &[]), []);

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
-use state_machine::VolumeId;
+use state_machine::{Nqn, VolumeId};
 use tokio::fs;
 
-use super::{Connect, Connections, Device, DeviceId, Fabric, FabricError, Observed};
+use super::{Connect, Connections, Device, DeviceId, ExportConnection, Fabric, FabricError, Observed};
 use crate::fake_machine::FakeMachine;
 use crate::in_use::IncompleteCheck;
 
@@ -181,6 +181,21 @@ impl Fabric for FakeFabric {
             DeviceId::Number { .. } => Ok(false),
             DeviceId::Fake(volume) => Ok(self.read(volume).await?.is_some()),
         }
+    }
+
+    async fn export_connections(&self) -> Result<Vec<ExportConnection>, FabricError> {
+        let mut exports = Vec::new();
+        for super::Connection { volume, live, .. } in self.connections().await?.volumes {
+            let generation =
+                self.read(&volume).await?.and_then(|connection| Nqn::attachment_of(&connection.nqn));
+            exports.extend(generation.map(|generation| ExportConnection {
+                volume,
+                generation,
+                live,
+                key: None,
+            }));
+        }
+        Ok(exports)
     }
 
     async fn connections(&self) -> Result<Connections, FabricError> {

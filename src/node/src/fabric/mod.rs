@@ -13,7 +13,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use state_machine::{AppliancePath, HostAddress, Nqn, VolumeId};
+use state_machine::{AppliancePath, Generation, HostAddress, HostKey, Nqn, VolumeId};
 use thiserror::Error;
 
 pub(crate) use fake::FakeFabric;
@@ -73,6 +73,17 @@ pub(crate) struct Connection {
     pub(crate) state: String,
 }
 
+/// A connection to an attachment's own export.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ExportConnection {
+    pub(crate) volume: VolumeId,
+    pub(crate) generation: Generation,
+    /// Whether I/O is possible now.
+    pub(crate) live: bool,
+    /// What it authenticates with.
+    pub(crate) key: Option<HostKey>,
+}
+
 /// All connections of the fabric on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Connections {
@@ -93,6 +104,8 @@ pub(crate) struct Connections {
 pub(crate) struct Connect {
     pub(crate) volume: VolumeId,
     pub(crate) nqn: Nqn,
+    /// From the permission to connect.
+    pub(crate) key: Option<HostKey>,
     /// The appliance's storage address.
     pub(crate) address: HostAddress,
     pub(crate) port: u16,
@@ -174,6 +187,26 @@ pub(crate) trait Fabric: Send + Sync + 'static {
     async fn exists(&self, id: &DeviceId) -> Result<bool, FabricError>;
 
     async fn connections(&self) -> Result<Connections, FabricError>;
+
+    /// Whether [`Connect::key`] can be used. Simulated fabrics ignore it.
+    fn can_authenticate(&self) -> bool {
+        true
+    }
+
+    /// The connections to exports that belong to one attachment each.
+    async fn export_connections(&self) -> Result<Vec<ExportConnection>, FabricError> {
+        Ok(Vec::new())
+    }
+
+    /// Ends a connection whose export is gone for good, even if it is in use, and no other connection of the volume.
+    async fn disconnect_export(&self, connection: &ExportConnection) -> Result<(), FabricError> {
+        self.disconnect(&connection.volume).await
+    }
+
+    /// Makes a connection authenticate with `key` from now on. The appliance has to expect that key already.
+    async fn set_key(&self, _connection: &ExportConnection, _key: &HostKey) -> Result<(), FabricError> {
+        Ok(())
+    }
 }
 
 /// Claims a block device for [`Fabric::disconnect_if_unused`].

@@ -12,8 +12,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
-use proto::node::v1::{DescribeVolumesRequest, PermitConnectRequest, ReportDisconnectedRequest};
-use state_machine::{BootId, Generation, NodeId, NodeMoment, VolumeId};
+use proto::node::v1::{
+    CheckExportRequest, DescribeVolumesRequest, PermitConnectRequest, RefreshKeyRequest,
+    ReportDisconnectedRequest,
+};
+use state_machine::{BootId, Generation, HostKey, NodeId, NodeMoment, VolumeId};
 use thiserror::Error;
 use tls::{Expiry, Files, OwnFiles, Tls, TlsError};
 use tokio::sync::watch;
@@ -76,7 +79,7 @@ pub struct ChannelError(#[from] TlsError);
 /// The answer to a node that asks whether it may connect a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Permission {
-    Granted,
+    Granted { key: Option<HostKey> },
     Refused { reason: String },
 }
 
@@ -131,6 +134,7 @@ impl Gateway {
         volume: &VolumeId,
         generation: Generation,
         moment: &NodeMoment,
+        can_authenticate: bool,
         until: Instant,
     ) -> Result<Permission, GatewayError> {
         let request = PermitConnectRequest {
@@ -138,6 +142,7 @@ impl Gateway {
             boot_id: moment.boot.to_string(),
             volume_id: volume.to_string(),
             generation: generation.0,
+            can_authenticate,
             since_boot_ns: moment.since_boot_ns,
         };
         let asked = self.ask(until, |mut client, limit| {
@@ -145,7 +150,49 @@ impl Gateway {
             async move { client.permit_connect(request).await }
         });
         let answer = asked.await?;
-        Ok(if answer.stands { Permission::Granted } else { Permission::Refused { reason: answer.reason } })
+        Ok(if answer.stands {
+            Permission::Granted { key: parse_key(answer.key)? }
+        } else {
+            Permission::Refused { reason: answer.reason }
+        })
+    }
+
+    /// Whether the appliance has removed the export of this attachment for good.
+    pub(crate) async fn is_cut(
+        &self,
+        volume: &VolumeId,
+        generation: Generation,
+        until: Instant,
+    ) -> Result<bool, GatewayError> {
+        let request = CheckExportRequest {
+            node_id: self.identity.node.to_string(),
+            volume_id: volume.to_string(),
+            generation: generation.0,
+        };
+        let asked = self.ask(until, |mut client, limit| {
+            let request = with_limit(request.clone(), limit);
+            async move { client.check_export(request).await }
+        });
+        Ok(asked.await?.is_cut)
+    }
+
+    /// The key that the appliance expects, and whether it is due for renewal. It is renewed first if it is `replaces`.
+    pub(crate) async fn refresh_key(
+        &self,
+        replaces: Option<&HostKey>,
+        until: Instant,
+    ) -> Result<Option<(HostKey, bool)>, GatewayError> {
+        let request = RefreshKeyRequest {
+            node_id: self.identity.node.to_string(),
+            boot_id: self.identity.boot.to_string(),
+            replaces: replaces.map(|key| key.secret().to_owned()),
+        };
+        let asked = self.ask(until, |mut client, limit| {
+            let request = with_limit(request.clone(), limit);
+            async move { client.refresh_key(request).await }
+        });
+        let answer = asked.await?;
+        Ok(parse_key(answer.key)?.map(|key| (key, answer.is_due)))
     }
 
     /// Reports that at `moment` this node was neither connected to the volume nor connecting.
@@ -261,6 +308,11 @@ fn classify<T>(answer: Result<Response<T>, Status>) -> Verdict<T> {
         | Code::DataLoss
         | Code::Unauthenticated) => Verdict::AskAnother(format!("{code:?}: {reason}")),
     }
+}
+
+fn parse_key(text: Option<String>) -> Result<Option<HostKey>, GatewayError> {
+    let key = text.map(HostKey::try_from).transpose();
+    key.map_err(|error| GatewayError::NoAnswer { last: format!("invalid answer: the key {error}") })
 }
 
 fn with_limit<T>(message: T, limit: Duration) -> Request<T> {

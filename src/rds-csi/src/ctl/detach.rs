@@ -1,7 +1,7 @@
-//! `ctl detach`: force-detaches volumes from a node that is off (docs/design.md, Proof of detachment).
+//! `ctl detach`: force-detaches volumes from a node (docs/design.md, Proof of detachment).
 //!
-//! Used on a running node, this command destroys data, so the operator has to confirm it by typing the node's
-//! name.
+//! On a running node, `--node-is-off` can destroy data and `--cut` stops the volume's users. So the operator has to confirm
+//! either by typing the node's name.
 
 use std::io::{self, BufRead, Write};
 use std::time::Duration;
@@ -26,11 +26,14 @@ pub(super) struct Detach {
     #[arg(required_unless_present = "all", conflicts_with = "all")]
     node: Option<String>,
     /// Detach all volumes of the node: `detach --all NODE --node-is-off`
-    #[arg(long, requires = "node_is_off")]
+    #[arg(long, requires = "proof")]
     all: bool,
+    /// Have the appliance cut the node off, which is safe even if it still runs: its I/O fails. Needs a Linux server
+    #[arg(long, group = "proof")]
+    cut: bool,
     /// Confirm that the node is powered off or disconnected from the appliance.
     /// If it still runs, two nodes write to the volume and destroy its data
-    #[arg(long)]
+    #[arg(long, group = "proof")]
     node_is_off: bool,
     /// Confirm the same for every machine that has used the node's name, after a node was cloned
     #[arg(long, requires = "node_is_off")]
@@ -108,14 +111,15 @@ impl Detach {
             node_id: self.node().to_owned(),
             node_is_off: self.node_is_off,
             every_machine_is_off: self.every_machine,
+            cut: self.cut,
         };
         let detach = async |client: &mut call::Client| client.detach_volume(request.clone()).await;
         call::any_replica(access, deadline, detach).await
     }
 
-    /// Without `--node-is-off` there is no prompt: the controllers refuse the request and explain the flag.
+    /// Without either flag there is no prompt: the controllers refuse the request and explain the flag.
     fn confirm(&self, what: &str) -> Result<(), Failure> {
-        if self.node_is_off && !self.yes {
+        if (self.node_is_off || self.cut) && !self.yes {
             self.prompt(what, &mut io::stdin().lock(), &mut io::stderr())?;
         }
         Ok(())
@@ -124,11 +128,19 @@ impl Detach {
     fn prompt(&self, what: &str, input: &mut impl BufRead, output: &mut impl Write) -> Result<(), Failure> {
         let node = self.node();
         let mut typed = String::new();
+        let danger = if self.cut {
+            format!(
+                "Whatever still uses it on node {node} gets I/O errors, and loses what it has not written yet."
+            )
+        } else {
+            format!(
+                "If node {node} still runs, even if Kubernetes cannot reach it, both nodes write and destroy\n\
+                 the data. Power the node off first, or disconnect it from the appliance."
+            )
+        };
         let read = write!(
             output,
-            "{what} can be attached to another node immediately afterwards.\n\
-             If node {node} still runs, even if Kubernetes cannot reach it, both nodes write and destroy\n\
-             the data. Power the node off first, or disconnect it from the appliance.\n\
+            "{what} can be attached to another node immediately afterwards.\n{danger}\n\
              Type the node's name to continue: "
         )
         .and_then(|()| output.flush())
@@ -187,7 +199,7 @@ mod tests {
 
     fn detach() -> Detach {
         let (first, node) = ("pvc-1".to_owned(), Some("node-a".to_owned()));
-        Detach { first, node, all: false, node_is_off: true, every_machine: false, yes: false }
+        Detach { first, node, all: false, cut: false, node_is_off: true, every_machine: false, yes: false }
     }
 
     #[test]

@@ -96,7 +96,7 @@ enum Action {
         #[arg(long)]
         history: bool,
     },
-    /// Force-detach one volume, or all, from a node that is off; your confirmation is recorded with your name
+    /// Force-detach one volume, or all, from a node that is off or is to be cut off; recorded with your name
     Detach(detach::Detach),
     /// Write a backup of the ledger to a file
     Backup(recover::Backup),

@@ -1,5 +1,7 @@
 //! Replies as tables for people.
 
+use std::collections::BTreeSet;
+
 use proto::operator::v1::{
     Attachment, ListMigrationsReply, ListReplicasReply, ListVolumesReply, Migration, ReplicaStatus, Volume,
 };
@@ -121,7 +123,24 @@ pub(crate) fn volumes(reply: &ListVolumesReply) -> String {
             volume.problem.clone(),
         ]);
     }
-    table.render()
+    table.render() + &open_exports(&reply.volumes)
+}
+
+/// A warning if some of these volumes are exported without authentication.
+fn open_exports(volumes: &[Volume]) -> String {
+    let attachments = volumes.iter().flat_map(|volume| &volume.attachments);
+    let open: BTreeSet<&str> = attachments
+        .filter(|attachment| attachment.export() == "open")
+        .map(|attachment| attachment.node_id.as_str())
+        .collect();
+    if open.is_empty() {
+        return String::new();
+    }
+    format!(
+        "\nwarning: volumes attached to {} are open to any machine that reaches the storage port: the kernel of the node or \
+         of the server has no DH-HMAC-CHAP\n",
+        Vec::from_iter(open).join(", ")
+    )
 }
 
 fn migration_path(migration: &Migration) -> String {
@@ -145,6 +164,9 @@ pub(crate) fn volume(volume: &Volume) -> String {
         let limit = units::duration(migration.timeout_ms);
         facts.row(["migration".to_owned(), format!("{}, {age} of {limit}", migration_path(migration))]);
     }
+    for attachment in volume.attachments.iter().filter(|attachment| attachment.export.is_some()) {
+        facts.row([format!("export to {}", attachment.node_id), attachment.export().to_owned()]);
+    }
     for (name, value) in &volume.parameters {
         facts.row([name.clone(), value.clone()]);
     }
@@ -160,6 +182,7 @@ pub(crate) fn volume(volume: &Volume) -> String {
         ]);
     }
     let mut text = format!("{}\n{}", facts.render(), table.render());
+    text += &open_exports(std::slice::from_ref(volume));
     if !volume.history.is_empty() {
         text += &format!("\n{}", history(volume));
     }

@@ -14,13 +14,14 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use rustix::process::Signal;
+use storage_server::ServerConfig;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
 use super::environment::ProcessEnvironment;
 use super::external_appliance::ExternalAppliance;
 use super::files;
-use super::layout::{Fabric, Layout, LayoutOptions, SIMULATOR};
+use super::layout::{Appliance, Fabric, Layout, LayoutOptions, SIMULATOR};
 use super::process::Process;
 use super::readiness::Probe;
 use crate::http;
@@ -42,6 +43,7 @@ pub struct ClusterBuilder {
     layout: LayoutOptions,
     binary: Option<PathBuf>,
     released: Option<PathBuf>,
+    server_program: Option<PathBuf>,
     log_filter: Option<String>,
     settings: files::Settings,
     environments: BTreeMap<String, ProcessEnvironment>,
@@ -70,6 +72,23 @@ impl ClusterBuilder {
 
     pub fn fabric(mut self, fabric: Fabric) -> Self {
         self.layout.fabric = Some(fabric);
+        self
+    }
+
+    pub fn appliance(mut self, appliance: Appliance) -> Self {
+        self.layout.appliance = Some(appliance);
+        self
+    }
+
+    /// The program that the controllers start as their Linux server, in place of their own.
+    pub fn server_program(mut self, program: impl Into<PathBuf>) -> Self {
+        self.server_program = Some(program.into());
+        self
+    }
+
+    /// The controllers' setting `cut_after_ms`.
+    pub fn cut_after_ms(mut self, ms: u32) -> Self {
+        self.settings.cut_after_ms = Some(ms);
         self
     }
 
@@ -158,9 +177,9 @@ impl ClusterBuilder {
         // The lock comes first, because the next steps overwrite the files of a running cluster.
         let lock = lock(&directory)?;
         let layout = Layout::open_or_create(&directory, &self.layout)?;
-        files::write_all(&layout, self.settings)?;
+        files::write_all(&layout, self.settings, self.server_program.as_ref().unwrap_or(&binary))?;
         let mut processes = processes(&layout, &binary, self.log_filter.as_deref().unwrap_or("info"));
-        if self.settings.external_appliance.is_some() {
+        if self.settings.external_appliance.is_some() || layout.appliance == Appliance::Linux {
             processes.retain(|process| process.name() != SIMULATOR);
         }
         let processes = processes
@@ -255,8 +274,7 @@ impl Cluster {
         for process in &mut self.processes {
             process.start()?;
         }
-        let names: Vec<String> = self.processes.iter().map(|process| process.name().to_owned()).collect();
-        for name in names {
+        for name in self.process_names() {
             self.wait_until_ready(&name).await?;
         }
         Ok(())
@@ -265,6 +283,16 @@ impl Cluster {
     /// The directory with all files of the cluster.
     pub fn directory(&self) -> &Path {
         self.layout.directory()
+    }
+
+    /// The names of all processes that the cluster starts itself.
+    pub fn process_names(&self) -> Vec<String> {
+        self.processes.iter().map(|process| process.name().to_owned()).collect()
+    }
+
+    /// The settings of the Linux server that the controllers start.
+    pub fn server_config(&self) -> ServerConfig {
+        files::server_config(&self.layout)
     }
 
     /// The names of the controllers.

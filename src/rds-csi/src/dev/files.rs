@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use routeros_simulator::generate_client_key;
 use serde::Serialize;
+use storage_server::{Pool, ServerConfig};
 
 use super::external_appliance::ExternalAppliance;
-use super::layout::{ControllerLayout, Fabric, Layout, NodeLayout, SIMULATOR};
+use super::layout::{Appliance, ControllerLayout, Fabric, Layout, NodeLayout, SIMULATOR, STORAGE_SERVER};
 use crate::certificates::{Authority, CertificateFiles, Owner};
 use crate::ctl::AccessFile;
 use crate::services::{SimulatedLatencies, SimulatedPool, SimulatorSettings};
@@ -29,6 +30,8 @@ struct ControllerFile {
     metrics_address: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     reap_after_seconds: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cut_after_ms: Option<u32>,
     reboot_silence_seconds: u32,
     tls: TlsSection,
     appliance: ApplianceSection,
@@ -45,6 +48,10 @@ struct TlsSection {
 
 #[derive(Serialize)]
 struct ApplianceSection {
+    #[serde(skip_serializing_if = "Appliance::is_default")]
+    kind: Appliance,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    command: Vec<PathBuf>,
     address: String,
     port: u16,
     private_key_file: PathBuf,
@@ -108,6 +115,7 @@ pub(crate) struct Settings {
     /// Used instead of the simulated appliance.
     pub(crate) external_appliance: Option<ExternalAppliance>,
     pub(crate) reap_after_seconds: Option<u32>,
+    pub(crate) cut_after_ms: Option<u32>,
     /// Keeps the existing settings files of controllers and nodes.
     pub(crate) keep_existing: bool,
     pub(crate) reboot_silence_seconds: u32,
@@ -119,21 +127,38 @@ impl Default for Settings {
             latencies: SimulatedLatencies::default(),
             external_appliance: None,
             reap_after_seconds: None,
+            cut_after_ms: None,
             keep_existing: false,
             reboot_silence_seconds: REBOOT_SILENCE_SECONDS,
         }
     }
 }
 
+pub(crate) fn server_config(layout: &Layout) -> ServerConfig {
+    ServerConfig {
+        directory: layout.backing_directory(),
+        capacity_bytes: Some(POOL_BYTES),
+        simulated_nvmet: Some(layout.state_directory(STORAGE_SERVER)),
+        ..ServerConfig::default()
+    }
+}
+
 /// Creates missing keys and certificates, and overwrites the settings files.
-pub(crate) fn write_all(layout: &Layout, settings: Settings) -> anyhow::Result<()> {
+pub(crate) fn write_all(layout: &Layout, settings: Settings, server_program: &Path) -> anyhow::Result<()> {
     let writer = Writer::open(layout, settings)?;
-    writer.simulator()?;
+    let client_key = writer.ssh_key("client")?;
+    writer.ssh_key("host")?;
+    let mut command = Vec::new();
+    match layout.appliance {
+        Appliance::RouterOs => writer.simulator(client_key)?,
+        Appliance::Linux if settings.external_appliance.is_some() => {}
+        Appliance::Linux => command = writer.storage_server(server_program)?,
+    }
     if settings.keep_existing {
         return writer.operator();
     }
     for controller in &layout.controllers {
-        writer.controller(controller)?;
+        writer.controller(controller, &command)?;
     }
     for node in &layout.nodes {
         writer.node(node)?;
@@ -155,14 +180,21 @@ impl<'a> Writer<'a> {
         Ok(Self { layout, settings, authority: Authority::open_or_create(&certificates)?, keys })
     }
 
-    fn simulator(&self) -> anyhow::Result<()> {
+    /// Returns the command that serves a controller.
+    fn storage_server(&self, program: &Path) -> anyhow::Result<Vec<PathBuf>> {
+        let (config, path) = (server_config(self.layout), self.layout.config_path(STORAGE_SERVER));
+        create_directory(&config.directory)?;
+        Pool::init(&config).context("cannot create the pool")?;
+        write_toml(&path, &config)?;
+        Ok(vec![program.to_owned(), "storage-server".into(), "serve".into(), "--config".into(), path])
+    }
+
+    fn simulator(&self, client: String) -> anyhow::Result<()> {
         let state_directory = create_directory(&self.layout.state_directory(SIMULATOR))?;
         let backing_directory = match self.layout.fabric {
             Fabric::Fake => None,
             Fabric::Loop => Some(create_directory(&self.layout.backing_directory())?),
         };
-        let client = self.ssh_key("client")?;
-        self.ssh_key("host")?;
         let settings = SimulatorSettings {
             listen: self.layout.simulator_address(),
             latencies: self.settings.latencies,
@@ -176,7 +208,7 @@ impl<'a> Writer<'a> {
         write_toml(&self.layout.config_path(SIMULATOR), &settings)
     }
 
-    fn controller(&self, controller: &ControllerLayout) -> anyhow::Result<()> {
+    fn controller(&self, controller: &ControllerLayout, command: &[PathBuf]) -> anyhow::Result<()> {
         let files = self.authority.files(&Owner::Replica(controller.name.clone()), &controller.name)?;
         let peer = |peer: &ControllerLayout| PeerSection {
             name: peer.name.clone(),
@@ -194,9 +226,12 @@ impl<'a> Writer<'a> {
             csi_socket: self.endpoint(&controller.name),
             metrics_address: controller.metrics_address().to_string(),
             reap_after_seconds: self.settings.reap_after_seconds,
+            cut_after_ms: self.settings.cut_after_ms,
             reboot_silence_seconds: self.settings.reboot_silence_seconds,
             tls: self.tls(files),
             appliance: ApplianceSection {
+                kind: self.layout.appliance,
+                command: command.to_vec(),
                 address: appliance.ssh.ip().to_string(),
                 port: appliance.ssh.port(),
                 private_key_file: self.keys.join("client"),
@@ -300,7 +335,7 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let options = LayoutOptions { fabric: Some(fabric), ..LayoutOptions::default() };
             let layout = Layout::open_or_create(directory.path(), &options).unwrap();
-            write_all(&layout, Settings::default()).unwrap();
+            write_all(&layout, Settings::default(), Path::new("rds-csi")).unwrap();
             for controller in &layout.controllers {
                 let config = ControllerConfig::parse(&read(&layout, &controller.name)).unwrap();
                 assert_eq!(config.listen, controller.address());
@@ -338,7 +373,7 @@ mod tests {
     fn every_program_reads_its_file_in_each_encoding() {
         let directory = tempfile::tempdir().unwrap();
         let layout = Layout::open_or_create(directory.path(), &LayoutOptions::default()).unwrap();
-        write_all(&layout, Settings::default()).unwrap();
+        write_all(&layout, Settings::default(), Path::new("rds-csi")).unwrap();
         let (controller, node) = (&layout.controllers[0], &layout.nodes[0]);
         let clean = |path: &Path| fs::read_to_string(path).unwrap();
         let path = layout.config_path(&controller.name);
@@ -370,10 +405,10 @@ mod tests {
     fn keys_survive_a_second_start() {
         let directory = tempfile::tempdir().unwrap();
         let layout = Layout::open_or_create(directory.path(), &LayoutOptions::default()).unwrap();
-        write_all(&layout, Settings::default()).unwrap();
+        write_all(&layout, Settings::default(), Path::new("rds-csi")).unwrap();
         let keys = || ["ssh/client", "ssh/host"].map(|key| fs::read(directory.path().join(key)).unwrap());
         let before = keys();
-        write_all(&layout, Settings::default()).unwrap();
+        write_all(&layout, Settings::default(), Path::new("rds-csi")).unwrap();
         assert_eq!(keys(), before);
     }
 }

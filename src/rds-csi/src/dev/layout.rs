@@ -19,6 +19,8 @@ const NOT_CHOSEN: u16 = 0;
 const FILE: &str = "cluster.toml";
 /// The name of the simulated appliance's process.
 pub(crate) const SIMULATOR: &str = "simulator";
+/// The name of a Linux server's settings and state.
+pub const STORAGE_SERVER: &str = "storage-server";
 pub(crate) const MAX_CONTROLLERS: u32 = 7;
 /// Nodes are named by letters.
 pub(crate) const MAX_NODES: u32 = 26;
@@ -34,6 +36,25 @@ pub enum Fabric {
     Fake,
     /// Loop devices on the simulated appliance's files, with real file systems and mounts; needs root.
     Loop,
+}
+
+/// What stores the volumes of a development cluster.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+#[value(rename_all = "lower")]
+pub enum Appliance {
+    /// A simulated MikroTik ROSE Data Server.
+    #[default]
+    RouterOs,
+    /// The real `storage-server`, with a plain directory in place of the kernel's NVMe target.
+    Linux,
+}
+
+impl Appliance {
+    /// The default is not written to files, which released programs have to read.
+    pub(crate) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -80,6 +101,8 @@ impl NodeLayout {
 pub(crate) struct Layout {
     version: u32,
     pub(crate) fabric: Fabric,
+    #[serde(default, skip_serializing_if = "Appliance::is_default")]
+    pub(crate) appliance: Appliance,
     simulator_port: u16,
     pub(crate) controllers: Vec<ControllerLayout>,
     pub(crate) nodes: Vec<NodeLayout>,
@@ -96,6 +119,7 @@ pub(crate) struct LayoutOptions {
     pub(crate) controllers: Option<u32>,
     pub(crate) nodes: Option<u32>,
     pub(crate) fabric: Option<Fabric>,
+    pub(crate) appliance: Option<Appliance>,
     /// The addresses of the controllers, in their order, instead of the loopback interface.
     pub(crate) controller_addresses: Vec<IpAddr>,
 }
@@ -164,14 +188,16 @@ impl Layout {
         if differs(options.controllers, self.controllers.len())
             || differs(options.nodes, self.nodes.len())
             || options.fabric.is_some_and(|fabric| fabric != self.fabric)
+            || options.appliance.is_some_and(|appliance| appliance != self.appliance)
         {
             bail!(
-                "{} contains a cluster of {} controllers and {} nodes with the fabric {:?}; \
+                "{} contains a cluster of {} controllers and {} nodes with the fabric {:?} and the appliance {:?}; \
                  for other options, use another directory",
                 self.directory.display(),
                 self.controllers.len(),
                 self.nodes.len(),
-                self.fabric
+                self.fabric,
+                self.appliance
             );
         }
         Ok(self)
@@ -184,6 +210,7 @@ impl Layout {
         Self {
             version: FORMAT_VERSION,
             fabric: options.fabric.unwrap_or_default(),
+            appliance: options.appliance.unwrap_or_default(),
             simulator_port: NOT_CHOSEN,
             controllers: (0..controllers)
                 .map(|index| ControllerLayout {
@@ -272,7 +299,7 @@ impl Layout {
         self.directory.join(name)
     }
 
-    /// The simulated appliance's `/` if its disks are real files.
+    /// The appliance's `/` if its disks are real files.
     pub(crate) fn backing_directory(&self) -> PathBuf {
         self.directory.join("appliance")
     }

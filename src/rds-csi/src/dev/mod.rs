@@ -28,7 +28,7 @@ pub use clients::Leader;
 pub use cluster::{Cluster, ClusterBuilder};
 pub use environment::ProcessEnvironment;
 pub use external_appliance::ExternalAppliance;
-pub use layout::Fabric;
+pub use layout::{Appliance, Fabric, STORAGE_SERVER};
 pub use scenario::Scenario;
 
 use crate::choice::Choice;
@@ -42,6 +42,7 @@ const WATCH_INTERVAL_MS: u64 = 250;
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
   rds-csi dev                                   run a cluster with two nodes until Ctrl-C
+  rds-csi dev --appliance linux                 the same with a Linux server in place of RouterOS
   rds-csi dev --data-dir /tmp/rds               keep the cluster; the next start continues with it
   rds-csi dev --scenario migration-failover     kill the leader during a live migration
   rds-csi dev --scenario stale-migration        an overdue migration, source unused: it is detached
@@ -61,6 +62,9 @@ pub struct DevArguments {
     /// Number of nodes [default: 2, or as many as the scenario needs]
     #[arg(long, value_name = "N")]
     nodes: Option<u32>,
+    /// What stores the volumes [default: routeros]
+    #[arg(long, value_parser = Choice::<Appliance>::new())]
+    appliance: Option<Appliance>,
     /// How nodes connect to volumes [default: fake]
     #[arg(long, value_parser = Choice::<Fabric>::new())]
     fabric: Option<Fabric>,
@@ -102,6 +106,7 @@ impl DevArguments {
             controllers: self.controllers,
             nodes,
             fabric: self.fabric,
+            appliance: self.appliance,
             ..LayoutOptions::default()
         };
         let mut mistakes = options.mistakes();

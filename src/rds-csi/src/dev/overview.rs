@@ -2,7 +2,7 @@
 
 use super::cluster::Cluster;
 use super::files;
-use super::layout::Fabric;
+use super::layout::{Appliance, Fabric, STORAGE_SERVER};
 use crate::table::Table;
 
 pub(crate) fn render(cluster: &mut Cluster) -> String {
@@ -16,8 +16,16 @@ pub(crate) fn render(cluster: &mut Cluster) -> String {
         Fabric::Fake => "Nodes use the fake fabric: plain files represent devices and mounts.",
         Fabric::Loop => "Nodes use the loop fabric: loop devices on the simulated appliance's files.",
     };
+    let appliance = match cluster.layout().appliance {
+        Appliance::RouterOs => "The appliance is simulated. ".to_owned(),
+        Appliance::Linux => format!(
+            "The storage server has its volumes in {}, and its simulated NVMe target in {}.\n",
+            cluster.layout().backing_directory().display(),
+            cluster.state_directory(STORAGE_SERVER).display()
+        ),
+    };
     format!(
-        "{}\nThe appliance is simulated. {fabric}\n\nTry, in another terminal:\n  \
+        "{}\n{appliance}{fabric}\n\nTry, in another terminal:\n  \
          {}\n\nPress Ctrl-C to stop the cluster.\n",
         table.render(),
         files::status_command(cluster.layout().directory()),
@@ -52,5 +60,6 @@ fn rows(cluster: &Cluster) -> Vec<[String; 5]> {
             socket(&node.name),
         ]
     });
-    std::iter::once(simulator).chain(controllers).chain(nodes).collect()
+    let simulator = (layout.appliance == Appliance::RouterOs).then_some(simulator);
+    simulator.into_iter().chain(controllers).chain(nodes).collect()
 }

@@ -1,6 +1,7 @@
 //! `apply`, with one file for each family of commands.
 
 mod conflict;
+mod cut;
 mod migration;
 mod node;
 mod off;
@@ -81,6 +82,16 @@ impl State {
             Command::RaiseEpoch { epoch } => Ok(self.raise_epoch(epoch)),
             Command::AdoptVolume { volume, from } => self.adopt_volume(*volume, from),
             Command::RunsBeside { node, boot } => self.runs_beside(&node, boot),
+            Command::SetApplianceCuts { enabled } => self.set_appliance_cuts(enabled),
+            Command::Cut { volume, node, generation, reason } => {
+                self.cut(&volume, &node, generation, &reason)
+            }
+            Command::CutConfirmed { volume, node, generation } => {
+                self.cut_confirmed(&volume, &node, generation)
+            }
+            Command::CutFailed { volume, node, generation, problem } => {
+                self.cut_failed(&volume, &node, generation, problem)
+            }
         }
     }
 

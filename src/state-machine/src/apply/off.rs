@@ -29,7 +29,7 @@ impl State {
         let (by, evidence) = proof.describe();
         for id in affected {
             self.force_detach(&id, node, evidence.clone());
-            self.free(&id, node, &by, &evidence);
+            self.release(&id, node, &by, &evidence);
         }
         Ok(Response::Done)
     }

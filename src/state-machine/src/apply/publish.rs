@@ -70,7 +70,9 @@ impl State {
             Admission::InPlaceOf(left) => {
                 // Kubernetes would attach it there again, until it has detached it.
                 self.force_detach(id, &left, format!("the volume is published to {node}"));
-                self.free(id, &left, BY_UNPUBLISH, PROVEN_OFF);
+                if !self.release(id, &left, BY_UNPUBLISH, PROVEN_OFF) {
+                    return Ok(Response::Revoking { nodes: vec![left] });
+                }
                 None
             }
         };

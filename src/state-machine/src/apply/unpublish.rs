@@ -27,8 +27,7 @@ impl State {
             let freed = if require_proof {
                 self.free_if_proven_off(id, &node)
             } else {
-                self.free(id, &node, BY_UNPUBLISH, "the orchestrator says so, unproven");
-                true
+                self.release(id, &node, BY_UNPUBLISH, "the orchestrator says so, unproven")
             };
             if !freed {
                 nodes.push(node);
@@ -48,23 +47,24 @@ impl State {
                 self.record(id, Fact::Revoked { node: node.clone(), why });
                 true
             }
-            AttachmentPhase::Revoking => false,
+            AttachmentPhase::Revoking => {
+                // A repeated request: a failed cut is retried at once.
+                attachment.problem = None;
+                false
+            }
         }
     }
 
-    /// Frees a revoked attachment if its node is proven to be disconnected; returns whether it did.
+    /// Releases a revoked attachment if its node is proven to be disconnected; returns whether it is free.
     pub(super) fn free_if_proven_off(&mut self, id: &VolumeId, node: &NodeId) -> bool {
         let proven = self.volumes.get(id).and_then(|volume| volume.attachments.get(node)).is_some_and(|a| {
             a.phase == AttachmentPhase::Revoking && a.connection == Connection::Disconnected
         });
-        if proven {
-            self.free(id, node, BY_UNPUBLISH, PROVEN_OFF);
-        }
-        proven
+        proven && self.release(id, node, BY_UNPUBLISH, PROVEN_OFF)
     }
 
     /// Removes the attachment, and ends its migration. If the other side was being reaped, it is the last attachment now, and
-    /// is granted again.
+    /// is granted again, unless its cut has begun.
     pub(super) fn free(&mut self, id: &VolumeId, node: &NodeId, by: &str, evidence: &str) {
         let Some(volume) = self.volumes.get_mut(id) else { return };
         if volume.attachments.remove(node).is_none() {
@@ -78,7 +78,10 @@ impl State {
         self.deadlines.remove(&(migration.deadline, id.clone()));
         if let Some(volume) = self.volumes.get_mut(id) {
             let marked = &mut volume.force_detached;
-            let spared = volume.attachments.iter_mut().filter(|(node, _)| marked.remove(*node));
+            let spared = volume
+                .attachments
+                .iter_mut()
+                .filter(|(node, _)| !self.cuts.is_pending(id, node) && marked.remove(*node));
             // The export has to be confirmed again.
             spared.for_each(|(_, attachment)| attachment.phase = AttachmentPhase::Granting);
         }

@@ -123,7 +123,7 @@ pub(crate) fn files_without_disk(
 pub(crate) fn capacity(records: &[Record]) -> Result<Option<Capacity>, ParseError> {
     match records {
         [] => Ok(None),
-        [pool] => Ok(Some(Capacity { total_bytes: pool.number("size")?, free_bytes: pool.number("free")? })),
+        [pool] => Ok(Some(Capacity::allocated(pool.number("size")?, pool.number("free")?))),
         _ => Err(ParseError::new("several pools at one mount point")),
     }
 }

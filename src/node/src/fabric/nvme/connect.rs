@@ -40,8 +40,8 @@ pub(super) const CONNECT_PENDING: &str = "an earlier connect still blocks in the
 impl NvmeFabric {
     pub(super) async fn connect_volume(&self, connect: &Connect) -> Result<Device, FabricError> {
         let volume = &connect.volume;
-        let wanted = self.nqn_of(volume);
-        if connect.nqn.as_str() != wanted {
+        if Nqn::volume_of(&self.machine.prefix, connect.nqn.as_str()) != Some(Ok(volume.clone())) {
+            let wanted = Nqn::text_of_volume(&self.machine.prefix, volume);
             let reason = format!(
                 "its NQN is {}, but this node expects {wanted}; check fabric.nqn_prefix",
                 connect.nqn
@@ -121,7 +121,9 @@ impl NvmeFabric {
         let begun = Instant::now();
         // The mark stays set until the kernel returns, even after the timeout.
         let work = {
-            let (machine, options) = (self.machine.clone(), options.clone());
+            // The key is added here, because the other options are logged.
+            let key = connect.key.as_ref().map(|key| format!(",dhchap_secret={}", key.secret()));
+            let (machine, options) = (self.machine.clone(), options.clone() + &key.unwrap_or_default());
             move || (machine.kernel.connect(&options), mark)
         };
         let late = {
@@ -194,7 +196,7 @@ impl Machine {
                 return;
             }
         };
-        let controllers = self.controllers_of(&Nqn::text_of_volume(&self.prefix, volume));
+        let controllers = self.controllers_of(volume);
         let deleted = controllers.and_then(|controllers| {
             controllers.iter().try_for_each(|controller| self.trigger(controller, "delete_controller"))
         });
@@ -228,6 +230,9 @@ fn explain(error: &io::Error) -> String {
         Some(Errno::IO) => "the appliance refused or closed the connection; see the kernel log",
         Some(Errno::INVAL) => {
             "the kernel rejected the options; see its log, and check that the host ID is unique"
+        }
+        Some(Errno::NOKEY | Errno::KEYREJECTED) => {
+            "the appliance expects another key for this node's host NQN"
         }
         Some(Errno::ALREADY) => "the kernel already has this connection",
         Some(Errno::CONNREFUSED) => {

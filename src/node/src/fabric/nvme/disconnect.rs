@@ -10,7 +10,7 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::time::Duration;
 
-use state_machine::VolumeId;
+use state_machine::{Generation, VolumeId};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, sleep};
@@ -25,13 +25,22 @@ use crate::own_thread;
 type Deletions = BTreeMap<String, oneshot::Receiver<io::Result<()>>>;
 
 impl NvmeFabric {
-    pub(super) async fn delete_controllers(&self, volume: &VolumeId) -> Result<(), FabricError> {
+    /// With `only`, deletes just the NVMe controllers of that attachment.
+    pub(super) async fn delete_controllers(
+        &self,
+        volume: &VolumeId,
+        only: Option<Generation>,
+    ) -> Result<(), FabricError> {
         let begun = Instant::now();
         let mut deletions = Deletions::new();
         let mut deleted = Vec::new();
         let mut cause: Option<String> = None;
         loop {
-            let failure = match self.connection_of(volume).await {
+            let mut seen = self.connection_of(volume).await;
+            if let (Ok(seen), Some(_)) = (&mut seen, only) {
+                seen.controllers.retain(|controller| controller.attachment() == only);
+            }
+            let failure = match seen {
                 Ok(seen) if seen.connecting => {
                     cause = Some(CONNECT_PENDING.to_owned());
                     None

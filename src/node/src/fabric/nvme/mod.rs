@@ -1,7 +1,8 @@
 //! The NVMe/TCP fabric. It uses the kernel's NVMe host: `/dev/nvme-fabrics` to connect, sysfs to find and
 //! disconnect.
 //!
-//! A volume is the subsystem `<prefix>:<volume ID>`, connected with this node's host NQN. Connections with
+//! A volume is the subsystem `<prefix>:<volume ID>`, or `<prefix>:attachment-<generation>:<volume ID>` if each attachment
+//! has its own export, connected with this node's host NQN. Connections with
 //! another host NQN (for example after it was changed), and connections under the prefix without a volume ID,
 //! are reported and never changed. Everything else, such as the host's own disks, is ignored.
 //!
@@ -22,6 +23,7 @@
 //!
 //! The only state in memory is the set of connects that have not returned from the kernel: see [`UnderWay`].
 
+mod authentication;
 mod connect;
 mod disconnect;
 mod kernel;
@@ -39,7 +41,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use state_machine::{Nqn, VolumeId};
+use state_machine::{HostKey, Nqn, VolumeId};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -47,8 +49,8 @@ use kernel::{Kernel, LinuxKernel};
 use tree::{BlockDevice, NvmeController, Tree};
 
 use super::{
-    Connect, Connection, Connections, Device, DeviceId, Fabric, FabricError, Observed, claim_by_number,
-    holders_by_number,
+    Connect, Connection, Connections, Device, DeviceId, ExportConnection, Fabric, FabricError, Observed,
+    claim_by_number, holders_by_number,
 };
 use crate::in_use::{BlockDevices, Claimed, Coverage, InUse, IncompleteCheck, LinuxBlockDevices, Roots};
 use crate::own_thread;
@@ -117,11 +119,19 @@ struct Machine {
 }
 
 impl Machine {
-    /// This node's NVMe controllers of one subsystem.
-    fn controllers_of(&self, nqn: &str) -> io::Result<Vec<NvmeController>> {
+    /// This node's NVMe controllers of one volume.
+    fn controllers_of(&self, volume: &VolumeId) -> io::Result<Vec<NvmeController>> {
         let mut controllers = self.tree.controllers()?;
-        controllers.retain(|controller| self.is_own(controller) && controller.nqn.as_deref() == Some(nqn));
+        controllers.retain(|controller| self.is_own(controller) && self.is_of(controller, volume));
         Ok(controllers)
+    }
+
+    fn volume_of(&self, controller: &NvmeController) -> Option<VolumeId> {
+        Nqn::volume_of(&self.prefix, controller.nqn.as_deref()?)?.ok()
+    }
+
+    fn is_of(&self, controller: &NvmeController, volume: &VolumeId) -> bool {
+        self.volume_of(controller).as_ref() == Some(volume)
     }
 
     fn is_own(&self, controller: &NvmeController) -> bool {
@@ -184,19 +194,14 @@ impl NvmeFabric {
         }
     }
 
-    fn nqn_of(&self, volume: &VolumeId) -> String {
-        Nqn::text_of_volume(&self.machine.prefix, volume)
-    }
-
     /// Reads the volume's connection. An error if another connection may be this volume's.
     async fn connection_of(&self, volume: &VolumeId) -> io::Result<VolumeConnection> {
-        let nqn = self.nqn_of(volume);
         let until = Instant::now() + Duration::from_millis(UNIDENTIFIED_LIMIT_MS);
         loop {
             let (connecting, mut controllers) = self.scan()?;
             // Ignoring it would report the volume as absent, which the controllers accept as proof.
             let of_another = |controller: &&NvmeController| {
-                !self.machine.is_own(controller) && controller.nqn.as_ref() == Some(&nqn)
+                !self.machine.is_own(controller) && self.machine.is_of(controller, volume)
             };
             if let Some(controller) = controllers.iter().find(of_another) {
                 let (name, host) = (&controller.name, &controller.host_nqn);
@@ -210,7 +215,7 @@ impl NvmeFabric {
             let under_other_prefix = |controller: &&NvmeController| {
                 let named = controller.nqn.as_deref().and_then(|nqn| nqn.rsplit_once(':'));
                 named.is_some_and(|(_, name)| name == volume.as_str())
-                    && controller.nqn.as_ref() != Some(&nqn)
+                    && !self.machine.is_of(controller, volume)
             };
             if let Some(controller) = controllers.iter().find(under_other_prefix) {
                 let (name, other) = (&controller.name, controller.nqn.as_deref().unwrap_or_default());
@@ -223,7 +228,7 @@ impl NvmeFabric {
             let unidentified = controllers.iter().filter(|controller| controller.nqn.is_none());
             let unexplained = unidentified.clone().count() > connecting.len();
             if !unexplained || connecting.contains(volume) {
-                controllers.retain(|controller| controller.nqn.as_ref() == Some(&nqn));
+                controllers.retain(|controller| self.machine.is_of(controller, volume));
                 return Ok(VolumeConnection { connecting: connecting.contains(volume), controllers });
             }
             if Instant::now() >= until {
@@ -251,7 +256,7 @@ impl NvmeFabric {
         if !seen.can_have_device() {
             return Ok(Observed::WithoutDevice(seen.describe()));
         }
-        let devices = self.machine.tree.devices(&self.nqn_of(volume), &seen.controllers)?;
+        let devices = self.machine.tree.devices(&seen.controllers)?;
         match devices.as_slice() {
             [] => Ok(Observed::WithoutDevice(seen.describe())),
             [device] => {
@@ -294,14 +299,18 @@ impl Fabric for NvmeFabric {
 
     async fn connect(&self, connect: &Connect) -> Result<Device, FabricError> {
         let device = self.connect_volume(connect).await?;
+        if connect.key.is_some()
+            && let Err(error) = self.machine.hide_key(&connect.volume)
+        {
+            tracing::warn!(volume = %connect.volume, %error, "cannot restrict the key in sysfs to root");
+        }
         self.limit_transfers(&connect.volume).await;
         Ok(device)
     }
 
     async fn rescan(&self, device: &Device, at_least_bytes: u64) -> Result<Device, FabricError> {
         let volume = &device.volume;
-        let nqn = self.nqn_of(volume);
-        for controller in self.machine.controllers_of(&nqn).map_err(Self::unknown(volume))? {
+        for controller in self.machine.controllers_of(volume).map_err(Self::unknown(volume))? {
             let (machine, name) = (self.machine.clone(), controller.name.clone());
             let work = move || machine.trigger(&controller, "rescan_controller");
             let rescanned = match own_thread::start("nvme-rescan", work, drop) {
@@ -359,7 +368,31 @@ impl Fabric for NvmeFabric {
     }
 
     async fn disconnect(&self, volume: &VolumeId) -> Result<(), FabricError> {
-        self.delete_controllers(volume).await
+        self.delete_controllers(volume, None).await
+    }
+
+    fn can_authenticate(&self) -> bool {
+        self.machine.can_authenticate()
+    }
+
+    async fn export_connections(&self) -> Result<Vec<ExportConnection>, FabricError> {
+        self.machine.export_connections().map_err(FabricError::ListFailed)
+    }
+
+    async fn disconnect_export(&self, connection: &ExportConnection) -> Result<(), FabricError> {
+        self.delete_controllers(&connection.volume, Some(connection.generation)).await
+    }
+
+    async fn set_key(&self, connection: &ExportConnection, key: &HostKey) -> Result<(), FabricError> {
+        let (machine, owned, key) = (self.machine.clone(), connection.clone(), key.clone());
+        let set = async {
+            own_thread::wait(
+                own_thread::start("nvme-key", move || machine.set_key(&owned, &key), drop)?,
+                self.timeouts.connect,
+            )
+            .await
+        };
+        set.await.map_err(io::Error::other).flatten().map_err(Self::unknown(&connection.volume))
     }
 
     async fn exists(&self, id: &DeviceId) -> Result<bool, FabricError> {
@@ -379,7 +412,7 @@ impl Fabric for NvmeFabric {
             match nqn.as_deref().and_then(|nqn| Nqn::volume_of(&self.machine.prefix, nqn)) {
                 Some(Ok(volume)) if own => volumes.entry(volume).or_default().push(controller),
                 Some(Ok(volume)) => {
-                    let what = format!("{} with host NQN {}", self.nqn_of(&volume), controller.host_nqn);
+                    let what = format!("{} with host NQN {}", nqn.unwrap_or_default(), controller.host_nqn);
                     unknown.insert(volume, format!("it is connected to {what}"));
                     foreign.insert(what);
                 }

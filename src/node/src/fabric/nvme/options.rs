@@ -46,6 +46,7 @@ mod tests {
             address: HostAddress::parse("appliance").unwrap(),
             port: 4420,
             volume_path: None,
+            key: None,
             ctrl_loss_tmo_seconds: None,
             reconnect_delay_seconds: None,
             keep_alive_tmo_seconds: None,

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
-use state_machine::{Nqn, VolumeId};
+use state_machine::VolumeId;
 
 use super::tree::{MAX_ATTRIBUTE_BYTES, NvmeController, Tree, is_device, is_path};
 use super::{Machine, NvmeFabric};
@@ -44,8 +44,7 @@ impl NvmeFabric {
     pub(super) async fn limit_all_transfers(&self) {
         let Ok(controllers) = self.machine.tree.controllers() else { return };
         let live = controllers.iter().filter(|found| self.machine.is_own(found) && found.is_live());
-        let nqns = live.filter_map(|controller| controller.nqn.as_deref());
-        let volumes = nqns.filter_map(|nqn| Nqn::volume_of(&self.machine.prefix, nqn)?.ok());
+        let volumes = live.filter_map(|controller| self.machine.volume_of(controller));
         for volume in volumes.collect::<BTreeSet<_>>() {
             // Retried every few seconds; the first failure was logged after the connect.
             if let Err(error) = self.try_to_limit(&volume).await {
@@ -57,9 +56,9 @@ impl NvmeFabric {
     async fn try_to_limit(&self, volume: &VolumeId) -> io::Result<()> {
         // The previous attempt may still wait for commands on a lost path.
         let Some(mark) = self.limiting.begin(volume.clone()) else { return Ok(()) };
-        let (machine, nqn) = (self.machine.clone(), self.nqn_of(volume));
+        let (machine, id) = (self.machine.clone(), volume.clone());
         let work = move || {
-            let limited = machine.limit_transfers(&nqn);
+            let limited = machine.limit_transfers(&id);
             drop(mark);
             limited
         };
@@ -75,21 +74,21 @@ impl NvmeFabric {
 }
 
 impl Machine {
-    /// Limits the transfers of a subsystem. Returns the devices that it changed.
-    fn limit_transfers(&self, nqn: &str) -> io::Result<Vec<String>> {
+    /// Limits the transfers of a volume. Returns the devices that it changed.
+    fn limit_transfers(&self, volume: &VolumeId) -> io::Result<Vec<String>> {
         let mut limited = Vec::new();
-        let controllers = self.controllers_of(nqn)?;
+        let controllers = self.controllers_of(volume)?;
         // The change would wait for commands on a lost path. It is repeated after the reconnect.
         if !controllers.iter().any(NvmeController::is_live) {
             return Ok(limited);
         }
-        for controller in controllers {
-            let path = self.tree.directory_of(&controller);
-            let opened = Tree::open_controller(&path, &controller);
+        for controller in &controllers {
+            let path = self.tree.directory_of(controller);
+            let opened = Tree::open_controller(&path, controller);
             limited.extend(limit_below(&path, opened, |name| is_path(name) || is_device(name))?);
         }
-        for path in self.tree.subsystems(nqn)? {
-            let opened = Tree::open_if(&path, &[("subsysnqn", Some(nqn))]);
+        for (path, nqn) in self.tree.subsystems(&controllers)? {
+            let opened = Tree::open_if(&path, &[("subsysnqn", Some(&nqn))]);
             limited.extend(limit_below(&path, opened, is_device)?);
         }
         Ok(limited)

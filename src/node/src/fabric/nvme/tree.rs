@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
+use state_machine::{Generation, Nqn};
 
 use super::kernel::Kernel;
 use crate::in_use::BlockDevices;
@@ -41,6 +42,11 @@ pub(super) struct NvmeController {
 }
 
 impl NvmeController {
+    /// The attachment whose own export it is connected to.
+    pub(super) fn attachment(&self) -> Option<Generation> {
+        Nqn::attachment_of(self.nqn.as_deref()?)
+    }
+
     pub(super) fn is_live(&self) -> bool {
         self.state == "live"
     }
@@ -75,14 +81,16 @@ impl Tree {
         self.controllers_directory().join(&controller.name)
     }
 
-    /// The sysfs directories of this subsystem: one for each host NQN on this machine.
-    pub(super) fn subsystems(&self, nqn: &str) -> io::Result<Vec<PathBuf>> {
+    /// The sysfs directories of these NVMe controllers' subsystems, with their NQNs: one for each host NQN on this machine.
+    pub(super) fn subsystems(&self, controllers: &[NvmeController]) -> io::Result<Vec<(PathBuf, String)>> {
         let subsystems = self.sysfs.join("class/nvme-subsystem");
         let mut found = Vec::new();
         for name in names_in(&subsystems)? {
             let directory = subsystems.join(name);
-            if read_if_there(&directory.join("subsysnqn"))?.is_some_and(|found| found == nqn) {
-                found.push(directory);
+            if let Some(nqn) = read_if_there(&directory.join("subsysnqn"))?
+                && controllers.iter().any(|controller| controller.nqn.as_ref() == Some(&nqn))
+            {
+                found.push((directory, nqn));
             }
         }
         Ok(found)
@@ -138,8 +146,8 @@ impl Tree {
         }
     }
 
-    /// The block devices of the subsystem `nqn` that belong to these NVMe controllers.
-    pub(super) fn devices(&self, nqn: &str, controllers: &[NvmeController]) -> io::Result<Vec<BlockDevice>> {
+    /// The block devices that belong to these NVMe controllers.
+    pub(super) fn devices(&self, controllers: &[NvmeController]) -> io::Result<Vec<BlockDevice>> {
         let mut parents = Vec::new();
         let mut heads = Vec::new();
         for controller in controllers {
@@ -147,7 +155,7 @@ impl Tree {
             heads.extend(names_in(&directory)?.iter().filter_map(|name| head_of_path(name)));
             parents.push(directory);
         }
-        parents.extend(self.subsystems(nqn)?);
+        parents.extend(self.subsystems(controllers)?.into_iter().map(|(directory, _)| directory));
         let mut devices: Vec<(String, BlockDevice)> = Vec::new();
         for parent in parents {
             for name in names_in(&parent)?.into_iter().filter(|name| is_device(name)) {

@@ -9,9 +9,10 @@ use std::time::Duration;
 use node::TlsFiles;
 use proto::node::v1::node_gateway_server::{NodeGateway, NodeGatewayServer};
 use proto::node::v1::{
-    AttachmentPhase, DescribeVolumesReply, DescribeVolumesRequest, LeaderOrder, NodeAttachment, NodeReport,
-    PermitConnectReply, PermitConnectRequest, RegisterReply, RegisterRequest, ReportDisconnectedReply,
-    ReportDisconnectedRequest, VolumeDescription,
+    AttachmentPhase, CheckExportReply, CheckExportRequest, DescribeVolumesReply, DescribeVolumesRequest,
+    LeaderOrder, NodeAttachment, NodeReport, PermitConnectReply, PermitConnectRequest, RefreshKeyReply,
+    RefreshKeyRequest, RegisterReply, RegisterRequest, ReportDisconnectedReply, ReportDisconnectedRequest,
+    VolumeDescription,
 };
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tempfile::TempDir;
@@ -262,10 +263,10 @@ impl NodeGateway for ScriptedGateway {
         self.permit_gate.acquire().await.unwrap().forget();
         match answer {
             Some(Answer::Accept) | None => {
-                Ok(Response::new(PermitConnectReply { stands: true, reason: String::new() }))
+                Ok(Response::new(PermitConnectReply { stands: true, reason: String::new(), key: None }))
             }
             Some(Answer::Refused(reason)) => {
-                Ok(Response::new(PermitConnectReply { stands: false, reason: reason.to_owned() }))
+                Ok(Response::new(PermitConnectReply { stands: false, reason: reason.to_owned(), key: None }))
             }
             Some(Answer::OtherBoot(_)) => panic!("this is not an answer to a permit"),
             Some(Answer::Error(code, reason)) => Err(Status::new(code, reason)),
@@ -306,6 +307,17 @@ impl NodeGateway for ScriptedGateway {
             }
         });
         Ok(Response::new(ReceiverStream::new(orders)))
+    }
+
+    async fn check_export(
+        &self,
+        _: Request<CheckExportRequest>,
+    ) -> Result<Response<CheckExportReply>, Status> {
+        Err(Status::unimplemented("this appliance has shared exports"))
+    }
+
+    async fn refresh_key(&self, _: Request<RefreshKeyRequest>) -> Result<Response<RefreshKeyReply>, Status> {
+        Err(Status::unimplemented("this appliance has no keys"))
     }
 
     async fn describe_volumes(

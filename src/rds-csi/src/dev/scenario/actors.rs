@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use backend::{Backend, RouterOs};
+use backend::Backend;
 use controller::ControllerConfig;
 use proto::operator::v1::{GetVolumeRequest, ListMigrationsRequest, Migration, Volume};
 use tonic::{Code, Response, Status};
@@ -43,7 +44,7 @@ pub(crate) struct Disk {
 
 pub(crate) struct Actors {
     pub(crate) cluster: Cluster,
-    pub(crate) appliance: RouterOs,
+    pub(crate) appliance: Arc<dyn Backend>,
 }
 
 impl Actors {
@@ -57,7 +58,8 @@ impl Actors {
         let text = fs::read_to_string(cluster.config_path(&first)).context("cannot read a settings file")?;
         let config =
             ControllerConfig::parse(&text).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
-        let appliance = RouterOs::new(config.appliance).context("cannot connect to the appliance")?;
+        let appliance =
+            backend::open(config.appliance, |_, _| ()).context("cannot connect to the appliance")?;
         Ok(Self { cluster, appliance })
     }
 

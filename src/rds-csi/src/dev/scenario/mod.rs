@@ -84,9 +84,7 @@ async fn run_on_cluster(
     builder: ClusterBuilder,
 ) -> Result<(), Aborted> {
     let mut actors = timeline
-        .step("start the simulated appliance, controllers and nodes", async |step| {
-            Actors::start(builder, step).await
-        })
+        .step("start the appliance, controllers and nodes", async |step| Actors::start(builder, step).await)
         .await?;
     let result = scenario.steps(timeline, &mut actors).await;
     if result.is_err() {

@@ -90,7 +90,7 @@ async fn a_refused_deletion_is_retried() {
 async fn a_reused_controller_name_is_not_written_to() {
     let fixture = Fixture::new();
     add_controller(&fixture.machine, "nvme0", &nqn(), HOST, "live");
-    let seen = fixture.fabric.machine.controllers_of(&nqn()).unwrap().remove(0);
+    let seen = fixture.fabric.machine.controllers_of(&connect().volume).unwrap().remove(0);
     for (nqn, host) in [(format!("{PREFIX}pvc-2"), HOST), (nqn(), OTHER_HOST)] {
         remove_controller(&fixture.machine, "nvme0");
         add_controller(&fixture.machine, "nvme0", &nqn, host, "live");

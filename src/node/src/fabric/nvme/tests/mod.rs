@@ -94,6 +94,7 @@ fn connect() -> Connect {
         address: HostAddress::parse("10.0.0.1").unwrap(),
         port: 4420,
         volume_path: None,
+        key: None,
         ctrl_loss_tmo_seconds: None,
         reconnect_delay_seconds: None,
         keep_alive_tmo_seconds: None,

@@ -9,6 +9,8 @@
 //! Errors distinguish whether the command may have reached the appliance: [`CommandError::NotSent`] or
 //! [`CommandError::Lost`].
 
+pub(crate) mod keys;
+
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,9 +23,8 @@ use tokio::net::TcpStream;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::answer::Answer;
-use super::config::{Keys, Settings};
-use super::keys::signature_algorithms;
+use crate::config::{Keys, Settings};
+use keys::signature_algorithms;
 
 /// Pause after the first failed connection attempt, in ms. It doubles with each further failure.
 const BACKOFF_FIRST_MS: u64 = 100;
@@ -32,9 +33,17 @@ const BACKOFF_MAX_MS: u64 = 5_000;
 /// Maximum size of a response, in bytes: about 10,000 disks.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
+/// The raw output of a command.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Answer {
+    pub(crate) stdout: Vec<u8>,
+    pub(crate) stderr: Vec<u8>,
+    pub(crate) exit_status: Option<u32>,
+}
+
 /// Why a command has no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum CommandError {
+pub(crate) enum CommandError {
     /// The command did not reach the appliance.
     #[error("{0}")]
     NotSent(String),
@@ -44,10 +53,10 @@ pub(super) enum CommandError {
 }
 
 /// Called after each connection attempt: whether it succeeded and how long it took.
-pub(super) type ConnectObserver = dyn Fn(bool, Duration) + Send + Sync;
+pub(crate) type ConnectObserver = dyn Fn(bool, Duration) + Send + Sync;
 
 /// Runs commands on the appliance.
-pub(super) struct Session {
+pub(crate) struct Session {
     settings: Arc<Settings>,
     permits: Semaphore,
     state: Mutex<ConnectionState>,
@@ -70,14 +79,14 @@ struct Connection {
 }
 
 impl Session {
-    pub(super) fn new(settings: Arc<Settings>, on_connect: Arc<ConnectObserver>) -> Self {
+    pub(crate) fn new(settings: Arc<Settings>, on_connect: Arc<ConnectObserver>) -> Self {
         let permits = Semaphore::new(settings.max_sessions);
         let state =
             ConnectionState { current: None, keys: settings.keys.clone(), failures: 0, not_before: None };
         Self { settings, permits, state: Mutex::new(state), on_connect }
     }
 
-    pub(super) async fn run(&self, script: &str, limit: Duration) -> Result<Answer, CommandError> {
+    pub(crate) async fn run(&self, script: &str, limit: Duration) -> Result<Answer, CommandError> {
         let deadline = Instant::now() + limit;
         let not_sent = |reason: &str| CommandError::NotSent(reason.to_owned());
         let _permit = timeout_at(deadline, self.permits.acquire())
@@ -97,6 +106,15 @@ impl Session {
             };
             return connection.exec(channel, script, deadline).await;
         }
+    }
+
+    /// Starts a program that keeps running. Each one gets a new connection: the last one ended because something failed.
+    pub(crate) async fn start(&self, command: &str) -> Result<Channel<client::Msg>, String> {
+        self.state.lock().await.current = None;
+        let (connection, _) = self.connection().await?;
+        let channel = connection.open_channel(Instant::now() + self.settings.connect_timeout).await?;
+        channel.exec(true, command).await.map_err(|error| error.to_string())?;
+        Ok(channel)
     }
 
     /// Returns a usable connection, and whether it was opened just now.

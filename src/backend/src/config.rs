@@ -1,4 +1,4 @@
-//! Settings of the connection to a RouterOS appliance.
+//! Settings of the connection to the appliance.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use russh::keys::{PrivateKey, PublicKey};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use state_machine::HostAddress;
 
-use super::keys;
-use super::script::FenceName;
+use crate::fence::FenceName;
+use crate::ssh::keys;
 
 /// The highest allowed `max_sessions`; the appliance limits sessions long before that.
 const MAX_SESSIONS: usize = 64;
@@ -21,17 +21,31 @@ const MAX_TIMEOUT_MS: u64 = 600_000;
 /// of a call.
 const MAX_CHANGE_PAUSE_MS: u64 = 10_000;
 
-/// The connection to a RouterOS appliance.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ApplianceKind {
+    #[default]
+    RouterOs,
+    Linux,
+}
+
+/// The connection to the appliance, over SSH.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct RouterOsConfig {
+pub struct ApplianceConfig {
+    /// `routeros`: a MikroTik ROSE Data Server. `linux`: a machine with `rds-csi storage-server`.
+    #[serde(default)]
+    pub kind: ApplianceKind,
+    /// Linux, for development: a program and its arguments, which are started here in place of an SSH login.
+    #[serde(default)]
+    pub command: Vec<String>,
     /// The appliance's management address.
     #[schemars(with = "String")]
     pub address: HostAddress,
     /// The appliance's SSH port.
     #[serde(default = "defaults::port")]
     pub port: u16,
-    /// The user for the SSH login. It needs the policies ssh, read, write, policy and test.
+    /// The user for the SSH login. On RouterOS it needs the policies ssh, read, write, policy and test.
     #[serde(default = "defaults::user")]
     pub user: String,
     /// The file with the user's private key in OpenSSH format. Key files are read again for each new
@@ -45,11 +59,11 @@ pub struct RouterOsConfig {
     /// appliance.
     #[serde(default)]
     pub host_key_file: Option<PathBuf>,
-    /// The name of the script object on the appliance that stores the fence number. Each installation of the
+    /// RouterOS: the name of the script object on the appliance that stores the fence number. Each installation of the
     /// driver needs its own.
     #[serde(default = "defaults::fence_name")]
     pub fence_name: String,
-    /// The maximum number of concurrent commands.
+    /// RouterOS: the maximum number of concurrent commands.
     #[serde(default = "defaults::max_sessions")]
     pub max_sessions: usize,
     /// Timeout for connecting and logging in, in ms.
@@ -64,50 +78,52 @@ pub struct RouterOsConfig {
     /// Timeout for a whole operation including its retries, in ms.
     #[serde(default = "defaults::operation_timeout_ms")]
     pub operation_timeout_ms: u64,
-    /// Minimum pause between two disk changes, in ms; 0 disables it. Appliances have crashed after many
+    /// RouterOS: minimum pause between two disk changes, in ms; 0 disables it. Appliances have crashed after many
     /// changes in a row. The pause delays each creation or deletion of a volume while others are queued.
     #[serde(default = "defaults::change_pause_ms")]
     pub change_pause_ms: u64,
-    /// Allow only the nodes that a volume is attached to to connect to it, identified by their host NQNs. Not
+    /// RouterOS: allow only the nodes that a volume is attached to to connect to it, identified by their host NQNs. Not
     /// proven on hardware: the part `hosts` of docs/validate-on-hardware.md tests it.
     #[serde(default)]
     pub restrict_hosts: bool,
 }
 
 mod defaults {
-    pub(super) fn port() -> u16 {
+    pub(crate) fn port() -> u16 {
         22
     }
-    pub(super) fn user() -> String {
+    pub(crate) fn user() -> String {
         "rds-csi".to_owned()
     }
-    pub(super) fn fence_name() -> String {
+    pub(crate) fn fence_name() -> String {
         "rds-csi-fence".to_owned()
     }
-    pub(super) fn max_sessions() -> usize {
+    pub(crate) fn max_sessions() -> usize {
         4
     }
-    pub(super) fn connect_timeout_ms() -> u64 {
+    pub(crate) fn connect_timeout_ms() -> u64 {
         10_000
     }
-    pub(super) fn read_timeout_ms() -> u64 {
+    pub(crate) fn read_timeout_ms() -> u64 {
         10_000
     }
-    pub(super) fn change_timeout_ms() -> u64 {
+    pub(crate) fn change_timeout_ms() -> u64 {
         30_000
     }
-    pub(super) fn operation_timeout_ms() -> u64 {
+    pub(crate) fn operation_timeout_ms() -> u64 {
         60_000
     }
-    pub(super) fn change_pause_ms() -> u64 {
+    pub(crate) fn change_pause_ms() -> u64 {
         250
     }
 }
 
-impl RouterOsConfig {
+impl ApplianceConfig {
     /// A config with the default of every setting that has one.
     pub fn new(address: HostAddress, private_key_file: PathBuf, host_keys: Vec<String>) -> Self {
         Self {
+            kind: ApplianceKind::default(),
+            command: Vec::new(),
             address,
             port: defaults::port(),
             user: defaults::user(),
@@ -124,9 +140,14 @@ impl RouterOsConfig {
             restrict_hosts: false,
         }
     }
+
+    /// Checks the settings and reads the key files, without connecting.
+    pub fn check(&self) -> Result<(), ConfigErrors> {
+        Settings::check(self.clone()).map(drop)
+    }
 }
 
-/// All mistakes in a [`RouterOsConfig`].
+/// All mistakes in an [`ApplianceConfig`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigErrors(pub Vec<String>);
 
@@ -139,33 +160,33 @@ impl fmt::Display for ConfigErrors {
 impl std::error::Error for ConfigErrors {}
 
 /// A validated config.
-pub(super) struct Settings {
-    pub(super) address: HostAddress,
-    pub(super) port: u16,
-    pub(super) user: String,
-    pub(super) keys: Keys,
-    pub(super) key_source: KeySource,
-    pub(super) fence: FenceName,
-    pub(super) max_sessions: usize,
-    pub(super) restrict_hosts: bool,
-    pub(super) connect_timeout: Duration,
-    pub(super) read_timeout: Duration,
-    pub(super) change_timeout: Duration,
-    pub(super) operation_timeout: Duration,
-    pub(super) change_pause: Duration,
+pub(crate) struct Settings {
+    pub(crate) address: HostAddress,
+    pub(crate) port: u16,
+    pub(crate) user: String,
+    pub(crate) keys: Keys,
+    pub(crate) key_source: KeySource,
+    pub(crate) fence: FenceName,
+    pub(crate) max_sessions: usize,
+    pub(crate) restrict_hosts: bool,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) read_timeout: Duration,
+    pub(crate) change_timeout: Duration,
+    pub(crate) operation_timeout: Duration,
+    pub(crate) change_pause: Duration,
 }
 
 /// The keys for an SSH login.
 #[derive(Clone)]
-pub(super) struct Keys {
-    pub(super) private: Arc<PrivateKey>,
+pub(crate) struct Keys {
+    pub(crate) private: Arc<PrivateKey>,
     /// The appliance's host keys.
-    pub(super) hosts: Arc<[PublicKey]>,
+    pub(crate) hosts: Arc<[PublicKey]>,
 }
 
 /// Where the keys are read from.
 #[derive(Debug, Clone)]
-pub(super) struct KeySource {
+pub(crate) struct KeySource {
     private_key_file: PathBuf,
     host_keys: Vec<String>,
     host_key_file: Option<PathBuf>,
@@ -173,7 +194,7 @@ pub(super) struct KeySource {
 
 impl KeySource {
     /// Reads the keys; reports all mistakes together.
-    pub(super) fn read(&self) -> Result<Keys, ConfigErrors> {
+    pub(crate) fn read(&self) -> Result<Keys, ConfigErrors> {
         let mut errors = Vec::new();
         let hosts = self.host_keys(&mut errors);
         match keys::private_key(&self.private_key_file) {
@@ -221,7 +242,7 @@ impl KeySource {
 
 impl Settings {
     /// Checks `config` and reads the key files; reports all mistakes together.
-    pub(super) fn check(config: RouterOsConfig) -> Result<Self, ConfigErrors> {
+    pub(crate) fn check(config: ApplianceConfig) -> Result<Self, ConfigErrors> {
         let key_source = KeySource {
             private_key_file: config.private_key_file,
             host_keys: config.host_keys,
@@ -237,6 +258,9 @@ impl Settings {
         }
         if config.user.is_empty() || config.user.chars().any(char::is_control) {
             errors.push("user: must not be empty or contain control characters".to_owned());
+        }
+        if config.kind != ApplianceKind::Linux && !config.command.is_empty() {
+            errors.push("command: requires kind = \"linux\"".to_owned());
         }
         if config.port == 0 {
             errors.push("port: must not be 0".to_owned());

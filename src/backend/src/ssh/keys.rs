@@ -11,7 +11,7 @@ const MIN_RSA_BITS: u32 = 2_048;
 /// Parses the host key in a line of a `known_hosts` file, of `ssh-keyscan` output or of a `.pub` file.
 /// Returns `None` for an empty line or a comment. Host names in the line are ignored: every listed key
 /// belongs to the appliance.
-pub(super) fn host_key(line: &str) -> Result<Option<PublicKey>, String> {
+pub(crate) fn host_key(line: &str) -> Result<Option<PublicKey>, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let key = match words[..] {
         [] => return Ok(None),
@@ -51,7 +51,7 @@ fn is_key_type(word: &str) -> bool {
 
 /// The signature algorithms that the appliance may use with this key. SHA-1 is excluded because its
 /// signatures can be forged.
-pub(super) fn signature_algorithms(key: &PublicKey) -> Vec<Algorithm> {
+pub(crate) fn signature_algorithms(key: &PublicKey) -> Vec<Algorithm> {
     if key.algorithm().is_rsa() {
         [HashAlg::Sha512, HashAlg::Sha256].map(|hash| Algorithm::Rsa { hash: Some(hash) }).to_vec()
     } else {
@@ -60,7 +60,7 @@ pub(super) fn signature_algorithms(key: &PublicKey) -> Vec<Algorithm> {
 }
 
 /// Reads the driver's private key. RSA keys are rejected: the timing of a signature can reveal the key.
-pub(super) fn private_key(path: &Path) -> Result<PrivateKey, String> {
+pub(crate) fn private_key(path: &Path) -> Result<PrivateKey, String> {
     let text = text::read_text(path).map_err(|error| error.to_string())?;
     let key = decode_secret_key(&text, None).map_err(|error| {
         if matches!(error, russh::keys::Error::KeyIsEncrypted) {

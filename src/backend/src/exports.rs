@@ -1,0 +1,45 @@
+//! The terms of appliances that have one export for each attachment.
+
+use state_machine::{Generation, HostKey, NodeId, Nqn, VolumeId};
+
+/// A node, as the appliance identifies it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Host {
+    pub node: NodeId,
+    pub nqn: Nqn,
+}
+
+/// The export that an attachment needs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExportSpec {
+    pub generation: Generation,
+    /// The NQN of its subsystem.
+    pub nqn: Nqn,
+    /// The only host that may connect.
+    pub host: Host,
+}
+
+/// An export that was created and not cut.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExportStatus {
+    pub volume: VolumeId,
+    pub generation: Generation,
+    /// Connecting takes the host's key. Otherwise the two NQNs are enough.
+    pub is_authenticated: bool,
+}
+
+/// The key that the appliance expects from a host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IssuedKey {
+    pub key: HostKey,
+    /// It has reached the end of its lifetime. It stays valid until the node has it renewed.
+    pub is_due: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeyChange {
+    /// Replaces this key by a new one. A repetition finds another key, and changes nothing.
+    Renew(HostKey),
+    /// Lets the host connect without a key, because its kernel cannot authenticate.
+    Remove,
+}

@@ -1,0 +1,357 @@
+//! A Linux machine as the appliance: the client of `rds-csi storage-server`.
+//!
+//! The server makes each change whole, and compares the fence number under the same lock. So its response decides; after a lost
+//! one, the change is sent again with a higher number.
+
+mod program;
+
+use std::future::Future;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use hyper_util::rt::TokioIo;
+use proto::storage::v1::change_request::Change;
+use proto::storage::v1::storage_server_client::StorageServerClient;
+use proto::storage::v1::{
+    self, ChangeRequest, Fence, GetCapabilitiesRequest, GetCapacityRequest, GetFenceRequest,
+    ListExportsRequest, ListUnusedFilesRequest, ListVolumesRequest, Volume, VolumeLocation, VolumeSpec,
+};
+use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, VolumeId};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::{Code, Response, Status};
+
+use crate::config::{ApplianceConfig, ConfigErrors, Settings};
+use crate::error::BackendError;
+use crate::exports::{ExportSpec, ExportStatus, Host, IssuedKey, KeyChange};
+use crate::fence::{FenceIssuer, FenceNumber};
+use crate::ssh::Session;
+use crate::{
+    Backend, Capabilities, Capacity, Disk, DiskSpec, IsUnneeded, Presence, parse_driver_volume,
+    volume_of_file,
+};
+use program::Program;
+pub use program::{GREETING, SERVE_COMMAND};
+
+/// Maximum number of attempts for a change.
+const CHANGE_ATTEMPTS: u32 = 3;
+/// Pause before a change is sent again after a lost response.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// A server that lost its power closes no connection. It is noticed by a ping after this much silence.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum size of a response, in bytes: about 50,000 volumes.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+
+/// The client of one leader.
+pub struct LinuxServer {
+    client: StorageServerClient<Channel>,
+    fence: FenceIssuer,
+    /// Locked while a change is sent, so that the numbers arrive in order.
+    changes: Arc<Mutex<()>>,
+    read_timeout: Duration,
+    change_timeout: Duration,
+}
+
+impl LinuxServer {
+    pub(crate) fn with_connect_observer(
+        config: ApplianceConfig,
+        on_connect: impl Fn(bool, Duration) + Send + Sync + 'static,
+    ) -> Result<Self, ConfigErrors> {
+        let command = config.command.clone();
+        let settings = Arc::new(Settings::check(config)?);
+        let session = Arc::new(Session::new(settings.clone(), Arc::new(on_connect)));
+        let limit = settings.connect_timeout;
+        let connect = move || {
+            let (command, session) = (command.clone(), session.clone());
+            async move {
+                let program = match command.split_first() {
+                    Some((program, arguments)) => Program::start_here(program, arguments)?,
+                    None => Program::start_by_ssh(&session).await?,
+                };
+                let connected = timeout(limit, program.connect()).await;
+                connected.map_err(|_| io::Error::other("the storage server did not start in time"))?
+            }
+        };
+        Ok(Self::new(connect, settings.read_timeout, settings.change_timeout))
+    }
+
+    /// `connect` returns a stream to the server. It is called when there is no connection.
+    pub fn new<F, S>(
+        connect: impl Fn() -> F + Clone + Send + 'static,
+        read_timeout: Duration,
+        change_timeout: Duration,
+    ) -> Self
+    where
+        F: Future<Output = io::Result<S>> + Send + 'static,
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
+        let connector = tower::service_fn(move |_: Uri| {
+            let connected = connect();
+            async move { connected.await.map(TokioIo::new) }
+        });
+        // The address only has to be valid.
+        let endpoint = Endpoint::from_static("http://storage-server")
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(read_timeout)
+            .keep_alive_while_idle(true);
+        let client = StorageServerClient::new(endpoint.connect_with_connector_lazy(connector))
+            .max_decoding_message_size(MAX_RESPONSE_BYTES);
+        Self { client, fence: FenceIssuer::default(), changes: Arc::default(), read_timeout, change_timeout }
+    }
+
+    /// Waits for the response to a request that needs no fence number.
+    async fn ask<T>(
+        &self,
+        request: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, BackendError> {
+        let response = timeout(self.read_timeout, request).await.map_err(|_| timed_out(self.read_timeout))?;
+        Ok(response?.into_inner())
+    }
+
+    async fn change(&self, change: Change) -> Result<(), BackendError> {
+        self.change_if(change, || Ok(())).await
+    }
+
+    /// Sends a change until there is a response. Calls `check` after each number was drawn, before it is sent.
+    async fn change_if(
+        &self,
+        change: Change,
+        check: impl Fn() -> Result<(), BackendError> + Send + Sync,
+    ) -> Result<(), BackendError> {
+        let term = self.fence.term()?;
+        let mut problem = String::new();
+        for _ in 0..CHANGE_ATTEMPTS {
+            let too_long = |_| timed_out(self.change_timeout);
+            let turn = timeout(self.change_timeout, self.changes.lock()).await.map_err(too_long)?;
+            let number = self.fence.next()?;
+            if number.term() != term {
+                // A new term has begun since this call started.
+                return Err(BackendError::StaleTerm { highest: number.term() });
+            }
+            check()?;
+            let request = ChangeRequest { fence_number: number.raw(), change: Some(change.clone()) };
+            let response =
+                timeout(self.change_timeout, self.client.clone().change(request)).await.map_err(too_long)?;
+            match response.map(|reply| reply.into_inner().refused_by) {
+                Ok(None) => return Ok(()),
+                Ok(Some(stored)) => {
+                    self.fence.refused(number, FenceNumber::from_raw(stored))?;
+                    problem = format!("it has accepted the later change {stored}");
+                }
+                Err(status) => {
+                    let error = BackendError::from(status);
+                    let BackendError::Unavailable { reason } = error else { return Err(error) };
+                    problem = reason;
+                }
+            }
+            drop(turn);
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        Err(BackendError::unavailable(format!(
+            "the change failed after {CHANGE_ATTEMPTS} attempts: {problem}"
+        )))
+    }
+}
+
+fn timed_out(limit: Duration) -> BackendError {
+    BackendError::unavailable(format!(
+        "no response within {} ms; check the server, its disk and its kernel log",
+        limit.as_millis()
+    ))
+}
+
+impl From<Status> for BackendError {
+    fn from(status: Status) -> Self {
+        let message = text::with_causes(status.message().to_owned(), &status);
+        match status.code() {
+            Code::ResourceExhausted => Self::Full,
+            Code::FailedPrecondition => Self::Conflict { reason: message },
+            Code::Aborted => Self::Busy { message },
+            Code::InvalidArgument => Self::Rejected { message },
+            Code::Unimplemented => {
+                Self::rejected("rds-csi on the server is older than the controllers; upgrade it")
+            }
+            // Whether the request took effect is unknown.
+            Code::Ok
+            | Code::Cancelled
+            | Code::Unknown
+            | Code::DeadlineExceeded
+            | Code::NotFound
+            | Code::AlreadyExists
+            | Code::PermissionDenied
+            | Code::OutOfRange
+            | Code::Internal
+            | Code::Unavailable
+            | Code::DataLoss
+            | Code::Unauthenticated => Self::Unavailable { reason: message },
+        }
+    }
+}
+
+fn location(volume: &VolumeId, directory: &AppliancePath) -> VolumeLocation {
+    VolumeLocation { volume_id: volume.to_string(), directory: directory.to_string() }
+}
+
+fn spec_message(spec: &DiskSpec) -> VolumeSpec {
+    VolumeSpec {
+        location: Some(location(&spec.volume, &spec.directory)),
+        size_bytes: spec.size.bytes(),
+        nqn: spec.nqn.to_string(),
+        nvme_port: spec.nvme_port.into(),
+    }
+}
+
+fn host_message(host: &Host) -> v1::Host {
+    v1::Host { node_id: host.node.to_string(), nqn: host.nqn.to_string() }
+}
+
+fn volume_id(text: &str) -> Result<VolumeId, BackendError> {
+    VolumeId::parse(text).map_err(|error| BackendError::unavailable(format!("volume ID {text:?} {error}")))
+}
+
+fn disk(volume: Volume) -> Result<Disk, BackendError> {
+    Ok(Disk {
+        volume: volume_id(&volume.volume_id)?,
+        file_path: volume.file_path,
+        size_bytes: volume.size_bytes,
+        exported: volume.is_exported,
+        nqn: Nqn::parse(&volume.nqn).ok(),
+        nvme_port: u16::try_from(volume.nvme_port).ok(),
+        mounted_by_appliance: false,
+        allowed_hosts: String::new(),
+    })
+}
+
+#[async_trait]
+impl Backend for LinuxServer {
+    fn for_another_term(&self) -> Arc<dyn Backend> {
+        let (client, changes) = (self.client.clone(), self.changes.clone());
+        Arc::new(Self { client, fence: FenceIssuer::default(), changes, ..*self })
+    }
+
+    async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
+        let first = self.fence.suspend(term)?;
+        let stored = self.ask(self.client.clone().raise_fence(Fence { number: first.raw() })).await?;
+        self.fence.begin(term, FenceNumber::from_raw(stored.number))?;
+        tracing::info!(term, "the storage server accepted the new term");
+        Ok(())
+    }
+
+    async fn highest_term(&self) -> Result<u64, BackendError> {
+        let stored = self.ask(self.client.clone().get_fence(GetFenceRequest {})).await?;
+        Ok(FenceNumber::from_raw(stored.number).term())
+    }
+
+    async fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError> {
+        let found = self.ask(self.client.clone().get_volume(location(volume, directory))).await?;
+        match found.volume {
+            Some(volume) => disk(volume).map(Presence::Disk),
+            None if found.is_file_only => Ok(Presence::FileOnly),
+            None => Ok(Presence::Absent),
+        }
+    }
+
+    async fn create(&self, spec: &DiskSpec) -> Result<(), BackendError> {
+        self.change(Change::Create(spec_message(spec))).await
+    }
+
+    async fn export(&self, spec: &DiskSpec) -> Result<(), BackendError> {
+        self.change(Change::Export(spec_message(spec))).await
+    }
+
+    async fn resize(&self, spec: &DiskSpec) -> Result<(), BackendError> {
+        self.change(Change::Resize(spec_message(spec))).await
+    }
+
+    async fn remove_unneeded(
+        &self,
+        volume: &VolumeId,
+        directory: &AppliancePath,
+        is_unneeded: IsUnneeded<'_>,
+    ) -> Result<(), BackendError> {
+        let check = || {
+            let needed = || BackendError::conflict(format!("{volume} is needed again; it was not removed"));
+            is_unneeded().then_some(()).ok_or_else(needed)
+        };
+        self.change_if(Change::Remove(location(volume, directory)), check).await
+    }
+
+    async fn list(&self) -> Result<Vec<Disk>, BackendError> {
+        let listed = self.ask(self.client.clone().list_volumes(ListVolumesRequest {})).await?;
+        let ours =
+            listed.volumes.into_iter().filter(|volume| parse_driver_volume(&volume.volume_id).is_some());
+        ours.map(disk).collect()
+    }
+
+    async fn files_without_disk(&self, directory: &AppliancePath) -> Result<Vec<VolumeId>, BackendError> {
+        let request = ListUnusedFilesRequest { directory: directory.to_string() };
+        let names = self.ask(self.client.clone().list_unused_files(request)).await?.names;
+        let paths = names.iter().map(|name| format!("{directory}/{name}"));
+        Ok(paths.filter_map(|path| volume_of_file(&path, directory)).collect())
+    }
+
+    async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {
+        let found = self.ask(self.client.clone().get_capacity(GetCapacityRequest {})).await?;
+        Ok(Capacity {
+            total_bytes: found.total_bytes,
+            free_bytes: found.free_bytes,
+            writable_bytes: found.writable_bytes,
+        })
+    }
+
+    async fn capabilities(&self) -> Result<Capabilities, BackendError> {
+        let found = self.ask(self.client.clone().get_capabilities(GetCapabilitiesRequest {})).await?;
+        Ok(Capabilities { cuts: found.cuts, is_thin: found.is_thin })
+    }
+
+    async fn attach(&self, spec: &DiskSpec, export: &ExportSpec) -> Result<(), BackendError> {
+        let attach = v1::Attach {
+            volume: Some(spec_message(spec)),
+            generation: export.generation.0,
+            nqn: export.nqn.to_string(),
+            host: Some(host_message(&export.host)),
+        };
+        self.change(Change::Attach(attach)).await
+    }
+
+    async fn cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> Result<(), BackendError> {
+        let cut = v1::Cut { volume_id: volume.to_string(), node_id: node.to_string(), nqn: nqn.to_string() };
+        self.change(Change::Cut(cut)).await
+    }
+
+    async fn exports(&self, volume: Option<&VolumeId>) -> Result<Vec<ExportStatus>, BackendError> {
+        let request = ListExportsRequest { volume_id: volume.map(VolumeId::to_string) };
+        let listed = self.ask(self.client.clone().list_exports(request)).await?;
+        let status = |export: v1::ExportStatus| {
+            Ok(ExportStatus {
+                volume: volume_id(&export.volume_id)?,
+                generation: Generation(export.generation),
+                is_authenticated: export.is_authenticated,
+            })
+        };
+        listed.exports.into_iter().map(status).collect()
+    }
+
+    async fn host_key(&self, host: &Host) -> Result<Option<IssuedKey>, BackendError> {
+        let found = self.ask(self.client.clone().get_host_key(host_message(host))).await?;
+        let key = found.key.as_deref().map(HostKey::parse).transpose();
+        let key =
+            key.map_err(|error| BackendError::unavailable(format!("the key of node {} {error}", host.node)))?;
+        Ok(key.map(|key| IssuedKey { key, is_due: found.is_due }))
+    }
+
+    async fn change_host_key(&self, host: &Host, change: &KeyChange) -> Result<(), BackendError> {
+        let host = host_message(host);
+        let change = match change {
+            KeyChange::Renew(old) => {
+                Change::RenewKey(v1::RenewKey { host: Some(host), replaces: old.secret().to_owned() })
+            }
+            KeyChange::Remove => Change::RemoveKey(host),
+        };
+        self.change(change).await
+    }
+}

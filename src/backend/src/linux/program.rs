@@ -1,0 +1,121 @@
+//! Starts the program on the server, and turns its standard streams into a connection.
+
+use std::io;
+use std::process::Stdio;
+use std::time::Duration;
+
+use russh::ChannelMsg;
+use tokio::io::{
+    AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Join, duplex, join,
+};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::ssh::Session;
+
+/// The first line that the program prints. The number is the version of the protocol.
+pub const GREETING: &str = "rds-csi storage-server 1";
+/// What an SSH login runs on the server. The package installs it.
+pub const SERVE_COMMAND: &str = "sudo -n /usr/lib/rds-csi/serve";
+
+/// Maximum number of bytes between the SSH channel and their reader.
+const PIPE_BYTES: usize = 64 << 10;
+/// Maximum length of a line of the server in a message, in bytes.
+const MAX_LINE_BYTES: u64 = 2_000;
+/// How long to wait for the explanation of a program that ended without a greeting.
+const ERROR_WAIT: Duration = Duration::from_secs(1);
+
+type Output = BufReader<Box<dyn AsyncRead + Send + Unpin>>;
+type Input = Box<dyn AsyncWrite + Send + Unpin>;
+
+/// The standard streams of a started program. It exits when they are dropped.
+pub(super) struct Program {
+    stdin: Input,
+    stdout: Output,
+    stderr: Output,
+}
+
+fn output(stream: impl AsyncRead + Send + Unpin + 'static) -> Output {
+    BufReader::new(Box::new(stream))
+}
+
+impl Program {
+    pub(super) fn start_here(program: &str, arguments: &[String]) -> io::Result<Self> {
+        let mut command = Command::new(program);
+        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let child =
+            command.spawn().map_err(|error| io::Error::other(format!("cannot start {program}: {error}")))?;
+        let (Some(stdin), Some(stdout), Some(stderr)) = (child.stdin, child.stdout, child.stderr) else {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        };
+        Ok(Self { stdin: Box::new(stdin), stdout: output(stdout), stderr: output(stderr) })
+    }
+
+    pub(super) async fn start_by_ssh(session: &Session) -> io::Result<Self> {
+        let (mut messages, channel) = session.start(SERVE_COMMAND).await.map_err(io::Error::other)?.split();
+        let (stdin, mut from_stdin) = duplex(PIPE_BYTES);
+        let (stdout, mut to_stdout) = duplex(PIPE_BYTES);
+        let (stderr, mut to_stderr) = duplex(PIPE_BYTES);
+        tokio::spawn(async move {
+            let receive = async {
+                while let Some(message) = messages.wait().await {
+                    if let ChannelMsg::Data { data } = &message {
+                        to_stdout.write_all(data).await?;
+                    } else if let ChannelMsg::ExtendedData { data, .. } = &message {
+                        to_stderr.write_all(data).await?;
+                    }
+                }
+                io::Result::Ok(())
+            };
+            // The other end of a pipe notices either end.
+            tokio::select! {
+                _ = receive => {}
+                _ = channel.data(&mut from_stdin) => {}
+            }
+            let _ = channel.close().await;
+        });
+        Ok(Self { stdin: Box::new(stdin), stdout: output(stdout), stderr: output(stderr) })
+    }
+
+    /// Waits for the greeting. From then on, the program's log goes to this one's.
+    pub(super) async fn connect(self) -> io::Result<Join<Output, Input>> {
+        let Self { stdin, mut stdout, mut stderr } = self;
+        let problem = match read_line(&mut stdout).await? {
+            Some(line) if line == GREETING => {
+                tokio::spawn(async move {
+                    while let Ok(Some(line)) = read_line(&mut stderr).await {
+                        tracing::warn!(line, "storage server log");
+                    }
+                });
+                return Ok(join(stdout, stdin));
+            }
+            Some(line) => format!(
+                "the server printed {line:?} instead of {GREETING:?}; install the same version of rds-csi there as in the \
+                 cluster, and check appliance.kind"
+            ),
+            None => {
+                let mut printed = Vec::new();
+                let _ = timeout(ERROR_WAIT, stderr.take(MAX_LINE_BYTES).read_to_end(&mut printed)).await;
+                explain_exit(&String::from_utf8_lossy(&printed))
+            }
+        };
+        Err(io::Error::other(problem))
+    }
+}
+
+fn explain_exit(printed: &str) -> String {
+    if printed.contains("unrecognized subcommand") {
+        return "rds-csi on the server is too old: it has no command `storage-server`; upgrade it".to_owned();
+    }
+    let printed = printed.split_whitespace().collect::<Vec<_>>().join(" ");
+    format!(
+        "the storage server did not start; run `rds-csi storage-server check` there. Its output: {printed}"
+    )
+}
+
+/// `None` at the end of the stream.
+async fn read_line(stream: &mut Output) -> io::Result<Option<String>> {
+    let mut line = Vec::new();
+    let bytes = stream.take(MAX_LINE_BYTES).read_until(b'\n', &mut line).await?;
+    Ok((bytes > 0).then(|| String::from_utf8_lossy(&line).trim().to_owned()))
+}

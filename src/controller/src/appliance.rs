@@ -1,0 +1,83 @@
+//! The appliance as the controller's services use it. The executor makes the changes that the ledger plans.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use backend::{Backend, BackendError, ExportStatus};
+use replica::Replica;
+use state_machine::{AppliancePath, Command, Response, State, VolumeId};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout, timeout_at};
+use tonic::Status;
+
+use crate::executor::problem_of;
+use crate::metrics::Metrics;
+
+/// How long a new cluster may take to reach the version that knows cuts, and to record them.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a request that can do without the list of exports waits for it.
+const EXPORTS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time between two measurements of a thin pool.
+const POOL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The executor's backend while this replica leads. Only that one has the fence numbers for changes.
+pub(crate) type LeaderBackend = watch::Receiver<Option<Arc<dyn Backend>>>;
+
+/// Asks the appliance whether it cuts attachments, and records that in the ledger. This has to succeed before the ledger gets
+/// a volume of the appliance.
+pub(crate) async fn record_capabilities(
+    replica: &Replica,
+    backend: &dyn Backend,
+) -> Result<(), BackendError> {
+    let enabled = backend.capabilities().await?.cuts;
+    if replica.read_local(State::appliance_cuts) == enabled {
+        return Ok(());
+    }
+    let (command, deadline) = (Command::SetApplianceCuts { enabled }, Instant::now() + RECORD_TIMEOUT);
+    let mut applied = replica.watch_applied();
+    while replica.read_local(State::cluster_version) < command.since_version()
+        && matches!(timeout_at(deadline.into(), applied.changed()).await, Ok(Ok(())))
+    {}
+    match replica.propose(command, Instant::now() + RECORD_TIMEOUT).await {
+        Ok(Response::Refused(refusal)) => Err(BackendError::Conflict { reason: refusal.to_string() }),
+        Ok(_) => Ok(()),
+        Err(error) => {
+            Err(BackendError::Unavailable { reason: format!("cannot record its capabilities: {error}") })
+        }
+    }
+}
+
+/// The exports of one volume or of all; `None` if they are unknown.
+pub(crate) async fn exports(backend: &dyn Backend, volume: Option<&VolumeId>) -> Option<Vec<ExportStatus>> {
+    timeout(EXPORTS_TIMEOUT, backend.exports(volume)).await.ok()?.ok()
+}
+
+/// Keeps the metrics of a thin pool current while this replica leads.
+pub(crate) async fn measure_pool(
+    mut leader_backend: LeaderBackend,
+    directory: AppliancePath,
+    metrics: Metrics,
+) {
+    loop {
+        let backend = leader_backend.borrow_and_update().clone();
+        let mut capacity = None;
+        if let Some(backend) = backend {
+            let measured = match backend.capabilities().await {
+                Ok(capabilities) if !capabilities.is_thin => return,
+                Ok(_) => backend.capacity(&directory).await,
+                Err(error) => Err(error),
+            };
+            metrics.appliance_reached(measured.is_ok());
+            capacity = measured.inspect_err(|error| tracing::warn!(%error, "cannot measure the pool")).ok();
+        }
+        metrics.pool(capacity);
+        tokio::select! {
+            () = sleep(POOL_INTERVAL) => {}
+            changed = leader_backend.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+pub(crate) fn status_of(error: &BackendError) -> Status {
+    csi::status::of_problem(&problem_of(error))
+}

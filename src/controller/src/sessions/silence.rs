@@ -1,0 +1,71 @@
+//! Which nodes do not answer, and the cuts that follow from that.
+//!
+//! Silence proves nothing, and frees nothing: the appliance's cut does. It only decides that waiting for the node is over.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use state_machine::{Command, CutReason, Generation, NodeId, State};
+
+use super::core::{SESSION_TIMEOUT, Sessions};
+
+/// How long a proposed cut may take to appear in the ledger before it is proposed again.
+const PROPOSAL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub(super) struct Silence {
+    /// For each node: when it got an order or lost its session, if it has not reported since.
+    awaited_since: BTreeMap<NodeId, Duration>,
+    proposed_at: BTreeMap<Generation, Duration>,
+}
+
+impl Silence {
+    pub(super) fn await_report(&mut self, node: &NodeId, now: Duration) {
+        self.awaited_since.entry(node.clone()).or_insert(now);
+    }
+
+    pub(super) fn report_received(&mut self, node: &NodeId) {
+        self.awaited_since.remove(node);
+    }
+}
+
+impl Sessions {
+    /// Whether the node would be cut off from a volume that is revoked there.
+    ///
+    /// Without an open order, a report is due a session timeout after the last one. A node needs as long to find a new leader.
+    pub(super) fn is_silent(&mut self, node: &NodeId, state: &State, now: Duration) -> bool {
+        let (Some(cut_after), Some(receiving_since)) = (self.cut_after, self.receiving_since(now)) else {
+            return false;
+        };
+        let expires_at = self.last_report_at(node).unwrap_or(receiving_since) + SESSION_TIMEOUT;
+        let due_at = self.silence.awaited_since.get(node).map_or(expires_at, |since| expires_at.min(*since));
+        // These nodes do answer, but their reports are refused.
+        let is_refused = state.conflict(node).is_some() || self.clock_went_back.contains(node);
+        state.appliance_cuts() && !is_refused && now >= due_at.max(receiving_since) + cut_after
+    }
+
+    /// The commands that cut the revoked attachments of silent nodes.
+    pub(super) fn due_cuts(&mut self, state: &State, now: Duration) -> Vec<Command> {
+        self.silence.proposed_at.retain(|_, at| now < *at + PROPOSAL_INTERVAL);
+        let mut revoking = self.revoking.clone();
+        revoking.retain(|node, _| self.is_silent(node, state, now));
+        let mut cuts = Vec::new();
+        for (node, volumes) in revoking {
+            for volume in volumes.into_iter().filter(|volume| !state.is_being_cut(volume, &node)) {
+                let attachment = state.volume(&volume).and_then(|known| known.attachments.get(&node));
+                if let Some(generation) = attachment.map(|attachment| attachment.generation)
+                    && !self.silence.proposed_at.contains_key(&generation)
+                {
+                    self.silence.proposed_at.insert(generation, now);
+                    cuts.push(Command::Cut {
+                        volume,
+                        node: node.clone(),
+                        generation,
+                        reason: CutReason::NoAnswer,
+                    });
+                }
+            }
+        }
+        cuts
+    }
+}

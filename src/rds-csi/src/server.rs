@@ -1,0 +1,103 @@
+//! `rds-csi storage-server`: the commands on a Linux machine that stores the volumes.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context, bail, ensure};
+use clap::{Args, Subcommand};
+use storage_server::{Pool, Restored, ServerConfig, Verdict};
+use tokio::io::{join, stdin, stdout};
+
+use crate::failure::Failure;
+use crate::output::print;
+use crate::settings;
+use crate::table::Table;
+
+#[derive(Debug, Args)]
+pub struct ServerArguments {
+    /// The server's settings file (TOML)
+    #[arg(long, value_name = "FILE", default_value = "/etc/rds-csi/storage-server.toml", global = true)]
+    config: PathBuf,
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Make the configured directory a pool; an existing pool is left as it is
+    Init,
+    /// Check this machine, and name everything that is missing
+    Check {
+        /// The file with the controllers' SSH key
+        #[arg(long, value_name = "FILE", default_value = "/var/lib/rds-csi/.ssh/authorized_keys")]
+        authorized_keys: PathBuf,
+    },
+    /// Serve one controller on standard input and output; its SSH login runs this
+    Serve,
+    /// Create all exports again, without the cluster; the unit rds-csi-exports runs this at boot
+    Restore,
+    /// Remove all exports from the kernel until the next restore; I/O on the nodes waits meanwhile
+    Stop,
+}
+
+pub(crate) async fn run(arguments: ServerArguments) -> Result<(), Failure> {
+    let config = settings::read::<ServerConfig, _>(&arguments.config, "", parse).map_err(Failure::Usage)?;
+    Ok(arguments.action.run(config).await?)
+}
+
+fn parse(text: &str) -> Result<ServerConfig, Vec<String>> {
+    let config: ServerConfig = toml::from_str(text).map_err(|error| vec![error.to_string()])?;
+    let mistakes = config.mistakes();
+    if mistakes.is_empty() { Ok(config) } else { Err(mistakes) }
+}
+
+impl Action {
+    async fn run(self, config: ServerConfig) -> anyhow::Result<()> {
+        ensure!(
+            config.simulated_nvmet.is_some() || rustix::process::geteuid().is_root(),
+            "only root can use the kernel's NVMe target; use sudo"
+        );
+        match self {
+            Self::Init => {
+                let when = if Pool::init(&config)? { "now" } else { "already" };
+                print(&format!("{} is a pool {when}\n", config.directory.display()))
+            }
+            Self::Check { authorized_keys } => check(&config, &authorized_keys),
+            Self::Serve => {
+                let pool = Arc::new(Pool::open(config)?);
+                print(&format!("{}\n", backend::GREETING))?;
+                storage_server::serve(pool, join(stdin(), stdout())).await.context("the connection failed")
+            }
+            Self::Restore => restore(&Pool::open(config)?),
+            Self::Stop => Ok(Pool::open(config)?.stop()?),
+        }
+    }
+}
+
+fn restore(pool: &Pool) -> anyhow::Result<()> {
+    let begun = Instant::now();
+    let Restored { exports, problems } = pool.restore()?;
+    print(&format!("restored {exports} exports in {} ms\n", begun.elapsed().as_millis()))?;
+    if !problems.is_empty() {
+        bail!("{} exports are missing:\n{}", problems.len(), problems.join("\n"));
+    }
+    Ok(())
+}
+
+fn check(config: &ServerConfig, authorized_keys: &Path) -> anyhow::Result<()> {
+    let findings = storage_server::check(config, authorized_keys);
+    let failed = findings.iter().filter(|finding| finding.verdict == Verdict::Failed).count();
+    let mut table = Table::without_headers();
+    for finding in findings {
+        let verdict = match finding.verdict {
+            Verdict::Ok => "ok",
+            Verdict::Warning => "warning",
+            Verdict::Failed => "FAILED",
+        };
+        table.row([verdict.to_owned(), finding.subject.to_owned(), finding.detail]);
+    }
+    print(&table.render())?;
+    ensure!(failed == 0, "{failed} of the checks failed");
+    Ok(())
+}

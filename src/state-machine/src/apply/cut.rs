@@ -1,0 +1,244 @@
+//! Cuts are recorded before the appliance is asked, and cannot be taken back: the export may be gone already.
+
+use crate::cut::{CutReason, PendingCut};
+use crate::ids::{NodeId, VolumeId};
+use crate::observed::cut_text;
+use crate::response::{Refusal, Response};
+use crate::state::State;
+use crate::volume::{AttachmentPhase, Generation, Problem, VolumePhase};
+
+use super::publish::gone;
+
+const NOT_BEING_CUT: &str = "it is not being cut";
+
+impl State {
+    /// The kind of exports cannot change once the appliance has a volume: a cut would prove nothing about a shared export.
+    pub(super) fn set_appliance_cuts(&mut self, enabled: bool) -> Result<Response, Refusal> {
+        let untouched = VolumePhase::Creating { slot_was_free: false };
+        if self.cuts.enabled != enabled
+            && let Some(volume) = self.volumes.values().find(|volume| volume.phase != untouched)
+        {
+            return Err(Refusal::OtherAppliance { volume: volume.id.clone() });
+        }
+        self.cuts.enabled = enabled;
+        Ok(Response::Done)
+    }
+
+    pub(super) fn cut(
+        &mut self,
+        id: &VolumeId,
+        node: &NodeId,
+        generation: Generation,
+        reason: &CutReason,
+    ) -> Result<Response, Refusal> {
+        if !self.appliance_cuts() {
+            return Err(Refusal::CannotCut);
+        }
+        let phase = self.attachment(id, node, generation)?.phase;
+        if *reason == CutReason::NoAnswer && phase != AttachmentPhase::Revoking {
+            return Err(gone(id, node, generation, "it is not being revoked"));
+        }
+        let PendingCut { by, evidence } = reason.describe();
+        self.force_detach(id, node, evidence.clone());
+        self.release(id, node, &by, &evidence);
+        Ok(Response::Revoking { nodes: vec![node.clone()] })
+    }
+
+    /// Frees a revoked attachment, or begins its cut if it has its own export. Returns whether it is free.
+    pub(super) fn release(&mut self, id: &VolumeId, node: &NodeId, by: &str, evidence: &str) -> bool {
+        if !self.appliance_cuts() {
+            self.free(id, node, by, evidence);
+            return true;
+        }
+        let cut = PendingCut { by: by.to_owned(), evidence: evidence.to_owned() };
+        self.cuts.pending.entry(id.clone()).or_default().entry(node.clone()).or_insert(cut);
+        false
+    }
+
+    pub(super) fn cut_confirmed(
+        &mut self,
+        id: &VolumeId,
+        node: &NodeId,
+        generation: Generation,
+    ) -> Result<Response, Refusal> {
+        self.attachment(id, node, generation)?;
+        let cut = self.cuts.take(id, node).ok_or_else(|| gone(id, node, generation, NOT_BEING_CUT))?;
+        self.free(
+            id,
+            node,
+            &cut.by,
+            &cut_text(format!("the appliance cut this attachment: {}", cut.evidence)),
+        );
+        Ok(Response::Done)
+    }
+
+    pub(super) fn cut_failed(
+        &mut self,
+        id: &VolumeId,
+        node: &NodeId,
+        generation: Generation,
+        problem: Problem,
+    ) -> Result<Response, Refusal> {
+        if !self.is_being_cut(id, node) {
+            return Err(gone(id, node, generation, NOT_BEING_CUT));
+        }
+        self.attachment(id, node, generation)?.problem = Some(problem);
+        Ok(Response::Done)
+    }
+
+    /// The node has another host NQN, to which its exports have to be opened.
+    pub(super) fn export_again(&mut self, node: &NodeId) {
+        for attachment in self.volumes.values_mut().filter_map(|volume| volume.attachments.get_mut(node)) {
+            if attachment.phase == AttachmentPhase::Granted {
+                attachment.phase = AttachmentPhase::Granting;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::*;
+    use crate::*;
+
+    fn ledger() -> Ledger {
+        let mut ledger = Ledger::of_new_version();
+        assert_eq!(ledger.apply(Command::SetApplianceCuts { enabled: true }), Response::Done);
+        ledger.and_volume()
+    }
+
+    fn cut(name: &str, generation: Generation, reason: CutReason) -> Command {
+        Command::Cut { volume: volume(V), node: node(name), generation, reason }
+    }
+
+    fn confirmed(name: &str, generation: Generation) -> Command {
+        Command::CutConfirmed { volume: volume(V), node: node(name), generation }
+    }
+
+    fn operator() -> CutReason {
+        CutReason::Operator { name: "ann".to_owned() }
+    }
+
+    fn revoking(name: &str) -> Response {
+        Response::Revoking { nodes: vec![node(name)] }
+    }
+
+    fn steps(ledger: &Ledger) -> Vec<StepKind> {
+        plan(&ledger.state).into_iter().map(|step| step.kind).collect()
+    }
+
+    #[test]
+    fn only_a_confirmed_cut_frees_the_attachment_of_a_silent_node() {
+        let mut ledger = ledger();
+        let generation = ledger.connect("a", EXT4_RWO);
+        assert_eq!(ledger.unpublish("a"), revoking("a"));
+        assert_eq!(steps(&ledger), [], "the node may still answer");
+        ledger.apply(confirmed("a", generation)).refusal();
+
+        ledger.apply(cut("a", generation, CutReason::NoAnswer));
+        assert_eq!(steps(&ledger), [StepKind::Cut { node: node("a") }]);
+        let problem = problem(ProblemKind::Unavailable);
+        ledger.apply(Command::CutFailed { volume: volume(V), node: node("a"), generation, problem });
+        assert!(matches!(ledger.publish("b", EXT4_RWO).refusal(), Refusal::AttachedElsewhere { .. }));
+        ledger.apply(confirmed("a", Generation(generation.0 - 1))).refusal();
+
+        assert_eq!(ledger.apply(confirmed("a", generation)), Response::Done);
+        ledger.grant("b", EXT4_RWO);
+        assert_eq!(ledger.holders(), ["b"]);
+    }
+
+    #[test]
+    fn only_an_operator_cuts_an_attachment_that_is_not_revoked() {
+        let mut ledger = ledger();
+        let generation = ledger.connect("a", EXT4_RWO);
+        ledger.apply(cut("a", generation, CutReason::NoAnswer)).refusal();
+        assert_eq!(ledger.apply(cut("a", generation, operator())), revoking("a"));
+        ledger.apply(confirmed("a", generation));
+        assert!(matches!(ledger.publish("a", EXT4_RWO).refusal(), Refusal::ForceDetached { .. }));
+    }
+
+    #[test]
+    fn every_other_proof_leads_to_a_cut() {
+        let proofs: [fn(&mut Ledger) -> Response; 4] = [
+            |ledger| {
+                let moment = ledger.moment("boot-1");
+                ledger.report_off("a", moment);
+                ledger.unpublish("a")
+            },
+            |ledger| {
+                let moment = ledger.moment("boot-1");
+                ledger.report_off("a", moment);
+                ledger.publish("b", EXT4_RWO)
+            },
+            |ledger| ledger.apply(Command::Unpublish { volume: volume(V), node: None, require_proof: false }),
+            |ledger| {
+                let (up_to, message_count, proof) = (Generation(u64::MAX), u64::MAX, OffProof::OutOfService);
+                ledger.apply(Command::NodeIsOff {
+                    node: node("a"),
+                    volume: None,
+                    up_to,
+                    message_count,
+                    proof,
+                })
+            },
+        ];
+        for prove in proofs {
+            let mut ledger = ledger();
+            ledger.connect("a", EXT4_RWO);
+            prove(&mut ledger);
+            assert_eq!(ledger.holders(), ["a"]);
+            assert_eq!(steps(&ledger), [StepKind::Cut { node: node("a") }]);
+        }
+    }
+
+    #[test]
+    fn a_side_that_is_being_cut_is_not_granted_again_when_the_other_one_leaves() {
+        let mut ledger = ledger();
+        let (source, target) = (ledger.connect("a", BLOCK_RWX), ledger.connect("b", BLOCK_RWX));
+        ledger.apply(cut("a", source, operator()));
+        ledger.apply(cut("b", target, operator()));
+        ledger.apply(confirmed("b", target));
+        assert_eq!(steps(&ledger), [StepKind::Cut { node: node("a") }]);
+    }
+
+    #[test]
+    fn a_new_host_nqn_gets_the_exports_of_its_node() {
+        let mut ledger = ledger();
+        ledger.grant("a", EXT4_RWO);
+        let (boot, host) = (BootId::parse("boot-1").unwrap(), Nqn::parse("nqn.2014-08.new").unwrap());
+        let host_nqn = host.clone();
+        ledger.apply(Command::RegisterNode {
+            node: node("a"),
+            boot,
+            replaces: None,
+            host_nqn,
+            max_volumes: 0,
+        });
+        assert_eq!(steps(&ledger), [StepKind::Attach { node: node("a"), host }]);
+    }
+
+    #[test]
+    fn a_backup_in_mid_cut_is_consistent() {
+        let mut ledger = ledger();
+        let generation = ledger.connect("a", EXT4_RWO);
+        ledger.apply(cut("a", generation, operator()));
+        let mut restored = Ledger::of_new_version();
+        for piece in ledger.state.pieces(|_| true) {
+            restored.apply(Command::Restore {
+                backup: "b".to_owned(),
+                piece: Box::new(piece),
+                volumes: None,
+            });
+        }
+        assert_eq!(restored.volume().attachments[&node("a")].phase, AttachmentPhase::Revoking);
+    }
+
+    #[test]
+    fn shared_exports_are_never_cut() {
+        let mut ledger = Ledger::with_volume();
+        let generation = ledger.connect("a", EXT4_RWO);
+        let refusal = ledger.apply(Command::SetApplianceCuts { enabled: true }).refusal();
+        assert_eq!(refusal, Refusal::OtherAppliance { volume: volume(V) });
+        assert_eq!(ledger.apply(cut("a", generation, operator())).refusal(), Refusal::CannotCut);
+    }
+}

@@ -1,0 +1,60 @@
+//! The storage server's settings: one TOML file.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+const MAX_OVERCOMMIT_PERCENT: u32 = 10_000;
+
+/// Settings of a Linux server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ServerConfig {
+    /// The pool: a directory on XFS with reflink, or on btrfs. A StorageClass's `volumePath` is a path inside it.
+    pub directory: PathBuf,
+    /// Address and port for NVMe/TCP. The port is the `nvmePort` of all StorageClasses.
+    pub listen: SocketAddr,
+    /// Export volumes only with DH-HMAC-CHAP. Otherwise it is used where the kernels of server and node have it.
+    pub require_authentication: bool,
+    /// Age at which a node's key is renewed, in seconds.
+    pub key_lifetime_seconds: u64,
+    /// By how much the sum of the volumes' sizes may exceed the pool's space, in percent. Above 0, writes fail if the file
+    /// system fills up.
+    pub overcommit_percent: u32,
+    /// The pool's space, in bytes. Without it: the size of the file system, less other files and a reserve of 2 %.
+    pub capacity_bytes: Option<u64>,
+    /// For development: a plain directory in place of the kernel's target. Nothing is exported, and any file system will do.
+    pub simulated_nvmet: Option<PathBuf>,
+}
+
+impl Default for ServerConfig {
+    fn default() -> Self {
+        Self {
+            directory: "/srv/rds-csi".into(),
+            listen: (Ipv4Addr::UNSPECIFIED, 4420).into(),
+            require_authentication: false,
+            key_lifetime_seconds: 30 * 24 * 3_600,
+            overcommit_percent: 0,
+            capacity_bytes: None,
+            simulated_nvmet: None,
+        }
+    }
+}
+
+impl ServerConfig {
+    /// All invalid values, each with the name of its setting.
+    pub fn mistakes(&self) -> Vec<String> {
+        let rules = [
+            (self.directory.is_absolute(), "directory: must be an absolute path".to_owned()),
+            (self.listen.port() != 0, "listen: the port must not be 0".to_owned()),
+            (self.key_lifetime_seconds > 0, "key_lifetime_seconds: must be at least 1".to_owned()),
+            (
+                self.overcommit_percent <= MAX_OVERCOMMIT_PERCENT,
+                format!("overcommit_percent: must be 0 to {MAX_OVERCOMMIT_PERCENT}"),
+            ),
+        ];
+        rules.into_iter().filter(|(holds, _)| !holds).map(|(_, mistake)| mistake).collect()
+    }
+}

@@ -1,0 +1,144 @@
+//! Hosts and their DH-HMAC-CHAP keys. The kernel has one key for each host NQN, for all of its exports.
+//!
+//! A host gets its key with its first export and loses it with its last one. In between, the key changes only at the node's
+//! request: a node that reconnects with an old key, or without one, is refused and fails all I/O.
+
+use std::io;
+use std::time::UNIX_EPOCH;
+
+use backend::{BackendError, Host, IssuedKey, KeyChange};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use state_machine::{HostKey, Nqn};
+
+use super::Pool;
+use crate::nvmet::conflict;
+use crate::records::{ExportRecord, HostRecord};
+
+const NO_AUTHENTICATION: &str = "the server's kernel has no DH-HMAC-CHAP";
+
+impl Pool {
+    pub fn host_key(&self, host: &Host) -> Result<Option<IssuedKey>, BackendError> {
+        let _lock = self.records.lock()?;
+        if self.record_of(host)?.is_none() {
+            return Ok(None);
+        }
+        // A renewal may have been interrupted, and the node must not have the new key before the kernel.
+        let HostRecord { key, issued_at, .. } = self.load_host(&host.nqn)?;
+        let is_due = now_seconds().abs_diff(issued_at) >= self.config.key_lifetime_seconds;
+        Ok(key.map(|key| IssuedKey { key, is_due }))
+    }
+
+    pub(super) fn change_key(&self, host: &Host, change: &KeyChange) -> io::Result<()> {
+        let Some(record) = self.record_of(host)? else { return Ok(()) };
+        match change {
+            KeyChange::Renew(old) => {
+                let is_present = record.key.as_ref() == Some(old);
+                let record = if is_present { new_record(host, Some(new_key()?)) } else { record };
+                self.records.store_host(&host.nqn, &record)?;
+                self.load_host(&host.nqn).map(drop)
+            }
+            KeyChange::Remove => {
+                self.check_may_be_open(&format!("the kernel of node {} has no DH-HMAC-CHAP", host.node))?;
+                let mut exports = self.records.all_exports()?;
+                exports.retain(|export| export.host == host.nqn);
+                if record.key.is_some() {
+                    // The node cannot be connected to them without the key.
+                    exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
+                    self.nvmet.remove_host(&host.nqn)?;
+                }
+                self.records.store_host(&host.nqn, &HostRecord { key: None, ..record })?;
+                exports.iter().try_for_each(|export| self.offer(export))
+            }
+        }
+    }
+
+    /// Creates the record of a host that is about to get an export, unless it has one.
+    pub(super) fn admit_host(&self, host: &Host) -> io::Result<()> {
+        if self.record_of(host).is_err() {
+            // An interrupted cut may have left it to a node that had this host NQN before.
+            self.release_host(&host.nqn);
+        }
+        if self.record_of(host)?.is_some() {
+            return Ok(());
+        }
+        if self.nvmet.has_host(&host.nqn) {
+            return Err(conflict(format!(
+                "another program on the server uses the host NQN {}, and a key would lock it out; give node {} another host_nqn",
+                host.nqn, host.node
+            )));
+        }
+        let key = self.nvmet.can_authenticate()?.then(new_key).transpose()?;
+        if key.is_none() {
+            self.check_may_be_open(NO_AUTHENTICATION)?;
+        }
+        self.records.store_host(&host.nqn, &new_record(host, key))
+    }
+
+    /// Gives the kernel a host as its record has it.
+    pub(super) fn load_host(&self, host: &Nqn) -> io::Result<HostRecord> {
+        let record = self.records.host(host)?;
+        let mut record =
+            record.ok_or_else(|| conflict(format!("the record of the host {host} is missing")))?;
+        if record.key.is_none() {
+            self.check_may_be_open(&format!(
+                "node {} has no key until all its volumes are detached",
+                record.node
+            ))?;
+        } else if !self.nvmet.has_host(host) && !self.nvmet.can_authenticate()? {
+            // The server has booted an older kernel.
+            self.check_may_be_open(NO_AUTHENTICATION)?;
+            record.key = None;
+            self.records.store_host(host, &record)?;
+        }
+        self.nvmet.set_host(host, record.key.as_ref())?;
+        Ok(record)
+    }
+
+    /// Removes a host that has no export left. One that stays opens nothing, so a failure is only logged.
+    pub(super) fn release_host(&self, host: &Nqn) {
+        let release = || {
+            let has_host = |exports: Vec<ExportRecord>| exports.iter().any(|export| export.host == *host);
+            if self.records.exports()?.any(|exports| exports.map_or(true, has_host)) {
+                return Ok(());
+            }
+            self.nvmet.remove_host(host)?;
+            self.records.remove_host(host)
+        };
+        if let Err(error) = release() {
+            tracing::warn!(%host, %error, "cannot remove a host without exports");
+        }
+    }
+
+    /// Fails if the host NQN is another node's: a node chooses its host NQN, and must not get the key of another one.
+    fn record_of(&self, host: &Host) -> io::Result<Option<HostRecord>> {
+        match self.records.host(&host.nqn)? {
+            Some(record) if record.node != host.node => Err(conflict(format!(
+                "nodes {} and {} have the same host NQN {}; give each its own machine ID, or its own host_nqn",
+                record.node, host.node, host.nqn
+            ))),
+            record => Ok(record),
+        }
+    }
+
+    fn check_may_be_open(&self, why: &str) -> io::Result<()> {
+        if self.config.require_authentication {
+            return Err(conflict(format!("the server has require_authentication, but {why}")));
+        }
+        Ok(())
+    }
+}
+
+fn new_record(host: &Host, key: Option<HostKey>) -> HostRecord {
+    HostRecord { node: host.node.clone(), key, issued_at: now_seconds() }
+}
+
+/// 32 random bytes and their checksum, to be used without a transformation (`00`).
+fn new_key() -> io::Result<HostKey> {
+    let secret: [u8; 32] = rand::random();
+    let encoded = BASE64_STANDARD.encode([&secret[..], &crc32fast::hash(&secret).to_le_bytes()].concat());
+    HostKey::parse(&format!("DHHC-1:00:{encoded}:")).map_err(io::Error::other)
+}
+
+fn now_seconds() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}

@@ -1,0 +1,109 @@
+//! The pool, its lock and its fence. Public methods take the lock, and everything is on disk before they return.
+
+mod exports;
+mod keys;
+mod space;
+mod volumes;
+
+use std::io;
+use std::sync::Mutex;
+
+use backend::{BackendError, DiskSpec, ExportSpec, FenceNumber, Host, KeyChange};
+use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
+
+use crate::config::ServerConfig;
+use crate::nvmet::Nvmet;
+use crate::records::Records;
+pub use exports::Restored;
+use space::Space;
+pub(crate) use space::check_file_system;
+
+/// The changes of [`backend::Backend`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    Create(DiskSpec),
+    Export(DiskSpec),
+    Resize(DiskSpec),
+    Remove(VolumeId, AppliancePath),
+    Attach(DiskSpec, ExportSpec),
+    Cut(VolumeId, NodeId, Nqn),
+    Key(Host, KeyChange),
+}
+
+#[derive(Debug)]
+pub struct Pool {
+    config: ServerConfig,
+    records: Records,
+    nvmet: Nvmet,
+    /// The space after the change with this number, so that a series of creations does not read all records each time.
+    space: Mutex<Option<(FenceNumber, Space)>>,
+}
+
+impl Pool {
+    /// Makes the configured directory a pool. Returns false if it is one already.
+    pub fn init(config: &ServerConfig) -> io::Result<bool> {
+        check_file_system(config)?;
+        Records::create(&config.directory)
+    }
+
+    pub fn open(config: ServerConfig) -> io::Result<Self> {
+        let (records, nvmet) = (Records::open(&config.directory)?, Nvmet::open(&config)?);
+        Ok(Self { config, records, nvmet, space: Mutex::default() })
+    }
+
+    pub fn fence(&self) -> Result<FenceNumber, BackendError> {
+        let _lock = self.records.lock_for_reading()?;
+        Ok(self.records.fence()?)
+    }
+
+    /// Raises the fence number, unless it is higher already. Returns the present one.
+    pub fn raise_fence(&self, to: FenceNumber) -> Result<FenceNumber, BackendError> {
+        let _lock = self.records.lock()?;
+        let number = self.records.fence()?.max(to);
+        self.records.store_fence(number)?;
+        Ok(number)
+    }
+
+    /// Makes a change if `number` is higher than all before it. Otherwise changes nothing, and returns the stored number.
+    pub fn change(&self, number: FenceNumber, change: &Change) -> Result<Option<FenceNumber>, BackendError> {
+        let _lock = self.records.lock()?;
+        let stored = self.records.fence()?;
+        if number <= stored {
+            return Ok(Some(stored));
+        }
+        self.records.store_fence(number)?;
+        let mut space = self.space_after(stored);
+        match change {
+            Change::Create(spec) => self.create(spec, &mut space)?,
+            Change::Export(spec) => self.export_again(spec)?,
+            Change::Resize(spec) => self.resize(spec, &mut space)?,
+            Change::Remove(volume, directory) => {
+                space = None;
+                self.remove(volume, directory)?;
+            }
+            Change::Attach(spec, export) => self.attach(spec, export)?,
+            Change::Cut(volume, node, nqn) => self.cut(volume, node, nqn)?,
+            Change::Key(host, change) => self.change_key(host, change)?,
+        }
+        self.remember_space(number, space);
+        change.log(number);
+        Ok(None)
+    }
+}
+
+impl Change {
+    /// Called under the lock, so that the logs of all processes together have the changes in their order.
+    fn log(&self, number: FenceNumber) {
+        let (change, volume, node) = match self {
+            Self::Create(spec) => ("create", Some(&spec.volume), None),
+            Self::Export(spec) => ("export", Some(&spec.volume), None),
+            Self::Resize(spec) => ("resize", Some(&spec.volume), None),
+            Self::Remove(volume, _) => ("remove", Some(volume), None),
+            Self::Attach(spec, export) => ("attach", Some(&spec.volume), Some(&export.host.node)),
+            Self::Cut(volume, node, _) => ("cut", Some(volume), Some(node)),
+            Self::Key(host, _) => ("key", None, Some(&host.node)),
+        };
+        let (volume, node) = (volume.map(VolumeId::as_str), node.map(NodeId::as_str));
+        tracing::info!(change, volume, node, fence = number.raw(), "change completed");
+    }
+}

@@ -1,0 +1,127 @@
+//! A Linux server as the appliance: the real program, with a simulated NVMe target.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use backend::{ApplianceConfig, ApplianceKind};
+use rds_csi::dev::{Appliance, Cluster, ClusterBuilder};
+use routeros_simulator::generate_client_key;
+use state_machine::HostAddress;
+use tests::connected::ConnectedVolume;
+use tests::ctl::{ctl, ctl_ok};
+use tests::requests::{delete, eventually, publish, retry, unpublish};
+use tests::server::{HungDisk, offered};
+use tests::{Lab, tools};
+use tonic::Code;
+
+const NODE: &str = "node-a";
+
+/// A busy machine must not make a node silent.
+pub(crate) fn cluster() -> ClusterBuilder {
+    Cluster::builder().appliance(Appliance::Linux).cut_after_ms(2_500)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_uses_a_volume_is_cut_off_only_once_it_is_silent() -> Result<()> {
+    Lab::run_on(cluster(), async |lab| {
+        let csi = lab.csi(&lab.follower_name().await?)?;
+        let mut volume = ConnectedVolume::create(lab, &csi, "used", NODE).await?;
+        lab.open_device(NODE, &volume.id)?;
+        let refused = retry("unpublish", || csi.unpublish(unpublish(&volume.id, NODE))).await;
+        ensure!(format!("{refused:?}").contains("is in use on node"), "{refused:?}");
+        ensure!(offered(lab)? == [volume.published["nvme_nqn"].as_str()]);
+
+        lab.suspend(NODE)?;
+        eventually("the volume is free", async || Ok(csi.unpublish(unpublish(&volume.id, NODE)).await?))
+            .await?;
+        ensure!(offered(lab)?.is_empty());
+        let shown = ctl_ok(lab, &["volume", &volume.id, "--history"]).await?;
+        ensure!(shown.contains("the appliance cut this attachment: the node did not answer"), "{shown}");
+
+        // The node returns with its dead connection, and gets the volume again.
+        lab.resume(NODE)?;
+        volume.published = retry("publish", || csi.publish(publish(&volume.id, NODE))).await?.publish_context;
+        volume.stage(lab).await?;
+        let connection = fs::read_to_string(lab.state_directory(NODE).join("connected").join(&volume.id))?;
+        ensure!(
+            connection.contains(&volume.published["nvme_nqn"]),
+            "the old connection is used: {connection}"
+        );
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cut_that_hangs_is_no_proof_and_the_next_leader_completes_it() -> Result<()> {
+    Lab::run_on(cluster(), async |lab| {
+        let csi = lab.csi(&lab.follower_name().await?)?;
+        let id = ConnectedVolume::create(lab, &csi, "hung", NODE).await?.id;
+        lab.open_device(NODE, &id)?;
+        let unconfirmed = ctl(lab, &["detach", &id, NODE]).await?;
+        ensure!(!unconfirmed.success && unconfirmed.stderr.contains("--cut"), "{unconfirmed:?}");
+
+        let disk = HungDisk::begin(lab)?;
+        let hung = ctl(lab, &["detach", &id, NODE, "--cut", "--yes"]).await?;
+        let leader = lab.leader_name().await?;
+        lab.kill(&leader)?;
+        lab.start_again(&leader).await?;
+        let (was_in_mid_cut, second) = (disk.is_in_mid_cut(), csi.publish(publish(&id, "node-b")).await);
+        disk.recover()?;
+        ensure!(was_in_mid_cut && !hung.success && hung.stderr.contains("without that proof"), "{hung:?}");
+        ensure!(
+            second.as_ref().is_err_and(
+                |status| status.code() == Code::Aborted && status.message().contains("being detached")
+            ),
+            "{second:?}"
+        );
+
+        let published = retry("publish", || csi.publish(publish(&id, "node-b"))).await?.publish_context;
+        ensure!(offered(lab)? == [published["nvme_nqn"].as_str()]);
+        retry("unpublish", || csi.unpublish(unpublish(&id, "node-b"))).await?;
+        // The node that was cut off still reports its connection.
+        retry("delete", || csi.delete(delete(&id))).await.map(drop)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_pool_has_metrics_and_orphans() -> Result<()> {
+    Lab::run_on(cluster(), async |lab| {
+        let volume = ConnectedVolume::create(lab, &lab.csi("controller-0")?, "kept", NODE).await?;
+        let pool = lab.server_config().directory;
+        fs::write(format!("{}{}/pvc-orphan.img", pool.display(), volume.context["volumePath"]), "")?;
+        eventually("the leader knows both", async || {
+            ensure!(ctl_ok(lab, &["orphans"]).await?.contains("pvc-orphan.img"));
+            ensure!(
+                lab.metrics(&lab.leader_name().await?)
+                    .await?
+                    .contains("rds_csi_pool_bytes{kind=\"writable\"}")
+            );
+            Ok(())
+        })
+        .await
+    })
+    .await
+}
+
+#[tokio::test]
+async fn the_controllers_learn_why_the_program_on_the_server_does_not_work() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let (key, settings) = (directory.path().join("key"), directory.path().join("settings"));
+    let host_keys = vec![generate_client_key(&key)?];
+    let config = ApplianceConfig::new(HostAddress::parse("127.0.0.1")?, key, host_keys);
+    fs::write(&settings, "directory = '/no/pool'\nsimulated_nvmet = '/no/target'")?;
+    let serve = format!("storage-server serve --config '{}'", settings.display());
+    for (script, cause) in [
+        (format!("'{}' {serve}", tools::released("bf9d5ca")?.display()), "rds-csi on the server is too old"),
+        (format!("'{}' {serve}", tools::rds_csi()?.display()), "/no/pool is not a directory"),
+        ("echo rds-csi storage-server 0".to_owned(), "install the same version"),
+    ] {
+        let command = vec!["sh".to_owned(), "-c".to_owned(), script];
+        let config = ApplianceConfig { kind: ApplianceKind::Linux, command, ..config.clone() };
+        let refused = backend::open(config, |_, _| ())?.capabilities().await;
+        ensure!(format!("{refused:?}").contains(cause), "{refused:?}");
+    }
+    Ok(())
+}

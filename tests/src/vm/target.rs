@@ -1,0 +1,59 @@
+//! What runs on the target machine: the simulated RouterOS, or sshd and the real storage server.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
+use super::guest::Guest;
+
+/// Name of the process that serves SSH, for the agent.
+pub(super) const PROGRAM: &str = "appliance";
+pub(super) const SSH_PORT: u16 = 22;
+/// Size of the target's disk. The file is sparse.
+pub(super) const DISK_BYTES: u64 = 4 << 30;
+/// Mount point of that disk: the Linux server's pool, or the simulated appliance's root directory.
+pub const POOL: &str = "/srv/rds-csi";
+pub const SERVER_SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
+
+/// Copies the host key from the cluster's directory `keys`, and returns the controllers' public key.
+pub(super) async fn copy_keys(guest: &Guest, keys: &Path) -> Result<String> {
+    let read =
+        |name: &str| fs::read_to_string(keys.join(name)).with_context(|| format!("cannot read ssh/{name}"));
+    guest.write("/etc/host_key", &read("host")?).await?;
+    guest.run(&["chmod", "600", "/etc/host_key"]).await?;
+    Ok(read("client.pub")?.trim().to_owned())
+}
+
+/// The disk is mounted with `sync`, so that completed writes are durable. A target that loses its cache in a power cut also loses
+/// data that hosts had flushed: after an outage, a host repeats the flush, but not the writes before it.
+pub(super) async fn start_simulator(guest: &Guest, client_key: &str) -> Result<()> {
+    guest.sh(&format!("mkdir -p {POOL} && mount -o sync /dev/vda {POOL}")).await?;
+    let settings = format!(
+        "listen = \"0.0.0.0:{SSH_PORT}\"\nlatencies = \"none\"\nauthorized_keys = [\"{client_key}\"]\n\
+         host_key_file = \"/etc/host_key\"\nstate_file = \"{POOL}/state.json\"\n\
+         backing_directory = \"{POOL}/files\"\npools = [{{ name = \"storage-pool\", size_bytes = {DISK_BYTES} }}]\n\
+         [exporter]\nkind = \"nvmet\"\nlisten = \"0.0.0.0\"\n"
+    );
+    guest.write("/etc/simulator.toml", &settings).await?;
+    guest
+        .spawn(PROGRAM, &["/bin/rds-csi", "--log", "info", "simulator", "--config", "/etc/simulator.toml"])
+        .await
+}
+
+/// Does what the package and its unit do, without systemd and sudo: the user has ID 0. Keys are always due, so a node plugin has
+/// its key renewed at each start. The disk has no special mount option.
+pub(super) async fn start_server(guest: &Guest, client_key: &str) -> Result<()> {
+    guest.write(SERVER_SETTINGS, "key_lifetime_seconds = 1\n").await?;
+    let script = format!(
+        r#"mkdir -p {POOL} /run/sshd /root/.ssh
+        mount /dev/vda {POOL}
+        [ -d {POOL}/.rds-csi ] || rds-csi storage-server init
+        setpriv --bounding-set=-all,+net_admin rds-csi storage-server restore
+        ln -s busybox /bin/sh
+        printf 'rds-csi:*:0:0::/root:/bin/sh\nsshd:*:1:1::/:/bin/false\n' >/etc/passwd
+        echo 'restrict,command="/usr/lib/rds-csi/serve" {client_key}' >/root/.ssh/authorized_keys"#
+    );
+    guest.sh(&script).await?;
+    guest.spawn(PROGRAM, &["/usr/sbin/sshd", "-De", "-f", "/dev/null", "-h", "/etc/host_key"]).await
+}

@@ -1,0 +1,70 @@
+//! DH-HMAC-CHAP between a Linux server and the nodes. Only the newer kernel has it.
+
+use anyhow::{Result, ensure};
+use tests::ctl::ctl_ok;
+use tests::vm::{NODES, NodeOptions, VmLab};
+
+use super::export::{CONNECT, CONNECT_LIMIT};
+use super::outage::FAST_RECONNECT;
+use super::server::with_setting;
+use crate::volume::{Kind, Volume, expect_refused};
+use crate::writer::{PROGRESS_MS, Writer};
+
+const KEY_ON_NODE: &str = "/sys/class/nvme/*/dhchap_secret";
+const OPEN: &str = "open to any machine that reaches the storage port";
+
+/// Machines of both kernels that know both NQNs are refused. The key is renewed during writes, and works for a reconnect.
+pub(super) async fn nqns_open_nothing(lab: &mut VmLab) -> Result<()> {
+    let node = NODES[0];
+    let guest = lab.guest(node)?;
+    let mut volume = Volume::create(lab, "closed", Kind::Block, &FAST_RECONNECT).await?;
+    volume.bring(lab, node).await?;
+    let (context, host) = (volume.publish_context(node)?, guest.sh("cat /sys/class/nvme/*/hostnqn").await?);
+    let host_id = guest.sh("cat /sys/class/nvme/*/hostid").await?;
+    let names = format!("{},hostnqn={host},hostid={host_id}", context["nvme_nqn"]);
+    for stranger in [lab.guest(NODES[1])?, lab.target()] {
+        let refused = stranger.try_run(&["sh", "-euc", CONNECT, &names], "", CONNECT_LIMIT).await?;
+        ensure!(refused.status != Some(0), "{} connected without the key", stranger.name());
+    }
+    // Nothing but the key was missing.
+    let key = guest.sh(&format!("cat {KEY_ON_NODE}")).await?;
+    let instance =
+        lab.target().run(&["sh", "-euc", CONNECT, &format!("{names},dhchap_secret={key}")]).await?;
+    lab.target().sh(&format!("echo 1 >/sys/class/nvme/nvme{instance}/delete_controller")).await?;
+    ensure!(guest.sh(&format!("stat -c %a {KEY_ON_NODE}")).await? == "600", "every user can read the key");
+
+    let writer = Writer::start(lab, node, &volume).await?;
+    lab.restart_node(node, &NodeOptions::default()).await?;
+    let renewed = format!("[ \"$(cat {KEY_ON_NODE})\" != '{key}' ]");
+    guest.eventually("the key is renewed", PROGRESS_MS, async || guest.sh(&renewed).await).await?;
+    writer.expect_progress().await?;
+    lab.target().sh("rds-csi storage-server stop; rds-csi storage-server restore").await?;
+    writer.expect_progress().await?;
+    writer.stop().await?;
+
+    let shown = ctl_ok(lab.cluster(), &["volume", &volume.id]).await?;
+    ensure!(shown.contains("authenticated") && !shown.contains(OPEN), "{shown}");
+    ensure!(
+        !format!("{context:?} {}", lab.node_log(node).await?).contains("DHHC"),
+        "a key is in the log or the context"
+    );
+    volume.take(lab, node).await?;
+    volume.delete(lab).await
+}
+
+/// A node without authentication is refused if the server requires it. Otherwise the node and `ctl` warn.
+pub(super) async fn kernel_without(lab: &mut VmLab) -> Result<()> {
+    let node = NODES[1];
+    let mut volume = Volume::create(lab, "open", Kind::Block, &[]).await?;
+    with_setting(lab, "require_authentication = true", async || {
+        volume.attach(lab, node).await?;
+        expect_refused(volume.try_stage(lab, node).await?, &["require_authentication", "has no DH-HMAC-CHAP"])
+    })
+    .await?;
+    volume.bring(lab, node).await?;
+    ensure!(lab.node_log(node).await?.contains(OPEN), "the node does not warn");
+    let shown = ctl_ok(lab.cluster(), &["volumes"]).await?;
+    ensure!(shown.contains(OPEN), "{shown}");
+    volume.take(lab, node).await?;
+    volume.delete(lab).await
+}

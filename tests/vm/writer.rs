@@ -1,0 +1,69 @@
+//! A process on a node that writes numbered records, and acknowledges each once it is durable.
+
+use anyhow::{Result, ensure};
+use tests::vm::{Guest, VmLab};
+
+use crate::volume::Volume;
+
+/// Maximum number of records: they fit on the volume, and take longer than a case.
+const MAX_RECORDS: &str = "12000";
+/// Number of records that count as progress.
+const RECORDS: u64 = 30;
+/// Time limit for these records, including an outage.
+pub(crate) const PROGRESS_MS: u64 = 120_000;
+
+#[derive(Debug)]
+pub(crate) struct Writer {
+    guest: Guest,
+    /// For the agent.
+    name: String,
+    path: String,
+}
+
+impl Writer {
+    /// Returns when the first records are acknowledged.
+    pub(crate) async fn start(lab: &VmLab, node: &str, volume: &Volume) -> Result<Self> {
+        let writer =
+            Self { guest: lab.guest(node)?, name: format!("writer-{}", volume.id), path: volume.data() };
+        writer.guest.spawn(&writer.name, &["/bin/vm-agent", "write", &writer.path, MAX_RECORDS]).await?;
+        writer.expect_progress().await?;
+        Ok(writer)
+    }
+
+    pub(crate) async fn acknowledged(&self) -> Result<u64> {
+        let log = self.guest.log(&self.name).await?;
+        // The last line may be incomplete. Numbers start at 0.
+        Ok(log.lines().filter_map(|line| line.parse::<u64>().ok()).max().map_or(0, |last| last + 1))
+    }
+
+    /// Waits for more records. The writer ends at its first error.
+    pub(crate) async fn expect_progress(&self) -> Result<()> {
+        let wanted = self.acknowledged().await? + RECORDS;
+        let ended = self.guest.eventually("records are acknowledged", PROGRESS_MS, async || {
+            let (found, ended) = (self.acknowledged().await?, self.guest.ended(&self.name).await?);
+            ensure!(found >= wanted || ended.is_some(), "{found} of {wanted}");
+            Ok(ended)
+        });
+        let ended = ended.await?;
+        ensure!(ended.is_none(), "the writer on {} ended: {ended:?}", self.guest.name());
+        Ok(())
+    }
+
+    /// Waits until a write has failed.
+    pub(crate) async fn expect_failure(&self) -> Result<()> {
+        let how = self.guest.wait_for_end(&self.name).await?;
+        ensure!(self.guest.log(&self.name).await?.contains("vm-agent: record"), "no write failed: {how}");
+        Ok(())
+    }
+
+    pub(crate) async fn stop(&self) -> Result<()> {
+        self.guest.kill(&self.name).await
+    }
+
+    /// Fails unless `node` reads the first `count` records from the appliance.
+    pub(crate) async fn check(&self, lab: &VmLab, node: &str, count: u64) -> Result<()> {
+        let guest = lab.guest(node)?;
+        guest.sh("echo 3 >/proc/sys/vm/drop_caches").await?;
+        guest.run(&["/bin/vm-agent", "check", &self.path, &count.to_string()]).await.map(drop)
+    }
+}
