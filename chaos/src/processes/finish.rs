@@ -59,7 +59,7 @@ async fn is_converged(lab: &Lab) -> Result<()> {
     ensure!(views.values().all(|view| view == ledger), "the replicas return different volumes: {views:?}");
     let sizes: BTreeMap<_, _> =
         ledger.iter().map(|(id, volume)| (id.clone(), (volume.size_bytes, true))).collect();
-    let appliance = lab.appliance.volumes();
+    let appliance = lab.appliance.volumes(&lab.cluster())?;
     ensure!(sizes == appliance, "the ledger has {sizes:?}, the appliance {appliance:?}");
     Ok(())
 }
@@ -85,10 +85,11 @@ async fn final_read(lab: &Lab) -> Result<FinalRead> {
     loop {
         let recorded = lab.recorder.transitions();
         let leader = lab.watch.leader().context("there is no leader after all faults were healed")?;
+        let appliance = lab.appliance.volumes(&lab.cluster())?;
         let read = FinalRead {
             at: lab.recorder.now(),
             ledger: read_of(volumes(lab, &leader.name).await?),
-            appliance: lab.appliance.volumes(),
+            appliance,
             connected: connected(lab)?,
             clusters: lab.watch.clusters(),
         };
@@ -114,7 +115,6 @@ pub(super) async fn history(lab: &Lab) -> Result<History> {
         let unknown = || format!("the cluster of replica {} is unknown", vote.replica);
         vote.cluster = lab.watch.cluster_of(vote.replica).with_context(unknown)?;
     }
-    history.appliance = lab.appliance.mutations();
     for node in lab.endpoints.nodes() {
         let directory = lab.cluster().state_directory(&node);
         history.connections.extend(journal(lab, &directory, &node, 0)?);
@@ -123,8 +123,9 @@ pub(super) async fn history(lab: &Lab) -> Result<History> {
         let directory = clone_directory(lab, &node, number);
         history.connections.extend(journal(lab, &directory, &node, number)?);
     }
-    history.connections.sort_by_key(|change| change.at);
     history.end = end.ok();
+    lab.appliance.complete(&mut history)?;
+    history.connections.sort_by_key(|change| change.at);
     Ok(history)
 }
 

@@ -12,7 +12,7 @@ use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
-use rds_csi::dev::{Cluster, ProcessEnvironment};
+use rds_csi::dev::{Appliance as ApplianceKind, Cluster, ProcessEnvironment};
 use tempfile::TempDir;
 
 use simulator::REAP_AFTER_SECONDS;
@@ -42,6 +42,7 @@ const RIGHT_TIME: &str = "+0";
 /// The faults that this machine and the program support; otherwise the reason why not.
 #[derive(Debug, Clone)]
 pub(super) struct Capabilities {
+    pub(super) appliance: ApplianceKind,
     /// Controllers in network namespaces.
     pub(super) network: Result<(), &'static str>,
     /// Controllers with their own disks.
@@ -54,13 +55,14 @@ pub(super) struct Capabilities {
 
 impl Capabilities {
     /// Tests the machine and `program`. `namespaced` requests network namespaces.
-    pub(super) fn of(program: &Path, namespaced: bool) -> Result<Self> {
+    pub(super) fn of(program: &Path, namespaced: bool, appliance: ApplianceKind) -> Result<Self> {
         let is_root = rustix::process::geteuid().is_root();
         let has = |tool: &str| Command::new(tool).arg("--version").output().is_ok();
         let version = Command::new(program).arg("--version").output();
         let version = version.with_context(|| format!("cannot run {}", program.display()))?;
         let is_planted = String::from_utf8_lossy(&version.stdout).contains("planted");
         Ok(Self {
+            appliance,
             network: match (namespaced, is_root) {
                 (false, _) => Err("the controllers use the loopback interface"),
                 (true, false) => Err("network namespaces require root"),
@@ -98,7 +100,7 @@ impl Lab {
         let root = directory.path().canonicalize()?;
         let network = capabilities.network.is_ok().then(|| Network::create(CONTROLLERS)).transpose()?;
         let own = network.as_ref().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), Network::outside);
-        let appliance = Appliance::start(&root, own, recorder.epoch).await?;
+        let appliance = Appliance::start(capabilities.appliance, program, &root, own, recorder.epoch).await?;
         let names: Vec<String> = (0..CONTROLLERS).map(|index| format!("controller-{index}")).collect();
         let mut disks = BTreeMap::new();
         if capabilities.disks.is_ok() {
@@ -106,14 +108,14 @@ impl Lab {
                 disks.insert(name.clone(), Disk::create(&root, name)?);
             }
         }
-        let mut builder = Cluster::builder()
+        let mut builder = appliance
+            .cluster()
             .directory(&root)
             .binary(program)
             .nodes(NODES)
             .log_filter(LOG_FILTER)
             .reap_after_seconds(REAP_AFTER_SECONDS)
             .reboot_silence_seconds(REBOOT_SILENCE_SECONDS)
-            .external_appliance(appliance.addresses())
             .controller_addresses(network.as_ref().map(Network::addresses).unwrap_or_default());
         for (index, name) in names.iter().enumerate() {
             let launcher = network.as_ref().map(|network| network.launcher(index)).unwrap_or_default();
@@ -232,9 +234,7 @@ impl Lab {
 
     /// Ends all faults, and starts all processes that are not running.
     pub(super) fn heal(&self) -> Result<()> {
-        self.appliance.simulator.clear_faults();
-        self.appliance.simulator.refuse_connections(false);
-        self.appliance.simulator.deliver_held();
+        self.appliance.heal();
         if let Some(network) = &self.network {
             network.heal()?;
         }

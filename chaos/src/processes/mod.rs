@@ -2,7 +2,7 @@
 //! clients, and a nemesis that mainly kills the leader during migrations.
 //!
 //! Real: the program under test, its processes, sockets, TLS and ledger on disk, and the namespaces, firewall
-//! rules, file systems and signals that cause the faults. Simulated: the appliance, in this process, and the
+//! rules, file systems and signals that cause the faults. Simulated: RouterOS or a Linux server's NVMe target, and the
 //! nodes' connections and mounts (the fake fabric, which records each change with the machine's monotonic
 //! clock).
 //!
@@ -37,6 +37,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use rds_csi::dev::Appliance;
 use rds_csi::termination;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, timeout};
@@ -75,6 +76,9 @@ pub struct ProcessArguments {
     /// Network of the controllers [default: namespaces for root, otherwise loopback]
     #[arg(long, value_enum)]
     network: Option<NetworkMode>,
+    /// What stores the volumes
+    #[arg(long, value_enum, default_value_t)]
+    appliance: Appliance,
 }
 
 #[derive(Debug, Args)]
@@ -130,7 +134,7 @@ impl ProcessArguments {
             None => is_root,
         };
         ensure!(is_root || !namespaced, "--network namespaces requires root");
-        let capabilities = Capabilities::of(program, namespaced)?;
+        let capabilities = Capabilities::of(program, namespaced, self.appliance)?;
         let faults = [
             ("failpoints", capabilities.failpoints),
             ("network", capabilities.network),

@@ -70,6 +70,10 @@ impl AccessType {
 /// killed.
 pub async fn sanity(arguments: SanityArguments) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "loop devices and mounts require root");
+    ensure!(
+        arguments.processes.appliance == Default::default(),
+        "--appliance: this command supports routeros only"
+    );
     let csi_sanity = arguments.csi_sanity.map_or_else(tools::csi_sanity, Ok)?;
     let program = arguments.processes.program()?;
     let both = [AccessType::Mount, AccessType::Block];

@@ -49,7 +49,7 @@ pub(super) async fn start_server(guest: &Guest, client_key: &str) -> Result<()> 
         r#"mkdir -p {POOL} /run/sshd /root/.ssh
         mount /dev/vda {POOL}
         [ -d {POOL}/.rds-csi ] || rds-csi storage-server init
-        setpriv --bounding-set=-all,+net_admin rds-csi storage-server restore
+        /usr/bin/setpriv --bounding-set=-all,+net_admin rds-csi storage-server restore
         ln -s busybox /bin/sh
         printf 'rds-csi:*:0:0::/root:/bin/sh\nsshd:*:1:1::/:/bin/false\n' >/etc/passwd
         echo 'restrict,command="/usr/lib/rds-csi/serve" {client_key}' >/root/.ssh/authorized_keys"#

@@ -1,4 +1,4 @@
-//! Appliance faults: it restarts, hangs, loses answers, executes half of a command, or executes commands
+//! Faults of RouterOS: it restarts, hangs, loses answers, executes half of a command, or executes commands
 //! late.
 
 use std::time::Duration;
@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::kinds::ApplianceFault;
 use super::{FaultOutcome, Nemesis, POLL};
+use crate::processes::appliance::Appliance;
 use invariants::history::Installed;
 
 /// How long to wait until a command triggers the fault.
@@ -28,7 +29,8 @@ impl Nemesis {
     pub(super) async fn disturb_appliance(&mut self, fault: ApplianceFault) -> Result<Vec<FaultOutcome>> {
         self.leader_in_migration().await;
         let lab = self.lab.clone();
-        let simulator = &lab.appliance.simulator;
+        let Appliance::RouterOs(simulated) = &lab.appliance else { return Ok(self.skipped("RouterOS")) };
+        let simulator = &simulated.simulator;
         let changes = || Scope::Containing(CHANGES.to_owned());
         let count = self.random.random_range(COMMANDS);
         let at = lab.recorder.now();
@@ -90,8 +92,10 @@ impl Nemesis {
 impl Nemesis {
     /// Delivers delayed commands when they are due, even during another fault.
     pub(super) fn deliver_late(&mut self) {
-        if self.delivery_due.take_if(|due| Instant::now() >= *due).is_some() {
-            self.lab.appliance.simulator.deliver_held();
+        if self.delivery_due.take_if(|due| Instant::now() >= *due).is_some()
+            && let Appliance::RouterOs(simulated) = &self.lab.appliance
+        {
+            simulated.simulator.deliver_held();
         }
     }
 }

@@ -1,5 +1,7 @@
 //! The kinds of faults.
 
+use rds_csi::dev::Appliance;
+
 use crate::processes::lab::Capabilities;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,6 +14,7 @@ pub(in crate::processes) enum Kind {
     /// A controller exits at a failpoint.
     Failpoint(Failpoint),
     Appliance(ApplianceFault),
+    Server(ServerFault),
     PluginKilled,
     PluginStopped,
     NodeRebooted,
@@ -66,6 +69,14 @@ pub(in crate::processes) enum Cut {
     Outside,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::processes) enum ServerFault {
+    Killed,
+    Hangs,
+    LeaderKilledInCut,
+    NodeSilent,
+}
+
 impl Failpoint {
     /// The failpoint's name in the program.
     pub(super) fn name(self) -> &'static str {
@@ -106,6 +117,10 @@ pub(in crate::processes) const ALL: &[Kind] = &[
     Kind::Appliance(ApplianceFault::LosesAnswers),
     Kind::Appliance(ApplianceFault::IsLate),
     Kind::Appliance(ApplianceFault::StopsHalfWay),
+    Kind::Server(ServerFault::Killed),
+    Kind::Server(ServerFault::Hangs),
+    Kind::Server(ServerFault::LeaderKilledInCut),
+    Kind::Server(ServerFault::NodeSilent),
     Kind::PluginKilled,
     Kind::PluginStopped,
     Kind::NodeRebooted,
@@ -155,6 +170,10 @@ impl Kind {
             Self::Appliance(ApplianceFault::LosesAnswers) => "appliance answers lost",
             Self::Appliance(ApplianceFault::IsLate) => "appliance commands late and twice",
             Self::Appliance(ApplianceFault::StopsHalfWay) => "appliance command half done",
+            Self::Server(ServerFault::Killed) => "storage server killed",
+            Self::Server(ServerFault::Hangs) => "storage server hangs",
+            Self::Server(ServerFault::LeaderKilledInCut) => "leader killed in mid-cut",
+            Self::Server(ServerFault::NodeSilent) => "node silent",
             Self::PluginKilled => "node plugin killed",
             Self::PluginStopped => "node plugin stopped",
             Self::NodeRebooted => "node rebooted",
@@ -181,7 +200,14 @@ impl Kind {
 
     /// Whether it kills a controller's process.
     pub(super) fn kills(self) -> bool {
-        matches!(self, Self::LeaderKill | Self::AllKilled | Self::Failpoint(_) | Self::PowerCut(_))
+        matches!(
+            self,
+            Self::LeaderKill
+                | Self::AllKilled
+                | Self::Server(ServerFault::LeaderKilledInCut)
+                | Self::Failpoint(_)
+                | Self::PowerCut(_)
+        )
     }
 
     /// Whether a controller may restart without its data.
@@ -213,12 +239,19 @@ impl Kind {
             Self::Network(_) => capabilities.network,
             Self::DiskFull | Self::PowerCut(_) => capabilities.disks,
             Self::ClockJumps => capabilities.clocks,
+            Self::Appliance(_) if capabilities.appliance != Appliance::RouterOs => {
+                Err("requires --appliance routeros")
+            }
+            Self::Server(_) if capabilities.appliance != Appliance::Linux => {
+                Err("requires --appliance linux")
+            }
             Self::LeaderKill
             | Self::FollowerKill
             | Self::AllKilled
             | Self::LeaderPaused
             | Self::RollingRestart
             | Self::Appliance(_)
+            | Self::Server(_)
             | Self::PluginKilled
             | Self::PluginStopped
             | Self::NodeRebooted

@@ -18,6 +18,7 @@ mod membership;
 mod network;
 mod nodes;
 mod processes;
+mod server;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use super::watch::Leader;
 use invariants::history::{FaultRecord, Installed, Micros};
 
 pub(super) use clones::directory as clone_directory;
+use kinds::ServerFault;
 pub(super) use kinds::{ALL, Kind};
 
 /// After a fault is healed: how long it may take until each controller responds and there is a leader.
@@ -86,14 +88,23 @@ impl Nemesis {
     /// Injects faults for the planned duration.
     pub(super) async fn run(&mut self, plan: &Plan) -> Result<()> {
         let began = Instant::now();
-        let kills_leaders = plan.kinds.contains(&Kind::LeaderKill);
+        // The required kills are of these kinds in turn.
+        let is_planned =
+            |kind: &Kind| plan.kinds.contains(kind) && kind.check_support(&self.lab.capabilities).is_ok();
+        let kills: Vec<Kind> = [Kind::LeaderKill, Kind::Server(ServerFault::LeaderKilledInCut)]
+            .into_iter()
+            .filter(is_planned)
+            .collect();
+        let mut kills = kills.into_iter().cycle();
         let mut deck: Vec<Kind> = Vec::new();
         while began.elapsed() < plan.duration {
             let share = began.elapsed().as_millis() * 100
                 / (plan.duration.as_millis() * u128::from(KILLS_WITHIN_PERCENT) / 100).max(1);
             let due = plan.kills as u128 * share.min(100) / 100;
-            let kind = if kills_leaders && (self.kills() as u128) < due.max(1) {
-                Kind::LeaderKill
+            let kind = if (self.kills() as u128) < due.max(1)
+                && let Some(kill) = kills.next()
+            {
+                kill
             } else {
                 if deck.is_empty() {
                     deck.clone_from(&plan.kinds);
@@ -141,6 +152,7 @@ impl Nemesis {
             Kind::RollingRestart => self.restart_each().await,
             Kind::Failpoint(failpoint) => self.kill_at(failpoint).await,
             Kind::Appliance(fault) => self.disturb_appliance(fault).await,
+            Kind::Server(fault) => self.disturb_server(fault).await,
             Kind::PluginKilled => self.kill_plugin().await,
             Kind::PluginStopped => self.stop_plugin().await,
             Kind::NodeRebooted => self.reboot_node().await,

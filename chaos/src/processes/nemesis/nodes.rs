@@ -19,10 +19,17 @@ const BOOT_ID: &str = "boot_id = ";
 impl Nemesis {
     /// Volumes stay connected.
     pub(super) async fn kill_plugin(&mut self) -> Result<Vec<FaultOutcome>> {
+        self.kill_plugin_for(AWAY_MS).await
+    }
+
+    pub(super) async fn kill_plugin_for(
+        &mut self,
+        away_ms: std::ops::Range<u64>,
+    ) -> Result<Vec<FaultOutcome>> {
         let Some(target) = self.any_node() else { return Ok(self.skipped("a node")) };
         self.lab.kill(&target)?;
         let at = self.lab.recorder.now();
-        self.wait(AWAY_MS).await;
+        self.wait(away_ms).await;
         self.lab.ensure_running(&target)?;
         Ok(vec![FaultOutcome { target, at, installed: Installed::Yes, hit_leader: false, healed: true }])
     }

@@ -14,13 +14,13 @@ use super::samples::Samples;
 use crate::dev::Cluster;
 use crate::dev::requests::{Context as CsiContext, create, publish, unpublish, with_timeout};
 
-const CALL_LIMIT: Duration = Duration::from_secs(30);
+pub(super) const CALL_LIMIT: Duration = Duration::from_secs(30);
 /// Time limit for an election.
-const LEADER_LIMIT: Duration = Duration::from_secs(30);
+pub(super) const LEADER_LIMIT: Duration = Duration::from_secs(30);
 /// Needs no space, because the appliance is simulated.
-const VOLUME_BYTES: i64 = 1 << 30;
+pub(super) const VOLUME_BYTES: i64 = 1 << 30;
 /// Volumes are published to this node but never staged, so that an unpublish does not wait for it.
-const NODE: &str = "node-a";
+pub(super) const NODE: &str = "node-a";
 
 /// A cluster with a volume for each client.
 pub(super) struct Bench {

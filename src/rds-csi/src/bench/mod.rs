@@ -3,6 +3,7 @@
 //! The appliance is simulated without latencies, so only the driver is measured. Results vary between
 //! machines and runs: compare the rows of one run, which include the disk's own fdatasync.
 
+mod appliances;
 mod cluster;
 mod disk;
 #[cfg(feature = "etcd")]
@@ -33,6 +34,7 @@ use samples::Samples;
     args_conflicts_with_subcommands = true,
     after_long_help = "Examples:
   cargo run --release -- bench
+  cargo run --release -- bench appliances
   cargo run --release -- bench reap
   cargo run --release -- bench --kills 100
   cargo run --release -- bench sessions
@@ -61,6 +63,7 @@ pub struct BenchArguments {
 /// Separate measurements, because each takes minutes.
 #[derive(Debug, Subcommand)]
 enum Measurement {
+    Appliances(appliances::AppliancesArguments),
     Reap(reap::ReapArguments),
     Sessions(sessions::SessionsArguments),
     Reconnect(reconnect::ReconnectArguments),
@@ -74,6 +77,7 @@ const CLIENTS: [usize; 2] = [1, 64];
 pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(), Failure> {
     let work = async {
         match &arguments.measurement {
+            Some(Measurement::Appliances(appliances)) => appliances::measure(appliances).await,
             Some(Measurement::Reap(reap)) => reap::measure(reap).await,
             Some(Measurement::Sessions(sessions)) => sessions::measure(sessions).await,
             Some(Measurement::Reconnect(reconnect)) => reconnect::measure(reconnect).await,

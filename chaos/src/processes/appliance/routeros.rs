@@ -1,4 +1,4 @@
-//! The simulated appliance, which runs in this process. Its own log shows what changed, and in which order.
+//! The simulated RouterOS, which runs in this process. Its own log shows what changed, and in which order.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,7 +12,7 @@ use routeros_simulator::{
     Effect, Latencies, LogEntry, Pool, Simulator, SimulatorConfig, generate_client_key,
 };
 
-use super::clock::Epoch;
+use crate::processes::clock::Epoch;
 use invariants::history::{ApplianceChange, Micros, Mutation};
 
 /// The pool that `rds-csi dev` uses for a cluster's volumes.
@@ -25,16 +25,14 @@ const LATENCIES: Latencies = Latencies {
     remove: Duration::from_millis(110),
     set: Duration::from_millis(20),
 };
-/// A fence is `term << 32 | sequence`.
-const TERM_SHIFT: u32 = 32;
 
 #[derive(Debug)]
-pub(super) struct Appliance {
-    pub(super) simulator: Simulator,
+pub(in crate::processes) struct RouterOs {
+    pub(in crate::processes) simulator: Simulator,
     started: Micros,
 }
 
-impl Appliance {
+impl RouterOs {
     /// Starts the appliance at `ip`, with the SSH keys of the cluster that will be created in `directory`.
     pub(super) async fn start(directory: &Path, ip: IpAddr, epoch: Epoch) -> Result<Self> {
         let keys = directory.join("ssh");
@@ -106,12 +104,8 @@ impl Appliance {
                 return Vec::new();
             }
         };
-        let of = |change| Mutation {
-            at: self.started + entry.at_ms * 1_000,
-            term: entry.fence.map(|fence| fence >> TERM_SHIFT),
-            sequence: entry.fence.map(|fence| fence & ((1 << TERM_SHIFT) - 1)),
-            volume: volume_in(volume),
-            change,
+        let of = |change| {
+            super::mutation(self.started + entry.at_ms * 1_000, entry.fence, volume_in(volume), change)
         };
         changes.into_iter().map(of).collect()
     }
