@@ -7,10 +7,10 @@ use crate::program::run_scenario;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stale_side_is_reaped_once_although_two_leaders_are_killed() -> Result<()> {
-    run_scenario("stale-migration", 70).await
+    run_scenario("routeros", "stale-migration", 70).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_migration_is_reported_but_not_reaped() -> Result<()> {
-    run_scenario("slow-migration", 50).await
+    run_scenario("routeros", "slow-migration", 50).await
 }

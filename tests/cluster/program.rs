@@ -57,8 +57,8 @@ async fn run(arguments: &[&str]) -> Result<Output> {
 }
 
 /// Runs the scenario. It must make at least this many checks, and all of them must pass.
-pub(crate) async fn run_scenario(scenario: &str, least_checks: usize) -> Result<()> {
-    let output = run(&["dev", "--scenario", scenario, "--json"]).await?;
+pub(crate) async fn run_scenario(appliance: &str, scenario: &str, least_checks: usize) -> Result<()> {
+    let output = run(&["dev", "--appliance", appliance, "--scenario", scenario, "--json"]).await?;
     let log = String::from_utf8_lossy(&output.stderr);
     let report: Report = serde_json::from_slice(&output.stdout)
         .with_context(|| format!("{}: no JSON on standard output; standard error: {log}", output.status))?;
@@ -77,7 +77,8 @@ pub(crate) async fn run_scenario(scenario: &str, least_checks: usize) -> Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_survives_its_leader() -> Result<()> {
-    run_scenario("migration-failover", 20).await
+    run_scenario("routeros", "migration-failover", 20).await?;
+    run_scenario("linux", "migration-failover", 20).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,12 +14,13 @@ use crate::objects::{list, text};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-const PAGES: [&str; 10] = [
+const PAGES: [&str; 11] = [
     "README.md",
     "deploy/README.md",
     "docs/install.md",
     "docs/kubevirt-hotplug.md",
     "docs/kubevirt-migration.md",
+    "docs/linux-server.md",
     "docs/move-from-go-driver.md",
     "docs/recover.md",
     "docs/troubleshooting.md",
@@ -108,7 +109,7 @@ fn ctl_mistake(command: &str) -> Option<String> {
     if has("-") && !has("backup") && !before.contains("exec -i ") {
         return Some(format!("needs `exec -i` to read its standard input: {command}"));
     }
-    if has("--node-is-off") && !has("--yes") && !before.contains("exec -it ") {
+    if (has("--node-is-off") || has("--cut")) && !has("--yes") && !before.contains("exec -it ") {
         return Some(format!("needs `exec -it` to ask for confirmation: {command}"));
     }
     let line = ["rds-csi", "ctl"].into_iter().map(str::to_owned).chain(words);

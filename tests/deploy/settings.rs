@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use backend::ApplianceKind;
 use clap::Parser;
 use controller::ControllerConfig;
 use node::{FabricConfig, NodeConfig};
@@ -12,9 +13,10 @@ use rds_csi::ctl::AccessFile;
 use routeros_simulator::generate_client_key;
 use serde_json::Value;
 
-use crate::chart::{RELEASE, SETS, render};
+use crate::chart::{RELEASE, SETS, render, render_values};
 use crate::expect_none;
 use crate::objects::{Objects, Workload, list, text};
+use crate::pages::{Page, example_values};
 
 const CONTROLLERS: &str = "rds-csi-controller";
 const NODES: &str = "rds-csi-node";
@@ -256,4 +258,16 @@ fn the_driver_parses_its_command_lines() {
         });
         expect_none(set, &refused.collect::<Vec<_>>());
     }
+}
+
+#[test]
+fn the_appliance_is_routeros_unless_the_values_name_linux() {
+    let settings = |values: &str, more: &[&str]| {
+        let root = tempfile::tempdir().expect("a directory");
+        let config = controller_config(&render_values(values, more), root.path(), "rds-csi-controller-0");
+        (config.appliance.kind, config.cut_after_ms)
+    };
+    assert_eq!(settings(&example_values(), &[]).0, ApplianceKind::RouterOs);
+    let linux = &Page::read("docs/linux-server.md").yaml[0];
+    assert_eq!(settings(linux, &["controller.cutAfterMs=2500"]), (ApplianceKind::Linux, 2_500));
 }
