@@ -261,7 +261,11 @@ fn commands_and_state_of_cluster_version_4() {
         Command::Cut { volume: volume(), node: second(), generation: Generation(5), reason },
         Command::CutFailed { volume: volume(), node: second(), generation: Generation(5), problem },
     ]);
-    let state = assert_hashes(commands, "HASH1", "HASH2");
+    let state = assert_hashes(
+        commands,
+        "a6a98ad288a66c31418d0b1f0aa1b90857f810eee20311865bc8760f4c26aff2",
+        "a16bce58fc8f29e5baac87fb839132417321fc3d659e7b159472336db01c81ed",
+    );
     assert!(state.is_being_cut(&volume(), &second()));
 }
 

@@ -16,10 +16,10 @@ use tokio::process::Command;
 
 /// Runs the script `$1` in an overlay, which has the present directory at /mnt, and the packages `$0` at /media.
 const IN_OVERLAY: &str = r#"
-    mkdir overlay; mount -t tmpfs none overlay; mkdir overlay/upper overlay/work overlay/root
-    mount -t overlay -o lowerdir=/,upperdir=overlay/upper,workdir=overlay/work none overlay/root
-    mount --bind . overlay/root/mnt; mount --bind "$0" overlay/root/media
-    cd overlay/root; mount --bind /dev dev; mount -t proc none proc; mount -t tmpfs -o mode=755 none run
+    mkdir overlay; mount -t tmpfs none overlay; mkdir overlay/upper overlay/work overlay/merged
+    mount -t overlay -o lowerdir=/,upperdir=overlay/upper,workdir=overlay/work none overlay/merged
+    mount --bind . overlay/merged/mnt; mount --bind "$0" overlay/merged/media
+    cd overlay/merged; mount --bind /dev dev; mount -t proc none proc; mount -t tmpfs -o mode=755 none run
     exec chroot . sh -eux -c "$1""#;
 
 fn installation(client_key: &str, port: u16) -> String {

@@ -5,7 +5,7 @@
 //! program stopped unexpectedly. At the end it prints the duration of each step of staging and unstaging.
 //!
 //! `cargo test -p tests --test vm -- grow reboot` runs only the cases whose names contain one of these words;
-//! `-- --list` lists all cases.
+//! `-- --list` lists all cases, and `-- --skip virtual-machines` runs none.
 
 mod cases;
 mod durations;
@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use cases::{Case, LABS};
 use durations::Durations;
 
-/// Time limit of a case, which only ends one that hangs. The longest takes about 50 s, and 190 s on a busy host.
+/// Time limit of a case, which only ends one that hangs. The longest takes about 100 s, and 220 s on a busy host.
 const CASE_LIMIT_S: u64 = 600;
 
 /// Time limit of the run, after which it ends with all machines.
@@ -38,6 +38,9 @@ const MEASURED: &[Step] = &[Step::Connected, Step::Probed, Step::Formatted, Step
 async fn main() -> ExitCode {
     let (flags, words): (Vec<String>, Vec<String>) =
         std::env::args().skip(1).partition(|word| word.starts_with('-'));
+    if flags.iter().any(|flag| flag == "--skip") && words == ["virtual-machines"] {
+        return ExitCode::SUCCESS;
+    }
     // Other flags of cargo's test harness are ignored.
     if flags.iter().any(|flag| flag == "--list") {
         LABS.iter().flat_map(|(_, cases)| *cases).for_each(|case| println!("{}: test", case.name));

@@ -168,7 +168,7 @@ impl VmLab {
             }
         }
         let ssh = self.ssh;
-        let limit = Duration::from_millis(READY_MS);
+        let limit = Duration::from_secs(5);
         let ready = guest.eventually("SSH is served", READY_MS, async || {
             // The emulator accepts connections before the guest does, so the server's greeting is needed.
             let greeting = async {

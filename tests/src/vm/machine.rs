@@ -117,7 +117,8 @@ impl Machine {
         for firmware in self.artifacts.firmware() {
             add(&["-L", &firmware.display().to_string()]);
         }
-        add(&["-accel", "tcg,thread=multi", "-M", "q35", "-cpu", "max", "-smp", "1"]);
+        // The vector and string instructions of newer CPUs are slower in emulation than what they replace.
+        add(&["-accel", "tcg,thread=multi", "-M", "q35", "-cpu", "qemu64,+rdrand", "-smp", "1"]);
         add(&["-m", &MEMORY_MIB.to_string(), "-nodefaults", "-no-user-config", "-no-reboot"]);
         add(&["-display", "none", "-monitor", "none"]);
         // The console is appended to, so that a new boot does not delete the previous output.

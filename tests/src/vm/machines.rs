@@ -63,7 +63,7 @@ impl Vm {
 
     /// Gives the machine its address on the network between the machines.
     pub(super) async fn join_segment(&self) -> Result<()> {
-        let script = format!("ip addr replace {}/24 dev eth1; ip link set eth1 up", self.address);
+        let script = format!("ip addr replace {}/24 dev eth1; ip link set eth1 mtu 9000 up", self.address);
         self.guest.sh(&script).await.map(drop)
     }
 

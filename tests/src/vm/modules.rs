@@ -84,8 +84,14 @@ fn read(file: &Path, scratch: &Path) -> Result<Vec<u8>> {
     } else {
         fs::copy(file, &plain)?;
     }
-    let status =
-        Command::new("strip").arg("--strip-debug").arg(&plain).status().context("cannot run strip")?;
+    // Only tracing needs these sections, and loading them takes a third of a boot.
+    let tracing = ["-R.BTF", "-R__mcount_loc", "-R_ftrace_events", "-R_ftrace_eval_map"];
+    let status = Command::new("strip")
+        .arg("--strip-debug")
+        .args(tracing)
+        .arg(&plain)
+        .status()
+        .context("cannot run strip")?;
     ensure!(status.success(), "cannot strip {}: {status}", file.display());
     Ok(fs::read(plain)?)
 }

@@ -41,19 +41,21 @@ pub(super) async fn start_simulator(guest: &Guest, client_key: &str) -> Result<(
         .await
 }
 
-/// Does what the package and its unit do, without systemd and sudo: the user has ID 0. Keys are always due, so a node plugin has
-/// its key renewed at each start. The disk has no special mount option.
+/// Does what the package and its unit do, without systemd and sudo: the user has ID 0. The disk has no special mount option.
 pub(super) async fn start_server(guest: &Guest, client_key: &str) -> Result<()> {
-    guest.write(SERVER_SETTINGS, "key_lifetime_seconds = 1\n").await?;
+    guest.write(SERVER_SETTINGS, "").await?;
     let script = format!(
-        r#"mkdir -p {POOL} /run/sshd /root/.ssh
+        r#"mkdir -p {POOL} /run/sshd /var/lib/rds-csi/.ssh
         mount /dev/vda {POOL}
         [ -d {POOL}/.rds-csi ] || rds-csi storage-server init
         /usr/bin/setpriv --bounding-set=-all,+net_admin rds-csi storage-server restore
         ln -s busybox /bin/sh
-        printf 'rds-csi:*:0:0::/root:/bin/sh\nsshd:*:1:1::/:/bin/false\n' >/etc/passwd
-        echo 'restrict,command="/usr/lib/rds-csi/serve" {client_key}' >/root/.ssh/authorized_keys"#
+        printf 'rds-csi:*:0:0::/var/lib/rds-csi:/bin/sh\nsshd:*:1:1::/:/bin/false\n' >/etc/passwd
+        echo 'restrict,command="/usr/lib/rds-csi/serve" {client_key}' >/var/lib/rds-csi/.ssh/authorized_keys"#
     );
     guest.sh(&script).await?;
-    guest.spawn(PROGRAM, &["/usr/sbin/sshd", "-De", "-f", "/dev/null", "-h", "/etc/host_key"]).await
+    // With the defaults, a login takes seconds in emulation, and those of three controllers at once time out.
+    let sshd =
+        "/usr/sbin/sshd -Der -f /dev/null -h /etc/host_key -o KexAlgorithms=diffie-hellman-group14-sha256";
+    guest.spawn(PROGRAM, &sshd.split(' ').collect::<Vec<_>>()).await
 }

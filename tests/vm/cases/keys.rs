@@ -6,7 +6,7 @@ use tests::vm::{NODES, NodeOptions, VmLab};
 
 use super::export::{CONNECT, CONNECT_LIMIT};
 use super::outage::FAST_RECONNECT;
-use super::server::with_setting;
+use super::server::configure;
 use crate::volume::{Kind, Volume, expect_refused};
 use crate::writer::{PROGRESS_MS, Writer};
 
@@ -34,9 +34,12 @@ pub(super) async fn nqns_open_nothing(lab: &mut VmLab) -> Result<()> {
     ensure!(guest.sh(&format!("stat -c %a {KEY_ON_NODE}")).await? == "600", "every user can read the key");
 
     let writer = Writer::start(lab, node, &volume).await?;
+    // A plugin checks its key when it starts.
+    configure(lab, "key_lifetime_seconds = 1").await?;
     lab.restart_node(node, &NodeOptions::default()).await?;
     let renewed = format!("[ \"$(cat {KEY_ON_NODE})\" != '{key}' ]");
     guest.eventually("the key is renewed", PROGRESS_MS, async || guest.sh(&renewed).await).await?;
+    configure(lab, "").await?;
     writer.expect_progress().await?;
     lab.target().sh("rds-csi storage-server stop; rds-csi storage-server restore").await?;
     writer.expect_progress().await?;
@@ -56,11 +59,11 @@ pub(super) async fn nqns_open_nothing(lab: &mut VmLab) -> Result<()> {
 pub(super) async fn kernel_without(lab: &mut VmLab) -> Result<()> {
     let node = NODES[1];
     let mut volume = Volume::create(lab, "open", Kind::Block, &[]).await?;
-    with_setting(lab, "require_authentication = true", async || {
-        volume.attach(lab, node).await?;
-        expect_refused(volume.try_stage(lab, node).await?, &["require_authentication", "has no DH-HMAC-CHAP"])
-    })
-    .await?;
+    configure(lab, "require_authentication = true").await?;
+    volume.attach(lab, node).await?;
+    let staged = volume.try_stage(lab, node).await;
+    configure(lab, "").await?;
+    expect_refused(staged?, &["require_authentication", "has no DH-HMAC-CHAP"])?;
     volume.bring(lab, node).await?;
     ensure!(lab.node_log(node).await?.contains(OPEN), "the node does not warn");
     let shown = ctl_ok(lab.cluster(), &["volumes"]).await?;

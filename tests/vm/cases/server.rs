@@ -7,17 +7,10 @@ use super::outage::{FAST_RECONNECT, Outage, under_load};
 use crate::volume::{Kind, Volume, expect_refused};
 use crate::writer::{PROGRESS_MS, Writer};
 
-/// Runs `test` with one more line in the server's settings. The controllers' programs are ended, so that they read it.
-pub(super) async fn with_setting(
-    lab: &VmLab,
-    line: &str,
-    test: impl AsyncFnOnce() -> Result<()>,
-) -> Result<()> {
-    let end = "for id in $(pidof rds-csi); do kill -9 $id; done";
-    lab.target().sh(&format!("echo '{line}' >>{SERVER_SETTINGS}; {end}")).await?;
-    let result = test().await;
-    lab.target().sh(&format!("sed -i '$d' {SERVER_SETTINGS}; {end}")).await?;
-    result
+/// Replaces the server's settings. The controllers' programs are ended, so that they read them.
+pub(super) async fn configure(lab: &VmLab, settings: &str) -> Result<()> {
+    lab.target().write(SERVER_SETTINGS, settings).await?;
+    lab.target().sh("for id in $(pidof rds-csi); do kill -9 $id || true; done").await.map(drop)
 }
 
 /// The server reboots into `kernel`, and then loses its power.
@@ -48,7 +41,7 @@ pub(super) async fn mistakes(lab: &mut VmLab) -> Result<()> {
     let (node, server) = (NODES[0], lab.target());
     let script = format!(
         r#"check() {{ echo "directory = '$1'" >/tmp/settings; rds-csi storage-server check --config /tmp/settings || true; }}
-        mkdir /tmp/read-only; mount -o bind,ro {POOL} /tmp/read-only; check /tmp/read-only; umount /tmp/read-only
+        mkdir /tmp/read-only; /usr/bin/mount -o bind,ro {POOL} /tmp/read-only; check /tmp/read-only; umount /tmp/read-only
         rmmod nvmet_tcp; check /tmp; insmod /modules/nvmet_tcp.ko"#
     );
     let printed = server.sh(&script).await?;

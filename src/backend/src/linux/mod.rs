@@ -166,7 +166,8 @@ fn timed_out(limit: Duration) -> BackendError {
 
 impl From<Status> for BackendError {
     fn from(status: Status) -> Self {
-        let message = text::with_causes(status.message().to_owned(), &status);
+        let message =
+            text::with_causes(status.message().to_owned(), &status).replace(": transport error", "");
         match status.code() {
             Code::ResourceExhausted => Self::Full,
             Code::FailedPrecondition => Self::Conflict { reason: message },
