@@ -144,6 +144,7 @@ impl Session<'_> {
             unchanged,
             incomplete: String::new(),
             volumes: if unchanged { Vec::new() } else { content.clone() },
+            is_receipt: false,
         };
         self.last_report = Some(content);
         self.sequence += 1;

@@ -283,7 +283,7 @@ fn default_reboot_silence_seconds() -> u32 {
 }
 
 fn default_cut_after_ms() -> u32 {
-    1_000
+    500
 }
 
 fn yes() -> bool {

@@ -16,7 +16,7 @@ data:
     reap_after_seconds = {{ .Values.controller.reapAfterSeconds }}
     {{- /* Omitted if it is the default: replicas of the previous release refuse unknown settings. */}}
     {{- with .Values.controller.cutAfterMs }}
-    {{- if ne (int .) 1000 }}
+    {{- if ne (int .) 500 }}
     cut_after_ms = {{ . }}
     {{- end }}
     {{- end }}

@@ -226,7 +226,7 @@ impl Sessions {
         }
         let mut orders = Vec::new();
         for (node, session) in nodes.into_iter().filter_map(|node| self.sessions.get_key_value(node)) {
-            self.silence.await_report(node, now);
+            self.silence.await_answer(node, now);
             orders.push(Effect::Order { session: session.id, number, cuts: Vec::new() });
         }
         (number, orders)
@@ -334,7 +334,7 @@ impl Sessions {
 
     fn end(&mut self, session: SessionId, node: &NodeId, now: Duration) {
         if self.sessions.get(node).is_some_and(|known| known.id == session) {
-            self.silence.await_report(node, now);
+            self.silence.await_answer(node, now);
             let session = self.sessions.remove(node);
             self.ended.extend(session.map(|session| (node.clone(), session.content)));
         }
@@ -414,7 +414,7 @@ impl Sessions {
             }
         }
         self.ended.remove(node);
-        self.silence.report_received(node);
+        self.silence.answer_received(node);
         Ok(effects)
     }
 
@@ -510,7 +510,7 @@ impl Sessions {
             }
         }
         if needs_report || !cuts.is_empty() {
-            self.silence.await_report(node, now);
+            self.silence.await_answer(node, now);
             self.last_order += 1;
             effects.push(Effect::Order { session: session.id, number: self.last_order, cuts });
         }

@@ -153,6 +153,10 @@ impl NodeSessions {
         self.shared.reports.send_modify(|reports| *reports += 1);
     }
 
+    pub(super) fn receive_receipt(&self, node: &NodeId) {
+        self.lock().core.silence.answer_received(node);
+    }
+
     pub(super) fn end_session(&self, session: SessionId, node: &NodeId) {
         self.step(Event::Ended { session, node: node.clone() });
         self.lock().outgoing.remove(&session);
@@ -270,7 +274,7 @@ impl NodeSessions {
                         generation: generation.0,
                     };
                     let cuts = cuts.into_iter().map(cut).collect();
-                    let order = Ok(v1::LeaderOrder { number, cuts });
+                    let order = Ok(v1::LeaderOrder { number, cuts, wants_receipt: true });
                     let sent = inner.outgoing.get_mut(&session).map(|sender| sender.try_send(order));
                     if let Some(Err(error)) = sent {
                         // Disconnects are ordered again, requests for a report have a deadline, and the

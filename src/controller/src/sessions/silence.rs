@@ -14,17 +14,18 @@ const PROPOSAL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Silence {
-    /// For each node: when it got an order or lost its session, if it has not reported since.
+    /// For each node: when it got an order or lost its session, if it has not answered since.
     awaited_since: BTreeMap<NodeId, Duration>,
     proposed_at: BTreeMap<Generation, Duration>,
 }
 
 impl Silence {
-    pub(super) fn await_report(&mut self, node: &NodeId, now: Duration) {
+    pub(super) fn await_answer(&mut self, node: &NodeId, now: Duration) {
         self.awaited_since.entry(node.clone()).or_insert(now);
     }
 
-    pub(super) fn report_received(&mut self, node: &NodeId) {
+    /// A report, or the receipt for an order.
+    pub(super) fn answer_received(&mut self, node: &NodeId) {
         self.awaited_since.remove(node);
     }
 }

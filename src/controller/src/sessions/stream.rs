@@ -80,6 +80,10 @@ impl SessionStream {
             tracing::warn!(node = %self.node, claimed = message.node_id, "report refused: not this node");
             return Err(Status::permission_denied(format!("node {} may report only for itself", self.node)));
         }
+        if message.is_receipt {
+            self.sessions.receive_receipt(&self.node);
+            return Ok(());
+        }
         let report = Report::parse(message).map_err(Status::invalid_argument)?;
         if let Some(recheck) = &mut self.recheck {
             recheck.report_received(Instant::now());

@@ -160,6 +160,7 @@ impl Fixture {
             unchanged: false,
             incomplete: String::new(),
             volumes: volumes.to_vec(),
+            is_receipt: false,
         }
     }
 

@@ -254,11 +254,18 @@ impl Session {
             unchanged,
             incomplete,
             volumes,
+            is_receipt: false,
         }
     }
 
     fn carry_out(&self, session: &mut Accepted, order: LeaderOrder) {
         session.echo = session.echo.max(order.number);
+        if order.wants_receipt {
+            let node_id = self.observer.volumes.identity.node.to_string();
+            // If the queue is full, what is in it is an answer, too.
+            let _ =
+                session.reports.try_send(NodeReport { node_id, is_receipt: true, ..NodeReport::default() });
+        }
         for cut in order.cuts {
             match VolumeId::parse(&cut.volume_id) {
                 Ok(volume) => {

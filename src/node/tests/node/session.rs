@@ -47,11 +47,11 @@ fn is_idle(report: &NodeReport) -> bool {
 }
 
 fn report_order(number: u64) -> LeaderOrder {
-    LeaderOrder { number, cuts: Vec::new() }
+    LeaderOrder { number, ..LeaderOrder::default() }
 }
 
 fn disconnect_order(number: u64, generation: u64) -> LeaderOrder {
-    LeaderOrder { number, cuts: vec![Cut { volume_id: VOLUME.to_owned(), generation }] }
+    LeaderOrder { cuts: vec![Cut { volume_id: VOLUME.to_owned(), generation }], ..report_order(number) }
 }
 
 /// Waits until an order was carried out with this status.
@@ -246,4 +246,17 @@ async fn a_lost_session_is_replaced_by_a_new_one() {
     wait_for("a registration", async || fixture.gateway.received_all().iter().any(is_registration)).await;
     fixture.gateway.refuse_sessions(None);
     wait_for("a third session", async || fixture.gateway.sessions() == 3).await;
+}
+
+/// An older leader would take a receipt for an invalid report, and end the session.
+#[tokio::test]
+async fn an_order_is_confirmed_before_its_report_and_only_on_request() {
+    let fixture = with_session().await;
+    for (number, wants_receipt) in [(1, false), (2, true)] {
+        fixture.gateway.order(LeaderOrder { wants_receipt, ..report_order(number) });
+        report(&fixture, "the answer", |report| report.echo == number).await;
+        let mut before = fixture.gateway.reports().into_iter().take_while(|report| report.echo != number);
+        assert_eq!(before.any(|report| report.is_receipt), wants_receipt);
+    }
+    fixture.node.stop().await;
 }

@@ -41,7 +41,13 @@ pub(super) async fn measure(arguments: &AppliancesArguments) -> anyhow::Result<(
     let mut rows = Vec::new();
     for (name, appliance) in [("RouterOS", Appliance::RouterOs), ("Linux", Appliance::Linux)] {
         eprintln!("{name}");
-        let cluster = Cluster::builder().appliance(appliance).nodes(1).log_filter("warn").start().await?;
+        let cluster = Cluster::builder()
+            .appliance(appliance)
+            .nodes(1)
+            .max_volumes(u16::MAX.into())
+            .log_filter("warn")
+            .start()
+            .await?;
         let client = cluster.csi_controller(&cluster.leader(LEADER_LIMIT).await?.name)?;
         let volumes = new_ids(SERIAL_VOLUMES);
         for call in [Call::Create, Call::Publish, Call::Unpublish, Call::Delete] {

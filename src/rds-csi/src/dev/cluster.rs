@@ -86,6 +86,12 @@ impl ClusterBuilder {
         self
     }
 
+    /// The nodes' setting `max_volumes`.
+    pub fn max_volumes(mut self, count: u32) -> Self {
+        self.settings.max_volumes = Some(count);
+        self
+    }
+
     /// The controllers' setting `cut_after_ms`.
     pub fn cut_after_ms(mut self, ms: u32) -> Self {
         self.settings.cut_after_ms = Some(ms);

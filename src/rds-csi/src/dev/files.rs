@@ -78,6 +78,7 @@ struct NodeFile {
     csi_socket: String,
     controllers: Vec<String>,
     host_nqn: String,
+    max_volumes: Option<u32>,
     metrics_address: String,
     kubelet_directory: PathBuf,
     session_interval_seconds: u32,
@@ -116,6 +117,7 @@ pub(crate) struct Settings {
     pub(crate) external_appliance: Option<ExternalAppliance>,
     pub(crate) reap_after_seconds: Option<u32>,
     pub(crate) cut_after_ms: Option<u32>,
+    pub(crate) max_volumes: Option<u32>,
     /// Keeps the existing settings files of controllers and nodes.
     pub(crate) keep_existing: bool,
     pub(crate) reboot_silence_seconds: u32,
@@ -128,6 +130,7 @@ impl Default for Settings {
             external_appliance: None,
             reap_after_seconds: None,
             cut_after_ms: None,
+            max_volumes: None,
             keep_existing: false,
             reboot_silence_seconds: REBOOT_SILENCE_SECONDS,
         }
@@ -259,6 +262,7 @@ impl<'a> Writer<'a> {
             csi_socket: self.endpoint(&node.name),
             controllers: self.controller_addresses(),
             host_nqn: node.host_nqn.clone(),
+            max_volumes: self.settings.max_volumes,
             metrics_address: node.metrics_address().to_string(),
             kubelet_directory: create_directory(&state_directory.join("kubelet"))?,
             session_interval_seconds: (self.settings.reboot_silence_seconds / 3).clamp(1, 10),

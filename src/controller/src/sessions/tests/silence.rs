@@ -54,6 +54,15 @@ fn a_node_that_answers_and_uses_the_volume_is_not_cut_off() {
 }
 
 #[test]
+fn a_node_that_confirms_an_order_has_a_session_timeout_for_its_report() {
+    let mut leader = in_use(Fixture::cutting());
+    leader.ask_a();
+    leader.unpublish("a", true);
+    leader.core.silence.answer_received(&node("a"));
+    assert_eq!(leader.seconds_until_cut(100), Some(SESSION_TIMEOUT.as_secs() + 2));
+}
+
+#[test]
 fn a_silent_node_keeps_a_volume_that_is_not_revoked() {
     let mut leader = in_use(Fixture::cutting());
     leader.ask_a();
