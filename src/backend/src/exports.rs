@@ -1,5 +1,7 @@
 //! The terms of appliances that have one export for each attachment.
 
+use std::collections::BTreeSet;
+
 use state_machine::{Generation, HostKey, NodeId, Nqn, VolumeId};
 
 /// A node, as the appliance identifies it.
@@ -17,6 +19,8 @@ pub struct ExportSpec {
     pub nqn: Nqn,
     /// The only host that may connect.
     pub host: Host,
+    /// All nodes with an attachment in the ledger. An export to another one is a writer that the ledger has not counted.
+    pub attached: BTreeSet<NodeId>,
 }
 
 /// An export that was created and not cut.

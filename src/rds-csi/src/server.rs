@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
+use state_machine::{NodeId, VolumeId};
 use storage_server::{Pool, Restored, ServerConfig, Verdict};
 use tokio::io::{join, stdin, stdout};
 
@@ -39,6 +40,15 @@ enum Action {
     Restore,
     /// Remove all exports from the kernel until the next restore; I/O on the nodes waits meanwhile
     Stop,
+    /// Remove an export that the ledger does not know; I/O to the volume fails on that node. For others, use `ctl detach --cut`
+    Cut {
+        /// The volume's ID
+        #[arg(value_parser = VolumeId::parse)]
+        volume: VolumeId,
+        /// The node's name
+        #[arg(value_parser = NodeId::parse)]
+        node: NodeId,
+    },
 }
 
 pub(crate) async fn run(arguments: ServerArguments) -> Result<(), Failure> {
@@ -71,6 +81,13 @@ impl Action {
             }
             Self::Restore => restore(&Pool::open(config)?),
             Self::Stop => Ok(Pool::open(config)?.stop()?),
+            Self::Cut { volume, node } => {
+                ensure!(
+                    Pool::open(config)?.cut_by_operator(&volume, &node)?,
+                    "{volume} has no export to node {node}"
+                );
+                print(&format!("node {node} is cut off from {volume}\n"))
+            }
         }
     }
 }
@@ -79,8 +96,9 @@ fn restore(pool: &Pool) -> anyhow::Result<()> {
     let begun = Instant::now();
     let Restored { exports, problems } = pool.restore()?;
     print(&format!("restored {exports} exports in {} ms\n", begun.elapsed().as_millis()))?;
-    if !problems.is_empty() {
-        bail!("{} exports are missing:\n{}", problems.len(), problems.join("\n"));
+    // Not a failure: systemd would not stop the other exports with a unit that has failed.
+    for problem in problems {
+        eprintln!("warning: an export is missing: {problem}");
     }
     Ok(())
 }

@@ -44,6 +44,8 @@ pub enum StepKind {
     Attach {
         node: NodeId,
         host: Nqn,
+        /// All nodes with an attachment.
+        attached: BTreeSet<NodeId>,
     },
     /// Remove the attachment's own export.
     Cut {
@@ -85,7 +87,8 @@ fn steps_of(state: &State, volume: &Volume, has_short_slots: bool) -> Vec<Step> 
         let kind = match attachment.phase {
             AttachmentPhase::Granting if state.appliance_cuts() => {
                 let Some(known) = state.nodes().get(node) else { continue };
-                StepKind::Attach { node: node.clone(), host: known.host_nqn.clone() }
+                let attached = volume.attachments.keys().cloned().collect();
+                StepKind::Attach { node: node.clone(), host: known.host_nqn.clone(), attached }
             }
             AttachmentPhase::Granting => {
                 let nodes = volume.attachments.keys().filter_map(|node| state.nodes().get(node));

@@ -77,10 +77,12 @@ fn attach(volume: &str, node: &str, generation: u64) -> Change {
     attach_host(volume, host(node), generation)
 }
 
+/// The ledger has the nodes a and b, too.
 fn attach_host(volume: &str, host: Host, generation: u64) -> Change {
+    let attached = ["a", "b", host.node.as_str()].map(|node| NodeId::parse(node).unwrap()).into();
     Change::Attach(
         spec(volume, MIB),
-        ExportSpec { generation: Generation(generation), nqn: nqn(&generation.to_string()), host },
+        ExportSpec { generation: Generation(generation), nqn: nqn(&generation.to_string()), host, attached },
     )
 }
 
@@ -184,6 +186,29 @@ fn an_export_is_open_only_to_its_host_and_ends_alone() {
 
     make(&pool, &attach_host("pvc-1", Host { nqn: nqn("reinstalled"), ..host("b") }, 2)).unwrap();
     assert_eq!(machine.allowed_hosts(2), [nqn("reinstalled")]);
+}
+
+/// As after the restore of a backup that is older than the attachment to node c.
+#[test]
+fn an_export_that_the_ledger_does_not_know_blocks_other_nodes_until_it_is_cut() {
+    let machine = Machine::new();
+    let pool = machine.open_attached();
+    make(&pool, &attach("pvc-1", "c", 2)).unwrap();
+    assert_refused(&pool, &attach("pvc-1", "b", 3), "storage-server cut pvc-1 c");
+    assert!(pool.cut_by_operator(&spec("pvc-1", MIB).volume, &host("c").node).unwrap());
+    make(&pool, &attach("pvc-1", "b", 3)).unwrap();
+    assert_eq!([1, 2, 3].map(|generation| machine.subsystem(generation).exists()), [true, false, true]);
+}
+
+#[test]
+fn a_damaged_volume_does_not_block_a_node_without_authentication() {
+    let machine = Machine::new();
+    let pool = machine.open_attached();
+    make(&pool, &Change::Create(spec("pvc-2", MIB))).unwrap();
+    make(&pool, &attach("pvc-2", "a", 2)).unwrap();
+    fs::remove_file(machine.root.path().join("csi/pvc-1.img")).unwrap();
+    make(&pool, &Change::Key(host("a"), KeyChange::Remove)).unwrap();
+    assert_eq!(machine.allowed_hosts(2), [nqn("a")]);
 }
 
 #[test]

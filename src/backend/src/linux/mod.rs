@@ -315,6 +315,7 @@ impl Backend for LinuxServer {
             generation: export.generation.0,
             nqn: export.nqn.to_string(),
             host: Some(host_message(&export.host)),
+            attached_node_ids: export.attached.iter().map(NodeId::to_string).collect(),
         };
         self.change(Change::Attach(attach)).await
     }

@@ -304,6 +304,7 @@ pub(super) async fn cuts_exactly_if_it_says_so(fixture: &impl Fixture) {
     leader.create(&spec).await.unwrap();
     let [a, b] = [(1, "a"), (2, "b")].map(|(generation, node)| ExportSpec {
         generation: Generation(generation),
+        attached: ["a", "b"].map(|node| NodeId::parse(node).unwrap()).into(),
         nqn: Nqn::parse(&format!("nqn.export:{generation}")).unwrap(),
         host: Host {
             node: NodeId::parse(node).unwrap(),

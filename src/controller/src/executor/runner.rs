@@ -39,7 +39,9 @@ impl StepRunner {
             (Action::Step, StepKind::ConfirmExport { hosts, .. }) => {
                 self.confirm_export(step, hosts).await.into()
             }
-            (Action::Step, StepKind::Attach { node, host }) => self.attach(step, node, host).await.into(),
+            (Action::Step, StepKind::Attach { node, host, attached }) => {
+                self.attach(step, node, host, attached).await.into()
+            }
             (Action::Step, StepKind::Cut { node }) => self.cut(step, node).await.into(),
         };
         planted::point("step-after");
@@ -102,9 +104,20 @@ impl StepRunner {
         self.backend.allow_hosts(&spec, hosts).await
     }
 
-    async fn attach(&self, step: &Step, node: &NodeId, host: &Nqn) -> Result<(), BackendError> {
+    async fn attach(
+        &self,
+        step: &Step,
+        node: &NodeId,
+        host: &Nqn,
+        attached: &BTreeSet<NodeId>,
+    ) -> Result<(), BackendError> {
         let host = Host { node: node.clone(), nqn: host.clone() };
-        let export = ExportSpec { generation: step.generation, nqn: self.attachment_nqn(step)?, host };
+        let export = ExportSpec {
+            generation: step.generation,
+            nqn: self.attachment_nqn(step)?,
+            host,
+            attached: attached.clone(),
+        };
         self.backend.attach(&self.disk(step, step.size)?, &export).await
     }
 

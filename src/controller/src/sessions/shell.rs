@@ -153,7 +153,8 @@ impl NodeSessions {
         self.shared.reports.send_modify(|reports| *reports += 1);
     }
 
-    pub(super) fn receive_receipt(&self, node: &NodeId) {
+    /// The node is not silent, and has until the session's timeout for its next report.
+    pub(super) fn note_alive(&self, node: &NodeId) {
         self.lock().core.silence.answer_received(node);
     }
 

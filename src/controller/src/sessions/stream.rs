@@ -36,6 +36,8 @@ pub(crate) struct SessionStream {
     /// The order that followed from the first report, if any.
     first: Option<v1::LeaderOrder>,
     has_ended: bool,
+    /// The session ended for its token, as it does whenever one expires.
+    needs_new_token: bool,
 }
 
 impl NodeSessions {
@@ -65,6 +67,7 @@ impl NodeSessions {
             recheck,
             first: None,
             has_ended: false,
+            needs_new_token: false,
         };
         // An empty or closed queue is handled in `poll_next`.
         if let Ok(order) = stream.orders.try_recv() {
@@ -81,7 +84,7 @@ impl SessionStream {
             return Err(Status::permission_denied(format!("node {} may report only for itself", self.node)));
         }
         if message.is_receipt {
-            self.sessions.receive_receipt(&self.node);
+            self.sessions.note_alive(&self.node);
             return Ok(());
         }
         let report = Report::parse(message).map_err(Status::invalid_argument)?;
@@ -123,6 +126,7 @@ impl Stream for SessionStream {
             }
         }
         if let Some(Err(status)) = self.recheck.as_mut().map(|recheck| recheck.poll(context)) {
+            self.needs_new_token = true;
             return self.end(Some(status));
         }
         if received == REPORTS_PER_POLL {
@@ -142,5 +146,8 @@ impl Stream for SessionStream {
 impl Drop for SessionStream {
     fn drop(&mut self) {
         self.sessions.end_session(self.session, &self.node);
+        if self.needs_new_token {
+            self.sessions.note_alive(&self.node);
+        }
     }
 }

@@ -214,7 +214,10 @@ mod tests {
             host_nqn,
             max_volumes: 0,
         });
-        assert_eq!(steps(&ledger), [StepKind::Attach { node: node("a"), host }]);
+        assert_eq!(
+            steps(&ledger),
+            [StepKind::Attach { node: node("a"), host, attached: [node("a")].into() }]
+        );
     }
 
     #[test]

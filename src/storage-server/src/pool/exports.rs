@@ -31,7 +31,7 @@ impl Restored {
 }
 
 impl Pool {
-    /// Creates all exports that the kernel does not have, as after a reboot. One that fails does not stop the others.
+    /// Creates all exports that the kernel does not have, as after a reboot. A damaged volume does not stop the others.
     pub fn restore(&self) -> io::Result<Restored> {
         let _lock = self.records.lock()?;
         let mut restored = Restored::default();
@@ -42,9 +42,12 @@ impl Pool {
         });
         self.nvmet.with_port_blocked(|| {
             self.nvmet.make_port()?;
-            restored.exports =
-                missing.iter().filter_map(|export| restored.note(self.nvmet.offer(&export.nqn))).count();
-            Ok(restored)
+            if let Err(error) = missing.iter().try_for_each(|export| self.nvmet.offer(&export.nqn)) {
+                // A port counts as restored, and the next attachment would open it without the others.
+                self.nvmet.remove_port()?;
+                return Err(error);
+            }
+            Ok(Restored { exports: missing.len(), ..restored })
         })?
     }
 
@@ -83,6 +86,15 @@ impl Pool {
         };
         let present = self.records.exports_of(&spec.volume)?;
         self.check_attach(&export, &present, &file)?;
+        if let Some(ExportRecord { volume, node, .. }) =
+            present.iter().find(|other| !wanted.attached.contains(&other.node))
+        {
+            return Err(conflict(format!(
+                "{volume} has an export that is not in the ledger; if node {node} does not need it, run \
+                 `rds-csi storage-server cut {volume} {node}` on the server"
+            ))
+            .into());
+        }
         self.check_restored()?;
         self.admit_host(&wanted.host)?;
         let before = present.iter().find(|other| other.generation == export.generation);
@@ -129,7 +141,7 @@ impl Pool {
     }
 
     /// The first export opens the port. Before a restore, the hosts of all others would be refused there, and give up.
-    fn check_restored(&self) -> io::Result<()> {
+    pub(super) fn check_restored(&self) -> io::Result<()> {
         if !self.nvmet.has_port() && !self.records.all_exports()?.is_empty() {
             return Err(io::Error::other(
                 "the server has not restored its exports yet; if it has booted, run `systemctl restart rds-csi-exports` there",
@@ -175,6 +187,15 @@ impl Pool {
             self.nvmet.withdraw(nqn)?;
         }
         Ok(())
+    }
+
+    /// Ends a node's exports of a volume without the controllers. Returns whether it had one.
+    pub fn cut_by_operator(&self, volume: &VolumeId, node: &NodeId) -> io::Result<bool> {
+        let _lock = self.records.lock()?;
+        let mut exports = self.records.exports_of(volume)?;
+        exports.retain(|export| export.node == *node);
+        self.end_exports(volume, &exports)?;
+        Ok(!exports.is_empty())
     }
 
     pub(super) fn end_exports(&self, volume: &VolumeId, exports: &[ExportRecord]) -> io::Result<()> {

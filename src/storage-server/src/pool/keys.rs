@@ -47,7 +47,12 @@ impl Pool {
                     self.nvmet.remove_host(&host.nqn)?;
                 }
                 self.records.store_host(&host.nqn, &HostRecord { key: None, ..record })?;
-                exports.iter().try_for_each(|export| self.offer(export))
+                self.check_restored()?;
+                // A damaged volume must not keep the node from its others.
+                for error in exports.iter().filter_map(|export| self.offer(export).err()) {
+                    tracing::warn!(node = %host.node, %error, "cannot export a volume again");
+                }
+                Ok(())
             }
         }
     }

@@ -102,7 +102,7 @@ impl Pool {
             Some(found) => return Ok(found),
         };
         Err(conflict(format!(
-            "the file {} {problem}: restore it from a backup, or delete the claim",
+            "the file {} {problem}: stop its pod and then restore it from a backup, or delete the claim",
             file.display()
         )))
     }
