@@ -250,7 +250,7 @@ impl Gateway {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut last = "the deadline had passed before the first request".to_owned();
+        let mut last = None;
         loop {
             let first = self.preferred.load(Ordering::Relaxed);
             for turn in 0..self.replicas.len() {
@@ -258,10 +258,12 @@ impl Gateway {
                 let replica = &self.replicas[index];
                 let left = until.saturating_duration_since(Instant::now());
                 if left.is_zero() {
+                    let last =
+                        last.unwrap_or_else(|| "the deadline had passed before the first request".to_owned());
                     return Err(GatewayError::NoAnswer { last });
                 }
                 let limit = left.min(Duration::from_millis(ATTEMPT_LIMIT_MS));
-                last = match timeout(limit, call(replica.client.clone(), limit)).await {
+                let reason = match timeout(limit, call(replica.client.clone(), limit)).await {
                     Err(_) => format!("{}: no answer within {} ms", replica.address, limit.as_millis()),
                     Ok(answer) => match classify(answer) {
                         Verdict::Decided(answer) => {
@@ -271,7 +273,11 @@ impl Gateway {
                         Verdict::AskAnother(reason) => format!("{}: {reason}", replica.address),
                     },
                 };
-                tracing::debug!(reason = last, "trying the next controller");
+                tracing::debug!(reason, "trying the next controller");
+                // An attempt that the deadline cut short says less than the answer before it.
+                if last.is_none() || Instant::now() < until {
+                    last = Some(reason);
+                }
             }
             sleep_until(until.min(Instant::now() + Duration::from_millis(ROUND_PAUSE_MS))).await;
         }
