@@ -9,6 +9,8 @@ const OWN: &[&str] = &["peer.proto", "leader.proto", "operator.proto", "storage.
 /// Own protocols of which a controller has thousands of open streams.
 const OWN_WITH_MANY_STREAMS: &[&str] = &["node.proto"];
 
+const ONLY_IF_SET: &str = "#[serde(skip_serializing_if = \"Option::is_none\")]";
+
 const DEFAULT_CODEC: &str = "tonic_prost::ProstCodec";
 const SMALL_BUFFERS_CODEC: &str = "crate::codec::SmallBuffers";
 
@@ -28,10 +30,8 @@ fn compile(files: &[&str], default_stubs: bool, codec: &str) -> Result<(), Box<d
         .btree_map(".")
         // `ctl -o json` prints the operator protocol's messages with these field names.
         .message_attribute(".rdscsi.operator.v1", "#[derive(::serde::Serialize)]")
-        .field_attribute(
-            ".rdscsi.operator.v1.Attachment.export",
-            "#[serde(skip_serializing_if = \"Option::is_none\")]",
-        )
+        .field_attribute(".rdscsi.operator.v1.Attachment.export", ONLY_IF_SET)
+        .field_attribute(".rdscsi.operator.v1.Volume.source", ONLY_IF_SET)
         .generate_default_stubs(default_stubs)
         .codec_path(codec)
         .emit_rerun_if_changed(false)

@@ -79,7 +79,9 @@ fn faults(bug: Bug) -> &'static [&'static str] {
         Bug::CloneIsReboot => &["node cloned"],
         Bug::ForeignDirectory => &["replica directory copied", "replica directories swapped"],
         Bug::RollbackUnnoticed => &["replica rolled back"],
-        Bug::UnknownAdmits | Bug::PendingIsMigrating => &["leader killed"],
+        Bug::UnknownAdmits | Bug::PendingIsMigrating | Bug::SourceNotHeld | Bug::RetryForgetsSource => {
+            &["leader killed"]
+        }
     }
 }
 

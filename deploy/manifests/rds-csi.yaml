@@ -218,6 +218,43 @@ data:
     # The appliance's prefix and a colon.
     nqn_prefix = "nqn.2000-02.com.mikrotik:"
 ---
+# Source: rds-csi/templates/storageprofiles.yaml
+# CDI creates an empty StorageProfile for each class itself, so Helm cannot own them. docs/install.md applies these over them.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: rds-csi-storage-profiles
+  namespace: rds-csi
+  labels:
+    app.kubernetes.io/name: rds-csi
+    app.kubernetes.io/instance: rds-csi
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: kustomize
+data:
+  profiles: |
+    ---
+    apiVersion: cdi.kubevirt.io/v1beta1
+    kind: StorageProfile
+    metadata:
+      name: rds-ext4
+    spec:
+      cloneStrategy: copy
+      claimPropertySets:
+        - {accessModes: [ReadWriteMany], volumeMode: Block}
+        - {accessModes: [ReadWriteOnce], volumeMode: Block}
+        - {accessModes: [ReadWriteOnce], volumeMode: Filesystem}
+    ---
+    apiVersion: cdi.kubevirt.io/v1beta1
+    kind: StorageProfile
+    metadata:
+      name: rds-vm
+    spec:
+      cloneStrategy: copy
+      claimPropertySets:
+        - {accessModes: [ReadWriteMany], volumeMode: Block}
+        - {accessModes: [ReadWriteOnce], volumeMode: Block}
+        - {accessModes: [ReadWriteOnce], volumeMode: Filesystem}
+---
 # Source: rds-csi/templates/storageclasses.yaml
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
@@ -228,6 +265,8 @@ metadata:
     app.kubernetes.io/instance: rds-csi
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: kustomize
+  annotations:
+    cdi.kubevirt.io/clone-strategy: copy
 provisioner: rds.csi.srvlab.io
 parameters:
   fsType: ext4
@@ -247,6 +286,8 @@ metadata:
     app.kubernetes.io/instance: rds-csi
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: kustomize
+  annotations:
+    cdi.kubevirt.io/clone-strategy: copy
 provisioner: rds.csi.srvlab.io
 parameters:
   migrationTimeoutSeconds: "900"
@@ -306,7 +347,7 @@ rules:
     verbs: [patch]
 ---
 # Source: rds-csi/templates/controller/rbac.yaml
-# For the sidecars. The driver has no snapshots, clones or VolumeAttributesClass.
+# For the sidecars. The driver has no VolumeAttributesClass.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -15,8 +15,8 @@ use sha2::{Digest, Sha256};
 use state_machine::{
     AccessMode, AccessType, AppliancePath, AttachmentMode, BootId, ByteSize, Command, CutReason, Entry,
     FsType, Generation, HostAddress, LedgerTime, MigrationId, MkfsOptions, NodeId, NodeMoment, Nqn, Observed,
-    OffProof, Problem, ProblemKind, ReapDecision, Response, State, VmiObservation, VolumeId, VolumeName,
-    VolumeParameters,
+    OffProof, Problem, ProblemKind, ReapDecision, Response, SnapshotContent, SnapshotId, Source, State,
+    VmiObservation, VolumeId, VolumeName, VolumeParameters,
 };
 
 use crate::format::{MAX_ENTRY_BYTES, decode, encode};
@@ -267,6 +267,41 @@ fn commands_and_state_of_cluster_version_4() {
         "a16bce58fc8f29e5baac87fb839132417321fc3d659e7b159472336db01c81ed",
     );
     assert!(state.is_being_cut(&volume(), &second()));
+}
+
+/// A snapshot in each phase, an abandoned one, and a volume of each kind of source.
+#[test]
+fn commands_and_state_of_cluster_version_5() {
+    let mut commands = vec![Command::RaiseClusterVersion { version: 5 }];
+    commands.extend(
+        ledger_commands().into_iter().take_while(|command| !matches!(command, Command::ExpandVolume { .. })),
+    );
+    let id = |number: u64| SnapshotId::parse(&format!("snapshot-{number}")).unwrap();
+    let size = ByteSize::exactly(4096).unwrap();
+    let content = SnapshotContent { sizes: [(volume(), size)].into(), taken_at_ms: 0x0708 };
+    let problem = Problem { kind: ProblemKind::Full, message: "full".to_owned() };
+    let clone = |name: &str, source| Command::CloneVolume {
+        id: VolumeId::parse(name).unwrap(),
+        name: VolumeName::parse(name).unwrap(),
+        required: size,
+        limit_bytes: None,
+        parameters: parameters(),
+        source,
+    };
+    commands
+        .extend((2..=4).map(|number| Command::CreateSnapshot { id: id(number), volumes: [volume()].into() }));
+    commands.extend([
+        Command::SnapshotTaken { id: id(2), generation: Generation(2), content: content.clone() },
+        Command::SnapshotFailed { id: id(3), generation: Generation(3), problem: problem.clone() },
+        Command::SnapshotAbandoned { id: id(4), generation: Generation(4), problem },
+        Command::AdoptSnapshot { id: id(5), content },
+        Command::DeleteSnapshot { id: id(5) },
+        Command::SnapshotDeleted { id: id(6), generation: Generation(6) },
+        clone("pvc-2", Source::Snapshot(id(2))),
+        clone("pvc-3", Source::Volume(volume())),
+    ]);
+    let state = assert_hashes(commands, "HASH1", "HASH2");
+    assert_eq!((state.snapshots().len(), state.volumes().len()), (3, 3));
 }
 
 /// Checks the hashes of the encoded log and of the state that it gives, and returns that state.

@@ -17,6 +17,7 @@
 //! - `migrations`: overdue migrations
 //! - `detach`: an operator force-detaches a volume
 //! - `linux`: a Linux server as the appliance
+//! - `snapshots`: snapshots, groups and copies of volumes
 //! - `metrics`: the documented metrics
 //! - `clones`: machines that share a node's name or host NQN
 //! - `sessions`: reports of nodes, volumes in use, and disconnection
@@ -48,5 +49,6 @@ mod restarts;
 mod roles;
 mod rotation;
 mod sessions;
+mod snapshots;
 mod topology;
 mod wiped;

@@ -18,7 +18,7 @@ const DRIVER: &str = "rds.csi.srvlab.io";
 const NODE: &str = "node-a";
 
 /// Deletes the data of all replicas, which then form a new cluster.
-async fn lose_everything(lab: &mut Lab) -> Result<()> {
+pub(crate) async fn lose_everything(lab: &mut Lab) -> Result<()> {
     let before = lab.status("controller-1").await?.cluster_id;
     for name in lab.controllers() {
         lab.kill(&name)?;

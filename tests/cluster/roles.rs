@@ -20,8 +20,8 @@ use proto::node::v1::{
 use proto::operator::v1::operator_client::OperatorClient;
 use proto::operator::v1::{
     AddReplicaRequest, BackupRequest, DetachVolumeRequest, GetVolumeRequest, ListHotplugHoldsRequest,
-    ListMigrationsRequest, ListOrphansRequest, ListReplicasRequest, ListVolumesRequest, RemoveReplicaRequest,
-    ReplaceReplicaRequest, RestorePart, StatusRequest, TakeInPart,
+    ListMigrationsRequest, ListOrphansRequest, ListReplicasRequest, ListSnapshotsRequest, ListVolumesRequest,
+    RemoveReplicaRequest, ReplaceReplicaRequest, RestorePart, StatusRequest, TakeInPart,
 };
 use proto::peer::v1::peer_client::PeerClient;
 use proto::peer::v1::snapshot_part::Part;
@@ -197,6 +197,7 @@ fn calls() -> Vec<Call> {
         call!(Operator, OperatorClient.detach_volume(DetachVolumeRequest::default())),
         call!(Operator, OperatorClient.list_migrations(ListMigrationsRequest {})),
         call!(Operator, OperatorClient.list_orphans(ListOrphansRequest {})),
+        call!(Operator, OperatorClient.list_snapshots(ListSnapshotsRequest {})),
         call!(Operator, OperatorClient.list_hotplug_holds(ListHotplugHoldsRequest {})),
         call!(Operator, OperatorClient.list_replicas(ListReplicasRequest {})),
         call!(

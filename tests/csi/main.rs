@@ -105,15 +105,7 @@ async fn run(appliance: Appliance, access_type: &'static str, through: Through) 
             report.skipped
         );
         report.expect_good(&advertised)?;
-        match appliance {
-            Appliance::RouterOs => {
-                ensure!(lab.appliance()?.is_empty(), "left on the appliance: {:?}", lab.appliance()?);
-            }
-            Appliance::Linux => {
-                let (disks, exports) = (server::client(lab)?.list().await?, server::offered(lab)?);
-                ensure!(disks.is_empty() && exports.is_empty(), "left on the server: {disks:?}, {exports:?}");
-            }
-        }
+        server::expect_empty(lab, appliance).await?;
         leftovers.expect_none()
     })
     .await

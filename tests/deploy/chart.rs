@@ -11,7 +11,7 @@ use crate::objects::{Objects, list, text};
 use crate::root;
 
 /// Files in `values/`, without their extension.
-pub(crate) const SETS: [&str; 4] = ["minimal", "everything", "cert-manager", "host-path"];
+pub(crate) const SETS: [&str; 5] = ["minimal", "linux", "everything", "cert-manager", "host-path"];
 /// The names of the release and of its namespace.
 pub(crate) const RELEASE: &str = "rds-csi";
 /// The oldest version that the chart supports.
@@ -95,6 +95,7 @@ fn wrong_values_are_refused_with_an_explanation() {
         ("raftData.storageClassName=,raftData.hostPath=/srv", "set controller.nodeSelector"),
         ("controller.replicas=4", "must be odd"),
         ("sidecarElection.renewDeadlineSeconds=6", "renewDeadlineSeconds < leaseDurationSeconds"),
+        ("snapshots.enabled=true", "RouterOS cannot copy"),
         // Refused by the schema.
         ("controler.replicas=3", "controler"),
         ("rds.sshPort=70000", "sshPort"),
@@ -180,5 +181,33 @@ fn storage_capacity_is_declared_only_if_it_is_published() {
         let flag = list(provisioner, "args").iter().any(|word| word == "--enable-capacity");
         let declared = driver["spec"]["storageCapacity"] == true;
         assert_eq!((declared, flag), (published, published), "{set}");
+    }
+}
+
+/// CDI does not know the driver's access modes, and KubeVirt would request unsupported ones.
+#[test]
+fn the_storage_profile_has_only_supported_modes() {
+    let sets = |mode: &str, volume: &str| serde_json::json!({"accessModes": [mode], "volumeMode": volume});
+    let expected =
+        [sets("ReadWriteMany", "Block"), sets("ReadWriteOnce", "Block"), sets("ReadWriteOnce", "Filesystem")];
+    for (set, strategy) in [("minimal", "copy"), ("linux", "csi-clone")] {
+        let objects = render(set);
+        let map = objects.find("ConfigMap", "rds-csi-storage-profiles").expect("the profiles");
+        let profiles: Vec<Value> = serde_saphyr::from_multiple(text(map, "data/profiles")).expect("YAML");
+        let profile =
+            profiles.iter().find(|profile| text(profile, "metadata/name") == "rds-vm").expect("a profile");
+        assert_eq!(
+            (list(profile, "spec/claimPropertySets"), text(profile, "spec/cloneStrategy")),
+            (&expected[..], strategy)
+        );
+        let has_snapshotter = objects
+            .workloads()
+            .iter()
+            .flat_map(|workload| workload.containers())
+            .any(|one| text(one, "name") == "snapshotter");
+        assert_eq!(
+            [has_snapshotter, objects.find("VolumeSnapshotClass", "rds").is_some()],
+            [set == "linux"; 2]
+        );
     }
 }

@@ -49,6 +49,7 @@ const KINDS: &[(&str, &str, &[&str])] = &[
             "spec/template/spec/volumes/*/persistentVolumeClaim/claimName",
         ],
     ),
+    ("snapshot.storage.k8s.io/v1", "VolumeSnapshotClass", &["driver", "deletionPolicy"]),
     ("projectcalico.org/v3", "Tier", &["spec/order", "spec/defaultAction"]),
     (
         "projectcalico.org/v3",

@@ -7,14 +7,14 @@ use std::path::Path;
 use clap::Parser;
 use clap::error::ErrorKind;
 use rds_csi::Arguments;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::chart::{render_values, values_of_chart};
-use crate::objects::{list, text};
+
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-const PAGES: [&str; 11] = [
+const PAGES: [&str; 12] = [
     "README.md",
     "deploy/README.md",
     "docs/install.md",
@@ -23,6 +23,7 @@ const PAGES: [&str; 11] = [
     "docs/linux-server.md",
     "docs/move-from-go-driver.md",
     "docs/recover.md",
+    "docs/snapshots.md",
     "docs/troubleshooting.md",
     "docs/upgrade.md",
     "docs/upstream-hotplug.md",
@@ -213,22 +214,6 @@ fn examples_are_valid() {
         }
     }
     assert!(tried >= 8, "only {tried} examples were found");
-}
-
-/// CDI does not know the driver's access modes, and KubeVirt would request unsupported ones.
-#[test]
-fn the_storage_profile_has_only_supported_modes() {
-    let page = Page::read("docs/install.md");
-    let install = fs::read_to_string(root().join("docs/install.md")).expect("docs/install.md");
-    assert!(page.commands.iter().any(|command| command.starts_with("kubectl patch storageprofile rds-vm")));
-    let patch = install.split("--patch '").nth(1).and_then(|rest| rest.split('\'').next()).expect("a patch");
-    let patch: Value = serde_saphyr::from_str(patch).expect("YAML");
-    let sets = |mode: &str, volume: &str| json!({"accessModes": [mode], "volumeMode": volume});
-    let expected =
-        [sets("ReadWriteMany", "Block"), sets("ReadWriteOnce", "Block"), sets("ReadWriteOnce", "Filesystem")];
-    assert_eq!(list(&patch, "spec/claimPropertySets"), expected);
-    let classes = values_of_chart();
-    assert!(list(&classes, "storageClasses").iter().any(|class| text(class, "name") == "rds-vm"));
 }
 
 /// Appends all sources below `directory`, with string literals that continue on the next line joined.

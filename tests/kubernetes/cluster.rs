@@ -78,6 +78,7 @@ impl Cluster {
         cluster.kubectl(&["wait", "--for=condition=Ready", "node", "--all", "--timeout=60s"])?;
         cluster.kubectl(&["label", "node", "--all", &format!("{}={}", ZONE.0, ZONE.1)])?;
         cluster.apply_file(&tree().join("tests/kubernetes/coredns.yaml"))?;
+        cluster.apply_file(&built("snapshot-crds.yaml")?)?;
         cluster.kubectl(&["create", "namespace", NAMESPACE])?;
         cluster.print("3 nodes are ready");
         Ok(cluster)

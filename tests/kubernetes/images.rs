@@ -15,7 +15,8 @@ use crate::program::{built, run, tree};
 pub(crate) const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
 /// Image of the pods' sandboxes, and of the containers that use volumes.
-pub(crate) const BUSYBOX: &str = "localhost/busybox:1";
+/// It has the name that the examples use.
+pub(crate) const BUSYBOX: &str = "busybox:1.37";
 const DNS: &str = "localhost/coredns:1";
 /// Repository of the driver's image, with the tags of this tree and of the release before it.
 pub(crate) const DRIVER: &str = "localhost/rds-csi";

@@ -22,10 +22,12 @@ mod images;
 mod installation;
 mod kubevirt;
 mod life_cycle;
+mod linux;
 mod machine;
 mod migration;
 mod network;
 mod objects;
+mod pages;
 mod pods;
 mod program;
 mod sidecars;
@@ -58,10 +60,12 @@ enum Scenario {
     /// Replaces the ledger, as [`Self::Upgrade`] does.
     GoDriver,
     Upgrade,
+    /// Last, because it replaces the appliance.
+    Linux,
 }
 
 impl Scenario {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Pods,
         Self::LifeCycle,
         Self::Migration,
@@ -71,6 +75,7 @@ impl Scenario {
         Self::Uninstallation,
         Self::GoDriver,
         Self::Upgrade,
+        Self::Linux,
     ];
 
     fn name(self) -> &'static str {
@@ -84,6 +89,7 @@ impl Scenario {
             Self::Uninstallation => "uninstallation",
             Self::GoDriver => "go-driver",
             Self::Upgrade => "upgrade",
+            Self::Linux => "linux",
         }
     }
 
@@ -98,6 +104,7 @@ impl Scenario {
             Self::Uninstallation => uninstallation::run(cluster).await,
             Self::GoDriver => go_driver::run(cluster).await,
             Self::Upgrade => upgrade::run(cluster).await,
+            Self::Linux => linux::run(cluster).await,
         }
     }
 }

@@ -12,6 +12,7 @@ use proto::csi::v1::{
     ListVolumesRequest, ListVolumesResponse, ProbeRequest, ProbeResponse, ValidateVolumeCapabilitiesRequest,
     ValidateVolumeCapabilitiesResponse,
 };
+use proto::csi::v1::{CreateSnapshotRequest, DeleteSnapshotRequest, Snapshot};
 use tonic::transport::Channel;
 use tonic::{IntoRequest, Request, Response, Status};
 
@@ -91,6 +92,27 @@ impl Csi {
         request: impl IntoRequest<ListVolumesRequest>,
     ) -> Result<ListVolumesResponse, Status> {
         self.controller.clone().list_volumes(limited(request)).await.map(Response::into_inner)
+    }
+
+    pub async fn snapshot(&self, name: &str, volume: &str) -> Result<Snapshot, Status> {
+        let request = CreateSnapshotRequest {
+            name: name.to_owned(),
+            source_volume_id: volume.to_owned(),
+            ..Default::default()
+        };
+        Ok(self
+            .controller
+            .clone()
+            .create_snapshot(limited(request))
+            .await?
+            .into_inner()
+            .snapshot
+            .unwrap_or_default())
+    }
+
+    pub async fn delete_snapshot(&self, id: &str) -> Result<(), Status> {
+        let request = DeleteSnapshotRequest { snapshot_id: id.to_owned(), ..Default::default() };
+        self.controller.clone().delete_snapshot(limited(request)).await.map(drop)
     }
 
     pub async fn capacity(

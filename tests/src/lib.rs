@@ -15,6 +15,7 @@
 pub mod appliance;
 pub mod callers;
 pub mod connected;
+pub mod copies;
 mod csi;
 pub mod ctl;
 pub mod kubernetes;

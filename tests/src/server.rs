@@ -4,9 +4,9 @@ use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use backend::Backend;
-use rds_csi::dev::{Cluster, STORAGE_SERVER};
+use rds_csi::dev::{Appliance, Cluster, STORAGE_SERVER};
 use rustix::fs::{CWD, Mode, mkfifoat};
 
 /// Another client of the cluster's appliance, with its own connection.
@@ -14,6 +14,21 @@ pub fn client(cluster: &Cluster) -> Result<Arc<dyn Backend>> {
     let mut settings: toml::Table = fs::read_to_string(cluster.config_path("controller-0"))?.parse()?;
     let appliance = settings.remove("appliance").context("the settings have no appliance")?;
     Ok(backend::open(appliance.try_into()?, |_, _| ())?)
+}
+
+/// Fails if the cluster's appliance, of either kind, has a volume, an export or a snapshot.
+pub async fn expect_empty(cluster: &Cluster, appliance: Appliance) -> Result<()> {
+    if appliance == Appliance::RouterOs {
+        let left = crate::appliance::Appliance::read(
+            &cluster.state_directory(cluster.simulator()).join("state.json"),
+        )?;
+        ensure!(left.is_empty(), "left on the appliance: {left:?}");
+    } else {
+        let server = client(cluster)?;
+        let left = (server.list().await?, offered(cluster)?, server.snapshots().await?);
+        ensure!(left == Default::default(), "left on the server: {left:?}");
+    }
+    Ok(())
 }
 
 /// Takes the pool's lock: all requests wait until the file is closed.

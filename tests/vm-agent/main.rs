@@ -26,10 +26,14 @@ fn main() -> ExitCode {
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let outcome = match words.as_slice() {
         [] => serve(),
-        ["write", path, count] => with_count(count, |count| records::write(Path::new(path), count)),
+        ["write", path, count] => with_count(count, |count| records::write(&[path], count, records::PAUSE)),
+        ["write-in-turn", paths @ ..] => records::write(paths, u64::MAX, std::time::Duration::ZERO),
+        ["count", path] => records::count(Path::new(path)),
         ["check", path, count] => with_count(count, |count| records::check(Path::new(path), count)),
         ["ask", address, argv @ ..] => return ask(address, argv),
-        _ => Err(io::Error::other("usage: vm-agent [write|check PATH COUNT | ask ADDRESS PROGRAM ...]")),
+        _ => Err(io::Error::other(
+            "usage: vm-agent [write|check PATH COUNT | write-in-turn PATH... | count PATH | ask ADDRESS PROGRAM ...]",
+        )),
     };
     exit_code(outcome.map(|()| 0))
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Size of a record: one block of the device.
 const RECORD_BYTES: usize = 4096;
 /// Limits the rate, so that the records last for a case on a fast machine, too.
-const PAUSE: Duration = Duration::from_millis(10);
+pub(crate) const PAUSE: Duration = Duration::from_millis(10);
 
 /// The content of a record: every 8 bytes are unique to the record and their offset.
 fn record(number: u64) -> Vec<u8> {
@@ -22,17 +22,20 @@ fn offset(number: u64) -> u64 {
     number * RECORD_BYTES as u64
 }
 
-/// Writes `count` records, and prints the number of each once it is durable.
-pub(crate) fn write(path: &Path, count: u64) -> io::Result<()> {
-    let file = OpenOptions::new().create(true).truncate(false).write(true).open(path)?;
+/// Writes `count` records, each to one path after the other, and prints the number of each once it is durable.
+pub(crate) fn write(paths: &[&str], count: u64, pause: Duration) -> io::Result<()> {
+    let open = |path| OpenOptions::new().create(true).truncate(false).write(true).open(path);
+    let files: Vec<File> = paths.iter().map(open).collect::<io::Result<_>>()?;
     let mut output = io::stdout().lock();
     for number in 0..count {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("record {number}: {error}"));
-        file.write_all_at(&record(number), offset(number)).map_err(named)?;
-        file.sync_data().map_err(named)?;
+        for file in &files {
+            file.write_all_at(&record(number), offset(number)).map_err(named)?;
+            file.sync_data().map_err(named)?;
+        }
         writeln!(output, "{number}")?;
         output.flush()?;
-        thread::sleep(PAUSE);
+        thread::sleep(pause);
     }
     Ok(())
 }
@@ -48,5 +51,18 @@ pub(crate) fn check(path: &Path, count: u64) -> io::Result<()> {
         }
     }
     println!("{count} records are unchanged");
+    Ok(())
+}
+
+/// Prints the number of records before the first missing one. Fails if the one after that exists.
+pub(crate) fn count(path: &Path) -> io::Result<()> {
+    let (file, mut found) = (File::open(path)?, vec![0; RECORD_BYTES]);
+    let mut exists =
+        |number| file.read_exact_at(&mut found, offset(number)).is_ok() && found == record(number);
+    let count = (0..).take_while(|number| exists(*number)).count() as u64;
+    if exists(count + 1) {
+        return Err(io::Error::other(format!("record {count} is missing")));
+    }
+    println!("{count}");
     Ok(())
 }

@@ -10,9 +10,9 @@ use proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume, Mou
 use proto::csi::v1::{
     CapacityRange, ControllerExpandVolumeRequest, ControllerPublishVolumeRequest, CreateVolumeRequest,
     NodeExpandVolumeRequest, NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
-    NodeUnstageVolumeRequest, VolumeCapability,
+    NodeUnstageVolumeRequest, VolumeCapability, VolumeContentSource,
 };
-use tests::requests::{MIB, delete, retry_for, unpublish, with_timeout};
+use tests::requests::{MIB, create, delete, retry_for, unpublish, with_timeout};
 use tests::vm::{POOL, VmLab};
 use tonic::{Code, Status};
 
@@ -75,15 +75,33 @@ impl Volume {
         kind: Kind,
         parameters: &[(&str, &str)],
     ) -> Result<Self> {
+        let parameters =
+            parameters.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        Self::requested(lab, kind, CreateVolumeRequest { parameters, ..create(name, kind.size_bytes()) })
+            .await
+    }
+
+    /// Creates a volume of twice the usual size from a snapshot or another volume.
+    pub(crate) async fn copy(
+        lab: &VmLab,
+        name: &str,
+        kind: Kind,
+        source: VolumeContentSource,
+    ) -> Result<Self> {
+        Self::requested(
+            lab,
+            kind,
+            CreateVolumeRequest {
+                volume_content_source: Some(source),
+                ..create(name, 2 * kind.size_bytes())
+            },
+        )
+        .await
+    }
+
+    async fn requested(lab: &VmLab, kind: Kind, request: CreateVolumeRequest) -> Result<Self> {
         let controller = lab.controller()?;
-        let parameters = parameters.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-        let request = CreateVolumeRequest {
-            name: name.to_owned(),
-            capacity_range: Some(CapacityRange { required_bytes: kind.size_bytes(), limit_bytes: 0 }),
-            volume_capabilities: vec![kind.capability()],
-            parameters: parameters.collect(),
-            ..CreateVolumeRequest::default()
-        };
+        let request = CreateVolumeRequest { volume_capabilities: vec![kind.capability()], ..request };
         let created = retry("create", || controller.create(request.clone())).await?;
         let volume = created.volume.context("the response to CreateVolume has no volume")?;
         Ok(Self { id: volume.volume_id, kind, context: volume.volume_context, attached: BTreeMap::new() })
@@ -336,7 +354,7 @@ fn limited<T>(message: T) -> tonic::Request<T> {
 }
 
 /// Retries a call like kubelet until it succeeds. An error that is not transient is returned.
-async fn retry<T, F>(what: &str, call: impl FnMut() -> F) -> Result<T>
+pub(crate) async fn retry<T, F>(what: &str, call: impl FnMut() -> F) -> Result<T>
 where
     F: Future<Output = Result<T, Status>>,
 {

@@ -27,6 +27,9 @@ pub struct History {
     /// Hashes of the replicas' applied states.
     pub hashes: Vec<StateHash>,
     pub votes: Vec<VoteGranted>,
+    /// What a client wrote, copied and read, in order.
+    #[serde(default)]
+    pub data: Vec<DataEvent>,
     /// Attempted faults.
     pub faults: Vec<FaultRecord>,
     /// The state after all faults were healed.
@@ -189,6 +192,17 @@ pub enum LedgerFact {
         /// `success`, `failed` or `timeout`.
         outcome: String,
     },
+}
+
+/// An image is a volume, or one volume in a snapshot. Its content is a list of blocks, each with a number that no other write has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DataEvent {
+    /// The creation of an image was requested. Its name may have been used before, by an image that is deleted.
+    Requested { image: String, source: Option<String> },
+    /// A block was appended.
+    Written { image: String, block: u64 },
+    /// The appliance's content of an image whose creation was acknowledged, and whose deletion was not requested.
+    Read { image: String, is_snapshot: bool, blocks: Option<Vec<u64>> },
 }
 
 /// A committed log entry.

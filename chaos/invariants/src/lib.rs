@@ -18,6 +18,8 @@
 //! | I10 | A repeated request gets the same answer |
 //! | I11 | A replica votes once per term, a wiped replica does not reuse its ID, and there is one cluster |
 //! | I12 | Two VMs never have a volume open at the same time |
+//! | I13 | A ready snapshot never changes and is never lost |
+//! | I14 | A copy has the content of its source, and no block of another volume |
 
 #[cfg(test)]
 mod builder;
@@ -35,6 +37,7 @@ mod i09_agreement;
 mod i10_repeated;
 mod i11_votes;
 mod i12_writers;
+mod i13_copies;
 mod linearization;
 mod node_limit;
 mod queries;
@@ -46,7 +49,7 @@ use crate::history::History;
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The invariant's name, `I1` to `I12`.
+    /// The invariant's name, `I1` to `I14`.
     pub invariant: &'static str,
     /// A sentence that describes the violation.
     pub what: String,
@@ -84,6 +87,8 @@ const CHECKS: &[(&str, Check)] = &[
     ("I10", i10_repeated::check),
     ("I11", i11_votes::check),
     ("I12", i12_writers::check),
+    ("I13", i13_copies::check_snapshots),
+    ("I14", i13_copies::check_sources),
 ];
 
 /// Checks all invariants against a finished run.

@@ -49,6 +49,10 @@ pub enum Bug {
     UnknownAdmits,
     /// A pending migration object admits a second node.
     PendingIsMigrating,
+    /// A volume or snapshot can be deleted while it is being copied.
+    SourceNotHeld,
+    /// A clone that has failed once is created as an empty volume.
+    RetryForgetsSource,
 }
 
 pub const BUGS: &[Bug] = &[
@@ -73,6 +77,8 @@ pub const BUGS: &[Bug] = &[
     Bug::RollbackUnnoticed,
     Bug::UnknownAdmits,
     Bug::PendingIsMigrating,
+    Bug::SourceNotHeld,
+    Bug::RetryForgetsSource,
 ];
 
 impl Bug {
@@ -101,6 +107,8 @@ impl Bug {
             Self::RollbackUnnoticed => "rollback-unnoticed",
             Self::UnknownAdmits => "unknown-admits",
             Self::PendingIsMigrating => "pending-is-migrating",
+            Self::SourceNotHeld => "source-not-held",
+            Self::RetryForgetsSource => "retry-forgets-source",
         }
     }
 }

@@ -4,6 +4,8 @@
 //! greater than all before, stores the number and makes the change (`src/backend/src/fence.rs`). Like the
 //! RouterOS backend, [`SimBackend`] reads the state before and after each change.
 
+mod copies;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,10 +13,12 @@ use std::time::Duration;
 use async_trait::async_trait;
 use backend::{
     Backend, BackendError, Capacity, Disk, DiskSpec, FenceIssuer, FenceNumber, IsUnneeded, Presence,
+    SnapshotSpec,
 };
-use state_machine::{AppliancePath, Nqn, VolumeId};
+use state_machine::{AppliancePath, Image, Nqn, SnapshotContent, SnapshotId, VolumeId};
 use tokio::sync::oneshot;
 
+use self::copies::CopyScript;
 use super::network::Endpoint;
 use super::runtime::{WORLD, random, sleep, sleep_ms, spawn_in, timeout};
 use super::world::World;
@@ -39,6 +43,7 @@ struct SimDisk {
     nqn: Option<Nqn>,
     port: u16,
     file_path: String,
+    blocks: Vec<u64>,
 }
 
 /// The active faults of the appliance.
@@ -63,6 +68,7 @@ struct Contents {
     /// The highest fence number accepted.
     fence: u64,
     disks: BTreeMap<VolumeId, SimDisk>,
+    snapshots: BTreeMap<SnapshotId, BTreeMap<VolumeId, SimDisk>>,
     faults: ApplianceFaults,
     /// Number of restarts. Each one loses the running scripts.
     starts: u64,
@@ -82,6 +88,7 @@ enum Script {
     Export(FenceNumber, DiskSpec),
     Resize(FenceNumber, DiskSpec),
     Remove(FenceNumber, VolumeId),
+    Copy(FenceNumber, CopyScript),
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -91,6 +98,7 @@ enum Answer {
     Stale(u64),
     Refused(String),
     Found(Presence),
+    Copied(Result<Option<SnapshotContent>, BackendError>),
 }
 
 impl Appliance {
@@ -153,7 +161,8 @@ impl World {
             Script::Create(number, _)
             | Script::Export(number, _)
             | Script::Resize(number, _)
-            | Script::Remove(number, _) => *number,
+            | Script::Remove(number, _)
+            | Script::Copy(number, _) => *number,
         };
         if number.raw() <= contents.fence {
             return Answer::Stale(contents.fence);
@@ -174,12 +183,16 @@ impl World {
                 }
                 Answer::Done
             }
+            Script::Copy(_, copy) => Answer::Copied(contents.copy(copy, &mut changes)),
             Script::BeginTerm(_) | Script::Read(_) => Answer::Done,
         };
         drop(contents);
         let volume = match script {
-            Script::Create(_, spec) | Script::Export(_, spec) | Script::Resize(_, spec) => &spec.volume,
-            Script::Remove(_, volume) | Script::Read(volume) => volume,
+            Script::Create(_, spec) | Script::Export(_, spec) | Script::Resize(_, spec) => {
+                spec.volume.as_str()
+            }
+            Script::Copy(_, copy) => copy.subject(),
+            Script::Remove(_, volume) | Script::Read(volume) => volume.as_str(),
             Script::BeginTerm(_) => return answer,
         };
         for change in changes {
@@ -201,6 +214,7 @@ fn create(
         nqn: None,
         port: spec.nvme_port,
         file_path: spec.file_path(),
+        blocks: Vec::new(),
     });
     if is_new {
         changes.push(ApplianceChange::Created);
@@ -320,7 +334,7 @@ impl SimBackend {
             };
             let refusal = match sent {
                 Ok(Answer::Refused(reason)) => Some(unavailable(&reason)),
-                Ok(Answer::Done | Answer::Stale(_) | Answer::Found(_)) => None,
+                Ok(Answer::Done | Answer::Stale(_) | Answer::Copied(_) | Answer::Found(_)) => None,
                 Err(error) => Some(error),
             };
             match (judge(&self.presence(volume, directory).await?), refusal) {
@@ -384,7 +398,7 @@ impl Backend for SimBackend {
     async fn presence(&self, volume: &VolumeId, _: &AppliancePath) -> Result<Presence, BackendError> {
         match self.send(Script::Read(volume.clone())).await? {
             Answer::Found(presence) => Ok(presence),
-            Answer::Done | Answer::Stale(_) | Answer::Refused(_) => {
+            Answer::Done | Answer::Stale(_) | Answer::Copied(_) | Answer::Refused(_) => {
                 Err(unavailable("unexpected answer to a read"))
             }
         }
@@ -454,6 +468,20 @@ impl Backend for SimBackend {
             return Err(BackendError::Conflict { reason: format!("{volume} is in use") });
         }
         self.remove(volume, directory).await
+    }
+
+    async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
+        self.copy(CopyScript::Clone(spec.clone(), from.clone())).await.map(drop)
+    }
+
+    async fn take_snapshot(&self, spec: &SnapshotSpec) -> Result<SnapshotContent, BackendError> {
+        self.copy(CopyScript::Take(spec.clone()))
+            .await?
+            .ok_or_else(|| unavailable("unexpected answer to a snapshot"))
+    }
+
+    async fn remove_snapshot(&self, spec: &SnapshotSpec) -> Result<(), BackendError> {
+        self.copy(CopyScript::Remove(spec.clone())).await.map(drop)
     }
 
     async fn files_without_disk(&self, _: &AppliancePath) -> Result<Vec<VolumeId>, BackendError> {

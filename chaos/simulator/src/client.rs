@@ -22,7 +22,7 @@ use invariants::history::{Answer, Operation, Request, VolumeRead};
 /// Time limit of a call.
 const CALL_LIMIT: Duration = Duration::from_secs(12);
 /// The deadline that a replica gets.
-const DEADLINE: Duration = Duration::from_secs(10);
+pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 /// Pause between two attempts, in ms.
 const RETRY_MS: (u64, u64) = (200, 3_000);
 /// Maximum number of attempts for a step that may fail.
@@ -397,6 +397,12 @@ impl Client {
         let _ = self.call(request, serve, answer).await;
     }
 
+    pub(super) fn any_replica(&mut self) -> Option<Arc<Replica>> {
+        let running: Vec<_> =
+            (0..self.world.hosts.len()).filter_map(|host| self.world.replica(host)).collect();
+        self.rng.pick(&running).cloned()
+    }
+
     /// Makes one call to any running replica, and records it.
     async fn call<T, F>(
         &mut self,
@@ -408,9 +414,7 @@ impl Client {
         T: Send + 'static,
         F: Future<Output = Outcome<T>> + Send + 'static,
     {
-        let running: Vec<_> =
-            (0..self.world.hosts.len()).filter_map(|host| self.world.replica(host)).collect();
-        let Some(replica) = self.rng.pick(&running).cloned() else {
+        let Some(replica) = self.any_replica() else {
             return Err(unavailable("no replica runs"));
         };
         let started = now_micros();
@@ -422,7 +426,7 @@ impl Client {
             answer: Answer::Unknown("not answered".to_owned()),
         });
         let served = in_process(replica.process, serve(replica.clone()));
-        drop((replica, running));
+        drop(replica);
         let result = match timeout(CALL_LIMIT, served).await {
             Some(Some(result)) => result,
             Some(None) => Err(unavailable("the replica ended during the call")),
@@ -460,7 +464,7 @@ fn mode(shared: bool) -> AttachmentMode {
     AttachmentMode { access_mode, access_type, read_only: false }
 }
 
-fn parameters() -> Result<VolumeParameters, state_machine::IdError> {
+pub(super) fn parameters() -> Result<VolumeParameters, state_machine::IdError> {
     let path = AppliancePath::parse("/pool/csi")?;
     let address = HostAddress::parse("192.0.2.1")?;
     let mut parameters = VolumeParameters::with_defaults(path, address, 4420);

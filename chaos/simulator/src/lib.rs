@@ -14,6 +14,7 @@ mod background;
 mod client;
 mod clones;
 mod command;
+mod copies;
 mod directories;
 mod disk;
 mod faults;

@@ -16,7 +16,7 @@ use invariants::history::{FinalRead, History};
 
 /// Number of nodes.
 const NODES: (u64, u64) = (3, 4);
-/// Number of clients with VMs. Two others create short-lived volumes and read.
+/// Number of clients with VMs. Three others create short-lived volumes, copy and read.
 const CLIENTS: (u64, u64) = (2, 4);
 /// How long faults are injected, in seconds of simulated time.
 const CHAOS_SECONDS: (u64, u64) = (120, 600);
@@ -126,6 +126,11 @@ async fn run(world: Arc<World>) {
         drop(also_busy);
     });
     spawn(client(clients + 1).read_volumes());
+    let (copier, copier_busy) = (client(clients + 2), busy.clone());
+    spawn(async move {
+        copier.copy_volumes().await;
+        drop(copier_busy);
+    });
     spawn_world(Nemesis::new(world.clone()).run());
     sleep_ms(random(|rng| rng.between(CHAOS_SECONDS.0, CHAOS_SECONDS.1)) * 1_000).await;
     world.set_phase(RunPhase::Healing);
@@ -181,7 +186,10 @@ fn pending_work(world: &Arc<World>, busy_clients: usize) -> Option<String> {
     }
     leader.read_local(|state| {
         if let Some(step) = plan(state).first() {
-            return Some(format!("{:?} of {} is pending", step.kind, step.volume));
+            return Some(format!("{:?} of {} is pending", step.kind(), step.subject()));
+        }
+        if !state.snapshots().is_empty() || world.appliance.has_snapshots() {
+            return Some("a snapshot exists after all were deleted".to_owned());
         }
         let attachments = state.volumes().iter().flat_map(|(id, volume)| {
             volume.attachments.iter().map(move |(node, held)| (id, node, held.phase))

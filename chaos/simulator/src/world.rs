@@ -210,7 +210,7 @@ impl World {
         records.log_event(&line);
     }
 
-    pub(crate) fn record_mutation(&self, number: FenceNumber, volume: &VolumeId, change: ApplianceChange) {
+    pub(crate) fn record_mutation(&self, number: FenceNumber, volume: &str, change: ApplianceChange) {
         let term = number.term();
         let sequence = number.raw() & u64::from(u32::MAX);
         let mut records = self.records();

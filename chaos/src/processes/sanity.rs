@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
-use rds_csi::dev::{Cluster, Fabric};
-use tests::appliance::Appliance;
+use rds_csi::dev::{Appliance, Cluster, Fabric};
 use tests::sanity::{self, Report, Sanity};
 use tests::tools;
 use tokio::time::{Instant, sleep};
@@ -70,16 +69,13 @@ impl AccessType {
 /// killed.
 pub async fn sanity(arguments: SanityArguments) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "loop devices and mounts require root");
-    ensure!(
-        arguments.processes.appliance == Default::default(),
-        "--appliance: this command supports routeros only"
-    );
+
     let csi_sanity = arguments.csi_sanity.map_or_else(tools::csi_sanity, Ok)?;
     let program = arguments.processes.program()?;
     let both = [AccessType::Mount, AccessType::Block];
     let chosen = both.into_iter().filter(|access| arguments.access.is_none_or(|wanted| wanted == *access));
     for access in chosen {
-        run_once(access, &program, &csi_sanity, arguments.min_kills)
+        run_once(arguments.processes.appliance, access, &program, &csi_sanity, arguments.min_kills)
             .await
             .with_context(|| format!("csi-sanity, {}", access.name()))?;
     }
@@ -87,8 +83,15 @@ pub async fn sanity(arguments: SanityArguments) -> Result<()> {
 }
 
 /// Runs csi-sanity once, on a new cluster.
-async fn run_once(access: AccessType, program: &Path, csi_sanity: &Path, min_kills: usize) -> Result<()> {
-    let mut cluster = Cluster::builder().fabric(Fabric::Loop).binary(program).start().await?;
+async fn run_once(
+    appliance: Appliance,
+    access: AccessType,
+    program: &Path,
+    csi_sanity: &Path,
+    min_kills: usize,
+) -> Result<()> {
+    let mut cluster =
+        Cluster::builder().appliance(appliance).fabric(Fabric::Loop).binary(program).start().await?;
     limit_volumes(&mut cluster).await?;
     let spared = cluster.controllers().into_iter().next().context("there is no controller")?;
     let advertised = sanity::advertised(
@@ -123,8 +126,7 @@ async fn run_once(access: AccessType, program: &Path, csi_sanity: &Path, min_kil
         report.failed.len()
     );
     report.expect_good(&advertised)?;
-    let left = Appliance::read(&cluster.state_directory(cluster.simulator()).join("state.json"))?;
-    ensure!(left.is_empty(), "csi-sanity left objects on the appliance: {left:?}");
+    tests::server::expect_empty(&cluster, appliance).await?;
     ensure!(kills >= min_kills, "only {kills} of {min_kills} leaders were killed");
     Ok(())
 }

@@ -93,6 +93,13 @@ map of labels with none, which the API server returns. If the CSIDriver had stor
 {{- define "rds-csi.hasNodes" -}}{{ ne (toString .Values.node.enabled) "false" }}{{- end }}
 {{- define "rds-csi.hasSidecars" -}}{{ ne (toString .Values.sidecars.enabled) "false" }}{{- end }}
 
+{{/* These two are empty for no. */}}
+{{- define "rds-csi.isLinux" -}}{{ if eq (toString (.Values.appliance).kind) "linux" }}true{{ end }}{{- end }}
+{{- define "rds-csi.hasSnapshots" -}}
+{{- $enabled := toString (.Values.snapshots).enabled -}}
+{{- if or (eq $enabled "true") (and (eq $enabled "auto") (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1")) }}{{ include "rds-csi.isLinux" . }}{{ end -}}
+{{- end }}
+
 {{/* A port of the node plugin on the host's network. */}}
 {{- define "rds-csi.nodePort" -}}
 {{- $defaults := dict "metrics" 9809 "livenessProbe" 19808 "registrar" 19807 -}}
@@ -126,6 +133,8 @@ map of labels with none, which the API server returns. If the CSIDriver had stor
 {{- range .Values.rds.allowedStorageIPs -}}
 {{- include "rds-csi.checkAddress" (dict "name" "rds.allowedStorageIPs" "address" . "port" "rds.nvmePort") -}}
 {{- end -}}
+{{- if and (eq (toString (.Values.snapshots).enabled) "true") (not (include "rds-csi.isLinux" .)) }}{{ fail "snapshots.enabled: RouterOS cannot copy a volume's data; snapshots need appliance.kind: linux" }}{{ end -}}
+{{- if and (include "rds-csi.hasSnapshots" .) (not .Values.sidecars.snapshotter) }}{{ fail "snapshots.enabled: the reused values lack the new defaults; upgrade with --reset-then-reuse-values" }}{{ end -}}
 {{- if has "admin" (.Values.certificates.operators | default list) }}{{ fail "certificates.operators: remove admin, who always has a certificate" }}{{ end -}}
 {{- if and .Values.certificates.certManager .Values.certificates.authorityNotBefore }}{{ fail "certificates.authorityNotBefore: does not work with cert-manager; deploy/README.md says how to replace its authority" }}{{ end -}}
 {{- include "rds-csi.checkLog" (dict "name" "controller.log" "log" .Values.controller.log) -}}
@@ -145,3 +154,6 @@ map of labels with none, which the API server returns. If the CSIDriver had stor
 {{- $election := .Values.sidecarElection -}}
 {{- if not (and (lt (int $election.retryPeriodSeconds) (int $election.renewDeadlineSeconds)) (lt (int $election.renewDeadlineSeconds) (int $election.leaseDurationSeconds))) }}{{ fail "sidecarElection: must be retryPeriodSeconds < renewDeadlineSeconds < leaseDurationSeconds" }}{{ end -}}
 {{- end }}
+
+{{/* How CDI clones a volume: on the appliance, or with pods that copy it. */}}
+{{- define "rds-csi.cloneStrategy" -}}{{ if include "rds-csi.isLinux" . }}csi-clone{{ else }}copy{{ end }}{{- end }}

@@ -7,8 +7,9 @@ metadata:
   name: {{ .name }}
   labels:
     {{- include "rds-csi.labels" $ | nindent 4 }}
-  {{- if .isDefault }}
   annotations:
+    cdi.kubevirt.io/clone-strategy: {{ include "rds-csi.cloneStrategy" $ }}
+  {{- if .isDefault }}
     storageclass.kubernetes.io/is-default-class: "true"
   {{- end }}
 provisioner: {{ include "rds-csi.driver" $ }}

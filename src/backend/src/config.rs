@@ -29,6 +29,13 @@ pub enum ApplianceKind {
     Linux,
 }
 
+impl ApplianceKind {
+    /// Whether it has snapshots and clones. Sidecars ask that once, at their start, when the appliance may be unreachable.
+    pub fn can_copy(self) -> bool {
+        self == Self::Linux
+    }
+}
+
 /// The connection to the appliance, over SSH.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -21,6 +21,7 @@ mod memory;
 mod routeros;
 #[doc(hidden)]
 pub mod rules;
+mod snapshots;
 mod ssh;
 
 use std::collections::BTreeSet;
@@ -28,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use state_machine::{AppliancePath, ByteSize, NodeId, Nqn, Slot, VolumeId};
+use state_machine::{AppliancePath, ByteSize, Image, NodeId, Nqn, Slot, SnapshotContent, VolumeId};
 
 pub use config::{ApplianceConfig, ApplianceKind, ConfigErrors};
 pub use error::BackendError;
@@ -42,6 +43,7 @@ pub use routeros::RouterOs;
 
 #[doc(hidden)]
 pub use routeros::fuzzing;
+pub use snapshots::{SnapshotSpec, StoredSnapshot};
 
 /// The backend for these settings. It connects on demand, and tells `on_connect` whether each attempt succeeded and how long
 /// it took.
@@ -62,6 +64,8 @@ pub struct Capabilities {
     pub cuts: bool,
     /// Volumes take space only as they are written, so the pool can fill up under them.
     pub is_thin: bool,
+    /// Snapshots and clones: [`Backend::take_snapshot`], [`Backend::clone_volume`].
+    pub copies: bool,
 }
 
 /// The disk that a volume needs.
@@ -165,12 +169,14 @@ pub struct Capacity {
     pub free_bytes: u64,
     /// What is not written yet. Writes to thin volumes fail when this is used up.
     pub writable_bytes: u64,
+    /// What is set aside for snapshots.
+    pub snapshot_bytes: u64,
 }
 
 impl Capacity {
     /// A pool whose volumes take their space when they are created.
     pub fn allocated(total_bytes: u64, free_bytes: u64) -> Self {
-        Self { total_bytes, free_bytes, writable_bytes: free_bytes }
+        Self { total_bytes, free_bytes, writable_bytes: free_bytes, snapshot_bytes: 0 }
     }
 }
 
@@ -245,6 +251,28 @@ pub trait Backend: Send + Sync + 'static {
     /// Total and free space of the pool that contains `directory`.
     async fn capacity(&self, directory: &AppliancePath) -> Result<Capacity, BackendError>;
 
+    /// Like [`Backend::create`], with the content that `from` has at one moment. An existing disk keeps its content. Fails
+    /// with [`BackendError::Rejected`] if the source is missing, damaged or too large.
+    async fn clone_volume(&self, _spec: &DiskSpec, _from: &Image) -> Result<(), BackendError> {
+        Err(cannot_copy())
+    }
+
+    /// Takes a snapshot of all its volumes at one moment. Idempotent: an existing one keeps its content. Fails with
+    /// [`BackendError::Conflict`], without a change, if that one is of other volumes.
+    async fn take_snapshot(&self, _spec: &SnapshotSpec) -> Result<SnapshotContent, BackendError> {
+        Err(cannot_copy())
+    }
+
+    /// Removes the snapshot, unless it is of other volumes. Idempotent.
+    async fn remove_snapshot(&self, _spec: &SnapshotSpec) -> Result<(), BackendError> {
+        Err(cannot_copy())
+    }
+
+    /// All snapshots, sorted.
+    async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, BackendError> {
+        Ok(Vec::new())
+    }
+
     /// The methods below are rejected unless this has [`Capabilities::cuts`].
     async fn capabilities(&self) -> Result<Capabilities, BackendError> {
         Ok(Capabilities::default())
@@ -275,6 +303,10 @@ pub trait Backend: Send + Sync + 'static {
     async fn change_host_key(&self, _host: &Host, _change: &KeyChange) -> Result<(), BackendError> {
         Err(shared_exports())
     }
+}
+
+fn cannot_copy() -> BackendError {
+    BackendError::rejected("it cannot copy a volume's data")
 }
 
 fn shared_exports() -> BackendError {

@@ -15,8 +15,8 @@ use crate::metrics::Metrics;
 
 /// How long a new cluster may take to reach the version that knows cuts, and to record them.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a request that can do without the list of exports waits for it.
-const EXPORTS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a request that can do without the appliance's answer waits for it.
+const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two measurements of a thin pool.
 const POOL_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -49,7 +49,11 @@ pub(crate) async fn record_capabilities(
 
 /// The exports of one volume or of all; `None` if they are unknown.
 pub(crate) async fn exports(backend: &dyn Backend, volume: Option<&VolumeId>) -> Option<Vec<ExportStatus>> {
-    timeout(EXPORTS_TIMEOUT, backend.exports(volume)).await.ok()?.ok()
+    if_known(backend.exports(volume)).await
+}
+
+pub(crate) async fn if_known<T>(read: impl Future<Output = Result<T, BackendError>>) -> Option<T> {
+    timeout(OPTIONAL_READ_TIMEOUT, read).await.ok()?.ok()
 }
 
 /// Keeps the metrics of a thin pool current while this replica leads.

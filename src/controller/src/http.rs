@@ -101,6 +101,7 @@ fn ledger_gauges(ledger: &Ledger) -> Gauges {
     let migrations = volumes.clone().filter_map(|volume| volume.migration.as_ref());
     Gauges {
         volumes: ledger.volumes().len(),
+        snapshots: ledger.snapshots().values().map(|snapshot| snapshot.content.sizes.len()).sum(),
         attachments: volumes.map(|volume| volume.attachments.len()).sum(),
         migrations: migrations.clone().count(),
         overdue_migrations: migrations.filter(|migration| migration.phase != MigrationPhase::Active).count(),

@@ -70,6 +70,7 @@ pub(crate) struct Gauges {
     pub(crate) applied_index: u64,
     pub(crate) storage_bytes: u64,
     pub(crate) volumes: usize,
+    pub(crate) snapshots: usize,
     pub(crate) attachments: usize,
     pub(crate) migrations: usize,
     pub(crate) overdue_migrations: usize,
@@ -181,7 +182,7 @@ impl Metrics {
             )?,
             orphans: gauges(
                 "rds_csi_orphans",
-                "Orphaned volumes and files on the appliance at the last check; on the leader only.",
+                "Orphaned volumes, files and snapshots on the appliance at the last check; on the leader only.",
                 "verdict",
             )?,
             orphans_cleaned: IntCounter::new(
@@ -282,10 +283,15 @@ impl Metrics {
 
     /// `None`: this replica does not know the pool's space.
     pub(crate) fn pool(&self, capacity: Option<Capacity>) {
-        let Some(Capacity { total_bytes, free_bytes, writable_bytes }) = capacity else {
+        let Some(Capacity { total_bytes, free_bytes, writable_bytes, snapshot_bytes }) = capacity else {
             return self.pool.reset();
         };
-        for (kind, bytes) in [("total", total_bytes), ("free", free_bytes), ("writable", writable_bytes)] {
+        for (kind, bytes) in [
+            ("total", total_bytes),
+            ("free", free_bytes),
+            ("writable", writable_bytes),
+            ("snapshots", snapshot_bytes),
+        ] {
             self.pool.with_label_values(&[kind]).set(i64::try_from(bytes).unwrap_or(i64::MAX));
         }
     }
@@ -337,6 +343,7 @@ impl Metrics {
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         if now.is_leader {
             self.ledger.with_label_values(&["volumes"]).set(gauge(now.volumes));
+            self.ledger.with_label_values(&["snapshots"]).set(gauge(now.snapshots));
             self.ledger.with_label_values(&["attachments"]).set(gauge(now.attachments));
         }
         self.active_migrations.set(if now.is_leader { gauge(now.migrations) } else { 0 });

@@ -3,6 +3,7 @@
 mod detach;
 mod holds;
 pub(crate) mod messages;
+mod snapshots;
 
 use std::time::{Duration, Instant};
 
@@ -145,6 +146,15 @@ impl Operator for OperatorService {
         let (ledger_time_ms, by_leader) = self.time(clock);
         self.add_exports(std::slice::from_mut(&mut volume), Some(&id)).await;
         Ok(Response::new(v1::Volume { ledger_time_ms, by_leader, ..volume }))
+    }
+
+    async fn list_snapshots(
+        &self,
+        request: Request<v1::ListSnapshotsRequest>,
+    ) -> Result<Response<v1::ListSnapshotsReply>, Status> {
+        let all: Vec<_> = self.read(&request, |state| state.snapshots().values().cloned().collect()).await?;
+        let stored = appliance::if_known(self.recovery.backend.snapshots()).await;
+        Ok(Response::new(snapshots::list(&all, stored.as_deref())))
     }
 
     async fn detach_volume(

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use backend::Backend;
 use csi::parse::ClassDefaults;
-use csi::{CsiServer, Socket, SocketPath, Topology};
+use csi::{CsiServer, PluginIdentity, Socket, SocketPath, Topology};
 use observer::Webhook;
 use proto::leader::v1::leader_server::LeaderServer;
 use proto::node::v1::node_gateway_server::NodeGatewayServer;
@@ -105,6 +105,7 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
             observer: kubernetes.observer.clone(),
             volume_path: config.volumes.volume_path.clone(),
         },
+        kubernetes.client.clone(),
         config.orphans.clone(),
         leader_backend.subscribe(),
         metrics.clone(),
@@ -170,7 +171,8 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
     };
     tasks.run(|stop| event_poster.run(stop));
     let service = service(&config, leader, kubernetes, backend, topology.clone(), metrics);
-    let server = CsiServer::with_topology(&topology).controller(service);
+    let server = CsiServer::with_identity(PluginIdentity::new(&topology, service.can_copy));
+    let server = server.controller(service.clone()).group_controller(service);
     tasks.running.spawn(async move { Ok(server.serve(socket, stop).await?) });
     tasks.run_until_shutdown(&replica, &shutdown).await
 }
@@ -297,6 +299,7 @@ fn service(
         one_publish_per_vm: config.kubernetes.one_publish_per_vm,
         backend,
         defaults: class_defaults(config),
+        can_copy: config.appliance.kind.can_copy(),
         topology,
         nqn_prefix: config.volumes.nqn_prefix.clone(),
         appliance: config.appliance.address.clone(),

@@ -9,13 +9,14 @@ use std::collections::BTreeMap;
 use state_machine::{FsType, Generation, HostAddress, Nqn, VolumeId, VolumeParameters};
 
 use crate::parse::{
-    ClassParameters, RequestError, check_ignored_value, check_key, id, number, parameter_keys as class,
+    ClassParameters, RequestError, check_ignored_value, check_key, flag, id, number, parameter_keys as class,
 };
 
 mod keys {
     //! Keys that are not parameters of a StorageClass.
     pub(super) const RDS_ADDRESS: &str = "rdsAddress";
     pub(super) const NQN: &str = "nqn";
+    pub(super) const IS_COPY: &str = "isCopy";
     pub(super) const NVME_ADDRESS: &str = "nvme_address";
     pub(super) const NVME_PORT: &str = "nvme_port";
     pub(super) const NVME_NQN: &str = "nvme_nqn";
@@ -62,6 +63,11 @@ pub fn volume_context(
     context
 }
 
+/// Adds that the volume began as a copy of a volume or snapshot.
+pub fn mark_as_copy(volume_context: &mut BTreeMap<String, String>) {
+    volume_context.insert(keys::IS_COPY.to_owned(), true.to_string());
+}
+
 /// The volume context in a request. It may be empty, because an administrator can write a PersistentVolume by
 /// hand.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -71,6 +77,8 @@ pub struct VolumeContext {
     pub nqn: Option<Nqn>,
     /// The appliance's management address.
     pub rds_address: Option<HostAddress>,
+    /// Its file system has the UUID of another volume's, and may be smaller than the volume.
+    pub is_copy: bool,
 }
 
 impl VolumeContext {
@@ -86,6 +94,7 @@ impl VolumeContext {
             match key.as_str() {
                 keys::NQN => context.nqn = Some(nqn_of(&value_field, value, volume)?),
                 keys::RDS_ADDRESS => context.rds_address = Some(id(&value_field, value, HostAddress::parse)?),
+                keys::IS_COPY => context.is_copy = flag(&value_field, value)?,
                 _ if context.parameters.set(field, key, value)? => {}
                 _ => ignore(&value_field, key, value)?,
             }

@@ -5,6 +5,8 @@ use proto::csi::v1::identity_server::Identity;
 use proto::csi::v1::plugin_capability::{Service, Type, VolumeExpansion, service, volume_expansion};
 use tonic::{Request, Response, Status};
 
+use crate::topology::Topology;
+
 /// The driver's name in the CSIDriver object, in StorageClasses and in PersistentVolumes.
 pub const DRIVER_NAME: &str = "rds.csi.srvlab.io";
 
@@ -16,6 +18,14 @@ pub const DRIVER_NAME: &str = "rds.csi.srvlab.io";
 pub struct PluginIdentity {
     /// Whether volumes are reachable only from a part of the cluster.
     pub has_topology: bool,
+    /// Whether the controllers serve group snapshots.
+    pub has_groups: bool,
+}
+
+impl PluginIdentity {
+    pub fn new(topology: &Topology, has_groups: bool) -> Self {
+        Self { has_topology: !topology.is_unrestricted(), has_groups }
+    }
 }
 
 #[tonic::async_trait]
@@ -42,6 +52,9 @@ impl Identity for PluginIdentity {
         ];
         if self.has_topology {
             kinds.push(service(service::Type::VolumeAccessibilityConstraints));
+        }
+        if self.has_groups {
+            kinds.push(service(service::Type::GroupControllerService));
         }
         let capabilities =
             kinds.into_iter().map(|kind| v1::PluginCapability { r#type: Some(kind) }).collect();

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use proto::csi::v1::controller_server::{Controller, ControllerServer};
+use proto::csi::v1::group_controller_server::{GroupController, GroupControllerServer};
 use proto::csi::v1::identity_server::IdentityServer;
 use proto::csi::v1::node_server::{Node, NodeServer};
 use thiserror::Error;
@@ -18,7 +19,6 @@ use tonic::transport::Server;
 use crate::identity::PluginIdentity;
 use crate::requests::{MAX_REQUESTS_IN_FLIGHT, Requests};
 use crate::socket::Socket;
-use crate::topology::Topology;
 
 /// The largest request. The specification limits strings to 128 bytes and maps to 4 KiB.
 pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
@@ -44,18 +44,22 @@ impl Default for CsiServer {
 impl CsiServer {
     /// A server with only the Identity service, for volumes that are reachable from every node.
     pub fn new() -> Self {
-        Self::with_topology(&Topology::default())
+        Self::with_identity(PluginIdentity::default())
     }
 
-    /// A server with only the Identity service, for volumes that are reachable in `topology`.
-    pub fn with_topology(topology: &Topology) -> Self {
-        let identity = PluginIdentity { has_topology: !topology.is_unrestricted() };
+    /// A server with only the Identity service.
+    pub fn with_identity(identity: PluginIdentity) -> Self {
         let identity = IdentityServer::new(identity).max_decoding_message_size(MAX_MESSAGE_BYTES);
         Self { routes: Routes::new(identity) }
     }
 
     pub fn controller(self, service: impl Controller) -> Self {
         let service = ControllerServer::new(service).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        Self { routes: self.routes.add_service(service) }
+    }
+
+    pub fn group_controller(self, service: impl GroupController) -> Self {
+        let service = GroupControllerServer::new(service).max_decoding_message_size(MAX_MESSAGE_BYTES);
         Self { routes: self.routes.add_service(service) }
     }
 

@@ -4,7 +4,7 @@
 
 use std::fmt::Display;
 
-use state_machine::{NodeId, OperationStatus, Problem, ProblemKind, Refusal, VolumeId};
+use state_machine::{NodeId, OperationStatus, Problem, ProblemKind, Refusal, SnapshotId, Subject, VolumeId};
 use tonic::{Code, Status};
 
 use crate::parse::RequestError;
@@ -56,17 +56,24 @@ fn short_list<T: Display>(items: &[T], separator: &str, limit_bytes: usize) -> S
 
 pub fn of_refusal(refusal: &Refusal) -> Status {
     let code = match refusal {
-        Refusal::VolumeNotFound { .. } | Refusal::NodeNotFound { .. } => Code::NotFound,
+        Refusal::VolumeNotFound { .. } | Refusal::SnapshotNotFound { .. } | Refusal::NodeNotFound { .. } => {
+            Code::NotFound
+        }
         Refusal::VolumeBusy { .. }
         | Refusal::BeingRevoked { .. }
         | Refusal::VmBusy { .. }
         | Refusal::OtherBoot { .. }
         | Refusal::StaleReport { .. }
+        | Refusal::SnapshotBusy { .. }
+        | Refusal::BeingCopied { .. }
+        | Refusal::StaleSnapshotResult { .. }
         | Refusal::StaleOperation { .. } => Code::Aborted,
         Refusal::Restoring => Code::Unavailable,
-        Refusal::VolumeDiffers { .. } | Refusal::OtherMode { .. } => Code::AlreadyExists,
-        Refusal::LimitExceeded { .. } => Code::OutOfRange,
-        Refusal::FilesystemOnManyNodes { .. } => Code::InvalidArgument,
+        Refusal::VolumeDiffers { .. } | Refusal::SnapshotDiffers { .. } | Refusal::OtherMode { .. } => {
+            Code::AlreadyExists
+        }
+        Refusal::SourceTooLarge { .. } | Refusal::LimitExceeded { .. } => Code::OutOfRange,
+        Refusal::InGroup { .. } | Refusal::FilesystemOnManyNodes { .. } => Code::InvalidArgument,
         Refusal::NodeFull { .. } => Code::ResourceExhausted,
         Refusal::StillAttached { .. }
         | Refusal::ForceDetached { .. }
@@ -103,21 +110,26 @@ pub fn of_problem(problem: &Problem) -> Status {
 
 /// The status of an operation when the caller's wait ends.
 ///
-/// A deletion succeeds with [`OperationStatus::VolumeGone`], which its caller must check first.
+/// A deletion succeeds with [`OperationStatus::Gone`], which its caller must check first.
 pub fn of_operation(volume: &VolumeId, status: &OperationStatus) -> Result<(), Status> {
+    of_operation_on(&Subject::Volume(volume.clone()), status)
+}
+
+/// The same for a volume or a snapshot.
+pub fn of_operation_on(subject: &Subject, status: &OperationStatus) -> Result<(), Status> {
     match status {
         OperationStatus::Succeeded => Ok(()),
         OperationStatus::Running => {
-            Err(Status::aborted(format!("volume {volume}: the operation is still running; try again")))
+            Err(Status::aborted(format!("{subject}: the operation is still running; try again")))
         }
         // Never a final code: the operation may still succeed, and the caller must not treat it as failed.
         OperationStatus::Retrying(problem) => Err(Status::unavailable(problem.message.clone())),
         OperationStatus::Abandoned(problem) => Err(of_problem(problem)),
-        OperationStatus::Overtaken => Err(Status::aborted(format!(
-            "volume {volume}: a later request replaced this operation; try again"
-        ))),
-        OperationStatus::VolumeGone => {
-            Err(Status::aborted(format!("volume {volume} was deleted during the operation; try again")))
+        OperationStatus::Overtaken => {
+            Err(Status::aborted(format!("{subject}: a later request replaced this operation; try again")))
+        }
+        OperationStatus::Gone => {
+            Err(Status::aborted(format!("{subject} was deleted during the operation; try again")))
         }
     }
 }
@@ -137,8 +149,19 @@ pub fn of_expansion(volume: &VolumeId, status: &OperationStatus) -> Result<(), S
         | OperationStatus::Running
         | OperationStatus::Retrying(_)
         | OperationStatus::Overtaken
-        | OperationStatus::VolumeGone => of_operation(volume, status),
+        | OperationStatus::Gone => of_operation(volume, status),
     }
+}
+
+/// The status of a snapshot's creation when the caller's wait ends.
+///
+/// The specification has RESOURCE_EXHAUSTED for a full pool. For csi-snapshotter that code is not final, so the VolumeSnapshot
+/// could not be deleted until there is space for it.
+pub fn of_new_snapshot(id: &SnapshotId, status: &OperationStatus) -> Result<(), Status> {
+    if let OperationStatus::Abandoned(problem) = status {
+        return Err(Status::failed_precondition(problem.message.clone()));
+    }
+    of_operation_on(&Subject::Snapshot(id.clone()), status)
 }
 
 /// An unpublish without proof yet that the nodes are disconnected, with the known reasons. The sidecar
@@ -282,7 +305,7 @@ mod tests {
             }
         }
         assert!(of_operation(&volume(), &OperationStatus::Succeeded).is_ok());
-        for status in [OperationStatus::Running, OperationStatus::Overtaken, OperationStatus::VolumeGone] {
+        for status in [OperationStatus::Running, OperationStatus::Overtaken, OperationStatus::Gone] {
             assert_eq!(of_operation(&volume(), &status).unwrap_err().code(), Code::Aborted);
         }
     }
@@ -297,6 +320,16 @@ mod tests {
         let full = Problem { kind: ProblemKind::Full, message: "the pool is full".to_owned() };
         assert_eq!(code(&OperationStatus::Retrying(full)), Code::Unavailable, "it may still succeed");
         assert!(of_expansion(&volume(), &OperationStatus::Succeeded).is_ok());
+    }
+
+    #[test]
+    fn a_full_pool_is_final_for_a_snapshot() {
+        let full =
+            OperationStatus::Abandoned(Problem { kind: ProblemKind::Full, message: "full".to_owned() });
+        assert_eq!(
+            of_new_snapshot(&SnapshotId::parse("s").unwrap(), &full).unwrap_err().code(),
+            Code::FailedPrecondition
+        );
     }
 
     #[test]

@@ -89,7 +89,11 @@ fn has_topology(answer: &v1::GetPluginCapabilitiesResponse) -> bool {
 #[tokio::test]
 async fn a_plugin_with_a_topology_has_the_capability() {
     let segments = [("topology.kubernetes.io/zone".to_owned(), "a".to_owned())].into();
-    let running = start(CsiServer::with_topology(&Topology::parse(&segments).unwrap())).await;
+    let running = start(CsiServer::with_identity(csi::PluginIdentity::new(
+        &Topology::parse(&segments).unwrap(),
+        false,
+    )))
+    .await;
     let mut identity = IdentityClient::new(connect(running.path.as_path()).await);
     let capabilities = identity.get_plugin_capabilities(v1::GetPluginCapabilitiesRequest {}).await.unwrap();
     assert!(has_topology(&capabilities.into_inner()));

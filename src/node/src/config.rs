@@ -65,6 +65,9 @@ pub struct NodeConfig {
     /// is no restriction.
     #[serde(default)]
     pub topology: BTreeMap<String, String>,
+    /// The appliance has snapshots. Only for the plugin's capabilities, which CSI requires to equal those of the controllers.
+    #[serde(default)]
+    pub snapshots: bool,
     /// For tests only: the process kills itself with SIGKILL after the first step with this name.
     #[serde(default)]
     pub die_after_step: Option<String>,
@@ -263,6 +266,7 @@ impl NodeConfig {
                 Ok(topology),
             ) if mistakes.0.is_empty() => Ok(Settings {
                 identity: NodeIdentity { node, boot, host_nqn, max_volumes },
+                snapshots: self.snapshots,
                 topology,
                 die_after_step,
                 socket,
@@ -325,6 +329,7 @@ pub(crate) struct Settings {
     pub(crate) controllers_limit: Duration,
     pub(crate) drain_limit: Duration,
     pub(crate) topology: Topology,
+    pub(crate) snapshots: bool,
     pub(crate) die_after_step: Option<Step>,
     pub(crate) reconcile_interval: Duration,
     pub(crate) session_interval: Duration,

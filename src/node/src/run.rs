@@ -78,7 +78,7 @@ pub async fn run(config: NodeConfig, stop: CancellationToken) -> Result<(), RunE
     let identity = settings.identity.clone();
     let gateway = Arc::new(Gateway::new(identity.clone(), &config.controllers, &config.tls)?);
     let operations = Arc::new(Operations::new(identity.node.clone(), metrics.clone()));
-    let server = CsiServer::with_topology(&settings.topology);
+    let server = CsiServer::with_identity(csi::PluginIdentity::new(&settings.topology, settings.snapshots));
     let volumes = NodeVolumes {
         identity,
         fabric: fabric.clone(),

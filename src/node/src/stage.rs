@@ -69,10 +69,20 @@ impl NodeVolumes {
                 }
                 let options = options_of(request, fs_type);
                 match mounted {
-                    Some(entry) if entry.device == device.id => check_same_mount(volume, &entry, &options),
-                    Some(entry) => Err(NodeError::other_device(volume, &staging, &entry.device)),
-                    None => self.mount_file_system(request, &device, &staging, &options).await,
+                    Some(entry) if entry.device == device.id => check_same_mount(volume, &entry, &options)?,
+                    Some(entry) => return Err(NodeError::other_device(volume, &staging, &entry.device)),
+                    None => self.mount_file_system(request, &device, &staging, &options).await?,
                 }
+                // Kubernetes does not know that a copy may be larger than its source, and requests no expansion.
+                if request.context.is_copy
+                    && !options.read_only
+                    && let Err(error) =
+                        self.counted("grow", self.mounts.grow(&device, &staging, fs_type)).await
+                {
+                    // The data is intact, and a full file system may need a pod to free space first.
+                    tracing::warn!(%volume, %error, "cannot grow the copied file system; the next stage retries");
+                }
+                Ok(())
             }
         }
     }
@@ -194,10 +204,14 @@ fn mkfs_options_of(request: &NodeStage) -> Vec<String> {
 }
 
 fn options_of(request: &NodeStage, fs_type: FsType) -> MountOptions {
-    let flags: Vec<String> = match &request.capability.access {
+    let mut flags: Vec<String> = match &request.capability.access {
         Access::Block => Vec::new(),
         Access::Mount { flags, .. } => flags.iter().map(MountFlag::as_str).map(str::to_owned).collect(),
     };
+    if request.context.is_copy && fs_type == FsType::Xfs {
+        // XFS would refuse to mount it beside its source, or beside another copy.
+        flags.push("nouuid".to_owned());
+    }
     let reader = request.capability.access_mode == AccessMode::SingleNodeReaderOnly;
     MountOptions { fs_type, read_only: reader || flags.iter().any(|flag| flag == "ro"), flags }
 }

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use planted::Bug;
-use state_machine::{Command, NodeId, VolumeId};
+use state_machine::{Command, NodeId, SnapshotId, VolumeId};
 
 /// Number of recent proposals to check against; commands that refer to older ones are rejected.
 const MAX_REMEMBERED: usize = 4_096;
@@ -18,6 +18,7 @@ const MAX_REMEMBERED: usize = 4_096;
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Subject {
     Volume(VolumeId),
+    Snapshot(SnapshotId),
     Node(NodeId),
     Ledger,
     /// Ticks delay no other command.
@@ -108,7 +109,15 @@ fn subject(command: &Command) -> Subject {
         | Command::Restore { .. }
         | Command::SetApplianceCuts { .. }
         | Command::RaiseEpoch { .. } => Subject::Ledger,
+        Command::CreateSnapshot { id, .. }
+        | Command::SnapshotTaken { id, .. }
+        | Command::DeleteSnapshot { id }
+        | Command::SnapshotDeleted { id, .. }
+        | Command::SnapshotFailed { id, .. }
+        | Command::SnapshotAbandoned { id, .. }
+        | Command::AdoptSnapshot { id, .. } => Subject::Snapshot(id.clone()),
         Command::CreateVolume { id: volume, .. }
+        | Command::CloneVolume { id: volume, .. }
         | Command::SlotWasFree { volume, .. }
         | Command::VolumeCreated { volume, .. }
         | Command::ExpandVolume { volume, .. }

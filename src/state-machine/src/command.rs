@@ -1,5 +1,7 @@
 //! The log's entries.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::access::AttachmentMode;
@@ -7,6 +9,7 @@ use crate::cut::CutReason;
 use crate::ids::{BootId, ByteSize, NodeId, Nqn, VolumeId, VolumeName};
 use crate::migration::{MigrationId, ReapDecision};
 use crate::observed::{Observed, OffProof};
+use crate::snapshot::{SnapshotContent, SnapshotId, Source};
 use crate::state::State;
 use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeParameters};
 
@@ -16,7 +19,11 @@ use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeP
 /// - 3: stricter admission of a second node, memory of replaced boots, creations that a later request corrects, and short
 ///   slots on the appliance.
 /// - 4: appliances that cut attachments.
-pub const CLUSTER_VERSION: u32 = 4;
+/// - 5: snapshots and clones.
+pub const CLUSTER_VERSION: u32 = 5;
+
+/// From this cluster version on, the state has snapshots and the sources of volumes.
+pub(crate) const COPY_VERSION: u32 = 5;
 
 /// From this cluster version on, the state has the cuts.
 pub(crate) const CUT_VERSION: u32 = 4;
@@ -153,6 +160,29 @@ pub enum Command {
     CutConfirmed { volume: VolumeId, node: NodeId, generation: Generation },
     /// The appliance did not confirm the cut; it will be retried.
     CutFailed { volume: VolumeId, node: NodeId, generation: Generation, problem: Problem },
+    /// Like `CreateVolume`, with the content of `source`. The volume is at least as large as that.
+    CloneVolume {
+        id: VolumeId,
+        name: VolumeName,
+        required: ByteSize,
+        limit_bytes: Option<u64>,
+        parameters: VolumeParameters,
+        source: Source,
+    },
+    /// Records the intent to take a snapshot of one volume or of a group, or finds that it exists already.
+    CreateSnapshot { id: SnapshotId, volumes: BTreeSet<VolumeId> },
+    /// The appliance has the snapshot.
+    SnapshotTaken { id: SnapshotId, generation: Generation, content: SnapshotContent },
+    /// Records the intent to delete a snapshot.
+    DeleteSnapshot { id: SnapshotId },
+    /// The snapshot is gone from the appliance.
+    SnapshotDeleted { id: SnapshotId, generation: Generation },
+    /// The creation or deletion failed and will be retried.
+    SnapshotFailed { id: SnapshotId, generation: Generation, problem: Problem },
+    /// The creation was abandoned, and the appliance is as it was before.
+    SnapshotAbandoned { id: SnapshotId, generation: Generation, problem: Problem },
+    /// Imports a snapshot that is on the appliance.
+    AdoptSnapshot { id: SnapshotId, content: SnapshotContent },
 }
 
 impl Command {
@@ -180,12 +210,21 @@ impl Command {
             | Self::ReportDisconnected { .. }
             | Self::Reap { .. }
             | Self::NodeIsOff { .. } => 1,
-            Self::Restore { .. } | Self::RaiseEpoch { .. } | Self::AdoptVolume { .. } => 2,
+            Self::Restore { piece, .. } => piece.cluster_version.max(2),
+            Self::RaiseEpoch { .. } | Self::AdoptVolume { .. } => 2,
             Self::RunsBeside { .. } => 3,
             Self::SetApplianceCuts { .. }
             | Self::Cut { .. }
             | Self::CutConfirmed { .. }
             | Self::CutFailed { .. } => CUT_VERSION,
+            Self::CloneVolume { .. }
+            | Self::CreateSnapshot { .. }
+            | Self::SnapshotTaken { .. }
+            | Self::DeleteSnapshot { .. }
+            | Self::SnapshotDeleted { .. }
+            | Self::SnapshotFailed { .. }
+            | Self::SnapshotAbandoned { .. }
+            | Self::AdoptSnapshot { .. } => COPY_VERSION,
         }
     }
 }

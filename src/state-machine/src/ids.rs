@@ -44,7 +44,7 @@ pub enum IdError {
 }
 
 /// Letters, digits, `.`, `_`, `-`; begins with a letter or digit; no `..`.
-fn check_name(text: &str, limit: usize) -> Result<(), IdError> {
+pub(crate) fn check_name(text: &str, limit: usize) -> Result<(), IdError> {
     check_characters(text, limit, "._-", "letters, digits, '.', '_' and '-'")?;
     check_arrangement(text)
 }
@@ -200,14 +200,15 @@ impl VolumeId {
 
     /// The ID for a volume name: the name itself if it is `pvc-<uuid>`, else `pvc-<uuid v5>`.
     pub fn for_name(name: &VolumeName) -> Self {
-        let uuid = uuid_in(name.as_str());
+        let uuid = uuid_after(Self::PREFIX, name.as_str());
         let uuid = uuid.unwrap_or_else(|| Uuid::new_v5(&VOLUME_NAMESPACE, name.as_str().as_bytes()));
         Self(format!("{}{uuid}", Self::PREFIX))
     }
 
     /// The slot of new disks for this volume: the UUID's digits, which have [`MAX_SLOT_BYTES`].
     pub fn slot(&self) -> Slot {
-        let uuid = uuid_in(&self.0).unwrap_or_else(|| Uuid::new_v5(&SLOT_NAMESPACE, self.0.as_bytes()));
+        let uuid = uuid_after(Self::PREFIX, &self.0)
+            .unwrap_or_else(|| Uuid::new_v5(&SLOT_NAMESPACE, self.0.as_bytes()));
         Slot(uuid.simple().to_string())
     }
 
@@ -217,9 +218,9 @@ impl VolumeId {
     }
 }
 
-/// The UUID in `pvc-<uuid>`, in its canonical form only: two IDs must not mean the same volume.
-fn uuid_in(text: &str) -> Option<Uuid> {
-    let digits = text.strip_prefix(VolumeId::PREFIX)?;
+/// The UUID in `<prefix><uuid>`, in its canonical form only: two IDs must not mean the same object.
+pub(crate) fn uuid_after(prefix: &str, text: &str) -> Option<Uuid> {
+    let digits = text.strip_prefix(prefix)?;
     Uuid::parse_str(digits).ok().filter(|uuid| uuid.to_string() == digits)
 }
 

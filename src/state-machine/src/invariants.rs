@@ -34,6 +34,14 @@ impl State {
                 }
             }
         }
+        for id in self.copies.sources.keys().filter(|id| self.volume(id).is_none()) {
+            found.push(format!("volume {id} does not exist, but has a source"));
+        }
+        for (copy, source) in self.pending_copies().filter(|_| !self.is_restoring()) {
+            found.extend(
+                self.size_of_ready(&source).err().map(|why| format!("{copy} is not complete, but {why}")),
+            );
+        }
         let numbers: Vec<u64> = self.records_after(0).map(|(_, record)| record.number).collect();
         let in_order = numbers.windows(2).all(|pair| pair[0] < pair[1]);
         if !in_order || numbers.last().is_some_and(|last| *last > self.last_record) {

@@ -1,4 +1,4 @@
-//! The ledger: volumes, attachments, migrations and nodes, and the one function that changes them.
+//! The ledger: volumes, snapshots, attachments, migrations and nodes, and the one function that changes them.
 //!
 //! [`State::apply`] takes a committed [`Entry`] and returns a [`Response`]. It is total and deterministic: no IO, clock,
 //! randomness or logging; a refusal is a response. [`plan()`] lists what the leader still has to do on the appliance; the
@@ -20,6 +20,7 @@ mod observed;
 mod plan;
 mod response;
 mod second_node;
+mod snapshot;
 mod state;
 mod state_format;
 #[cfg(test)]
@@ -42,9 +43,12 @@ pub use migration::{
 };
 pub use mkfs::{MAX_MKFS_OPTIONS_BYTES, MAX_MKFS_WORDS, MkfsOptions};
 pub use observed::{MAX_TEXT_CHARS, Observed, OffProof, VmiObservation, cut_text};
-pub use plan::{Step, StepKind, plan};
+pub use plan::{SnapshotStep, SnapshotStepKind, Step, StepKind, Subject, VolumeStep, plan};
 pub use response::{Refusal, Response};
 pub use second_node::{SecondNode, VmFacts, VmView, second_node};
+pub use snapshot::{
+    Image, MAX_GROUP_VOLUMES, Snapshot, SnapshotContent, SnapshotId, SnapshotMember, SnapshotPhase, Source,
+};
 pub use state::{FAILURES_KEPT, Failure, Node, OperationStatus, State};
 pub use volume::{
     Attachment, AttachmentPhase, Connection, DEFAULT_CTRL_LOSS_TMO_SECONDS, DEFAULT_FAST_IO_FAIL_TMO_SECONDS,

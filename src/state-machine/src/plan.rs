@@ -2,15 +2,92 @@
 //! continues where the last one stopped.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use crate::command::SHORT_SLOT_VERSION;
 use crate::ids::{ByteSize, NodeId, Nqn, Slot, VolumeId};
+use crate::snapshot::{Image, Snapshot, SnapshotId, SnapshotPhase};
 use crate::state::State;
 use crate::volume::{AttachmentPhase, Generation, Problem, Volume, VolumeParameters, VolumePhase};
 
 /// A step on the appliance. The leader proposes its outcome as a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Step {
+pub enum Step {
+    Volume(Box<VolumeStep>),
+    Snapshot(SnapshotStep),
+}
+
+/// What a step changes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Subject {
+    Volume(VolumeId),
+    Snapshot(SnapshotId),
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Volume(id) => write!(f, "volume {id}"),
+            Self::Snapshot(id) => write!(f, "snapshot {id}"),
+        }
+    }
+}
+
+impl Step {
+    pub fn subject(&self) -> Subject {
+        match self {
+            Self::Volume(step) => Subject::Volume(step.volume.clone()),
+            Self::Snapshot(step) => Subject::Snapshot(step.id.clone()),
+        }
+    }
+
+    pub fn generation(&self) -> Generation {
+        match self {
+            Self::Volume(step) => step.generation,
+            Self::Snapshot(step) => step.generation,
+        }
+    }
+
+    /// The last failure; none asks for an attempt at once.
+    pub fn problem(&self) -> Option<&Problem> {
+        match self {
+            Self::Volume(step) => step.problem.as_ref(),
+            Self::Snapshot(step) => step.problem.as_ref(),
+        }
+    }
+
+    /// For logs.
+    pub fn kind(&self) -> &dyn fmt::Debug {
+        match self {
+            Self::Volume(step) => &step.kind,
+            Self::Snapshot(step) => &step.kind,
+        }
+    }
+}
+
+impl From<VolumeStep> for Step {
+    fn from(step: VolumeStep) -> Self {
+        Self::Volume(Box::new(step))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapshotStep {
+    pub id: SnapshotId,
+    pub generation: Generation,
+    pub volumes: BTreeSet<VolumeId>,
+    pub problem: Option<Problem>,
+    pub kind: SnapshotStepKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SnapshotStepKind {
+    Take,
+    Delete,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VolumeStep {
     pub volume: VolumeId,
     /// The generation of the operation or the attachment.
     pub generation: Generation,
@@ -18,7 +95,6 @@ pub struct Step {
     pub slot: Slot,
     pub parameters: VolumeParameters,
     pub size: ByteSize,
-    /// The last failure; none asks for an attempt at once.
     pub problem: Option<Problem>,
     pub kind: StepKind,
 }
@@ -29,6 +105,10 @@ pub enum StepKind {
     InspectSlot,
     /// Create the disk and its export.
     Create,
+    /// Create the disk with this content.
+    Clone {
+        from: Image,
+    },
     Expand {
         to: ByteSize,
     },
@@ -53,19 +133,39 @@ pub enum StepKind {
     },
 }
 
-/// All pending steps, in the order of volume IDs; at most one per volume or attachment.
+/// All pending steps, in the order of their subjects; at most one per volume, attachment or snapshot.
 pub fn plan(state: &State) -> Vec<Step> {
     if state.is_restoring() {
         return Vec::new();
     }
-    // A leader with an older program finds the long form only.
-    let has_short_slots = state.cluster_version() >= SHORT_SLOT_VERSION;
-    state.volumes().values().flat_map(|volume| steps_of(state, volume, has_short_slots)).collect()
+    volume_steps(state).map(Step::from).chain(state.snapshots().values().filter_map(snapshot_step)).collect()
 }
 
-fn steps_of(state: &State, volume: &Volume, has_short_slots: bool) -> Vec<Step> {
+fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {
+    let kind = match snapshot.phase {
+        SnapshotPhase::Creating => SnapshotStepKind::Take,
+        SnapshotPhase::Deleting => SnapshotStepKind::Delete,
+        SnapshotPhase::Ready => return None,
+    };
+    let Snapshot { id, content, generation, problem, .. } = snapshot.clone();
+    Some(Step::Snapshot(SnapshotStep {
+        id,
+        generation,
+        volumes: content.sizes.into_keys().collect(),
+        problem,
+        kind,
+    }))
+}
+
+pub(crate) fn volume_steps(state: &State) -> impl Iterator<Item = VolumeStep> {
+    // A leader with an older program finds the long form only.
+    let has_short_slots = state.cluster_version() >= SHORT_SLOT_VERSION;
+    state.volumes().values().flat_map(move |volume| steps_of(state, volume, has_short_slots))
+}
+
+fn steps_of(state: &State, volume: &Volume, has_short_slots: bool) -> Vec<VolumeStep> {
     let slot = if has_short_slots { volume.id.slot() } else { volume.id.long_slot() };
-    let step = |generation: Generation, problem: &Option<Problem>, kind: StepKind| Step {
+    let step = |generation: Generation, problem: &Option<Problem>, kind: StepKind| VolumeStep {
         volume: volume.id.clone(),
         generation,
         slot: slot.clone(),
@@ -76,12 +176,17 @@ fn steps_of(state: &State, volume: &Volume, has_short_slots: bool) -> Vec<Step> 
     };
     let operation = match volume.phase {
         VolumePhase::Creating { slot_was_free: false } => Some(StepKind::InspectSlot),
-        VolumePhase::Creating { slot_was_free: true } => Some(StepKind::Create),
+        VolumePhase::Creating { slot_was_free: true } => match state.source_of(&volume.id) {
+            Some(source) if !planted::is(planted::Bug::RetryForgetsSource) || volume.problem.is_none() => {
+                state.image_of(source).map(|from| StepKind::Clone { from })
+            }
+            Some(_) | None => Some(StepKind::Create),
+        },
         VolumePhase::Expanding { to } => Some(StepKind::Expand { to }),
         VolumePhase::Deleting => Some(StepKind::Delete),
         VolumePhase::Ready => None,
     };
-    let mut steps: Vec<Step> =
+    let mut steps: Vec<VolumeStep> =
         operation.into_iter().map(|kind| step(volume.generation, &volume.problem, kind)).collect();
     for (node, attachment) in &volume.attachments {
         let kind = match attachment.phase {
@@ -107,8 +212,8 @@ fn steps_of(state: &State, volume: &Volume, has_short_slots: bool) -> Vec<Step> 
 
 #[cfg(test)]
 mod tests {
+    use crate::Command;
     use crate::testing::{Ledger, V, volume};
-    use crate::{Command, plan};
 
     /// During an upgrade a leader with the older program may have to find the disk.
     #[test]
@@ -116,8 +221,8 @@ mod tests {
         let mut ledger = Ledger::default();
         ledger.apply(Command::SetClusterVersion { version: 2 });
         ledger.create(V, 1);
-        assert_eq!(plan(&ledger.state)[0].slot, volume(V).long_slot());
+        assert_eq!(ledger.steps()[0].slot, volume(V).long_slot());
         ledger.apply(Command::SetClusterVersion { version: 3 });
-        assert_eq!(plan(&ledger.state)[0].slot, volume(V).slot());
+        assert_eq!(ledger.steps()[0].slot, volume(V).slot());
     }
 }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{BootId, ByteSize, NodeId, Nqn, VolumeId};
+use crate::snapshot::{SnapshotId, Source};
 use crate::volume::Generation;
 
 /// The response to an [`crate::Entry`].
@@ -134,6 +135,22 @@ pub enum Refusal {
         "this appliance cannot cut off a single node; power the node off, and confirm that with --node-is-off"
     )]
     CannotCut,
+    #[error("snapshot {snapshot} does not exist")]
+    SnapshotNotFound { snapshot: SnapshotId },
+    #[error("snapshot {snapshot} is {phase}; retry when that has finished")]
+    SnapshotBusy { snapshot: SnapshotId, phase: String },
+    #[error("snapshot {snapshot} exists with another source; request the same, or use another name")]
+    SnapshotDiffers { snapshot: SnapshotId },
+    #[error("snapshot {snapshot} is part of a group; delete the group snapshot {group} instead")]
+    InGroup { snapshot: SnapshotId, group: SnapshotId },
+    #[error("{of} is being copied to {to}; retry when that has finished")]
+    BeingCopied { of: Source, to: String },
+    #[error(
+        "a copy of {of} needs {size} bytes, more than the limit of {limit_bytes}; request at least that size"
+    )]
+    SourceTooLarge { of: Source, size: ByteSize, limit_bytes: u64 },
+    #[error("stale result: operation {generation} of snapshot {snapshot} is not in progress")]
+    StaleSnapshotResult { snapshot: SnapshotId, generation: Generation },
 }
 
 fn two_machines(node: &NodeId, boots: &[BootId]) -> String {

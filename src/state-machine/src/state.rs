@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::VERSION_3_RULES;
+use crate::command::{COPY_VERSION, VERSION_3_RULES};
 use crate::conflict::Machines;
 use crate::cut::Cuts;
 use crate::ids::{BootId, NodeId, Nqn, VolumeId};
 use crate::migration::{ENDED_MIGRATIONS_KEPT, EndedMigration, MigrationId, MigrationOutcome};
+use crate::snapshot::{Copies, Snapshot};
 use crate::volume::{Connection, Generation, LedgerTime, Problem, ProblemKind, Volume, VolumePhase};
 
 /// Abandoned operations that are kept for the callers that wait for them.
@@ -33,16 +34,16 @@ pub struct Failure {
     pub problem: Problem,
 }
 
-/// The status of an operation on a volume.
+/// The status of an operation on a volume or snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OperationStatus {
     Running,
     Retrying(Problem),
     Succeeded,
     Abandoned(Problem),
-    /// A later operation on the volume replaced it.
+    /// A later operation replaced it.
     Overtaken,
-    VolumeGone,
+    Gone,
 }
 
 /// The replicated state. The same log gives the same state, byte for byte. `state_format.rs` has its encoding.
@@ -62,6 +63,7 @@ pub struct State {
     pub(crate) migrations_ended: [u64; 3],
     pub(crate) machines: Machines,
     pub(crate) cuts: Cuts,
+    pub(crate) copies: Copies,
 }
 
 impl Default for State {
@@ -80,6 +82,7 @@ impl Default for State {
             migrations_ended: [0; 3],
             machines: Machines::default(),
             cuts: Cuts::default(),
+            copies: Copies::default(),
         }
     }
 }
@@ -105,7 +108,7 @@ impl State {
         problem.is_some_and(|problem| problem.kind == ProblemKind::Restoring)
     }
 
-    /// Divides the nodes and volumes into pieces that are restored one after the other. If a piece does not fit, the
+    /// Divides the ledger into pieces that are restored one after the other. If a piece does not fit, the
     /// volume's oldest records are left out.
     pub fn pieces(&self, fits: impl Fn(&Self) -> bool) -> Vec<Self> {
         let Self { clock, last_generation, last_migration, last_record, .. } = *self;
@@ -114,10 +117,24 @@ impl State {
             |(id, n): (&NodeId, &Node)| Self { nodes: [(id.clone(), n.clone())].into(), ..bare.clone() };
         let volume = |(id, volume): (&VolumeId, &Volume)| {
             let mut piece = Self { volumes: [(id.clone(), self.for_backup(volume))].into(), ..bare.clone() };
+            if let Some(source) = self.source_of(id) {
+                piece.cluster_version = COPY_VERSION;
+                piece.copies.sources.insert(id.clone(), source.clone());
+            }
             while !fits(&piece) && piece.volumes.values_mut().any(|v| v.history.pop_front().is_some()) {}
             piece
         };
-        self.nodes.iter().map(node).chain(self.volumes.iter().map(volume)).collect()
+        let snapshot = |snapshot: &Snapshot| {
+            let snapshots = [(snapshot.id.clone(), Snapshot { problem: None, ..snapshot.clone() })].into();
+            Self {
+                cluster_version: COPY_VERSION,
+                copies: Copies { snapshots, ..Copies::default() },
+                ..bare.clone()
+            }
+        };
+        // Snapshots come last: the first volume marks the ledger as being restored.
+        let pieces = self.nodes.iter().map(node).chain(self.volumes.iter().map(volume));
+        pieces.chain(self.snapshots().values().map(snapshot)).collect()
     }
 
     /// The volume for a ledger that knows neither the nodes' earlier boots nor the pending cuts: an attachment that another
@@ -167,7 +184,7 @@ impl State {
         if let Some(failure) = failure {
             return OperationStatus::Abandoned(failure.problem.clone());
         }
-        let Some(found) = self.volumes.get(volume) else { return OperationStatus::VolumeGone };
+        let Some(found) = self.volumes.get(volume) else { return OperationStatus::Gone };
         if found.generation != generation {
             return OperationStatus::Overtaken;
         }

@@ -11,16 +11,17 @@ use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::command::CUT_VERSION;
+use crate::command::{COPY_VERSION, CUT_VERSION};
 use crate::conflict::Machines;
 use crate::cut::Cuts;
 use crate::ids::{NodeId, VolumeId};
 use crate::migration::{EndedMigration, MigrationId};
+use crate::snapshot::Copies;
 use crate::state::{Failure, Node, State};
 use crate::volume::{Generation, LedgerTime, Volume};
 
-/// The fields in their order on disk; `machines` from cluster version 3 on, `cuts` from 4 on.
-const FIELDS: [&str; 13] = [
+/// The fields in their order on disk; `machines` from cluster version 3 on, `cuts` from 4 on, `copies` from 5 on.
+const FIELDS: [&str; 14] = [
     "cluster_version",
     "clock",
     "last_generation",
@@ -34,12 +35,15 @@ const FIELDS: [&str; 13] = [
     "migrations_ended",
     "machines",
     "cuts",
+    "copies",
 ];
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let has_cuts = self.cluster_version >= CUT_VERSION;
-        let fields = FIELDS.len() - usize::from(!self.has_version_3_rules()) - usize::from(!has_cuts);
+        let has_copies = self.cluster_version >= COPY_VERSION;
+        let fields = FIELDS.len()
+            - [self.has_version_3_rules(), has_cuts, has_copies].iter().filter(|has| !**has).count();
         let mut state = serializer.serialize_struct("State", fields)?;
         state.serialize_field(FIELDS[0], &self.cluster_version)?;
         state.serialize_field(FIELDS[1], &self.clock)?;
@@ -57,6 +61,9 @@ impl Serialize for State {
         }
         if has_cuts {
             state.serialize_field(FIELDS[12], &self.cuts)?;
+        }
+        if has_copies {
+            state.serialize_field(FIELDS[13], &self.copies)?;
         }
         state.end()
     }
@@ -98,6 +105,9 @@ impl<'de> Visitor<'de> for Fields {
         if state.cluster_version >= CUT_VERSION {
             state.cuts = next(&mut fields, 12)?;
         }
+        if state.cluster_version >= COPY_VERSION {
+            state.copies = next(&mut fields, 13)?;
+        }
         if planted::is(planted::Bug::SnapshotWithoutTombstones) {
             state.volumes.values_mut().for_each(|volume| volume.force_detached.clear());
         }
@@ -128,6 +138,8 @@ struct NamedFields {
     machines: Machines,
     #[serde(default)]
     cuts: Cuts,
+    #[serde(default)]
+    copies: Copies,
 }
 
 fn next<'de, A: SeqAccess<'de>, T: Deserialize<'de>>(fields: &mut A, index: usize) -> Result<T, A::Error> {

@@ -158,6 +158,10 @@ impl Ledger {
         self.state.volume(&volume(V)).unwrap()
     }
 
+    pub(crate) fn steps(&self) -> Vec<VolumeStep> {
+        plan::volume_steps(&self.state).collect()
+    }
+
     pub(crate) fn holders(&self) -> Vec<&str> {
         self.volume().attachments.keys().map(NodeId::as_str).collect()
     }

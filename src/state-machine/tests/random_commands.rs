@@ -9,8 +9,8 @@ use state_machine::{
     AccessMode, AccessType, AppliancePath, AttachmentMode, AttachmentPhase, BootId, ByteSize,
     CLUSTER_VERSION, Command, Connection, CutReason, Entry, Fact, FsType, Generation, HostAddress,
     LedgerTime, MigrationId, MigrationPhase, NodeId, NodeMoment, Nqn, Observed, OffProof, Problem,
-    ProblemKind, ReapDecision, Refusal, Response, State, VmiObservation, VolumeId, VolumeName,
-    VolumeParameters, plan,
+    ProblemKind, ReapDecision, Refusal, Response, Snapshot, SnapshotId, SnapshotPhase, SnapshotStep,
+    SnapshotStepKind, Source, State, Step, VmiObservation, VolumeId, VolumeName, VolumeParameters, plan,
 };
 
 const VOLUMES: [&str; 2] =
@@ -30,6 +30,11 @@ enum Draft {
     },
     Delete {
         volume: usize,
+    },
+    /// Creates, deletes or restores a snapshot, or clones a volume.
+    Copy {
+        volume: usize,
+        what: usize,
     },
     /// Carries out one of the planned steps, well or badly.
     Settle {
@@ -117,6 +122,7 @@ fn drafts() -> impl Strategy<Value = Draft> {
             .prop_map(|(volume, node, by_operator)| Draft::Cut { volume, node, by_operator }),
         1 => (node, prop::option::of(volume), 0..4_u64)
             .prop_map(|(node, volume, back)| Draft::NodeOff { node, volume, back }),
+        4 => (0..VOLUMES.len(), 0..4_usize).prop_map(|(volume, what)| Draft::Copy { volume, what }),
         2 => Just(Draft::Tick),
         1 => (1..=CLUSTER_VERSION).prop_map(|version| Draft::Version { version }),
     ]
@@ -239,8 +245,28 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
             };
             Command::Cut { volume: volume(v), node: node(n), generation: generation_of(v, n), reason }
         }
+        Draft::Copy { volume, what } => copy(volume, what),
         Draft::Tick => Command::Tick,
         Draft::Version { version } => Command::SetClusterVersion { version },
+    }
+}
+
+fn copy(v: usize, what: usize) -> Command {
+    let id = SnapshotId::parse("snapshot-1").unwrap();
+    let source = match what {
+        0 => return Command::CreateSnapshot { id, volumes: [volume(v)].into() },
+        1 => return Command::DeleteSnapshot { id },
+        2 => Source::Snapshot(id),
+        _ => Source::Volume(volume(1 - v)),
+    };
+    let name = VolumeName::parse(VOLUMES[v]).unwrap();
+    Command::CloneVolume {
+        id: volume(v),
+        name,
+        required: size(1),
+        limit_bytes: None,
+        parameters: parameters(),
+        source,
     }
 }
 
@@ -262,9 +288,21 @@ fn settle(state: &State, pick: usize, how: usize) -> Command {
     if steps.is_empty() {
         return Command::Tick;
     }
-    let step = steps[pick % steps.len()].clone();
-    let (volume, generation) = (step.volume, step.generation);
     let problem = Problem { kind: ProblemKind::Unavailable, message: "drawn".to_owned() };
+    let step = match steps[pick % steps.len()].clone() {
+        Step::Volume(step) => *step,
+        Step::Snapshot(SnapshotStep { id, generation, kind, .. }) => {
+            return match (kind, how) {
+                (_, 0) => Command::SnapshotFailed { id, generation, problem },
+                (_, 1) => Command::SnapshotAbandoned { id, generation, problem },
+                (SnapshotStepKind::Take, _) => {
+                    Command::SnapshotTaken { content: state.snapshots()[&id].content.clone(), id, generation }
+                }
+                (SnapshotStepKind::Delete, _) => Command::SnapshotDeleted { id, generation },
+            };
+        }
+    };
+    let (volume, generation) = (step.volume, step.generation);
     match (step.kind, how) {
         (StepKind::ConfirmExport { node, .. } | StepKind::Attach { node, .. }, 0) => {
             Command::GrantFailed { volume, node, generation, problem }
@@ -275,11 +313,11 @@ fn settle(state: &State, pick: usize, how: usize) -> Command {
         (StepKind::Cut { node }, 0) => Command::CutFailed { volume, node, generation, problem },
         (StepKind::Cut { node }, _) => Command::CutConfirmed { volume, node, generation },
         (_, 0) => Command::OperationFailed { volume, generation, problem },
-        (StepKind::InspectSlot | StepKind::Create | StepKind::Expand { .. }, 1) => {
+        (StepKind::InspectSlot | StepKind::Create | StepKind::Clone { .. } | StepKind::Expand { .. }, 1) => {
             Command::OperationAbandoned { volume, generation, problem }
         }
         (StepKind::InspectSlot, _) => Command::SlotWasFree { volume, generation },
-        (StepKind::Create, _) => Command::VolumeCreated { volume, generation },
+        (StepKind::Create | StepKind::Clone { .. }, _) => Command::VolumeCreated { volume, generation },
         (StepKind::Expand { .. }, _) => Command::VolumeExpanded { volume, generation },
         (StepKind::Delete, _) => Command::VolumeDeleted { volume, generation },
     }
@@ -357,6 +395,12 @@ fn check_step(
         }
     }
     check_records(before, after, &old, &new);
+    for ready @ Snapshot { id, .. } in
+        before.snapshots().values().filter(|snapshot| snapshot.phase == SnapshotPhase::Ready)
+    {
+        let is_deleted = *command == Command::DeleteSnapshot { id: id.clone() };
+        assert!(is_deleted || after.snapshots().get(id) == Some(ready), "{command:?} changed {id}");
+    }
     if matches!(response, Response::Refused(_)) {
         assert_eq!(before.volumes().keys().collect::<Vec<_>>(), after.volumes().keys().collect::<Vec<_>>());
         assert!(old == new || returned, "a refusal attached or detached");

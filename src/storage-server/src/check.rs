@@ -59,7 +59,11 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
         outcomes.push(("firewall", firewall::check(config.listen.port()).and(ok("nftables"))));
     }
     if let Ok(pool) = Pool::open(config.clone()) {
-        outcomes.extend([("space", space(&pool)), ("volumes", volumes(&pool))]);
+        outcomes.extend([
+            ("space", space(&pool)),
+            ("volumes", volumes(&pool)),
+            ("snapshots", snapshots(&pool)),
+        ]);
     }
     outcomes.push(("SSH key", ssh_keys(authorized_keys).map_err(at(authorized_keys))));
     let finding = |(subject, outcome): (&'static str, Outcome)| {
@@ -105,6 +109,18 @@ fn volumes(pool: &Pool) -> Outcome {
         ));
     }
     if problems.is_empty() { ok(disks.len()) } else { Err(io::Error::other(problems.join("; "))) }
+}
+
+fn snapshots(pool: &Pool) -> Outcome {
+    let snapshots = pool.snapshots(None).map_err(io::Error::other)?;
+    for snapshot in &snapshots {
+        snapshot
+            .content
+            .sizes
+            .iter()
+            .try_for_each(|(volume, size)| pool.check_snapshot_file(&snapshot.id, volume, *size))?;
+    }
+    ok(snapshots.len())
 }
 
 fn ssh_keys(path: &Path) -> Outcome {

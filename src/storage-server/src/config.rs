@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 
 const MAX_OVERCOMMIT_PERCENT: u32 = 10_000;
 
+/// Nodes give up on a command after 30 s, and TCP may double a pause.
+const MAX_PAUSE_MS: u64 = 12_000;
+
 /// Settings of a Linux server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -20,11 +23,14 @@ pub struct ServerConfig {
     pub require_authentication: bool,
     /// Age at which a node's key is renewed, in seconds.
     pub key_lifetime_seconds: u64,
-    /// By how much the sum of the volumes' sizes may exceed the pool's space, in percent. Above 0, writes fail if the file
+    /// By how much the volumes' sizes and the snapshots' data may exceed the pool's space, in percent. Above 0, writes fail if the file
     /// system fills up.
     pub overcommit_percent: u32,
     /// The pool's space, in bytes. Without it: the size of the file system, less other files and a reserve of 2 %.
     pub capacity_bytes: Option<u64>,
+    /// How long a group snapshot may pause the I/O of all volumes, in ms; it fails if it needs longer. Above a quarter of
+    /// `keepAliveTmo`, a pause can make nodes reconnect.
+    pub max_group_pause_ms: u64,
     /// For development: a plain directory in place of the kernel's target. Nothing is exported, and any file system will do.
     pub simulated_nvmet: Option<PathBuf>,
 }
@@ -38,6 +44,7 @@ impl Default for ServerConfig {
             key_lifetime_seconds: 30 * 24 * 3_600,
             overcommit_percent: 0,
             capacity_bytes: None,
+            max_group_pause_ms: 1_250,
             simulated_nvmet: None,
         }
     }
@@ -49,6 +56,10 @@ impl ServerConfig {
         let rules = [
             (self.directory.is_absolute(), "directory: must be an absolute path".to_owned()),
             (self.listen.port() != 0, "listen: the port must not be 0".to_owned()),
+            (
+                (1..=MAX_PAUSE_MS).contains(&self.max_group_pause_ms),
+                format!("max_group_pause_ms: must be 1 to {MAX_PAUSE_MS}"),
+            ),
             (self.key_lifetime_seconds > 0, "key_lifetime_seconds: must be at least 1".to_owned()),
             (
                 self.overcommit_percent <= MAX_OVERCOMMIT_PERCENT,

@@ -37,7 +37,7 @@ pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
     if_there(File::open(path).and_then(|directory| directory.sync_all())).map(drop).map_err(at(path))
 }
 
-fn sync_parent(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), sync_directory)
 }
 

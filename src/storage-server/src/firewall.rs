@@ -1,15 +1,49 @@
-//! Holds back new connections while many exports come or go.
-//!
-//! The kernel listens as soon as one subsystem is linked to the port, and refuses hosts that ask for another one. Linux 6.12
-//! takes that refusal as final and fails all I/O to the volume. A connection attempt without an answer is just repeated.
+//! Holds back packets on the NVMe/TCP port. The kernel's target has no pause of its own, and hosts simply wait for TCP.
 
 use std::io;
 use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 const TABLE: &str = "inet rds_csi";
 
+/// Linux's shortest retransmission timeout.
+const FIRST_RETRANSMISSION: Duration = Duration::from_millis(200);
+
+/// The kernel's timeouts may end up to one timer tick early.
+const TIMER_TICKS: Duration = Duration::from_millis(20);
+
+/// Runs `work` while no host learns that a command has completed; `None` if it took longer than `limit`.
+///
+/// A write that depends on another one is sent only after that one has completed. So copies that are made meanwhile, one after
+/// the other, are what a power cut could have left. The kernel ends the pause after `limit`, even if this process is killed.
+pub(crate) fn with_replies_held<T>(
+    port: u16,
+    limit: Duration,
+    work: impl FnOnce() -> T,
+) -> io::Result<Option<T>> {
+    let (table, timeout_ms) = (format!("{TABLE}_pause_{port}"), (limit + TIMER_TICKS).as_millis());
+    let begun = Instant::now();
+    nft(&[&format!(
+        "add table {table}; delete table {table}; add table {table}; \
+         add set {table} ports {{ type inet_service; flags timeout; }}; \
+         add chain {table} output {{ type filter hook output priority filter; }}; \
+         add rule {table} output tcp sport @ports drop; add element {table} ports {{ {port} timeout {timeout_ms}ms }}"
+    )])?;
+    let result = work();
+    let took = begun.elapsed();
+    // This fails if another program has flushed the rules meanwhile.
+    nft(&[&format!("delete table {table}")])?;
+    // TCP doubles its delay at each attempt. Every connection has to get one through before the next pause.
+    sleep(begun.elapsed().min(limit) + FIRST_RETRANSMISSION);
+    Ok((took < limit).then_some(result))
+}
+
 /// Runs `work` while attempts to connect to the port are dropped. Established connections are not affected. If the process is
 /// killed meanwhile, the next call removes the rule.
+///
+/// The kernel listens as soon as one subsystem is linked to the port, and refuses hosts that ask for another one. Linux 6.12
+/// takes that refusal as final and fails all I/O to the volume. A connection attempt without an answer is just repeated.
 pub(crate) fn with_port_blocked<T>(port: u16, work: impl FnOnce() -> T) -> io::Result<T> {
     nft(&[&rules(port)])?;
     let result = work();

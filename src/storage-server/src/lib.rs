@@ -4,9 +4,9 @@
 //! processes at once, also of deposed leaders. Each change compares its fence number, stores it and is made under one lock: a
 //! deposed leader's change is refused, whenever it arrives.
 //!
-//! - `pool`: the lock and the fence; volumes, exports and keys
-//! - `records`, `durable`: the pool's files, which a power cut leaves whole
-//! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored
+//! - `pool`: the lock and the fence; volumes, copies, exports and keys
+//! - `records`, `durable`, `reflink`: the pool's files, which a power cut leaves whole
+//! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored or a group is copied
 //! - `check`: what the machine lacks
 //! - `service`: the protocol
 
@@ -17,9 +17,10 @@ mod firewall;
 mod nvmet;
 mod pool;
 mod records;
+mod reflink;
 mod service;
 
 pub use check::{Finding, Verdict, check};
 pub use config::ServerConfig;
-pub use pool::{Change, Pool, Restored};
+pub use pool::{Change, Pool, PreparedCopy, Restored};
 pub use service::serve;

@@ -5,12 +5,15 @@
 //! .rds-csi/volumes/pvc-1.json     its record
 //! .rds-csi/exports/pvc-1/7.json   the export of its attachment with generation 7
 //! .rds-csi/exports/pvc-1/5.cut    an export that was cut
+//! .rds-csi/snapshots/snapshot-1/  a snapshot: snapshot.json, and pvc-1.img
 //! .rds-csi/hosts/NQN.json         a host with exports, and its key
 //! .rds-csi/fence                  the highest fence number that was accepted; also the lock
 //! .rds-csi/format                 the version of all this
 //! ```
 //!
 //! Cuts and deletions create no file, so that they work on a full file system.
+
+mod snapshots;
 
 use std::fs::{self, File};
 use std::io;
@@ -22,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, VolumeId};
 
 use crate::durable::{self, at, if_there, names};
+pub(crate) use snapshots::{SnapshotRecord, snapshot_path};
 
 /// [`AppliancePath`] has no hidden components, so no volume is in it.
 const STATE_DIRECTORY: &str = ".rds-csi";
@@ -112,6 +116,13 @@ impl Records {
 
     pub(crate) fn lock_for_reading(&self) -> io::Result<Lock> {
         self.locked(File::lock_shared)
+    }
+
+    /// A second lock, held while replies to the nodes are held back.
+    pub(crate) fn lock_for_pause(&self) -> io::Result<Lock> {
+        File::open(&self.state)
+            .and_then(|directory| directory.lock().map(|()| Lock(directory)))
+            .map_err(at(&self.state))
     }
 
     fn locked(&self, lock: fn(&File) -> io::Result<()>) -> io::Result<Lock> {

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use backend::{
     BackendError, Disk, DiskSpec, ExportSpec, ExportStatus, FenceNumber, Host, KeyChange, Presence,
+    SnapshotSpec, StoredSnapshot,
 };
 use proto::storage::v1::change_request::Change as ChangeMessage;
 use proto::storage::v1::storage_server_server::{StorageServer, StorageServerServer};
@@ -16,10 +17,14 @@ use proto::storage::v1::{
     ListExportsRequest, ListUnusedFilesReply, ListUnusedFilesRequest, ListVolumesReply, ListVolumesRequest,
     Volume, VolumeLocation, VolumeSpec,
 };
-use state_machine::{AppliancePath, ByteSize, Generation, HostKey, IdError, NodeId, Nqn, VolumeId};
+use state_machine::{
+    AppliancePath, ByteSize, Generation, HostKey, IdError, Image, MAX_GROUP_VOLUMES, NodeId, Nqn, SnapshotId,
+    VolumeId,
+};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_stream::StreamExt;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::codegen::BoxStream;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status};
@@ -61,6 +66,8 @@ impl Service {
 
 #[tonic::async_trait]
 impl StorageServer for Service {
+    type PrepareCopyStream = BoxStream<v1::PreparedCopy>;
+
     async fn get_fence(&self, _: Request<GetFenceRequest>) -> Answer<Fence> {
         let number = self.run(Pool::fence).await?;
         Ok(Response::new(Fence { number: number.raw() }))
@@ -97,12 +104,13 @@ impl StorageServer for Service {
     }
 
     async fn get_capacity(&self, _: Request<GetCapacityRequest>) -> Answer<GetCapacityReply> {
-        let backend::Capacity { total_bytes, free_bytes, writable_bytes } = self.run(Pool::capacity).await?;
-        Ok(Response::new(GetCapacityReply { total_bytes, free_bytes, writable_bytes }))
+        let backend::Capacity { total_bytes, free_bytes, writable_bytes, snapshot_bytes } =
+            self.run(Pool::capacity).await?;
+        Ok(Response::new(GetCapacityReply { total_bytes, free_bytes, writable_bytes, snapshot_bytes }))
     }
 
     async fn get_capabilities(&self, _: Request<GetCapabilitiesRequest>) -> Answer<Capabilities> {
-        Ok(Response::new(Capabilities { cuts: true, is_thin: true }))
+        Ok(Response::new(Capabilities { cuts: true, is_thin: true, copies: true }))
     }
 
     async fn list_exports(&self, request: Request<ListExportsRequest>) -> Answer<ListExportsReply> {
@@ -125,6 +133,34 @@ impl StorageServer for Service {
             is_due: issued.is_due,
         });
         Ok(Response::new(reply.unwrap_or_default()))
+    }
+
+    async fn list_snapshots(
+        &self,
+        request: Request<v1::ListSnapshotsRequest>,
+    ) -> Answer<v1::ListSnapshotsReply> {
+        let only = parse_snapshot_id(request.into_inner().snapshot_id)?;
+        let snapshots = self.run(move |pool| pool.snapshots(only.as_ref())).await?;
+        Ok(Response::new(v1::ListSnapshotsReply {
+            snapshots: snapshots.into_iter().map(snapshot_message).collect(),
+        }))
+    }
+
+    async fn prepare_copy(
+        &self,
+        request: Request<v1::PrepareCopyRequest>,
+    ) -> Answer<Self::PrepareCopyStream> {
+        let v1::PrepareCopyRequest { images, volume_bytes } = request.into_inner();
+        if !(1..=MAX_GROUP_VOLUMES).contains(&images.len()) {
+            return Err(Status::invalid_argument(format!("images: must be 1 to {MAX_GROUP_VOLUMES}")));
+        }
+        let (pool, images) =
+            (self.pool.clone(), images.into_iter().map(parse_image).collect::<Result<Vec<_>, _>>()?);
+        let copy = self.run(move |_| pool.prepare_copy(&images, volume_bytes)).await?;
+        let until_closed = tokio_stream::once(()).chain(tokio_stream::pending());
+        Ok(Response::new(Box::pin(
+            until_closed.map(move |()| Ok(v1::PreparedCopy { handle: copy.handle() })),
+        )))
     }
 
     async fn change(&self, request: Request<ChangeRequest>) -> Answer<ChangeReply> {
@@ -156,6 +192,16 @@ fn to_message(disk: Disk) -> Volume {
         nqn: disk.nqn.map(String::from).unwrap_or_default(),
         nvme_port: disk.nvme_port.unwrap_or_default().into(),
         is_exported: disk.exported,
+    }
+}
+
+fn snapshot_message(StoredSnapshot { id, content, data_bytes, path }: StoredSnapshot) -> v1::Snapshot {
+    v1::Snapshot {
+        snapshot_id: id.into(),
+        taken_at_ms: content.taken_at_ms,
+        size_bytes: content.sizes.into_iter().map(|(volume, size)| (volume.into(), size.bytes())).collect(),
+        data_bytes: data_bytes.into_iter().map(|(volume, bytes)| (volume.into(), bytes)).collect(),
+        path,
     }
 }
 
@@ -196,6 +242,25 @@ fn parse_host(host: Option<v1::Host>) -> Result<Host, Status> {
     })
 }
 
+fn parse_snapshot_id(id: Option<String>) -> Result<Option<SnapshotId>, Status> {
+    id.map(|id| parse("snapshot_id", &id, SnapshotId::parse)).transpose()
+}
+
+fn parse_image(image: v1::Image) -> Result<Image, Status> {
+    Ok(Image {
+        volume: parse("volume_id", &image.volume_id, VolumeId::parse)?,
+        snapshot: parse_snapshot_id(image.snapshot_id)?,
+    })
+}
+
+fn parse_snapshot(spec: v1::SnapshotSpec) -> Result<SnapshotSpec, Status> {
+    let volumes = spec.volume_ids.iter().map(|id| parse("volume_ids", id, VolumeId::parse));
+    Ok(SnapshotSpec {
+        id: parse("snapshot_id", &spec.snapshot_id, SnapshotId::parse)?,
+        volumes: volumes.collect::<Result<_, _>>()?,
+    })
+}
+
 fn parse_change(change: Option<ChangeMessage>) -> Result<Change, Status> {
     Ok(match change.ok_or_else(|| missing("change"))? {
         ChangeMessage::Create(spec) => Change::Create(parse_spec(spec)?),
@@ -220,6 +285,13 @@ fn parse_change(change: Option<ChangeMessage>) -> Result<Change, Status> {
             Change::Key(parse_host(host)?, KeyChange::Renew(parse("replaces", &replaces, HostKey::parse)?))
         }
         ChangeMessage::RemoveKey(host) => Change::Key(parse_host(Some(host))?, KeyChange::Remove),
+        ChangeMessage::CloneVolume(v1::CloneVolume { volume, handle }) => {
+            Change::CloneVolume(parse_spec(volume.ok_or_else(|| missing("volume"))?)?, handle)
+        }
+        ChangeMessage::CreateSnapshot(v1::CreateSnapshot { snapshot, handle }) => {
+            Change::CreateSnapshot(parse_snapshot(snapshot.ok_or_else(|| missing("snapshot"))?)?, handle)
+        }
+        ChangeMessage::RemoveSnapshot(spec) => Change::RemoveSnapshot(parse_snapshot(spec)?),
         ChangeMessage::Remove(location) => {
             let (volume, directory) = parse_location(location)?;
             Change::Remove(volume, directory)

@@ -43,7 +43,7 @@ pub(super) async fn online(lab: &mut VmLab) -> Result<()> {
 }
 
 /// The size of the device or file system at the volume's target path.
-async fn size_bytes(lab: &VmLab, node: &str, volume: &Volume, is_block: bool) -> Result<i64> {
+pub(super) async fn size_bytes(lab: &VmLab, node: &str, volume: &Volume, is_block: bool) -> Result<i64> {
     let guest = lab.guest(node)?;
     let text = if is_block {
         guest.run(&["blockdev", "--getsize64", &volume.target()]).await?

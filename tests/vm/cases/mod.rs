@@ -1,5 +1,6 @@
 //! The test cases. They call CSI like the sidecars and kubelet, and check the result on the machines.
 
+mod copies;
 mod cuts;
 mod export;
 mod grow;
@@ -59,6 +60,8 @@ const LINUX: &[Case] = &[
     case!("linux_kernel_without_authentication", keys::kernel_without),
     case!("linux_rwx_block_on_two_nodes", life_cycle::shared_block),
     case!("linux_grow_online", grow::online),
+    case!("linux_snapshot_of_a_file_system_in_use", copies::file_systems),
+    case!("linux_snapshot_of_a_group", copies::group),
     case!("linux_cut_while_writing", cuts::while_writing),
     case!("linux_silent_node_loses_its_volume", cuts::silent_node),
     case!("linux_deposed_leader", cuts::deposed_leader),

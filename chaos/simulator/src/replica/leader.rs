@@ -235,7 +235,7 @@ async fn perform(
                 exit_process().await;
             }
             replica.world.log_event(|| {
-                format!("replica {} did {:?} of {}: {outcome:?}", replica.id, step.kind, step.volume)
+                format!("replica {} did {:?} of {}: {outcome:?}", replica.id, step.kind(), step.subject())
             });
             Event::Performed { term, key: key_of(&step), outcome }
         }

@@ -11,7 +11,7 @@ use csi::status;
 use replica::Decided;
 use state_machine::{
     AttachmentMode, AttachmentPhase, ByteSize, Command, Connection, Generation, NodeId, Nqn, OperationStatus,
-    Response, State, Volume, VolumeId, VolumeName, VolumeParameters, VolumePhase,
+    Response, State, Subject, Volume, VolumeId, VolumeName, VolumeParameters, VolumePhase,
 };
 use tonic::{Code, Status};
 
@@ -122,13 +122,33 @@ impl Replica {
         self.existing(&id, until).await.map(drop)
     }
 
+    /// Proposes the creation or deletion of a volume or snapshot, and waits until it has ended or failed an attempt.
+    pub(crate) async fn operate(
+        self: Arc<Self>,
+        subject: Subject,
+        command: Command,
+        until: SimInstant,
+    ) -> Outcome<OperationStatus> {
+        let Response::Pending { generation } = self.decide(command, until).await? else {
+            return Ok(OperationStatus::Succeeded);
+        };
+        let ended = |state: &State| {
+            let status = match &subject {
+                Subject::Volume(id) => state.operation(id, generation),
+                Subject::Snapshot(id) => state.snapshot_operation(id, generation),
+            };
+            (status != OperationStatus::Running).then_some(status)
+        };
+        Ok(self.wait_for(until, ended).await?.unwrap_or(OperationStatus::Running))
+    }
+
     /// DeleteVolume.
     pub(crate) async fn delete(self: &Arc<Self>, id: &VolumeId, until: SimInstant) -> Outcome<()> {
         self.refuse_while_connected(id, until).await?;
         let command = Command::DeleteVolume { volume: id.clone() };
         if let Response::Pending { generation } = self.decide(command, until).await? {
             let ended = self.wait_for_operation(id, generation, until).await?;
-            if ended != OperationStatus::VolumeGone {
+            if ended != OperationStatus::Gone {
                 status::of_operation(id, &ended).map_err(|status| indeterminate(&status))?;
             }
         }

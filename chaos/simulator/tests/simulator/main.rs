@@ -84,6 +84,12 @@ fn a_run_records_everything() {
     assert!(!history.operations.is_empty() && !history.appliance.is_empty());
     assert!(!history.connections.is_empty() && !history.ledger.is_empty());
     assert!(!history.hashes.is_empty() && !history.votes.is_empty() && !history.faults.is_empty());
+    assert!(
+        history
+            .data
+            .iter()
+            .any(|event| matches!(event, invariants::history::DataEvent::Read { is_snapshot: true, .. }))
+    );
     assert!(history.end.is_some(), "the run has ended");
     let replicas: BTreeSet<_> = history.hashes.iter().map(|hash| hash.replica).collect();
     assert!(replicas.len() >= 3, "a replica that lost its disk has a second ID: {replicas:?}");

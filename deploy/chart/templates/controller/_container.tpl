@@ -109,6 +109,9 @@
 {{ include "rds-csi.sidecar" (dict "root" . "name" "attacher" "values" "attacher" "port" 9812 "arguments" (list "--worker-threads=100")) }}
 {{- /* Volumes can be expanded while in use, so the resizer does not need to watch pods. */}}
 {{ include "rds-csi.sidecar" (dict "root" . "name" "resizer" "values" "resizer" "port" 9813 "arguments" (list "--resize-timeout=60s" "--handle-volume-inuse-error=false")) }}
+{{- if include "rds-csi.hasSnapshots" . }}
+{{ include "rds-csi.sidecar" (dict "root" . "name" "snapshotter" "values" "snapshotter" "port" 9814 "arguments" (list)) }}
+{{- end }}
 {{ end -}}
 - name: liveness-probe
   image: {{ include "rds-csi.imageOf" .Values.sidecars.livenessProbe.image }}

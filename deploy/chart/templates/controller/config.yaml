@@ -32,7 +32,7 @@ data:
     key = "/etc/rds-csi/tls/tls.key"
 
     [appliance]
-    {{- if eq ((.Values.appliance).kind | default "routeros") "linux" }}
+    {{- if include "rds-csi.isLinux" . }}
     kind = "linux"
     {{- end }}
     address = {{ .Values.rds.managementIP | quote }}

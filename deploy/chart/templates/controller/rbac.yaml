@@ -48,7 +48,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ inclu
 subjects:
   - {kind: ServiceAccount, name: {{ include "rds-csi.controller" . }}, namespace: {{ .Release.Namespace }}}
 ---
-# For the sidecars. The driver has no snapshots, clones or VolumeAttributesClass.
+# For the sidecars. The driver has no VolumeAttributesClass.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -82,6 +82,25 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
+  {{- if include "rds-csi.isLinux" . }}
+  # The provisioner protects the source of a restore with a finalizer.
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshots]
+    verbs: [get, list, watch, update]
+  {{- end }}
+  {{- if include "rds-csi.hasSnapshots" . }}
+  {{- range $group, $kind := dict "snapshot" "volumesnapshot" "groupsnapshot" "volumegroupsnapshot" }}
+  - apiGroups: [{{ $group }}.storage.k8s.io]
+    resources: [{{ $kind }}classes]
+    verbs: [get, list, watch]
+  - apiGroups: [{{ $group }}.storage.k8s.io]
+    resources: [{{ $kind }}contents]
+    verbs: [get, list, watch, update, patch]
+  - apiGroups: [{{ $group }}.storage.k8s.io]
+    resources: [{{ $kind }}contents/status]
+    verbs: [update, patch]
+  {{- end }}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

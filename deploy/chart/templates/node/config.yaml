@@ -14,6 +14,9 @@ data:
     metrics_address = "0.0.0.0:{{ include "rds-csi.nodePort" (dict "root" . "name" "metrics") }}"
     kubelet_directory = {{ .Values.node.kubeletDirectory | quote }}
     max_volumes = {{ .Values.node.maxVolumes }}
+    {{- if include "rds-csi.isLinux" . }}
+    snapshots = true
+    {{- end }}
 
     [tls]
     ca = "/etc/rds-csi/tls/ca.crt"

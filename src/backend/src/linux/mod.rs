@@ -3,6 +3,7 @@
 //! The server makes each change whole, and compares the fence number under the same lock. So its response decides; after a lost
 //! one, the change is sent again with a higher number.
 
+mod copies;
 mod program;
 
 use std::future::Future;
@@ -18,7 +19,7 @@ use proto::storage::v1::{
     self, ChangeRequest, Fence, GetCapabilitiesRequest, GetCapacityRequest, GetFenceRequest,
     ListExportsRequest, ListUnusedFilesRequest, ListVolumesRequest, Volume, VolumeLocation, VolumeSpec,
 };
-use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, VolumeId};
+use state_machine::{AppliancePath, Generation, HostKey, Image, NodeId, Nqn, SnapshotContent, VolumeId};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -31,8 +32,8 @@ use crate::exports::{ExportSpec, ExportStatus, Host, IssuedKey, KeyChange};
 use crate::fence::{FenceIssuer, FenceNumber};
 use crate::ssh::Session;
 use crate::{
-    Backend, Capabilities, Capacity, Disk, DiskSpec, IsUnneeded, Presence, parse_driver_volume,
-    volume_of_file,
+    Backend, Capabilities, Capacity, Disk, DiskSpec, IsUnneeded, Presence, SnapshotSpec, StoredSnapshot,
+    parse_driver_volume, volume_of_file,
 };
 use program::Program;
 pub use program::{GREETING, SERVE_COMMAND};
@@ -301,12 +302,13 @@ impl Backend for LinuxServer {
             total_bytes: found.total_bytes,
             free_bytes: found.free_bytes,
             writable_bytes: found.writable_bytes,
+            snapshot_bytes: found.snapshot_bytes,
         })
     }
 
     async fn capabilities(&self) -> Result<Capabilities, BackendError> {
         let found = self.ask(self.client.clone().get_capabilities(GetCapabilitiesRequest {})).await?;
-        Ok(Capabilities { cuts: found.cuts, is_thin: found.is_thin })
+        Ok(Capabilities { cuts: found.cuts, is_thin: found.is_thin, copies: found.copies })
     }
 
     async fn attach(&self, spec: &DiskSpec, export: &ExportSpec) -> Result<(), BackendError> {
@@ -336,6 +338,26 @@ impl Backend for LinuxServer {
             })
         };
         listed.exports.into_iter().map(status).collect()
+    }
+
+    async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
+        self.copy_to_volume(spec, from).await
+    }
+
+    async fn take_snapshot(&self, spec: &SnapshotSpec) -> Result<SnapshotContent, BackendError> {
+        self.copy_to_snapshot(spec).await
+    }
+
+    async fn remove_snapshot(&self, spec: &SnapshotSpec) -> Result<(), BackendError> {
+        // An older server has refused to take it, and would refuse this, too.
+        if !self.capabilities().await?.copies {
+            return Ok(());
+        }
+        self.change(Change::RemoveSnapshot(copies::snapshot_message(spec))).await
+    }
+
+    async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, BackendError> {
+        if self.capabilities().await?.copies { self.stored_snapshots(None).await } else { Ok(Vec::new()) }
     }
 
     async fn host_key(&self, host: &Host) -> Result<Option<IssuedKey>, BackendError> {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use backend::{Backend, Disk, MemoryAppliance};
 use state_machine::{
-    AppliancePath, ByteSize, Entry, HostAddress, LedgerTime, Nqn, Response, State, VolumeName,
-    VolumeParameters, plan,
+    AppliancePath, ByteSize, Entry, HostAddress, LedgerTime, Nqn, Response, State, StepKind, VolumeId,
+    VolumeName, VolumeParameters, VolumeStep, plan,
 };
 
 use super::*;
@@ -208,7 +208,7 @@ async fn a_missing_disk_is_reported_and_not_recreated() {
     world.perform(&world.runner.clone(), Effect::BeginTerm { term: 1 }).await;
     let (runner, volume) = (world.runner.clone(), world.ledger.volumes()[&id()].clone());
     runner.backend.remove(&id(), &volume.parameters.volume_path).await.unwrap();
-    let confirm = Step {
+    let confirm = VolumeStep {
         volume: id(),
         slot: id().slot(),
         generation: volume.generation,
@@ -220,7 +220,7 @@ async fn a_missing_disk_is_reported_and_not_recreated() {
             hosts: std::collections::BTreeSet::new(),
         },
     };
-    let outcome = runner.run(&confirm, &Action::Step).await;
+    let outcome = runner.run(&confirm.into(), &Action::Step).await;
     assert!(matches!(outcome, Outcome::Failed(BackendError::Conflict { .. })), "{outcome:?}");
     assert_eq!(world.disks().await, []);
 }

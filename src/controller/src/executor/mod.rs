@@ -4,14 +4,17 @@
 //! proposed as a command. A new leader starts with an empty executor and repeats unfinished steps: all
 //! actions are idempotent.
 
+mod outcomes;
 mod runner;
 mod shell;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use backend::BackendError;
-use state_machine::{Command, Generation, Problem, ProblemKind, Step, StepKind, VolumeId};
+use state_machine::{Command, Generation, Problem, SnapshotContent, Step, Subject};
 
+pub(crate) use outcomes::problem_of;
+use outcomes::{Next, next_after, record_problem};
 pub use runner::StepRunner;
 pub(crate) use shell::Shell;
 
@@ -20,11 +23,9 @@ const FIRST_RETRY_MS: u64 = 500;
 const LONGEST_RETRY_MS: u64 = 30_000;
 /// The number of failures after which the delay is the longest one.
 const FAILURES_TO_LONGEST: u32 = 6;
-/// Longest problem message that is stored in the ledger.
-const MAX_PROBLEM_BYTES: usize = 500;
 
-/// Identifies a step. Generations are unique; the volume is part of the key for range lookups.
-pub type Key = (VolumeId, Generation);
+/// Identifies a step. Generations are unique; the subject is part of the key for range lookups.
+pub type Key = (Subject, Generation);
 
 #[derive(Debug)]
 pub enum Event {
@@ -45,6 +46,8 @@ pub enum Event {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     Done,
+    /// The appliance has the snapshot.
+    Taken(SnapshotContent),
     /// The slot of a new volume already contains this.
     SlotTaken(String),
     /// The action failed, or its result is unknown.
@@ -89,7 +92,7 @@ pub enum Action {
 #[derive(Debug)]
 enum Work {
     Performing {
-        step: Box<Step>,
+        step: Step,
         action: Action,
         failures: u32,
     },
@@ -165,8 +168,8 @@ impl Executor {
         if !self.begun {
             return self.term_failure.as_ref().and_then(|failure| failure.retry_at_ms);
         }
-        let waits = self.work.iter().filter_map(|((volume, _), work)| match work {
-            Work::Waiting { until_ms, .. } if !self.is_busy(volume) => Some(*until_ms),
+        let waits = self.work.iter().filter_map(|((subject, _), work)| match work {
+            Work::Waiting { until_ms, .. } if !self.is_busy(subject) => Some(*until_ms),
             Work::Waiting { .. } | Work::Performing { .. } | Work::Reporting { .. } => None,
         });
         waits.min()
@@ -201,17 +204,17 @@ impl Executor {
         let mut effects = Vec::new();
         for step in steps {
             let key = key_of(&step);
-            if self.is_busy(&step.volume) {
+            if self.is_busy(&step.subject()) {
                 continue;
             }
             let failures = match self.work.get(&key) {
                 None => 0,
-                Some(Work::Waiting { failures, recorded: true, .. }) if step.problem.is_none() => *failures,
+                Some(Work::Waiting { failures, recorded: true, .. }) if step.problem().is_none() => *failures,
                 Some(Work::Waiting { until_ms, failures, .. }) if now_ms >= *until_ms => *failures,
                 Some(Work::Waiting { .. } | Work::Performing { .. } | Work::Reporting { .. }) => continue,
             };
             let action = Action::Step;
-            let work = Work::Performing { step: Box::new(step.clone()), action: action.clone(), failures };
+            let work = Work::Performing { step: step.clone(), action: action.clone(), failures };
             self.work.insert(key, work);
             effects.push(Effect::Perform { term, step, action });
         }
@@ -228,8 +231,8 @@ impl Executor {
             effects.push(Effect::BeginTerm { term });
         }
         let problem = failure.problem.clone();
-        for step in steps.iter().filter(|step| step.problem.is_none()) {
-            if !self.is_busy(&step.volume) {
+        for step in steps.iter().filter(|step| step.problem().is_none()) {
+            if !self.is_busy(&step.subject()) {
                 let key = key_of(step);
                 self.work.insert(key.clone(), Work::Reporting { failures: Some(0) });
                 effects.push(Effect::Propose { term, key, command: record_problem(step, problem.clone()) });
@@ -238,10 +241,10 @@ impl Executor {
         effects
     }
 
-    /// Whether a step of the volume is running: only one at a time is allowed.
-    fn is_busy(&self, volume: &VolumeId) -> bool {
-        let first = (volume.clone(), Generation(0));
-        let last = (volume.clone(), Generation(u64::MAX));
+    /// Whether a step of the subject is running: only one at a time is allowed.
+    fn is_busy(&self, subject: &Subject) -> bool {
+        let first = (subject.clone(), Generation(0));
+        let last = (subject.clone(), Generation(u64::MAX));
         self.work.range(first..=last).any(|(_, work)| work.is_busy())
     }
 
@@ -263,7 +266,7 @@ impl Executor {
                 let action = Action::UndoCreate { because };
                 let work = Work::Performing { step: step.clone(), action: action.clone(), failures };
                 self.work.insert(key, work);
-                Some(Effect::Perform { term, step: *step, action })
+                Some(Effect::Perform { term, step, action })
             }
             Next::Retry(problem) => {
                 let command = record_problem(&step, problem);
@@ -300,112 +303,7 @@ impl Work {
 }
 
 pub fn key_of(step: &Step) -> Key {
-    (step.volume.clone(), step.generation)
-}
-
-/// What follows an action.
-enum Next {
-    Propose(Command),
-    Undo(Problem),
-    Retry(Problem),
-}
-
-fn next_after(step: &Step, action: &Action, outcome: Outcome) -> Next {
-    let (volume, generation) = (step.volume.clone(), step.generation);
-    match (&step.kind, action, outcome) {
-        (_, Action::UndoCreate { because }, Outcome::Done) => {
-            Next::Propose(Command::OperationAbandoned { volume, generation, problem: because.clone() })
-        }
-        (StepKind::InspectSlot, Action::Step, Outcome::Done) => {
-            Next::Propose(Command::SlotWasFree { volume, generation })
-        }
-        (StepKind::Create, Action::Step, Outcome::Done) => {
-            Next::Propose(Command::VolumeCreated { volume, generation })
-        }
-        (StepKind::Expand { .. }, Action::Step, Outcome::Done) => {
-            Next::Propose(Command::VolumeExpanded { volume, generation })
-        }
-        (StepKind::Delete, Action::Step, Outcome::Done) => {
-            Next::Propose(Command::VolumeDeleted { volume, generation })
-        }
-        (
-            StepKind::ConfirmExport { node, .. } | StepKind::Attach { node, .. },
-            Action::Step,
-            Outcome::Done,
-        ) => Next::Propose(Command::ExportConfirmed { volume, node: node.clone(), generation }),
-        (StepKind::Cut { node }, Action::Step, Outcome::Done) => {
-            Next::Propose(Command::CutConfirmed { volume, node: node.clone(), generation })
-        }
-        (_, _, Outcome::SlotTaken(what)) => {
-            let message = format!(
-                "the appliance has {what}, which is not in the ledger; if it is unused, remove it there"
-            );
-            let problem = problem(ProblemKind::Conflict, &message);
-            Next::Propose(Command::OperationAbandoned { volume, generation, problem })
-        }
-        (kind, action, Outcome::Failed(error)) => failed(step, kind, action, &error),
-    }
-}
-
-/// A creation or an expansion that the appliance refuses for good is abandoned. Everything else is retried.
-fn failed(step: &Step, kind: &StepKind, action: &Action, error: &BackendError) -> Next {
-    let problem = problem_of(error);
-    let is_final = matches!(error, BackendError::Full | BackendError::Rejected { .. });
-    match (kind, action) {
-        (StepKind::Create, Action::Step) if is_final => Next::Undo(problem),
-        (StepKind::Expand { .. }, Action::Step) if is_final => {
-            let (volume, generation) = (step.volume.clone(), step.generation);
-            Next::Propose(Command::OperationAbandoned { volume, generation, problem })
-        }
-        (
-            StepKind::InspectSlot
-            | StepKind::Create
-            | StepKind::Expand { .. }
-            | StepKind::Delete
-            | StepKind::ConfirmExport { .. }
-            | StepKind::Attach { .. }
-            | StepKind::Cut { .. },
-            Action::Step | Action::UndoCreate { .. },
-        ) => Next::Retry(problem),
-    }
-}
-
-/// The command that records a problem which is going to be retried.
-fn record_problem(step: &Step, problem: Problem) -> Command {
-    let (volume, generation) = (step.volume.clone(), step.generation);
-    match &step.kind {
-        StepKind::Cut { node } => Command::CutFailed { volume, node: node.clone(), generation, problem },
-        StepKind::ConfirmExport { node, .. } | StepKind::Attach { node, .. } => {
-            Command::GrantFailed { volume, node: node.clone(), generation, problem }
-        }
-        StepKind::InspectSlot | StepKind::Create | StepKind::Expand { .. } | StepKind::Delete => {
-            Command::OperationFailed { volume, generation, problem }
-        }
-    }
-}
-
-fn kind_of(error: &BackendError) -> ProblemKind {
-    match error {
-        BackendError::Full => ProblemKind::Full,
-        BackendError::Unavailable { .. } | BackendError::StaleTerm { .. } | BackendError::Busy { .. } => {
-            ProblemKind::Unavailable
-        }
-        BackendError::Conflict { .. } => ProblemKind::Conflict,
-        BackendError::Rejected { .. } => ProblemKind::Rejected,
-    }
-}
-
-/// An appliance error as it is stored in the ledger and returned to callers.
-pub(crate) fn problem_of(error: &BackendError) -> Problem {
-    problem(kind_of(error), &error.to_string())
-}
-
-fn problem(kind: ProblemKind, message: &str) -> Problem {
-    let mut end = message.len().min(MAX_PROBLEM_BYTES);
-    while !message.is_char_boundary(end) {
-        end -= 1;
-    }
-    Problem { kind, message: message[..end].to_owned() }
+    (step.subject(), step.generation())
 }
 
 fn retry_ms(failures: u32) -> u64 {

@@ -4,8 +4,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use backend::{Backend, BackendError, Disk, DiskSpec, ExportSpec, Host, Presence};
-use state_machine::{ByteSize, IdError, NodeId, Nqn, Step, StepKind};
+use backend::{Backend, BackendError, Disk, DiskSpec, ExportSpec, Host, Presence, SnapshotSpec};
+use state_machine::{
+    ByteSize, IdError, Image, NodeId, Nqn, SnapshotStep, SnapshotStepKind, Step, StepKind, VolumeStep,
+};
 
 use super::{Action, Outcome};
 
@@ -29,12 +31,34 @@ impl StepRunner {
     /// Tries the action once.
     pub async fn run(&self, step: &Step, action: &Action) -> Outcome {
         planted::point("step-before");
-        let outcome = match (action, &step.kind) {
+        let outcome = match step {
+            Step::Volume(step) => self.change_volume(step, action).await,
+            Step::Snapshot(step) => self.change_snapshot(step, action).await,
+        };
+        planted::point("step-after");
+        outcome
+    }
+
+    async fn change_snapshot(&self, step: &SnapshotStep, action: &Action) -> Outcome {
+        let spec = SnapshotSpec { id: step.id.clone(), volumes: step.volumes.clone() };
+        match (action, step.kind) {
+            (Action::Step, SnapshotStepKind::Take) => {
+                self.backend.take_snapshot(&spec).await.map_or_else(Outcome::Failed, Outcome::Taken)
+            }
+            (Action::UndoCreate { .. }, _) | (Action::Step, SnapshotStepKind::Delete) => {
+                self.backend.remove_snapshot(&spec).await.into()
+            }
+        }
+    }
+
+    async fn change_volume(&self, step: &VolumeStep, action: &Action) -> Outcome {
+        match (action, &step.kind) {
             (Action::UndoCreate { .. }, _) | (Action::Step, StepKind::Delete) => {
                 self.remove(step).await.into()
             }
             (Action::Step, StepKind::InspectSlot) => self.inspect(step).await,
-            (Action::Step, StepKind::Create) => self.create(step).await.into(),
+            (Action::Step, StepKind::Create) => self.create(step, None).await.into(),
+            (Action::Step, StepKind::Clone { from }) => self.create(step, Some(from)).await.into(),
             (Action::Step, StepKind::Expand { to }) => self.expand(step, *to).await.into(),
             (Action::Step, StepKind::ConfirmExport { hosts, .. }) => {
                 self.confirm_export(step, hosts).await.into()
@@ -43,12 +67,10 @@ impl StepRunner {
                 self.attach(step, node, host, attached).await.into()
             }
             (Action::Step, StepKind::Cut { node }) => self.cut(step, node).await.into(),
-        };
-        planted::point("step-after");
-        outcome
+        }
     }
 
-    async fn inspect(&self, step: &Step) -> Outcome {
+    async fn inspect(&self, step: &VolumeStep) -> Outcome {
         match self.backend.presence(&step.volume, &step.parameters.volume_path).await {
             Ok(Presence::Absent) => Outcome::Done,
             Ok(Presence::FileOnly) => {
@@ -66,9 +88,13 @@ impl StepRunner {
 
     /// The slot was free after the creation was recorded in the ledger. So a backing file without a disk was
     /// left by an earlier attempt of this creation, and can be removed.
-    async fn create(&self, step: &Step) -> Result<(), BackendError> {
+    async fn create(&self, step: &VolumeStep, from: Option<&Image>) -> Result<(), BackendError> {
         let spec = self.disk(step, step.size)?;
-        let created = self.backend.create(&spec).await;
+        let create = || match from {
+            Some(image) => self.backend.clone_volume(&spec, image),
+            None => self.backend.create(&spec),
+        };
+        let created = create().await;
         let is_lost = matches!(created, Err(BackendError::Unavailable { .. }));
         if planted::is(planted::Bug::CreateUndoneByRetry) && is_lost {
             return self.remove(step).await;
@@ -80,19 +106,19 @@ impl StepRunner {
             Presence::FileOnly => self.remove(step).await?,
             Presence::Disk(_) | Presence::Absent => return created,
         }
-        self.backend.create(&spec).await
+        create().await
     }
 
-    async fn expand(&self, step: &Step, to: ByteSize) -> Result<(), BackendError> {
+    async fn expand(&self, step: &VolumeStep, to: ByteSize) -> Result<(), BackendError> {
         self.backend.resize(&self.disk(step, to)?).await
     }
 
-    async fn remove(&self, step: &Step) -> Result<(), BackendError> {
+    async fn remove(&self, step: &VolumeStep) -> Result<(), BackendError> {
         self.backend.remove(&step.volume, &step.parameters.volume_path).await
     }
 
     /// Completes a partial export. Never creates a missing disk: it would be empty.
-    async fn confirm_export(&self, step: &Step, hosts: &BTreeSet<Nqn>) -> Result<(), BackendError> {
+    async fn confirm_export(&self, step: &VolumeStep, hosts: &BTreeSet<Nqn>) -> Result<(), BackendError> {
         let spec = self.disk(step, step.size)?;
         let is_served = |disk: &Disk| {
             disk.conflict_with(&spec).is_none() && disk.size_bytes >= spec.size.bytes() && disk.is_served()
@@ -106,7 +132,7 @@ impl StepRunner {
 
     async fn attach(
         &self,
-        step: &Step,
+        step: &VolumeStep,
         node: &NodeId,
         host: &Nqn,
         attached: &BTreeSet<NodeId>,
@@ -121,15 +147,15 @@ impl StepRunner {
         self.backend.attach(&self.disk(step, step.size)?, &export).await
     }
 
-    async fn cut(&self, step: &Step, node: &NodeId) -> Result<(), BackendError> {
+    async fn cut(&self, step: &VolumeStep, node: &NodeId) -> Result<(), BackendError> {
         self.backend.cut(&step.volume, node, &self.attachment_nqn(step)?).await
     }
 
-    fn attachment_nqn(&self, step: &Step) -> Result<Nqn, BackendError> {
+    fn attachment_nqn(&self, step: &VolumeStep) -> Result<Nqn, BackendError> {
         Nqn::of_attachment(&self.nqn_prefix, &step.volume, step.generation).map_err(invalid_nqn)
     }
 
-    fn disk(&self, step: &Step, size: ByteSize) -> Result<DiskSpec, BackendError> {
+    fn disk(&self, step: &VolumeStep, size: ByteSize) -> Result<DiskSpec, BackendError> {
         let nqn = Nqn::of_volume(&self.nqn_prefix, &step.volume).map_err(invalid_nqn)?;
         Ok(DiskSpec {
             volume: step.volume.clone(),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use backend::{Backend, BackendError};
 use replica::Replica;
-use state_machine::{State, Step, plan};
+use state_machine::{State, Step, Subject, plan};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -126,8 +126,8 @@ impl Shell {
             Effect::Propose { term, key, command } => {
                 let proposed = self.replica.propose_as_leader(term, command).await;
                 if let Err(error) = &proposed {
-                    let (volume, generation) = (&key.0, key.1.0);
-                    tracing::info!(%volume, generation, term, %error, "cannot record the outcome of a step");
+                    let ((volume, snapshot), generation) = (log_fields(&key.0), key.1.0);
+                    tracing::info!(volume, snapshot, generation, term, %error, "cannot record the outcome of a step");
                 }
                 Event::Proposed { now_ms: millis(begun), term, key, committed: proposed.is_ok() }
             }
@@ -141,16 +141,27 @@ fn millis(begun: Instant) -> u64 {
     u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
+/// The fields `volume` and `snapshot`.
+fn log_fields(subject: &Subject) -> (Option<&str>, Option<&str>) {
+    match subject {
+        Subject::Volume(id) => (Some(id.as_str()), None),
+        Subject::Snapshot(id) => (None, Some(id.as_str())),
+    }
+}
+
 fn log_outcome(term: u64, step: &Step, action: &Action, outcome: &Outcome) {
-    let (volume, generation) = (&step.volume, step.generation.0);
+    let subject = step.subject();
+    let ((volume, snapshot), generation) = (log_fields(&subject), step.generation().0);
     let doing = match action {
-        Action::Step => format!("{:?}", step.kind),
+        Action::Step => format!("{:?}", step.kind()),
         Action::UndoCreate { .. } => "UndoCreate".to_owned(),
     };
     match outcome {
-        Outcome::Done => tracing::info!(%volume, generation, term, doing, "appliance step completed"),
+        Outcome::Done | Outcome::Taken(_) => {
+            tracing::info!(volume, snapshot, generation, term, doing, "appliance step completed")
+        }
         Outcome::SlotTaken(_) | Outcome::Failed(_) => {
-            tracing::warn!(%volume, generation, term, doing, ?outcome, "appliance step failed");
+            tracing::warn!(volume, snapshot, generation, term, doing, ?outcome, "appliance step failed");
         }
     }
 }

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use state_machine::{AppliancePath, ByteSize, HostAddress, NodeId, Problem, ProblemKind, VolumeParameters};
+use state_machine::{
+    AppliancePath, ByteSize, HostAddress, NodeId, Problem, ProblemKind, StepKind, VolumeId, VolumeParameters,
+    VolumeStep,
+};
 
 use super::*;
 
@@ -13,7 +16,7 @@ fn id() -> VolumeId {
 }
 
 fn step(kind: StepKind, generation: u64) -> Step {
-    Step {
+    Step::from(VolumeStep {
         volume: id(),
         slot: id().slot(),
         generation: Generation(generation),
@@ -25,12 +28,13 @@ fn step(kind: StepKind, generation: u64) -> Step {
         size: ByteSize::at_least(1 << 30).unwrap(),
         problem: None,
         kind,
-    }
+    })
 }
 
 fn with_problem(step: &Step) -> Step {
     let problem = Problem { kind: ProblemKind::Unavailable, message: "down".to_owned() };
-    Step { problem: Some(problem), ..step.clone() }
+    let Step::Volume(step) = step.clone() else { panic!("not a step of a volume") };
+    VolumeStep { problem: Some(problem), ..*step }.into()
 }
 
 fn unavailable() -> Outcome {
@@ -54,11 +58,20 @@ fn performed(executor: &mut Executor, outcome: Outcome) -> Vec<Effect> {
 }
 
 fn performed_for(executor: &mut Executor, generation: u64, outcome: Outcome) -> Vec<Effect> {
-    executor.step(Event::Performed { term: TERM, key: (id(), Generation(generation)), outcome })
+    executor.step(Event::Performed {
+        term: TERM,
+        key: (Subject::Volume(id()), Generation(generation)),
+        outcome,
+    })
 }
 
 fn proposed(executor: &mut Executor, now_ms: u64) {
-    executor.step(Event::Proposed { now_ms, term: TERM, key: (id(), Generation(3)), committed: true });
+    executor.step(Event::Proposed {
+        now_ms,
+        term: TERM,
+        key: (Subject::Volume(id()), Generation(3)),
+        committed: true,
+    });
 }
 
 /// The command that is proposed after the step has ended with this outcome.
@@ -262,7 +275,12 @@ fn two_attachments_of_a_volume_alternate_with_separate_backoff() {
     proposed(&mut executor, 0);
     assert_eq!(executor.step(Event::Planned { now_ms: 1, steps: steps() }).len(), 1, "the other attachment");
     performed_for(&mut executor, 4, unavailable());
-    executor.step(Event::Proposed { now_ms: 1, term: TERM, key: (id(), Generation(4)), committed: true });
+    executor.step(Event::Proposed {
+        now_ms: 1,
+        term: TERM,
+        key: (Subject::Volume(id()), Generation(4)),
+        committed: true,
+    });
     assert_eq!(executor.step(Event::Planned { now_ms: 2, steps: steps() }), [], "both back off");
 }
 
@@ -271,7 +289,12 @@ fn a_step_whose_outcome_was_not_committed_is_repeated_after_a_delay() {
     let (mut executor, step) = (leading(), step(StepKind::Delete, 3));
     planned(&mut executor, 0, &step);
     performed(&mut executor, Outcome::Done);
-    executor.step(Event::Proposed { now_ms: 0, term: TERM, key: (id(), Generation(3)), committed: false });
+    executor.step(Event::Proposed {
+        now_ms: 0,
+        term: TERM,
+        key: (Subject::Volume(id()), Generation(3)),
+        committed: false,
+    });
     assert_eq!(planned(&mut executor, FIRST_RETRY_MS - 1, &step), [], "the state has no problem recorded");
     assert_eq!(planned(&mut executor, FIRST_RETRY_MS, &step).len(), 1);
 }
@@ -311,7 +334,7 @@ fn no_wake_up_for_steps_that_wait_for_another_step_of_their_volume() {
     executor.step(Event::Planned { now_ms: 60_000, steps: both });
     assert_eq!(executor.wake_at_ms(), None, "the end of the second step is an event");
     performed_for(&mut executor, 4, Outcome::Done);
-    let key = (id(), Generation(4));
+    let key = (Subject::Volume(id()), Generation(4));
     executor.step(Event::Proposed { now_ms: 60_000, term: TERM, key, committed: true });
     let effects = planned(&mut executor, 60_000, &with_problem(&first));
     assert_eq!(effects.len(), 1, "the first is retried: {effects:?}");

@@ -23,6 +23,7 @@ pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
         cut_off_nodes: volume.force_detached.iter().map(ToString::to_string).collect(),
         parameters: csi::context::class_parameters(&volume.parameters).into_iter().collect(),
         ledger_time_ms: state.clock().0,
+        source: state.source_of(&volume.id).map(ToString::to_string),
         ..v1::Volume::default()
     }
 }

@@ -9,23 +9,29 @@ use state_machine::VolumeId;
 pub(crate) type Key = (VolumeId, String);
 
 /// A pass that failed is not recorded: it does not restart the time of any object.
-#[derive(Debug, Default)]
-pub(crate) struct FirstSeen {
-    times: BTreeMap<Key, Duration>,
+#[derive(Debug)]
+pub(crate) struct FirstSeen<K = Key> {
+    times: BTreeMap<K, Duration>,
 }
 
-impl FirstSeen {
+impl<K> Default for FirstSeen<K> {
+    fn default() -> Self {
+        Self { times: BTreeMap::new() }
+    }
+}
+
+impl<K: Ord> FirstSeen<K> {
     /// Records all objects of a pass. The time of an object that is missing restarts when it is seen again.
-    pub(crate) fn record(&mut self, keys: impl IntoIterator<Item = Key>, now: Duration) {
+    pub(crate) fn record(&mut self, keys: impl IntoIterator<Item = K>, now: Duration) {
         let before = std::mem::take(&mut self.times);
-        let first = |key: Key| {
+        let first = |key: K| {
             let at = before.get(&key).copied().unwrap_or(now);
             (key, at)
         };
         self.times = keys.into_iter().map(first).collect();
     }
 
-    pub(crate) fn seen_for(&self, key: &Key, now: Duration) -> Duration {
+    pub(crate) fn seen_for(&self, key: &K, now: Duration) -> Duration {
         self.times.get(key).map_or(Duration::ZERO, |first| now.saturating_sub(*first))
     }
 }

@@ -11,6 +11,7 @@
 //! - `first_seen`: how long each object has been seen in this term
 //! - `reconciler`: one pass: list, decide, remove
 //! - `lookup`: who uses a volume, as the leader knows it
+//! - `snapshots`: the same for snapshots, without removal
 //! - `shell`: timer, requests, logs and metrics
 //!
 //! Removals use the executor's backend instance, so that one sequence of fence numbers orders both: see
@@ -21,6 +22,7 @@ mod first_seen;
 mod lookup;
 mod reconciler;
 mod shell;
+mod snapshots;
 #[cfg(test)]
 mod tests;
 

@@ -10,8 +10,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::decide::Verdict;
+use super::first_seen::FirstSeen;
 use super::lookup::LeaderLookup;
 use super::reconciler::{ApplianceObject, Lookup, Orphan, Reconciler, Removal};
+use super::snapshots::OrphanedSnapshots;
 use crate::appliance::LeaderBackend;
 use crate::config::OrphansConfig;
 use crate::metrics::Metrics;
@@ -45,6 +47,7 @@ impl Orphans {
 
 pub(crate) struct Shell<L> {
     reconciler: Reconciler<L>,
+    snapshots: OrphanedSnapshots,
     leader_backend: LeaderBackend,
     requests: mpsc::Receiver<oneshot::Sender<Answer>>,
     metrics: Metrics,
@@ -54,13 +57,22 @@ pub(crate) struct Shell<L> {
 impl Shell<LeaderLookup> {
     pub(crate) fn new(
         lookup: LeaderLookup,
+        kubernetes: Option<observer::Client>,
         settings: OrphansConfig,
         leader_backend: LeaderBackend,
         metrics: Metrics,
     ) -> (Orphans, Self) {
         let (sender, requests) = mpsc::channel(REQUEST_QUEUE_SIZE);
+        let grace = Duration::from_secs(settings.grace_seconds.into());
+        let snapshots = OrphanedSnapshots {
+            replica: lookup.replica.clone(),
+            kubernetes,
+            grace,
+            seen: FirstSeen::default(),
+        };
         let reconciler = Reconciler::new(settings, lookup);
-        let shell = Self { reconciler, leader_backend, requests, metrics, clock: SystemClock::new() };
+        let shell =
+            Self { reconciler, snapshots, leader_backend, requests, metrics, clock: SystemClock::new() };
         (Orphans { requests: sender }, shell)
     }
 }
@@ -85,6 +97,7 @@ impl<L: Lookup> Shell<L> {
                     let first_delay = interval.min(MAX_FIRST_PASS_DELAY);
                     next_pass_at = is_leader.then(|| self.clock.elapsed() + first_delay);
                     self.reconciler.reset();
+                    self.snapshots.seen = FirstSeen::default();
                     self.metrics.orphans(None);
                 }
                 Some(answer) = self.requests.recv() => {
@@ -99,18 +112,21 @@ impl<L: Lookup> Shell<L> {
         }
     }
 
-    async fn find_orphans(&mut self) -> Result<(Arc<dyn Backend>, Vec<Orphan>), String> {
+    /// Returns the orphaned volumes and snapshots.
+    async fn find_orphans(&mut self) -> Result<(Arc<dyn Backend>, Vec<Orphan>, Vec<v1::Orphan>), String> {
         let backend = self.leader_backend.borrow().clone();
         let backend = backend.ok_or("this replica is not the leader; retry with the leader")?;
+        let snapshots =
+            self.snapshots.find(&*backend, self.clock.elapsed()).await.map_err(|error| error.to_string())?;
         let orphans = self.reconciler.find_orphans(&*backend, self.clock.elapsed()).await;
         let orphans = orphans.map_err(|error| error.to_string())?;
         let removable = orphans.iter().filter(|orphan| orphan.verdict.is_removable()).count();
-        self.metrics.orphans(Some((orphans.len() - removable, removable)));
-        Ok((backend, orphans))
+        self.metrics.orphans(Some((orphans.len() + snapshots.len() - removable, removable)));
+        Ok((backend, orphans, snapshots))
     }
 
     async fn pass(&mut self) {
-        let (backend, orphans) = match self.find_orphans().await {
+        let (backend, orphans, _) = match self.find_orphans().await {
             Ok(found) => found,
             Err(why) => return tracing::warn!(why, "cannot list the orphans, none are removed"),
         };
@@ -140,13 +156,13 @@ impl<L: Lookup> Shell<L> {
     }
 
     async fn list(&mut self) -> Answer {
-        let (_, orphans) = self.find_orphans().await?;
+        let (_, orphans, snapshots) = self.find_orphans().await?;
         let removal = match (self.reconciler.settings.enabled, self.reconciler.settings.dry_run) {
             (false, _) => "off",
             (true, true) => "dry run",
             (true, false) => "on",
         };
-        let orphans = orphans.into_iter().map(message).collect();
+        let orphans = orphans.into_iter().map(message).chain(snapshots).collect();
         Ok(v1::ListOrphansReply { orphans, removal: removal.to_owned() })
     }
 }

@@ -13,6 +13,9 @@ use super::{BackupStream, Recovery};
 
 /// The first line. A later version of the format needs another number, and must still read this one.
 const FORMAT: &str = "rds-csi backup 1";
+
+/// With snapshots or clones, which an older program would drop without notice.
+const FORMAT_WITH_COPIES: &str = "rds-csi backup 2";
 /// The beginning of the last line.
 const CHECKSUM_PREFIX: &str = "sha256 ";
 /// Size of a part in the response.
@@ -67,7 +70,9 @@ pub(super) fn encode(state: &State, cluster_id: String) -> Result<String, String
         pieces: pieces.len() as u64,
         volumes: state.volumes().len() as u64,
     };
-    let mut text = format!("{FORMAT}\n{}\n", json(&header)?);
+    let has_copies = pieces.iter().any(|piece| piece.cluster_version() > 1);
+    let format = if has_copies { FORMAT_WITH_COPIES } else { FORMAT };
+    let mut text = format!("{format}\n{}\n", json(&header)?);
     for piece in &pieces {
         text += &json(piece)?;
         text.push('\n');
@@ -84,9 +89,10 @@ fn json(value: &impl Serialize) -> Result<String, String> {
 /// Parses a backup; the error says what is wrong with the file.
 pub(super) fn decode(file: &[u8]) -> Result<Backup, String> {
     let text = std::str::from_utf8(file).map_err(|_| "the file is not a backup of rds-csi".to_owned())?;
-    let Some(body) = text.strip_prefix(FORMAT).and_then(|rest| rest.strip_prefix('\n')) else {
+    let Some((FORMAT | FORMAT_WITH_COPIES, body)) = text.split_once('\n') else {
         return Err(format!(
-            "the first line is not {FORMAT:?}: the file is not a backup, or was made by a newer version"
+            "the first line is not {FORMAT:?} or {FORMAT_WITH_COPIES:?}: the file is not a backup, or was made by a \
+             newer version"
         ));
     };
     let (content, last) = text

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use backend::StoredSnapshot;
 use proto::operator::v1::{TakeInPart, TakeInReply, TakeInRow};
 use state_machine::{Command, NodeId, State, VolumeId, cut_text};
 use tonic::{Code, Status, Streaming};
@@ -54,8 +55,41 @@ impl Recovery {
         for row in rows {
             results.push(self.apply(row, apply, &from, deadline).await?);
         }
+        // The fence admits one cluster to a pool, so all snapshots there are of the cluster that has it.
+        if rebuild || foreign.is_none() {
+            results.extend(self.import_snapshots(&state, apply, deadline).await?);
+        }
         let warnings = warnings(foreign, rebuild);
         Ok(TakeInReply { applied: apply, rows: results, warnings })
+    }
+
+    async fn import_snapshots(
+        &self,
+        state: &State,
+        apply: bool,
+        deadline: Instant,
+    ) -> Result<Vec<TakeInRow>, Status> {
+        let mut rows = Vec::new();
+        for StoredSnapshot { id, content, .. } in
+            self.backend.snapshots().await.map_err(|error| unreached(&error))?
+        {
+            let size_bytes = content.sizes.values().map(|size| size.bytes()).fold(0, u64::saturating_add);
+            let verdict = if state.snapshots().contains_key(&id) {
+                "known"
+            } else if apply {
+                self.propose(Command::AdoptSnapshot { id: id.clone(), content }, deadline).await?;
+                "adopted"
+            } else {
+                "adopt"
+            };
+            rows.push(TakeInRow {
+                volume_id: id.into(),
+                verdict: verdict.to_owned(),
+                size_bytes,
+                ..TakeInRow::default()
+            });
+        }
+        Ok(rows)
     }
 
     /// Raises the epoch above the terms of the lost cluster. In epoch 0 this is done even if the appliance

@@ -44,6 +44,7 @@ impl Recovery {
             ledger_time_ms: backup.header.ledger_time_ms,
             sha256: backup.sha256.clone(),
             volumes: restored.volumes().values().map(|volume| volume_message(&restored, volume)).collect(),
+            snapshot_ids: restored.snapshots().keys().map(ToString::to_string).collect(),
             node_ids: restored.nodes().keys().map(ToString::to_string).collect(),
         })
     }

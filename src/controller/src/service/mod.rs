@@ -9,6 +9,7 @@ mod conflict_event;
 mod observation;
 mod queries;
 mod second_node;
+mod snapshots;
 mod volumes;
 mod wait;
 
@@ -21,8 +22,10 @@ use csi::parse::ClassDefaults;
 use proto::csi::v1;
 use proto::csi::v1::controller_server::Controller;
 use proto::csi::v1::controller_service_capability::{Rpc, Type, rpc};
+use proto::csi::v1::group_controller_server::GroupController;
+use proto::csi::v1::{group_controller_service_capability as group, volume_content_source as content};
 use replica::Replica;
-use state_machine::{Generation, HostAddress, IdError, Nqn, State, Volume, VolumeId};
+use state_machine::{Generation, HostAddress, IdError, Nqn, Source, State, Volume, VolumeId};
 use tonic::{Request, Response, Status};
 
 use crate::kubernetes::Kubernetes;
@@ -41,6 +44,8 @@ pub(crate) struct ControllerService {
     /// Attach the volumes of one VM one after the other.
     pub(crate) one_publish_per_vm: bool,
     pub(crate) backend: Arc<dyn Backend>,
+    /// The appliance has snapshots and clones.
+    pub(crate) can_copy: bool,
     pub(crate) defaults: ClassDefaults,
     /// The nodes that can reach the appliance.
     pub(crate) topology: Topology,
@@ -65,19 +70,30 @@ impl ControllerService {
         Nqn::of_attachment(&self.nqn_prefix, volume, generation).map_err(|error| invalid_nqn(volume, &error))
     }
 
-    fn volume_message(&self, volume: &Volume) -> Result<v1::Volume, Status> {
+    fn volume_message(&self, volume: &Volume, source: Option<&Source>) -> Result<v1::Volume, Status> {
+        let mut volume_context =
+            csi::context::volume_context(&volume.parameters, &self.nqn(&volume.id)?, &self.appliance);
+        if source.is_some() {
+            csi::context::mark_as_copy(&mut volume_context);
+        }
         Ok(v1::Volume {
             volume_id: volume.id.to_string(),
             capacity_bytes: i64::try_from(volume.size.bytes()).unwrap_or(i64::MAX),
-            volume_context: csi::context::volume_context(
-                &volume.parameters,
-                &self.nqn(&volume.id)?,
-                &self.appliance,
-            ),
+            volume_context,
             accessible_topology: self.topology.to_proto().into_iter().collect(),
-            ..Default::default()
+            content_source: source.map(source_message),
         })
     }
+}
+
+fn source_message(source: &Source) -> v1::VolumeContentSource {
+    let source = match source {
+        Source::Volume(id) => content::Type::Volume(content::VolumeSource { volume_id: id.to_string() }),
+        Source::Snapshot(id) => {
+            content::Type::Snapshot(content::SnapshotSource { snapshot_id: id.to_string() })
+        }
+    };
+    v1::VolumeContentSource { r#type: Some(source) }
 }
 
 fn invalid_nqn(volume: &VolumeId, error: &IdError) -> Status {
@@ -93,6 +109,13 @@ const CAPABILITIES: [rpc::Type; 8] = [
     rpc::Type::GetCapacity,
     rpc::Type::ExpandVolume,
     rpc::Type::SingleNodeMultiWriter,
+];
+
+const COPY_CAPABILITIES: [rpc::Type; 4] = [
+    rpc::Type::CreateDeleteSnapshot,
+    rpc::Type::ListSnapshots,
+    rpc::Type::GetSnapshot,
+    rpc::Type::CloneVolume,
 ];
 
 macro_rules! rpc {
@@ -177,46 +200,84 @@ impl Controller for ControllerService {
         let capability = |kind: rpc::Type| v1::ControllerServiceCapability {
             r#type: Some(Type::Rpc(Rpc { r#type: kind.into() })),
         };
-        let capabilities = CAPABILITIES.map(capability).into();
+        let of_copies = COPY_CAPABILITIES.into_iter().filter(|_| self.can_copy);
+        let capabilities = CAPABILITIES.into_iter().chain(of_copies).map(capability).collect();
         Ok(Response::new(v1::ControllerGetCapabilitiesResponse { capabilities }))
     }
 
     async fn create_snapshot(
         &self,
-        _: Request<v1::CreateSnapshotRequest>,
+        request: Request<v1::CreateSnapshotRequest>,
     ) -> Result<Response<v1::CreateSnapshotResponse>, Status> {
-        Err(unsupported("CreateSnapshot"))
+        self.check_can_copy()?;
+        rpc!(self, "create_snapshot", do_create_snapshot, request)
     }
 
     async fn delete_snapshot(
         &self,
-        _: Request<v1::DeleteSnapshotRequest>,
+        request: Request<v1::DeleteSnapshotRequest>,
     ) -> Result<Response<v1::DeleteSnapshotResponse>, Status> {
-        Err(unsupported("DeleteSnapshot"))
+        self.check_can_copy()?;
+        rpc!(self, "delete_snapshot", do_delete_snapshot, request)
     }
 
     async fn list_snapshots(
         &self,
-        _: Request<v1::ListSnapshotsRequest>,
+        request: Request<v1::ListSnapshotsRequest>,
     ) -> Result<Response<v1::ListSnapshotsResponse>, Status> {
-        Err(unsupported("ListSnapshots"))
+        self.check_can_copy()?;
+        rpc!(self, "list_snapshots", do_list_snapshots, request)
     }
 
     async fn get_snapshot(
         &self,
-        _: Request<v1::GetSnapshotRequest>,
+        request: Request<v1::GetSnapshotRequest>,
     ) -> Result<Response<v1::GetSnapshotResponse>, Status> {
-        Err(unsupported("GetSnapshot"))
+        self.check_can_copy()?;
+        rpc!(self, "get_snapshot", do_get_snapshot, request)
     }
 
     async fn controller_modify_volume(
         &self,
         _: Request<v1::ControllerModifyVolumeRequest>,
     ) -> Result<Response<v1::ControllerModifyVolumeResponse>, Status> {
-        Err(unsupported("ControllerModifyVolume"))
+        Err(Status::unimplemented("ControllerModifyVolume is not supported by this driver"))
     }
 }
 
-fn unsupported(method: &str) -> Status {
-    Status::unimplemented(format!("{method} is not supported by this driver"))
+#[tonic::async_trait]
+impl GroupController for ControllerService {
+    async fn group_controller_get_capabilities(
+        &self,
+        _: Request<v1::GroupControllerGetCapabilitiesRequest>,
+    ) -> Result<Response<v1::GroupControllerGetCapabilitiesResponse>, Status> {
+        self.check_can_copy()?;
+        let rpc = group::Rpc { r#type: group::rpc::Type::CreateDeleteGetVolumeGroupSnapshot.into() };
+        let capabilities = vec![v1::GroupControllerServiceCapability { r#type: Some(group::Type::Rpc(rpc)) }];
+        Ok(Response::new(v1::GroupControllerGetCapabilitiesResponse { capabilities }))
+    }
+
+    async fn create_volume_group_snapshot(
+        &self,
+        request: Request<v1::CreateVolumeGroupSnapshotRequest>,
+    ) -> Result<Response<v1::CreateVolumeGroupSnapshotResponse>, Status> {
+        self.check_can_copy()?;
+        rpc!(self, "create_volume_group_snapshot", do_create_group, request)
+    }
+
+    async fn delete_volume_group_snapshot(
+        &self,
+        request: Request<v1::DeleteVolumeGroupSnapshotRequest>,
+    ) -> Result<Response<v1::DeleteVolumeGroupSnapshotResponse>, Status> {
+        self.check_can_copy()?;
+        rpc!(self, "delete_volume_group_snapshot", do_delete_group, request)
+    }
+
+    async fn get_volume_group_snapshot(
+        &self,
+        request: Request<v1::GetVolumeGroupSnapshotRequest>,
+    ) -> Result<Response<v1::GetVolumeGroupSnapshotResponse>, Status> {
+        self.check_can_copy()?;
+        rpc!(self, "get_volume_group_snapshot", do_get_group, request)
+    }
 }

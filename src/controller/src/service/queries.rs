@@ -7,13 +7,13 @@ use csi::{parse, status};
 use proto::csi::v1;
 use proto::csi::v1::list_volumes_response::{Entry, VolumeStatus};
 use proto::csi::v1::validate_volume_capabilities_response::Confirmed;
-use state_machine::{LedgerTime, Refusal, State, Volume, VolumePhase};
+use state_machine::{LedgerTime, Refusal, Volume, VolumePhase};
 use tonic::Status;
 
 use super::ControllerService;
 use crate::appliance;
 
-/// The largest page of `ListVolumes`, so that it fits into one message.
+/// The largest page of a list, so that it fits into one message.
 const MAX_LIST_ENTRIES: usize = 1_000;
 
 impl ControllerService {
@@ -48,31 +48,24 @@ impl ControllerService {
         deadline: Instant,
     ) -> Result<v1::ListVolumesResponse, Status> {
         let wanted = parse::ListVolumes::parse(&request)?;
-        let most = wanted.max_entries.unwrap_or(MAX_LIST_ENTRIES).min(MAX_LIST_ENTRIES);
         let from = wanted.after.map_or(Bound::Unbounded, Bound::Excluded);
-        let (mut page, now): (Vec<Volume>, LedgerTime) = self
-            .read(deadline, |state| {
-                let after = state.volumes().range((from, Bound::Unbounded));
-                let page = after
-                    .map(|(_, volume)| volume)
-                    .filter(|volume| exists(volume))
-                    .take(most + 1)
-                    .cloned()
-                    .collect();
-                (page, state.clock())
-            })
-            .await?;
-        let has_more = page.len() > most;
-        page.truncate(most);
-        let next_token = match page.last() {
-            Some(last) if has_more => parse::list_token(&last.id),
-            Some(_) | None => String::new(),
-        };
-        let entries = page.iter().map(|volume| {
-            let status = VolumeStatus { published_node_ids: nodes_of(volume, now), ..Default::default() };
-            Ok(Entry { volume: Some(self.volume_message(volume)?), status: Some(status) })
-        });
-        Ok(v1::ListVolumesResponse { entries: entries.collect::<Result<_, Status>>()?, next_token })
+        self.read(deadline, |state| {
+            let after = state.volumes().range((from, Bound::Unbounded)).map(|(_, volume)| volume);
+            let (page, next_token) =
+                take_page(after.filter(|volume| exists(volume)), wanted.max_entries, |last| last.id.as_str());
+            let entries = page.into_iter().map(|volume| {
+                let status = VolumeStatus {
+                    published_node_ids: nodes_of(volume, state.clock()),
+                    ..Default::default()
+                };
+                Ok(Entry {
+                    volume: Some(self.volume_message(volume, state.source_of(&volume.id))?),
+                    status: Some(status),
+                })
+            });
+            Ok(v1::ListVolumesResponse { entries: entries.collect::<Result<_, Status>>()?, next_token })
+        })
+        .await?
     }
 
     pub(super) async fn do_get_volume(
@@ -82,7 +75,8 @@ impl ControllerService {
     ) -> Result<v1::ControllerGetVolumeResponse, Status> {
         let wanted = parse::ControllerGet::parse(&request)?;
         let volume = self.read_volume(&wanted.volume, deadline).await?;
-        let now = self.replica.read_local(State::clock);
+        let (now, source) =
+            self.replica.read_local(|state| (state.clock(), state.source_of(&volume.id).cloned()));
         if !exists(&volume) {
             return Err(status::of_refusal(&Refusal::VolumeNotFound { volume: volume.id }));
         }
@@ -90,7 +84,7 @@ impl ControllerService {
             published_node_ids: nodes_of(&volume, now),
             ..Default::default()
         };
-        let volume = Some(self.volume_message(&volume)?);
+        let volume = Some(self.volume_message(&volume, source.as_ref())?);
         Ok(v1::ControllerGetVolumeResponse { volume, status: Some(status) })
     }
 
@@ -114,6 +108,18 @@ impl ControllerService {
             ..Default::default()
         })
     }
+}
+
+/// The first items, and the token for the others; it is empty if there are none.
+pub(super) fn take_page<T>(
+    mut items: impl Iterator<Item = T>,
+    max_entries: Option<usize>,
+    id: fn(&T) -> &str,
+) -> (Vec<T>, String) {
+    let page: Vec<T> =
+        items.by_ref().take(max_entries.unwrap_or(MAX_LIST_ENTRIES).min(MAX_LIST_ENTRIES)).collect();
+    let token = items.next().and(page.last()).map(|last| parse::list_token(&id(last)));
+    (page, token.unwrap_or_default())
 }
 
 /// Whether callers may know the volume. A volume that is still being created was never returned to one.

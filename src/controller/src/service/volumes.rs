@@ -14,6 +14,7 @@ use state_machine::{
 use tonic::Status;
 
 use super::ControllerService;
+use super::snapshots::CANNOT_COPY;
 use super::wait::accepted;
 use crate::appliance;
 use crate::sessions::ConnectionState;
@@ -28,6 +29,11 @@ impl ControllerService {
         request: v1::CreateVolumeRequest,
         deadline: Instant,
     ) -> Result<v1::CreateVolumeResponse, Status> {
+        if request.volume_content_source.is_some() && !self.can_copy {
+            return Err(Status::invalid_argument(format!(
+                "volume_content_source: is not supported: {CANNOT_COPY}"
+            )));
+        }
         let wanted = parse::CreateVolume::parse(&request, &self.defaults)?;
         self.topology.check(request.accessibility_requirements.as_ref())?;
         let id = wanted.volume.clone();
@@ -44,7 +50,7 @@ impl ControllerService {
         let term = self.replica.status().term;
         let (generation, bytes) = (volume.generation.0, volume.size.bytes());
         tracing::info!(volume = %id, generation, bytes, term, "volume created");
-        Ok(v1::CreateVolumeResponse { volume: Some(self.volume_message(&volume)?) })
+        Ok(v1::CreateVolumeResponse { volume: Some(self.volume_message(&volume, wanted.source.as_ref())?) })
     }
 
     /// Proposes the creation. Parameters that the StorageClass does not set come from the settings, or from
@@ -54,12 +60,13 @@ impl ControllerService {
         wanted: &parse::CreateVolume,
         deadline: Instant,
     ) -> Result<Decided, Status> {
-        let with = |parameters: VolumeParameters| Command::CreateVolume {
-            id: wanted.volume.clone(),
-            name: wanted.name.clone(),
-            required: wanted.size.required,
-            limit_bytes: wanted.size.limit_bytes,
-            parameters,
+        let with = |parameters: VolumeParameters| {
+            let (id, name) = (wanted.volume.clone(), wanted.name.clone());
+            let parse::SizeRange { required, limit_bytes } = wanted.size;
+            match wanted.source.clone() {
+                None => Command::CreateVolume { id, name, required, limit_bytes, parameters },
+                Some(source) => Command::CloneVolume { id, name, required, limit_bytes, parameters, source },
+            }
         };
         let decided = self.propose(with(wanted.parameters.clone()), deadline).await?;
         if !matches!(&decided.response, Response::Refused(Refusal::VolumeDiffers { .. })) {
@@ -101,7 +108,7 @@ impl ControllerService {
         let Decided { response, index, .. } = accepted(self.propose(command, deadline).await?)?;
         if let Response::Pending { generation } = response {
             let ended = self.wait_for_operation(&id, generation, index, deadline).await?;
-            if ended != OperationStatus::VolumeGone {
+            if ended != OperationStatus::Gone {
                 status::of_operation(&id, &ended)?;
             }
             let term = self.replica.status().term;

@@ -1,14 +1,17 @@
 //! The requests of the Controller service: CSI 1.12, "Controller Service RPC".
 
+use std::fmt::Display;
+
 use proto::csi::v1;
 use state_machine::{
-    AppliancePath, AttachmentMode, FsType, MAX_VOLUME_ID_BYTES, NodeId, VolumeId, VolumeName,
-    VolumeParameters,
+    AppliancePath, AttachmentMode, FsType, IdError, MAX_VOLUME_ID_BYTES, NodeId, Source, VolumeId,
+    VolumeName, VolumeParameters,
 };
 
 use super::capability::CapabilityError;
 use super::capacity::MinSize;
 use super::field::{check_ignored_value, check_key, id, quoted};
+use super::snapshots::content_source;
 use super::volume_name::volume_name;
 use super::{Access, Capability, ClassDefaults, ClassParameters, RequestError, SizeRange};
 use crate::context::VolumeContext;
@@ -28,6 +31,8 @@ pub struct CreateVolume {
     pub parameters: VolumeParameters,
     /// Only the parameters that the StorageClass sets.
     pub given: ClassParameters,
+    /// `None` for an empty volume.
+    pub source: Option<Source>,
 }
 
 impl CreateVolume {
@@ -38,10 +43,7 @@ impl CreateVolume {
         let mut parameters = ClassParameters::parse("parameters", &request.parameters)?;
         parameters.check_nvme_address("parameters", defaults)?;
         parameters.fs_type = one_fs_type(&capabilities, parameters.fs_type)?;
-        if request.volume_content_source.is_some() {
-            let problem = "is not supported: volumes cannot be created from snapshots or other volumes";
-            return Err(RequestError::invalid("volume_content_source", problem));
-        }
+        let source = request.volume_content_source.as_ref().map(content_source).transpose()?;
         refuse_mutable_parameters(&request.mutable_parameters)?;
         if let Some(requirement) = &request.accessibility_requirements {
             // The Controller service checks whether they match the appliance's topology.
@@ -54,9 +56,14 @@ impl CreateVolume {
             capability.check_mount_flags(&format!("volume_capabilities[{index}]"), fs_type)?;
         }
         let min = MinSize::of(&capabilities, fs_type);
-        let size = SizeRange::to_create("capacity_range", request.capacity_range.as_ref(), min)?;
+        let mut range = request.capacity_range;
+        if source.is_some() && range.is_none_or(|range| range.required_bytes == 0) {
+            // The default is the size of the source, to which the ledger raises this.
+            range.get_or_insert_default().required_bytes = 1;
+        }
+        let size = SizeRange::to_create("capacity_range", range.as_ref(), min)?;
         let (given, parameters) = (parameters.clone(), parameters.or_defaults(defaults));
-        Ok(Self { volume: VolumeId::for_name(&name), name, size, capabilities, parameters, given })
+        Ok(Self { volume: VolumeId::for_name(&name), name, size, capabilities, parameters, given, source })
     }
 }
 
@@ -144,18 +151,26 @@ impl ValidateCapabilities {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ListVolumes {
+pub struct Page<Id> {
     /// `None` means no limit.
     pub max_entries: Option<usize>,
     /// The page starts with the first ID after this one, which may have been deleted.
-    pub after: Option<VolumeId>,
+    pub after: Option<Id>,
 }
+
+pub type ListVolumes = Page<VolumeId>;
 
 impl ListVolumes {
     pub fn parse(request: &v1::ListVolumesRequest) -> Result<Self, RequestError> {
-        let max_entries = usize::try_from(request.max_entries)
+        Self::of(request.max_entries, &request.starting_token)
+    }
+}
+
+impl<Id: TryFrom<String, Error = IdError>> Page<Id> {
+    pub(super) fn of(max_entries: i32, starting_token: &str) -> Result<Self, RequestError> {
+        let max_entries = usize::try_from(max_entries)
             .map_err(|_| RequestError::invalid("max_entries", "must not be negative"))?;
-        let after = match request.starting_token.as_str() {
+        let after = match starting_token {
             "" => None,
             token => Some(parse_token("starting_token", token)?),
         };
@@ -164,16 +179,16 @@ impl ListVolumes {
 }
 
 /// The token for the page after `last`.
-pub fn list_token(last: &VolumeId) -> String {
+pub fn list_token(last: &impl Display) -> String {
     format!("{TOKEN_PREFIX}{last}")
 }
 
-fn parse_token(field: &str, token: &str) -> Result<VolumeId, RequestError> {
+fn parse_token<Id: TryFrom<String>>(field: &str, token: &str) -> Result<Id, RequestError> {
     if token.len() > TOKEN_PREFIX.len() + MAX_VOLUME_ID_BYTES {
         return Err(RequestError::invalid(field, format!("{} is too long", quoted(token))));
     }
     check_ignored_value(field, token)?;
-    let last = token.strip_prefix(TOKEN_PREFIX).and_then(|text| VolumeId::parse(text).ok());
+    let last = token.strip_prefix(TOKEN_PREFIX).and_then(|text| Id::try_from(text.to_owned()).ok());
     last.ok_or_else(|| RequestError::InvalidToken { field: field.to_owned() })
 }
 

@@ -13,6 +13,7 @@ mod mount_flag;
 mod node;
 mod node_path;
 mod parameters;
+mod snapshots;
 mod volume_name;
 
 use thiserror::Error;
@@ -22,14 +23,15 @@ pub use capability::{Access, Capability};
 pub use capacity::{DEFAULT_VOLUME_BYTES, SizeRange};
 pub use controller::{
     ControllerExpand, ControllerGet, ControllerPublish, ControllerUnpublish, CreateVolume, DeleteVolume,
-    GetCapacity, ListVolumes, ValidateCapabilities, list_token,
+    GetCapacity, ListVolumes, Page, ValidateCapabilities, list_token,
 };
-pub(crate) use field::{check_ignored_value, check_key, id, number};
+pub(crate) use field::{check_ignored_value, check_key, flag, id, number};
 pub use mount_flag::{MAX_MOUNT_FLAGS, MountFlag};
 pub use node::{NodeExpand, NodePublish, NodeStage, NodeStats, NodeUnpublish, NodeUnstage};
 pub use node_path::NodePath;
 pub(crate) use parameters::keys as parameter_keys;
 pub use parameters::{ClassDefaults, ClassParameters};
+pub use snapshots::{CreateSnapshot, GroupReference, ListSnapshots, snapshot_id};
 
 /// Why a request is refused. [`crate::status`] has the gRPC codes.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

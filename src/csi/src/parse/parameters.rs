@@ -15,7 +15,7 @@ use crate::context::class_parameters;
 use crate::mkfs;
 
 /// The prefix of parameters for the sidecars. They are ignored.
-const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
+pub(super) const SIDECAR_PREFIX: &str = "csi.storage.k8s.io/";
 
 /// For `ctrlLossTmo` and `fastIoFailTmo`: one day.
 const MAX_LOSS_SECONDS: i32 = 86_400;

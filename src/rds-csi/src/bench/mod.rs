@@ -5,6 +5,7 @@
 
 mod appliances;
 mod cluster;
+mod copies;
 mod disk;
 #[cfg(feature = "etcd")]
 mod etcd;
@@ -64,6 +65,7 @@ pub struct BenchArguments {
 #[derive(Debug, Subcommand)]
 enum Measurement {
     Appliances(appliances::AppliancesArguments),
+    Copies(copies::CopiesArguments),
     Reap(reap::ReapArguments),
     Sessions(sessions::SessionsArguments),
     Reconnect(reconnect::ReconnectArguments),
@@ -78,6 +80,10 @@ pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(
     let work = async {
         match &arguments.measurement {
             Some(Measurement::Appliances(appliances)) => appliances::measure(appliances).await,
+            Some(Measurement::Copies(copies)) => {
+                let copies = copies.clone();
+                tokio::task::spawn_blocking(move || copies::measure(&copies)).await?
+            }
             Some(Measurement::Reap(reap)) => reap::measure(reap).await,
             Some(Measurement::Sessions(sessions)) => sessions::measure(sessions).await,
             Some(Measurement::Reconnect(reconnect)) => reconnect::measure(reconnect).await,

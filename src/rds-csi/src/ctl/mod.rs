@@ -10,6 +10,7 @@ mod hotplug;
 mod orphans;
 mod recover;
 mod render;
+mod snapshots;
 mod status;
 
 use std::path::{Path, PathBuf};
@@ -18,8 +19,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use proto::operator::v1::{
     AddReplicaRequest, GetVolumeRequest, ListHotplugHoldsRequest, ListMigrationsReply, ListMigrationsRequest,
-    ListOrphansRequest, ListReplicasReply, ListReplicasRequest, ListVolumesRequest, RemoveReplicaRequest,
-    ReplaceReplicaRequest, Volume,
+    ListOrphansRequest, ListReplicasReply, ListReplicasRequest, ListSnapshotsRequest, ListVolumesRequest,
+    RemoveReplicaRequest, ReplaceReplicaRequest, Volume,
 };
 use serde::Serialize;
 
@@ -96,13 +97,15 @@ enum Action {
         #[arg(long)]
         history: bool,
     },
+    /// List all snapshots with the space that is set aside for them
+    Snapshots,
     /// Force-detach one volume, or all, from a node that is off or is to be cut off; recorded with your name
     Detach(detach::Detach),
     /// Write a backup of the ledger to a file
     Backup(recover::Backup),
     /// Load a backup into a new cluster with an empty ledger
     Restore(recover::Restore),
-    /// Import volumes that the Go driver created; without --apply, only show the plan
+    /// Import volumes and snapshots that the ledger lacks, such as the Go driver's; without --apply, only show the plan
     Adopt(recover::Import),
     /// Rebuild a ledger that is lost on all replicas and has no backup; without --apply, only show the plan
     ///
@@ -111,7 +114,7 @@ enum Action {
     Rebuild(recover::Import),
     /// List running and recent migrations, with their outcome and the evidence for it
     Migrations,
-    /// List orphaned volumes on the appliance, and which of them will be removed
+    /// List orphaned volumes and snapshots on the appliance, and which of them will be removed
     Orphans,
     /// List KubeVirt attachment pods that cannot be deleted yet, because nothing else holds their volumes
     Hotplug,
@@ -212,6 +215,10 @@ async fn run_action(
             let by_leader = |reply: &Volume| reply.by_leader;
             let reply = call::preferred_replica(access, deadline, get, by_leader).await?;
             format_as(output, &reply, render::volume)
+        }
+        Action::Snapshots => {
+            let list = async |client: &mut call::Client| client.list_snapshots(ListSnapshotsRequest {}).await;
+            format_as(output, &call::any_replica(access, deadline, list).await?, snapshots::render)
         }
         Action::Detach(detach) => detach.run(access, deadline, output).await,
         Action::Migrations => {

@@ -179,8 +179,12 @@ impl Import {
 pub(super) fn render_restore(reply: &RestoreReply) -> String {
     let result = if reply.applied { "Restored" } else { "Nothing was changed. The backup contains" };
     let volumes = ListVolumesReply { volumes: reply.volumes.clone() };
+    let snapshots = match reply.snapshot_ids.len() {
+        0 => String::new(),
+        count => format!(", {count} snapshots"),
+    };
     format!(
-        "{result} {} volumes and {} nodes, from cluster {}, taken when its ledger was {} old (sha256 {}).\n\
+        "{result} {} volumes{snapshots} and {} nodes, from cluster {}, taken when its ledger was {} old (sha256 {}).\n\
          Every attachment is treated as connected until its node reports.\n\n{}",
         reply.volumes.len(),
         reply.node_ids.len(),

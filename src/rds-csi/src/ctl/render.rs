@@ -155,6 +155,9 @@ pub(crate) fn volume(volume: &Volume) -> String {
         "size".to_owned(),
         format!("{} ({} bytes)", units::size(volume.size_bytes), volume.size_bytes),
     ]);
+    if let Some(source) = &volume.source {
+        facts.row(["copy of".to_owned(), source.clone()]);
+    }
     facts.row(["phase".to_owned(), volume.phase.clone()]);
     facts.row(["generation".to_owned(), volume.generation.to_string()]);
     facts.row(["problem".to_owned(), volume.problem.clone()]);

@@ -28,7 +28,7 @@ pub struct Leader {
 }
 
 impl Cluster {
-    fn csi_channel(&self, name: &str) -> anyhow::Result<Channel> {
+    pub fn csi_channel(&self, name: &str) -> anyhow::Result<Channel> {
         let endpoint = Endpoint::from_shared(format!("unix://{}", self.csi_socket(name).display()))
             .with_context(|| format!("{name} has no usable socket"))?;
         Ok(endpoint.connect_lazy())

@@ -78,6 +78,9 @@ struct NodeFile {
     csi_socket: String,
     controllers: Vec<String>,
     host_nqn: String,
+    /// Released programs do not know this setting.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    snapshots: bool,
     max_volumes: Option<u32>,
     metrics_address: String,
     kubelet_directory: PathBuf,
@@ -263,6 +266,7 @@ impl<'a> Writer<'a> {
             controllers: self.controller_addresses(),
             host_nqn: node.host_nqn.clone(),
             max_volumes: self.settings.max_volumes,
+            snapshots: self.layout.appliance == Appliance::Linux,
             metrics_address: node.metrics_address().to_string(),
             kubelet_directory: create_directory(&state_directory.join("kubelet"))?,
             session_interval_seconds: (self.settings.reboot_silence_seconds / 3).clamp(1, 10),

@@ -124,7 +124,7 @@ mod tests {
     }
 
     fn steps(ledger: &Ledger) -> Vec<StepKind> {
-        plan(&ledger.state).into_iter().map(|step| step.kind).collect()
+        ledger.steps().into_iter().map(|step| step.kind).collect()
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod node;
 mod off;
 mod publish;
 mod recover;
+mod snapshot;
 mod unpublish;
 mod volume;
 
@@ -39,6 +40,7 @@ impl State {
                 Ok(Response::Done)
             }
             Command::CreateVolume { id, name, required, limit_bytes, parameters } => {
+                self.check_same_source(&id, None)?;
                 self.create_volume(id, name, required, limit_bytes, parameters)
             }
             Command::SlotWasFree { volume, generation } => self.slot_was_free(&volume, generation),
@@ -92,6 +94,22 @@ impl State {
             Command::CutFailed { volume, node, generation, problem } => {
                 self.cut_failed(&volume, &node, generation, problem)
             }
+            Command::CloneVolume { id, name, required, limit_bytes, parameters, source } => {
+                self.clone_volume(id, name, required, limit_bytes, parameters, source)
+            }
+            Command::CreateSnapshot { id, volumes } => self.create_snapshot(id, volumes),
+            Command::SnapshotTaken { id, generation, content } => {
+                self.snapshot_taken(&id, generation, content)
+            }
+            Command::DeleteSnapshot { id } => self.delete_snapshot(&id),
+            Command::SnapshotDeleted { id, generation } => self.snapshot_deleted(&id, generation),
+            Command::SnapshotFailed { id, generation, problem } => {
+                self.snapshot_failed(&id, generation, problem)
+            }
+            Command::SnapshotAbandoned { id, generation, problem } => {
+                self.snapshot_abandoned(&id, generation, problem)
+            }
+            Command::AdoptSnapshot { id, content } => self.adopt_snapshot(id, content),
         }
     }
 

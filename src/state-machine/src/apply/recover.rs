@@ -48,6 +48,10 @@ impl State {
             volume.problem = Some(restoring.clone());
             self.volumes.insert(id, volume);
         }
+        self.copies.sources.extend(piece.copies.sources);
+        for (id, snapshot) in piece.copies.snapshots {
+            self.copies.snapshots.entry(id).or_insert(snapshot);
+        }
         let Some(volumes) = end else { return Ok(Response::Done) };
         let all: Vec<VolumeId> = self.volumes.keys().cloned().collect();
         if volumes != all.len() as u64 {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use crate::history::{Fact, Record};
 use crate::ids::{ByteSize, VolumeId, VolumeName};
 use crate::response::{Refusal, Response};
+use crate::snapshot::Source;
 use crate::state::{Failure, State};
 use crate::volume::{Generation, Problem, ProblemKind, Volume, VolumeParameters, VolumePhase};
 
@@ -102,6 +103,7 @@ impl State {
         required: ByteSize,
         limit_bytes: Option<u64>,
     ) -> Result<Response, Refusal> {
+        self.check_not_copied(Source::Volume(id.clone()))?;
         let next = Generation(self.last_generation.0 + 1);
         let volume =
             self.volumes.get_mut(id).ok_or_else(|| Refusal::VolumeNotFound { volume: id.clone() })?;
@@ -148,6 +150,7 @@ impl State {
     }
 
     pub(super) fn delete_volume(&mut self, id: &VolumeId) -> Result<Response, Refusal> {
+        self.check_not_copied(Source::Volume(id.clone()))?;
         let next = Generation(self.last_generation.0 + 1);
         let Some(volume) = self.volumes.get_mut(id) else { return Ok(Response::Done) };
         if !volume.attachments.is_empty() {
@@ -180,7 +183,7 @@ impl State {
         let volume = self.running_operation(id, generation)?;
         match volume.phase {
             VolumePhase::Deleting => {
-                self.volumes.remove(id);
+                self.remove_volume(id);
                 Ok(Response::Done)
             }
             VolumePhase::Creating { .. } | VolumePhase::Ready | VolumePhase::Expanding { .. } => {
@@ -214,7 +217,7 @@ impl State {
         let volume = self.running_operation(id, generation)?;
         match volume.phase {
             VolumePhase::Creating { .. } => {
-                self.volumes.remove(id);
+                self.remove_volume(id);
             }
             VolumePhase::Expanding { .. } => volume.settle(),
             VolumePhase::Ready | VolumePhase::Deleting => return Err(stale(id, generation)),
@@ -226,9 +229,14 @@ impl State {
     /// Abandons a creation that has not changed the appliance yet. The driver owns nothing in the slot, so it may not delete
     /// anything there.
     fn abandon_unstarted(&mut self, id: &VolumeId, message: String) {
-        let Some(volume) = self.volumes.remove(id) else { return };
+        let Some(volume) = self.remove_volume(id) else { return };
         let problem = Problem { kind: ProblemKind::Superseded, message };
         self.record_failure(Failure { volume: volume.id, generation: volume.generation, problem });
+    }
+
+    fn remove_volume(&mut self, id: &VolumeId) -> Option<Volume> {
+        self.copies.sources.remove(id);
+        self.volumes.remove(id)
     }
 
     /// The volume, if `generation` is that of its last operation.
@@ -321,12 +329,12 @@ mod tests {
     use super::*;
     use crate::command::Command;
     use crate::ids::HostAddress;
-    use crate::plan::{StepKind, plan};
+    use crate::plan::StepKind;
     use crate::state::OperationStatus;
     use crate::testing::*;
 
     fn step(ledger: &Ledger) -> Option<StepKind> {
-        plan(&ledger.state).pop().map(|step| step.kind)
+        ledger.steps().pop().map(|step| step.kind)
     }
 
     fn status(ledger: &Ledger, generation: Generation) -> OperationStatus {
@@ -515,7 +523,7 @@ mod tests {
         assert_eq!(ledger.apply(delete()), Response::Pending { generation });
         assert!(matches!(ledger.create(V, 1).refusal(), Refusal::VolumeBusy { .. }));
         ledger.apply(Command::VolumeDeleted { volume: volume(V), generation });
-        assert_eq!(status(&ledger, generation), OperationStatus::VolumeGone);
+        assert_eq!(status(&ledger, generation), OperationStatus::Gone);
         assert_eq!(ledger.apply(delete()), Response::Done, "idempotent");
     }
 

@@ -1,19 +1,23 @@
 //! The pool, its lock and its fence. Public methods take the lock, and everything is on disk before they return.
 
+mod copies;
 mod exports;
 mod keys;
 mod space;
 mod volumes;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Mutex;
 
-use backend::{BackendError, DiskSpec, ExportSpec, FenceNumber, Host, KeyChange};
+use backend::{BackendError, DiskSpec, ExportSpec, FenceNumber, Host, KeyChange, SnapshotSpec};
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
 
 use crate::config::ServerConfig;
 use crate::nvmet::Nvmet;
 use crate::records::Records;
+use copies::Prepared;
+pub use copies::PreparedCopy;
 pub use exports::Restored;
 use space::Space;
 pub(crate) use space::check_file_system;
@@ -28,6 +32,10 @@ pub enum Change {
     Attach(DiskSpec, ExportSpec),
     Cut(VolumeId, NodeId, Nqn),
     Key(Host, KeyChange),
+    /// With the handle of a [`PreparedCopy`], unless the volume exists already.
+    CloneVolume(DiskSpec, Option<u64>),
+    CreateSnapshot(SnapshotSpec, Option<u64>),
+    RemoveSnapshot(SnapshotSpec),
 }
 
 #[derive(Debug)]
@@ -37,6 +45,8 @@ pub struct Pool {
     nvmet: Nvmet,
     /// The space after the change with this number, so that a series of creations does not read all records each time.
     space: Mutex<Option<(FenceNumber, Space)>>,
+    /// Copies that wait for their change, by handle.
+    prepared: Mutex<BTreeMap<u64, Prepared>>,
 }
 
 impl Pool {
@@ -48,7 +58,7 @@ impl Pool {
 
     pub fn open(config: ServerConfig) -> io::Result<Self> {
         let (records, nvmet) = (Records::open(&config.directory)?, Nvmet::open(&config)?);
-        Ok(Self { config, records, nvmet, space: Mutex::default() })
+        Ok(Self { config, records, nvmet, space: Mutex::default(), prepared: Mutex::default() })
     }
 
     pub fn fence(&self) -> Result<FenceNumber, BackendError> {
@@ -84,6 +94,12 @@ impl Pool {
             Change::Attach(spec, export) => self.attach(spec, export)?,
             Change::Cut(volume, node, nqn) => self.cut(volume, node, nqn)?,
             Change::Key(host, change) => self.change_key(host, change)?,
+            Change::CloneVolume(spec, handle) => self.clone_volume(spec, *handle, &mut space)?,
+            Change::CreateSnapshot(spec, handle) => self.create_snapshot(spec, *handle, &mut space)?,
+            Change::RemoveSnapshot(spec) => {
+                space = None;
+                self.remove_snapshot(spec)?;
+            }
         }
         self.remember_space(number, space);
         change.log(number);
@@ -94,6 +110,9 @@ impl Pool {
 impl Change {
     /// Called under the lock, so that the logs of all processes together have the changes in their order.
     fn log(&self, number: FenceNumber) {
+        let of_snapshot = |change: &str, spec: &SnapshotSpec| {
+            tracing::info!(change, snapshot = %spec.id, fence = number.raw(), "change completed");
+        };
         let (change, volume, node) = match self {
             Self::Create(spec) => ("create", Some(&spec.volume), None),
             Self::Export(spec) => ("export", Some(&spec.volume), None),
@@ -102,6 +121,9 @@ impl Change {
             Self::Attach(spec, export) => ("attach", Some(&spec.volume), Some(&export.host.node)),
             Self::Cut(volume, node, _) => ("cut", Some(volume), Some(node)),
             Self::Key(host, _) => ("key", None, Some(&host.node)),
+            Self::CloneVolume(spec, _) => ("clone", Some(&spec.volume), None),
+            Self::CreateSnapshot(spec, _) => return of_snapshot("snapshot", spec),
+            Self::RemoveSnapshot(spec) => return of_snapshot("remove snapshot", spec),
         };
         let (volume, node) = (volume.map(VolumeId::as_str), node.map(NodeId::as_str));
         tracing::info!(change, volume, node, fence = number.raw(), "change completed");

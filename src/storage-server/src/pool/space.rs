@@ -10,15 +10,16 @@ use backend::{BackendError, Capacity, FenceNumber};
 use super::Pool;
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there};
+use crate::records::SnapshotRecord;
 
 /// The part of the file system that is never promised: records and the extent maps of fragmented files need it.
 const RESERVE_PERCENT: u64 = 2;
 /// The unit of `st_blocks`, in bytes.
-const BLOCK_BYTES: u64 = 512;
+pub(super) const BLOCK_BYTES: u64 = 512;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Space {
-    /// The sum of all volumes' sizes.
+    /// The sum of all volumes' sizes and all snapshots' data: what they occupy once no block is shared any more.
     promised_bytes: u64,
     /// The largest allowed sum.
     limit_bytes: u64,
@@ -61,7 +62,13 @@ impl Pool {
     }
 
     fn measure(&self) -> io::Result<(Capacity, Space)> {
-        let (mut promised_bytes, mut written_bytes) = (0_u64, 0_u64);
+        let snapshot_bytes = self
+            .records
+            .snapshots()?
+            .iter()
+            .map(SnapshotRecord::total_data_bytes)
+            .fold(0, u64::saturating_add);
+        let (mut promised_bytes, mut written_bytes) = (snapshot_bytes, snapshot_bytes);
         for record in self.records.volumes()? {
             let file = self.records.file_of(&record);
             let Some(found) = if_there(fs::metadata(&file)).map_err(at(&file))? else { continue };
@@ -75,12 +82,16 @@ impl Pool {
             Some(bytes) => bytes,
             // With overcommitment, the limit alone would admit new volumes to a full file system.
             None if writable_bytes < reserve_bytes => 0,
-            None => writable_bytes + written_bytes - reserve_bytes,
+            // A shared block was counted for each of its files. That also hides the file system's own structures, which take
+            // about as much as the reserve.
+            None => {
+                writable_bytes.saturating_add(written_bytes).min(size_bytes - reserve_bytes) - reserve_bytes
+            }
         };
         let excess_bytes = (space_bytes / 100).saturating_mul(self.config.overcommit_percent.into());
         let space = Space { promised_bytes, limit_bytes: space_bytes.saturating_add(excess_bytes) };
         let total_bytes = self.config.capacity_bytes.unwrap_or(size_bytes);
-        Ok((Capacity { total_bytes, free_bytes: space.free_bytes(), writable_bytes }, space))
+        Ok((Capacity { total_bytes, free_bytes: space.free_bytes(), writable_bytes, snapshot_bytes }, space))
     }
 }
 

@@ -38,12 +38,21 @@ impl Pool {
     }
 
     pub(super) fn create(&self, spec: &DiskSpec, space: &mut Option<Space>) -> Result<(), BackendError> {
+        self.create_with(spec, space, |path| Ok(durable::create_sparse(path, spec.size.bytes())?))
+    }
+
+    pub(super) fn create_with(
+        &self,
+        spec: &DiskSpec,
+        space: &mut Option<Space>,
+        make_file: impl FnOnce(&Path) -> Result<(), BackendError>,
+    ) -> Result<(), BackendError> {
         self.check_port_of(spec)?;
         let space = self.known(space)?;
         let exists = check_create(spec, &self.find(&spec.volume, &spec.directory)?, space.free_bytes())?;
         if !exists {
             durable::create_directory(&self.config.directory, &self.records.path(spec.directory.as_str()))?;
-            durable::create_sparse(&self.records.path(&spec.file_path()), spec.size.bytes())?;
+            make_file(&self.records.path(&spec.file_path()))?;
             space.promise(spec.size.bytes());
         }
         self.records.store_volume(&record_of(spec))?;

@@ -3,6 +3,8 @@
 // A panic fails the test.
 #![allow(clippy::unwrap_used)]
 
+mod copies;
+
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::symlink;

@@ -1,0 +1,189 @@
+//! A client that takes snapshots, restores and clones them, and deletes all that in any order. It has few names and uses them
+//! again, so that a late command would find another object. It writes and reads on the appliance directly.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use invariants::history::DataEvent;
+use state_machine::{
+    ByteSize, Command, Image, OperationStatus, SnapshotId, Source, Subject, VolumeId, VolumeName,
+};
+
+use super::client::{Client, DEADLINE, parameters};
+use super::runtime::{SimInstant, now_ns, sleep_ms};
+use super::world::in_process;
+
+/// Number of names for volumes, and for snapshots.
+const NAMES: u64 = 3;
+
+/// Pause between two operations, in ms.
+const PAUSE_MS: (u64, u64) = (500, 6_000);
+
+/// Failed attempts to create something after which it is deleted, and those after which its source is, of a thousand.
+const UNDONE_PER_MILLE: u64 = 150;
+const SOURCE_DELETED_PER_MILLE: u64 = 300;
+
+struct Copier {
+    client: Client,
+    /// What was acknowledged and not deleted, with its volumes.
+    ready: BTreeMap<Subject, BTreeSet<VolumeId>>,
+}
+
+impl Client {
+    pub(crate) async fn copy_volumes(self) {
+        let mut copier = Copier { client: self, ready: BTreeMap::new() };
+        while copier.client.faults_active() {
+            copier.operate().await;
+            copier.read_all();
+            copier.write_all();
+            sleep_ms(copier.client.rng.between(PAUSE_MS.0, PAUSE_MS.1)).await;
+        }
+        while let Some(subject) = copier.ready.keys().next().cloned() {
+            copier.read_all();
+            copier.delete(&subject).await;
+        }
+    }
+}
+
+impl Copier {
+    async fn operate(&mut self) {
+        let name =
+            VolumeName::parse(&format!("copy-{}", self.client.rng.below(NAMES))).expect("the name is valid");
+        let subject = match self.client.rng.below(4) {
+            0 => Subject::Snapshot(SnapshotId::for_name(&name)),
+            1 => Subject::Snapshot(SnapshotId::for_group_name(&name)),
+            _ => Subject::Volume(VolumeId::for_name(&name)),
+        };
+        match subject {
+            _ if self.ready.contains_key(&subject) => self.delete(&subject).await,
+            Subject::Volume(id) => self.create_volume(id, name).await,
+            Subject::Snapshot(id) => self.create_snapshot(id).await,
+        }
+    }
+
+    async fn create_volume(&mut self, id: VolumeId, name: VolumeName) {
+        let from = self.images().into_iter().map(Some).chain([None]).collect::<Vec<_>>();
+        let from = self.client.rng.pick(&from).cloned().flatten();
+        let image = Image { volume: id.clone(), snapshot: None };
+        self.record(DataEvent::Requested {
+            image: name_of(&image),
+            source: from.as_ref().map(|(_, from)| name_of(from)),
+        });
+        let (required, limit_bytes) = (ByteSize::at_least(1).expect("the size is valid"), None);
+        let parameters = parameters().expect("the parameters are valid");
+        let command = match from.clone() {
+            Some((source, _)) => Command::CloneVolume { id, name, required, limit_bytes, parameters, source },
+            None => Command::CreateVolume { id, name, required, limit_bytes, parameters },
+        };
+        self.create(
+            subject_of(&image),
+            [image.volume].into(),
+            command,
+            from.map(|(_, from)| subject_of(&from)),
+        )
+        .await;
+    }
+
+    async fn create_snapshot(&mut self, id: SnapshotId) {
+        let live = self.live_images();
+        let Some(one) = self.client.rng.pick(&live).cloned() else { return };
+        let sources = if id.is_group() { live } else { vec![one.clone()] };
+        for source in &sources {
+            let image = name_of(&Image { snapshot: Some(id.clone()), ..source.clone() });
+            self.record(DataEvent::Requested { image, source: Some(name_of(source)) });
+        }
+        let volumes: BTreeSet<_> = sources.into_iter().map(|source| source.volume).collect();
+        let command = Command::CreateSnapshot { id: id.clone(), volumes: volumes.clone() };
+        self.create(Subject::Snapshot(id), volumes, command, Some(subject_of(&one))).await;
+    }
+
+    async fn create(
+        &mut self,
+        subject: Subject,
+        volumes: BTreeSet<VolumeId>,
+        command: Command,
+        mut source: Option<Subject>,
+    ) {
+        while self.call(&subject, command.clone()).await != Some(OperationStatus::Succeeded) {
+            self.write_all();
+            if self.client.rng.per_mille(UNDONE_PER_MILLE) || !self.client.faults_active() {
+                return self.delete(&subject).await;
+            }
+            match source.take_if(|_| self.client.rng.per_mille(SOURCE_DELETED_PER_MILLE)) {
+                Some(source) => self.delete(&source).await,
+                None => self.client.pause().await,
+            }
+        }
+        self.ready.insert(subject, volumes);
+    }
+
+    async fn delete(&mut self, subject: &Subject) {
+        self.ready.remove(subject);
+        let command = match subject.clone() {
+            Subject::Volume(volume) => Command::DeleteVolume { volume },
+            Subject::Snapshot(id) => Command::DeleteSnapshot { id },
+        };
+        while !matches!(
+            self.call(subject, command.clone()).await,
+            Some(OperationStatus::Succeeded | OperationStatus::Gone)
+        ) {
+            self.client.pause().await;
+        }
+    }
+
+    async fn call(&mut self, subject: &Subject, command: Command) -> Option<OperationStatus> {
+        let (replica, subject) = (self.client.any_replica()?, subject.clone());
+        in_process(replica.process, async move {
+            replica.operate(subject, command, SimInstant::now() + DEADLINE).await
+        })
+        .await?
+        .ok()
+    }
+
+    fn images(&self) -> Vec<(Source, Image)> {
+        let members = self.ready.iter().flat_map(|(subject, volumes)| {
+            volumes.iter().cloned().enumerate().map(move |member| (subject, member))
+        });
+        let image = |(subject, (position, volume)): (&Subject, (usize, VolumeId))| match subject {
+            Subject::Volume(id) => (Source::Volume(id.clone()), Image { volume, snapshot: None }),
+            Subject::Snapshot(id) => {
+                (Source::Snapshot(id.member(position)), Image { volume, snapshot: Some(id.clone()) })
+            }
+        };
+        members.map(image).collect()
+    }
+
+    fn live_images(&self) -> Vec<Image> {
+        self.images().into_iter().map(|(_, image)| image).filter(|image| image.snapshot.is_none()).collect()
+    }
+
+    fn write_all(&self) {
+        for (block, image) in (now_ns() * NAMES..).zip(self.live_images()) {
+            if self.client.world.appliance.write(&image.volume, block) {
+                self.record(DataEvent::Written { image: name_of(&image), block });
+            }
+        }
+    }
+
+    fn read_all(&self) {
+        for (_, image) in self.images() {
+            let blocks = self.client.world.appliance.read(&image);
+            self.record(DataEvent::Read {
+                image: name_of(&image),
+                is_snapshot: image.snapshot.is_some(),
+                blocks,
+            });
+        }
+    }
+
+    fn record(&self, event: DataEvent) {
+        self.client.world.records().history.data.push(event);
+    }
+}
+
+fn subject_of(image: &Image) -> Subject {
+    image.snapshot.clone().map_or_else(|| Subject::Volume(image.volume.clone()), Subject::Snapshot)
+}
+
+fn name_of(Image { volume, snapshot }: &Image) -> String {
+    snapshot.as_ref().map_or_else(|| volume.to_string(), |snapshot| format!("{volume} in {snapshot}"))
+}

@@ -1,0 +1,105 @@
+//! Snapshots and clones take two requests. The first one copies the data, which can take minutes; the second one is the fenced
+//! change that gives the copy its name. So other changes go on meanwhile.
+
+use std::time::Duration;
+
+use proto::storage::v1::change_request::Change;
+use proto::storage::v1::{self, ListSnapshotsRequest, PrepareCopyRequest};
+use state_machine::{ByteSize, Image, SnapshotContent, SnapshotId, VolumeId};
+use tokio::time::timeout;
+
+use super::{LinuxServer, spec_message, timed_out, volume_id};
+use crate::{Backend, BackendError, DiskSpec, Presence, SnapshotSpec, StoredSnapshot};
+
+/// Enough for tens of millions of extents. A dead server is noticed earlier, by its pings.
+const COPY_TIMEOUT: Duration = Duration::from_secs(1_800);
+
+impl LinuxServer {
+    pub(super) async fn copy_to_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
+        let change =
+            |handle| Change::CloneVolume(v1::CloneVolume { volume: Some(spec_message(spec)), handle });
+        if self.presence(&spec.volume, &spec.directory).await? != Presence::Absent {
+            return self.change(change(None)).await;
+        }
+        let image = v1::Image {
+            volume_id: from.volume.to_string(),
+            snapshot_id: from.snapshot.clone().map(String::from),
+        };
+        self.copy(PrepareCopyRequest { images: vec![image], volume_bytes: Some(spec.size.bytes()) }, change)
+            .await
+    }
+
+    pub(super) async fn copy_to_snapshot(
+        &self,
+        spec: &SnapshotSpec,
+    ) -> Result<SnapshotContent, BackendError> {
+        let change = |handle| {
+            Change::CreateSnapshot(v1::CreateSnapshot { snapshot: Some(snapshot_message(spec)), handle })
+        };
+        if self.stored_snapshots(Some(&spec.id)).await?.is_empty() {
+            let images = spec
+                .volumes
+                .iter()
+                .map(|volume| v1::Image { volume_id: volume.to_string(), snapshot_id: None });
+            self.copy(PrepareCopyRequest { images: images.collect(), volume_bytes: None }, change).await?;
+        } else {
+            self.change(change(None)).await?;
+        }
+        let stored = self.stored_snapshots(Some(&spec.id)).await?.pop().map(|stored| stored.content);
+        let replaced =
+            || BackendError::unavailable(format!("{} was removed right after it was taken", spec.id));
+        stored.filter(|content| content.is_of(&spec.volumes)).ok_or_else(replaced)
+    }
+
+    async fn copy(
+        &self,
+        request: PrepareCopyRequest,
+        change: impl FnOnce(Option<u64>) -> Change,
+    ) -> Result<(), BackendError> {
+        let prepare = async {
+            let mut stream = self.client.clone().prepare_copy(request).await?.into_inner();
+            let copy =
+                stream.message().await?.ok_or_else(|| BackendError::unavailable("it returned no copy"))?;
+            Ok::<_, BackendError>((copy.handle, stream))
+        };
+        let (handle, _keeps_the_copy) =
+            timeout(COPY_TIMEOUT, prepare).await.map_err(|_| timed_out(COPY_TIMEOUT))??;
+        self.change(change(Some(handle))).await
+    }
+
+    pub(super) async fn stored_snapshots(
+        &self,
+        only: Option<&SnapshotId>,
+    ) -> Result<Vec<StoredSnapshot>, BackendError> {
+        let request = ListSnapshotsRequest { snapshot_id: only.map(SnapshotId::to_string) };
+        self.ask(self.client.clone().list_snapshots(request))
+            .await?
+            .snapshots
+            .into_iter()
+            .map(stored)
+            .collect()
+    }
+}
+
+pub(super) fn snapshot_message(spec: &SnapshotSpec) -> v1::SnapshotSpec {
+    v1::SnapshotSpec {
+        snapshot_id: spec.id.to_string(),
+        volume_ids: spec.volumes.iter().map(VolumeId::to_string).collect(),
+    }
+}
+
+fn stored(message: v1::Snapshot) -> Result<StoredSnapshot, BackendError> {
+    let v1::Snapshot { snapshot_id, taken_at_ms, size_bytes, data_bytes, path } = message;
+    let invalid =
+        |error| BackendError::unavailable(format!("an ID or size of snapshot {snapshot_id:?} {error}"));
+    let sizes = size_bytes
+        .iter()
+        .map(|(id, bytes)| Ok((volume_id(id)?, ByteSize::try_from(*bytes).map_err(invalid)?)));
+    let data_bytes = data_bytes.iter().map(|(id, bytes)| Ok((volume_id(id)?, *bytes)));
+    Ok(StoredSnapshot {
+        id: SnapshotId::parse(&snapshot_id).map_err(invalid)?,
+        content: SnapshotContent { sizes: sizes.collect::<Result<_, BackendError>>()?, taken_at_ms },
+        data_bytes: data_bytes.collect::<Result<_, BackendError>>()?,
+        path,
+    })
+}

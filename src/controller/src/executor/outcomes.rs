@@ -1,0 +1,125 @@
+//! What follows an action on the appliance: the command that records it, an undo, or a retry.
+
+use backend::BackendError;
+use state_machine::{
+    Command, Problem, ProblemKind, SnapshotStep, SnapshotStepKind, Step, StepKind, VolumeStep,
+};
+
+use super::{Action, Outcome};
+
+/// Longest problem message that is stored in the ledger.
+const MAX_PROBLEM_BYTES: usize = 500;
+
+pub(super) enum Next {
+    Propose(Command),
+    Undo(Problem),
+    Retry(Problem),
+}
+
+pub(super) fn next_after(step: &Step, action: &Action, outcome: Outcome) -> Next {
+    let command = match (step, action, outcome) {
+        (_, Action::Step, Outcome::Failed(error)) => return failed(step, problem_of(&error)),
+        (_, Action::UndoCreate { .. }, Outcome::Failed(error)) => return Next::Retry(problem_of(&error)),
+        (_, _, Outcome::SlotTaken(what)) => {
+            let message = format!(
+                "the appliance has {what}, which is not in the ledger; if it is unused, remove it there"
+            );
+            abandon(step, problem(ProblemKind::Conflict, &message))
+        }
+        (_, Action::UndoCreate { because }, Outcome::Done | Outcome::Taken(_)) => {
+            abandon(step, because.clone())
+        }
+        (Step::Volume(step), Action::Step, Outcome::Done | Outcome::Taken(_)) => record_success(step),
+        (Step::Snapshot(SnapshotStep { id, generation, .. }), Action::Step, Outcome::Taken(content)) => {
+            Command::SnapshotTaken { id: id.clone(), generation: *generation, content }
+        }
+        (Step::Snapshot(SnapshotStep { id, generation, .. }), Action::Step, Outcome::Done) => {
+            Command::SnapshotDeleted { id: id.clone(), generation: *generation }
+        }
+    };
+    Next::Propose(command)
+}
+
+fn record_success(step: &VolumeStep) -> Command {
+    let (volume, generation) = (step.volume.clone(), step.generation);
+    match &step.kind {
+        StepKind::InspectSlot => Command::SlotWasFree { volume, generation },
+        StepKind::Create | StepKind::Clone { .. } => Command::VolumeCreated { volume, generation },
+        StepKind::Expand { .. } => Command::VolumeExpanded { volume, generation },
+        StepKind::Delete => Command::VolumeDeleted { volume, generation },
+        StepKind::ConfirmExport { node, .. } | StepKind::Attach { node, .. } => {
+            Command::ExportConfirmed { volume, node: node.clone(), generation }
+        }
+        StepKind::Cut { node } => Command::CutConfirmed { volume, node: node.clone(), generation },
+    }
+}
+
+/// A creation or an expansion that the appliance refuses for good is abandoned. Everything else is retried.
+fn failed(step: &Step, problem: Problem) -> Next {
+    let is_final = matches!(problem.kind, ProblemKind::Full | ProblemKind::Rejected);
+    match step {
+        Step::Volume(of_volume) if is_final => match of_volume.kind {
+            StepKind::Create | StepKind::Clone { .. } => Next::Undo(problem),
+            StepKind::Expand { .. } => Next::Propose(abandon(step, problem)),
+            StepKind::InspectSlot
+            | StepKind::Delete
+            | StepKind::ConfirmExport { .. }
+            | StepKind::Attach { .. }
+            | StepKind::Cut { .. } => Next::Retry(problem),
+        },
+        // The undo spares a snapshot of other volumes, and its fence number stops an earlier attempt that is still on its way.
+        Step::Snapshot(SnapshotStep { kind: SnapshotStepKind::Take, .. })
+            if is_final || problem.kind == ProblemKind::Conflict =>
+        {
+            Next::Undo(problem)
+        }
+        Step::Volume(_) | Step::Snapshot(_) => Next::Retry(problem),
+    }
+}
+
+fn abandon(step: &Step, problem: Problem) -> Command {
+    let generation = step.generation();
+    match step {
+        Step::Volume(step) => {
+            Command::OperationAbandoned { volume: step.volume.clone(), generation, problem }
+        }
+        Step::Snapshot(step) => Command::SnapshotAbandoned { id: step.id.clone(), generation, problem },
+    }
+}
+
+/// The command that records a problem which is going to be retried.
+pub(super) fn record_problem(step: &Step, problem: Problem) -> Command {
+    let generation = step.generation();
+    let (volume, kind) = match step {
+        Step::Volume(step) => (step.volume.clone(), &step.kind),
+        Step::Snapshot(step) => return Command::SnapshotFailed { id: step.id.clone(), generation, problem },
+    };
+    match kind {
+        StepKind::Cut { node } => Command::CutFailed { volume, node: node.clone(), generation, problem },
+        StepKind::ConfirmExport { node, .. } | StepKind::Attach { node, .. } => {
+            Command::GrantFailed { volume, node: node.clone(), generation, problem }
+        }
+        StepKind::InspectSlot
+        | StepKind::Create
+        | StepKind::Clone { .. }
+        | StepKind::Expand { .. }
+        | StepKind::Delete => Command::OperationFailed { volume, generation, problem },
+    }
+}
+
+/// An appliance error as it is stored in the ledger and returned to callers.
+pub(crate) fn problem_of(error: &BackendError) -> Problem {
+    let kind = match error {
+        BackendError::Full => ProblemKind::Full,
+        BackendError::Unavailable { .. } | BackendError::StaleTerm { .. } | BackendError::Busy { .. } => {
+            ProblemKind::Unavailable
+        }
+        BackendError::Conflict { .. } => ProblemKind::Conflict,
+        BackendError::Rejected { .. } => ProblemKind::Rejected,
+    };
+    problem(kind, &error.to_string())
+}
+
+fn problem(kind: ProblemKind, message: &str) -> Problem {
+    Problem { kind, message: message[..message.floor_char_boundary(MAX_PROBLEM_BYTES)].to_owned() }
+}

@@ -1,0 +1,210 @@
+//! Snapshots of one volume and of groups. A request waits until the snapshot is taken, so every returned one is ready to use.
+
+use std::ops::Bound;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use csi::{parse, status};
+use proto::csi::v1;
+use proto::csi::v1::list_snapshots_response::Entry;
+use replica::Decided;
+use state_machine::{
+    Command, OperationStatus, Refusal, Response, Snapshot, SnapshotId, SnapshotMember, SnapshotPhase, State,
+    Subject,
+};
+use tonic::Status;
+
+use super::ControllerService;
+use super::queries::take_page;
+use super::wait::{accepted, wait_for};
+
+pub(super) const CANNOT_COPY: &str =
+    "RouterOS cannot copy a volume's data; snapshots and clones need a Linux server as the appliance";
+
+impl ControllerService {
+    pub(super) fn check_can_copy(&self) -> Result<(), Status> {
+        if self.can_copy {
+            Ok(())
+        } else {
+            Err(Status::unimplemented(format!("not supported: {CANNOT_COPY}")))
+        }
+    }
+
+    pub(super) async fn do_create_snapshot(
+        &self,
+        request: v1::CreateSnapshotRequest,
+        deadline: Instant,
+    ) -> Result<v1::CreateSnapshotResponse, Status> {
+        let taken = self.take(parse::CreateSnapshot::parse(&request)?, deadline).await?;
+        Ok(v1::CreateSnapshotResponse { snapshot: taken.members().next().map(message) })
+    }
+
+    pub(super) async fn do_delete_snapshot(
+        &self,
+        request: v1::DeleteSnapshotRequest,
+        deadline: Instant,
+    ) -> Result<v1::DeleteSnapshotResponse, Status> {
+        self.remove(parse::snapshot_id(&request.snapshot_id)?, deadline).await?;
+        Ok(v1::DeleteSnapshotResponse {})
+    }
+
+    pub(super) async fn do_get_snapshot(
+        &self,
+        request: v1::GetSnapshotRequest,
+        deadline: Instant,
+    ) -> Result<v1::GetSnapshotResponse, Status> {
+        let id = parse::snapshot_id(&request.snapshot_id)?;
+        let find = |state: &State| {
+            state.snapshot_member(&id).filter(|member| is_ready(member.snapshot)).map(message)
+        };
+        let snapshot = self.read(deadline, find).await?.ok_or_else(|| not_found(id))?;
+        Ok(v1::GetSnapshotResponse { snapshot: Some(snapshot) })
+    }
+
+    pub(super) async fn do_list_snapshots(
+        &self,
+        request: v1::ListSnapshotsRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListSnapshotsResponse, Status> {
+        let parse::ListSnapshots { page, only, of_volume } = parse::ListSnapshots::parse(&request)?;
+        let bound = |id: Option<&SnapshotId>| id.map_or(Bound::Unbounded, |id| Bound::Included(id.whole()));
+        let range = (bound(only.as_ref().or(page.after.as_ref())), bound(only.as_ref()));
+        let is_wanted = |member: &SnapshotMember<'_>| {
+            is_ready(member.snapshot)
+                && page.after.as_ref().is_none_or(|after| member.id > *after)
+                && only.as_ref().is_none_or(|only| member.id == *only)
+                && of_volume.as_ref().is_none_or(|volume| member.volume == volume)
+        };
+        let list = |state: &State| {
+            let members = state.snapshots().range(range).flat_map(|(_, snapshot)| snapshot.members());
+            take_page(members.filter(is_wanted).map(message), page.max_entries, |last| &last.snapshot_id)
+        };
+        let (snapshots, next_token) = self.read(deadline, list).await?;
+        let entries = snapshots.into_iter().map(|snapshot| Entry { snapshot: Some(snapshot) }).collect();
+        Ok(v1::ListSnapshotsResponse { entries, next_token })
+    }
+
+    pub(super) async fn do_create_group(
+        &self,
+        request: v1::CreateVolumeGroupSnapshotRequest,
+        deadline: Instant,
+    ) -> Result<v1::CreateVolumeGroupSnapshotResponse, Status> {
+        let taken = self.take(parse::CreateSnapshot::parse_group(&request)?, deadline).await?;
+        Ok(v1::CreateVolumeGroupSnapshotResponse { group_snapshot: Some(group_message(&taken)) })
+    }
+
+    pub(super) async fn do_delete_group(
+        &self,
+        request: v1::DeleteVolumeGroupSnapshotRequest,
+        deadline: Instant,
+    ) -> Result<v1::DeleteVolumeGroupSnapshotResponse, Status> {
+        let wanted = parse::GroupReference::parse(&request.group_snapshot_id, &request.snapshot_ids)?;
+        // Also if the read finds nothing: the command stops a creation that is still on its way.
+        if wanted.id.is_group() {
+            self.read_group(&wanted, deadline).await?;
+            self.remove(wanted.id, deadline).await?;
+        }
+        Ok(v1::DeleteVolumeGroupSnapshotResponse {})
+    }
+
+    pub(super) async fn do_get_group(
+        &self,
+        request: v1::GetVolumeGroupSnapshotRequest,
+        deadline: Instant,
+    ) -> Result<v1::GetVolumeGroupSnapshotResponse, Status> {
+        let wanted = parse::GroupReference::parse(&request.group_snapshot_id, &request.snapshot_ids)?;
+        let group =
+            self.read_group(&wanted, deadline).await?.filter(is_ready).ok_or_else(|| not_found(wanted.id))?;
+        Ok(v1::GetVolumeGroupSnapshotResponse { group_snapshot: Some(group_message(&group)) })
+    }
+
+    /// Fails if the caller lists other members than the group has.
+    async fn read_group(
+        &self,
+        wanted: &parse::GroupReference,
+        deadline: Instant,
+    ) -> Result<Option<Snapshot>, Status> {
+        let parse::GroupReference { id, members } = wanted;
+        let group =
+            self.read(deadline, |state| state.snapshots().get(id).filter(|_| id.is_group()).cloned()).await?;
+        let differs = |group: &Snapshot| group.members().map(|member| member.id).ne(members.iter().cloned());
+        if !members.is_empty() && group.as_ref().is_some_and(differs) {
+            return Err(Status::invalid_argument(format!(
+                "snapshot_ids: are not the members of {id}; `rds-csi ctl snapshots` lists them"
+            )));
+        }
+        Ok(group)
+    }
+
+    async fn take(
+        &self,
+        parse::CreateSnapshot { id, volumes }: parse::CreateSnapshot,
+        deadline: Instant,
+    ) -> Result<Snapshot, Status> {
+        let ended = self
+            .operate(&id, Command::CreateSnapshot { id: id.clone(), volumes: volumes.clone() }, deadline)
+            .await?;
+        status::of_new_snapshot(&id, &ended)?;
+        let taken = self.read(deadline, |state| state.snapshots().get(&id).cloned()).await?;
+        let taken = taken.filter(|taken| is_ready(taken) && taken.content.is_of(&volumes));
+        let taken = taken.ok_or_else(|| {
+            Status::aborted(format!("snapshot {id} was deleted during this request; try again"))
+        })?;
+        tracing::info!(snapshot = %id, generation = taken.generation.0, "snapshot created");
+        Ok(taken)
+    }
+
+    async fn remove(&self, id: SnapshotId, deadline: Instant) -> Result<(), Status> {
+        let ended = self.operate(&id, Command::DeleteSnapshot { id: id.clone() }, deadline).await?;
+        if ended != OperationStatus::Gone {
+            return status::of_operation_on(&Subject::Snapshot(id), &ended);
+        }
+        tracing::info!(snapshot = %id, "snapshot deleted");
+        Ok(())
+    }
+
+    /// Proposes the command, and waits until its operation has ended or failed an attempt.
+    async fn operate(
+        &self,
+        id: &SnapshotId,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<OperationStatus, Status> {
+        let Decided { response, index, .. } = accepted(self.propose(command, deadline).await?)?;
+        let Response::Pending { generation } = response else { return Ok(OperationStatus::Succeeded) };
+        let ended = |state: &State| {
+            Some(state.snapshot_operation(id, generation))
+                .filter(|status| *status != OperationStatus::Running)
+        };
+        Ok(wait_for(&self.replica, index, deadline, ended).await?.unwrap_or(OperationStatus::Running))
+    }
+}
+
+fn is_ready(snapshot: &Snapshot) -> bool {
+    snapshot.phase == SnapshotPhase::Ready
+}
+
+fn not_found(snapshot: SnapshotId) -> Status {
+    status::of_refusal(&Refusal::SnapshotNotFound { snapshot })
+}
+
+fn message(SnapshotMember { id, snapshot, volume, size }: SnapshotMember<'_>) -> v1::Snapshot {
+    v1::Snapshot {
+        snapshot_id: id.into(),
+        source_volume_id: volume.to_string(),
+        size_bytes: i64::try_from(size.bytes()).unwrap_or(i64::MAX),
+        creation_time: Some((UNIX_EPOCH + Duration::from_millis(snapshot.content.taken_at_ms)).into()),
+        ready_to_use: true,
+        group_snapshot_id: if snapshot.id.is_group() { snapshot.id.to_string() } else { String::new() },
+    }
+}
+
+fn group_message(group: &Snapshot) -> v1::VolumeGroupSnapshot {
+    let snapshots: Vec<_> = group.members().map(message).collect();
+    let creation_time = snapshots.first().and_then(|first| first.creation_time);
+    v1::VolumeGroupSnapshot {
+        group_snapshot_id: group.id.to_string(),
+        snapshots,
+        creation_time,
+        ready_to_use: true,
+    }
+}

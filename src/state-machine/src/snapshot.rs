@@ -1,0 +1,207 @@
+//! Snapshots of volumes, and volumes that begin as a copy. A complete copy does not depend on its source.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::ids::{
+    ByteSize, IdError, MAX_VOLUME_ID_BYTES, VolumeId, VolumeName, check_name, string_id, uuid_after,
+};
+use crate::state::{OperationStatus, State};
+use crate::volume::{Generation, Problem, VolumePhase};
+
+/// The largest group. With the longest volume IDs it still fits into a log entry.
+pub const MAX_GROUP_VOLUMES: usize = 32;
+
+/// The prefixes of IDs, as in the names that csi-snapshotter gives.
+const SINGLE_PREFIX: &str = "snapshot-";
+const GROUP_PREFIX: &str = "groupsnapshot-";
+
+/// Namespace of the version 5 UUIDs for other names.
+const NAMESPACE: Uuid = Uuid::from_u128(0x8c41_f0a7_5e2d_5a93_b6c8_17e4_3d09_a2fb);
+
+string_id!(
+    /// The ID of a snapshot (`snapshot-<uuid>`), of a group (`groupsnapshot-<uuid>`), or of a group's member (the group's ID,
+    /// a dot and two digits). Any other safe string parses, too, and is not in the ledger.
+    SnapshotId,
+    |text| check_name(text, MAX_VOLUME_ID_BYTES)
+);
+
+impl SnapshotId {
+    pub fn for_name(name: &VolumeName) -> Self {
+        Self::derived(SINGLE_PREFIX, name.as_str())
+    }
+
+    pub fn for_group_name(name: &VolumeName) -> Self {
+        Self::derived(GROUP_PREFIX, name.as_str())
+    }
+
+    fn derived(prefix: &str, name: &str) -> Self {
+        let uuid = uuid_after(prefix, name).unwrap_or_else(|| Uuid::new_v5(&NAMESPACE, name.as_bytes()));
+        Self(format!("{prefix}{uuid}"))
+    }
+
+    pub fn is_group(&self) -> bool {
+        uuid_after(GROUP_PREFIX, &self.0).is_some()
+    }
+
+    /// The group of a member; any other ID is returned as it is.
+    pub fn whole(&self) -> Self {
+        let group = self.0.rsplit_once('.').map(|(group, _)| Self(group.to_owned()));
+        group.filter(Self::is_group).unwrap_or_else(|| self.clone())
+    }
+
+    /// The ID of the volume at this position in the snapshot.
+    pub fn member(&self, position: usize) -> Self {
+        if self.is_group() { Self(format!("{self}.{position:02}")) } else { self.clone() }
+    }
+}
+
+/// The content of one volume, or of a group of volumes, at one moment. It is taken and deleted as a whole.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    pub id: SnapshotId,
+    pub content: SnapshotContent,
+    pub phase: SnapshotPhase,
+    /// The generation of its creation or deletion.
+    pub generation: Generation,
+    /// The last failure of the running operation.
+    pub problem: Option<Problem>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotContent {
+    /// The volumes with the sizes that they had. They may have been deleted since.
+    pub sizes: BTreeMap<VolumeId, ByteSize>,
+    /// By the appliance's clock, in ms since 1970; 0 until it is taken.
+    pub taken_at_ms: u64,
+}
+
+impl SnapshotContent {
+    pub fn is_of(&self, volumes: &BTreeSet<VolumeId>) -> bool {
+        self.sizes.keys().eq(volumes)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotPhase {
+    Creating,
+    Ready,
+    Deleting,
+}
+
+impl SnapshotPhase {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Creating => "Creating",
+            Self::Ready => "Ready",
+            Self::Deleting => "Deleting",
+        }
+    }
+}
+
+/// One volume in a snapshot: what CSI calls a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapshotMember<'a> {
+    pub id: SnapshotId,
+    pub snapshot: &'a Snapshot,
+    pub volume: &'a VolumeId,
+    pub size: ByteSize,
+}
+
+impl Snapshot {
+    /// In the order of their IDs.
+    pub fn members(&self) -> impl Iterator<Item = SnapshotMember<'_>> {
+        self.content.sizes.iter().enumerate().map(|(position, (volume, size))| SnapshotMember {
+            id: self.id.member(position),
+            snapshot: self,
+            volume,
+            size: *size,
+        })
+    }
+}
+
+/// What a new volume is a copy of.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Source {
+    Volume(VolumeId),
+    /// A single snapshot, or a member of a group.
+    Snapshot(SnapshotId),
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Volume(id) => write!(f, "volume {id}"),
+            Self::Snapshot(id) => write!(f, "snapshot {id}"),
+        }
+    }
+}
+
+/// Where the appliance has the data of a [`Source`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Image {
+    pub volume: VolumeId,
+    /// `None` means the volume as it is now.
+    pub snapshot: Option<SnapshotId>,
+}
+
+/// Part of the state from cluster version 5 on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Copies {
+    pub(crate) snapshots: BTreeMap<SnapshotId, Snapshot>,
+    /// Of the volumes that were not created empty.
+    pub(crate) sources: BTreeMap<VolumeId, Source>,
+    /// The last abandoned snapshots, for the callers that wait for them.
+    pub(crate) failures: VecDeque<(Generation, Problem)>,
+}
+
+impl State {
+    pub fn snapshots(&self) -> &BTreeMap<SnapshotId, Snapshot> {
+        &self.copies.snapshots
+    }
+
+    pub fn snapshot_member(&self, id: &SnapshotId) -> Option<SnapshotMember<'_>> {
+        self.snapshots().get(&id.whole())?.members().find(|member| member.id == *id)
+    }
+
+    pub fn source_of(&self, volume: &VolumeId) -> Option<&Source> {
+        self.copies.sources.get(volume)
+    }
+
+    pub fn snapshot_operation(&self, id: &SnapshotId, generation: Generation) -> OperationStatus {
+        if let Some((_, problem)) = self.copies.failures.iter().find(|(failed, _)| *failed == generation) {
+            return OperationStatus::Abandoned(problem.clone());
+        }
+        match self.snapshots().get(id) {
+            None => OperationStatus::Gone,
+            Some(found) if found.generation != generation => OperationStatus::Overtaken,
+            Some(found) if found.phase == SnapshotPhase::Ready => OperationStatus::Succeeded,
+            Some(found) => found.problem.clone().map_or(OperationStatus::Running, OperationStatus::Retrying),
+        }
+    }
+
+    pub(crate) fn image_of(&self, source: &Source) -> Option<Image> {
+        Some(match source {
+            Source::Volume(id) => Image { volume: id.clone(), snapshot: None },
+            Source::Snapshot(id) => {
+                Image { volume: self.snapshot_member(id)?.volume.clone(), snapshot: Some(id.whole()) }
+            }
+        })
+    }
+
+    /// The copies that are not complete yet, each with its source.
+    pub(crate) fn pending_copies(&self) -> impl Iterator<Item = (&str, Source)> {
+        let is_creating =
+            |id| self.volume(id).is_some_and(|volume| matches!(volume.phase, VolumePhase::Creating { .. }));
+        let clones = self.copies.sources.iter().filter(move |(id, _)| is_creating(id));
+        let snapshots =
+            self.snapshots().values().filter(|snapshot| snapshot.phase == SnapshotPhase::Creating);
+        let members = snapshots.flat_map(Snapshot::members);
+        clones
+            .map(|(id, source)| (id.as_str(), source.clone()))
+            .chain(members.map(|member| (member.snapshot.id.as_str(), Source::Volume(member.volume.clone()))))
+    }
+}

@@ -1,0 +1,166 @@
+//! Snapshots and clones beyond what csi-sanity covers: data, groups, failover, orphans and recovery.
+
+use std::fmt::Debug;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+
+use anyhow::{Context, Result, ensure};
+use proto::csi::v1::{CreateVolumeRequest, ListSnapshotsRequest, VolumeGroupSnapshot};
+use serde_json::json;
+use tests::copies::{Groups, of_snapshot};
+use tests::ctl::{ctl_eventually_ok, ctl_ok};
+use tests::kubernetes::{SimulatedApiServer, watch_simulated};
+use tests::requests::{MIB, create, delete, eventually, retry, volume_id};
+use tests::{Csi, Lab, server};
+use tonic::{Code, Status};
+
+use crate::linux::cluster;
+use crate::recover::lose_everything;
+
+fn file(lab: &Lab, volume: &str) -> Result<File> {
+    let path = lab.server_config().directory.join(format!("storage-pool/rds-csi/{volume}.img"));
+    Ok(File::options().read(true).write(true).open(path)?)
+}
+
+/// A volume that begins with its own ID.
+async fn marked(lab: &Lab, csi: &Csi, name: &str) -> Result<String> {
+    let id = volume_id(retry("create", || csi.create(create(name, MIB))).await?);
+    file(lab, &id)?.write_all_at(id.as_bytes(), 0)?;
+    Ok(id)
+}
+
+async fn expect_restores(lab: &Lab, csi: &Csi, snapshot: &str, mark: &str) -> Result<()> {
+    let request =
+        CreateVolumeRequest { volume_content_source: Some(of_snapshot(snapshot)), ..create("restored", 0) };
+    let volume = retry("restore", || csi.create(request.clone())).await?.volume.context("no volume")?;
+    ensure!(
+        volume.capacity_bytes == MIB && volume.content_source == request.volume_content_source,
+        "{volume:?}"
+    );
+    let mut found = vec![0; mark.len()];
+    file(lab, &volume.volume_id)?.read_exact_at(&mut found, 0)?;
+    ensure!(found == mark.as_bytes(), "{snapshot} has other data");
+    retry("delete", || csi.delete(delete(&volume.volume_id))).await.map(drop)
+}
+
+fn expect_refused<T: Debug>(answer: Result<T, Status>, code: Code, words: &str) -> Result<()> {
+    ensure!(
+        answer.as_ref().is_err_and(|status| status.code() == code && status.message().contains(words)),
+        "{answer:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_next_leader_completes_a_group_whose_members_are_listed_and_restored_alone() -> Result<()> {
+    Lab::run_on(cluster(), async |lab| {
+        let (leader, follower) = (lab.leader_name().await?, lab.follower_name().await?);
+        let (csi, groups) = (lab.csi(&follower)?, Groups::new(lab, &follower)?);
+        let (a, b) = (marked(lab, &csi, "a").await?, marked(lab, &csi, "b").await?);
+        let both = [a.as_str(), &b];
+        expect_refused(groups.create("g", &[&a, &a]).await, Code::InvalidArgument, "source_volume_ids[1]")?;
+        expect_refused(groups.create("g", &[a.as_str(); 33]).await, Code::InvalidArgument, "at most 32")?;
+        expect_refused(
+            groups.create("g", &[&a, "../b"]).await,
+            Code::InvalidArgument,
+            "source_volume_ids[1]",
+        )?;
+        expect_refused(groups.create("g", &[&a, "pvc-none"]).await, Code::NotFound, "pvc-none")?;
+
+        let lock = server::lock(&lab.server_config().directory)?;
+        let kill_leader = async {
+            eventually("the intent is recorded", async || {
+                ctl_ok(lab, &["snapshots"]).await?.find("Creating").context("not yet")
+            })
+            .await?;
+            lab.kill(&leader)?;
+            drop(lock);
+            lab.start_again(&leader).await
+        };
+        let (group, ()) = tokio::try_join!(retry("create", || groups.create("g", &both)), kill_leader)?;
+        expect_refused(groups.create("g", &[&a]).await, Code::AlreadyExists, "another source")?;
+
+        let mut page = ListSnapshotsRequest { max_entries: 1, ..Default::default() };
+        for member in &group.snapshots {
+            retry("delete", || csi.delete(delete(&member.source_volume_id))).await?;
+            expect_refused(
+                csi.delete_snapshot(&member.snapshot_id).await,
+                Code::InvalidArgument,
+                "part of a group",
+            )?;
+            expect_restores(lab, &csi, &member.snapshot_id, &member.source_volume_id).await?;
+            let listed = lab.csi_controller(&follower)?.list_snapshots(page.clone()).await?.into_inner();
+            ensure!(
+                listed.entries.iter().map(|entry| entry.snapshot.as_ref()).eq([Some(member)]),
+                "{listed:?}"
+            );
+            page.starting_token = listed.next_token;
+        }
+        ensure!(group.snapshots.len() == 2 && page.starting_token.is_empty());
+        ensure!(retry("create again", || groups.create("g", &both)).await? == group);
+
+        let half = VolumeGroupSnapshot { snapshots: group.snapshots[..1].to_vec(), ..group.clone() };
+        expect_refused(groups.delete(&half).await, Code::InvalidArgument, "snapshot_ids")?;
+        retry("delete", || groups.delete(&group)).await?;
+        server::expect_empty(lab, rds_csi::dev::Appliance::Linux).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshots_survive_the_loss_of_the_ledger_and_orphans_are_listed() -> Result<()> {
+    Lab::run_on(cluster(), async |lab| {
+        let csi = lab.csi("controller-1")?;
+        let volume = marked(lab, &csi, "kept").await?;
+        let [backup, objects] = ["backup", "objects"].map(|name| lab.directory().join(name).display().to_string());
+        let old = retry("snapshot", || csi.snapshot("old", &volume)).await?.snapshot_id;
+        ctl_ok(lab, &["backup", &backup]).await?;
+        let new = retry("snapshot", || csi.snapshot("new", &volume)).await?.snapshot_id;
+
+        // A snapshot of a damaged volume is undone, and does not keep it from being deleted.
+        file(lab, &volume)?.set_len(0)?;
+        let refused = retry("snapshot", || csi.snapshot("damaged", &volume)).await;
+        ensure!(format!("{refused:?}").contains("was truncated"), "{refused:?}");
+        retry("delete", || csi.delete(delete(&volume))).await?;
+
+        lose_everything(lab).await?;
+        ensure!(ctl_eventually_ok(lab, &["restore", &backup]).await?.contains("1 snapshots"));
+        expect_restores(lab, &csi, &old, &volume).await?;
+        let orphans = ctl_eventually_ok(lab, &["orphans"]).await?;
+        ensure!(orphans.contains(&new) && !orphans.contains(&old), "{orphans}");
+        fs::write(&objects, r#"{"kind": "List", "items": []}"#)?;
+        ctl_eventually_ok(lab, &["adopt", "--from-json", &objects, "--apply"]).await?;
+        expect_restores(lab, &csi, &new, &volume).await?;
+
+        let content = json!({"apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshotContent", "metadata": {"name": "new"},
+            "spec": {"driver": "rds.csi.srvlab.io"}, "status": {"snapshotHandle": new}});
+        let kubernetes = SimulatedApiServer::start([content]).await?;
+        watch_simulated(lab, &kubernetes, "[orphans]\ngrace_seconds = 1").await?;
+        eventually("the snapshot without a content is an orphan", async || {
+            let (orphans, metrics) = (ctl_ok(lab, &["orphans"]).await?, lab.metrics(&lab.leader_name().await?).await?);
+            ensure!(orphans.contains(&old) && !orphans.contains(&new), "{orphans}");
+            ensure!(metrics.contains("rds_csi_ledger_entries{kind=\"snapshots\"} 2"), "{metrics}");
+            ensure!(metrics.contains("rds_csi_pool_bytes{kind=\"snapshots\"} 8192"), "{metrics}");
+            Ok(())
+        })
+        .await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routeros_refuses_copies_and_says_why() -> Result<()> {
+    Lab::run(async |lab| {
+        let (csi, why) = (lab.csi("controller-1")?, "RouterOS cannot copy");
+        expect_refused(csi.snapshot("s", "pvc-1").await, Code::Unimplemented, why)?;
+        expect_refused(
+            Groups::new(lab, "controller-1")?.create("g", &["pvc-1"]).await,
+            Code::Unimplemented,
+            why,
+        )?;
+        let request =
+            CreateVolumeRequest { volume_content_source: Some(of_snapshot("s")), ..create("restored", MIB) };
+        expect_refused(csi.create(request).await, Code::InvalidArgument, why)
+    })
+    .await
+}

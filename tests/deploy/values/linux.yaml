@@ -1,0 +1,13 @@
+# A Linux server, with snapshots.
+appliance:
+  kind: linux
+rds:
+  managementIP: 192.0.2.10
+  storageIP: 192.0.2.20
+  basePath: /kubernetes
+image:
+  repository: registry.example/rds-csi
+raftData:
+  storageClassName: local-raft
+snapshots:
+  enabled: true

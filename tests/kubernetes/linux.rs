@@ -1,0 +1,73 @@
+//! A Linux server as the appliance, behind a real sshd, and the examples of `docs/snapshots.md` with the real csi-snapshotter,
+//! snapshot controller and virt-controller. The server's NVMe target is simulated.
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tests::tools;
+
+use crate::cluster::Cluster;
+use crate::program::{Program, built, run as run_command, tree};
+use crate::{driver, network};
+
+const SSH_PORT: u16 = 2223;
+
+pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
+    cluster.helm_uninstall()?;
+    cluster.empty_ledgers()?;
+    let _server = start_server(cluster)?;
+    let mut command = Command::new(built("snapshot-controller")?);
+    command.arg("--kubeconfig").arg(cluster.control_plane.administrator());
+    let _snapshot_controller = Program::start("snapshot-controller", command, &cluster.logs())?;
+    let port = format!("rds.sshPort={SSH_PORT}");
+    cluster.helm_apply("install", &driver::chart(), &["appliance.kind=linux", "rds.sshUser=root", &port])?;
+
+    cluster.run_page("docs/snapshots.md")?;
+    cluster
+        .eventually("all volumes and snapshots are deleted", async || {
+            for what in ["volumes", "snapshots", "orphans"] {
+                let found = cluster.ctl(&[what], None)?;
+                ensure!(found[what] == json!([]), "{found}");
+            }
+            Ok(())
+        })
+        .await
+}
+
+fn start_server(cluster: &Cluster) -> Result<Program> {
+    let file = |name: &str| cluster.directory.join(name).display().to_string();
+    let settings = format!(
+        "directory = {:?}\nsimulated_nvmet = {:?}\ncapacity_bytes = {}",
+        file("volumes"),
+        file("nvmet"),
+        1_u64 << 40
+    );
+    fs::write(file("server.toml"), settings)?;
+    let server = format!("{} storage-server --config {}", tools::rds_csi()?.display(), file("server.toml"));
+    // sshd needs a user and a directory of its own. The mounts exist only in this test's namespace.
+    let script = format!(
+        "{server} init; mkdir -p /run/sshd; chmod 600 appliance-user appliance-host
+        printf 'root:*:0:0::/:/bin/sh\\nsshd:*:1:1::/:/bin/false\\n' >passwd; mount --bind passwd /etc/passwd
+        echo 'restrict,command=\"{server} serve\"' $(ssh-keygen -yf appliance-user) >authorized_keys"
+    );
+    run_command(Command::new("sh").args(["-ec", &script]).current_dir(&cluster.directory))?;
+    let root = tree().join("target/vm/server");
+    let mut sshd = Command::new(root.join("usr/sbin/sshd"));
+    sshd.env("LD_LIBRARY_PATH", root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH)));
+    sshd.args([
+        "-Def",
+        "/dev/null",
+        "-h",
+        &file("appliance-host"),
+        "-oStrictModes=no",
+        "-oPidFile=none",
+        "-oPasswordAuthentication=no",
+    ]);
+    sshd.args([
+        format!("-oListenAddress={}:{SSH_PORT}", network::GATEWAY),
+        format!("-oAuthorizedKeysFile={}", file("authorized_keys")),
+    ]);
+    Program::start("sshd", sshd, &cluster.logs())
+}

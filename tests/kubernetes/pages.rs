@@ -1,0 +1,45 @@
+//! Runs the commands that a page prints, from the root of the repository.
+
+use std::process::Command;
+use std::time::Instant;
+use std::{env, fs};
+
+use anyhow::{Context, Result, ensure};
+use tests::tools;
+
+use crate::cluster::{Cluster, elapsed_since};
+use crate::program::{built, run, tree};
+
+/// Ends a command whose output has to contain the rest of the line.
+const PRINTS: &str = "# prints ";
+
+impl Cluster {
+    /// Runs each line of the page's `sh` blocks. A block whose fence has more words, such as `sh needs-cdi`, is left out.
+    pub(crate) fn run_page(&self, page: &str) -> Result<()> {
+        let (text, begun) = (
+            fs::read_to_string(tree().join(page))?.replace("\\\n", " ").replace("|\n  ", "| "),
+            Instant::now(),
+        );
+        let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
+        let lines: Vec<&str> = blocks.flat_map(str::lines).collect();
+        ensure!(!lines.is_empty(), "{page} has no commands");
+        for line in &lines {
+            let printed = self.shell(line).with_context(|| page.to_owned())?;
+            let expected = line.split_once(PRINTS).map_or("", |(_, expected)| expected);
+            ensure!(printed.contains(expected), "{page}: `{line}` printed {printed}");
+        }
+        self.print(&format!("the {} commands of {page} ran in {}", lines.len(), elapsed_since(begun)));
+        Ok(())
+    }
+
+    /// Runs a command as the administrator's shell would, and returns its output.
+    pub(crate) fn shell(&self, line: &str) -> Result<String> {
+        let ours = [built("kubectl")?, tools::rds_csi()?].map(|program| program.with_file_name(""));
+        let path = env::join_paths(
+            ours.into_iter().chain(env::split_paths(&env::var_os("PATH").unwrap_or_default())),
+        )?;
+        let mut shell = Command::new("timeout");
+        shell.args(["240", "bash", "-o", "pipefail", "-ec", line]).current_dir(tree());
+        run(shell.env("PATH", path).env("KUBECONFIG", self.control_plane.administrator()))
+    }
+}
