@@ -14,20 +14,29 @@ use crate::chart::{render_values, values_of_chart};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-const PAGES: [&str; 12] = [
+const PAGES: [&str; 19] = [
+    "CHANGELOG.md",
     "README.md",
     "deploy/README.md",
+    "docs/inspect.md",
     "docs/install.md",
-    "docs/kubevirt-hotplug.md",
-    "docs/kubevirt-migration.md",
+    "docs/kubevirt.md",
+    "docs/limits.md",
     "docs/linux-server.md",
     "docs/move-from-go-driver.md",
+    "docs/performance.md",
     "docs/recover.md",
+    "docs/security.md",
     "docs/snapshots.md",
+    "docs/status.md",
+    "docs/storage-class.md",
     "docs/troubleshooting.md",
     "docs/upgrade.md",
     "docs/upstream-hotplug.md",
+    "examples/README.md",
 ];
+/// Directories in `examples`.
+const EXAMPLES: [&str; 5] = ["block", "filesystem", "linux-server", "migrating-vm", "routeros"];
 /// The header of a table whose first column has values of the Go driver's chart.
 const VALUES_OF_THE_GO_DRIVER: &str = "| Go driver's chart | Here |";
 /// Messages of Kubernetes.
@@ -141,8 +150,7 @@ fn ctl_commands_are_complete_and_valid() {
 
 /// `my-values.yaml` of the installation page.
 pub(crate) fn example_values() -> String {
-    let page = Page::read("docs/install.md");
-    page.yaml.into_iter().find(|yaml| yaml.starts_with("rds:")).expect("my-values.yaml")
+    fs::read_to_string(root().join("examples/routeros/values.yaml")).expect("the values for RouterOS")
 }
 
 /// The `--set` arguments of a command.
@@ -191,29 +199,40 @@ fn named_values_exist_in_the_chart() {
     assert!(tried > 30, "only {tried} values were found");
 }
 
+/// Checks objects against their types, and values by rendering them after `base_values`. Returns the number
+/// of documents.
+fn check_example(name: &str, yaml: &str, base_values: &str) -> usize {
+    let documents: Vec<Value> = serde_saphyr::from_multiple(yaml).expect("YAML");
+    for document in &documents {
+        if document.get("kind").is_some() {
+            expect_none(name, &mistakes(document));
+        } else {
+            render_values(&format!("{base_values}\n{yaml}"), &[]);
+        }
+    }
+    documents.len()
+}
+
 #[test]
 fn examples_are_valid() {
     let mut tried = 0;
     for name in PAGES {
         for yaml in Page::read(name).yaml {
-            let documents: Vec<Value> = serde_saphyr::from_multiple(&yaml).expect("YAML");
-            for document in documents {
-                if document.get("kind").is_some() {
-                    expect_none(name, &mistakes(&document));
-                } else {
-                    render_values(
-                        &format!(
-                            "{}\n{yaml}",
-                            if yaml.starts_with("rds:") { String::new() } else { example_values() }
-                        ),
-                        &[],
-                    );
-                }
-                tried += 1;
-            }
+            tried += check_example(name, &yaml, &example_values());
         }
     }
     assert!(tried >= 8, "only {tried} examples were found");
+    for directory in EXAMPLES {
+        let mut tried = 0;
+        for entry in fs::read_dir(root().join("examples").join(directory)).expect(directory) {
+            let path = entry.expect("an entry").path();
+            if path.extension().is_some_and(|extension| extension == "yaml") {
+                let yaml = fs::read_to_string(&path).expect("an example");
+                tried += check_example(&path.to_string_lossy(), &yaml, "");
+            }
+        }
+        assert!(tried > 0, "examples/{directory} has no example");
+    }
 }
 
 /// Appends all sources below `directory`, with string literals that continue on the next line joined.
@@ -248,7 +267,7 @@ fn documented_messages_are_in_the_source() {
         parts.split('…').map(str::trim).filter(|part| !part.is_empty()).all(|part| all.contains(part))
     };
     let mut tried = 0;
-    for name in ["docs/troubleshooting.md", "docs/kubevirt-migration.md"] {
+    for name in ["docs/troubleshooting.md", "docs/kubevirt.md"] {
         let page = Page::read(name);
         let messages: Vec<_> = page.first_cells.iter().filter(is_message).collect();
         tried += messages.len();
