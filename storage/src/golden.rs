@@ -300,7 +300,11 @@ fn commands_and_state_of_cluster_version_5() {
         clone("pvc-2", Source::Snapshot(id(2))),
         clone("pvc-3", Source::Volume(volume())),
     ]);
-    let state = assert_hashes(commands, "HASH1", "HASH2");
+    let state = assert_hashes(
+        commands,
+        "32bf4fae4ce30ba71359e845a1dfcc5cc3b5bb645eac11d103ba6581c0f20cb2",
+        "d3fd3afc0f85ed7f88133982ea078fe92e94b28262deecfb6d1f4e361bcb3ddd",
+    );
     assert_eq!((state.snapshots().len(), state.volumes().len()), (3, 3));
 }
 

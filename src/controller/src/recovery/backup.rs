@@ -192,7 +192,7 @@ mod tests {
         let cut = |lines: usize| text.lines().take(lines).map(|line| format!("{line}\n")).collect::<String>();
         let rows = [
             (String::new(), "first line"),
-            ("rds-csi backup 2\n".to_owned(), "first line"),
+            ("rds-csi backup 3\n".to_owned(), "first line"),
             (FORMAT.to_owned(), "first line"),
             (cut(1), "truncated"),
             (cut(3), "truncated"),

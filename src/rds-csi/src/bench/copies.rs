@@ -110,6 +110,7 @@ impl Bench {
             File::options().write(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(path)?;
         let bench = Self { pool, source, file, zeros: vec![0; FILL_BYTES + BLOCK_BYTES] };
         (0..size_bytes).step_by(FILL_BYTES).try_for_each(|offset| bench.write(offset, FILL_BYTES))?;
+        bench.file.sync_data()?;
         Ok(bench)
     }
 
