@@ -32,6 +32,8 @@ fn compile(files: &[&str], default_stubs: bool, codec: &str) -> Result<(), Box<d
         .message_attribute(".rdscsi.operator.v1", "#[derive(::serde::Serialize)]")
         .field_attribute(".rdscsi.operator.v1.Attachment.export", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Volume.source", ONLY_IF_SET)
+        .field_attribute(".rdscsi.operator.v1.Attachment.usage", ONLY_IF_SET)
+        .field_attribute(".rdscsi.operator.v1.ListVolumesReply.next", ONLY_IF_SET)
         .generate_default_stubs(default_stubs)
         .codec_path(codec)
         .emit_rerun_if_changed(false)

@@ -172,6 +172,8 @@ fn calls() -> Vec<Call> {
         call!(Replica, PeerClient.change_membership(ChangeMembershipRequest::default())),
         call!(Replica, PeerClient.adopt(AdoptRequest::default())),
         call!(Replica, PeerClient.hand_over(HandOverRequest::default())),
+        call!(Replica, PeerClient.wait(proto::peer::v1::WaitRequest::default())),
+        call!(Replica, PeerClient.check_leader(proto::peer::v1::CheckLeaderRequest::default())),
         call!(Replica, LeaderClient.sights(sights())),
         call!(Node, NodeGatewayClient.register(register(OWN_NODE))),
         call!(Node, NodeGatewayClient.permit_connect(permit(OWN_NODE))),
@@ -188,7 +190,7 @@ fn calls() -> Vec<Call> {
         call!(Nobody, NodeGatewayClient.describe_volumes(describe(OTHER_NODE))),
         call!(Nobody, NodeGatewayClient.session(session(OTHER_NODE))),
         call!(Operator, OperatorClient.status(StatusRequest {})),
-        call!(Operator, OperatorClient.list_volumes(ListVolumesRequest {})),
+        call!(Operator, OperatorClient.list_volumes(ListVolumesRequest::default())),
         call!(
             Operator,
             OperatorClient
@@ -206,6 +208,8 @@ fn calls() -> Vec<Call> {
         ),
         call!(Operator, OperatorClient.remove_replica(RemoveReplicaRequest { replica_id: 0 })),
         call!(Operator, OperatorClient.replace_replica(ReplaceReplicaRequest { dead_replica_id: 0 })),
+        call!(Operator, OperatorClient.probe(proto::operator::v1::ProbeRequest {})),
+        call!(Operator, OperatorClient.end_leadership(proto::operator::v1::EndLeadershipRequest::default())),
         call!(Operator, OperatorClient.backup(BackupRequest {})),
         call!(Operator, OperatorClient.restore(tokio_stream::iter([RestorePart::default()]))),
         call!(Operator, OperatorClient.take_in(tokio_stream::iter([TakeInPart::default()]))),

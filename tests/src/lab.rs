@@ -112,7 +112,7 @@ impl Lab {
     /// The volumes in the ledger, read through the leader.
     pub async fn ledger(&self) -> Result<Vec<Volume>> {
         let mut operator = self.operator(&self.leader_name().await?)?;
-        let request = with_timeout(Duration::from_millis(REQUEST_MS), ListVolumesRequest {});
+        let request = with_timeout(Duration::from_millis(REQUEST_MS), ListVolumesRequest::default());
         Ok(operator.list_volumes(request).await.context("cannot list the volumes")?.into_inner().volumes)
     }
 

@@ -2,12 +2,12 @@
 //! sled and gRPC over TLS.
 
 use std::error::Error;
-use std::fmt;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fmt, io};
 
 use http_body_util::{BodyExt, Full};
 use openraft::alias::{InstantOf, OneshotReceiverOf, WatchReceiverOf, WriteResponderOf};
@@ -250,7 +250,7 @@ impl Service<http::Request<Body>> for SimChannel {
             };
             match answer {
                 Ok(response) => Ok(response?.map(Body::new)),
-                Err(CallFailure::Refused) => Err("connection refused".into()),
+                Err(CallFailure::Refused) => Err(io::Error::from(io::ErrorKind::ConnectionRefused).into()),
                 Err(CallFailure::Timeout) => Err("the call timed out".into()),
             }
         })

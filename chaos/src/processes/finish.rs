@@ -65,7 +65,7 @@ async fn is_converged(lab: &Lab) -> Result<()> {
 }
 
 async fn volumes(lab: &Lab, through: &str) -> Result<Vec<Volume>> {
-    let request = with_timeout(READ_LIMIT, ListVolumesRequest {});
+    let request = with_timeout(READ_LIMIT, ListVolumesRequest::default());
     let reply =
         lab.endpoints.operator(through)?.list_volumes(request).await.context("cannot list the volumes")?;
     Ok(reply.into_inner().volumes)

@@ -91,7 +91,7 @@ pub(super) async fn poll(lab: &Lab) -> anyhow::Result<()> {
 pub(super) async fn poll_volume(lab: &Lab, volume: &str) -> bool {
     let Some(leader) = lab.watch.leader() else { return false };
     let Ok(mut operator) = lab.endpoints.operator(&leader.name) else { return false };
-    let request = GetVolumeRequest { id: volume.to_owned(), with_history: true };
+    let request = GetVolumeRequest { id: volume.to_owned(), with_history: true, with_usage: false };
     match timeout(POLL_LIMIT, operator.get_volume(with_timeout(POLL_LIMIT, request))).await {
         Ok(Ok(reply)) if reply.get_ref().by_leader => {
             lab.ledger_reader.add_records(lab, reply.get_ref(), lab.recorder.now());

@@ -97,12 +97,11 @@ fn bytes_under(directory: &Path) -> u64 {
 }
 
 fn ledger_gauges(ledger: &Ledger) -> Gauges {
-    let volumes = ledger.volumes().values();
-    let migrations = volumes.clone().filter_map(|volume| volume.migration.as_ref());
+    let migrations = ledger.volumes().unsettled().filter_map(|volume| volume.migration.as_ref());
     Gauges {
         volumes: ledger.volumes().len(),
         snapshots: ledger.snapshots().values().map(|snapshot| snapshot.content.sizes.len()).sum(),
-        attachments: volumes.map(|volume| volume.attachments.len()).sum(),
+        attachments: ledger.volumes().attachment_count(),
         migrations: migrations.clone().count(),
         overdue_migrations: migrations.filter(|migration| migration.phase != MigrationPhase::Active).count(),
         migrations_ended: [MigrationOutcome::Success, MigrationOutcome::Failed, MigrationOutcome::Timeout]

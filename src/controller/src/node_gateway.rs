@@ -209,7 +209,7 @@ impl NodeGateway for Gateway {
             }
             Err(refusal) => (false, refusal.to_string()),
         };
-        let term = self.replica.status().term;
+        let term = self.replica.term();
         let generation = generation.0;
         tracing::info!(%volume, %node, generation, term, stands, reason, "node requested to connect");
         let mut key = None;
@@ -279,7 +279,7 @@ impl NodeGateway for Gateway {
         let moment = moment(&message.boot_id, message.since_boot_ns)?;
         let command = Command::ReportDisconnected { volume: volume.clone(), node: node.clone(), moment };
         self.propose(&request, command).await?.map_err(|refusal| status::of_refusal(&refusal))?;
-        let term = self.replica.status().term;
+        let term = self.replica.term();
         tracing::info!(%volume, %node, term, "node reported that it is not connected");
         Ok(Response::new(v1::ReportDisconnectedReply {}))
     }
@@ -300,7 +300,7 @@ impl NodeGateway for Gateway {
 
 /// The time of the node's newest report from this boot that the ledger has.
 fn last_report_ns(state: &State, node: &NodeId, boot: &BootId) -> u64 {
-    let attachments = state.volumes().values().filter_map(|volume| volume.attachments.get(node));
+    let attachments = state.volumes().attached_to(node).filter_map(|volume| volume.attachments.get(node));
     let report = attachments
         .filter_map(|attachment| attachment.last_report.as_ref())
         .filter(|report| report.boot == *boot);

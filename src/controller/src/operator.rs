@@ -1,6 +1,7 @@
 //! The service behind `rds-csi ctl`. Every replica serves it, and the server accepts only operators.
 
 mod detach;
+mod drill;
 mod holds;
 pub(crate) mod messages;
 mod snapshots;
@@ -12,7 +13,7 @@ use observer::Webhook;
 use proto::operator::v1;
 use proto::operator::v1::operator_server::Operator;
 use replica::{MemberStatus, MembershipError, PeerAddress, Replica, ReplicaRole, ReplicaStatus, Role};
-use state_machine::{IdError, LedgerTime, State, VolumeId};
+use state_machine::{IdError, LedgerTime, NodeId, State, VolumeId};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::appliance;
@@ -22,6 +23,7 @@ use messages::{all_migrations, history, volume_message};
 
 /// The timeout of a request whose caller sets none, and the longest one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const USAGE_TIMEOUT: Duration = Duration::from_millis(400);
 
 #[derive(Clone)]
 pub(crate) struct OperatorService {
@@ -43,6 +45,17 @@ impl OperatorService {
         if are_attached && self.replica.read_local(State::appliance_cuts) {
             let exports = appliance::exports(&*self.recovery.backend, only).await;
             messages::add_exports(volumes, exports.as_deref());
+        }
+    }
+
+    /// Adds what the nodes last reported to the leader.
+    async fn add_usage(&self, id: &VolumeId, attachments: &mut [v1::Attachment]) {
+        let nodes: Vec<NodeId> =
+            attachments.iter().filter_map(|one| NodeId::parse(&one.node_id).ok()).collect();
+        let reports = self.recovery.leader.sights(id, &nodes, false, Instant::now() + USAGE_TIMEOUT).await;
+        for attachment in attachments {
+            let report = reports.iter().flatten().find(|(node, _)| node.as_str() == attachment.node_id);
+            attachment.usage = report.map(|(_, connection)| messages::usage_text(connection));
         }
     }
 
@@ -98,8 +111,8 @@ impl Operator for OperatorService {
             cluster_version: state.cluster_version(),
             ledger_time_ms: state.clock().0,
             volumes: state.volumes().len() as u64,
-            attachments: state.volumes().values().map(|volume| volume.attachments.len() as u64).sum(),
-            active_migrations: state.volumes().values().filter(|volume| volume.migration.is_some()).count()
+            attachments: state.volumes().attachment_count() as u64,
+            active_migrations: state.volumes().unsettled().filter(|volume| volume.migration.is_some()).count()
                 as u64,
             ..Default::default()
         });
@@ -122,11 +135,28 @@ impl Operator for OperatorService {
         &self,
         request: Request<v1::ListVolumesRequest>,
     ) -> Result<Response<v1::ListVolumesReply>, Status> {
-        let all =
-            |state: &State| state.volumes().values().map(|volume| volume_message(state, volume)).collect();
-        let mut volumes: Vec<v1::Volume> = self.read(&request, all).await?;
+        let v1::ListVolumesRequest { after, limit } = request.get_ref();
+        let after = field("after", after.as_deref().map(VolumeId::parse).transpose())?;
+        let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
+        // A copy, so that writes do not wait for a long list.
+        let state = self.read(&request, State::clone).await?;
+        let page = state.volumes().after(after).take(limit);
+        let mut volumes: Vec<v1::Volume> = page.map(|volume| volume_message(&state, volume)).collect();
+        let next = volumes.get(limit - 1).map(|last| last.id.clone());
         self.add_exports(&mut volumes, None).await;
-        Ok(Response::new(v1::ListVolumesReply { volumes }))
+        Ok(Response::new(v1::ListVolumesReply { volumes, next }))
+    }
+
+    async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeReply>, Status> {
+        drill::probe(&self.replica, deadline(&request)).await.map(Response::new)
+    }
+
+    async fn end_leadership(
+        &self,
+        request: Request<v1::EndLeadershipRequest>,
+    ) -> Result<Response<v1::EndLeadershipReply>, Status> {
+        drill::end_leadership(&self.replica, &replica::caller(&request)?, request.get_ref()).await?;
+        Ok(Response::new(v1::EndLeadershipReply {}))
     }
 
     async fn get_volume(
@@ -145,6 +175,9 @@ impl Operator for OperatorService {
             found.ok_or_else(|| Status::not_found(format!("volume {id} does not exist")))?;
         let (ledger_time_ms, by_leader) = self.time(clock);
         self.add_exports(std::slice::from_mut(&mut volume), Some(&id)).await;
+        if request.get_ref().with_usage {
+            self.add_usage(&id, &mut volume.attachments).await;
+        }
         Ok(Response::new(v1::Volume { ledger_time_ms, by_leader, ..volume }))
     }
 
@@ -265,7 +298,7 @@ pub(crate) fn not_ready_reason(status: &ReplicaStatus) -> Option<String> {
     status.trouble.clone().or_else(unknown)
 }
 
-fn members(status: &ReplicaStatus) -> Vec<v1::ReplicaStatus> {
+pub(crate) fn members(status: &ReplicaStatus) -> Vec<v1::ReplicaStatus> {
     let leader = present_leader(status);
     let last = status.last_log_index.filter(|_| leader == Some(status.id));
     let role = |member: &MemberStatus| match member {

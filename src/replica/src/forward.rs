@@ -62,7 +62,7 @@ pub(crate) enum Unanswered {
 
 /// The leader, as this replica knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Leader {
+pub(crate) enum Leader {
     Unknown,
     ThisReplica { term: u64 },
     Other { term: u64, id: u64, node: ReplicaNode },
@@ -112,7 +112,7 @@ impl<P: Platform> Inner<P> {
     ) -> Result<Answered<R::Answer>, Unanswered> {
         let mut retried = false;
         loop {
-            let leader = leader(&self.consensus.metrics().borrow_watched(), self.id);
+            let leader = self.leader.get();
             let why = match P::timeout_at(deadline, self.attempt(request, &leader, deadline)).await {
                 Ok(Attempt::Answered(answer)) => return Ok(Answered { answer, retried }),
                 Ok(Attempt::Stopped) => return Err(Unanswered::Stopped),
@@ -191,12 +191,13 @@ impl<P: Platform> Inner<P> {
         }
     }
 
-    async fn wait_for_other_leader(&self, present: &Leader) {
-        let id = self.id;
-        if !self.wait_for_metrics(|seen| seen.running_state.is_err() || leader(seen, id) != *present).await {
-            // openraft has ended, which the caller notices itself.
-            std::future::pending::<()>().await;
-        }
+    pub(crate) async fn wait_for_other_leader(&self, present: &Leader) {
+        // The sender lives as long as `self`, so this cannot fail.
+        let _ = self.leader.subscribe().wait_for(|leader| leader != present).await;
+    }
+
+    pub(crate) fn set_leader(&self, leader: Leader) {
+        self.leader.modify(|known| std::mem::replace(known, leader) != *known);
     }
 
     /// Whether this replica leads in `term`.
@@ -227,7 +228,7 @@ pub(crate) fn client<P: Platform>(host: &P::Host, name: &str, address: &str) -> 
         .max_encoding_message_size(MAX_MESSAGE_BYTES))
 }
 
-fn leader<P: Platform>(metrics: &Metrics<P>, own_id: u64) -> Leader {
+pub(crate) fn leader<P: Platform>(metrics: &Metrics<P>, own_id: u64) -> Leader {
     let term = metrics.current_term;
     match metrics.current_leader {
         Some(id) if id == own_id => Leader::ThisReplica { term },
@@ -373,10 +374,11 @@ impl<P: Platform> LeaderRequest<P> for ReadIndex {
             return Attempt::Answered(inner.machine.applied().map_or(0, |id| id.index));
         }
         // Never LeaseRead: it would trust clocks.
-        let read_at =
-            inner.consensus.call(|raft| async move { raft.get_read_log_id(ReadPolicy::ReadIndex).await });
-        match read_at.await {
-            Ok((read_at, _)) => Attempt::Answered(read_at.index()),
+        let round = inner.consensus.call(|raft| async move {
+            raft.get_read_log_id(ReadPolicy::ReadIndex).await.map(|(read_at, _)| read_at.index())
+        });
+        match inner.read_rounds.index(round).await {
+            Ok(index) => Attempt::Answered(index),
             Err(error) => Attempt::Retry(error.to_string()),
         }
     }

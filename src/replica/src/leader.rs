@@ -19,7 +19,7 @@ use storage::Proposal;
 use crate::clock::{LedgerClock, MonotonicClock};
 use crate::consensus::Metrics;
 use crate::error::Failure;
-use crate::forward::Attempt;
+use crate::forward::{self, Attempt, Leader};
 use crate::platform::{Machine, Platform, leader_of};
 use crate::promises::Promise;
 use crate::recent::Since;
@@ -63,10 +63,12 @@ pub(crate) async fn follow_raft<P: Platform>(inner: Arc<Inner<P>>) {
             }
             let mut past = inner.past_members.lock().unwrap_or_else(PoisonError::into_inner);
             past.record(&seen.membership_config);
+            inner.set_leader(forward::leader(&seen, inner.id));
             (led_term(&seen), seen.running_state.clone().err())
         };
         match (fatal, term) {
             (Some(fatal), _) => {
+                inner.set_leader(Leader::Unknown);
                 inner.end_term();
                 if !inner.stopping.is_cancelled() {
                     inner.fail(Failure::Raft(fatal.to_string()));
@@ -82,6 +84,7 @@ pub(crate) async fn follow_raft<P: Platform>(inner: Arc<Inner<P>>) {
             changed = metrics.changed() => if changed.is_err() { break },
         }
     }
+    inner.set_leader(Leader::Unknown);
     inner.end_term();
     if !inner.stopping.is_cancelled() {
         inner.fail(Failure::Raft("openraft ended".to_owned()));

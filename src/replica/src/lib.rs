@@ -10,10 +10,11 @@
 //! | `replica` | the handle; start and stop |
 //! | `platform`, `production` | the runtime, disk and connections that a replica runs on |
 //! | `leader` | leader terms, the ledger's clock, writes |
-//! | `forward` | requests to the leader, with retries |
+//! | `forward`, `read_rounds` | requests to the leader, with retries |
 //! | `recent` | rejection of delayed commands |
 //! | `bootstrap` | forming a cluster, joining one, noticing the own removal |
 //! | `hand_over` | transfer of leadership |
+//! | `fast_election` | an election as soon as the leader's process has ended |
 //! | `membership`, `past_members` | changes of the membership, on the leader |
 //! | `opening`, `promises` | checks of the directory: foreign, rolled back |
 //! | `report`, `status` | what replicas report to each other, and to operators |
@@ -27,6 +28,7 @@ mod codec;
 mod config;
 mod consensus;
 mod error;
+mod fast_election;
 mod forward;
 mod hand_over;
 mod identity;
@@ -38,6 +40,7 @@ mod past_members;
 pub mod platform;
 mod production;
 mod promises;
+mod read_rounds;
 mod recent;
 mod replica;
 mod report;

@@ -21,8 +21,9 @@ use crate::clock::{MonotonicClock, SystemClock};
 use crate::config::{PeerAddress, ReplicaConfig, Settings};
 use crate::consensus::{Consensus, Metrics};
 use crate::error::{Failure, MembershipError, ProposeError, ReadError, StartError};
+use crate::fast_election;
 use crate::forward::{
-    Answered, Attempt, Channel, LeaderLocation, Propose, RETRY_PAUSE, ReadIndex, Unanswered,
+    Answered, Attempt, Channel, Leader, LeaderLocation, Propose, RETRY_PAUSE, ReadIndex, Unanswered,
 };
 use crate::leader::{self, Applied, LeaderTerm};
 use crate::membership::{self, Change};
@@ -32,6 +33,7 @@ use crate::past_members::PastMembers;
 use crate::platform::{Identity, Machine, Platform};
 use crate::production::Server;
 use crate::promises::{KnownPromises, Participation, Promise};
+use crate::read_rounds::ReadRounds;
 use crate::recent::RecentProposals;
 use crate::service::{PeerEndpoint, PeerService, endpoint};
 use crate::status::{self, ReplicaStatus};
@@ -74,6 +76,9 @@ pub(crate) struct Inner<P: Platform> {
     pub(crate) abandoned: Option<String>,
     identity: Arc<Mutex<P::Identity>>,
     pub(crate) leader_term: Watched<P, Option<LeaderTerm>>,
+    /// Derived from Raft's metrics, which change with every entry and would wake every waiting request.
+    pub(crate) leader: Watched<P, Leader>,
+    pub(crate) read_rounds: ReadRounds,
     cluster_view: Mutex<ClusterView>,
     failure: Watched<P, Option<Failure>>,
     /// This process has seen a committed membership with this replica in it.
@@ -140,6 +145,7 @@ impl<P: Platform> Replica<P> {
     ) -> Result<Self, StartError> {
         let inner = Arc::new(Inner::open(host, settings, clock).await?);
         inner.run("leadership", leader::follow_raft(inner.clone()));
+        inner.run("fast election", fast_election::watch_leaders(inner.clone()));
         inner.run("ticks", leader::tick(inner.clone()));
         inner.run("bootstrap", bootstrap::maintain(inner.clone()));
         inner.run("membership", membership::maintain(inner.clone()));
@@ -260,6 +266,16 @@ impl<P: Platform> Replica<P> {
         status::status(&self.inner)
     }
 
+    /// The latest term that this replica knows.
+    pub fn term(&self) -> u64 {
+        self.inner.consensus.metrics().borrow_watched().current_term
+    }
+
+    /// Transfers leadership if this replica has it. An error, after `limit`, if it still has it.
+    pub async fn hand_over(&self, limit: Duration) -> Result<(), String> {
+        self.inner.hand_over(limit).await
+    }
+
     /// Whether the replica votes and acknowledges without restrictions.
     pub fn participates_fully(&self) -> bool {
         self.inner.participates_fully()
@@ -356,6 +372,8 @@ impl<P: Platform> Inner<P> {
             abandoned: directory.abandoned,
             identity: Arc::new(Mutex::new(directory.identity)),
             leader_term: Watched::new(None),
+            leader: Watched::new(Leader::Unknown),
+            read_rounds: ReadRounds::default(),
             cluster_view: Mutex::default(),
             failure: Watched::new(None),
             was_member: AtomicBool::new(false),

@@ -11,9 +11,10 @@ use openraft::type_config::TypeConfigExt;
 use planted::Bug;
 use proto::peer::v1::peer_server::{Peer, PeerServer};
 use proto::peer::v1::{
-    AdoptReply, AdoptRequest, ChangeMembershipReply, ChangeMembershipRequest, HandOverReply, HandOverRequest,
-    IdentifyReply, IdentifyRequest, JoinReply, JoinRequest, NotLeader, ProposeReply, ProposeRequest,
-    RaftMessage, RaftReply, ReadIndexReply, ReadIndexRequest, SnapshotPart, TurnsReply, TurnsRequest,
+    AdoptReply, AdoptRequest, ChangeMembershipReply, ChangeMembershipRequest, CheckLeaderReply,
+    CheckLeaderRequest, HandOverReply, HandOverRequest, IdentifyReply, IdentifyRequest, JoinReply,
+    JoinRequest, NotLeader, ProposeReply, ProposeRequest, RaftMessage, RaftReply, ReadIndexReply,
+    ReadIndexRequest, SnapshotPart, TurnsReply, TurnsRequest, WaitReply, WaitRequest,
     change_membership_reply, join_reply, propose_reply, read_index_reply, snapshot_part::Part, turns_reply,
 };
 use serde::Serialize;
@@ -24,6 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::codec::{self, MAX_MESSAGE_BYTES};
 use crate::config::PeerAddress;
+use crate::fast_election::WATCH_MS;
 use crate::forward::{Attempt, LeaderRequest, ProposalCount, Propose, ReadIndex};
 use crate::identity::{RequireRole, Role, RoleKind, caller};
 use crate::membership::Change;
@@ -409,6 +411,20 @@ impl<P: Platform> Peer for PeerService<P> {
         tracing::info!(by = %role, "asked to transfer leadership");
         let refused = self.inner.hand_over(limit).await.err().unwrap_or_default();
         Ok(Response::new(HandOverReply { refused }))
+    }
+
+    async fn wait(&self, request: Request<WaitRequest>) -> Answer<WaitReply> {
+        let duration = Duration::from_millis(request.into_inner().duration_ms.min(WATCH_MS).into());
+        // The server waits for open calls when it stops.
+        let _ = P::timeout(duration, self.inner.stopping.cancelled()).await;
+        Ok(Response::new(WaitReply {}))
+    }
+
+    async fn check_leader(&self, request: Request<CheckLeaderRequest>) -> Answer<CheckLeaderReply> {
+        let CheckLeaderRequest { cluster_id, to, term } = request.into_inner();
+        self.check_cluster(&cluster_id)?;
+        self.check_recipient(to)?;
+        Ok(Response::new(self.inner.check_leader(term).await))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Answer<JoinReply> {

@@ -99,8 +99,8 @@ impl State {
     /// The records with greater numbers, in order, without those that were deleted with their volume or dropped by the
     /// limit.
     pub fn records_after(&self, number: u64) -> impl Iterator<Item = (&VolumeId, &Record)> {
-        let volumes = self.volumes.iter();
-        let newer = volumes.flat_map(|(id, volume)| {
+        let newer = self.volumes.with_records_after(number).flat_map(|volume| {
+            let id = &volume.id;
             volume.history.iter().rev().take_while(move |record| record.number > number).map(move |r| (id, r))
         });
         let mut newer: Vec<_> = newer.collect();
@@ -111,10 +111,12 @@ impl State {
     pub(crate) fn record(&mut self, id: &VolumeId, fact: Fact) {
         let Some(volume) = self.volumes.get_mut(id) else { return };
         self.last_record += 1;
-        volume.history.push_back(Record { number: self.last_record, at: self.clock, fact });
-        while volume.history.len() > HISTORY_KEPT {
+        while volume.history.len() >= HISTORY_KEPT {
             volume.history.pop_front();
         }
+        // Spare capacity would be a large part of the ledger's memory.
+        volume.history.reserve_exact(1);
+        volume.history.push_back(Record { number: self.last_record, at: self.clock, fact });
     }
 }
 

@@ -13,6 +13,9 @@ impl State {
     pub fn violations(&self) -> Vec<String> {
         let mut found: Vec<String> =
             self.volumes.values().flat_map(|volume| self.violations_of(volume)).collect();
+        if !self.volumes.are_indexed() {
+            found.push("the indexes do not match the volumes".to_owned());
+        }
         let timed: BTreeSet<_> = self
             .volumes
             .values()

@@ -26,6 +26,7 @@ mod state_format;
 #[cfg(test)]
 mod testing;
 mod volume;
+mod volumes;
 
 pub use access::{AccessMode, AccessType, AttachmentMode, FsType};
 pub use command::{CLUSTER_VERSION, Command, Entry};
@@ -55,3 +56,4 @@ pub use volume::{
     DEFAULT_KEEP_ALIVE_TMO_SECONDS, DEFAULT_RECONNECT_DELAY_SECONDS, Generation, LedgerTime, NodeMoment,
     Problem, ProblemKind, Volume, VolumeParameters, VolumePhase,
 };
+pub use volumes::Volumes;

@@ -160,7 +160,7 @@ fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {
 pub(crate) fn volume_steps(state: &State) -> impl Iterator<Item = VolumeStep> {
     // A leader with an older program finds the long form only.
     let has_short_slots = state.cluster_version() >= SHORT_SLOT_VERSION;
-    state.volumes().values().flat_map(move |volume| steps_of(state, volume, has_short_slots))
+    state.volumes().unsettled().flat_map(move |volume| steps_of(state, volume, has_short_slots))
 }
 
 fn steps_of(state: &State, volume: &Volume, has_short_slots: bool) -> Vec<VolumeStep> {

@@ -194,9 +194,9 @@ impl State {
 
     /// The copies that are not complete yet, each with its source.
     pub(crate) fn pending_copies(&self) -> impl Iterator<Item = (&str, Source)> {
-        let is_creating =
-            |id| self.volume(id).is_some_and(|volume| matches!(volume.phase, VolumePhase::Creating { .. }));
-        let clones = self.copies.sources.iter().filter(move |(id, _)| is_creating(id));
+        let creating =
+            self.volumes.unsettled().filter(|volume| matches!(volume.phase, VolumePhase::Creating { .. }));
+        let clones = creating.filter_map(|volume| self.copies.sources.get_key_value(&volume.id));
         let snapshots =
             self.snapshots().values().filter(|snapshot| snapshot.phase == SnapshotPhase::Creating);
         let members = snapshots.flat_map(Snapshot::members);

@@ -11,6 +11,7 @@ use crate::ids::{BootId, NodeId, Nqn, VolumeId};
 use crate::migration::{ENDED_MIGRATIONS_KEPT, EndedMigration, MigrationId, MigrationOutcome};
 use crate::snapshot::{Copies, Snapshot};
 use crate::volume::{Connection, Generation, LedgerTime, Problem, ProblemKind, Volume, VolumePhase};
+use crate::volumes::Volumes;
 
 /// Abandoned operations that are kept for the callers that wait for them.
 pub const FAILURES_KEPT: usize = 100;
@@ -53,7 +54,7 @@ pub struct State {
     pub(crate) clock: LedgerTime,
     pub(crate) last_generation: Generation,
     pub(crate) last_migration: MigrationId,
-    pub(crate) volumes: BTreeMap<VolumeId, Volume>,
+    pub(crate) volumes: Volumes,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) ended_migrations: VecDeque<EndedMigration>,
     pub(crate) failures: VecDeque<Failure>,
@@ -73,7 +74,7 @@ impl Default for State {
             clock: LedgerTime::default(),
             last_generation: Generation::default(),
             last_migration: MigrationId(0),
-            volumes: BTreeMap::new(),
+            volumes: Volumes::default(),
             nodes: BTreeMap::new(),
             ended_migrations: VecDeque::new(),
             failures: VecDeque::new(),
@@ -104,7 +105,7 @@ impl State {
 
     /// Whether a backup is being restored. Its volumes take effect together, at the end.
     pub fn is_restoring(&self) -> bool {
-        let problem = self.volumes.values().next().and_then(|first| first.problem.as_ref());
+        let problem = self.volumes.first().and_then(|first| first.problem.as_ref());
         problem.is_some_and(|problem| problem.kind == ProblemKind::Restoring)
     }
 
@@ -116,12 +117,15 @@ impl State {
         let node =
             |(id, n): (&NodeId, &Node)| Self { nodes: [(id.clone(), n.clone())].into(), ..bare.clone() };
         let volume = |(id, volume): (&VolumeId, &Volume)| {
-            let mut piece = Self { volumes: [(id.clone(), self.for_backup(volume))].into(), ..bare.clone() };
+            let mut piece = bare.clone();
+            piece.volumes.insert(id.clone(), self.for_backup(volume));
             if let Some(source) = self.source_of(id) {
                 piece.cluster_version = COPY_VERSION;
                 piece.copies.sources.insert(id.clone(), source.clone());
             }
-            while !fits(&piece) && piece.volumes.values_mut().any(|v| v.history.pop_front().is_some()) {}
+            while !fits(&piece) && piece.volumes.get_mut(id).is_some_and(|v| v.history.pop_front().is_some())
+            {
+            }
             piece
         };
         let snapshot = |snapshot: &Snapshot| {
@@ -161,7 +165,7 @@ impl State {
         self.volumes.get(id)
     }
 
-    pub fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
+    pub fn volumes(&self) -> &Volumes {
         &self.volumes
     }
 

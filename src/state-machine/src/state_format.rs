@@ -18,7 +18,8 @@ use crate::ids::{NodeId, VolumeId};
 use crate::migration::{EndedMigration, MigrationId};
 use crate::snapshot::Copies;
 use crate::state::{Failure, Node, State};
-use crate::volume::{Generation, LedgerTime, Volume};
+use crate::volume::{Generation, LedgerTime};
+use crate::volumes::Volumes;
 
 /// The fields in their order on disk; `machines` from cluster version 3 on, `cuts` from 4 on, `copies` from 5 on.
 const FIELDS: [&str; 14] = [
@@ -108,9 +109,6 @@ impl<'de> Visitor<'de> for Fields {
         if state.cluster_version >= COPY_VERSION {
             state.copies = next(&mut fields, 13)?;
         }
-        if planted::is(planted::Bug::SnapshotWithoutTombstones) {
-            state.volumes.values_mut().for_each(|volume| volume.force_detached.clear());
-        }
         Ok(state)
     }
 
@@ -127,7 +125,7 @@ struct NamedFields {
     clock: LedgerTime,
     last_generation: Generation,
     last_migration: MigrationId,
-    volumes: BTreeMap<VolumeId, Volume>,
+    volumes: Volumes,
     nodes: BTreeMap<NodeId, Node>,
     ended_migrations: VecDeque<EndedMigration>,
     failures: VecDeque<Failure>,

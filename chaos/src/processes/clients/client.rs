@@ -223,7 +223,7 @@ async fn send(
             // Reads through the operator service are linearizable, and include nodes that are being revoked.
             let operator = lab.endpoints.operator(through);
             let mut operator = operator.map_err(|error| Status::internal(error.to_string()))?;
-            let message = GetVolumeRequest { id: volume.clone(), with_history: false };
+            let message = GetVolumeRequest { id: volume.clone(), with_history: false, with_usage: false };
             match operator.get_volume(with_timeout(ATTEMPT_LIMIT, message)).await {
                 Ok(reply) => {
                     let found = reply.into_inner();

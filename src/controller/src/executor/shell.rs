@@ -1,6 +1,5 @@
 //! Async loop of the executor: receives events and runs effects.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -68,7 +67,16 @@ impl Shell {
                     self.planned(begun)
                 }
             };
+            let mut needs_plan = !matches!(event, Event::Planned { .. });
             self.handle(&mut executor, event, begun, &sender);
+            while let Ok(event) = events.try_recv() {
+                self.handle(&mut executor, event, begun, &sender);
+                needs_plan = true;
+            }
+            // The end of a step, or a new term, may allow the next step. One plan serves all events that were waiting.
+            if needs_plan {
+                self.handle(&mut executor, self.planned(begun), begun, &sender);
+            }
         }
     }
 
@@ -79,18 +87,9 @@ impl Shell {
         Event::Leading { term }
     }
 
-    /// Handles the event, then plans again.
     fn handle(&self, executor: &mut Executor, event: Event, begun: Instant, sender: &mpsc::Sender<Event>) {
-        let mut queue = VecDeque::from([event]);
-        while let Some(event) = queue.pop_front() {
-            // The end of a step, or a new term, may allow the next step.
-            let plan_again = !matches!(event, Event::Planned { .. });
-            for effect in executor.step(event) {
-                tokio::spawn(self.clone().perform(effect, begun, sender.clone()));
-            }
-            if plan_again {
-                queue.push_back(self.planned(begun));
-            }
+        for effect in executor.step(event) {
+            tokio::spawn(self.clone().perform(effect, begun, sender.clone()));
         }
     }
 

@@ -9,6 +9,8 @@ use state_machine::{
     Record, State, Volume, VolumeId,
 };
 
+use crate::sessions::{ConnectionState, Usage};
+
 /// A volume without its history.
 pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
     v1::Volume {
@@ -43,6 +45,18 @@ fn attachment_message((node, attachment): (&NodeId, &Attachment)) -> v1::Attachm
         problem: problem_text(attachment.problem.as_ref()),
         since_ms: attachment.since.0,
         export: None,
+        usage: None,
+    }
+}
+
+pub(super) fn usage_text(connection: &ConnectionState) -> String {
+    match connection {
+        ConnectionState::Unknown { why } => format!("unknown: {why}"),
+        ConnectionState::Absent => "not connected".to_owned(),
+        ConnectionState::Connected(Usage::Idle) => "connected, not in use".to_owned(),
+        ConnectionState::Connected(Usage::Busy) => "being staged or unstaged".to_owned(),
+        ConnectionState::Connected(Usage::Unseen { why }) => format!("connected, possibly in use: {why}"),
+        ConnectionState::Connected(Usage::InUse { by }) => format!("in use: {}", by.join("; ")),
     }
 }
 
@@ -71,8 +85,8 @@ fn problem_text(problem: Option<&Problem>) -> String {
 }
 
 /// Running ones first, then those that ended, newest first.
-pub(super) fn all_migrations(state: &State) -> Vec<v1::Migration> {
-    let running = state.volumes().values().filter_map(|volume| {
+pub(crate) fn all_migrations(state: &State) -> Vec<v1::Migration> {
+    let running = state.volumes().unsettled().filter_map(|volume| {
         volume.migration.as_ref().map(|migration| running_message(&volume.id, migration))
     });
     running.chain(state.ended_migrations().iter().rev().map(ended_message)).collect()

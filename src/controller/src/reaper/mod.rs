@@ -350,7 +350,7 @@ impl LeaderTerm {
     ) -> Vec<PendingProposal> {
         let verdicts = activity.suspects.iter().map(|node| (*node, activity.node(node).verdict()));
         let verdicts: BTreeMap<&NodeId, OffVerdict> = verdicts.collect();
-        let attached = newest_attachments(activity.state, |node| verdicts.contains_key(node));
+        let attached = newest_attachments(activity.state, verdicts.keys().copied());
         self.suspects.retain(|node, _| attached.contains_key(node));
         let mut proposals = Vec::new();
         for (node, up_to) in attached {
@@ -401,7 +401,8 @@ impl LeaderTerm {
 
 /// Migrations that are overdue or being reaped.
 fn past_deadline(state: &State) -> impl Iterator<Item = (&VolumeId, &Migration)> {
-    let migrations = state.volumes().iter().filter_map(|(id, volume)| Some((id, volume.migration.as_ref()?)));
+    let migrations =
+        state.volumes().unsettled().filter_map(|volume| Some((&volume.id, volume.migration.as_ref()?)));
     migrations.filter(|(_, migration)| match migration.phase {
         MigrationPhase::Active => false,
         MigrationPhase::Overdue | MigrationPhase::Reaping(_) => true,
@@ -409,14 +410,15 @@ fn past_deadline(state: &State) -> impl Iterator<Item = (&VolumeId, &Migration)>
 }
 
 /// The generation of the newest attachment of each of these nodes that has one.
-fn newest_attachments(state: &State, among: impl Fn(&NodeId) -> bool) -> BTreeMap<&NodeId, Generation> {
-    let mut newest = BTreeMap::new();
-    let attachments = state.volumes().values().flat_map(|volume| &volume.attachments);
-    for (node, attachment) in attachments.filter(|(node, _)| among(node)) {
-        let generation: &mut Generation = newest.entry(node).or_default();
-        *generation = attachment.generation.max(*generation);
-    }
-    newest
+fn newest_attachments<'a>(
+    state: &State,
+    nodes: impl Iterator<Item = &'a NodeId>,
+) -> BTreeMap<&'a NodeId, Generation> {
+    let newest = |node: &'a NodeId| {
+        let attachments = state.volumes().attached_to(node).filter_map(|volume| volume.attachments.get(node));
+        Some((node, attachments.map(|attachment| attachment.generation).max()?))
+    };
+    nodes.filter_map(newest).collect()
 }
 
 #[cfg(test)]

@@ -62,7 +62,10 @@ pub(super) fn encode(state: &State, cluster_id: String) -> Result<String, String
     };
     let pieces = state.pieces(fits);
     if let Some(piece) = pieces.iter().find(|piece| !fits(piece)) {
-        return Err(format!("cannot back up {:?}: too large for a log entry", piece.volumes().keys()));
+        return Err(format!(
+            "cannot back up {:?}: too large for a log entry",
+            Vec::from_iter(piece.volumes().keys())
+        ));
     }
     let header = Header {
         cluster_id,

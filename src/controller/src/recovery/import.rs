@@ -100,7 +100,7 @@ impl Recovery {
         foreign: Option<u64>,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let own = state.epoch().saturating_add(self.leader.replica.status().term);
+        let own = state.epoch().saturating_add(self.leader.replica.term());
         let above = match foreign {
             Some(highest) => highest,
             None if state.epoch() == 0 => own,

@@ -73,7 +73,7 @@ impl Recovery {
     /// The highest term on the appliance, if it belongs to another cluster: it is above this cluster's terms.
     async fn foreign_term(&self, state: &State) -> Result<Option<u64>, Status> {
         let highest = self.backend.highest_term().await.map_err(|error| unreached(&error))?;
-        let own = state.epoch().saturating_add(self.leader.replica.status().term);
+        let own = state.epoch().saturating_add(self.leader.replica.term());
         Ok((highest > own).then_some(highest))
     }
 

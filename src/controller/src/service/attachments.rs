@@ -73,7 +73,7 @@ impl ControllerService {
         self.metrics.attach(begun.elapsed(), result.is_ok(), is_conflict);
         if let Err(PublishError { status, .. }) = &result {
             let (volume, node, reason) = (&wanted.volume, &wanted.node, status.message());
-            let term = self.replica.status().term;
+            let term = self.replica.term();
             tracing::info!(%volume, %node, term, code = ?status.code(), reason, "volume not attached");
             if is_conflict {
                 self.post_conflict(volume, node, reason);
@@ -108,7 +108,7 @@ impl ControllerService {
                 .into());
             }
         };
-        let term = self.replica.status().term;
+        let term = self.replica.term();
         tracing::info!(volume = %id, %node, generation = generation.0, term, %mode, "volume attached");
         let fs_type = match mode.access_type {
             AccessType::Mount { fs_type } => fs_type,
@@ -206,7 +206,7 @@ impl ControllerService {
         let result = self.detach(&wanted, deadline).await;
         self.metrics.detach(begun.elapsed(), result.is_ok());
         let (volume, node) = (&wanted.volume, wanted.node.as_ref().map_or("all nodes", NodeId::as_str));
-        let term = self.replica.status().term;
+        let term = self.replica.term();
         match &result {
             Ok(()) if self.require_detach_proof => tracing::info!(%volume, node, term, "volume detached"),
             Ok(()) => {

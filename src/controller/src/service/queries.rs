@@ -1,6 +1,5 @@
 //! Validate, list, get and capacity. Reads of the ledger are linearizable.
 
-use std::ops::Bound;
 use std::time::Instant;
 
 use csi::{parse, status};
@@ -48,9 +47,8 @@ impl ControllerService {
         deadline: Instant,
     ) -> Result<v1::ListVolumesResponse, Status> {
         let wanted = parse::ListVolumes::parse(&request)?;
-        let from = wanted.after.map_or(Bound::Unbounded, Bound::Excluded);
         self.read(deadline, |state| {
-            let after = state.volumes().range((from, Bound::Unbounded)).map(|(_, volume)| volume);
+            let after = state.volumes().after(wanted.after);
             let (page, next_token) =
                 take_page(after.filter(|volume| exists(volume)), wanted.max_entries, |last| last.id.as_str());
             let entries = page.into_iter().map(|volume| {

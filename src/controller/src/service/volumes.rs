@@ -47,7 +47,7 @@ impl ControllerService {
             status::of_operation(&id, &ended)?;
         }
         let volume = self.read_volume(&id, deadline).await?;
-        let term = self.replica.status().term;
+        let term = self.replica.term();
         let (generation, bytes) = (volume.generation.0, volume.size.bytes());
         tracing::info!(volume = %id, generation, bytes, term, "volume created");
         Ok(v1::CreateVolumeResponse { volume: Some(self.volume_message(&volume, wanted.source.as_ref())?) })
@@ -111,7 +111,7 @@ impl ControllerService {
             if ended != OperationStatus::Gone {
                 status::of_operation(&id, &ended)?;
             }
-            let term = self.replica.status().term;
+            let term = self.replica.term();
             tracing::info!(volume = %id, generation = generation.0, term, "volume deleted");
         }
         Ok(v1::DeleteVolumeResponse {})
@@ -176,7 +176,7 @@ impl ControllerService {
         if volume.size < wanted.size.required {
             return Err(Status::aborted(format!("volume {id} was not expanded; try again")));
         }
-        let term = self.replica.status().term;
+        let term = self.replica.term();
         let (generation, bytes) = (volume.generation.0, volume.size.bytes());
         tracing::info!(volume = %id, generation, bytes, term, "volume expanded");
         Ok(v1::ControllerExpandVolumeResponse {

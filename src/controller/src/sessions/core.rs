@@ -423,10 +423,10 @@ impl Sessions {
         if self.leader_term.is_none() {
             return Vec::new();
         }
-        for (id, volume) in state.volumes() {
+        for volume in state.volumes().unsettled() {
             for (node, attachment) in &volume.attachments {
                 if attachment.phase == AttachmentPhase::Revoking {
-                    self.revoking.entry(node.clone()).or_default().insert(id.clone());
+                    self.revoking.entry(node.clone()).or_default().insert(volume.id.clone());
                 }
             }
         }

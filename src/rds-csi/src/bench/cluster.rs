@@ -1,9 +1,9 @@
-//! Measures publishes, reads and failovers through the CSI sockets, which the sidecars use too.
+//! Measures publishes and reads through the CSI sockets, which the sidecars use too.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use proto::csi::v1::ControllerGetVolumeRequest;
 use proto::csi::v1::controller_client::ControllerClient;
 use tokio::task::JoinSet;
@@ -11,6 +11,7 @@ use tonic::transport::Channel;
 
 use super::CLIENTS;
 use super::samples::Samples;
+use super::sessions::cpu_share;
 use crate::dev::Cluster;
 use crate::dev::requests::{Context as CsiContext, create, publish, unpublish, with_timeout};
 
@@ -24,14 +25,14 @@ pub(super) const NODE: &str = "node-a";
 
 /// A cluster with a volume for each client.
 pub(super) struct Bench {
-    cluster: Cluster,
-    volumes: Vec<Volume>,
+    pub(super) cluster: Cluster,
+    pub(super) volumes: Vec<Volume>,
 }
 
 #[derive(Clone)]
-struct Volume {
-    id: String,
-    context: CsiContext,
+pub(super) struct Volume {
+    pub(super) id: String,
+    pub(super) context: CsiContext,
 }
 
 impl Bench {
@@ -41,7 +42,7 @@ impl Bench {
             builder = builder.directory(directory);
         }
         let mut bench = Self { cluster: builder.start().await?, volumes: Vec::new() };
-        let mut client = bench.leaders_client().await?;
+        let mut client = bench.cluster.csi_controller(&bench.cluster.leader(LEADER_LIMIT).await?.name)?;
         for _ in 0..CLIENTS.into_iter().max().unwrap_or(1) {
             let name = format!("pvc-{}", uuid::Uuid::new_v4());
             let answer = client.create_volume(with_timeout(CALL_LIMIT, create(&name, VOLUME_BYTES))).await;
@@ -59,17 +60,17 @@ impl Bench {
         self.cluster.directory().to_owned()
     }
 
-    async fn leaders_client(&self) -> anyhow::Result<ControllerClient<Channel>> {
-        let leader = self.cluster.leader(LEADER_LIMIT).await?;
-        self.cluster.csi_controller(&leader.name)
-    }
-
     /// Measures publishes and unpublishes; each client uses its own volume.
-    pub(super) async fn publishes(&self, clients: usize, seconds: u64) -> anyhow::Result<[Samples; 2]> {
+    pub(super) async fn publishes(
+        &self,
+        replica: &str,
+        clients: usize,
+        seconds: u64,
+    ) -> anyhow::Result<[Samples; 2]> {
         let until = Instant::now() + Duration::from_secs(seconds);
         let (begun, mut tasks) = (Instant::now(), JoinSet::new());
         for volume in self.volumes.iter().take(clients).cloned() {
-            tasks.spawn(publish_until(self.leaders_client().await?, volume, until));
+            tasks.spawn(publish_until(self.cluster.csi_controller(replica)?, volume, until));
         }
         let (mut published, mut unpublished) = (Vec::new(), Vec::new());
         while let Some(ended) = tasks.join_next().await {
@@ -82,11 +83,11 @@ impl Bench {
     }
 
     /// Measures linearizable reads; each client uses its own volume.
-    pub(super) async fn reads(&self, clients: usize, seconds: u64) -> anyhow::Result<Samples> {
+    pub(super) async fn reads(&self, replica: &str, clients: usize, seconds: u64) -> anyhow::Result<Samples> {
         let until = Instant::now() + Duration::from_secs(seconds);
         let (begun, mut tasks) = (Instant::now(), JoinSet::new());
         for volume in self.volumes.iter().take(clients).cloned() {
-            tasks.spawn(read_until(self.leaders_client().await?, volume, until));
+            tasks.spawn(read_until(self.cluster.csi_controller(replica)?, volume, until));
         }
         let mut durations = Vec::new();
         while let Some(ended) = tasks.join_next().await {
@@ -95,34 +96,15 @@ impl Bench {
         Ok(Samples::within(durations, begun.elapsed()))
     }
 
-    /// Measures the time from a SIGKILL of the leader to the next publish through a survivor. That publish
-    /// succeeds once the new leader has committed the attachment, written its term to the appliance and
-    /// confirmed the export.
-    pub(super) async fn failovers(&mut self, kills: u32) -> anyhow::Result<Samples> {
-        let mut durations = Vec::new();
-        for kill in 0..kills {
-            let leader = self.cluster.leader(LEADER_LIMIT).await?;
-            let survivors: Vec<_> =
-                self.cluster.controllers().into_iter().filter(|name| *name != leader.name).collect();
-            let survivor = &survivors[kill as usize % survivors.len()];
-            let mut client = self.cluster.csi_controller(survivor)?;
-            let volume = self.volumes[kill as usize % self.volumes.len()].clone();
-            // Connects to the survivor before the kill, as a sidecar would have.
-            unpublish_once(&mut client, &volume).await?;
-            self.cluster.kill(&leader.name)?;
-            let begun = Instant::now();
-            publish_with_retries(&mut client, &volume, begun).await?;
-            durations.push(begun.elapsed());
-            unpublish_once(&mut client, &volume).await?;
-            self.cluster.start(&leader.name)?;
-            self.cluster.wait_until_ready(&leader.name).await?;
-            eprintln!(
-                "kill {} of {kills}: {:.0} ms",
-                kill + 1,
-                durations[kill as usize].as_secs_f64() * 1000.0
-            );
+    /// The mean CPU time of the replicas without requests, as a share of one core.
+    pub(super) async fn idle_cpu(&mut self, seconds: u64) -> anyhow::Result<f64> {
+        let mut tasks = JoinSet::new();
+        for name in self.cluster.controllers() {
+            let pid = self.cluster.pid(&name).with_context(|| format!("{name} is not running"))?;
+            tasks.spawn(cpu_share(pid, Duration::from_secs(seconds)));
         }
-        Ok(Samples::new(durations))
+        let replicas = tasks.len() as f64;
+        Ok(tasks.join_all().await.into_iter().sum::<anyhow::Result<f64>>()? / replicas)
     }
 }
 
@@ -163,22 +145,4 @@ async fn unpublish_once(client: &mut ControllerClient<Channel>, volume: &Volume)
     let request = with_timeout(CALL_LIMIT, unpublish(&volume.id, NODE));
     client.controller_unpublish_volume(request).await.context("unpublish failed")?;
     Ok(())
-}
-
-/// Retries as the sidecar would, but without its pauses.
-async fn publish_with_retries(
-    client: &mut ControllerClient<Channel>,
-    volume: &Volume,
-    begun: Instant,
-) -> anyhow::Result<()> {
-    loop {
-        let request = with_timeout(CALL_LIMIT, publish(&volume.id, NODE, &volume.context));
-        match client.controller_publish_volume(request).await {
-            Ok(_) => return Ok(()),
-            Err(status) if begun.elapsed() > CALL_LIMIT => {
-                bail!("no publish succeeded after the kill: {status}")
-            }
-            Err(status) => eprintln!("  retry after {}: {}", status.code(), status.message()),
-        }
-    }
 }

@@ -35,6 +35,30 @@ pub(super) async fn attaches(
     Ok([Samples::within(attached, elapsed), Samples::within(detached, elapsed)])
 }
 
+/// Measures linearizable reads of one key.
+pub(super) async fn reads(endpoints: &[String], clients: usize, seconds: u64) -> anyhow::Result<Samples> {
+    const KEY: &str = "rds-csi-bench/read";
+    let connect = async || Client::connect(endpoints, None).await.context("cannot connect to etcd");
+    connect().await?.put(KEY, vec![0; VALUE_BYTES], None).await?;
+    let (begun, mut tasks) = (Instant::now(), JoinSet::new());
+    for _ in 0..clients {
+        let mut client = connect().await?;
+        tasks.spawn(async move {
+            let mut durations = Vec::new();
+            while begun.elapsed().as_secs() < seconds {
+                let sent = Instant::now();
+                client.get(KEY, None).await.context("read failed")?;
+                durations.push(sent.elapsed());
+            }
+            Ok(durations)
+        });
+    }
+    let durations: Vec<Vec<Duration>> = tasks.join_all().await.into_iter().collect::<anyhow::Result<_>>()?;
+    let samples = Samples::within(durations.concat(), begun.elapsed());
+    connect().await?.delete(KEY, None).await?;
+    Ok(samples)
+}
+
 async fn attach_until(
     mut client: Client,
     key: String,

@@ -9,10 +9,12 @@ mod copies;
 mod disk;
 #[cfg(feature = "etcd")]
 mod etcd;
+mod failover;
 mod hotplug_cluster;
 mod reap;
 mod reconnect;
 mod samples;
+mod scale;
 mod sessions;
 mod webhook;
 
@@ -20,6 +22,7 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use clap::{Args, Subcommand};
+use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
 use crate::failure::Failure;
@@ -38,6 +41,7 @@ use samples::Samples;
   cargo run --release -- bench appliances
   cargo run --release -- bench reap
   cargo run --release -- bench --kills 100
+  cargo run --release -- bench scale --volumes 100000
   cargo run --release -- bench sessions
   cargo run --release -- bench reconnect
   cargo run --release -- bench webhook
@@ -47,7 +51,7 @@ pub struct BenchArguments {
     /// Duration of each measurement of publishes and reads, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Number of failovers; in each, the leader is killed with SIGKILL
+    /// Number of leaders that are killed, half of them under load; a tenth as many get SIGSTOP, and SIGTERM
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     kills: u32,
     /// Directory of the cluster, on the file system that is to be measured [default: a temporary directory]
@@ -67,6 +71,7 @@ enum Measurement {
     Appliances(appliances::AppliancesArguments),
     Copies(copies::CopiesArguments),
     Reap(reap::ReapArguments),
+    Scale(scale::ScaleArguments),
     Sessions(sessions::SessionsArguments),
     Reconnect(reconnect::ReconnectArguments),
     Webhook(webhook::WebhookArguments),
@@ -84,6 +89,7 @@ pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(
                 let copies = copies.clone();
                 tokio::task::spawn_blocking(move || copies::measure(&copies)).await?
             }
+            Some(Measurement::Scale(scale)) => scale::measure(scale).await,
             Some(Measurement::Reap(reap)) => reap::measure(reap).await,
             Some(Measurement::Sessions(sessions)) => sessions::measure(sessions).await,
             Some(Measurement::Reconnect(reconnect)) => reconnect::measure(reconnect).await,
@@ -104,9 +110,11 @@ async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
     let directory = bench.directory();
     eprintln!("fdatasync of the disk under {}", directory.display());
     rows.push(("disk: append 4 KiB and fdatasync".to_owned(), disk::fdatasync(&directory)?));
+    let idle_cpu = bench.idle_cpu(arguments.seconds).await?;
+    let leader = bench.cluster.leader(cluster::LEADER_LIMIT).await?.name;
     for clients in CLIENTS {
         eprintln!("publish and unpublish, {clients} clients, {} s", arguments.seconds);
-        let [publish, unpublish] = bench.publishes(clients, arguments.seconds).await?;
+        let [publish, unpublish] = bench.publishes(&leader, clients, arguments.seconds).await?;
         rows.push((format!("publish, {clients} clients"), publish));
         rows.push((format!("unpublish, {clients} clients"), unpublish));
     }
@@ -114,7 +122,7 @@ async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
         eprintln!("linearizable reads, {clients} clients, {} s", arguments.seconds);
         rows.push((
             format!("linearizable read, {clients} clients"),
-            bench.reads(clients, arguments.seconds).await?,
+            bench.reads(&leader, clients, arguments.seconds).await?,
         ));
     }
     #[cfg(feature = "etcd")]
@@ -124,16 +132,27 @@ async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
             let [attach, detach] = etcd::attaches(&arguments.etcd, clients, arguments.seconds).await?;
             rows.push((format!("etcd attach (compare and set), {clients} clients"), attach));
             rows.push((format!("etcd detach, {clients} clients"), detach));
+            let reads = etcd::reads(&arguments.etcd, clients, arguments.seconds).await?;
+            rows.push((format!("etcd linearizable read, {clients} clients"), reads));
         }
     }
-    if arguments.kills > 0 {
-        let failovers = bench.failovers(arguments.kills).await?;
-        rows.push((
-            format!("SIGKILL of the leader to the next publish, {} kills", arguments.kills),
-            failovers,
-        ));
+    let (kills, mut failed) = (arguments.kills, 0);
+    let failovers = [
+        ("SIGKILL", Signal::KILL, kills.div_ceil(2), 0),
+        ("SIGKILL", Signal::KILL, kills / 2, failover::LOAD),
+        ("SIGSTOP", Signal::STOP, kills.div_ceil(10), 0),
+        ("SIGTERM", Signal::TERM, kills.div_ceil(10), failover::LOAD),
+    ];
+    for (name, signal, rounds, load) in failovers.into_iter().filter(|(_, _, rounds, _)| *rounds > 0) {
+        let what = format!("{name} of the leader to the next publish, {} clients", load + 1);
+        eprintln!("{what}, {rounds} times");
+        let (samples, failures) = bench.failovers(signal, rounds, load).await?;
+        rows.push((what, samples));
+        failed += failures;
     }
-    print!("{}", table(rows));
+    println!("{}", table(rows));
+    println!("failed requests during changes of leader: {failed}");
+    println!("CPU of an idle replica: {:.1} % of a core", idle_cpu * 100.0);
     Ok(())
 }
 

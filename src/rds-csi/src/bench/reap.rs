@@ -226,7 +226,8 @@ async fn reap(
     ensure!(migration.outcome == "timeout", "{id}: the migration's outcome is {}", migration.outcome);
     ensure!(!cluster.is_connected(SOURCE, &id), "{id} is still connected on the source");
     ensure!(cluster.is_connected(TARGET, &id), "{id} is not connected on the target, which uses it");
-    let request = with_timeout(CALL_LIMIT, GetVolumeRequest { id: id.clone(), with_history: true });
+    let request =
+        with_timeout(CALL_LIMIT, GetVolumeRequest { id: id.clone(), with_history: true, with_usage: false });
     let volume = reader.get_volume(request).await.context("cannot read a volume's history")?.into_inner();
     let nodes: Vec<&str> = volume.attachments.iter().map(|one| one.node_id.as_str()).collect();
     ensure!(nodes == [TARGET], "{id} is attached to {nodes:?} instead of {TARGET}");

@@ -297,7 +297,7 @@ pub(super) fn memory_mib(pid: u32, name: &str) -> anyhow::Result<f64> {
 }
 
 /// The share of one core that the process uses during this time.
-async fn cpu_share(pid: u32, time: Duration) -> anyhow::Result<f64> {
+pub(super) async fn cpu_share(pid: u32, time: Duration) -> anyhow::Result<f64> {
     let (begun, before) = (Instant::now(), cpu_ticks(pid)?);
     sleep(time).await;
     Ok((cpu_ticks(pid)? - before) / TICKS_PER_SECOND / begun.elapsed().as_secs_f64())

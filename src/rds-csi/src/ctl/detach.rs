@@ -7,9 +7,7 @@ use std::io::{self, BufRead, Write};
 use std::time::Duration;
 
 use clap::Args;
-use proto::operator::v1::{
-    DetachVolumeReply, DetachVolumeRequest, ListVolumesReply, ListVolumesRequest, Volume,
-};
+use proto::operator::v1::{DetachVolumeReply, DetachVolumeRequest, ListVolumesReply, Volume};
 use serde::Serialize;
 
 use super::OutputFormat;
@@ -76,8 +74,7 @@ impl Detach {
             let reply = self.detach(access, deadline, volume).await?;
             return format_as(output, &reply, |reply| self.render(volume, reply));
         }
-        let list = async |client: &mut call::Client| client.list_volumes(ListVolumesRequest {}).await;
-        let volumes = volumes_of(self.node(), &call::any_replica(access, deadline, list).await?);
+        let volumes = volumes_of(self.node(), &super::list_volumes(access, deadline).await?);
         if !volumes.is_empty() {
             self.confirm(&format!("{} volumes ({})", volumes.len(), volumes.join(", ")))?;
         }
@@ -236,6 +233,7 @@ mod tests {
             ..Volume::default()
         };
         let reply = ListVolumesReply {
+            next: None,
             volumes: vec![volume("pvc-1", "node-a"), volume("pvc-2", "node-b"), volume("pvc-3", "node-a")],
         };
         assert_eq!(volumes_of("node-a", &reply), ["pvc-1", "pvc-3"]);

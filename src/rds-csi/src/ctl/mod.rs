@@ -6,12 +6,14 @@
 mod access;
 mod call;
 mod detach;
+mod drill;
 mod hotplug;
 mod orphans;
 mod recover;
 mod render;
 mod snapshots;
 mod status;
+mod volumes;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,14 +21,15 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use proto::operator::v1::{
     AddReplicaRequest, GetVolumeRequest, ListHotplugHoldsRequest, ListMigrationsReply, ListMigrationsRequest,
-    ListOrphansRequest, ListReplicasReply, ListReplicasRequest, ListSnapshotsRequest, ListVolumesRequest,
-    RemoveReplicaRequest, ReplaceReplicaRequest, Volume,
+    ListOrphansRequest, ListReplicasReply, ListReplicasRequest, ListSnapshotsRequest, RemoveReplicaRequest,
+    ReplaceReplicaRequest, Volume,
 };
 use serde::Serialize;
 
 pub use access::{Access, AccessFile};
 #[cfg(feature = "development")]
 pub(crate) use call::{code_name, describe};
+pub(crate) use volumes::list_volumes;
 
 use crate::choice::Choice;
 use crate::failure::Failure;
@@ -118,6 +121,9 @@ enum Action {
     Orphans,
     /// List KubeVirt attachment pods that cannot be deleted yet, because nothing else holds their volumes
     Hotplug,
+    /// Measure a change of leader on this cluster
+    #[command(subcommand)]
+    Drill(drill::Drill),
     /// List, add, remove or replace members of the cluster
     Replicas {
         #[command(subcommand)]
@@ -204,13 +210,13 @@ async fn run_action(
 ) -> Result<String, Failure> {
     match action {
         Action::Status => format_as(output, &status::fetch(access, deadline).await?, render::status),
-        Action::Volumes => {
-            let list = async |client: &mut call::Client| client.list_volumes(ListVolumesRequest {}).await;
-            format_as(output, &call::any_replica(access, deadline, list).await?, render::volumes)
-        }
+        Action::Volumes => format_as(output, &list_volumes(access, deadline).await?, render::volumes),
+        Action::Drill(drill) => format_as(output, &drill.run(access, deadline).await?, drill::render),
         Action::Volume { id, history } => {
             let get = async |client: &mut call::Client| {
-                client.get_volume(GetVolumeRequest { id: id.clone(), with_history: history }).await
+                client
+                    .get_volume(GetVolumeRequest { id: id.clone(), with_history: history, with_usage: true })
+                    .await
             };
             let by_leader = |reply: &Volume| reply.by_leader;
             let reply = call::preferred_replica(access, deadline, get, by_leader).await?;

@@ -178,7 +178,7 @@ impl Import {
 
 pub(super) fn render_restore(reply: &RestoreReply) -> String {
     let result = if reply.applied { "Restored" } else { "Nothing was changed. The backup contains" };
-    let volumes = ListVolumesReply { volumes: reply.volumes.clone() };
+    let volumes = ListVolumesReply { volumes: reply.volumes.clone(), next: None };
     let snapshots = match reply.snapshot_ids.len() {
         0 => String::new(),
         count => format!(", {count} snapshots"),

@@ -170,6 +170,9 @@ pub(crate) fn volume(volume: &Volume) -> String {
     for attachment in volume.attachments.iter().filter(|attachment| attachment.export.is_some()) {
         facts.row([format!("export to {}", attachment.node_id), attachment.export().to_owned()]);
     }
+    for attachment in volume.attachments.iter().filter(|attachment| attachment.usage.is_some()) {
+        facts.row([format!("report of {}", attachment.node_id), attachment.usage().to_owned()]);
+    }
     for (name, value) in &volume.parameters {
         facts.row([name.clone(), value.clone()]);
     }

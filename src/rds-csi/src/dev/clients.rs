@@ -58,7 +58,7 @@ impl Cluster {
         Ok(OperatorClient::new(channel))
     }
 
-    fn access_file(&self) -> anyhow::Result<AccessFile> {
+    pub(crate) fn access_file(&self) -> anyhow::Result<AccessFile> {
         AccessFile::read(&self.operator_access()).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))
     }
 

@@ -372,9 +372,16 @@ impl Cluster {
 
     /// Sends SIGTERM to `name` and waits until it has exited.
     pub async fn terminate(&mut self, name: &str) -> anyhow::Result<ExitStatus> {
-        let process = self.process(name)?;
-        process.signal(Signal::TERM)?;
-        process.wait_for_exit(Duration::from_millis(STOP_TIMEOUT_MS)).await
+        self.signal(name, Signal::TERM)?;
+        self.wait_for_exit(name).await
+    }
+
+    pub(crate) fn signal(&mut self, name: &str, signal: Signal) -> anyhow::Result<()> {
+        self.process(name)?.signal(signal)
+    }
+
+    pub async fn wait_for_exit(&mut self, name: &str) -> anyhow::Result<ExitStatus> {
+        self.process(name)?.wait_for_exit(Duration::from_millis(STOP_TIMEOUT_MS)).await
     }
 
     /// Sends SIGSTOP to `name`.

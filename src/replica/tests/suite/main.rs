@@ -7,6 +7,7 @@
 mod cluster;
 mod deadlines;
 mod delayed_commands;
+mod fast_election;
 mod foreign_disks;
 mod hand_over;
 mod harness;

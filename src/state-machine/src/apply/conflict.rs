@@ -64,12 +64,12 @@ impl State {
         if !self.has_version_3_rules() {
             return;
         }
-        let held = |(id, volume): (&VolumeId, &crate::Volume)| {
+        let held = |volume: &crate::Volume| {
             let attachment = volume.attachments.get(node)?;
             let is_its = attachment.connection == Connection::Permitted && attachment.may_be_of(&boot);
-            is_its.then(|| (id.clone(), attachment.clone()))
+            is_its.then(|| (volume.id.clone(), attachment.clone()))
         };
-        let attachments = self.volumes.iter().filter_map(held).collect();
+        let attachments = self.volumes.attached_to(node).filter_map(held).collect();
         let replaced = self.machines.replaced.entry(node.clone()).or_default();
         push_bounded(replaced, ReplacedBoot { boot, attachments });
     }

@@ -88,8 +88,11 @@ impl State {
 
     /// The node has another host NQN, to which its exports have to be opened.
     pub(super) fn export_again(&mut self, node: &NodeId) {
-        for attachment in self.volumes.values_mut().filter_map(|volume| volume.attachments.get_mut(node)) {
-            if attachment.phase == AttachmentPhase::Granted {
+        for id in self.volumes.ids_attached_to(node) {
+            if let Some(attachment) =
+                self.volumes.get_mut(&id).and_then(|volume| volume.attachments.get_mut(node))
+                && attachment.phase == AttachmentPhase::Granted
+            {
                 attachment.phase = AttachmentPhase::Granting;
             }
         }

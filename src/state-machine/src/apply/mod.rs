@@ -29,7 +29,9 @@ impl State {
         if waits && self.is_restoring() {
             return Response::Refused(Refusal::Restoring);
         }
-        self.dispatch(entry.command).unwrap_or_else(Response::Refused)
+        let response = self.dispatch(entry.command).unwrap_or_else(Response::Refused);
+        self.volumes.reindex();
+        response
     }
 
     fn dispatch(&mut self, command: Command) -> Result<Response, Refusal> {

@@ -52,7 +52,8 @@ impl State {
     }
 
     fn may_be_connected(&self, node: &NodeId) -> bool {
-        let mut attachments = self.volumes.values().filter_map(|volume| volume.attachments.get(node));
+        let mut attachments =
+            self.volumes.attached_to(node).filter_map(|volume| volume.attachments.get(node));
         attachments.any(|attachment| attachment.connection != Connection::Disconnected)
     }
 
@@ -60,15 +61,16 @@ impl State {
     /// machine with the node's name may have stay.
     fn end_boot(&mut self, node: &NodeId, boot: &BootId, has_reported: bool) {
         let mut affected = Vec::new();
-        for (id, volume) in &mut self.volumes {
-            if let Some(attachment) = volume.attachments.get_mut(node)
+        for id in self.volumes.ids_attached_to(node) {
+            if let Some(attachment) =
+                self.volumes.get_mut(&id).and_then(|volume| volume.attachments.get_mut(node))
                 && attachment.may_be_of(boot)
             {
                 attachment.last_report = None;
                 if has_reported {
                     attachment.connection = Connection::Disconnected;
                 }
-                affected.push(id.clone());
+                affected.push(id);
             }
         }
         for id in affected {

@@ -24,7 +24,7 @@ impl State {
             let attachment = held.attachments.get(node);
             volume.is_none_or(|id| *id == held.id) && attachment.is_some_and(|a| a.generation <= up_to)
         };
-        let volumes = self.volumes.values().filter(|volume| is_affected(volume));
+        let volumes = self.volumes.attached_to(node).filter(|volume| is_affected(volume));
         let affected: Vec<VolumeId> = volumes.map(|volume| volume.id.clone()).collect();
         let (by, evidence) = proof.describe();
         for id in affected {

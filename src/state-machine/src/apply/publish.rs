@@ -129,13 +129,13 @@ impl State {
     /// With `one_publish_per_vm`, the volumes of a VM are attached one at a time. A failing one does not block the others.
     fn check_vm_is_not_busy(&self, id: &VolumeId, observed: &Observed) -> Result<(), Refusal> {
         let Some(vm) = observed.vm.as_ref().filter(|_| observed.one_publish_per_vm) else { return Ok(()) };
-        let mut others = self.volumes.values().filter(|other| other.id != *id);
+        let mut others = self.volumes.unsettled().filter(|other| other.id != *id);
         let Some(other) = others.find(|other| other.is_being_attached_for(vm)) else { return Ok(()) };
         Err(Refusal::VmBusy { volume: id.clone(), vm: vm.clone(), other: other.id.clone() })
     }
 
     fn attachments_of(&self, node: &NodeId) -> usize {
-        self.volumes.values().filter(|volume| volume.attachments.contains_key(node)).count()
+        self.volumes.attached_to(node).count()
     }
 
     pub(super) fn export_confirmed(
@@ -417,7 +417,11 @@ mod tests {
             volume.force_detached.insert(node("b"));
         };
         vec![
-            Row::new("unknown volume", |l| l.state.volumes.clear(), refused!(Refusal::VolumeNotFound { .. })),
+            Row::new(
+                "unknown volume",
+                |l| l.state.volumes = crate::Volumes::default(),
+                refused!(Refusal::VolumeNotFound { .. }),
+            ),
             Row { node: "z", ..Row::new("unknown node", |_| {}, refused!(Refusal::NodeNotFound { .. })) },
             Row::new(
                 "volume not ready",

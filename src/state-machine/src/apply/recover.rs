@@ -24,7 +24,7 @@ impl State {
         let message = cut_text(from);
         let imported = Fact::Imported { from: message.clone() };
         let restoring = Problem { kind: ProblemKind::Restoring, message };
-        if let Some(first) = self.volumes.values().next() {
+        if let Some(first) = self.volumes.first() {
             if first.history.iter().any(|record| record.fact == imported) {
                 return Ok(Response::Done);
             }
@@ -43,7 +43,8 @@ impl State {
                 self.nodes.insert(id, Node { message_count: 0, ..node });
             }
         }
-        for (id, mut volume) in piece.volumes {
+        for (id, volume) in &piece.volumes {
+            let (id, mut volume) = (id.clone(), volume.clone());
             self.assume_connected(&mut volume);
             volume.problem = Some(restoring.clone());
             self.volumes.insert(id, volume);

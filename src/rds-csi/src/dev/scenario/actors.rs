@@ -162,7 +162,7 @@ impl Actors {
 
     /// The volume with its history, read linearizably through `through`.
     pub(crate) async fn history(&self, through: &str, disk: &Disk) -> anyhow::Result<Volume> {
-        let request = GetVolumeRequest { id: disk.volume.clone(), with_history: true };
+        let request = GetVolumeRequest { id: disk.volume.clone(), with_history: true, with_usage: false };
         let answer = self.cluster.operator(through)?.get_volume(with_timeout(call_limit(), request)).await;
         Answer(answer.map(Response::into_inner)).ok("GetVolume")
     }

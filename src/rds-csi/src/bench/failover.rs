@@ -1,0 +1,115 @@
+//! Measures changes of leader as a sidecar on a surviving replica sees them.
+
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use proto::csi::v1::controller_client::ControllerClient;
+use rustix::process::Signal;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+
+use super::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, NODE, Volume};
+use super::samples::Samples;
+use crate::dev::requests::{publish, unpublish, with_timeout};
+
+/// Other clients that publish and unpublish without pauses in a measurement under load.
+pub(super) const LOAD: usize = 8;
+
+struct Client {
+    csi: ControllerClient<Channel>,
+    volume: Volume,
+    failed: u64,
+}
+
+impl Client {
+    /// Publishes or unpublishes. Retries as the sidecar would, but without its pauses.
+    async fn set_published(&mut self, published: bool) -> anyhow::Result<()> {
+        let (begun, Volume { id, context }) = (Instant::now(), &self.volume);
+        loop {
+            let error = if published {
+                self.csi
+                    .controller_publish_volume(with_timeout(CALL_LIMIT, publish(id, NODE, context)))
+                    .await
+                    .err()
+            } else {
+                self.csi
+                    .controller_unpublish_volume(with_timeout(CALL_LIMIT, unpublish(id, NODE)))
+                    .await
+                    .err()
+            };
+            let Some(status) = error else { return Ok(()) };
+            ensure!(begun.elapsed() < CALL_LIMIT, "no request succeeds: {status}");
+            eprintln!("  retry after {}: {}", status.code(), status.message());
+            self.failed += 1;
+        }
+    }
+
+    async fn cycle(&mut self) -> anyhow::Result<()> {
+        self.set_published(true).await?;
+        self.set_published(false).await
+    }
+}
+
+impl Bench {
+    /// Measures the time from a signal to the leader to the end of the next publish, and counts failed requests. A new
+    /// leader commits the attachment, connects to the appliance, writes its term there and confirms the export.
+    pub(super) async fn failovers(
+        &mut self,
+        signal: Signal,
+        rounds: u32,
+        load: usize,
+    ) -> anyhow::Result<(Samples, u64)> {
+        let (mut durations, mut failed) = (Vec::new(), 0);
+        for round in 0..rounds as usize {
+            let leader = self.cluster.leader(LEADER_LIMIT).await?.name;
+            let mut survivors = self.cluster.controllers();
+            survivors.retain(|name| *name != leader);
+            let (stop, mut others) = (CancellationToken::new(), JoinSet::new());
+            for number in 1..=load {
+                let (mut client, stop) =
+                    (self.client(&survivors[number % survivors.len()], number)?, stop.clone());
+                others.spawn(async move {
+                    while !stop.is_cancelled() {
+                        client.cycle().await?;
+                    }
+                    anyhow::Ok(client.failed)
+                });
+            }
+            let mut client = self.client(&survivors[round % survivors.len()], 0)?;
+            client.cycle().await?;
+
+            let begun = Instant::now();
+            self.cluster.signal(&leader, signal)?;
+            client.set_published(true).await?;
+            durations.push(begun.elapsed());
+            client.set_published(false).await?;
+
+            if signal == Signal::STOP {
+                self.cluster.kill(&leader)?;
+            }
+            self.cluster.wait_for_exit(&leader).await?;
+            stop.cancel();
+            failed += client.failed + others.join_all().await.into_iter().sum::<anyhow::Result<u64>>()?;
+            self.restart(&leader).await?;
+        }
+        Ok((Samples::new(durations), failed))
+    }
+
+    /// Starts a replica, and returns how long it took until it was ready and had served a request.
+    pub(super) async fn restart(&mut self, name: &str) -> anyhow::Result<Duration> {
+        let begun = Instant::now();
+        self.cluster.start(name)?;
+        self.cluster.wait_until_ready(name).await?;
+        self.client(name, 0)?.cycle().await?;
+        Ok(begun.elapsed())
+    }
+
+    fn client(&self, replica: &str, volume: usize) -> anyhow::Result<Client> {
+        Ok(Client {
+            csi: self.cluster.csi_controller(replica)?,
+            volume: self.volumes[volume].clone(),
+            failed: 0,
+        })
+    }
+}

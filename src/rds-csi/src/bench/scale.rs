@@ -1,0 +1,155 @@
+//! Measures the same cluster with few volumes and with many.
+//!
+//! The added volumes exist only in the ledger, and are not attached. Those that are published are on the simulated appliance.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, anyhow, ensure};
+use clap::Args;
+use proto::csi::v1::ListVolumesRequest;
+use proto::peer::v1::peer_client::PeerClient;
+use proto::peer::v1::{ProposeRequest, propose_reply};
+use state_machine::{
+    AppliancePath, ByteSize, Command, HostAddress, Volume, VolumeId, VolumeName, VolumeParameters,
+    VolumePhase,
+};
+use tokio::task::JoinSet;
+use uuid::Uuid;
+
+use super::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, VOLUME_BYTES};
+use super::sessions::{cpu_share, memory_mib};
+use crate::certificates::{Authority, Owner};
+use crate::ctl::{self, Access, AccessFile};
+use crate::table::Table;
+
+const FEW: u64 = 100;
+const PAGE_VOLUMES: i32 = 500;
+const CONCURRENT_PROPOSALS: u64 = 64;
+
+/// Measure publishes, lists, memory and a restart with 100 volumes in the ledger, and with many
+#[derive(Debug, Args)]
+pub(super) struct ScaleArguments {
+    /// Number of volumes
+    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(FEW..=500_000))]
+    volumes: u64,
+
+    /// Duration of each measurement of publishes, in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
+    seconds: u64,
+}
+
+pub(super) async fn measure(arguments: &ScaleArguments) -> anyhow::Result<()> {
+    let mut bench = Bench::start(None).await?;
+    let few = measure_with(&mut bench, FEW, arguments.seconds).await?;
+    let many = measure_with(&mut bench, arguments.volumes, arguments.seconds).await?;
+    let mut table = Table::new(["WHAT", "FEW", "MANY", "RATIO"]);
+    table.row(["volumes".to_owned(), FEW.to_string(), arguments.volumes.to_string(), String::new()]);
+    for ((what, few), (_, many)) in few.into_iter().zip(many) {
+        table.row([what.to_owned(), format!("{few:.2}"), format!("{many:.2}"), format!("{:.2}", many / few)]);
+    }
+    print!("{}", table.render());
+    Ok(())
+}
+
+async fn measure_with(
+    bench: &mut Bench,
+    volumes: u64,
+    seconds: u64,
+) -> anyhow::Result<Vec<(&'static str, f64)>> {
+    eprintln!("filling the ledger with {volumes} volumes");
+    while !fill(bench, volumes).await? {}
+    let millis = |duration: Duration| duration.as_secs_f64() * 1000.0;
+    let leader = bench.cluster.leader(LEADER_LIMIT).await?.name;
+    let pid = bench.cluster.pid(&leader).context("the leader is not running")?;
+    let mut client = bench.cluster.csi_controller(&leader)?;
+
+    eprintln!("publish and unpublish, {seconds} s");
+    let cpu = cpu_share(pid, Duration::from_secs(seconds));
+    let ([publishes, _], cpu) = tokio::try_join!(bench.publishes(&leader, 1, seconds), cpu)?;
+    let mut rows = vec![
+        ("publish p50, ms", publishes.quantile_ms(0.5).unwrap_or_default()),
+        ("publish p99, ms", publishes.quantile_ms(0.99).unwrap_or_default()),
+        (
+            "leader's CPU for a publish and an unpublish, ms",
+            cpu * 1000.0 / publishes.per_second().unwrap_or_default(),
+        ),
+        ("leader's memory, MiB", memory_mib(pid, "VmRSS:")?),
+        ("leader's peak memory, MiB", memory_mib(pid, "VmHWM:")?),
+    ];
+
+    let begun = Instant::now();
+    client.list_volumes(ListVolumesRequest { max_entries: PAGE_VOLUMES, ..Default::default() }).await?;
+    rows.push(("ListVolumes, a page of up to 500, ms", millis(begun.elapsed())));
+
+    let begun = Instant::now();
+    let listed = ctl::list_volumes(&load(&bench.cluster.access_file()?)?, CALL_LIMIT).await;
+    let listed = listed.map_err(|failure| anyhow!("cannot list the volumes: {failure:?}"))?.volumes;
+    rows.push(("the list of ctl volumes, ms", millis(begun.elapsed())));
+    let is_complete = listed.len() as u64 >= volumes && listed.is_sorted_by(|one, next| one.id < next.id);
+    ensure!(is_complete, "the list has {} entries, but not each of the {volumes} volumes once", listed.len());
+
+    bench.cluster.kill(&leader)?;
+    rows.push(("restart to the first request, ms", millis(bench.restart(&leader).await?)));
+    Ok(rows)
+}
+
+/// Proposes the volumes that are missing, as a peer would. True if none were.
+async fn fill(bench: &Bench, volumes: u64) -> anyhow::Result<bool> {
+    let cluster = &bench.cluster;
+    let leader = cluster.leader(LEADER_LIMIT).await?.name;
+    let status = cluster.status(&leader).await?;
+    let authority = Authority::open_or_create(&cluster.directory().join("certificates"))?;
+    let files = authority.files(&Owner::Replica(leader.clone()), &leader)?;
+    let endpoints = vec![cluster.layout().controller(&leader)?.address().to_string()];
+    let access =
+        load(&AccessFile { endpoints, ca: authority.certificate(), cert: files.cert, key: files.key })?;
+    let (_, channel) = access.channels().next().context("there is no endpoint")?;
+    let request = ProposeRequest {
+        cluster_id: Uuid::parse_str(&status.cluster_id)?.as_bytes().to_vec(),
+        term: status.term,
+        timeout_ms: CALL_LIMIT.as_secs() * 1000,
+        since_index: status.applied_index,
+        ..Default::default()
+    };
+    let mut tasks = JoinSet::new();
+    for first in status.volumes..status.volumes + CONCURRENT_PROPOSALS {
+        let (mut client, mut request) = (PeerClient::new(channel.clone()), request.clone());
+        tasks.spawn(async move {
+            for _ in (first..volumes).step_by(CONCURRENT_PROPOSALS as usize) {
+                request.command = bincode::serialize(&adopt()?)?;
+                let reply = client.propose(request.clone()).await?.into_inner();
+                let Some(propose_reply::Outcome::Response(response)) = reply.outcome else { break };
+                let response: state_machine::Response = bincode::deserialize(&response)?;
+                ensure!(!matches!(response, state_machine::Response::Refused(_)), "{response:?}");
+                request.since_index = Some(reply.log_index);
+            }
+            Ok(())
+        });
+    }
+    tasks.join_all().await.into_iter().collect::<anyhow::Result<()>>()?;
+    Ok(status.volumes >= volumes)
+}
+
+fn load(file: &AccessFile) -> anyhow::Result<Access> {
+    Access::load(file).map_err(|mistakes| anyhow!(mistakes.join("; ")))
+}
+
+fn adopt() -> anyhow::Result<Command> {
+    let name = format!("pvc-{}", Uuid::new_v4());
+    let (path, address) = (AppliancePath::parse("/storage-pool/volumes")?, HostAddress::parse("127.0.0.1")?);
+    let volume = Volume {
+        id: VolumeId::parse(&name)?,
+        name: VolumeName::parse(&name)?,
+        size: ByteSize::at_least(VOLUME_BYTES.unsigned_abs()).context("invalid size")?,
+        parameters: VolumeParameters::with_defaults(path, address, 4420),
+        phase: VolumePhase::Ready,
+        generation: Default::default(),
+        problem: None,
+        attachments: Default::default(),
+        migration: None,
+        force_detached: Default::default(),
+        created_at: Default::default(),
+        history: Default::default(),
+    };
+    Ok(Command::AdoptVolume { volume: Box::new(volume), from: "bench".to_owned() })
+}

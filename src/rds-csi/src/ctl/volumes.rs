@@ -1,0 +1,24 @@
+//! Reads the list of volumes, page by page.
+
+use std::time::{Duration, Instant};
+
+use proto::operator::v1::{ListVolumesReply, ListVolumesRequest};
+
+use super::{Access, call};
+use crate::failure::Failure;
+
+const PAGE_VOLUMES: u32 = 5_000;
+
+pub(crate) async fn list_volumes(access: &Access, deadline: Duration) -> Result<ListVolumesReply, Failure> {
+    let (begun, mut all) = (Instant::now(), ListVolumesReply::default());
+    loop {
+        let request = ListVolumesRequest { after: all.next.take(), limit: PAGE_VOLUMES };
+        let list = async |client: &mut call::Client| client.list_volumes(request.clone()).await;
+        let page = call::any_replica(access, deadline.saturating_sub(begun.elapsed()), list).await?;
+        all.volumes.extend(page.volumes);
+        all.next = page.next;
+        if all.next.is_none() {
+            return Ok(all);
+        }
+    }
+}
