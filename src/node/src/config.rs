@@ -131,6 +131,10 @@ pub enum FabricConfig {
     Loop {
         /// Root directory of the simulated appliance.
         backing_directory: PathBuf,
+        /// No other node of this machine has that directory at the same path. Only then does the node report and repair its
+        /// connections.
+        #[serde(default)]
+        exclusive: bool,
     },
     /// NVMe/TCP.
     Nvme {
@@ -341,7 +345,10 @@ pub(crate) enum FabricSettings {
     /// The simulated machine's directory.
     Fake(PathBuf),
     /// The directory of backing files.
-    Loop(PathBuf),
+    Loop {
+        directory: PathBuf,
+        exclusive: bool,
+    },
     Nvme(NvmeSettings),
 }
 
@@ -349,9 +356,9 @@ impl FabricConfig {
     fn check(&self, host_nqn: Option<&Nqn>, mistakes: &mut Mistakes) -> Option<FabricSettings> {
         match self {
             Self::Fake { directory } => Some(FabricSettings::Fake(directory.clone())),
-            Self::Loop { backing_directory } => {
+            Self::Loop { backing_directory, exclusive } => {
                 mistakes.take("fabric.backing_directory", is_directory(backing_directory))?;
-                Some(FabricSettings::Loop(backing_directory.clone()))
+                Some(FabricSettings::Loop { directory: backing_directory.clone(), exclusive: *exclusive })
             }
             Self::Nvme { nqn_prefix, host_id: id, sysfs, proc, dev } => {
                 let prefix = Nqn::parse(nqn_prefix.strip_suffix(':').unwrap_or(nqn_prefix));
@@ -469,7 +476,7 @@ mod tests {
                 key: Some("/nowhere/key".into()),
                 token_file: Some("/nowhere/token".into()),
             },
-            fabric: FabricConfig::Loop { backing_directory: "/nowhere".into() },
+            fabric: FabricConfig::Loop { backing_directory: "/nowhere".into(), exclusive: false },
             metrics_address: "9809".to_owned(),
             boot_id: Some("a b".to_owned()),
             deadlines: Deadlines { controllers_ms: 1, drain_ms: u64::MAX },

@@ -181,7 +181,7 @@ async fn lock(settings: &Settings, stop: &CancellationToken) -> Result<Option<Fi
 fn has_own_connections(fabric: &FabricSettings) -> bool {
     match fabric {
         FabricSettings::Fake(_) | FabricSettings::Nvme(_) => true,
-        FabricSettings::Loop(_) => false,
+        FabricSettings::Loop { exclusive, .. } => *exclusive,
     }
 }
 
@@ -192,7 +192,7 @@ async fn fabric_and_mounts(settings: &Settings) -> Result<(Arc<dyn Fabric>, Arc<
                 FakeMachine::boot(directory, &settings.identity.boot).await.map_err(RunError::Fabric)?;
             Ok((Arc::new(FakeFabric::new(machine.clone())), Arc::new(FakeMounts::new(machine))))
         }
-        FabricSettings::Loop(backing_directory) => {
+        FabricSettings::Loop { directory: backing_directory, .. } => {
             let fabric = LoopFabric::new(backing_directory).map_err(RunError::Fabric)?;
             Ok((Arc::new(fabric), Arc::new(KernelMounts::default())))
         }

@@ -62,7 +62,7 @@ impl Machine {
         fs::create_dir_all(&volumes).unwrap();
         let image = volumes.join(format!("{VOLUME}.img"));
         File::create(&image).unwrap().set_len(VOLUME_BYTES).unwrap();
-        let fabric = FabricConfig::Loop { backing_directory };
+        let fabric = FabricConfig::Loop { backing_directory, exclusive: false };
         let node = TestNode::start(NodeConfig { fabric, ..config(&directory, &gateway) }).await;
         let (staging, target) = (directory.join("staging"), directory.join("target"));
         fs::create_dir(&staging).unwrap();
