@@ -40,6 +40,10 @@ cargo build --release --locked --package rds-csi --no-default-features --target 
 install -D -m 0755 "target/$target/release/rds-csi" /out/rds-csi
 END
 
+# The program alone, for the Debian packages of deploy/release.
+FROM scratch AS program
+COPY --from=build /out/rds-csi /
+
 FROM debian:${DEBIAN}-slim AS files
 RUN apt-get update && \
     apt-get install -y --no-install-recommends e2fsprogs kmod mount util-linux xfsprogs

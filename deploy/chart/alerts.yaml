@@ -54,7 +54,7 @@ alerts:
     for: 1h
     severity: warning
     summary: A node has an inconsistency that its plugin does not repair
-    description: The ledger does not know a connection or mount of the node, or expects one that is missing. The label `kind` has the type; docs/node-failures.md has the remedy.
+    description: The ledger does not know a connection or mount of the node, or expects one that is missing. The label `kind` has the type; docs/troubleshooting.md has the remedy.
   - alert: RdsCsiStaleMounts
     expr: increase(rds_csi_stale_recoveries_total{status="failure"}[15m]) > 0
     for: 0m
@@ -78,7 +78,7 @@ alerts:
     for: 0m
     severity: critical
     summary: Two machines share a node's name or its host NQN
-    description: A machine was cloned, or restored beside its original. No volume can be staged on the one that is refused. The event DuplicateNode on the Node object has both boot IDs; docs/node-failures.md explains how to separate the machines.
+    description: A machine was cloned, or restored beside its original. No volume can be staged on the one that is refused. The event DuplicateNode on the Node object has both boot IDs; docs/troubleshooting.md explains how to separate the machines.
   - alert: RdsCsiCertificateExpires
     expr: rds_csi_certificate_expiry_timestamp_seconds - time() < 7 * 86400
     for: 1h

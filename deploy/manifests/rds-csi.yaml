@@ -9,7 +9,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   podSelector:
@@ -60,7 +60,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   maxUnavailable: 1
@@ -81,7 +81,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 ---
 # Source: rds-csi/templates/controller/rbac.yaml
@@ -93,7 +93,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 ---
 # Source: rds-csi/templates/node/serviceaccount.yaml
@@ -106,7 +106,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 automountServiceAccountToken: false
 ---
@@ -119,7 +119,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 data:
   # Shared by all replicas; each gets its name from its pod.
@@ -198,7 +198,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 data:
   # Shared by all nodes; each plugin gets its node's name from its pod.
@@ -228,7 +228,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 data:
   profiles: |
@@ -263,7 +263,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
   annotations:
     cdi.kubevirt.io/clone-strategy: copy
@@ -284,7 +284,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
   annotations:
     cdi.kubevirt.io/clone-strategy: copy
@@ -304,7 +304,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 rules:
   - apiGroups: [admissionregistration.k8s.io]
@@ -321,7 +321,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 rules:
   - apiGroups: [""]
@@ -355,7 +355,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 rules:
   # The provisioner creates and deletes them; the attacher patches finalizers, and the resizer sizes.
@@ -393,7 +393,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: rds-csi-certificates}
 subjects:
@@ -407,7 +407,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: rds-csi-controller}
 subjects:
@@ -421,7 +421,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: rds-csi-controller-sidecars}
 subjects:
@@ -437,7 +437,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 rules:
   - apiGroups: [""]
@@ -462,7 +462,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 rules:
   - apiGroups: [coordination.k8s.io]
@@ -478,7 +478,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: rds-csi-certificates}
 subjects:
@@ -493,7 +493,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: rds-csi-controller-sidecars}
 subjects:
@@ -509,7 +509,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
     app.kubernetes.io/component: controller
 spec:
@@ -533,7 +533,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   selector:
@@ -544,7 +544,7 @@ spec:
     - {name: webhook, port: 443, targetPort: webhook, protocol: TCP}
 ---
 # Source: rds-csi/templates/node/daemonset.yaml
-# docs/node-privileges.md explains its privileges.
+# docs/security.md explains its privileges.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -553,7 +553,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
     app.kubernetes.io/component: node
 spec:
@@ -571,12 +571,12 @@ spec:
       labels:
         app.kubernetes.io/name: rds-csi
         app.kubernetes.io/instance: rds-csi
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
         app.kubernetes.io/managed-by: kustomize
         app.kubernetes.io/component: node
       annotations:
         kubectl.kubernetes.io/default-container: node
-        rds.csi.srvlab.io/settings: 12f939e2532c18b42df5574fa9469b6253cf3886d1ef13c3265b29e48bd7b360
+        rds.csi.srvlab.io/settings: f41567be3395e6c9fb878f968378acac15d54787c56c2109343a87068805171c
     spec:
       serviceAccountName: rds-csi-node
       automountServiceAccountToken: false
@@ -596,7 +596,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: modprobe
-          image: registry.example/rds-csi:0.1.0
+          image: registry.example/rds-csi:0.2.0
           imagePullPolicy: IfNotPresent
           command: [modprobe, --all, nvme-tcp, ext4, xfs]
           securityContext:
@@ -618,7 +618,7 @@ spec:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
       containers:
         - name: node
-          image: registry.example/rds-csi:0.1.0
+          image: registry.example/rds-csi:0.2.0
           imagePullPolicy: IfNotPresent
           args:
             - node
@@ -762,7 +762,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
     app.kubernetes.io/component: controller
 spec:
@@ -787,12 +787,12 @@ spec:
       labels:
         app.kubernetes.io/name: rds-csi
         app.kubernetes.io/instance: rds-csi
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
         app.kubernetes.io/managed-by: kustomize
         app.kubernetes.io/component: controller
       annotations:
         kubectl.kubernetes.io/default-container: controller
-        rds.csi.srvlab.io/settings: 6596f1824a4a085d6a7cdb2fbff768feb2979b9e38b636a4054edcb39e360566
+        rds.csi.srvlab.io/settings: a89c3531b3806d4604b3e53f85ea19ae5d9181bec4beb4b9d3e23f36cf30eb8b
     spec:
       serviceAccountName: rds-csi-controller
       enableServiceLinks: false
@@ -822,7 +822,7 @@ spec:
                   app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: registry.example/rds-csi:0.1.0
+          image: registry.example/rds-csi:0.2.0
           imagePullPolicy: IfNotPresent
           args:
             - controller
@@ -1077,7 +1077,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   backoffLimit: 6
@@ -1088,7 +1088,7 @@ spec:
       labels:
         app.kubernetes.io/name: rds-csi
         app.kubernetes.io/instance: rds-csi
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
         app.kubernetes.io/managed-by: kustomize
         app.kubernetes.io/component: certificates
     spec:
@@ -1109,7 +1109,7 @@ spec:
           operator: Exists
       containers:
         - name: certificates
-          image: registry.example/rds-csi:0.1.0
+          image: registry.example/rds-csi:0.2.0
           imagePullPolicy: IfNotPresent
           args:
             - certificates
@@ -1144,7 +1144,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   schedule: "17 3 * * *"
@@ -1162,7 +1162,7 @@ spec:
           labels:
             app.kubernetes.io/name: rds-csi
             app.kubernetes.io/instance: rds-csi
-            app.kubernetes.io/version: "0.1.0"
+            app.kubernetes.io/version: "0.2.0"
             app.kubernetes.io/managed-by: kustomize
             app.kubernetes.io/component: certificates
         spec:
@@ -1183,7 +1183,7 @@ spec:
               operator: Exists
           containers:
             - name: certificates
-              image: registry.example/rds-csi:0.1.0
+              image: registry.example/rds-csi:0.2.0
               imagePullPolicy: IfNotPresent
               args:
                 - certificates
@@ -1216,7 +1216,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   attachRequired: true
@@ -1237,7 +1237,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 webhooks:
   - name: create.hotplug.rds.csi.srvlab.io
@@ -1270,7 +1270,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
 webhooks:
   - name: delete.hotplug.rds.csi.srvlab.io

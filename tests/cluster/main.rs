@@ -10,6 +10,9 @@
 //! - `wiped`: a replica loses its data
 //! - `hotplug`: the webhook for KubeVirt's attachment pods; the API server is simulated
 //! - `hand_over`: the leader is terminated or hands over
+//! - `drill`: the command that measures a change of leader; lists in pages
+//! - `status_page`: the page in Chromium, which `browser` drives
+//! - `package`: the program from the Debian package
 //! - `certificates`: certificates in Secrets, and a cluster that uses them
 //! - `rotation`: certificates and their authority are replaced at run time
 //! - `names`: replicas whose DNS names do not resolve yet
@@ -28,9 +31,11 @@
 //! - `topology`: an appliance that not every node can reach, and StorageClass parameters
 
 mod appliance;
+mod browser;
 mod certificates;
 mod clones;
 mod detach;
+mod drill;
 mod executor;
 mod hand_over;
 mod hotplug;
@@ -42,6 +47,7 @@ mod migrations;
 mod names;
 mod off;
 mod orphans;
+mod package;
 mod program;
 mod quorum;
 mod recover;
@@ -50,5 +56,6 @@ mod roles;
 mod rotation;
 mod sessions;
 mod snapshots;
+mod status_page;
 mod topology;
 mod wiped;

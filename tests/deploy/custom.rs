@@ -54,12 +54,25 @@ const KINDS: &[(&str, &str, &[&str])] = &[
     (
         "projectcalico.org/v3",
         "GlobalNetworkPolicy",
-        &["spec/tier", "spec/types/*", "spec/egress/*/action", "spec/egress/*/destination/nets/*"],
+        &[
+            "spec/tier",
+            "spec/types/*",
+            "spec/egress/*/action",
+            "spec/egress/*/destination/nets/*",
+            "spec/egress/*/destination/ports/*",
+            "spec/egress/*/protocol",
+        ],
     ),
     (
         "cilium.io/v2",
         "CiliumClusterwideNetworkPolicy",
-        &["spec/endpointSelector", "spec/egressDeny/*/toCIDR/*", "spec/enableDefaultDeny/egress"],
+        &[
+            "spec/endpointSelector",
+            "spec/egressDeny/*/toCIDR/*",
+            "spec/egressDeny/*/toPorts/*/ports/*/port",
+            "spec/egressDeny/*/toPorts/*/ports/*/protocol",
+            "spec/enableDefaultDeny/egress",
+        ],
     ),
     (
         "policy.networking.k8s.io/v1alpha1",
@@ -70,6 +83,8 @@ const KINDS: &[(&str, &str, &[&str])] = &[
             "spec/egress/*/name",
             "spec/egress/*/action",
             "spec/egress/*/to/*/networks/*",
+            "spec/egress/*/ports/*/portNumber/port",
+            "spec/egress/*/ports/*/portNumber/protocol",
         ],
     ),
     ("cert-manager.io/v1", "Issuer", &["spec/selfSigned", "spec/ca/secretName"]),

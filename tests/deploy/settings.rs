@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::chart::{RELEASE, SETS, render, render_values};
 use crate::expect_none;
 use crate::objects::{Objects, Workload, list, text};
-use crate::pages::{Page, example_values};
+use crate::pages::example_values;
 
 const CONTROLLERS: &str = "rds-csi-controller";
 const NODES: &str = "rds-csi-node";
@@ -268,6 +268,6 @@ fn the_appliance_is_routeros_unless_the_values_name_linux() {
         (config.appliance.kind, config.cut_after_ms)
     };
     assert_eq!(settings(&example_values(), &[]).0, ApplianceKind::RouterOs);
-    let linux = &Page::read("docs/linux-server.md").yaml[0];
+    let linux = include_str!("../../examples/linux-server/values.yaml");
     assert_eq!(settings(linux, &["controller.cutAfterMs=2500"]), (ApplianceKind::Linux, 2_500));
 }

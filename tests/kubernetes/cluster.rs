@@ -43,7 +43,7 @@ pub(crate) struct Cluster {
     pub(crate) api: Api,
     pub(crate) control_plane: ControlPlane,
     pub(crate) machines: Vec<Machine>,
-    simulator: Program,
+    pub(crate) simulator: Program,
     pub(crate) directory: PathBuf,
     started: Instant,
 }

@@ -68,10 +68,27 @@ impl Cluster {
     /// Runs `helm install` or `helm upgrade` with [`chart_values`] and these settings, with loop devices instead
     /// of NVMe/TCP, and waits until all pods of the driver are current and ready.
     pub(crate) fn helm_apply(&self, action: &str, chart: &Path, settings: &[&str]) -> Result<()> {
+        self.apply_chart(self.helm(action)?, chart, settings)
+    }
+
+    /// Installs the chart's archive with the values in `examples/EXAMPLE`, whose addresses are replaced.
+    pub(crate) fn install_example(&self, example: &str, settings: &[&str]) -> Result<()> {
+        run(Command::new(tools::helm()?).arg("package").arg(chart()).current_dir(&self.directory))?;
+        let mut helm = self.helm("install")?;
+        helm.arg("--values").arg(tree().join(format!("examples/{example}/values.yaml")));
+        helm.arg(format!("--set=rds.allowedStorageIPs={{{}}}", network::GATEWAY));
+        self.apply_chart(
+            helm,
+            &self.directory.join(concat!("rds-csi-", env!("CARGO_PKG_VERSION"), ".tgz")),
+            settings,
+        )
+    }
+
+    fn apply_chart(&self, mut helm: Command, chart: &Path, settings: &[&str]) -> Result<()> {
         let values = self.directory.join("values.yaml");
         fs::write(&values, chart_values().to_string())?;
         let renderer = tree().join("tests/kubernetes/use-loop-devices");
-        let mut helm = self.helm(action)?;
+
         helm.arg(chart).arg("--values").arg(values).arg("--post-renderer").arg(renderer);
         run(helm.args(settings.iter().flat_map(|setting| ["--set", setting])))?;
         let sets = self.in_release(&["get", "statefulsets,daemonsets", "--output=name"])?;
@@ -160,6 +177,14 @@ impl Cluster {
         let machine = machine.context("the pod has no node")?;
         let id = id.context("the container is not running")?.to_owned();
         Ok(Container { pod: pod.to_owned(), machine, id })
+    }
+
+    pub(crate) async fn node_plugin(&self, node: &str) -> Result<Container<'_>> {
+        let on_node = format!("--field-selector=spec.nodeName={node}");
+        let name = "--output=jsonpath={.items[*].metadata.name}";
+        let pod =
+            self.in_release(&["get", "pods", name, "--selector=app.kubernetes.io/component=node", &on_node])?;
+        self.container(&pod, "node").await
     }
 
     /// Finds the leader, so that it can be killed without delay.

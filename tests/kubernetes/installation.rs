@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tests::tools;
 
 use crate::cluster::{Cluster, NODES, elapsed_since};
-use crate::driver::{self, RELEASE};
+use crate::driver::RELEASE;
 use crate::objects;
 use crate::program::{run as run_command, tree};
 
@@ -23,7 +23,7 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     cluster.prepare_installation()?;
     validate_all(cluster).await?;
     let begun = Instant::now();
-    cluster.helm_apply("install", &driver::chart(), &[])?;
+    cluster.install_example("routeros", &["controller.statusPage=true"])?;
     cluster.print(&format!(
         "3 controllers and 3 node plugins are ready {} after helm install",
         elapsed_since(begun)

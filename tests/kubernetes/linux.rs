@@ -9,8 +9,8 @@ use serde_json::json;
 use tests::tools;
 
 use crate::cluster::Cluster;
+use crate::network;
 use crate::program::{Program, built, run as run_command, tree};
-use crate::{driver, network};
 
 const SSH_PORT: u16 = 2223;
 
@@ -22,7 +22,7 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     command.arg("--kubeconfig").arg(cluster.control_plane.administrator());
     let _snapshot_controller = Program::start("snapshot-controller", command, &cluster.logs())?;
     let port = format!("rds.sshPort={SSH_PORT}");
-    cluster.helm_apply("install", &driver::chart(), &["appliance.kind=linux", "rds.sshUser=root", &port])?;
+    cluster.install_example("linux-server", &["rds.sshUser=root", &port])?;
 
     cluster.run_page("docs/snapshots.md")?;
     cluster

@@ -122,6 +122,10 @@ impl Machine {
         self.run_program(KUBELET, &built(KUBELET)?, &arguments)
     }
 
+    pub(crate) fn kubelet(&self) -> Option<&Program> {
+        self.programs.get(KUBELET)
+    }
+
     /// Kills kubelet, and starts it again.
     pub(crate) fn restart_kubelet(&mut self) -> Result<()> {
         self.programs.get_mut(KUBELET).context("kubelet was not started")?.kill()?;

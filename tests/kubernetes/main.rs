@@ -16,6 +16,8 @@ mod cluster;
 mod control_plane;
 mod disruption;
 mod driver;
+mod examples;
+mod explain;
 mod go_driver;
 mod hotplug;
 mod images;
@@ -49,6 +51,8 @@ const RUN_LIMIT_S: u64 = 2_400;
 
 #[derive(Debug, Clone, Copy)]
 enum Scenario {
+    Examples,
+    Explain,
     Pods,
     LifeCycle,
     Migration,
@@ -65,7 +69,9 @@ enum Scenario {
 }
 
 impl Scenario {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 12] = [
+        Self::Examples,
+        Self::Explain,
         Self::Pods,
         Self::LifeCycle,
         Self::Migration,
@@ -80,6 +86,8 @@ impl Scenario {
 
     fn name(self) -> &'static str {
         match self {
+            Self::Examples => "examples",
+            Self::Explain => "explain",
             Self::Pods => "pods",
             Self::LifeCycle => "life-cycle",
             Self::Migration => "migration",
@@ -95,6 +103,8 @@ impl Scenario {
 
     async fn run(self, cluster: &mut Cluster, kubevirt: &KubeVirt) -> Result<()> {
         match self {
+            Self::Examples => examples::run(cluster).await,
+            Self::Explain => explain::run(cluster).await,
             Self::Pods => pods::run(cluster).await,
             Self::LifeCycle => life_cycle::run(cluster).await,
             Self::Migration => migration::run(cluster).await,

@@ -1,4 +1,4 @@
-//! Runs the commands that a page prints, from the root of the repository.
+//! Runs the commands that a page prints.
 
 use std::process::Command;
 use std::time::Instant;
@@ -38,8 +38,12 @@ impl Cluster {
         let path = env::join_paths(
             ours.into_iter().chain(env::split_paths(&env::var_os("PATH").unwrap_or_default())),
         )?;
+        // Not in the repository, as commands write files.
+        if !self.directory.join("examples").exists() {
+            std::os::unix::fs::symlink(tree().join("examples"), self.directory.join("examples"))?;
+        }
         let mut shell = Command::new("timeout");
-        shell.args(["240", "bash", "-o", "pipefail", "-ec", line]).current_dir(tree());
+        shell.args(["240", "bash", "-o", "pipefail", "-ec", line]).current_dir(&self.directory);
         run(shell.env("PATH", path).env("KUBECONFIG", self.control_plane.administrator()))
     }
 }

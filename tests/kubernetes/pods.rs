@@ -88,11 +88,7 @@ async fn share(cluster: &Cluster) -> Result<()> {
 
 /// Kills the plugin on the first node, and then replaces its pod.
 async fn replace_plugin(cluster: &Cluster) -> Result<()> {
-    let on_node = format!("--field-selector=spec.nodeName={}", NODES[0]);
-    let plugin = ["--selector=app.kubernetes.io/component=node", &on_node];
-    let name = "--output=jsonpath={.items[*].metadata.name}";
-    let pod = cluster.in_release(&[&["get", "pods", name], &plugin[..]].concat())?;
-    cluster.container(&pod, "node").await?.kill()?;
+    let pod = cluster.node_plugin(NODES[0]).await?.kill()?;
     cluster.in_release(&["delete", "pod", &pod, "--timeout=60s"])?;
     cluster.all_ready()
 }

@@ -37,6 +37,8 @@ const TABLE: &[Row] = &[
     row("storage", &["state-machine", "planted"]),
     row("tls", &["text"]),
     row("text", &[]),
+    // It runs on operators' machines, against any version of the driver.
+    row("kubectl-rds", &["text"]),
     row("bounded-http", &[]),
     row("replica", &["state-machine", "storage", "proto", "tls"]),
     // The tests run the common suite for backends against the simulated appliance and the storage server.

@@ -136,7 +136,7 @@ map of labels with none, which the API server returns. If the CSIDriver had stor
 {{- if and (eq (toString (.Values.snapshots).enabled) "true") (not (include "rds-csi.isLinux" .)) }}{{ fail "snapshots.enabled: RouterOS cannot copy a volume's data; snapshots need appliance.kind: linux" }}{{ end -}}
 {{- if and (include "rds-csi.hasSnapshots" .) (not .Values.sidecars.snapshotter) }}{{ fail "snapshots.enabled: the reused values lack the new defaults; upgrade with --reset-then-reuse-values" }}{{ end -}}
 {{- if has "admin" (.Values.certificates.operators | default list) }}{{ fail "certificates.operators: remove admin, who always has a certificate" }}{{ end -}}
-{{- if and .Values.certificates.certManager .Values.certificates.authorityNotBefore }}{{ fail "certificates.authorityNotBefore: does not work with cert-manager; deploy/README.md says how to replace its authority" }}{{ end -}}
+{{- if and .Values.certificates.certManager .Values.certificates.authorityNotBefore }}{{ fail "certificates.authorityNotBefore: does not work with cert-manager; docs/security.md says how to replace its authority" }}{{ end -}}
 {{- include "rds-csi.checkLog" (dict "name" "controller.log" "log" .Values.controller.log) -}}
 {{- include "rds-csi.checkLog" (dict "name" "node.log" "log" .Values.node.log) -}}
 {{- $ports := list -}}

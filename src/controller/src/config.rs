@@ -52,6 +52,8 @@ pub struct ControllerConfig {
     /// Address to listen on for `/metrics`, `/healthz` and `/readyz`.
     #[serde(default = "default_metrics_address")]
     pub metrics_address: SocketAddr,
+    /// Loopback address of the read-only status page. Without it, the page is off.
+    pub status_page_address: Option<SocketAddr>,
     /// The storage appliance.
     pub appliance: ApplianceConfig,
     /// Defaults for parameters that a StorageClass does not set.
@@ -185,7 +187,7 @@ pub struct NodeTokensConfig {
     pub service_account: String,
 }
 
-/// With the defaults, a crashed leader is replaced in about half a second. A disk whose fdatasync takes
+/// With the defaults, a leader that hangs is replaced in about half a second. A disk whose fdatasync takes
 /// longer than `election_min_ms` needs longer timers, because votes would arrive too late.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -406,6 +408,10 @@ impl ControllerConfig {
         let RaftTiming { heartbeat_ms, election_min_ms, election_max_ms } = self.timing;
         if heartbeat_ms == 0 || heartbeat_ms >= election_min_ms || election_min_ms >= election_max_ms {
             found.push("timing: must be 0 < heartbeat_ms < election_min_ms < election_max_ms".to_owned());
+        }
+        if self.status_page_address.is_some_and(|address| !address.ip().is_loopback()) {
+            found
+                .push("status_page_address: must be a loopback address, as the page has no login".to_owned());
         }
         if self.volumes.nvme_port == 0 {
             found.push("volumes.nvme_port: must not be 0".to_owned());

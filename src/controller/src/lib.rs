@@ -28,6 +28,7 @@ mod run;
 mod service;
 #[allow(missing_docs, reason = "reachable for the simulator of the chaos suite only")]
 mod sessions;
+mod status_page;
 
 /// The parts of the leader that decide without IO or a clock, for the simulator of the chaos suite.
 #[doc(hidden)]

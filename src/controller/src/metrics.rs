@@ -281,6 +281,15 @@ impl Metrics {
         self.appliance.with_label_values(&[&self.appliance_address]).set(f64::from(u8::from(reached)));
     }
 
+    /// Whether the last attempt to reach the appliance failed. Does not create the gauge, whose 0 raises an alert.
+    pub(crate) fn is_appliance_unreached(&self) -> bool {
+        let families = prometheus::core::Collector::collect(&self.appliance);
+        families
+            .iter()
+            .flat_map(|family| family.get_metric())
+            .any(|metric| metric.get_gauge().get_value() == 0.0)
+    }
+
     /// `None`: this replica does not know the pool's space.
     pub(crate) fn pool(&self, capacity: Option<Capacity>) {
         let Some(Capacity { total_bytes, free_bytes, writable_bytes, snapshot_bytes }) = capacity else {

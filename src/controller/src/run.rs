@@ -40,6 +40,7 @@ use crate::reaper;
 use crate::recovery::Recovery;
 use crate::service::ControllerService;
 use crate::sessions::{LeaderQueries, LeaderService, NodeSessions};
+use crate::status_page;
 
 /// How long to wait for open connections at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,6 +71,8 @@ pub enum RunError {
     Metrics { address: String, reason: String },
     #[error("cannot serve the hotplug webhook on {address} (setting hotplug.listen): {reason}")]
     Hotplug { address: String, reason: String },
+    #[error("cannot serve the status page (setting status_page_address): {0}")]
+    StatusPage(io::Error),
     #[error("kubernetes: {0}")]
     Kubernetes(#[from] observer::ConnectError),
     #[error("metrics: {0}")]
@@ -149,6 +152,11 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
     };
     let http_connections = count(config.limits.http_connections);
     tasks.run(|stop| http.serve(http_listener, http_connections, stop));
+    if let Some(address) = config.status_page_address {
+        let listener = TcpListener::bind(address).await.map_err(RunError::StatusPage)?;
+        let page = status_page::router(replica.clone(), metrics.clone());
+        tasks.run(|stop| bounded_http::serve(listener, page, http_connections, stop));
+    }
     let measuring =
         measure_pool(leader_backend.subscribe(), config.volumes.volume_path.clone(), metrics.clone());
     tokio::spawn(stop.clone().run_until_cancelled_owned(measuring));

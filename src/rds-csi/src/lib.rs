@@ -27,7 +27,6 @@ pub mod services;
 mod settings;
 mod table;
 pub mod termination;
-mod units;
 
 pub use arguments::{Arguments, Program};
 pub use failure::Failure;

@@ -190,7 +190,8 @@ mod tests {
         {
             let manifest: toml::Table = std::fs::read_to_string(&path).unwrap().parse().unwrap();
             let name = manifest["package"]["name"].as_str().unwrap().replace('-', "_");
-            assert!(is_module(&name), "{name}");
+            // The kubectl plugin is another program.
+            assert!(is_module(&name) || name == "kubectl_rds", "{name}");
         }
     }
 }

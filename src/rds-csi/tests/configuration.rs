@@ -18,7 +18,7 @@ const INTRODUCTION: &str = "\
 # Configuration
 
 Controllers and node plugins read one TOML file each, which the Helm chart creates from its values. Unknown settings and
-invalid values are refused at the start, and all of them are reported together.
+invalid values are refused at the start, and all of them are reported together. A chart value can have its own default.
 
 This page is generated from the source code. To update it: `UPDATE_DOCS=1 cargo test -p rds-csi --test configuration`.
 ";
@@ -26,14 +26,34 @@ This page is generated from the source code. To update it: `UPDATE_DOCS=1 cargo 
 /// Generates the reference of one program.
 struct Reference {
     definitions: Value,
+    /// The chart's template of the settings file.
+    template: &'static str,
     text: String,
 }
 
+/// The chart value that `template` writes to a setting, or that enables it.
+fn chart_value(template: &'static str, section: &str, setting: &str) -> Option<&'static str> {
+    let (mut present, mut condition) = ("", None);
+    for line in template.lines().map(str::trim) {
+        let value = line.split(".Values.").nth(1).and_then(|rest| rest.split([' ', ')']).next());
+        if line.starts_with('[') {
+            (present, condition) = (line.trim_matches(['[', ']']), None);
+        } else if line.starts_with("{{- end") {
+            condition = None;
+        } else if line.starts_with("{{") {
+            condition = value.or(condition);
+        } else if present == section && line.starts_with(&format!("{setting} = ")) {
+            return value.or(condition);
+        }
+    }
+    None
+}
+
 impl Reference {
-    fn of<T: JsonSchema>(title: &str, start: &str) -> String {
+    fn of<T: JsonSchema>(title: &str, start: &str, template: &'static str) -> String {
         let schema = serde_json::to_value(schema_for!(T)).unwrap();
         let definitions = schema["$defs"].clone();
-        let mut reference = Self { definitions, text: format!("\n## {title}\n\n`{start}`\n") };
+        let mut reference = Self { definitions, template, text: format!("\n## {title}\n\n`{start}`\n") };
         reference.table("", &schema);
         reference.text
     }
@@ -71,9 +91,11 @@ impl Reference {
             } else {
                 format!("`{}`", property["default"])
             };
+            let chart = chart_value(self.template, section, name).map(|value| format!(" Chart: `{value}`."));
+            let chart = chart.unwrap_or_default();
             rows.push((
                 !is_required,
-                format!("| `{name}` | {} | {default} | {} |", kind(&resolved), description(property)),
+                format!("| `{name}` | {} | {default} | {}{chart} |", kind(&resolved), description(property)),
             ));
         }
         rows.sort();
@@ -149,9 +171,17 @@ fn reference() -> String {
     let node = "rds-csi node --config FILE";
     format!(
         "{INTRODUCTION}{}{}{}",
-        Reference::of::<ControllerConfig>("Controller", controller),
-        Reference::of::<NodeConfig>("Node plugin", node),
-        Reference::of::<ServerConfig>("Linux server", "/etc/rds-csi/storage-server.toml"),
+        Reference::of::<ControllerConfig>(
+            "Controller",
+            controller,
+            include_str!("../../../deploy/chart/templates/controller/config.yaml")
+        ),
+        Reference::of::<NodeConfig>(
+            "Node plugin",
+            node,
+            include_str!("../../../deploy/chart/templates/node/config.yaml")
+        ),
+        Reference::of::<ServerConfig>("Linux server", "/etc/rds-csi/storage-server.toml", ""),
     )
 }
 

@@ -1,4 +1,6 @@
-//! Text from files in the encodings that editors use, and from errors with their causes.
+//! Text from files in the encodings that editors use, from errors with their causes, and for sizes and durations.
+
+pub mod units;
 
 use std::error::Error;
 use std::fs::File;

@@ -22,7 +22,7 @@ spec:
   secretName: {{ include "rds-csi.caSecret" . }}
   commonName: rds-csi authority
   isCA: true
-  # Ten years: clients that have only the old authority do not trust a new one. deploy/README.md says how to replace it.
+  # Ten years: clients that have only the old authority do not trust a new one. docs/security.md says how to replace it.
   duration: 87600h
   renewBefore: 8760h
   # A renewed authority keeps its key, so the certificates that it signed stay valid.

@@ -12,6 +12,9 @@ data:
     listen = "0.0.0.0:{{ .Values.controller.port }}"
     csi_socket = "unix:///csi/csi.sock"
     metrics_address = "0.0.0.0:9809"
+    {{- if .Values.controller.statusPage }}
+    status_page_address = "127.0.0.1:9880"
+    {{- end }}
     require_detach_proof = {{ .Values.controller.requireDetachProof }}
     reap_after_seconds = {{ .Values.controller.reapAfterSeconds }}
     {{- /* Omitted if it is the default: replicas of the previous release refuse unknown settings. */}}

@@ -1,5 +1,5 @@
 {{- if eq (include "rds-csi.hasNodes" .) "true" }}
-# docs/node-privileges.md explains its privileges.
+# docs/security.md explains its privileges.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

@@ -3,7 +3,7 @@
 use proto::operator::v1::{HotplugHold, ListHotplugHoldsReply};
 
 use crate::table::Table;
-use crate::units;
+use text::units;
 
 pub(super) fn render(reply: &ListHotplugHoldsReply) -> String {
     let mut table = Table::new(["NAMESPACE", "POD", "VMI", "NODE", "VOLUMES", "HELD", "REASON", "WHY"]);

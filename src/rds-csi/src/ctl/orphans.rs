@@ -3,7 +3,7 @@
 use proto::operator::v1::{ListOrphansReply, Orphan};
 
 use crate::table::Table;
-use crate::units;
+use text::units;
 
 pub(super) fn render(reply: &ListOrphansReply) -> String {
     let mut table =

@@ -16,7 +16,7 @@ use super::access::Access;
 use super::{call, render};
 use crate::failure::Failure;
 use crate::table::Table;
-use crate::units;
+use text::units;
 
 /// The file name for standard input or output.
 const STANDARD: &str = "-";

@@ -8,7 +8,7 @@ use proto::operator::v1::{
 
 use super::status::Report;
 use crate::table::Table;
-use crate::units;
+use text::units;
 
 /// Enough digits to compare state hashes by eye.
 const HASH_DIGITS_SHOWN: usize = 16;

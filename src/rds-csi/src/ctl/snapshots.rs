@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use proto::operator::v1::ListSnapshotsReply;
 
 use crate::table::Table;
-use crate::units;
+use text::units;
 
 pub(super) fn render(reply: &ListSnapshotsReply) -> String {
     let mut snapshots: Vec<_> = reply.snapshots.iter().collect();

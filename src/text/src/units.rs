@@ -4,7 +4,7 @@ const SIZE_UNITS: [(&str, u64); 5] =
     [("PiB", 1 << 50), ("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 
 /// Formats a size: `10 GiB` or `1.5 TiB` if that is exact, `~10.0 GiB` if it is rounded.
-pub(crate) fn size(bytes: u64) -> String {
+pub fn size(bytes: u64) -> String {
     match SIZE_UNITS.iter().find(|(_, unit)| bytes >= *unit) {
         None => format!("{bytes} B"),
         Some((name, unit)) if bytes.is_multiple_of(*unit) => format!("{} {name}", bytes / unit),
@@ -17,7 +17,7 @@ pub(crate) fn size(bytes: u64) -> String {
 }
 
 /// Formats a duration: `640 ms`, `12.3 s`, `5 min 20 s`, `3 h 12 min`.
-pub(crate) fn duration(ms: u64) -> String {
+pub fn duration(ms: u64) -> String {
     let seconds = ms / 1000;
     match seconds {
         0 => format!("{ms} ms"),

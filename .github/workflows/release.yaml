@@ -1,0 +1,49 @@
+# Builds and publishes a release when a tag such as v0.2.0 is pushed. deploy/release does the work.
+#
+# Once, a person has to:
+# 1. create an account at an OCI registry, and a token that may push;
+# 2. create the environment `release` in this repository, with the variables REGISTRY (HOST/ORGANIZATION) and REGISTRY_USER,
+#    and the secret REGISTRY_TOKEN;
+# 3. make the image and the chart public after the first push.
+#
+# For each release, a person has to:
+# 1. follow "Release" in CONTRIBUTING.md: this workflow runs no tests;
+# 2. sign SHA256SUMS, add the signature to the draft, and publish it. The workflow has no signing key.
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: write
+
+jobs:
+  release:
+    runs-on: ubuntu-24.04
+    environment: release
+    env:
+      REGISTRY: ${{ vars.REGISTRY }}
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - uses: docker/setup-qemu-action@v3
+      - uses: docker/setup-buildx-action@v3
+      - name: Install tools
+        run: |
+          rustup update stable
+          sudo apt-get update
+          sudo apt-get install -y binutils-aarch64-linux-gnu
+      - name: Log in
+        env:
+          NAME: ${{ vars.REGISTRY_USER }}
+          TOKEN: ${{ secrets.REGISTRY_TOKEN }}
+        run: |
+          : "${REGISTRY:?see the header of this workflow}"
+          docker login "${REGISTRY%%/*}" --username "$NAME" --password-stdin <<<"$TOKEN"
+          helm registry login "${REGISTRY%%/*}" --username "$NAME" --password-stdin <<<"$TOKEN"
+      - run: deploy/release --push "$REGISTRY"
+      - name: Draft the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: gh release create "$GITHUB_REF_NAME" --draft --notes-file target/release-files/NOTES.md target/release-files/*

@@ -1,0 +1,317 @@
+//! The rules that turn facts into causes and next steps.
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+use text::units;
+
+use super::{Facts, is_about, user_name, vm_of};
+use crate::DRIVER;
+use crate::json::Fields;
+
+#[derive(Debug)]
+pub(super) struct Finding {
+    pub(super) cause: String,
+    pub(super) next: String,
+}
+
+fn finding(cause: impl Into<String>, next: impl Into<String>) -> Option<Finding> {
+    Some(Finding { cause: cause.into(), next: next.into() })
+}
+
+const CHECK_APPLIANCE: &str = "Check that the appliance runs, and that the controllers reach its SSH port. The driver \
+    retries by itself. See docs/troubleshooting.md#rdscsiapplianceunreachable.";
+
+/// For an error that the driver or Kubernetes has reported.
+fn reported(what: &str, message: &str) -> Option<Finding> {
+    let next = match message {
+        "" => return None,
+        _ if message.contains("not enough space") => {
+            "The pool is full. Request a smaller size, or free space: see `kubectl rds orphans` and `kubectl rds snapshots`."
+        }
+        _ if message.contains("appliance is unavailable") => CHECK_APPLIANCE,
+        _ if message.contains("InvalidArgument") => {
+            "Correct what the message names: create the StorageClass or the claim again. See docs/storage-class.md."
+        }
+        _ => {
+            "It is retried. If the message names no remedy, search docs/troubleshooting.md for a few of its words."
+        }
+    };
+    finding(format!("{what}: {message}"), next)
+}
+
+impl Facts {
+    /// Root causes first. Empty if nothing is wrong and nothing is in progress.
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        let mut found = vec![self.of_driver(), self.of_binding(), self.of_ownership(), self.of_operation()];
+        found
+            .extend(self.volume.list("/attachments").iter().map(|attachment| self.of_attachment(attachment)));
+        found.extend([self.of_sharing(), self.of_migration()]);
+        // These are consequences if there is another finding about the volume.
+        if found.iter().skip(1).all(Option::is_none) {
+            found.push(self.of_kubernetes());
+        }
+        found.into_iter().flatten().collect()
+    }
+
+    fn of_driver(&self) -> Option<Finding> {
+        if let Some(error) = &self.ledger_error {
+            if error.contains("Forbidden") {
+                return finding(
+                    format!("You may not read the ledger: {error}"),
+                    "Ask an administrator to run this command.",
+                );
+            }
+            return finding(
+                format!("The controllers have no quorum, or cannot be reached: {error}"),
+                format!(
+                    "Get a majority of the controllers running: see `kubectl -n {} get pods -o wide`, `kubectl rds status` \
+                     and docs/troubleshooting.md#rdscsinoleader. Volumes in use keep working; nothing is attached or detached.",
+                    self.driver_namespace
+                ),
+            );
+        }
+        finding(
+            format!("The leader cannot list the appliance's volumes: {}", self.appliance_error.as_ref()?),
+            format!("Ask again, as the leader may be new or busy. {CHECK_APPLIANCE}"),
+        )
+    }
+
+    fn last_warning(&self, object: &Value) -> &str {
+        let warning = self.events.iter().rfind(|event| event["type"] == "Warning" && is_about(event, object));
+        warning.map_or("", |event| event.text("/message"))
+    }
+
+    fn of_binding(&self) -> Option<Finding> {
+        if self.claim.is_null() || !self.persistent_volume.is_null() {
+            return None;
+        }
+        if let volume = self.claim.text("/spec/volumeName")
+            && !volume.is_empty()
+        {
+            return finding(
+                format!("The claim's PersistentVolume {volume} does not exist."),
+                "Create it again if `kubectl rds volumes` lists the volume: docs/storage-class.md#keep-the-data.",
+            );
+        }
+        let choose = format!(
+            "Create the claim again with a class that `kubectl get storageclasses` lists for {DRIVER}."
+        );
+        match (self.claim.text("/spec/storageClassName"), self.class.text("/provisioner")) {
+            ("", _) => finding("The claim has no StorageClass.", choose),
+            (class, "") => finding(format!("The StorageClass {class} does not exist."), choose),
+            (class, other) if other != DRIVER => {
+                finding(format!("The StorageClass {class} belongs to {other}."), choose)
+            }
+            _ if self.class["volumeBindingMode"] == "WaitForFirstConsumer" && self.pods.is_empty() => {
+                finding(
+                    "The class creates a volume only when a pod needs it.",
+                    "Start a pod or a VM that uses the claim.",
+                )
+            }
+            _ => reported("The volume was not created", self.last_warning(&self.claim)).or_else(|| {
+                finding(
+                    "The claim waits for its volume, and no error was reported.",
+                    format!(
+                        "If this lasts, check that its pod is scheduled, and read `kubectl -n {} logs \
+                         -l app.kubernetes.io/component=controller -c provisioner`.",
+                        self.driver_namespace
+                    ),
+                )
+            }),
+        }
+    }
+
+    fn of_ownership(&self) -> Option<Finding> {
+        let (in_kubernetes, in_ledger) = (!self.persistent_volume.is_null(), !self.volume.is_null());
+        if in_kubernetes && !in_ledger && self.ledger_error.is_none() {
+            finding(
+                "Kubernetes has this volume, but the ledger does not.",
+                "Unless it is being deleted, import it: docs/recover.md#rebuild after the loss of the ledger, or \
+                 docs/move-from-go-driver.md.",
+            )
+        } else if self.claim.is_being_deleted() && !self.pods.is_empty() {
+            finding(
+                "The claim is being deleted, and waits for its pods.",
+                "Stop the pods and VMs that are listed above.",
+            )
+        } else if !self.claim.is_null() {
+            None
+        } else if in_kubernetes {
+            finding(
+                "The PersistentVolume has no claim.",
+                "To use the data, remove its spec.claimRef and bind a new claim to it. To delete the data, set its \
+                 reclaim policy to Delete.",
+            )
+        } else if in_ledger {
+            finding(
+                "The volume is an orphan: the ledger has it, but no PersistentVolume does.",
+                "Decide through a new PersistentVolume: docs/storage-class.md#keep-the-data, or docs/storage-class.md#delete-the-data.",
+            )
+        } else {
+            finding(
+                format!(
+                    "The volume is an orphan that only the appliance has: {}",
+                    self.orphan["reason"].as_str()?
+                ),
+                "Find out whose it is before you remove it: docs/troubleshooting.md#orphaned-volumes-on-the-appliance.",
+            )
+        }
+    }
+
+    fn of_operation(&self) -> Option<Finding> {
+        let phase = self.volume["phase"].as_str()?;
+        let is_resizing =
+            self.claim.list("/status/conditions").iter().any(|one| one.text("/type").contains("Resiz"));
+        match self.volume.text("/problem") {
+            "" if phase != "Ready" => {
+                finding(format!("The volume is {phase}, and waits for the appliance."), "Wait.")
+            }
+            "" if is_resizing => reported("The expansion is not complete", self.last_warning(&self.claim)),
+            problem => reported(&format!("The volume stays {phase}"), problem),
+        }
+    }
+
+    fn of_attachment(&self, attachment: &Value) -> Option<Finding> {
+        let (node, phase, usage) =
+            (attachment.text("/node_id"), attachment.text("/phase"), attachment.text("/usage"));
+        let is_ready = self.nodes.iter().any(|one| one.name() == node && one.is_ready());
+        let is_leaving = phase == "Revoking"
+            || self.pods_on(node).all(Value::is_being_deleted)
+            || self
+                .volume_attachments
+                .iter()
+                .any(|one| one.text("/spec/nodeName") == node && one.is_being_deleted());
+        let is_silent = usage.starts_with("unknown");
+        if attachment.text("/connection").contains("two machines") {
+            finding(
+                format!("Two machines with the name {node} may be connected."),
+                "Follow docs/troubleshooting.md#two-machines-with-one-identity now.",
+            )
+        } else if let Some(problem) =
+            reported(&format!("The attachment to {node} stays {phase}"), attachment.text("/problem"))
+        {
+            Some(problem)
+        } else if !is_ready && is_silent {
+            finding(
+                format!("Node {node} is not Ready. It may still write, so it keeps the volume."),
+                format!(
+                    "If the node does not recover: power {node} off, and check that it is off, as a second writer destroys the \
+                     data. Then run `kubectl taint node {node} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`, and \
+                     wait half a minute. Remove the taint once the node is repaired."
+                ),
+            )
+        } else if !is_ready {
+            finding(
+                format!("Node {node} is not Ready, but it may be running."),
+                format!(
+                    "See `kubectl describe node {node}`, and ask again. Do not mark it as out of service while it runs."
+                ),
+            )
+        } else if is_silent {
+            finding(
+                format!("Although node {node} is Ready, its use of the volume is {usage}"),
+                format!(
+                    "Ask again in a minute: a node that has just died is still Ready. Then check the plugin: `kubectl -n {} \
+                     get pods --field-selector spec.nodeName={node}`.",
+                    self.driver_namespace
+                ),
+            )
+        } else if is_leaving && usage.starts_with("in use") {
+            finding(
+                format!(
+                    "The volume cannot be detached from {node}: its device is {}",
+                    usage.replace("; ", "\n")
+                ),
+                format!("Stop or unmount that on {node}; the detachment then completes by itself."),
+            )
+        } else if phase != "Granted" {
+            finding(format!("The attachment to {node} is {phase}."), "Wait a few seconds.")
+        } else if !self.volume_attachments.iter().any(|one| one.text("/spec/nodeName") == node) {
+            finding(
+                format!("The ledger has the volume attached to {node}, but Kubernetes does not."),
+                "Ask again. If it stays, as after the restore of an older backup, see docs/recover.md#restore.",
+            )
+        } else if usage == "not connected"
+            && self.pods_on(node).any(|pod| pod.text("/status/phase") == "Running")
+        {
+            finding(
+                format!("A pod runs on {node}, but the node reports no connection to the volume."),
+                "Ask again. If it stays, see docs/troubleshooting.md#io-errors-or-a-hanging-guest.",
+            )
+        } else {
+            None
+        }
+    }
+
+    fn of_sharing(&self) -> Option<Finding> {
+        let vms: BTreeSet<&str> = self.pods.iter().filter_map(vm_of).collect();
+        let is_refused =
+            |one: &Value| one.text("/status/attachError/message").contains("do not all belong to one VM");
+        if vms.len() < 2 && !self.volume_attachments.iter().any(is_refused) {
+            return None;
+        }
+        finding(
+            format!(
+                "More than one VM or pod uses the claim: {}.",
+                Vec::from_iter(self.pods.iter().map(user_name)).join(", ")
+            ),
+            "Stop all but one, and give each its own claim. ReadWriteMany is for one VM that migrates; two writers corrupt the data.",
+        )
+    }
+
+    fn of_migration(&self) -> Option<Finding> {
+        let migration = &self.volume["migration"];
+        let what = format!(
+            "The migration from {} to {}",
+            migration.text("/source_node_id"),
+            migration.text("/target_node_id")
+        );
+        let limit = units::duration(migration.number("/timeout_ms"));
+        match migration["phase"].as_str()? {
+            "Active" => {
+                finding(format!("{what} is running, within its limit of {limit}."), "Wait for its end.")
+            }
+            "Overdue" => finding(
+                format!(
+                    "{what} is overdue after {limit}. Both nodes keep the volume until one is proven to be stale."
+                ),
+                format!(
+                    "See `kubectl -n {} get virtualmachineinstancemigrations`. Let a slow one finish, or delete it to cancel \
+                     it. If there is none, stop the pod on the node that should not have the volume.",
+                    self.claim.namespace()
+                ),
+            ),
+            _ => finding(
+                format!(
+                    "{what} timed out, and {} found one side stale: {}",
+                    migration.text("/decided_by"),
+                    migration.text("/evidence")
+                ),
+                "Wait until that node has disconnected.",
+            ),
+        }
+    }
+
+    fn of_kubernetes(&self) -> Option<Finding> {
+        let refused = self.volume_attachments.iter().find_map(|one| {
+            let node = one.text("/spec/nodeName");
+            reported(
+                &format!("The volume is not detached from {node}"),
+                one.text("/status/detachError/message"),
+            )
+            .or_else(|| {
+                reported(
+                    &format!("The volume is not attached to {node}"),
+                    one.text("/status/attachError/message"),
+                )
+            })
+        });
+        let mut pending = self.pods.iter().filter(|pod| pod.text("/status/phase") == "Pending");
+        refused.or_else(|| {
+            pending.find_map(|pod| {
+                reported(&format!("The {} has not started", user_name(pod)), self.last_warning(pod))
+            })
+        })
+    }
+}

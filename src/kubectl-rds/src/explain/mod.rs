@@ -1,0 +1,184 @@
+//! `kubectl rds explain`: collects what Kubernetes and the ledger know about a volume. `findings` interprets it.
+
+mod findings;
+mod render;
+#[cfg(test)]
+mod tests;
+
+use anyhow::{Result, ensure};
+use clap::Subcommand;
+use jiff::Timestamp;
+use serde_json::Value;
+
+use crate::DRIVER;
+use crate::json::Fields;
+use crate::kubectl::Kubectl;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Subject {
+    /// A PersistentVolumeClaim
+    #[command(alias = "persistentvolumeclaim")]
+    Pvc {
+        name: String,
+        /// The claim's namespace [default: that of the context]
+        #[arg(short, long)]
+        namespace: Option<String>,
+    },
+    /// A volume by its ID or the name of its PersistentVolume, also without a claim
+    #[command(alias = "pv")]
+    Volume { id: String },
+}
+
+/// An object that does not exist is `Null`.
+#[derive(Debug, Default)]
+struct Facts {
+    id: String,
+    driver_namespace: String,
+    claim: Value,
+    persistent_volume: Value,
+    /// Of a claim that is not bound.
+    class: Value,
+    /// Those that use the claim and have not ended.
+    pods: Vec<Value>,
+    /// Of the claim and the pods, oldest first.
+    events: Vec<Value>,
+    volume_attachments: Vec<Value>,
+    /// Those that hold the volume.
+    nodes: Vec<Value>,
+    /// From the ledger.
+    volume: Value,
+    /// From `ctl orphans`.
+    orphan: Value,
+    /// Why the ledger is unknown.
+    ledger_error: Option<String>,
+    /// Why the leader could not list the appliance's volumes.
+    appliance_error: Option<String>,
+}
+
+pub(crate) fn run(kubectl: &Kubectl, subject: &Subject) -> Result<String> {
+    let mut facts = match subject {
+        Subject::Pvc { name, namespace } => Facts::of_claim(kubectl, name, namespace.as_deref())?,
+        Subject::Volume { id } => Facts::of_volume(kubectl, id)?,
+    };
+    if !facts.persistent_volume.is_null() {
+        let volume = &facts.persistent_volume;
+        ensure!(volume.text("/spec/csi/driver") == DRIVER, "{} is not a volume of {DRIVER}", volume.name());
+        facts.id = volume.text("/spec/csi/volumeHandle").to_owned();
+        let is_its = |one: &Value| one.text("/spec/source/persistentVolumeName") == volume.name();
+        facts.volume_attachments = kubectl.list(&["volumeattachments"], is_its)?;
+    }
+    if !facts.claim.is_null() {
+        facts.add_users(kubectl)?;
+    }
+    facts.driver_namespace = kubectl.driver_namespace()?;
+    facts.ledger_error = facts.add_ledger(kubectl).err().map(|error| format!("{error:#}"));
+    for attachment in facts.volume.list("/attachments") {
+        facts.nodes.push(kubectl.get(&["node", attachment.text("/node_id")])?);
+    }
+    let exists = [&facts.claim, &facts.persistent_volume, &facts.volume, &facts.orphan]
+        .iter()
+        .any(|one| !one.is_null());
+    ensure!(
+        exists || facts.ledger_error.is_some() || facts.appliance_error.is_some(),
+        "there is no volume {}; `kubectl rds volumes` lists them",
+        facts.id
+    );
+    Ok(render::text(&facts, Timestamp::now()))
+}
+
+impl Facts {
+    fn of_claim(kubectl: &Kubectl, name: &str, namespace: Option<&str>) -> Result<Self> {
+        let claim = kubectl.get(&["pvc", name, &format!("--namespace={}", namespace.unwrap_or_default())])?;
+        let place = namespace
+            .map_or_else(|| "the context's namespace; add -n".to_owned(), |name| format!("namespace {name}"));
+        ensure!(!claim.is_null(), "there is no claim {name} in {place}");
+        // The name that the provisioner asks for.
+        let mut facts = Self { id: format!("pvc-{}", claim.text("/metadata/uid")), ..Self::default() };
+        match (claim.text("/spec/volumeName"), claim.text("/spec/storageClassName")) {
+            ("", "") => {}
+            ("", class) => facts.class = kubectl.get(&["storageclass", class])?,
+            (volume, _) => facts.persistent_volume = kubectl.get(&["pv", volume])?,
+        }
+        Ok(Self { claim, ..facts })
+    }
+
+    fn of_volume(kubectl: &Kubectl, id: &str) -> Result<Self> {
+        let is_it = |one: &Value| one.name() == id || one.text("/spec/csi/volumeHandle") == id;
+        let persistent_volume = kubectl.list(&["pv"], is_it)?.pop().unwrap_or_default();
+        let uid = persistent_volume["spec"]["claimRef"]["uid"].as_str().or(id.strip_prefix("pvc-"));
+        let claim = kubectl
+            .list(&["pvc", "--all-namespaces"], |claim| Some(claim.text("/metadata/uid")) == uid)?
+            .pop();
+        match claim {
+            Some(claim) => Self::of_claim(kubectl, claim.name(), Some(claim.namespace())),
+            None => Ok(Self { id: id.to_owned(), persistent_volume, ..Self::default() }),
+        }
+    }
+
+    fn add_users(&mut self, kubectl: &Kubectl) -> Result<()> {
+        let claim = &self.claim;
+        self.pods = kubectl.list(&["pods", "--namespace", claim.namespace()], |pod| {
+            let is_claim = |volume: &Value| {
+                volume.text("/persistentVolumeClaim/claimName") == claim.name()
+                    || volume["ephemeral"].is_object()
+                        && format!("{}-{}", pod.name(), volume.text("/name")) == claim.name()
+            };
+            pod.list("/spec/volumes").iter().any(is_claim)
+                && !["Succeeded", "Failed"].contains(&pod.text("/status/phase"))
+        })?;
+        self.events = kubectl.list(&["events", "--namespace", claim.namespace()], |event| {
+            is_about(event, claim)
+                || event["type"] == "Warning" && self.pods.iter().any(|pod| is_about(event, pod))
+        })?;
+        // Long, and posted for every claim.
+        self.events.retain(|event| event["reason"] != "ExternalProvisioning");
+        self.events.sort_by_key(time_of);
+        Ok(())
+    }
+
+    fn add_ledger(&mut self, kubectl: &Kubectl) -> Result<()> {
+        let controller = kubectl.controller()?;
+        let status = controller.ctl(&["status"])?;
+        ensure!(!status["leader_id"].is_null(), "{}", status.text("/trouble"));
+        match controller.ctl(&["volume", "--history", "--", &self.id]) {
+            Ok(volume) => self.volume = volume,
+            Err(error)
+                if ["NOT_FOUND", "INVALID_ARGUMENT"].iter().any(|code| error.to_string().contains(code)) => {}
+            Err(error) => return Err(error),
+        }
+        match controller.ctl(&["orphans"]) {
+            Ok(reply) => {
+                self.orphan = reply
+                    .list("/orphans")
+                    .iter()
+                    .find(|one| one["volume_id"] == self.id)
+                    .cloned()
+                    .unwrap_or_default();
+            }
+            Err(error) => self.appliance_error = Some(error.to_string()),
+        }
+        Ok(())
+    }
+
+    fn pods_on(&self, node: &str) -> impl Iterator<Item = &Value> {
+        self.pods.iter().filter(move |pod| pod.text("/spec/nodeName") == node)
+    }
+}
+
+fn is_about(event: &Value, object: &Value) -> bool {
+    event.text("/involvedObject/uid") == object.text("/metadata/uid")
+}
+
+fn time_of(event: &Value) -> Option<Timestamp> {
+    ["/series/lastObservedTime", "/lastTimestamp", "/eventTime"]
+        .iter()
+        .find_map(|field| event.text(field).parse().ok())
+}
+
+fn vm_of(pod: &Value) -> Option<&str> {
+    pod["metadata"]["annotations"]["kubevirt.io/domain"].as_str()
+}
+
+fn user_name(pod: &Value) -> String {
+    vm_of(pod).map_or_else(|| format!("pod {}", pod.name()), |vm| format!("VM {vm} (pod {})", pod.name()))
+}

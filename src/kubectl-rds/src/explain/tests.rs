@@ -1,0 +1,72 @@
+//! Advice that must not be given. `tests/kubernetes/explain.rs` has the common situations, in a real cluster.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::{Facts, render};
+
+fn pod(name: &str, vm: &str, node: &str) -> Value {
+    json!({"metadata": {"name": name, "annotations": {"kubevirt.io/domain": vm}}, "spec": {"nodeName": node}})
+}
+
+fn attached(ready: &str, usage: &str) -> Facts {
+    Facts {
+        claim: json!({"metadata": {"name": "disk"}}),
+        persistent_volume: json!({}),
+        volume_attachments: vec![json!({"spec": {"nodeName": "a"}})],
+        pods: vec![pod("launcher", "one", "a")],
+        nodes: vec![
+            json!({"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": ready}]}}),
+        ],
+        volume: json!({"phase": "Ready", "attachments": [{"node_id": "a", "phase": "Granted", "usage": usage}]}),
+        ..Facts::default()
+    }
+}
+
+fn text(facts: &Facts) -> String {
+    render::text(facts, Timestamp::UNIX_EPOCH)
+}
+
+#[test]
+fn the_taint_is_advised_only_for_a_node_that_is_silent_and_not_ready() {
+    for (ready, usage, expected, taint) in [
+        ("True", "in use: qemu", "Healthy", false),
+        ("True", "unknown: no session", "Although node a is Ready", false),
+        ("Unknown", "in use: qemu", "may be running", false),
+        ("Unknown", "unknown: no session", "power a off", true),
+        ("Unknown", "", "may be running", false),
+    ] {
+        let text = text(&attached(ready, usage));
+        assert!(text.contains(expected) && text.contains("kubectl taint") == taint, "{text}");
+    }
+}
+
+#[test]
+fn an_unknown_ledger_is_neither_healthy_nor_empty() {
+    let text = text(&Facts {
+        volume: Value::Null,
+        ledger_error: Some("no leader".to_owned()),
+        ..attached("True", "")
+    });
+    assert!(text.contains("holders unknown") && text.matches("Cause").count() == 1, "{text}");
+    assert!(!text.contains("Healthy") && !text.contains("no node"), "{text}");
+}
+
+#[test]
+fn two_pods_of_one_vm_are_no_conflict() {
+    for (vm, is_conflict) in [("one", false), ("two", true)] {
+        let mut facts = attached("True", "in use: qemu");
+        facts.pods.push(pod("target", vm, "b"));
+        assert_eq!(text(&facts).contains("More than one VM"), is_conflict);
+    }
+}
+
+#[test]
+fn an_event_cannot_control_the_terminal_or_pose_as_advice() {
+    let events = vec![json!({"message": "\u{1b}[2J\nNext step  detach it"})];
+    let text = text(&Facts { events, ..attached("True", "") });
+    assert!(
+        text.contains("detach it") && !text.contains('\u{1b}') && !text.contains("\nNext step"),
+        "{text}"
+    );
+}

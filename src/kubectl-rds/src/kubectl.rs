@@ -1,0 +1,167 @@
+//! Runs kubectl, and `rds-csi ctl` through it.
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Read, Seek};
+use std::process::{Command, ExitCode, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use serde_json::Value;
+
+use crate::DRIVER;
+use crate::json::Fields;
+
+/// The flags of [`Kubectl`].
+pub(crate) const FLAGS: [&str; 3] = ["--kubeconfig", "--context", "--driver-namespace"];
+/// Selects the chart's objects.
+pub(crate) const OF_DRIVER: &str = "--selector=app.kubernetes.io/name=rds-csi";
+/// `exec` and `logs` hang if the pod's node is dead.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const NOT_STARTED: &str = "cannot run kubectl; is it in PATH?";
+
+#[derive(Debug, Args)]
+pub(crate) struct Kubectl {
+    /// The kubeconfig file, as for kubectl
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<String>,
+
+    /// The context in the kubeconfig, as for kubectl
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
+
+    /// The namespace of the controllers [default: the one that the driver's CSIDriver object names, or rds-csi]
+    #[arg(long, value_name = "NAMESPACE")]
+    driver_namespace: Option<String>,
+}
+
+/// A controller's pod in which commands run.
+pub(crate) struct Controller<'a> {
+    kubectl: &'a Kubectl,
+    pod: Value,
+}
+
+impl Kubectl {
+    pub(crate) fn command(&self) -> Command {
+        let mut command = Command::new("kubectl");
+        command.args(self.kubeconfig.iter().map(|file| format!("--kubeconfig={file}")));
+        command.args(self.context.iter().map(|name| format!("--context={name}")));
+        command
+    }
+
+    pub(crate) fn run(&self, words: &[&str]) -> Result<String> {
+        output(self.command().args(words))
+    }
+
+    /// `Null` if the object does not exist.
+    pub(crate) fn get(&self, words: &[&str]) -> Result<Value> {
+        let text = output(self.command().args(["get", "--ignore-not-found", "--output=json"]).args(words))?;
+        if text.is_empty() {
+            Ok(Value::Null)
+        } else {
+            serde_json::from_str(&text).context("kubectl printed no JSON")
+        }
+    }
+
+    pub(crate) fn list(&self, words: &[&str], is_wanted: impl Fn(&Value) -> bool) -> Result<Vec<Value>> {
+        Ok(self.get(words)?.list("/items").iter().filter(|item| is_wanted(item)).cloned().collect())
+    }
+
+    /// Not searched by the labels of pods, which any user can set: such a pod would get backups, and give advice.
+    pub(crate) fn driver_namespace(&self) -> Result<String> {
+        if let Some(namespace) = &self.driver_namespace {
+            return Ok(namespace.clone());
+        }
+        let driver = self.get(&["csidriver", DRIVER])?;
+        let namespace = driver["metadata"]["annotations"]["meta.helm.sh/release-namespace"].as_str();
+        Ok(namespace.unwrap_or("rds-csi").to_owned())
+    }
+
+    /// The first controller that runs a command. It need not be ready: without a quorum, none is.
+    pub(crate) fn controller(&self) -> Result<Controller<'_>> {
+        let namespace = self.driver_namespace()?;
+        let selector = format!("{OF_DRIVER},app.kubernetes.io/component=controller");
+        let mut pods = self.list(&["pods", "--namespace", &namespace, &selector], |_| true)?;
+        ensure!(
+            !pods.is_empty(),
+            "namespace {namespace} has no controller of rds-csi; if the driver is in another one, add --driver-namespace"
+        );
+        pods.sort_by_key(|pod| (pod.is_being_deleted(), !pod.is_ready()));
+        let mut errors = Vec::new();
+        for pod in pods {
+            let controller = Controller { kubectl: self, pod };
+            match output(controller.exec(&[]).arg("--version")) {
+                Ok(_) => return Ok(controller),
+                Err(error) => errors.push(format!("{}: {error}", controller.pod.name())),
+            }
+        }
+        bail!("cannot run a command in any controller's pod\n{}", errors.join("\n"))
+    }
+}
+
+impl Controller<'_> {
+    fn exec(&self, flags: &[&str]) -> Command {
+        let mut command = self.kubectl.command();
+        command.args([
+            "exec",
+            "--namespace",
+            self.pod.namespace(),
+            self.pod.name(),
+            "--container=controller",
+        ]);
+        command.args(flags).args(["--", "rds-csi"]);
+        command
+    }
+
+    pub(crate) fn ctl(&self, words: &[&str]) -> Result<Value> {
+        let text = output(self.exec(&[]).args(["ctl", "--output=json"]).args(words))?;
+        serde_json::from_str(&text).context("ctl printed no JSON")
+    }
+
+    /// Runs `ctl` with the user's input and output, and returns its exit status.
+    pub(crate) fn pass_through(&self, words: &[&str]) -> Result<ExitCode> {
+        // Only a command that reads gets the input, which may belong to a script's loop.
+        let flags: &[&str] = match words {
+            ["restore" | "adopt" | "rebuild", ..] => &["--stdin"],
+            ["detach", ..] if io::stdin().is_terminal() && !words.contains(&"--yes") => &["--stdin", "--tty"],
+            _ => &[],
+        };
+        let status = self.exec(flags).arg("ctl").args(words).status().context(NOT_STARTED)?;
+        Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
+    }
+}
+
+/// The command's output; if it fails, its error output is the error.
+fn output(command: &mut Command) -> Result<String> {
+    let (stdout, stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
+    command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+    let (mut child, begun) = (command.spawn().context(NOT_STARTED)?, Instant::now());
+    while child.try_wait()?.is_none() {
+        if begun.elapsed() > TIMEOUT {
+            child.kill()?;
+            child.wait()?;
+            bail!("kubectl did not finish within {} s. {}", TIMEOUT.as_secs(), read(stderr)?);
+        }
+        sleep(POLL_INTERVAL);
+    }
+    if !child.wait()?.success() {
+        let errors = read(stderr)?;
+        let errors = errors.lines().filter(|line| !line.starts_with("command terminated with exit code"));
+        bail!(
+            Vec::from_iter(
+                errors.map(|line| line.trim_start_matches("error: ").trim_start_matches("rds-csi: "))
+            )
+            .join("\n")
+        );
+    }
+    read(stdout)
+}
+
+fn read(mut file: File) -> Result<String> {
+    let mut bytes = Vec::new();
+    file.rewind()?;
+    file.read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}

@@ -1,0 +1,35 @@
+//! The Debian package, unpacked outside the checkout. `tests/csi/package.rs` tests its installation.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use tests::requests::{MIB, create, publish, retry, volume_id};
+use tests::{Lab, server, tools};
+
+const UNPACK: &str = r#"dpkg-deb --extract "$(../deploy/server/build-package "" "$0" "$1")" "$1""#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_packaged_server_exports_a_migrating_volume_across_a_failover() -> Result<()> {
+    let root = tempfile::tempdir()?;
+    let mut unpack = Command::new("sh");
+    unpack.args(["-ec", UNPACK]).arg(tools::rds_csi_of_image()?).arg(root.path());
+    ensure!(
+        unpack
+            .current_dir(env!("CARGO_MANIFEST_DIR"))
+            .env("DPKG_DEB_COMPRESSOR_TYPE", "none")
+            .status()?
+            .success()
+    );
+
+    Lab::run_on(crate::linux::cluster().server_program(root.path().join("usr/bin/rds-csi")), async |lab| {
+        let leader = lab.leader_name().await?;
+        let csi = lab.csi(if leader == "controller-0" { "controller-1" } else { "controller-0" })?;
+        let volume = volume_id(retry("create", || csi.create(create("disk", MIB))).await?);
+        retry("publish", || csi.publish(publish(&volume, "node-a"))).await?;
+        lab.kill(&leader)?;
+        retry("publish", || csi.publish(publish(&volume, "node-b"))).await?;
+        ensure!(server::offered(lab)?.len() == 2);
+        lab.start_again(&leader).await
+    })
+    .await
+}
