@@ -3,6 +3,9 @@ use std::process::ExitCode;
 use chaos::Chaos;
 use clap::Parser;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     match Chaos::parse().run() {
         Ok(code) => code,

@@ -97,10 +97,10 @@ pub(crate) fn read_sealed(
     limit_bytes: u64,
 ) -> Result<Option<Sealed>, StorageError> {
     let Some(bytes) = read(path, limit_bytes)? else { return Ok(None) };
-    unseal(&bytes, kind).map(Some).map_err(|problem| StorageError::damaged(path, problem))
+    unseal(bytes, kind).map(Some).map_err(|problem| StorageError::damaged(path, problem))
 }
 
-fn unseal(bytes: &[u8], kind: &Kind) -> Result<Sealed, &'static str> {
+fn unseal(mut bytes: Vec<u8>, kind: &Kind) -> Result<Sealed, &'static str> {
     let (content, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or("it is truncated")?;
     if Sha256::digest(content).as_slice() != checksum {
         return Err("its checksum does not match its content");
@@ -109,7 +109,11 @@ fn unseal(bytes: &[u8], kind: &Kind) -> Result<Sealed, &'static str> {
     let (length, content) = content.split_first_chunk::<LENGTH_BYTES>().ok_or("it is truncated")?;
     let length = u32::from_le_bytes(*length) as usize;
     let (record, body) = content.split_at_checked(length).ok_or("its record is longer than the file")?;
-    Ok(Sealed { record: record.to_vec(), body: body.to_vec() })
+    // The body may be large, so it keeps its buffer.
+    let (record, body_bytes) = (record.to_vec(), body.len());
+    bytes.truncate(bytes.len() - CHECKSUM_BYTES);
+    bytes.drain(..bytes.len() - body_bytes);
+    Ok(Sealed { record, body: bytes })
 }
 
 /// Removes temporary files of an interrupted [`write`].
@@ -146,12 +150,12 @@ mod tests {
         assert_eq!((sealed.record.as_slice(), sealed.body.as_slice()), (&b"record"[..], &b"body"[..]));
 
         for length in 0..whole.len() {
-            assert!(unseal(&whole[..length], &KIND).is_err(), "cut to {length} bytes");
+            assert!(unseal(whole[..length].to_vec(), &KIND).is_err(), "cut to {length} bytes");
         }
         for bit in 0..whole.len() * 8 {
             let mut flipped = whole.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(unseal(&flipped, &KIND).is_err(), "bit {bit} flipped");
+            assert!(unseal(flipped, &KIND).is_err(), "bit {bit} flipped");
         }
         assert!(matches!(read_sealed(&path, b"otherone", 1000), Err(StorageError::Damaged { .. })));
         assert!(matches!(read_sealed(&path, &KIND, 20), Err(StorageError::Damaged { .. })));

@@ -29,8 +29,8 @@ pub(crate) const FORMATS: &str = "rds-csi storage format 1 or 2";
 /// neighbour, so twenty values of the maximum size must fit into 128 KiB.
 pub const MAX_ENTRY_BYTES: u64 = 6 * 1024;
 /// Maximum size of the encoded state in a snapshot, in bytes. A volume with a full history needs about 4 KiB,
-/// so this is enough for sixty thousand volumes.
-pub const MAX_STATE_BYTES: u64 = 256 * 1024 * 1024;
+/// so this is several times enough for a million volumes.
+pub const MAX_STATE_BYTES: u64 = 16 << 30;
 
 /// A value with its version. References and owned values have the same encoding.
 #[derive(Debug, Serialize, Deserialize)]
@@ -62,7 +62,10 @@ pub(crate) fn encode_record<T: Serialize>(
     if size_bytes > limit_bytes {
         return Err(StorageError::TooLarge { what, size_bytes, limit_bytes });
     }
-    options(limit_bytes).serialize(record).map_err(failed)
+    // With a limit, bincode would compute the size again.
+    let mut bytes = Vec::with_capacity(usize::try_from(size_bytes).unwrap_or_default());
+    options(limit_bytes).with_no_limit().serialize_into(&mut bytes, record).map_err(failed)?;
+    Ok(bytes)
 }
 
 /// Decodes a value. `path` is only for the error message.

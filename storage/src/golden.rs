@@ -308,6 +308,25 @@ fn commands_and_state_of_cluster_version_5() {
     assert_eq!((state.snapshots().len(), state.volumes().len()), (3, 3));
 }
 
+#[test]
+fn commands_and_state_of_cluster_version_6() {
+    let second = || NodeId::parse("n2").unwrap();
+    let mut commands = vec![Command::RaiseClusterVersion { version: 6 }];
+    commands.extend(
+        ledger_commands().into_iter().take_while(|command| !matches!(command, Command::Publish { .. })),
+    );
+    let Command::Publish { node, mode, observed, .. } = attach(&second()) else { panic!("not a publish") };
+    commands.extend([
+        Command::PublishExported { volume: volume(), node, mode, observed, exported: Generation(2) },
+        Command::UnpublishDisconnected { volume: volume(), node: Some(second()) },
+    ]);
+    assert_hashes(
+        commands,
+        "da7f48351f80591a0b31f466f307a94d8fec34715f7e09baf5717cd5ffb52642",
+        "02f38231d716899375a68c814733055a8c75e74fa45a9f7e805588da477c3570",
+    );
+}
+
 /// Checks the hashes of the encoded log and of the state that it gives, and returns that state.
 fn assert_hashes(log: Vec<Command>, log_hash: &str, state_hash: &str) -> State {
     let mut state = State::default();

@@ -65,7 +65,12 @@ struct Inner {
 /// Waits for the writer, so that the directory can be opened again at once.
 impl Drop for Inner {
     fn drop(&mut self) {
-        drop(self.queue.take());
+        if let (Some(queue), Ok(mirror)) = (self.queue.take(), self.mirror.get_mut())
+            && let Some(value) = mirror.unsaved_committed.take()
+        {
+            // It may be lost, as in a crash.
+            let _ = queue.try_send(Operation::PutLazily { slot: Slot::Committed, value });
+        }
         if let Some(writer) = self.writer.take()
             && writer.join().is_err()
         {
@@ -215,8 +220,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let value = encode("a vote", vote, MAX_ENTRY_BYTES)?;
         planted::point("vote-before");
-        if !planted::is(planted::Bug::VoteNotPersisted) {
-            self.send_and_wait(|done| Operation::Put { slot: Slot::Vote, value, done }).await?;
+        // That the candidate has won is no promise. It becomes durable before the first entry of its term.
+        let has_won =
+            vote.committed && self.mirror().vote.is_some_and(|saved| saved.leader_id == vote.leader_id);
+        match has_won {
+            _ if planted::is(planted::Bug::VoteNotPersisted) => {}
+            true => self.send(Operation::PutLazily { slot: Slot::Vote, value }).await?,
+            false => self.send_and_wait(|done| Operation::Put { slot: Slot::Vote, value, done }).await?,
         }
         planted::point("vote-after");
         self.mirror().vote = Some(*vote);
@@ -235,8 +245,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// when the leader reports the committed index again.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let value = encode("a log id", &committed, MAX_ENTRY_BYTES)?;
-        self.mirror().committed = committed;
-        self.send(Operation::PutLazily { slot: Slot::Committed, value }).await
+        let mut mirror = self.mirror();
+        (mirror.committed, mirror.unsaved_committed) = (committed, Some(value));
+        self.inner.shared.check()
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -251,7 +262,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         self.inner.shared.check()?;
         let entries = self.append_to_mirror(entries.into_iter().collect())?;
-        self.send(Operation::Append { entries, flushed }).await
+        let committed = self.mirror().unsaved_committed.take();
+        self.send(Operation::Append { entries, committed, flushed }).await
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {

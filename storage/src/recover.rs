@@ -16,7 +16,7 @@ use crate::types::{LogEntry, LogId, Vote};
 use crate::writer::{Slot, entry_key};
 
 /// sled's cache size, in bytes. Only recovery needs it, because the log is read from its mirror in memory.
-const SLED_CACHE_BYTES: u64 = 16 * 1024 * 1024;
+const SLED_CACHE_BYTES: u64 = 4 * 1024 * 1024;
 /// sled's data file.
 const DATA_FILE: &str = "db";
 
@@ -26,6 +26,8 @@ pub(crate) struct Mirror {
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogId>,
     pub(crate) committed: Option<LogId>,
+    /// The encoding of `committed`, until it is written with the next append.
+    pub(crate) unsaved_committed: Option<Vec<u8>>,
     /// The entries after `purged`, without gaps.
     pub(crate) entries: BTreeMap<u64, LogEntry>,
 }
@@ -109,6 +111,7 @@ fn load(db: &sled::Db, dir: &Path) -> Result<(Mirror, Option<Range<u64>>), Stora
         vote: slot(db, Slot::Vote, dir)?,
         purged: slot(db, Slot::Purged, dir)?,
         committed: slot::<Option<LogId>>(db, Slot::Committed, dir)?.flatten(),
+        unsaved_committed: None,
         entries: BTreeMap::new(),
     };
     let first_kept = mirror.purged.map_or(0, |id| id.index + 1);

@@ -42,16 +42,18 @@ impl Store {
         let abandoned = empty_if_abandoned(dir)?;
         check_format(dir)?;
         let identity = open_identity(dir, &lock)?;
-        let machine = MachineStore::open(&dir.join(SNAPSHOTS_DIR), &lock)?;
-        let log = LogStore::open(&dir.join(LOG_DIR), &identity, &lock)?;
+        let (machine, log) = std::thread::scope(|scope| {
+            let log = scope.spawn(|| LogStore::open(&dir.join(LOG_DIR), &identity, &lock));
+            (MachineStore::open(&dir.join(SNAPSHOTS_DIR), &lock), log.join())
+        });
+        let (machine, log) = (machine?, log.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
         if log.purged() > machine.applied_log_id() {
             let problem = "the log is purged beyond the newest snapshot: a snapshot is missing";
             return Err(StorageError::damaged(dir, problem));
         }
         tracing::info!(
-            dir = %dir.display(), replica = identity.replica_id, snapshot = machine.applied_index(), "opened \
-                                                                                                      the \
-                                                                                                      store"
+            dir = %dir.display(), replica = identity.replica_id, snapshot = machine.applied_index(),
+            "opened the store"
         );
         Ok(Self { log, machine, identity, abandoned })
     }

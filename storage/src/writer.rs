@@ -1,8 +1,11 @@
 //! The log's writer: the only thread that writes to sled.
 //!
 //! All changes of the log, including votes, go through one queue and are written in its order. Reordering a
-//! vote and an append would change the history. Queued operations are committed together: one sled batch, one
+//! vote and an append would change the history. Queued operations are committed together: their writes, one
 //! flush, then the responses.
+//!
+//! A sled batch costs up to two more syncs, so only a truncation uses one. Without it, sled recovers the writes
+//! up to some point after the last flush, and the log is valid after each of them.
 //!
 //! A response is valid only after the fdatasync in sled's flush ([`crate::sync`]). The first error is final:
 //! after a failed sync the kernel may drop dirty pages and report the next sync as successful. Therefore
@@ -19,6 +22,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
+use sled::IVec;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::sync;
@@ -75,6 +79,7 @@ pub(crate) type Done = oneshot::Sender<io::Result<()>>;
 pub(crate) enum Operation {
     Append {
         entries: Vec<(u64, Vec<u8>)>,
+        committed: Option<Vec<u8>>,
         flushed: IOFlushed<TypeConfig>,
     },
     /// Writes a value and reports when it is on disk.
@@ -138,10 +143,13 @@ impl Shared {
     }
 }
 
+/// A key with its new value; `None` removes it.
+type Write = (IVec, Option<IVec>);
+
 /// A commit that is being assembled.
 #[derive(Default)]
 struct Commit {
-    batch: sled::Batch,
+    writes: Vec<Write>,
     responses: Vec<Response>,
     purged: Vec<Range<u64>>,
     operations: usize,
@@ -172,34 +180,45 @@ impl Commit {
         self.appended + self.truncated >= COMMIT_ENTRIES || self.bytes >= COMMIT_BYTES
     }
 
+    fn insert(&mut self, key: &[u8], value: Vec<u8>) {
+        self.writes.push((key.into(), Some(value.into())));
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        self.writes.push((key.into(), None));
+    }
+
     fn add(&mut self, operation: Operation) {
         self.operations += 1;
         match operation {
-            Operation::Append { entries, flushed } => {
+            Operation::Append { entries, committed, flushed } => {
+                if let Some(committed) = committed {
+                    self.insert(Slot::Committed.key(), committed);
+                }
                 self.appended += entries.len();
                 for (index, value) in entries {
                     self.bytes += value.len();
-                    self.batch.insert(&entry_key(index), value);
+                    self.insert(&entry_key(index), value);
                 }
                 self.responses.push(Response::Appended(flushed));
                 self.must_sync = true;
             }
             Operation::Put { slot, value, done } => {
-                self.batch.insert(slot.key(), value);
+                self.insert(slot.key(), value);
                 self.responses.push(Response::Done(done));
                 self.must_sync = true;
             }
-            Operation::PutLazily { slot, value } => self.batch.insert(slot.key(), value),
+            Operation::PutLazily { slot, value } => self.insert(slot.key(), value),
             Operation::Truncate { entries, done } => {
                 self.truncated += entries.clone().count();
                 for index in entries.clone() {
-                    self.batch.remove(&entry_key(index));
+                    self.remove(&entry_key(index));
                 }
                 self.responses.push(Response::Done(done));
                 self.must_sync |= !entries.is_empty();
             }
             Operation::Purge { marker, entries } => {
-                self.batch.insert(Slot::Purged.key(), marker);
+                self.insert(Slot::Purged.key(), marker);
                 self.purged.push(entries);
                 self.must_sync = true;
             }
@@ -272,7 +291,7 @@ impl Writer {
         while let Some(range) = self.purged.front_mut() {
             let end = range.end.min(range.start.saturating_add(room));
             for index in range.start..end {
-                commit.batch.remove(&entry_key(index));
+                commit.remove(&entry_key(index));
             }
             let removed = end.saturating_sub(range.start);
             commit.removed += removed;
@@ -290,10 +309,9 @@ impl Writer {
         if self.shared.failure.get().is_some() {
             return;
         }
-        let batch = std::mem::take(&mut commit.batch);
-        let must_sync = commit.must_sync;
+
         // sled panics on unexpected errors. Callers must get a response even then.
-        let outcome = catch_unwind(AssertUnwindSafe(|| self.write(batch, must_sync)));
+        let outcome = catch_unwind(AssertUnwindSafe(|| self.write(commit)));
         let error = match outcome {
             Ok(Ok(())) => {
                 self.shared.entries.fetch_add(commit.appended as u64, Ordering::Relaxed);
@@ -308,17 +326,34 @@ impl Writer {
         let _ = self.shared.failure.set((error.kind(), error.to_string()));
     }
 
-    fn write(&self, batch: sled::Batch, must_sync: bool) -> io::Result<()> {
+    /// Returns whether anything has changed: sled skips a write of the value that it has.
+    fn apply(&self, writes: Vec<Write>, atomically: bool) -> io::Result<bool> {
+        let (mut batch, mut has_changed) = (sled::Batch::default(), atomically);
+        for (key, value) in writes {
+            match value {
+                Some(value) if atomically => batch.insert(key, value),
+                None if atomically => batch.remove(key),
+                Some(value) => has_changed |= self.db.insert(key, value.clone())? != Some(value),
+                None => has_changed |= self.db.remove(key)?.is_some(),
+            }
+        }
+        if atomically {
+            self.db.apply_batch(batch)?;
+        }
+        Ok(has_changed)
+    }
+
+    fn write(&self, commit: &mut Commit) -> io::Result<()> {
         let syncs = sync::syncs();
         planted::point("append-before");
-        self.db.apply_batch(batch)?;
-        if !must_sync {
+        let has_changed = self.apply(std::mem::take(&mut commit.writes), commit.truncated > 0)?;
+        if !commit.must_sync {
             return Ok(());
         }
         self.db.flush()?;
         // Detects a future sled or linker change that bypasses `crate::sync`. Otherwise only a power cut
         // would show it.
-        if sync::syncs() == syncs {
+        if has_changed && sync::syncs() == syncs {
             return Err(io::Error::other("sled wrote without a sync"));
         }
         self.shared.syncs.fetch_add(1, Ordering::Relaxed);

@@ -110,6 +110,7 @@ fn longest_commands() -> Vec<Command> {
         Command::OperationFailed { volume: of(), generation, problem: problem.clone() },
         Command::OperationAbandoned { volume: of(), generation, problem: problem.clone() },
         Command::GrantFailed { volume: of(), node: node.clone(), generation, problem },
+        Command::publish(of(), node.clone(), mode, observed.clone().bounded(), Some(generation)),
         Command::Publish { volume: of(), node: node.clone(), mode, observed: observed.bounded() },
         Command::Unpublish { volume: of(), node: Some(node.clone()), require_proof: true },
         Command::RegisterNode {

@@ -91,6 +91,7 @@ async fn expect_successor(lab: &Lab, gone: &str) -> Result<()> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
     HandOver,
+    Hang,
     Kill,
 }
 
@@ -107,6 +108,7 @@ async fn slowest_publish(lab: &mut Lab, round: usize, change: Change) -> Result<
     let warm = count.wait_for(|count| *count >= PUBLISHES_AROUND).await.map(|count| *count);
     match change {
         Change::Kill => lab.kill(&leader)?,
+        Change::Hang => lab.signal(&leader, rustix::process::Signal::STOP)?,
         Change::HandOver => {
             let pid = lab.pid(&leader);
             hand_over(lab, &leader).await?;
@@ -121,7 +123,10 @@ async fn slowest_publish(lab: &mut Lab, round: usize, change: Change) -> Result<
     }
     enough.store(true, Ordering::Relaxed);
     let result = looping.await?.with_context(|| format!("{change:?}, round {round}"))?;
-    if change == Change::Kill {
+    if change == Change::Hang {
+        lab.kill(&leader)?;
+    }
+    if change != Change::HandOver {
         lab.start_again(&leader).await?;
     }
     retry("unpublish", || csi.unpublish(unpublish(&id, "node-a"))).await?;
@@ -161,7 +166,7 @@ async fn hand_over(lab: &Lab, name: &str) -> Result<()> {
 async fn a_hand_over_is_faster_than_the_failure_of_a_leader_and_loses_nothing() -> Result<()> {
     Lab::run(async |lab| {
         let (mut slowest, mut created) = (Vec::new(), Vec::new());
-        for change in [Change::HandOver, Change::Kill] {
+        for change in [Change::HandOver, Change::Hang, Change::Kill] {
             let mut durations = Vec::new();
             for round in 0..ROUNDS {
                 let (took, id) = slowest_publish(lab, round, change).await?;
@@ -170,11 +175,10 @@ async fn a_hand_over_is_faster_than_the_failure_of_a_leader_and_loses_nothing() 
             }
             durations.sort_unstable();
             println!("{change:?}: the slowest publish of each round took {durations:?}");
-            // The fastest round: a busy machine slows both, but a killed leader always costs an election
-            // timeout.
+            // The fastest round: a busy machine slows both, but a leader that hangs always costs a timeout.
             slowest.push(durations[0]);
         }
-        ensure!(slowest[0] < slowest[1], "a hand-over took {:?}, a kill {:?}", slowest[0], slowest[1]);
+        ensure!(slowest[0] < slowest[1], "a hand-over took {:?}, a hang {:?}", slowest[0], slowest[1]);
         let ledger = lab.ledger().await?;
         let is_there = |id: &String| ledger.iter().any(|Volume { id: there, .. }| there == id);
         let lost: Vec<_> = created.iter().filter(|id| !is_there(id)).collect();

@@ -6,6 +6,7 @@
 //! - `input`: malformed requests
 //! - `appliance`, `quorum`: the appliance or two replicas are unreachable
 //! - `executor`: the leader is killed while it changes the appliance
+//! - `exports`: publishes that take one log entry, and those that must not
 //! - `restarts`: the leader is killed and restarted under load
 //! - `wiped`: a replica loses its data
 //! - `hotplug`: the webhook for KubeVirt's attachment pods; the API server is simulated
@@ -37,6 +38,7 @@ mod clones;
 mod detach;
 mod drill;
 mod executor;
+mod exports;
 mod hand_over;
 mod hotplug;
 mod input;

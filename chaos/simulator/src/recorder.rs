@@ -81,11 +81,11 @@ impl KnownVolume {
         let attachments = held
             .map(|(node, held)| (node.clone(), (held.generation, held.phase == AttachmentPhase::Revoking)))
             .collect();
-        Self { attachments, migration: volume.migration.clone() }
+        Self { attachments, migration: volume.migration.as_deref().cloned() }
     }
 
     fn matches(&self, volume: &Volume) -> bool {
-        self.migration == volume.migration
+        self.migration.as_ref() == volume.migration.as_deref()
             && self.attachments.len() == volume.attachments.len()
             && volume.attachments.iter().all(|(node, held)| {
                 let is_leaving = held.phase == AttachmentPhase::Revoking;

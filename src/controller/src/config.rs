@@ -187,7 +187,7 @@ pub struct NodeTokensConfig {
     pub service_account: String,
 }
 
-/// With the defaults, a leader that hangs is replaced in about half a second. A disk whose fdatasync takes
+/// A leader that suddenly hangs is replaced after `election_min_ms`. A disk whose fdatasync takes
 /// longer than `election_min_ms` needs longer timers, because votes would arrive too late.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]

@@ -97,7 +97,7 @@ fn bytes_under(directory: &Path) -> u64 {
 }
 
 fn ledger_gauges(ledger: &Ledger) -> Gauges {
-    let migrations = ledger.volumes().unsettled().filter_map(|volume| volume.migration.as_ref());
+    let migrations = ledger.volumes().unsettled().filter_map(|volume| volume.migration.as_deref());
     Gauges {
         volumes: ledger.volumes().len(),
         snapshots: ledger.snapshots().values().map(|snapshot| snapshot.content.sizes.len()).sum(),

@@ -10,6 +10,7 @@ mod event_poster;
 mod evidence;
 #[allow(missing_docs, reason = "reachable for the simulator of the chaos suite only")]
 mod executor;
+mod export_check;
 mod hand_over;
 mod hotplug;
 mod http;
@@ -52,3 +53,4 @@ pub use config::{
 };
 pub use hand_over::hand_over;
 pub use run::{RunError, run};
+pub use service::MAX_VOLUMES;

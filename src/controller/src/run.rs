@@ -26,6 +26,7 @@ use crate::config::{ControllerConfig, LimitsConfig, count};
 use crate::event_poster::EventPoster;
 use crate::evidence::LeaderEvidence;
 use crate::executor::{Shell, StepRunner};
+use crate::export_check::ExportCheck;
 use crate::hotplug;
 use crate::http::Http;
 use crate::kubernetes::Kubernetes;
@@ -150,35 +151,11 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
         data_dir: config.data_dir.clone(),
         webhook,
     };
-    let http_connections = count(config.limits.http_connections);
-    tasks.run(|stop| http.serve(http_listener, http_connections, stop));
-    if let Some(address) = config.status_page_address {
-        let listener = TcpListener::bind(address).await.map_err(RunError::StatusPage)?;
-        let page = status_page::router(replica.clone(), metrics.clone());
-        tasks.run(|stop| bounded_http::serve(listener, page, http_connections, stop));
-    }
-    let measuring =
-        measure_pool(leader_backend.subscribe(), config.volumes.volume_path.clone(), metrics.clone());
-    tokio::spawn(stop.clone().run_until_cancelled_owned(measuring));
-    let shell = Shell {
-        replica: replica.clone(),
-        runner: StepRunner { backend: backend.clone(), nqn_prefix: config.volumes.nqn_prefix.clone() },
-        metrics: metrics.clone(),
-        leader_backend,
-    };
-    tasks.run(|stop| shell.run(stop));
+    tasks.serve_http(&config, http, http_listener).await?;
     tasks.run(|stop| orphan_shell.run(stop));
-    let evidence = Arc::new(LeaderEvidence::new(sessions.clone(), kubernetes.observer.clone()));
-    let reaper = reaper::Shell { replica: replica.clone(), evidence, reap_after: config.reap_after() };
-    tasks.run(|stop| reaper.run(stop));
-    let event_poster = EventPoster {
-        replica: replica.clone(),
-        observer: kubernetes.observer.clone(),
-        events: kubernetes.events.clone(),
-        metrics: metrics.clone(),
-    };
-    tasks.run(|stop| event_poster.run(stop));
     let service = service(&config, leader, kubernetes, backend, topology.clone(), metrics);
+    tasks.run_leader_work(&config, &service, leader_backend);
+    tokio::spawn(stop.clone().run_until_cancelled_owned(service.export_check.clone().watch_fence()));
     let server = CsiServer::with_identity(PluginIdentity::new(&topology, service.can_copy));
     let server = server.controller(service.clone()).group_controller(service);
     tasks.running.spawn(async move { Ok(server.serve(socket, stop).await?) });
@@ -203,6 +180,53 @@ impl Tasks {
             work.await;
             Ok(())
         });
+    }
+
+    /// Serves metrics, health and the status page.
+    async fn serve_http(
+        &mut self,
+        config: &ControllerConfig,
+        http: Http,
+        listener: TcpListener,
+    ) -> Result<(), RunError> {
+        let connections = count(config.limits.http_connections);
+        if let Some(address) = config.status_page_address {
+            let listener = TcpListener::bind(address).await.map_err(RunError::StatusPage)?;
+            let page = status_page::router(http.replica.clone(), http.metrics.clone());
+            self.run(|stop| bounded_http::serve(listener, page, connections, stop));
+        }
+        self.run(|stop| http.serve(listener, connections, stop));
+        Ok(())
+    }
+
+    /// Starts the tasks that are idle while another replica leads.
+    fn run_leader_work(
+        &mut self,
+        config: &ControllerConfig,
+        service: &ControllerService,
+        leader_backend: watch::Sender<Option<Arc<dyn Backend>>>,
+    ) {
+        let ControllerService { replica, leader, kubernetes, backend, metrics, nqn_prefix, .. } =
+            service.clone();
+        let measuring =
+            measure_pool(leader_backend.subscribe(), config.volumes.volume_path.clone(), metrics.clone());
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(measuring));
+        let runner = StepRunner { backend, nqn_prefix };
+        let restricts_hosts = config.appliance.restrict_hosts;
+        let executor = Shell {
+            restricts_hosts,
+            replica: replica.clone(),
+            runner,
+            metrics: metrics.clone(),
+            leader_backend,
+        };
+        self.run(|stop| executor.run(stop));
+        let evidence = Arc::new(LeaderEvidence::new(leader.sessions, kubernetes.observer.clone()));
+        let reaper = reaper::Shell { replica: replica.clone(), evidence, reap_after: config.reap_after() };
+        self.run(|stop| reaper.run(stop));
+        let event_poster =
+            EventPoster { replica, observer: kubernetes.observer, events: kubernetes.events, metrics };
+        self.run(|stop| event_poster.run(stop));
     }
 
     /// Waits for `shutdown`, or until a task ends or the replica fails. Then stops all tasks.
@@ -300,8 +324,15 @@ fn service(
     topology: Topology,
     metrics: Metrics,
 ) -> ControllerService {
+    let runner = StepRunner { backend: backend.clone(), nqn_prefix: config.volumes.nqn_prefix.clone() };
     ControllerService {
         replica: leader.replica.clone(),
+        export_check: ExportCheck::new(
+            leader.replica.clone(),
+            runner,
+            metrics.clone(),
+            config.appliance.restrict_hosts,
+        ),
         leader,
         kubernetes,
         one_publish_per_vm: config.kubernetes.one_publish_per_vm,

@@ -60,6 +60,7 @@ pub fn of_refusal(refusal: &Refusal) -> Status {
             Code::NotFound
         }
         Refusal::VolumeBusy { .. }
+        | Refusal::MayBeConnected { .. }
         | Refusal::BeingRevoked { .. }
         | Refusal::VmBusy { .. }
         | Refusal::OtherBoot { .. }

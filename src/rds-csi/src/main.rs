@@ -6,6 +6,10 @@ use std::process::ExitCode;
 use clap::Parser;
 use rds_csi::Arguments;
 
+/// The C library's allocator takes a tenth of a busy controller's CPU time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     match Arguments::parse().run() {
         Ok(()) => ExitCode::SUCCESS,

@@ -90,9 +90,17 @@ impl PeerAddress {
 pub struct Timing {
     /// Interval of the leader's heartbeats.
     pub heartbeat: Duration,
+    /// Also the silence after which a leader that was punctual until then is replaced.
     pub election_min: Duration,
     /// Also the length of a leader's lease.
     pub election_max: Duration,
+}
+
+impl Timing {
+    /// The last part of `election_min`, in which a silent leader can still answer a call.
+    pub(crate) fn probe_timeout(self) -> Duration {
+        self.election_min / 3
+    }
 }
 
 impl Default for Timing {

@@ -1,11 +1,22 @@
 //! Calls to openraft that continue if their caller is dropped.
 
-use openraft::alias::{AsyncRuntimeOf, WatchReceiverOf};
+use openraft::alias::{AsyncRuntimeOf, WatchReceiverOf, WriteResponderOf};
 use openraft::errors::Fatal;
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, RaftMetrics};
+use storage::Proposal;
+use tokio::sync::mpsc;
 
-use crate::platform::Platform;
+use crate::platform::{Platform, leader_of};
+
+const QUEUED_WRITES: usize = 1_024;
+
+/// An entry that may be appended in `term` only.
+pub(crate) struct Write<P: Platform> {
+    pub(crate) term: u64,
+    pub(crate) proposal: Proposal,
+    pub(crate) responder: WriteResponderOf<P>,
+}
 
 pub(crate) type Raft<P> = openraft::Raft<P, <P as Platform>::Machine>;
 pub(crate) type Metrics<P> = RaftMetrics<P>;
@@ -17,11 +28,20 @@ pub(crate) type Metrics<P> = RaftMetrics<P>;
 pub(crate) struct Consensus<P: Platform> {
     /// Returns openraft's handle. rustdoc 1.95 panics at a generic struct that has the handle itself.
     raft: Box<dyn Fn() -> Raft<P> + Send + Sync>,
+    /// Passed to openraft in this order, without waiting for their results. Closed when openraft has ended.
+    pub(crate) writes: mpsc::Sender<Write<P>>,
 }
 
 impl<P: Platform> Consensus<P> {
     pub(crate) fn new(raft: Raft<P>) -> Self {
-        Self { raft: Box::new(move || raft.clone()) }
+        let ((writes, mut queue), writer) = (mpsc::channel(QUEUED_WRITES), raft.clone());
+        drop(P::spawn(async move {
+            while let Some(Write { term, proposal, responder }) = queue.recv().await
+                && writer.write(proposal).with_leader(leader_of::<P>(term)).responder(responder).await.is_ok()
+            {
+            }
+        }));
+        Self { raft: Box::new(move || raft.clone()), writes }
     }
 
     pub(crate) fn metrics(&self) -> WatchReceiverOf<P, Metrics<P>> {

@@ -1,24 +1,30 @@
-//! An election without waiting for the lease of a leader whose process has ended.
+//! An election without waiting for the lease of a leader whose process has ended or hangs.
 //!
 //! A follower keeps a call to the leader open. If that fails and a new connection is refused, it asks the other voters to
 //! try. If a majority is refused, the one with the longest log campaigns as if leadership had been transferred to it.
 //!
+//! A leader that hangs or is cut off refuses nothing. The same election follows if its heartbeats to a majority suddenly
+//! stop ([`crate::heartbeats`]), and it does not answer a call that needs no disk.
+//!
 //! Only the wait is skipped. Votes, the comparison of logs and the quorum stay, and no read relies on the lease, so a false
-//! alarm costs an election and nothing else. A leader that hangs or is cut off refuses nothing: Raft's timers replace it.
+//! alarm costs an election and nothing else.
 
 use std::cmp::Reverse;
 use std::error::Error;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{future, io, iter};
 
+use openraft::alias::InstantOf;
 use openraft::raft::TransferLeaderRequest;
 use openraft::type_config::TypeConfigExt;
 use proto::peer::v1::{CheckLeaderReply, CheckLeaderRequest, WaitRequest};
 use storage::{ReplicaNode, Vote};
+use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
 use crate::forward::Leader;
+use crate::heartbeats::Heartbeats;
 use crate::platform::{Log, Platform};
 use crate::replica::Inner;
 
@@ -28,8 +34,15 @@ pub(crate) const WATCH_MS: u32 = 10_000;
 const WATCH_INTERVAL: Duration = Duration::from_millis(1_000);
 /// A process that is ending resets connections for a moment before it refuses them.
 const CONNECT_PAUSES_MS: [u64; 6] = [0, 0, 0, 1, 5, 25];
+/// How long to wait for each further voter once a majority agrees: one with a longer log should campaign first.
+const MINORITY_WAIT: Duration = Duration::from_millis(5);
 /// How long each candidate waits for the one before it.
 const BACKUP_DELAY: Duration = Duration::from_millis(40);
+
+enum Finding {
+    Refuses,
+    Silent,
+}
 
 /// Watches each leader in turn, until the replica stops.
 pub(crate) async fn watch_leaders<P: Platform>(inner: Arc<Inner<P>>) {
@@ -39,14 +52,40 @@ pub(crate) async fn watch_leaders<P: Platform>(inner: Arc<Inner<P>>) {
             biased;
             () = inner.stopping.cancelled() => return,
             () = inner.wait_for_other_leader(&leader) => {}
-            () = inner.watch(&leader) => {}
+            () = inner.watch_connection(&leader) => {}
+            () = inner.watch_heartbeats(&leader) => {}
         }
     }
 }
 
 impl<P: Platform> Inner<P> {
+    pub(crate) fn heartbeats(&self) -> MutexGuard<'_, Heartbeats<InstantOf<P>>> {
+        self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_suspected(&self, term: u64) -> bool {
+        self.heartbeats().suspected_at(term).is_some_and(|at| at <= P::now())
+    }
+
     /// Never returns.
-    async fn watch(&self, leader: &Leader) {
+    async fn watch_heartbeats(&self, leader: &Leader) {
+        let Leader::Other { term, id, node } = leader else { return future::pending().await };
+        loop {
+            let suspected_at = self.heartbeats().suspected_at(*term);
+            P::sleep_until(suspected_at.unwrap_or_else(|| P::now() + WATCH_INTERVAL)).await;
+            if !self.is_suspected(*term) {
+                continue;
+            }
+            let answer = P::timeout(self.settings.timing.probe_timeout(), self.wait_on(node, 0)).await;
+            if answer.is_err() && self.is_suspected(*term) {
+                self.replace_leader(*id, *term, Finding::Silent).await;
+            }
+            P::sleep(WATCH_INTERVAL).await;
+        }
+    }
+
+    /// Never returns.
+    async fn watch_connection(&self, leader: &Leader) {
         let Leader::Other { term, id, node } = leader else { return future::pending().await };
         loop {
             let next = P::now() + WATCH_INTERVAL;
@@ -55,8 +94,8 @@ impl<P: Platform> Inner<P> {
                 // The leader runs an older program.
                 Err(status) if status.code() == Code::Unimplemented => return future::pending().await,
                 Err(_) => {
-                    if self.check_leader(*term).await.is_gone {
-                        self.replace_leader(*id, *term).await;
+                    if self.is_refused_by(node).await {
+                        self.replace_leader(*id, *term, Finding::Refuses).await;
                     }
                 }
             }
@@ -71,11 +110,11 @@ impl<P: Platform> Inner<P> {
         answer.map_err(|_| Status::deadline_exceeded("no answer"))?.map(drop)
     }
 
-    /// Tries to connect to the leader of `term`.
+    /// Whether the leader of `term` is silent or refuses connections.
     pub(crate) async fn check_leader(&self, term: u64) -> CheckLeaderReply {
         let is_gone = match self.leader.get() {
             Leader::Other { term: known, node, .. } if known == term => {
-                self.participates_fully() && self.is_refused_by(&node).await
+                self.participates_fully() && (self.is_suspected(term) || self.is_refused_by(&node).await)
             }
             Leader::Other { .. } | Leader::ThisReplica { .. } | Leader::Unknown => false,
         };
@@ -101,11 +140,11 @@ impl<P: Platform> Inner<P> {
         self.log.position().1.map_or((0, 0), |last| (last.leader_id.term, last.index))
     }
 
-    async fn replace_leader(&self, leader: u64, term: u64) {
+    async fn replace_leader(&self, leader: u64, term: u64, finding: Finding) {
         let membership = self.metrics().membership_config;
         let voters: Vec<u64> = membership.voter_ids().collect();
         let Some(cluster_id) = self.cluster_id.get().filter(|_| voters.contains(&self.id)) else { return };
-        let mut questions = Vec::new();
+        let (sender, mut agreements) = mpsc::channel(voters.len());
         for (&to, node) in membership.nodes() {
             if voters.contains(&to)
                 && ![self.id, leader].contains(&to)
@@ -113,16 +152,24 @@ impl<P: Platform> Inner<P> {
             {
                 let request = CheckLeaderRequest { cluster_id: cluster_id.as_bytes().to_vec(), to, term };
                 let limit = self.settings.timing.election_min;
-                questions.push(P::spawn(async move {
+                let sender = sender.clone();
+                drop(P::spawn(async move {
                     let reply =
                         P::timeout(limit, client.check_leader(request)).await.ok()?.ok()?.into_inner();
-                    reply.is_gone.then_some(((reply.last_term, reply.last_index), Reverse(to)))
+                    let rank = reply.is_gone.then_some(((reply.last_term, reply.last_index), Reverse(to)))?;
+                    sender.try_send(rank).ok()
                 }));
             }
         }
+        drop(sender);
         let mut others = Vec::new();
-        for question in questions {
-            others.extend(question.await.ok().flatten());
+        while others.len() < voters.len() / 2
+            && let Some(rank) = agreements.recv().await
+        {
+            others.push(rank);
+        }
+        while let Ok(Some(rank)) = P::timeout(MINORITY_WAIT, agreements.recv()).await {
+            others.push(rank);
         }
         let Some(delay) = delay_of((self.last_entry(), Reverse(self.id)), &others, voters.len()) else {
             return;
@@ -130,13 +177,12 @@ impl<P: Platform> Inner<P> {
         if !delay.is_zero() {
             P::sleep(delay).await;
         }
-        if self.participates_fully() {
-            tracing::info!(
-                replica = self.id,
-                leader,
-                term,
-                "the leader refuses connections; starting an election"
-            );
+        let (finding, still_holds) = match finding {
+            Finding::Refuses => ("refuses connections", true),
+            Finding::Silent => ("is silent", self.is_suspected(term)),
+        };
+        if still_holds && self.participates_fully() {
+            tracing::info!(replica = self.id, leader, term, "the leader {finding}; starting an election");
             // openraft ignores this if the replica's vote has changed meanwhile.
             let request = TransferLeaderRequest::new(Vote::new_committed(term, leader), self.id, None);
             // If this fails, the timers elect a leader.
@@ -149,7 +195,7 @@ impl<P: Platform> Inner<P> {
 /// A voter's last entry and its ID. The greatest one campaigns first.
 type Rank = ((u64, u64), Reverse<u64>);
 
-/// When to campaign, given the other voters that the leader refuses; `None` without a majority.
+/// When to campaign, given the other voters that have lost the leader; `None` without a majority.
 fn delay_of(own: Rank, others: &[Rank], voters: usize) -> Option<Duration> {
     (others.len() + 1 > voters / 2)
         .then(|| others.iter().filter(|other| **other > own).map(|_| BACKUP_DELAY).sum())

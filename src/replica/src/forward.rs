@@ -347,7 +347,7 @@ impl<P: Platform> LeaderRequest<P> for ProposalCount {
     type Answer = u64;
 
     async fn handle(&self, inner: &Inner<P>, _term: u64) -> Attempt<u64> {
-        Attempt::Answered(inner.recent.lock().await.count())
+        Attempt::Answered(inner.recent().count())
     }
 
     async fn forward(&self, _inner: &Inner<P>, mut leader: Client<P>, envelope: Envelope) -> Attempt<u64> {

@@ -5,24 +5,24 @@
 //! term is appended in another.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::Fatal;
+
 use openraft::type_config::TypeConfigExt;
 use planted::Bug;
 use state_machine::{Command, Entry, LedgerTime, Refusal, Response, State};
 use storage::Proposal;
 
 use crate::clock::{LedgerClock, MonotonicClock};
-use crate::consensus::Metrics;
+use crate::consensus::{Metrics, Write};
 use crate::error::Failure;
 use crate::forward::{self, Attempt, Leader};
-use crate::platform::{Machine, Platform, leader_of};
+use crate::platform::{Machine, Platform};
 use crate::promises::Promise;
-use crate::recent::Since;
+use crate::recent::{RecentProposals, Since};
 use crate::replica::Inner;
 
 /// Interval of ticks while a deadline is pending: the most by which one is late while there is a leader.
@@ -130,6 +130,10 @@ impl<P: Platform> Inner<P> {
         self.leader_term.get()
     }
 
+    pub(crate) fn recent(&self) -> MutexGuard<'_, RecentProposals> {
+        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn begin_term(&self, term: u64) {
         if self.leader_term().is_some_and(|leader| leader.term == term) {
             return;
@@ -186,6 +190,8 @@ impl<P: Platform> Inner<P> {
         command: Command,
         since: Option<Since>,
     ) -> Attempt<Applied> {
+        let command =
+            if self.confirms_exports.load(Ordering::Relaxed) { command.without_export() } else { command };
         let needed = command.since_version();
         let current = self.machine.read(State::cluster_version);
         if needed > current {
@@ -196,38 +202,32 @@ impl<P: Platform> Inner<P> {
                 index: self.machine.applied().map_or(0, |id| id.index),
             });
         }
-        let mut recent = self.recent.clone().lock_owned().await;
-        let Some(number) = recent.admit(leader.term, &command, since) else {
-            return Attempt::Retry("another command about the same volume or node came first".to_owned());
-        };
+        let Ok(place) = self.consensus.writes.reserve().await else { return Attempt::Stopped };
         let entry = Entry { at: leader.ledger_time(&*self.clock), command };
         let guess = planted::is(Bug::AnswerBeforeCommit)
             .then(|| self.machine.read(State::clone).apply(entry.clone()));
         let (responder, answer) = P::responder();
-        let (term, proposals) = (leader.term, self.recent.clone());
-        let write = self.consensus.call(move |raft| async move {
-            let leader = leader_of::<P>(term);
-            let proposed = raft.write(Proposal(entry)).with_leader(leader).responder(responder).await;
-            // The next command is proposed after this one, even if this one's caller is gone.
-            drop(recent);
-            proposed?;
-            let written = answer.await.ok();
-            if let Some(Ok(written)) = &written {
-                proposals.lock().await.applied(number, written.log_id.index);
-            }
-            Ok::<_, Fatal<P>>(written)
-        });
+        let term = leader.term;
+        let number = {
+            let mut recent = self.recent();
+            let Some(number) = recent.admit(term, &entry.command, since) else {
+                return Attempt::Retry("another command about the same volume or node came first".to_owned());
+            };
+            // Under the lock: commands are proposed in the order of their checks.
+            place.send(Write { term, proposal: Proposal(entry), responder });
+            number
+        };
         let mut present = self.leader_term.subscribe();
         let over = present.wait_for(|present| present.is_none_or(|present| present.term != term));
         tokio::select! {
             biased;
-            written = write => match written {
-                Ok(Some(Ok(written))) => {
+            written = answer => match written {
+                Ok(Ok(written)) => {
+                    self.recent().applied(number, written.log_id.index);
                     Attempt::Answered(Applied { response: written.data, index: written.log_id.index })
                 }
-                Ok(Some(Err(refused))) => Attempt::Retry(refused.to_string()),
-                Ok(None) => Attempt::Retry("openraft dropped the command".to_owned()),
-                Err(_) => Attempt::Stopped,
+                Ok(Err(refused)) => Attempt::Retry(refused.to_string()),
+                Err(_) => Attempt::Retry("openraft dropped the command".to_owned()),
             },
             response = std::future::ready(guess), if guess.is_some() => {
                 Attempt::Answered(Applied { response: response.unwrap_or(Response::Done), index: 0 })

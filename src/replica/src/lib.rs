@@ -31,6 +31,7 @@ mod error;
 mod fast_election;
 mod forward;
 mod hand_over;
+mod heartbeats;
 mod identity;
 mod leader;
 mod membership;
@@ -58,6 +59,7 @@ pub use config::{DEFAULT_SNAPSHOT_EVERY, PeerAddress, ReplicaConfig, Settings, T
 pub use error::{Failure, MembershipError, ProposeError, ReadError, StartError};
 pub use forward::LeaderLocation;
 pub use hand_over::ask_to_hand_over;
+pub use heartbeats::PUNCTUAL_FOR;
 pub use identity::{RequireRole, Role, RoleKind, caller};
 pub use leader::LeaderTerm;
 pub use replica::{Decided, Replica};

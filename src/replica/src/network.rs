@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 use crate::codec::{self, SNAPSHOT_CHUNK_BYTES};
 use crate::forward::{Client, client};
-use crate::platform::Platform;
+use crate::platform::{Log, Platform};
 use crate::promises::{KnownPromises, Promise, promise_in};
 
 /// How long a replica may take to store a batch of entries. Heartbeats have a shorter limit of their own.
@@ -42,6 +42,7 @@ pub(crate) struct Network<P: Platform> {
     /// The sender's name.
     pub(crate) name: String,
     pub(crate) host: Arc<P::Host>,
+    pub(crate) log: P::Log,
     pub(crate) cluster_id: Arc<OnceLock<Uuid>>,
     pub(crate) known_promises: Arc<KnownPromises>,
 }
@@ -51,6 +52,7 @@ impl<P: Platform> Clone for Network<P> {
         Self {
             name: self.name.clone(),
             host: self.host.clone(),
+            log: self.log.clone(),
             cluster_id: self.cluster_id.clone(),
             known_promises: self.known_promises.clone(),
         }
@@ -63,6 +65,25 @@ pub(crate) struct Link<P: Platform> {
     node: ReplicaNode,
     client: Result<Client<P>, String>,
     network: Network<P>,
+    search: Option<Search>,
+}
+
+/// A new leader bisects the log for the last entry that a follower has, with a round trip for each step. Once the follower
+/// has confirmed an entry, the steps before it need none.
+#[derive(Debug)]
+struct Search {
+    confirmed: Option<LogId>,
+    skipped_to: Option<LogId>,
+}
+
+impl Search {
+    /// Whether the entries after `previous`, up to `last`, need not be sent. Never twice for the same ones: the search would
+    /// not advance.
+    fn skips(&mut self, previous: Option<LogId>, last: LogId) -> bool {
+        let skips = Some(last) <= self.confirmed && previous > self.skipped_to;
+        self.skipped_to = self.skipped_to.max(previous);
+        skips
+    }
 }
 
 impl<P: Platform> RaftNetworkFactory<P> for Network<P> {
@@ -70,7 +91,7 @@ impl<P: Platform> RaftNetworkFactory<P> for Network<P> {
 
     async fn new_client(&mut self, target: u64, node: &ReplicaNode) -> Link<P> {
         let client = client::<P>(&self.host, &node.name, &node.address);
-        Link { to: target, node: node.clone(), client, network: self.clone() }
+        Link { to: target, node: node.clone(), client, network: self.clone(), search: None }
     }
 }
 
@@ -115,6 +136,37 @@ impl<P: Platform> Link<P> {
         unreachable(finding)
     }
 
+    async fn append(
+        &self,
+        request: AppendEntriesRequest<P>,
+        timeout: Duration,
+    ) -> Result<AppendEntriesResponse<P>, RPCError<P>> {
+        let (mut client, message) = (self.client()?, self.message(&request)?);
+        let before = self.promised();
+        let answer = self.answer(client.append_entries(message), timeout).await?;
+        match promise_in(before, &request, &answer) {
+            Ok(Some(promise)) => self.network.known_promises.lock().record(self.to, promise),
+            Ok(None) => {}
+            Err(finding) => return Err(self.rolled_back(&finding)),
+        }
+        Ok(answer)
+    }
+
+    /// The entry beyond `after` that the other replica acknowledged to an earlier leader, if both replicas have it now.
+    async fn confirm_promise(&self, vote: Vote, after: LogId) -> Result<Option<LogId>, RPCError<P>> {
+        let is_useful = |id: &LogId| *id > after && id.leader_id.term < vote.leader_id.term;
+        let Some(id) = self.promised().and_then(|promise| promise.log).filter(is_useful) else {
+            return Ok(None);
+        };
+        if !self.network.log.entries(id.index, id.index).await.iter().any(|entry| entry.log_id == id) {
+            return Ok(None);
+        }
+        let request =
+            AppendEntriesRequest { vote, prev_log_id: Some(id), entries: Vec::new(), leader_commit: None };
+        Ok(matches!(self.append(request, APPEND_TIMEOUT).await?, AppendEntriesResponse::Success)
+            .then_some(id))
+    }
+
     async fn answer<T: DeserializeOwned>(
         &self,
         call: impl Future<Output = Result<Response<RaftReply>, Status>> + Send,
@@ -137,16 +189,18 @@ impl<P: Platform> RaftNetworkV2<P> for Link<P> {
         request: AppendEntriesRequest<P>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<P>, RPCError<P>> {
-        let timeout = if request.entries.is_empty() { option.hard_ttl() } else { APPEND_TIMEOUT };
-        let (mut client, message) = (self.client()?, self.message(&request)?);
-        let before = self.promised();
-        let answer = self.answer(client.append_entries(message), timeout).await?;
-        match promise_in(before, &request, &answer) {
-            Ok(Some(promise)) => self.network.known_promises.lock().record(self.to, promise),
-            Ok(None) => {}
-            Err(finding) => return Err(self.rolled_back(&finding)),
+        let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
+            return self.append(request, option.hard_ttl()).await;
+        };
+        if self.search.is_none() {
+            self.search =
+                Some(Search { confirmed: self.confirm_promise(request.vote, last).await?, skipped_to: None });
         }
-        Ok(answer)
+        if self.search.as_mut().is_some_and(|search| search.skips(request.prev_log_id, last)) {
+            // Not `Success`: openraft would count that as a new confirmation of its leadership, on which reads rely.
+            return Ok(AppendEntriesResponse::PartialSuccess(request.prev_log_id));
+        }
+        self.append(request, APPEND_TIMEOUT).await
     }
 
     async fn vote(
@@ -208,5 +262,27 @@ impl<P: Platform> RaftNetworkV2<P> for Link<P> {
     ) -> Result<TransferLeaderResponse<P>, RPCError<P>> {
         let (mut client, message) = (self.client()?, self.message(&request)?);
         self.answer(client.transfer_leader(message), option.hard_ttl()).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_confirmed_entries_are_skipped_and_only_once() {
+        let id = |index: u64| LogId::new(1.into(), index);
+        let mut search = Search { confirmed: Some(id(100)), skipped_to: None };
+        let rows = [
+            (None, 7, false),
+            (Some(50), 58, true),
+            (Some(92), 100, true),
+            (Some(92), 100, false),
+            (Some(93), 101, false),
+        ];
+        for (previous, last, skips) in rows {
+            assert_eq!(search.skips(previous.map(id), id(last)), skips, "after {previous:?}");
+        }
+        assert!(!Search { confirmed: None, skipped_to: None }.skips(Some(id(1)), id(2)));
     }
 }

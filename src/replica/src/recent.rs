@@ -37,7 +37,7 @@ pub(crate) enum Since {
 #[derive(Debug)]
 struct Proposal {
     subject: Subject,
-    /// The index of its log entry, once it is known.
+    /// The index of its log entry, once it is known; never if its caller has given up.
     index: Option<u64>,
 }
 
@@ -90,12 +90,11 @@ impl RecentProposals {
                     || self.latest.iter().rev().take(newer).any(|other| other.subject == *subject)
             }
             Since::Index(index) => {
-                let is_newer = |other: &Proposal| other.index.is_none_or(|other| other > index);
-                // What is forgotten is older than what is remembered.
-                let may_be_forgotten =
-                    self.latest.len() == MAX_REMEMBERED && self.latest.front().is_some_and(is_newer);
-                may_be_forgotten
-                    || self.latest.iter().any(|other| other.subject == *subject && is_newer(other))
+                // The indexes increase, also those that were not recorded.
+                let is_newer = |other: &&Proposal| other.index.is_none_or(|other| other > index);
+                let mut newer = self.latest.iter().rev().take_while(is_newer);
+                let may_be_forgotten = newer.clone().count() == MAX_REMEMBERED;
+                may_be_forgotten || newer.any(|other| other.subject == *subject)
             }
         }
     }
@@ -127,9 +126,11 @@ fn subject(command: &Command) -> Subject {
         | Command::OperationFailed { volume, .. }
         | Command::OperationAbandoned { volume, .. }
         | Command::Publish { volume, .. }
+        | Command::PublishExported { volume, .. }
         | Command::ExportConfirmed { volume, .. }
         | Command::GrantFailed { volume, .. }
         | Command::Unpublish { volume, .. }
+        | Command::UnpublishDisconnected { volume, .. }
         | Command::PermitConnect { volume, .. }
         | Command::ReportDisconnected { volume, .. }
         | Command::Reap { volume, .. }

@@ -1,6 +1,6 @@
 //! The handle of a replica: start, stop, proposals and reads.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use crate::fast_election;
 use crate::forward::{
     Answered, Attempt, Channel, Leader, LeaderLocation, Propose, RETRY_PAUSE, ReadIndex, Unanswered,
 };
+use crate::heartbeats::Heartbeats;
 use crate::leader::{self, Applied, LeaderTerm};
 use crate::membership::{self, Change};
 use crate::network::Network;
@@ -84,8 +85,9 @@ pub(crate) struct Inner<P: Platform> {
     /// This process has seen a committed membership with this replica in it.
     pub(crate) was_member: AtomicBool,
     pub(crate) past_members: Mutex<PastMembers>,
-    /// Locked while a command is passed to openraft: they are proposed in the order of their checks.
-    pub(crate) recent: Arc<tokio::sync::Mutex<RecentProposals>>,
+    pub(crate) recent: Mutex<RecentProposals>,
+    pub(crate) confirms_exports: AtomicBool,
+    pub(crate) heartbeats: Mutex<Heartbeats<InstantOf<P>>>,
     /// One change of the membership at a time.
     pub(crate) membership_changes: tokio::sync::Mutex<()>,
     pub(crate) stopping: CancellationToken,
@@ -189,6 +191,11 @@ impl<P: Platform> Replica<P> {
                 Attempt::Stopped => return Err(ProposeError::Fatal),
             }
         }
+    }
+
+    /// While this is set, this replica as the leader ignores the exports that the proposers of publishes have seen.
+    pub fn confirm_exports_itself(&self, is_needed: bool) {
+        self.inner.confirms_exports.store(is_needed, Ordering::Relaxed);
     }
 
     /// A linearizable read: of a state with everything that was decided before the call. `read` must be quick, and not
@@ -349,6 +356,7 @@ impl<P: Platform> Inner<P> {
         let network = Network {
             name: settings.name.clone(),
             host: host.clone(),
+            log: directory.log.clone(),
             cluster_id: cluster_id.clone(),
             known_promises: known_promises.clone(),
         };
@@ -358,6 +366,7 @@ impl<P: Platform> Inner<P> {
         consensus.allow_elections(participation == Participation::Full);
         tracing::info!(replica = id, name = settings.name, cluster = ?known_cluster, "replica started");
         Ok(Self {
+            heartbeats: Mutex::new(Heartbeats::new(settings.timing, P::now())),
             settings,
             id,
             consensus,
@@ -378,7 +387,8 @@ impl<P: Platform> Inner<P> {
             failure: Watched::new(None),
             was_member: AtomicBool::new(false),
             past_members: Mutex::default(),
-            recent: Arc::default(),
+            recent: Mutex::default(),
+            confirms_exports: AtomicBool::new(false),
             membership_changes: tokio::sync::Mutex::default(),
             stopping: CancellationToken::new(),
             tasks: TaskTracker::new(),

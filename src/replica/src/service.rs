@@ -286,6 +286,7 @@ impl<P: Platform> PeerService<P> {
 impl<P: Platform> Peer for PeerService<P> {
     async fn append_entries(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {
         let request: AppendEntriesRequest<P> = self.accept(&caller(&request)?, request.into_inner())?;
+        self.inner.heartbeats().record(request.vote.leader_id.term, P::now());
         if let Some(entry) = self.inner.conflicting_entry(&request.entries).await {
             let problem =
                 format!("the leader sent another entry {entry} than before: its disk was rolled back");
@@ -355,7 +356,7 @@ impl<P: Platform> Peer for PeerService<P> {
             }
             Err(not_leader) => {
                 let leads = self.inner.leads_in(term);
-                let turns_taken = if leads { self.inner.recent.lock().await.count() } else { 0 };
+                let turns_taken = if leads { self.inner.recent().count() } else { 0 };
                 let outcome = Some(propose_reply::Outcome::NotLeader(not_leader));
                 ProposeReply { outcome, log_index: 0, turns_taken }
             }

@@ -7,12 +7,13 @@
 
 mod exports;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::backing::Backing;
 use crate::config::{Pool, SimulatorConfig};
+use crate::contents::{Change, Contents, ScriptObject};
 use crate::exporter::Exporter;
 use crate::log::Effect;
 use crate::script::ast::Menu;
@@ -35,23 +36,6 @@ pub struct SimulatedDisk {
     /// enforced.
     #[serde(default)]
     pub allowed_hosts: String,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-struct ScriptObject {
-    id: u64,
-    name: String,
-    source: String,
-}
-
-/// The state that is saved.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Contents {
-    next_id: u64,
-    disks: BTreeMap<u64, SimulatedDisk>,
-    /// Sizes in bytes by name, without a leading `/`.
-    files: BTreeMap<String, u64>,
-    scripts: Vec<ScriptObject>,
 }
 
 #[derive(Debug, Clone)]
@@ -81,7 +65,7 @@ type Arguments = BTreeMap<String, Value>;
 
 #[derive(Debug)]
 pub(crate) struct Appliance {
-    contents: Contents,
+    pub(crate) contents: Contents,
     pools: Vec<Pool>,
     backing: Backing,
     longest_slot: Option<usize>,
@@ -96,32 +80,29 @@ impl Appliance {
         Self { contents, pools, backing, longest_slot, exporter: None }
     }
 
-    pub(crate) fn contents(&self) -> &Contents {
-        &self.contents
-    }
-
     pub(crate) fn disks(&self) -> Vec<SimulatedDisk> {
-        self.contents.disks.values().cloned().collect()
+        self.contents.get().disks.values().cloned().collect()
     }
 
     pub(crate) fn files(&self) -> BTreeMap<String, u64> {
-        self.contents.files.clone()
+        self.contents.get().files.clone()
     }
 
     /// Adds a disk and its file without any check, for tests that need foreign or unusual ones.
     pub(crate) fn plant_disk(&mut self, disk: SimulatedDisk) {
-        self.contents.files.insert(file_name(&disk.file_path).to_owned(), disk.size_bytes);
+        self.plant_file(&disk.file_path, disk.size_bytes);
         let id = self.new_id();
-        self.contents.disks.insert(id, disk);
+        self.contents.change(Change::Disk(id, Some(disk)));
     }
 
     pub(crate) fn plant_file(&mut self, name: &str, size_bytes: u64) {
-        self.contents.files.insert(file_name(name).to_owned(), size_bytes);
+        self.contents.change(Change::File(file_name(name).to_owned(), Some(size_bytes)));
     }
 
     fn new_id(&mut self) -> u64 {
-        self.contents.next_id += 1;
-        self.contents.next_id
+        let id = self.contents.get().next_id + 1;
+        self.contents.change(Change::NextId(id));
+        id
     }
 
     /// `/disk add`. Without the export if `may_export` is false.
@@ -137,12 +118,12 @@ impl Appliance {
         let file_path = text("file-path").ok_or("invalid parameter")?;
         let name = file_name(&file_path).to_owned();
         let size_bytes = size(arguments.get("file-size")).ok_or("invalid parameter")?;
-        let slot = text("slot").unwrap_or_else(|| format!("file{}", self.contents.next_id + 1));
+        let slot = text("slot").unwrap_or_else(|| format!("file{}", self.contents.get().next_id + 1));
         if self.longest_slot.is_some_and(|longest| slot.len() > longest) {
             return Err("invalid parameter".to_owned());
         }
-        if self.contents.disks.values().any(|disk| disk.slot == slot)
-            || self.contents.files.contains_key(&name)
+        if self.contents.disks_named(&slot).any(|(_, disk)| disk.slot == slot)
+            || self.contents.get().files.contains_key(&name)
         {
             return Err("failure: file already exists".to_owned());
         }
@@ -166,21 +147,21 @@ impl Appliance {
             self.backing.remove(&name)?;
             return Err(message);
         }
-        self.contents.files.insert(name, size_bytes);
+        self.contents.change(Change::File(name, Some(size_bytes)));
         let effect = Effect::DiskAdded {
             slot: disk.slot.clone(),
             size_bytes: disk.size_bytes,
             exported: disk.exported,
         };
         let id = self.new_id();
-        self.contents.disks.insert(id, disk);
+        self.contents.change(Change::Disk(id, Some(disk)));
         Ok(effect)
     }
 
     /// `/disk set` on one disk.
     pub(crate) fn set_disk(&mut self, id: &str, arguments: &Arguments) -> Result<Effect, ErrorMessage> {
         let id = number(id).ok_or("no such item")?;
-        let before = self.contents.disks.get(&id).cloned().ok_or("no such item")?;
+        let before = self.contents.get().disks.get(&id).cloned().ok_or("no such item")?;
         let mut disk = before.clone();
         apply_arguments(&mut disk, arguments)?;
         self.check_nqn_is_unused(Some(id), &disk)?;
@@ -189,28 +170,30 @@ impl Appliance {
             let size_bytes = size(Some(value)).ok_or("invalid parameter")?;
             self.require_room(&name, size_bytes.saturating_sub(disk.size_bytes))?;
             self.backing.resize(&name, size_bytes)?;
-            self.contents.files.insert(name, size_bytes);
+            self.contents.change(Change::File(name, Some(size_bytes)));
             disk.size_bytes = size_bytes;
         }
         self.update_export(Some(&before), Some(&disk))?;
         let effect =
             Effect::DiskSet { slot: disk.slot.clone(), size_bytes: disk.size_bytes, exported: disk.exported };
-        self.contents.disks.insert(id, disk);
+        self.contents.change(Change::Disk(id, Some(disk)));
         Ok(effect)
     }
 
     /// `/disk remove` of one disk. Its file is kept.
     pub(crate) fn remove_disk(&mut self, id: &str) -> Result<Effect, ErrorMessage> {
         let id = number(id).ok_or("no such item")?;
-        self.update_export(self.contents.disks.get(&id), None)?;
-        let disk = self.contents.disks.remove(&id).ok_or("no such item")?;
+        let disk = self.contents.get().disks.get(&id).cloned().ok_or("no such item")?;
+        self.update_export(Some(&disk), None)?;
+        self.contents.change(Change::Disk(id, None));
         Ok(Effect::DiskRemoved { slot: disk.slot })
     }
 
     /// `/file remove` of one file, even if a disk uses it: the less favourable assumption about hardware.
     pub(crate) fn remove_file(&mut self, id: &str) -> Result<Effect, ErrorMessage> {
         let name = id.strip_prefix("*F").ok_or("no such item")?;
-        self.contents.files.remove(name).ok_or("no such item")?;
+        self.contents.get().files.get(name).ok_or("no such item")?;
+        self.contents.change(Change::File(name.to_owned(), None));
         self.backing.remove(name)?;
         Ok(Effect::FileRemoved { name: name.to_owned() })
     }
@@ -218,30 +201,38 @@ impl Appliance {
     /// `/system script add`.
     pub(crate) fn add_script(&mut self, arguments: &Arguments) -> Result<Effect, ErrorMessage> {
         let name = arguments.get("name").map(Value::to_text).ok_or("invalid parameter")?;
-        if self.contents.scripts.iter().any(|script| script.name == name) {
+        if self.contents.get().scripts.iter().any(|script| script.name == name) {
             return Err("failure: item with such name already exists".to_owned());
         }
         let source = arguments.get("source").map(Value::to_text).unwrap_or_default();
         let id = self.new_id();
-        self.contents.scripts.push(ScriptObject { id, name: name.clone(), source: source.clone() });
+        let mut scripts = self.contents.get().scripts.clone();
+        scripts.push(ScriptObject { id, name: name.clone(), source: source.clone() });
+        self.contents.change(Change::Scripts(scripts));
         Ok(Effect::ScriptSet { name, source })
     }
 
     /// `/system script set` on one object.
     pub(crate) fn set_script(&mut self, id: &str, arguments: &Arguments) -> Result<Effect, ErrorMessage> {
         let id = number(id).ok_or("no such item")?;
-        let script = self.contents.scripts.iter_mut().find(|script| script.id == id).ok_or("no such item")?;
+        let mut scripts = self.contents.get().scripts.clone();
+        let script = scripts.iter_mut().find(|script| script.id == id).ok_or("no such item")?;
         if let Some(source) = arguments.get("source") {
             script.source = source.to_text();
         }
-        Ok(Effect::ScriptSet { name: script.name.clone(), source: script.source.clone() })
+        let effect = Effect::ScriptSet { name: script.name.clone(), source: script.source.clone() };
+        self.contents.change(Change::Scripts(scripts));
+        Ok(effect)
     }
 
     /// `/system script remove` of one object.
     pub(crate) fn remove_script(&mut self, id: &str) -> Result<Effect, ErrorMessage> {
         let id = number(id).ok_or("no such item")?;
-        let index = self.contents.scripts.iter().position(|script| script.id == id).ok_or("no such item")?;
-        Ok(Effect::ScriptRemoved { name: self.contents.scripts.remove(index).name })
+        let mut scripts = self.contents.get().scripts.clone();
+        let index = scripts.iter().position(|script| script.id == id).ok_or("no such item")?;
+        let name = scripts.remove(index).name;
+        self.contents.change(Change::Scripts(scripts));
+        Ok(Effect::ScriptRemoved { name })
     }
 
     fn require_room(&self, name: &str, bytes: u64) -> Result<(), ErrorMessage> {
@@ -250,23 +241,41 @@ impl Appliance {
     }
 
     fn free_bytes(&self, pool: &Pool) -> u64 {
-        let used = self.contents.files.iter().filter(|(name, _)| is_in(name, pool)).map(|(_, size)| *size);
-        pool.free_bytes.saturating_sub(used.fold(0, u64::saturating_add))
+        pool.free_bytes.saturating_sub(self.contents.bytes_in(|directory| is_in(directory, pool)))
+    }
+
+    /// Like `items`, but may leave out the disks and files that have none of these names as their slot or path.
+    pub(crate) fn items_named(&self, menu: Menu, names: &BTreeSet<String>) -> Vec<Item> {
+        match menu {
+            Menu::Disk => {
+                let disks: BTreeMap<_, _> =
+                    names.iter().flat_map(|name| self.contents.disks_named(name)).collect();
+                self.pools_and(disks)
+            }
+            Menu::File => names
+                .iter()
+                .filter_map(|name| Some(file_item(name, *self.contents.get().files.get(name)?)))
+                .collect(),
+            Menu::SystemScript | Menu::SystemIdentity | Menu::SystemResource => self.items(menu),
+        }
+    }
+
+    fn pools_and<'a>(&self, disks: impl IntoIterator<Item = (&'a u64, &'a SimulatedDisk)>) -> Vec<Item> {
+        let pools =
+            self.pools.iter().enumerate().map(|(index, pool)| pool_item(index, pool, self.free_bytes(pool)));
+        pools.chain(disks.into_iter().map(|(id, disk)| disk_item(*id, disk))).collect()
     }
 
     /// The items of `menu` in print order.
     pub(crate) fn items(&self, menu: Menu) -> Vec<Item> {
         match menu {
-            Menu::Disk => self
-                .pools
-                .iter()
-                .enumerate()
-                .map(|(index, pool)| pool_item(index, pool, self.free_bytes(pool)))
-                .chain(self.contents.disks.iter().map(|(id, disk)| disk_item(*id, disk)))
-                .collect(),
-            Menu::File => self.contents.files.iter().map(|(name, size)| file_item(name, *size)).collect(),
+            Menu::Disk => self.pools_and(&self.contents.get().disks),
+            Menu::File => {
+                self.contents.get().files.iter().map(|(name, size)| file_item(name, *size)).collect()
+            }
             Menu::SystemScript => self
                 .contents
+                .get()
                 .scripts
                 .iter()
                 .map(|script| {

@@ -1,10 +1,8 @@
-//! The sparse files behind the disks, and the state file.
+//! The sparse files behind the disks.
 
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::{Component, Path, PathBuf};
-
-use crate::appliance::Contents;
 
 /// The directory of the sparse files, if there is one.
 #[derive(Debug)]
@@ -52,22 +50,4 @@ impl Backing {
 fn log_and_format(name: &str, error: &io::Error) -> String {
     tracing::warn!(name, %error, "simulated appliance cannot change a backing file");
     format!("failure: {error}")
-}
-
-/// Reads the state file. If it is missing, the appliance is empty.
-pub(crate) fn load(path: Option<&Path>) -> io::Result<Contents> {
-    let Some(path) = path else { return Ok(Contents::default()) };
-    match fs::read(path) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::other),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Contents::default()),
-        Err(error) => Err(error),
-    }
-}
-
-/// Replaces the state file atomically.
-pub(crate) fn save(path: Option<&Path>, contents: &Contents) -> io::Result<()> {
-    let Some(path) = path else { return Ok(()) };
-    let next = path.with_extension("next");
-    fs::write(&next, serde_json::to_vec_pretty(contents).map_err(io::Error::other)?)?;
-    fs::rename(next, path)
 }

@@ -12,18 +12,20 @@
 //!
 //! - `server`: logins, commands, injected faults
 //! - `script`: the script interpreter
-//! - `appliance`, `backing`: stored state
+//! - `appliance`, `contents`, `state_file`, `backing`: stored state
 //! - `exporter`: real NVMe/TCP exports
 
 mod appliance;
 mod backing;
 mod config;
+mod contents;
 mod exporter;
 mod fault;
 mod keys;
 mod log;
 mod script;
 mod server;
+mod state_file;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -47,6 +49,7 @@ use appliance::Appliance;
 use exporter::Exporter;
 use fault::Faults;
 use server::{Machine, Shared};
+use state_file::StateFile;
 
 /// Why a simulator did not start.
 #[derive(Debug, thiserror::Error)]
@@ -87,7 +90,7 @@ impl Simulator {
         let host_key = keys::host_key(config.host_key_file.as_deref()).map_err(StartError::HostKey)?;
         let host_public_key =
             host_key.public_key().to_openssh().map_err(|e| StartError::HostKey(io::Error::other(e)))?;
-        let contents = backing::load(config.state_file.as_deref()).map_err(StartError::State)?;
+        let (state_file, contents) = StateFile::open(config.state_file.clone()).map_err(StartError::State)?;
         let listen_error = |error| StartError::Listen { address: config.listen, error };
         let listener = TcpListener::bind(config.listen).await.map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
@@ -100,6 +103,7 @@ impl Simulator {
         }
         let machine = Machine {
             appliance,
+            state_file,
             faults: Faults::default(),
             held: Vec::new(),
             log: Vec::new(),

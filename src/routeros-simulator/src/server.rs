@@ -11,11 +11,11 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::appliance::Appliance;
-use crate::backing;
 use crate::config::{ErrorStream, SimulatorConfig};
 use crate::fault::{Fault, Faults};
 use crate::log::{LogEntry, entries};
 use crate::script::{Script, ScriptFault};
+use crate::state_file::StateFile;
 
 /// Buffer size between a client's socket and its SSH session, in bytes.
 const PIPE_BYTES: usize = 64 * 1024;
@@ -37,6 +37,7 @@ pub(crate) struct Shared {
 /// The mutable state. A single lock makes scripts run one after the other.
 pub(crate) struct Machine {
     pub(crate) appliance: Appliance,
+    pub(crate) state_file: StateFile,
     pub(crate) faults: Faults,
     pub(crate) held: Vec<String>,
     pub(crate) log: Vec<LogEntry>,
@@ -71,15 +72,14 @@ impl Shared {
 
     /// Runs at most `limit` commands of a script under the lock, and logs and saves their effects.
     fn advance(&self, script: &mut Script, limit: usize) {
-        let mut machine = self.machine();
+        let machine = &mut *self.machine();
         let before = script.evaluation.effects.len();
         script.advance(&mut machine.appliance, &self.config, limit);
         if script.evaluation.effects.len() > before {
             let at_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
             let entries = entries(at_ms, script.evaluation.effects.clone());
             machine.log.extend(entries.into_iter().skip(before));
-            if let Err(error) = backing::save(self.config.state_file.as_deref(), machine.appliance.contents())
-            {
+            if let Err(error) = machine.state_file.save(&mut machine.appliance.contents) {
                 tracing::warn!(%error, "simulated appliance cannot save its state");
             }
         }
@@ -235,7 +235,11 @@ async fn answer(
         machine.commands_seen += 1;
         machine.faults.next_for(&text)
     };
-    tokio::time::sleep(shared.latency(&text)).await;
+    let latency = shared.latency(&text);
+    // Even a sleep of zero lasts until the timer's next millisecond.
+    if !latency.is_zero() {
+        tokio::time::sleep(latency).await;
+    }
     let script_fault = match &fault {
         Some(Fault::Hang) => return disconnect.cancelled().await,
         Some(Fault::DropBeforeEffect) => return disconnect.cancel(),

@@ -20,7 +20,11 @@ use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeP
 ///   slots on the appliance.
 /// - 4: appliances that cut attachments.
 /// - 5: snapshots and clones.
-pub const CLUSTER_VERSION: u32 = 5;
+/// - 6: publishes and unpublishes that need the quorum only once.
+pub const CLUSTER_VERSION: u32 = 6;
+
+/// From this cluster version on, a publish or an unpublish may need the quorum only once.
+pub(crate) const ONE_ROUND_VERSION: u32 = 6;
 
 /// From this cluster version on, the state has snapshots and the sources of volumes.
 pub(crate) const COPY_VERSION: u32 = 5;
@@ -183,9 +187,40 @@ pub enum Command {
     SnapshotAbandoned { id: SnapshotId, generation: Generation, problem: Problem },
     /// Imports a snapshot that is on the appliance.
     AdoptSnapshot { id: SnapshotId, content: SnapshotContent },
+    /// `Publish` and `ExportConfirmed` in one: the proposer has just seen the export of the volume's generation `exported`.
+    /// If the volume has changed since, this is a `Publish`.
+    PublishExported {
+        volume: VolumeId,
+        node: NodeId,
+        mode: AttachmentMode,
+        observed: Observed,
+        exported: Generation,
+    },
+    /// `Unpublish`, but refused if a node may be connected: the proposer has not asked whether it uses the volume.
+    UnpublishDisconnected { volume: VolumeId, node: Option<NodeId> },
 }
 
 impl Command {
+    /// A publish, with the generation of the volume whose export was just seen, if it was.
+    pub fn publish(
+        volume: VolumeId,
+        node: NodeId,
+        mode: AttachmentMode,
+        observed: Observed,
+        exported: Option<Generation>,
+    ) -> Self {
+        match exported {
+            Some(exported) => Self::PublishExported { volume, node, mode, observed, exported },
+            None => Self::Publish { volume, node, mode, observed },
+        }
+    }
+
+    /// The same command, except that the export of a publish is still to be confirmed.
+    pub fn without_export(self) -> Self {
+        let Self::PublishExported { volume, node, mode, observed, .. } = self else { return self };
+        Self::Publish { volume, node, mode, observed }
+    }
+
     /// The cluster version from which on the command may be proposed.
     pub fn since_version(&self) -> u32 {
         match self {
@@ -225,6 +260,7 @@ impl Command {
             | Self::SnapshotFailed { .. }
             | Self::SnapshotAbandoned { .. }
             | Self::AdoptSnapshot { .. } => COPY_VERSION,
+            Self::PublishExported { .. } | Self::UnpublishDisconnected { .. } => ONE_ROUND_VERSION,
         }
     }
 }

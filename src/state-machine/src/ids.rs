@@ -1,7 +1,7 @@
 //! Identifiers: parsed once at the edge, passed around as types.
 //!
 //! They are used in paths, on the appliance's command line and in `sysfs` look-ups, so the character sets are strict: no
-//! spaces, quotes, separators or `..`.
+//! spaces, quotes, separators or `..`. Clones share their text.
 
 use std::fmt;
 
@@ -80,15 +80,15 @@ pub(crate) fn check_characters(
 macro_rules! string_id {
     ($(#[$doc:meta])* $name:ident, $check:expr) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(try_from = "String", into = "String")]
-        pub struct $name(String);
+        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+        #[serde(try_from = "String")]
+        pub struct $name(arcstr::ArcStr);
 
         impl $name {
             pub fn parse(text: &str) -> Result<Self, IdError> {
                 let check: fn(&str) -> Result<(), IdError> = $check;
                 check(text)?;
-                Ok(Self(text.to_owned()))
+                Ok(Self(text.into()))
             }
 
             pub fn as_str(&self) -> &str {
@@ -106,7 +106,13 @@ macro_rules! string_id {
 
         impl From<$name> for String {
             fn from(id: $name) -> String {
-                id.0
+                id.as_str().to_owned()
+            }
+        }
+
+        impl Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(&self.0)
             }
         }
 
@@ -202,14 +208,19 @@ impl VolumeId {
     pub fn for_name(name: &VolumeName) -> Self {
         let uuid = uuid_after(Self::PREFIX, name.as_str());
         let uuid = uuid.unwrap_or_else(|| Uuid::new_v5(&VOLUME_NAMESPACE, name.as_str().as_bytes()));
-        Self(format!("{}{uuid}", Self::PREFIX))
+        Self(format!("{}{uuid}", Self::PREFIX).into())
+    }
+
+    /// Every ID is a valid name.
+    pub(crate) fn to_name(&self) -> VolumeName {
+        VolumeName(self.0.clone())
     }
 
     /// The slot of new disks for this volume: the UUID's digits, which have [`MAX_SLOT_BYTES`].
     pub fn slot(&self) -> Slot {
         let uuid = uuid_after(Self::PREFIX, &self.0)
             .unwrap_or_else(|| Uuid::new_v5(&SLOT_NAMESPACE, self.0.as_bytes()));
-        Slot(uuid.simple().to_string())
+        Slot(uuid.simple().to_string().into())
     }
 
     /// The slot of disks that the Go driver created, or this one below cluster version 3: the ID itself.

@@ -19,7 +19,7 @@ impl State {
         let timed: BTreeSet<_> = self
             .volumes
             .values()
-            .filter_map(|volume| volume.migration.as_ref().map(|migration| (migration, &volume.id)))
+            .filter_map(|volume| volume.migration.as_deref().map(|migration| (migration, &volume.id)))
             .filter(|(migration, _)| migration.phase == MigrationPhase::Active && !self.is_restoring())
             .map(|(migration, id)| (migration.deadline, id.clone()))
             .collect();

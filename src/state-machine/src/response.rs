@@ -151,6 +151,8 @@ pub enum Refusal {
     SourceTooLarge { of: Source, size: ByteSize, limit_bytes: u64 },
     #[error("stale result: operation {generation} of snapshot {snapshot} is not in progress")]
     StaleSnapshotResult { snapshot: SnapshotId, generation: Generation },
+    #[error("a node may have connected to volume {volume} during this request; try again")]
+    MayBeConnected { volume: VolumeId },
 }
 
 fn two_machines(node: &NodeId, boots: &[BootId]) -> String {

@@ -40,7 +40,7 @@ impl SnapshotId {
 
     fn derived(prefix: &str, name: &str) -> Self {
         let uuid = uuid_after(prefix, name).unwrap_or_else(|| Uuid::new_v5(&NAMESPACE, name.as_bytes()));
-        Self(format!("{prefix}{uuid}"))
+        Self(format!("{prefix}{uuid}").into())
     }
 
     pub fn is_group(&self) -> bool {
@@ -49,13 +49,13 @@ impl SnapshotId {
 
     /// The group of a member; any other ID is returned as it is.
     pub fn whole(&self) -> Self {
-        let group = self.0.rsplit_once('.').map(|(group, _)| Self(group.to_owned()));
+        let group = self.0.rsplit_once('.').map(|(group, _)| Self(group.into()));
         group.filter(Self::is_group).unwrap_or_else(|| self.clone())
     }
 
     /// The ID of the volume at this position in the snapshot.
     pub fn member(&self, position: usize) -> Self {
-        if self.is_group() { Self(format!("{self}.{position:02}")) } else { self.clone() }
+        if self.is_group() { Self(format!("{self}.{position:02}").into()) } else { self.clone() }
     }
 }
 

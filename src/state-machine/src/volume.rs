@@ -157,8 +157,8 @@ pub struct Volume {
     pub problem: Option<Problem>,
     /// At most one in single-node modes, and two for RWX block.
     pub attachments: BTreeMap<NodeId, Attachment>,
-    /// Present exactly while there are two attachments.
-    pub migration: Option<Migration>,
+    /// Present exactly while there are two attachments. Boxed, as most volumes have none.
+    pub migration: Option<Box<Migration>>,
     /// Nodes from which the volume was detached without a request of Kubernetes (by the reaper, because the
     /// node was off, or because the volume moved), until Kubernetes detaches it there, too.
     #[serde(rename = "cut_off")]

@@ -149,6 +149,22 @@ impl Volumes {
 
     pub(crate) fn insert(&mut self, id: VolumeId, volume: Volume) {
         self.mark_changed(&id);
+        self.store(id, volume);
+    }
+
+    /// Keeps equal texts once: most volumes have their ID as their name, and the same path and address.
+    fn store(&mut self, id: VolumeId, mut volume: Volume) {
+        fn share<T: Clone + PartialEq>(own: &mut T, other: &T) {
+            if own == other {
+                own.clone_from(other);
+            }
+        }
+        share(&mut volume.id, &id);
+        share(&mut volume.name, &id.to_name());
+        if let Some(first) = self.first() {
+            share(&mut volume.parameters.volume_path, &first.parameters.volume_path);
+            share(&mut volume.parameters.nvme_address, &first.parameters.nvme_address);
+        }
         self.all.insert_mut(id, volume);
     }
 
@@ -248,9 +264,12 @@ impl<'de> Visitor<'de> for Entries {
             if planted::is(planted::Bug::SnapshotWithoutTombstones) {
                 volume.force_detached.clear();
             }
-            volumes.all.insert_mut(id, volume);
+            volumes.store(id, volume);
         }
-        volumes.all.iter().for_each(|(id, volume)| volumes.indexes.add(id, volume));
+        // In the order of the largest index, whose path to the next entry then stays in the processor's cache.
+        let mut all: Vec<_> = volumes.all.iter().collect();
+        all.sort_by_cached_key(|(_, volume)| volume.last_record());
+        all.into_iter().for_each(|(id, volume)| volumes.indexes.add(id, volume));
         Ok(volumes)
     }
 }

@@ -201,7 +201,14 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
             late(volume(v), node(n), generation, what)
         }
         Draft::Publish { volume: v, node: n, mode: m, seen } => {
-            Command::Publish { volume: volume(v), node: node(n), mode: mode(m), observed: observed(seen) }
+            let exported = state.grantable_at_once(&volume(v)).map(|volume| volume.generation);
+            let exported = [None, exported, exported.and(Some(newest))][(m + seen) % 3];
+            Command::publish(volume(v), node(n), mode(m), observed(seen), exported)
+        }
+        Draft::Unpublish { volume: v, node: Some(0), require_proof: true }
+            if state.cluster_version() >= 6 =>
+        {
+            Command::UnpublishDisconnected { volume: volume(v), node: Some(node(0)) }
         }
         Draft::Unpublish { volume: v, node: n, require_proof } => {
             Command::Unpublish { volume: volume(v), node: n.map(node), require_proof }
@@ -221,7 +228,7 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
             Command::ReportDisconnected { volume: volume(v), node: node(n), moment: moment(b, age) }
         }
         Draft::Reap { volume: v, node: n, back } => {
-            let running = state.volume(&volume(v)).and_then(|v| v.migration.as_ref()).map_or(0, |m| m.id.0);
+            let running = state.volume(&volume(v)).and_then(|v| v.migration.as_deref()).map_or(0, |m| m.id.0);
             let decision = ReapDecision {
                 stale: node(n),
                 decided_by: "proptest".to_owned(),
@@ -359,7 +366,8 @@ fn check_step(
             Some(kept) => assert_eq!(kept, generation, "an attachment changed its generation"),
             None => {
                 assert!(*generation > *newest, "a generation came back: {generation} after {newest}");
-                let published = matches!(command, Command::Publish { volume, node, .. } if *key == (volume.clone(), node.clone()));
+                let published = matches!(command, Command::Publish { volume, node, .. } | Command::PublishExported { volume, node, .. }
+                    if *key == (volume.clone(), node.clone()));
                 assert!(published || returned, "{command:?} attached {key:?}");
             }
         }
@@ -373,13 +381,14 @@ fn check_step(
         let allowed = matches!(
             command,
             Command::Unpublish { .. }
+                | Command::UnpublishDisconnected { .. }
                 | Command::ReportDisconnected { .. }
                 | Command::RegisterNode { .. }
                 | Command::Reap { .. }
                 | Command::NodeIsOff { .. }
         );
         let held = &before.volumes()[&key.0].attachments[&key.1];
-        let moved = matches!(command, Command::Publish { volume, .. } if *volume == key.0)
+        let moved = matches!(command, Command::Publish { volume, .. } | Command::PublishExported { volume, .. } if *volume == key.0)
             && held.connection == Connection::Disconnected
             && before.cluster_version() >= 3;
         let was_cut = matches!(command, Command::CutConfirmed { generation, .. } if *generation == old[key])
@@ -433,17 +442,17 @@ fn check_records(before: &State, after: &State, old: &Generations, new: &Generat
         assert_eq!(count(&is), 1, "{node} left {volume}");
     }
     let began = after.volumes().values().filter(|v| {
-        let then = before.volume(&v.id).and_then(|v| v.migration.as_ref()).map(|m| m.id);
-        v.migration.as_ref().is_some_and(|migration| Some(migration.id) != then)
+        let then = before.volume(&v.id).and_then(|v| v.migration.as_deref()).map(|m| m.id);
+        v.migration.as_deref().is_some_and(|migration| Some(migration.id) != then)
     });
     assert_eq!(count(&|_, fact| matches!(fact, Fact::MigrationStarted { .. })), began.count());
     let ended = before.volumes().values().filter(|v| {
-        let now = after.volume(&v.id).and_then(|v| v.migration.as_ref()).map(|m| m.id);
-        v.migration.as_ref().is_some_and(|migration| Some(migration.id) != now)
+        let now = after.volume(&v.id).and_then(|v| v.migration.as_deref()).map(|m| m.id);
+        v.migration.as_deref().is_some_and(|migration| Some(migration.id) != now)
     });
     assert_eq!(count(&|_, fact| matches!(fact, Fact::MigrationEnded { .. })), ended.count());
     let is_overdue = |state: &State, id: &VolumeId| {
-        let migration = state.volume(id).and_then(|volume| volume.migration.as_ref());
+        let migration = state.volume(id).and_then(|volume| volume.migration.as_deref());
         migration.is_some_and(|migration| migration.phase == MigrationPhase::Overdue)
     };
     let overdue = after.volumes().keys().filter(|id| is_overdue(after, id) && !is_overdue(before, id));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use controller::cores::executor::StepRunner;
 use observer::{Answer, Users};
 use state_machine::{
     AttachmentMode, Command, Generation, NodeId, Observed, Refusal, Response, SecondNode, State, VolumeId,
@@ -10,9 +11,11 @@ use state_machine::{
 
 use super::Replica;
 use super::service::{Outcome, accepted, unavailable};
+use crate::appliance::SimBackend;
 use crate::faults::{Kind, WatchFault};
 use crate::hosts::host_name;
-use crate::runtime::{SimInstant, WORLD, random, sleep_ms, spawn_in};
+use crate::runtime::{SimInstant, WORLD, random, sleep_ms, spawn_in, timeout};
+use crate::world::nqn_prefix;
 use invariants::history::Installed;
 
 /// How long a publish waits until Kubernetes shows the pod and its migration, as in production.
@@ -36,6 +39,7 @@ impl Replica {
             self.await_pod(id, node, until).await;
         }
         loop {
+            let exported = self.exported(id, until).await;
             let (observed, second) = self.observed(id, node, holder.as_ref());
             let depends_on_vm = |state: &State| state.volume(id).is_some_and(|v| v.depends_on_vm(node, mode));
             if let (Some(_), SecondNode::Unknown { why }) = (&holder, &second)
@@ -43,7 +47,7 @@ impl Replica {
             {
                 return Err(unavailable(why.clone()));
             }
-            let command = Command::Publish { volume: id.clone(), node: node.clone(), mode, observed };
+            let command = Command::publish(id.clone(), node.clone(), mode, observed, exported);
             let decided = self.propose(command, until).await.map_err(unavailable)?;
             if let Response::Refused(Refusal::NotMigrating { node: found, .. }) = &decided.response {
                 if holder.as_ref() != Some(found) {
@@ -62,6 +66,17 @@ impl Replica {
                 Err(unavailable(format!("unexpected response to a publish: {response:?}")))
             };
         }
+    }
+
+    /// Reads the export for half of the publishes; the leader confirms the others.
+    async fn exported(&self, id: &VolumeId, until: SimInstant) -> Option<Generation> {
+        if random(|rng| rng.per_mille(500)) {
+            return None;
+        }
+        let backend = Arc::new(SimBackend::new(self.world.clone(), self.host));
+        let runner = StepRunner { backend, nqn_prefix: nqn_prefix() };
+        let (generation, disk) = self.read_local(|state| runner.disk_to_check(state, id))?;
+        timeout(until.remaining() / 2, runner.is_exported(&disk)).await?.ok()?.then_some(generation)
     }
 
     /// Whether the node may connect besides another one; none if that is not known.

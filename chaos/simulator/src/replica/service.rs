@@ -232,6 +232,11 @@ impl Replica {
         node: &NodeId,
         until: SimInstant,
     ) -> Outcome<()> {
+        if let Some(command) = self.read_local(|state| state.unpublish_without_asking(id, Some(node)))
+            && self.propose(command, until).await.map_err(unavailable)?.response == Response::Done
+        {
+            return Ok(());
+        }
         let is_permitted = |state: &State| {
             let attachment = state.volume(id).and_then(|volume| volume.attachments.get(node));
             attachment.is_some_and(|attachment| attachment.connection == Connection::Permitted)

@@ -159,6 +159,11 @@ impl Executor {
         self.term.is_some()
     }
 
+    /// Whether the appliance has refused this term, or could not be told of it.
+    pub fn has_term_failed(&self) -> bool {
+        self.term_failure.is_some()
+    }
+
     /// When to send `Planned` again although the state has not changed: when the next retry is due.
     ///
     /// A retry that could not start anyway must not count, or the caller would loop without delay. Before the

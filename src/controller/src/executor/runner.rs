@@ -4,9 +4,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use backend::{Backend, BackendError, Disk, DiskSpec, ExportSpec, Host, Presence, SnapshotSpec};
+use backend::{Backend, BackendError, DiskSpec, ExportSpec, Host, Presence, SnapshotSpec};
 use state_machine::{
-    ByteSize, IdError, Image, NodeId, Nqn, SnapshotStep, SnapshotStepKind, Step, StepKind, VolumeStep,
+    ByteSize, Generation, IdError, Image, NodeId, Nqn, Slot, SnapshotStep, SnapshotStepKind, State, Step,
+    StepKind, VolumeId, VolumeParameters, VolumeStep,
 };
 
 use super::{Action, Outcome};
@@ -26,6 +27,22 @@ impl StepRunner {
     /// Fences off earlier terms: from now on, the appliance refuses their commands.
     pub async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
         self.backend.begin_term(term).await
+    }
+
+    /// The volume's generation and disk, if a publish can be granted at once when [`Self::is_exported`] says so.
+    pub fn disk_to_check(&self, state: &State, id: &VolumeId) -> Option<(Generation, DiskSpec)> {
+        let volume = state.grantable_at_once(id)?;
+        Some((volume.generation, self.disk_of(id, id.slot(), &volume.parameters, volume.size).ok()?))
+    }
+
+    /// Whether nodes can use the disk as it is. Needs no term.
+    pub async fn is_exported(&self, spec: &DiskSpec) -> Result<bool, BackendError> {
+        Ok(match self.backend.presence(&spec.volume, &spec.directory).await? {
+            Presence::Disk(disk) => {
+                disk.conflict_with(spec).is_none() && disk.size_bytes >= spec.size.bytes() && disk.is_served()
+            }
+            Presence::Absent | Presence::FileOnly => false,
+        })
     }
 
     /// Tries the action once.
@@ -120,12 +137,8 @@ impl StepRunner {
     /// Completes a partial export. Never creates a missing disk: it would be empty.
     async fn confirm_export(&self, step: &VolumeStep, hosts: &BTreeSet<Nqn>) -> Result<(), BackendError> {
         let spec = self.disk(step, step.size)?;
-        let is_served = |disk: &Disk| {
-            disk.conflict_with(&spec).is_none() && disk.size_bytes >= spec.size.bytes() && disk.is_served()
-        };
-        match self.backend.presence(&step.volume, &step.parameters.volume_path).await? {
-            Presence::Disk(disk) if is_served(&disk) => {}
-            Presence::Disk(_) | Presence::Absent | Presence::FileOnly => self.backend.export(&spec).await?,
+        if !self.is_exported(&spec).await? {
+            self.backend.export(&spec).await?;
         }
         self.backend.allow_hosts(&spec, hosts).await
     }
@@ -156,14 +169,23 @@ impl StepRunner {
     }
 
     fn disk(&self, step: &VolumeStep, size: ByteSize) -> Result<DiskSpec, BackendError> {
-        let nqn = Nqn::of_volume(&self.nqn_prefix, &step.volume).map_err(invalid_nqn)?;
+        self.disk_of(&step.volume, step.slot.clone(), &step.parameters, size)
+    }
+
+    fn disk_of(
+        &self,
+        volume: &VolumeId,
+        slot: Slot,
+        parameters: &VolumeParameters,
+        size: ByteSize,
+    ) -> Result<DiskSpec, BackendError> {
         Ok(DiskSpec {
-            volume: step.volume.clone(),
-            slot: step.slot.clone(),
-            directory: step.parameters.volume_path.clone(),
+            volume: volume.clone(),
+            slot,
+            directory: parameters.volume_path.clone(),
             size,
-            nqn,
-            nvme_port: step.parameters.nvme_port,
+            nqn: Nqn::of_volume(&self.nqn_prefix, volume).map_err(invalid_nqn)?,
+            nvme_port: parameters.nvme_port,
         })
     }
 }

@@ -22,6 +22,8 @@ pub(crate) struct Shell {
     pub(crate) replica: Replica,
     pub(crate) runner: StepRunner,
     pub(crate) metrics: Metrics,
+    /// Each attachment changes the volume's export.
+    pub(crate) restricts_hosts: bool,
     /// The backend while this replica leads. Other writers to the appliance must use it too, because it
     /// numbers the commands of the term.
     pub(crate) leader_backend: watch::Sender<Option<Arc<dyn Backend>>>,
@@ -37,6 +39,7 @@ impl Shell {
         let mut epoch = self.replica.read_local(State::epoch);
         leadership.mark_changed();
         loop {
+            self.replica.confirm_exports_itself(self.restricts_hosts || executor.has_term_failed());
             let now_ms = millis(begun);
             let wait = executor.wake_at_ms().map(|at| Duration::from_millis(at.saturating_sub(now_ms)));
             let event = tokio::select! {
@@ -52,9 +55,8 @@ impl Shell {
                     }
                 }
                 Some(event) = events.recv() => event,
-                changed = applied.changed() => {
+                changed = applied.changed(), if executor.is_leading() => {
                     if changed.is_err() { return }
-                    if !executor.is_leading() { continue }
                     let before = std::mem::replace(&mut epoch, self.replica.read_local(State::epoch));
                     match *leadership.borrow() {
                         // The epoch is part of the fence, so the term has to be written to the appliance

@@ -21,7 +21,7 @@ pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
         generation: volume.generation.0,
         problem: problem_text(volume.problem.as_ref()),
         attachments: volume.attachments.iter().map(attachment_message).collect(),
-        migration: volume.migration.as_ref().map(|migration| running_message(&volume.id, migration)),
+        migration: volume.migration.as_deref().map(|migration| running_message(&volume.id, migration)),
         cut_off_nodes: volume.force_detached.iter().map(ToString::to_string).collect(),
         parameters: csi::context::class_parameters(&volume.parameters).into_iter().collect(),
         ledger_time_ms: state.clock().0,
@@ -87,7 +87,7 @@ fn problem_text(problem: Option<&Problem>) -> String {
 /// Running ones first, then those that ended, newest first.
 pub(crate) fn all_migrations(state: &State) -> Vec<v1::Migration> {
     let running = state.volumes().unsettled().filter_map(|volume| {
-        volume.migration.as_ref().map(|migration| running_message(&volume.id, migration))
+        volume.migration.as_deref().map(|migration| running_message(&volume.id, migration))
     });
     running.chain(state.ended_migrations().iter().rev().map(ended_message)).collect()
 }

@@ -402,7 +402,7 @@ impl LeaderTerm {
 /// Migrations that are overdue or being reaped.
 fn past_deadline(state: &State) -> impl Iterator<Item = (&VolumeId, &Migration)> {
     let migrations =
-        state.volumes().unsettled().filter_map(|volume| Some((&volume.id, volume.migration.as_ref()?)));
+        state.volumes().unsettled().filter_map(|volume| Some((&volume.id, volume.migration.as_deref()?)));
     migrations.filter(|(_, migration)| match migration.phase {
         MigrationPhase::Active => false,
         MigrationPhase::Overdue | MigrationPhase::Reaping(_) => true,

@@ -122,7 +122,7 @@ impl Ledger {
     }
 
     pub(super) fn migration(&self, number: usize) -> Option<&Migration> {
-        self.state.volume(&volume(number)).unwrap().migration.as_ref()
+        self.state.volume(&volume(number)).unwrap().migration.as_deref()
     }
 
     pub(super) fn phase(&self, number: usize) -> &'static str {

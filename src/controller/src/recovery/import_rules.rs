@@ -271,14 +271,14 @@ impl Facts<'_> {
     ) -> Volume {
         let now = self.state.clock();
         let migration = match &holders[..] {
-            [source, target] => Some(Migration {
+            [source, target] => Some(Box::new(Migration {
                 id: MigrationId(0),
                 source: source.node.clone(),
                 target: target.node.clone(),
                 started_at: now,
                 deadline: now,
                 phase: MigrationPhase::Active,
-            }),
+            })),
             _ => None,
         };
         let attachment = |holder: Holder| {

@@ -7,8 +7,8 @@ use csi::{parse, status};
 use proto::csi::v1;
 use replica::Decided;
 use state_machine::{
-    AccessType, AttachmentMode, AttachmentPhase, Command, Connection, FsType, Generation, NodeId, Problem,
-    Refusal, Response, SecondNode, State, Volume, VolumeId,
+    AccessType, AttachmentMode, AttachmentPhase, Command, FsType, Generation, NodeId, Problem, Refusal,
+    Response, SecondNode, State, VolumeId, VolumeParameters,
 };
 use tonic::Status;
 
@@ -23,6 +23,8 @@ const DETACH_WAIT_MS: u64 = 5_000;
 const USAGE_TIMEOUT_MS: u64 = 4_000;
 /// How long to wait for the reason why a volume is still connected. After that, the error has no reason.
 const REASON_TIMEOUT_MS: u64 = 500;
+/// How long a completed unpublish waits until this replica's own state shows it.
+const CATCH_UP_WAIT: Duration = Duration::from_millis(50);
 
 struct PublishError {
     status: Status,
@@ -53,7 +55,7 @@ impl PublishError {
 /// The progress of a new attachment.
 enum Grant {
     /// The appliance exports the volume to the node.
-    Granted(Box<Volume>),
+    Granted(VolumeParameters),
     /// The export failed, and the leader retries it.
     Retrying(Problem),
     /// The attachment was revoked or replaced.
@@ -92,8 +94,8 @@ impl ControllerService {
         let mode = wanted.mode(class_fs_type);
         let (generation, index) = self.propose_publish(id, node, mode, deadline).await?;
         let ended = |state: &State| grant_of(state, id, node, generation);
-        let volume = match wait_for(&self.replica, index, deadline, ended).await? {
-            Some(Grant::Granted(volume)) => volume,
+        let parameters = match wait_for(&self.replica, index, deadline, ended).await? {
+            Some(Grant::Granted(parameters)) => parameters,
             Some(Grant::Retrying(problem)) => return Err(status::of_problem(&problem).into()),
             Some(Grant::Gone) => {
                 return Err(Status::aborted(format!(
@@ -115,8 +117,8 @@ impl ControllerService {
             AccessType::Block => class_fs_type,
         };
         let context = PublishContext {
-            nvme_address: volume.parameters.nvme_address.clone(),
-            nvme_port: volume.parameters.nvme_port,
+            nvme_address: parameters.nvme_address,
+            nvme_port: parameters.nvme_port,
             nvme_nqn: self.attachment_nqn(id, generation)?,
             fs_type,
             generation,
@@ -133,6 +135,17 @@ impl ControllerService {
         }
     }
 
+    /// Reads the export, except for a repeated publish, which does not need the appliance, and for volumes that have to take
+    /// turns on it.
+    async fn seen_export(&self, id: &VolumeId, node: &NodeId, deadline: Instant) -> Option<Generation> {
+        let is_repeated =
+            |state: &State| state.volume(id).is_some_and(|volume| volume.attachments.contains_key(node));
+        if self.one_publish_per_vm || self.replica.read_local(is_repeated) {
+            return None;
+        }
+        self.export_check.exported(id, deadline).await
+    }
+
     /// Proposes the publish, and again each time that another volume of the same VM had to be granted first. The sidecar
     /// would retry too, but with exponential backoff. Returns the attachment's generation and the index of its log entry.
     async fn propose_publish(
@@ -147,6 +160,7 @@ impl ControllerService {
             wait_for_pod(&self.kubernetes.observer, id, node, deadline).await;
         }
         loop {
+            let exported = self.seen_export(id, node, deadline).await;
             let (observed, second) = self.observe(id, node, holder.as_ref());
             if let (Some(found), SecondNode::Unknown { why }) = (&holder, &second)
                 && self
@@ -155,7 +169,7 @@ impl ControllerService {
             {
                 return Err(migration_unknown(id, node, found, why).into());
             }
-            let command = Command::Publish { volume: id.clone(), node: node.clone(), mode, observed };
+            let command = Command::publish(id.clone(), node.clone(), mode, observed, exported);
             let Decided { response, index, .. } = self.propose(command, deadline).await?;
             let refusal = match response {
                 Response::Attached { generation } => return Ok((generation, index)),
@@ -220,18 +234,32 @@ impl ControllerService {
     }
 
     async fn detach(&self, wanted: &parse::ControllerUnpublish, deadline: Instant) -> Result<(), Status> {
-        let id = &wanted.volume;
-        if self.require_detach_proof {
+        let Decided { response, index, .. } = accepted(self.propose_unpublish(wanted, deadline).await?)?;
+        let Response::Revoking { nodes } = response else {
+            // Only for the speed of the next publish through this replica, which would look like a repeated one.
+            let _ = self.replica.read_from(index, deadline.min(Instant::now() + CATCH_UP_WAIT), |_| ()).await;
+            return Ok(());
+        };
+        self.wait_until_free(&wanted.volume, &nodes, index, deadline).await
+    }
+
+    async fn propose_unpublish(
+        &self,
+        wanted: &parse::ControllerUnpublish,
+        deadline: Instant,
+    ) -> Result<Decided, Status> {
+        let (id, node, require_proof) = (&wanted.volume, wanted.node.as_ref(), self.require_detach_proof);
+        if require_proof {
+            if let Some(command) = self.replica.read_local(|state| state.unpublish_without_asking(id, node)) {
+                let decided = self.propose(command, deadline).await?;
+                if !matches!(decided.response, Response::Refused(Refusal::MayBeConnected { .. })) {
+                    return Ok(decided);
+                }
+            }
             self.refuse_while_in_use(wanted, deadline).await?;
         }
-        let command = Command::Unpublish {
-            volume: id.clone(),
-            node: wanted.node.clone(),
-            require_proof: self.require_detach_proof,
-        };
-        let Decided { response, index, .. } = accepted(self.propose(command, deadline).await?)?;
-        let Response::Revoking { nodes } = response else { return Ok(()) };
-        self.wait_until_free(id, &nodes, index, deadline).await
+        self.propose(Command::Unpublish { volume: id.clone(), node: node.cloned(), require_proof }, deadline)
+            .await
     }
 
     /// Waits for the end of the attachments that the log entry `index` has revoked.
@@ -258,7 +286,7 @@ impl ControllerService {
         deadline: Instant,
     ) -> Result<(), Status> {
         let id = &wanted.volume;
-        let nodes = self.read(deadline, |state| may_be_connected(state, id, wanted.node.as_ref())).await?;
+        let nodes = self.read(deadline, |state| state.permitted_nodes(id, wanted.node.as_ref())).await?;
         if nodes.is_empty() {
             return Ok(());
         }
@@ -314,14 +342,6 @@ impl ControllerService {
     }
 }
 
-/// The nodes that the ledger has permitted to connect: all of them, or only `node` if one is given.
-fn may_be_connected(state: &State, id: &VolumeId, node: Option<&NodeId>) -> Vec<NodeId> {
-    let Some(volume) = state.volume(id) else { return Vec::new() };
-    let selected = volume.attachments.iter().filter(|(name, _)| node.is_none_or(|node| node == *name));
-    let connected = selected.filter(|(_, attachment)| attachment.connection != Connection::Disconnected);
-    connected.map(|(node, _)| node.clone()).collect()
-}
-
 /// What to tell a caller if the attachment waits for its cut.
 pub(crate) fn unconfirmed_cut(state: &State, id: &VolumeId, node: &NodeId) -> Option<String> {
     let attachment = state.volume(id)?.attachments.get(node).filter(|_| state.is_being_cut(id, node))?;
@@ -338,7 +358,7 @@ fn grant_of(state: &State, id: &VolumeId, node: &NodeId, generation: Generation)
     let (Some(volume), Some(attachment)) = (volume, attachment) else { return Some(Grant::Gone) };
     match (attachment.phase, &attachment.problem) {
         _ if attachment.generation != generation => Some(Grant::Gone),
-        (AttachmentPhase::Granted, _) => Some(Grant::Granted(Box::new(volume.clone()))),
+        (AttachmentPhase::Granted, _) => Some(Grant::Granted(volume.parameters.clone())),
         (AttachmentPhase::Revoking, _) => Some(Grant::Gone),
         (AttachmentPhase::Granting, Some(problem)) => Some(Grant::Retrying(problem.clone())),
         (AttachmentPhase::Granting, None) => None,

@@ -8,6 +8,7 @@ mod attachments;
 mod conflict_event;
 mod observation;
 mod queries;
+mod room;
 mod second_node;
 mod snapshots;
 mod volumes;
@@ -28,10 +29,12 @@ use replica::Replica;
 use state_machine::{Generation, HostAddress, IdError, Nqn, Source, State, Volume, VolumeId};
 use tonic::{Request, Response, Status};
 
+use crate::export_check::ExportCheck;
 use crate::kubernetes::Kubernetes;
 use crate::metrics::Metrics;
 use crate::sessions::LeaderQueries;
 pub(crate) use attachments::unconfirmed_cut;
+pub use room::MAX_VOLUMES;
 pub(crate) use second_node::refusal_beside_holder;
 pub(crate) use wait::wait_for;
 
@@ -44,6 +47,7 @@ pub(crate) struct ControllerService {
     /// Attach the volumes of one VM one after the other.
     pub(crate) one_publish_per_vm: bool,
     pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) export_check: ExportCheck,
     /// The appliance has snapshots and clones.
     pub(crate) can_copy: bool,
     pub(crate) defaults: ClassDefaults,

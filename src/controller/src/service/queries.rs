@@ -71,19 +71,19 @@ impl ControllerService {
         request: v1::ControllerGetVolumeRequest,
         deadline: Instant,
     ) -> Result<v1::ControllerGetVolumeResponse, Status> {
-        let wanted = parse::ControllerGet::parse(&request)?;
-        let volume = self.read_volume(&wanted.volume, deadline).await?;
-        let (now, source) =
-            self.replica.read_local(|state| (state.clock(), state.source_of(&volume.id).cloned()));
-        if !exists(&volume) {
-            return Err(status::of_refusal(&Refusal::VolumeNotFound { volume: volume.id }));
-        }
-        let status = v1::controller_get_volume_response::VolumeStatus {
-            published_node_ids: nodes_of(&volume, now),
-            ..Default::default()
-        };
-        let volume = Some(self.volume_message(&volume, source.as_ref())?);
-        Ok(v1::ControllerGetVolumeResponse { volume, status: Some(status) })
+        let id = parse::ControllerGet::parse(&request)?.volume;
+        self.read(deadline, |state| {
+            let Some(volume) = state.volume(&id).filter(|volume| exists(volume)) else {
+                return Err(status::of_refusal(&Refusal::VolumeNotFound { volume: id }));
+            };
+            let status = v1::controller_get_volume_response::VolumeStatus {
+                published_node_ids: nodes_of(volume, state.clock()),
+                ..Default::default()
+            };
+            let volume = Some(self.volume_message(volume, state.source_of(&id))?);
+            Ok(v1::ControllerGetVolumeResponse { volume, status: Some(status) })
+        })
+        .await?
     }
 
     pub(super) async fn do_capacity(

@@ -15,6 +15,7 @@ use tonic::Status;
 
 use super::ControllerService;
 use super::queries::take_page;
+use super::room::{MAX_VOLUMES, check_room};
 use super::wait::{accepted, wait_for};
 
 pub(super) const CANNOT_COPY: &str =
@@ -140,6 +141,7 @@ impl ControllerService {
         parse::CreateSnapshot { id, volumes }: parse::CreateSnapshot,
         deadline: Instant,
     ) -> Result<Snapshot, Status> {
+        self.replica.read_local(|state| check_room(state, &Subject::Snapshot(id.clone()), MAX_VOLUMES))?;
         let ended = self
             .operate(&id, Command::CreateSnapshot { id: id.clone(), volumes: volumes.clone() }, deadline)
             .await?;

@@ -8,12 +8,13 @@ use csi::{parse, status};
 use proto::csi::v1;
 use replica::Decided;
 use state_machine::{
-    Command, OperationStatus, ProblemKind, Refusal, Response, State, Volume, VolumeId, VolumeParameters,
-    VolumePhase,
+    Command, OperationStatus, ProblemKind, Refusal, Response, State, Subject, Volume, VolumeId,
+    VolumeParameters, VolumePhase,
 };
 use tonic::Status;
 
 use super::ControllerService;
+use super::room::{MAX_VOLUMES, check_room};
 use super::snapshots::CANNOT_COPY;
 use super::wait::accepted;
 use crate::appliance;
@@ -37,6 +38,7 @@ impl ControllerService {
         let wanted = parse::CreateVolume::parse(&request, &self.defaults)?;
         self.topology.check(request.accessibility_requirements.as_ref())?;
         let id = wanted.volume.clone();
+        self.replica.read_local(|state| check_room(state, &Subject::Volume(id.clone()), MAX_VOLUMES))?;
         let Decided { response, index, .. } = self.propose_creation(&wanted, deadline).await?;
         if let Response::Pending { generation } = response {
             let ended = self.wait_for_operation(&id, generation, index, deadline).await?;

@@ -12,8 +12,8 @@ use tonic::transport::Channel;
 use super::CLIENTS;
 use super::samples::Samples;
 use super::sessions::cpu_share;
-use crate::dev::Cluster;
 use crate::dev::requests::{Context as CsiContext, create, publish, unpublish, with_timeout};
+use crate::dev::{Cluster, ClusterBuilder};
 
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(30);
 /// Time limit for an election.
@@ -36,11 +36,8 @@ pub(super) struct Volume {
 }
 
 impl Bench {
-    pub(super) async fn start(directory: Option<PathBuf>) -> anyhow::Result<Self> {
-        let mut builder = Cluster::builder().nodes(1).log_filter("warn").instant_appliance();
-        if let Some(directory) = directory {
-            builder = builder.directory(directory);
-        }
+    pub(super) async fn start(builder: ClusterBuilder) -> anyhow::Result<Self> {
+        let builder = builder.nodes(1).log_filter("warn").instant_appliance();
         let mut bench = Self { cluster: builder.start().await?, volumes: Vec::new() };
         let mut client = bench.cluster.csi_controller(&bench.cluster.leader(LEADER_LIMIT).await?.name)?;
         for _ in 0..CLIENTS.into_iter().max().unwrap_or(1) {

@@ -15,11 +15,14 @@ use crate::dev::requests::{publish, unpublish, with_timeout};
 
 /// Other clients that publish and unpublish without pauses in a measurement under load.
 pub(super) const LOAD: usize = 8;
+/// After this time, followers know whether their leader is punctual.
+pub(super) const SETTLING: Duration = replica::PUNCTUAL_FOR.saturating_add(Duration::from_secs(2));
 
 struct Client {
     csi: ControllerClient<Channel>,
     volume: Volume,
     failed: u64,
+    successes: Vec<Instant>,
 }
 
 impl Client {
@@ -38,7 +41,10 @@ impl Client {
                     .await
                     .err()
             };
-            let Some(status) = error else { return Ok(()) };
+            let Some(status) = error else {
+                self.successes.push(Instant::now());
+                return Ok(());
+            };
             ensure!(begun.elapsed() < CALL_LIMIT, "no request succeeds: {status}");
             eprintln!("  retry after {}: {}", status.code(), status.message());
             self.failed += 1;
@@ -51,17 +57,35 @@ impl Client {
     }
 }
 
+/// The longest time between two successful responses that ends after `since`.
+fn longest_gap(clients: &[Client], since: Instant) -> Duration {
+    let mut successes: Vec<Instant> = clients.iter().flat_map(|client| &client.successes).copied().collect();
+    successes.sort_unstable();
+    successes
+        .windows(2)
+        .filter(|pair| pair[1] > since)
+        .map(|pair| pair[1] - pair[0])
+        .max()
+        .unwrap_or_default()
+}
+
 impl Bench {
-    /// Measures the time from a signal to the leader to the end of the next publish, and counts failed requests. A new
-    /// leader commits the attachment, connects to the appliance, writes its term there and confirms the export.
+    /// Measures the time from a signal to the leader to the end of the next publish, and counts failed requests. After
+    /// SIGTERM the old leader may still serve that publish, so the longest time without any response until its exit counts.
     pub(super) async fn failovers(
         &mut self,
         signal: Signal,
         rounds: u32,
         load: usize,
+        pause: Duration,
     ) -> anyhow::Result<(Samples, u64)> {
         let (mut durations, mut failed) = (Vec::new(), 0);
         for round in 0..rounds as usize {
+            tokio::time::sleep(pause).await;
+            if signal == Signal::STOP {
+                self.forget_silent_leaders().await?;
+                tokio::time::sleep(SETTLING).await;
+            }
             let leader = self.cluster.leader(LEADER_LIMIT).await?.name;
             let mut survivors = self.cluster.controllers();
             survivors.retain(|name| *name != leader);
@@ -73,7 +97,7 @@ impl Bench {
                     while !stop.is_cancelled() {
                         client.cycle().await?;
                     }
-                    anyhow::Ok(client.failed)
+                    anyhow::Ok(client)
                 });
             }
             let mut client = self.client(&survivors[round % survivors.len()], 0)?;
@@ -82,7 +106,7 @@ impl Bench {
             let begun = Instant::now();
             self.cluster.signal(&leader, signal)?;
             client.set_published(true).await?;
-            durations.push(begun.elapsed());
+            let first_publish = begun.elapsed();
             client.set_published(false).await?;
 
             if signal == Signal::STOP {
@@ -90,10 +114,24 @@ impl Bench {
             }
             self.cluster.wait_for_exit(&leader).await?;
             stop.cancel();
-            failed += client.failed + others.join_all().await.into_iter().sum::<anyhow::Result<u64>>()?;
+            let mut clients: Vec<Client> =
+                others.join_all().await.into_iter().collect::<anyhow::Result<_>>()?;
+            clients.push(client);
+            failed += clients.iter().map(|client| client.failed).sum::<u64>();
+            durations.push(if signal == Signal::TERM { longest_gap(&clients, begun) } else { first_publish });
             self.restart(&leader).await?;
         }
         Ok((Samples::new(durations), failed))
+    }
+
+    /// A replica helps to replace a silent leader early only once in ten minutes. A restart saves the wait.
+    pub(super) async fn forget_silent_leaders(&mut self) -> anyhow::Result<()> {
+        let leader = self.cluster.leader(LEADER_LIMIT).await?.name;
+        for name in self.cluster.controllers().iter().filter(|name| **name != leader) {
+            self.cluster.kill(name)?;
+            self.restart(name).await?;
+        }
+        Ok(())
     }
 
     /// Starts a replica, and returns how long it took until it was ready and had served a request.
@@ -110,6 +148,7 @@ impl Bench {
             csi: self.cluster.csi_controller(replica)?,
             volume: self.volumes[volume].clone(),
             failed: 0,
+            successes: Vec::new(),
         })
     }
 }

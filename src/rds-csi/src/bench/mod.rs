@@ -16,15 +16,18 @@ mod reconnect;
 mod samples;
 mod scale;
 mod sessions;
+mod timers;
 mod webhook;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
+use crate::dev::Cluster;
 use crate::failure::Failure;
 use crate::open_files;
 use crate::table::Table;
@@ -44,6 +47,7 @@ use samples::Samples;
   cargo run --release -- bench scale --volumes 100000
   cargo run --release -- bench sessions
   cargo run --release -- bench reconnect
+  cargo run --release -- bench timers
   cargo run --release -- bench webhook
   cargo run --release --features etcd -- bench --etcd http://127.0.0.1:2379"
 )]
@@ -51,9 +55,12 @@ pub struct BenchArguments {
     /// Duration of each measurement of publishes and reads, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Number of leaders that are killed, half of them under load; a tenth as many get SIGSTOP, and SIGTERM
+    /// Number of leaders that are killed, half of them under load; a tenth as many get SIGTERM, and a hundredth SIGSTOP
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     kills: u32,
+    /// Pause before each change of leader; after a restart, replicas need a second to connect to each other again
+    #[arg(long, value_name = "MS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=60_000))]
+    pause_ms: u64,
     /// Directory of the cluster, on the file system that is to be measured [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -74,6 +81,7 @@ enum Measurement {
     Scale(scale::ScaleArguments),
     Sessions(sessions::SessionsArguments),
     Reconnect(reconnect::ReconnectArguments),
+    Timers(timers::TimersArguments),
     Webhook(webhook::WebhookArguments),
 }
 
@@ -90,6 +98,7 @@ pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(
                 tokio::task::spawn_blocking(move || copies::measure(&copies)).await?
             }
             Some(Measurement::Scale(scale)) => scale::measure(scale).await,
+            Some(Measurement::Timers(timers)) => timers::measure(timers).await,
             Some(Measurement::Reap(reap)) => reap::measure(reap).await,
             Some(Measurement::Sessions(sessions)) => sessions::measure(sessions).await,
             Some(Measurement::Reconnect(reconnect)) => reconnect::measure(reconnect).await,
@@ -106,47 +115,38 @@ pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(
 
 async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
     let mut rows = Vec::new();
-    let mut bench = cluster::Bench::start(arguments.data_dir.clone()).await?;
+    let mut builder = Cluster::builder();
+    if let Some(directory) = &arguments.data_dir {
+        builder = builder.directory(directory);
+    }
+    let mut bench = cluster::Bench::start(builder).await?;
     let directory = bench.directory();
     eprintln!("fdatasync of the disk under {}", directory.display());
     rows.push(("disk: append 4 KiB and fdatasync".to_owned(), disk::fdatasync(&directory)?));
     let idle_cpu = bench.idle_cpu(arguments.seconds).await?;
-    let leader = bench.cluster.leader(cluster::LEADER_LIMIT).await?.name;
-    for clients in CLIENTS {
-        eprintln!("publish and unpublish, {clients} clients, {} s", arguments.seconds);
-        let [publish, unpublish] = bench.publishes(&leader, clients, arguments.seconds).await?;
-        rows.push((format!("publish, {clients} clients"), publish));
-        rows.push((format!("unpublish, {clients} clients"), unpublish));
-    }
-    for clients in CLIENTS {
-        eprintln!("linearizable reads, {clients} clients, {} s", arguments.seconds);
-        rows.push((
-            format!("linearizable read, {clients} clients"),
-            bench.reads(&leader, clients, arguments.seconds).await?,
-        ));
-    }
-    #[cfg(feature = "etcd")]
-    if !arguments.etcd.is_empty() {
-        for clients in CLIENTS {
-            eprintln!("etcd: compare-and-set attach and detach, {clients} clients, {} s", arguments.seconds);
-            let [attach, detach] = etcd::attaches(&arguments.etcd, clients, arguments.seconds).await?;
-            rows.push((format!("etcd attach (compare and set), {clients} clients"), attach));
-            rows.push((format!("etcd detach, {clients} clients"), detach));
-            let reads = etcd::reads(&arguments.etcd, clients, arguments.seconds).await?;
-            rows.push((format!("etcd linearizable read, {clients} clients"), reads));
+    // In turns, so that a machine whose speed varies favours no row.
+    eprintln!("publishes and reads, {} rounds of 1 s each", arguments.seconds);
+    for _ in 0..arguments.seconds {
+        for (name, samples) in measure_requests(&bench, arguments).await? {
+            match rows.iter_mut().find(|(known, _)| *known == name) {
+                Some((_, earlier)) => earlier.extend(samples),
+                None => rows.push((name, samples)),
+            }
         }
     }
     let (kills, mut failed) = (arguments.kills, 0);
     let failovers = [
         ("SIGKILL", Signal::KILL, kills.div_ceil(2), 0),
         ("SIGKILL", Signal::KILL, kills / 2, failover::LOAD),
-        ("SIGSTOP", Signal::STOP, kills.div_ceil(10), 0),
+        ("SIGSTOP", Signal::STOP, kills.div_ceil(100), 0),
         ("SIGTERM", Signal::TERM, kills.div_ceil(10), failover::LOAD),
     ];
     for (name, signal, rounds, load) in failovers.into_iter().filter(|(_, _, rounds, _)| *rounds > 0) {
-        let what = format!("{name} of the leader to the next publish, {} clients", load + 1);
+        let span = if signal == Signal::TERM { ", longest gap" } else { " to the next publish" };
+        let what = format!("{name} of the leader{span}, {} clients", load + 1);
         eprintln!("{what}, {rounds} times");
-        let (samples, failures) = bench.failovers(signal, rounds, load).await?;
+        let (samples, failures) =
+            bench.failovers(signal, rounds, load, Duration::from_millis(arguments.pause_ms)).await?;
         rows.push((what, samples));
         failed += failures;
     }
@@ -154,6 +154,34 @@ async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
     println!("failed requests during changes of leader: {failed}");
     println!("CPU of an idle replica: {:.1} % of a core", idle_cpu * 100.0);
     Ok(())
+}
+
+/// Measures each kind of request for one second.
+#[cfg_attr(not(feature = "etcd"), allow(unused_variables))]
+async fn measure_requests(
+    bench: &cluster::Bench,
+    arguments: &BenchArguments,
+) -> anyhow::Result<Vec<(String, Samples)>> {
+    let leader = bench.cluster.leader(cluster::LEADER_LIMIT).await?.name;
+    let follower = bench.cluster.controllers().into_iter().find(|name| *name != leader);
+    let [publish, _] = bench.publishes(&follower.context("there is no follower")?, 1, 1).await?;
+    let mut rows = vec![("publish through a follower, 1 clients".to_owned(), publish)];
+    for clients in CLIENTS {
+        let mut add =
+            |what: &str, samples: Samples| rows.push((format!("{what}, {clients} clients"), samples));
+        let [publish, unpublish] = bench.publishes(&leader, clients, 1).await?;
+        add("publish", publish);
+        add("unpublish", unpublish);
+        add("linearizable read", bench.reads(&leader, clients, 1).await?);
+        #[cfg(feature = "etcd")]
+        if !arguments.etcd.is_empty() {
+            let [attach, detach] = etcd::attaches(&arguments.etcd, clients, 1).await?;
+            add("etcd attach (compare and set)", attach);
+            add("etcd detach", detach);
+            add("etcd linearizable read", etcd::reads(&arguments.etcd, clients, 1).await?);
+        }
+    }
+    Ok(rows)
 }
 
 /// Raises the limit of open files, and fails if fewer than `needed` are allowed.

@@ -41,15 +41,29 @@ pub(super) struct ReconnectArguments {
 
 pub(super) async fn measure(arguments: &ReconnectArguments) -> anyhow::Result<()> {
     let ReconnectArguments { nodes: count, volumes, silent: idle } = *arguments;
-    require_open_files(u64::from(count) * 2 + u64::from(idle) * 3 + OTHER_FILES)?;
+    require_files_for(count, idle)?;
     let mut cluster =
         Cluster::builder().controllers(3).nodes(0).log_filter("error").instant_appliance().start().await?;
+    measure_on(&mut cluster, count, volumes, idle).await
+}
+
+pub(super) fn require_files_for(nodes: u32, idle: u32) -> anyhow::Result<()> {
+    require_open_files(u64::from(nodes) * 2 + u64::from(idle) * 3 + OTHER_FILES)
+}
+
+/// Kills the leader of `cluster`, and prints the table.
+pub(super) async fn measure_on(
+    cluster: &mut Cluster,
+    count: u32,
+    volumes: u32,
+    idle: u32,
+) -> anyhow::Result<()> {
     let controllers = cluster.layout().controllers.iter();
     let addresses: Vec<_> = controllers.map(|one| (one.name.clone(), one.address().to_string())).collect();
     let controllers: Vec<_> = addresses.iter().map(|(_, address)| address.clone()).collect();
 
     eprintln!("registering {count} nodes and opening their sessions");
-    let nodes = Nodes::new(&cluster, &controllers[0], count, volumes)?;
+    let nodes = Nodes::new(cluster, &controllers[0], count, volumes)?;
     nodes.all(SimulatedNode::register).await?;
     let before = nodes.all(|node| reconnect(node, controllers.clone())).await?;
     eprintln!("opening {idle} idle connections to each controller");
@@ -63,6 +77,7 @@ pub(super) async fn measure(arguments: &ReconnectArguments) -> anyhow::Result<()
 
     eprintln!("killing the leader and waiting until all nodes have a session with the next one");
     let leader = cluster.leader(LEADER_LIMIT).await?.name;
+    let term = cluster.status(&leader).await?.term;
     let killed = Instant::now();
     cluster.kill(&leader)?;
     drop(before);
@@ -98,6 +113,9 @@ pub(super) async fn measure(arguments: &ReconnectArguments) -> anyhow::Result<()
         let peak = memory_mib(pid, "VmHWM:")?;
         table.row([format!("memory of {name}"), String::new(), String::new(), format!("{peak:.0} MiB")]);
     }
+    let successor = cluster.leader(LEADER_LIMIT).await?.name;
+    let elections = cluster.status(&successor).await?.term - term;
+    table.row(["elections".to_owned(), String::new(), String::new(), elections.to_string()]);
     print!(
         "{count} nodes with {volumes} volumes each, {idle} idle connections to each controller\n{}",
         table.render()

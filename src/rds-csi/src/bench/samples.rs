@@ -21,6 +21,13 @@ impl Samples {
         Self { elapsed: Some(elapsed), ..Self::new(durations) }
     }
 
+    /// Adds a later measurement of the same.
+    pub(super) fn extend(&mut self, later: Self) {
+        self.sorted.extend(later.sorted);
+        self.sorted.sort();
+        self.elapsed = self.elapsed.zip(later.elapsed).map(|(one, other)| one + other);
+    }
+
     pub(super) fn len(&self) -> usize {
         self.sorted.len()
     }

@@ -1,6 +1,6 @@
 //! Measures the same cluster with few volumes and with many.
 //!
-//! The added volumes exist only in the ledger, and are not attached. Those that are published are on the simulated appliance.
+//! The added volumes are not attached.
 
 use std::time::{Duration, Instant};
 
@@ -17,21 +17,35 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use super::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, VOLUME_BYTES};
+use super::reconnect;
 use super::sessions::{cpu_share, memory_mib};
 use crate::certificates::{Authority, Owner};
 use crate::ctl::{self, Access, AccessFile};
+use crate::dev::Cluster;
+use crate::dev::requests::{create, with_timeout};
 use crate::table::Table;
 
 const FEW: u64 = 100;
+/// A million of them fit into the simulated pool.
+const SMALL_VOLUME_BYTES: i64 = 4 << 20;
+const VOLUMES_PER_NODE: u32 = 20;
 const PAGE_VOLUMES: i32 = 500;
 const CONCURRENT_PROPOSALS: u64 = 64;
+/// RouterOS gets one change at a time, so more would only wait.
+const CONCURRENT_CREATIONS: u64 = 8;
 
 /// Measure publishes, lists, memory and a restart with 100 volumes in the ledger, and with many
 #[derive(Debug, Args)]
 pub(super) struct ScaleArguments {
     /// Number of volumes
-    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(FEW..=500_000))]
+    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(FEW..=controller::MAX_VOLUMES as u64))]
     volumes: u64,
+    /// Add the volumes to the ledger only, which is much faster than creating them on the simulated appliance
+    #[arg(long)]
+    ledger_only: bool,
+    /// Number of nodes that reconnect at once at the end [default: one for 20 volumes, at most 5000]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    nodes: Option<u32>,
 
     /// Duration of each measurement of publishes, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
@@ -39,25 +53,33 @@ pub(super) struct ScaleArguments {
 }
 
 pub(super) async fn measure(arguments: &ScaleArguments) -> anyhow::Result<()> {
-    let mut bench = Bench::start(None).await?;
-    let few = measure_with(&mut bench, FEW, arguments.seconds).await?;
-    let many = measure_with(&mut bench, arguments.volumes, arguments.seconds).await?;
+    let nodes = arguments.nodes.unwrap_or((u32::try_from(arguments.volumes)? / VOLUMES_PER_NODE).min(5_000));
+    reconnect::require_files_for(nodes, 0)?;
+    let mut bench = Bench::start(Cluster::builder()).await?;
+    let few = measure_with(&mut bench, FEW, arguments).await?;
+    let many = measure_with(&mut bench, arguments.volumes, arguments).await?;
     let mut table = Table::new(["WHAT", "FEW", "MANY", "RATIO"]);
     table.row(["volumes".to_owned(), FEW.to_string(), arguments.volumes.to_string(), String::new()]);
     for ((what, few), (_, many)) in few.into_iter().zip(many) {
         table.row([what.to_owned(), format!("{few:.2}"), format!("{many:.2}"), format!("{:.2}", many / few)]);
     }
-    print!("{}", table.render());
-    Ok(())
+    println!("{}", table.render());
+    reconnect::measure_on(&mut bench.cluster, nodes, VOLUMES_PER_NODE, 0).await
 }
 
 async fn measure_with(
     bench: &mut Bench,
     volumes: u64,
-    seconds: u64,
+    &ScaleArguments { seconds, ledger_only, .. }: &ScaleArguments,
 ) -> anyhow::Result<Vec<(&'static str, f64)>> {
     eprintln!("filling the ledger with {volumes} volumes");
-    while !fill(bench, volumes).await? {}
+    let begun = Instant::now();
+    if ledger_only {
+        while !fill(bench, volumes).await? {}
+    } else {
+        create_missing(bench, volumes).await?;
+    }
+    eprintln!("filled in {:.1} s", begun.elapsed().as_secs_f64());
     let millis = |duration: Duration| duration.as_secs_f64() * 1000.0;
     let leader = bench.cluster.leader(LEADER_LIMIT).await?.name;
     let pid = bench.cluster.pid(&leader).context("the leader is not running")?;
@@ -91,6 +113,25 @@ async fn measure_with(
     bench.cluster.kill(&leader)?;
     rows.push(("restart to the first request, ms", millis(bench.restart(&leader).await?)));
     Ok(rows)
+}
+
+async fn create_missing(bench: &Bench, volumes: u64) -> anyhow::Result<()> {
+    let leader = bench.cluster.leader(LEADER_LIMIT).await?.name;
+    let (present, mut tasks) = (bench.cluster.status(&leader).await?.volumes, JoinSet::new());
+    for first in present..present + CONCURRENT_CREATIONS {
+        let mut client = bench.cluster.csi_controller(&leader)?;
+        tasks.spawn(async move {
+            for _ in (first..volumes).step_by(CONCURRENT_CREATIONS as usize) {
+                let request = create(&format!("pvc-{}", Uuid::new_v4()), SMALL_VOLUME_BYTES);
+                client
+                    .create_volume(with_timeout(CALL_LIMIT, request))
+                    .await
+                    .context("cannot create a volume")?;
+            }
+            Ok(())
+        });
+    }
+    tasks.join_all().await.into_iter().collect()
 }
 
 /// Proposes the volumes that are missing, as a peer would. True if none were.

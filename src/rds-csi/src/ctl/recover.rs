@@ -93,6 +93,9 @@ impl Backup {
         if !file.ends_with(b"\n") || !last_line(&file).starts_with(b"sha256 ") {
             return Err(Failure::Unavailable("the backup is incomplete; try again".to_owned()));
         }
+        if file.len() as u64 > MAX_FILE_BYTES {
+            eprintln!("warning: a restore accepts only {MAX_FILE_BYTES} bytes, and this backup is larger");
+        }
         if self.file == STANDARD {
             io::stdout().write_all(&file).context("cannot write the backup")?;
             return Ok(String::new());

@@ -147,6 +147,12 @@ impl ClusterBuilder {
         self
     }
 
+    /// Scales Raft's three timers.
+    pub(crate) fn election_min_ms(mut self, ms: u32) -> Self {
+        self.settings.election_min_ms = Some(ms);
+        self
+    }
+
     /// Disables the simulated appliance's latencies, which are as measured on hardware.
     pub(crate) fn instant_appliance(mut self) -> Self {
         self.settings.latencies = SimulatedLatencies::None;

@@ -33,10 +33,19 @@ struct ControllerFile {
     #[serde(skip_serializing_if = "Option::is_none")]
     cut_after_ms: Option<u32>,
     reboot_silence_seconds: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    timing: Option<TimingSection>,
     tls: TlsSection,
     appliance: ApplianceSection,
     volumes: VolumesSection,
     peers: Vec<PeerSection>,
+}
+
+#[derive(Serialize)]
+struct TimingSection {
+    heartbeat_ms: u32,
+    election_min_ms: u32,
+    election_max_ms: u32,
 }
 
 #[derive(Serialize)]
@@ -120,6 +129,7 @@ pub(crate) struct Settings {
     pub(crate) external_appliance: Option<ExternalAppliance>,
     pub(crate) reap_after_seconds: Option<u32>,
     pub(crate) cut_after_ms: Option<u32>,
+    pub(crate) election_min_ms: Option<u32>,
     pub(crate) max_volumes: Option<u32>,
     /// Keeps the existing settings files of controllers and nodes.
     pub(crate) keep_existing: bool,
@@ -133,6 +143,7 @@ impl Default for Settings {
             external_appliance: None,
             reap_after_seconds: None,
             cut_after_ms: None,
+            election_min_ms: None,
             max_volumes: None,
             keep_existing: false,
             reboot_silence_seconds: REBOOT_SILENCE_SECONDS,
@@ -233,6 +244,11 @@ impl<'a> Writer<'a> {
             metrics_address: controller.metrics_address().to_string(),
             reap_after_seconds: self.settings.reap_after_seconds,
             cut_after_ms: self.settings.cut_after_ms,
+            timing: self.settings.election_min_ms.map(|ms| TimingSection {
+                heartbeat_ms: ms / 3,
+                election_min_ms: ms,
+                election_max_ms: ms * 2,
+            }),
             reboot_silence_seconds: self.settings.reboot_silence_seconds,
             tls: self.tls(files),
             appliance: ApplianceSection {

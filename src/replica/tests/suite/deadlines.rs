@@ -76,7 +76,7 @@ impl MigrationTest {
     }
 
     fn phase(&self, i: usize) -> MigrationPhase {
-        let read = |state: &State| state.volume(&self.volume).and_then(|v| v.migration.clone());
+        let read = |state: &State| state.volume(&self.volume).and_then(|v| v.migration.as_deref().cloned());
         self.cluster.replica(i).read_local(read).unwrap().phase
     }
 

@@ -13,7 +13,7 @@ impl Appliance {
 
     /// All exports. Disks without a backing file are skipped.
     pub(crate) fn exports(&self) -> Vec<Export> {
-        let exported = self.contents.disks.values().filter(|disk| disk.exported);
+        let exported = self.contents.get().disks.values().filter(|disk| disk.exported);
         exported.filter_map(|disk| self.export_of(disk).ok()).collect()
     }
 
@@ -43,7 +43,7 @@ impl Appliance {
         id: Option<u64>,
         disk: &SimulatedDisk,
     ) -> Result<(), ErrorMessage> {
-        let is_taken = self.contents.disks.iter().any(|(other_id, other)| {
+        let is_taken = self.contents.disks_named(&disk.nqn).any(|(other_id, other)| {
             Some(*other_id) != id && other.exported && disk.exported && other.nqn == disk.nqn
         });
         if is_taken { Err("failure: nvme-tcp-server-nqn is in use".to_owned()) } else { Ok(()) }

@@ -1,6 +1,6 @@
 //! Runs commands on the simulated appliance.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::ast::{
     Block, Command, Expression, Filter, FilterOperator, Function, Menu, MenuCommand, Operator, Piece, Verb,
@@ -236,7 +236,14 @@ impl Evaluator<'_> {
 
     fn matching_items(&mut self, command: &MenuCommand) -> Result<Vec<Item>, ErrorMessage> {
         let mut found = Vec::new();
-        for item in self.appliance.items(command.menu) {
+        let mut names = BTreeSet::new();
+        let items = match &command.filter {
+            Some(filter) if requires_name(filter, &mut names) => {
+                self.appliance.items_named(command.menu, &names)
+            }
+            Some(_) | None => self.appliance.items(command.menu),
+        };
+        for item in items {
             let matches = match &command.filter {
                 Some(filter) => self.matches(filter, &item)?,
                 None => true,
@@ -288,6 +295,23 @@ impl Evaluator<'_> {
             _ => return Ok(item.record(None)),
         };
         Ok(item.value(&property).unwrap_or(Value::Nothing))
+    }
+}
+
+/// Whether only items with certain names can pass the filter; adds those names.
+fn requires_name(filter: &Filter, names: &mut BTreeSet<String>) -> bool {
+    match filter {
+        Filter::And(left, right) => requires_name(left, names) || requires_name(right, names),
+        Filter::Or(left, right) => requires_name(left, names) && requires_name(right, names),
+        Filter::Compare { key, operator: FilterOperator::Equal, value: Expression::Quoted(pieces) } => {
+            let ("slot" | "file-path" | "name", [Piece::Text(name)]) = (key.as_str(), pieces.as_slice())
+            else {
+                return false;
+            };
+            names.insert(name.clone());
+            true
+        }
+        Filter::Compare { .. } | Filter::Not(_) => false,
     }
 }
 

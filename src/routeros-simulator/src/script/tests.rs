@@ -1,8 +1,9 @@
 //! Scripts as a driver or an administrator sends them, and the simulated appliance's output.
 
 use super::{Script, ScriptFault};
-use crate::appliance::{Appliance, Contents};
+use crate::appliance::Appliance;
 use crate::config::SimulatorConfig;
+use crate::contents::Contents;
 
 const ADD: &str = "/disk add type=file file-path=/storage-pool/a.img file-size=1073741824 slot=pvc-a";
 

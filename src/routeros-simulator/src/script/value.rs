@@ -1,5 +1,7 @@
 //! Values of the script language, and their text and JSON forms.
 
+use std::borrow::Cow;
+
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Value {
     /// No value, which differs from an empty string.
@@ -64,11 +66,14 @@ impl Value {
 
     /// Compares as conditions do: `yes` equals `true`, and digits equal the number.
     pub(crate) fn equals(&self, other: &Value) -> bool {
-        let canonical = |value: &Value| match value.to_text().as_str() {
-            "yes" => "true".to_owned(),
-            "no" => "false".to_owned(),
-            other => other.to_owned(),
-        };
+        fn canonical(value: &Value) -> Cow<'_, str> {
+            let text = if let Value::Text(text) = value { Cow::from(text) } else { value.to_text().into() };
+            match &*text {
+                "yes" => "true".into(),
+                "no" => "false".into(),
+                _ => text,
+            }
+        }
         canonical(self) == canonical(other)
     }
 

@@ -77,7 +77,7 @@ mod tests {
     }
 
     fn phase(ledger: &Ledger) -> &'static str {
-        ledger.volume().migration.as_ref().unwrap().phase.name()
+        ledger.volume().migration.as_deref().unwrap().phase.name()
     }
 
     fn reap(ledger: &mut Ledger, migration: u64, stale: &str) -> Response {

@@ -60,11 +60,26 @@ impl State {
                 self.operation_abandoned(&volume, generation, problem)
             }
             Command::Publish { volume, node, mode, observed } => self.publish(&volume, &node, mode, observed),
+            Command::PublishExported { volume, node, mode, observed, exported } => {
+                let response = self.publish(&volume, &node, mode, observed)?;
+                if let Response::Attached { generation } = response
+                    && self.grantable_at_once(&volume).is_some_and(|volume| volume.generation == exported)
+                {
+                    self.export_confirmed(&volume, &node, generation)?;
+                }
+                Ok(response)
+            }
             Command::ExportConfirmed { volume, node, generation } => {
                 self.export_confirmed(&volume, &node, generation)
             }
             Command::GrantFailed { volume, node, generation, problem } => {
                 self.grant_failed(&volume, &node, generation, problem)
+            }
+            Command::UnpublishDisconnected { volume, node } => {
+                if !self.permitted_nodes(&volume, node.as_ref()).is_empty() {
+                    return Err(Refusal::MayBeConnected { volume });
+                }
+                self.unpublish(&volume, node.as_ref(), true)
             }
             Command::Unpublish { volume, node, require_proof } => {
                 self.unpublish(&volume, node.as_ref(), require_proof)

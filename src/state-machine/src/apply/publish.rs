@@ -1,6 +1,7 @@
 //! Publish, by the table in docs/design.md, and the executor's results about the export.
 
 use crate::access::{AccessType, AttachmentMode};
+use crate::command::ONE_ROUND_VERSION;
 use crate::history::{BY_UNPUBLISH, Fact, PROVEN_OFF, Record};
 use crate::ids::{NodeId, VolumeId};
 use crate::migration::{MAX_MIGRATION_TIMEOUT_SECONDS, Migration, MigrationId, MigrationPhase};
@@ -28,6 +29,12 @@ enum Admission {
 }
 
 impl State {
+    /// The volume, if seeing its export is enough to grant an attachment: it is not changing, and all nodes share that export.
+    pub fn grantable_at_once(&self, id: &VolumeId) -> Option<&Volume> {
+        let is_possible = self.cluster_version >= ONE_ROUND_VERSION && !self.appliance_cuts();
+        self.volume(id).filter(|volume| is_possible && volume.phase == VolumePhase::Ready)
+    }
+
     pub(super) fn publish(
         &mut self,
         id: &VolumeId,
@@ -121,7 +128,7 @@ impl State {
         let started =
             Fact::MigrationStarted { id, source: source.clone(), target: target.clone(), timeout_seconds };
         let phase = MigrationPhase::Active;
-        volume.migration = Some(Migration { id, source, target, started_at, deadline, phase });
+        volume.migration = Some(Box::new(Migration { id, source, target, started_at, deadline, phase }));
         self.deadlines.insert((deadline, on.clone()));
         self.record(on, started);
     }
@@ -286,7 +293,7 @@ impl Volume {
         if others.len() > 1 || self.migration.is_some() {
             let holders = others.iter().map(|(node, a)| format!("{node} ({})", a.phase.name()));
             let holders = holders.collect::<Vec<_>>().join(", ");
-            let migration_age_ms = self.migration.as_ref().map_or(0, |m| now.millis_since(m.started_at));
+            let migration_age_ms = self.migration.as_deref().map_or(0, |m| now.millis_since(m.started_at));
             return Err(Refusal::TwoNodesAlready { volume: self.id.clone(), holders, migration_age_ms });
         }
         // Checked before the next row, which may change with time: this one needs a correction by a person.
@@ -378,6 +385,29 @@ mod tests {
         ($pattern:pat) => {
             |response| matches!(response, Response::Refused($pattern))
         };
+    }
+
+    #[test]
+    fn a_seen_export_grants_at_once_unless_the_volume_has_changed_or_has_an_export_for_each_node() {
+        let phase_after = |mut ledger: Ledger, change: fn(&mut Ledger)| {
+            let exported = Some(ledger.volume().generation);
+            change(&mut ledger);
+            ledger.apply(Command::publish(volume(V), node("a"), EXT4_RWO, Observed::default(), exported));
+            ledger.volume().attachments.get(&node("a")).map(|attachment| attachment.phase.name())
+        };
+        let create_again = |ledger: &mut Ledger| {
+            let generation = ledger.apply(Command::DeleteVolume { volume: volume(V) }).generation();
+            ledger.apply(Command::VolumeDeleted { volume: volume(V), generation });
+            let generation = ledger.create(V, 1).generation();
+            ledger.created(V, generation);
+        };
+        let mut with_cuts = Ledger::of_new_version();
+        with_cuts.apply(Command::SetApplianceCuts { enabled: true });
+        assert_eq!(phase_after(Ledger::with_volume(), |_| ()), Some("Granted"));
+        assert_eq!(phase_after(Ledger::with_volume(), create_again), Some("Granting"));
+        assert_eq!(phase_after(with_cuts.and_volume(), |_| ()), Some("Granting"));
+        assert_eq!(phase_after(Ledger::with_volume(), |ledger| _ = ledger.connect("b", EXT4_RWO)), None);
+        assert_eq!(Ledger::default().and_volume().state.grantable_at_once(&volume(V)), None);
     }
 
     fn attached(response: &Response) -> bool {
@@ -729,7 +759,7 @@ mod tests {
             let mut ledger = lenient();
             revoking_on_a(&mut ledger);
             assert!(attached(&ledger.publish_as("b", BLOCK_RWX, seen(vmi))));
-            assert_eq!(ledger.volume().migration.as_ref().map(|m| &m.source), Some(&node("a")));
+            assert_eq!(ledger.volume().migration.as_deref().map(|m| &m.source), Some(&node("a")));
         }
         for (name, before, _) in leavings() {
             for mode in [BLOCK_RWX, EXT4_RWO] {

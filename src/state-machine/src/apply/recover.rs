@@ -66,7 +66,7 @@ impl State {
     fn activate(&mut self, id: &VolumeId, imported: &Fact) {
         let Some(volume) = self.volumes.get_mut(id) else { return };
         volume.problem = None;
-        let active = volume.migration.as_ref().filter(|running| running.phase == MigrationPhase::Active);
+        let active = volume.migration.as_deref().filter(|running| running.phase == MigrationPhase::Active);
         self.deadlines.extend(active.map(|running| (running.deadline, id.clone())));
         self.record(id, imported.clone());
     }
@@ -318,7 +318,7 @@ mod tests {
             generation: Generation(0),
             problem: None,
             attachments: holders.iter().map(attachment).collect(),
-            migration: migration.map(running),
+            migration: migration.map(running).map(Box::new),
             force_detached: Default::default(),
             created_at: LedgerTime(0),
             history: Default::default(),

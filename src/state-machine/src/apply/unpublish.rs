@@ -1,5 +1,6 @@
 //! Unpublish: an attachment is revoked first, and freed when its node is proven to be disconnected.
 
+use crate::command::{Command, ONE_ROUND_VERSION};
 use crate::history::{BY_UNPUBLISH, Fact, PROVEN_OFF};
 use crate::ids::{NodeId, VolumeId};
 use crate::migration::{EndedMigration, Migration, MigrationOutcome, MigrationPhase};
@@ -9,6 +10,20 @@ use crate::state::State;
 use crate::volume::{AttachmentPhase, Connection};
 
 impl State {
+    /// The nodes that have a permission to connect: all of them, or only `node` if one is given.
+    pub fn permitted_nodes(&self, id: &VolumeId, node: Option<&NodeId>) -> Vec<NodeId> {
+        let Some(volume) = self.volume(id) else { return Vec::new() };
+        let selected = volume.attachments.iter().filter(|(name, _)| node.is_none_or(|node| node == *name));
+        let connected = selected.filter(|(_, attachment)| attachment.connection != Connection::Disconnected);
+        connected.map(|(node, _)| node.clone()).collect()
+    }
+
+    /// An unpublish for which no node has to be asked, if this state, which may be stale, suggests that it succeeds.
+    pub fn unpublish_without_asking(&self, id: &VolumeId, node: Option<&NodeId>) -> Option<Command> {
+        (self.cluster_version >= ONE_ROUND_VERSION && self.permitted_nodes(id, node).is_empty())
+            .then(|| Command::UnpublishDisconnected { volume: id.clone(), node: node.cloned() })
+    }
+
     pub(super) fn unpublish(
         &mut self,
         id: &VolumeId,
@@ -70,7 +85,7 @@ impl State {
         if volume.attachments.remove(node).is_none() {
             return;
         }
-        let is_side = |migration: &mut Migration| migration.source == *node || migration.target == *node;
+        let is_side = |migration: &mut Box<Migration>| migration.source == *node || migration.target == *node;
         let migration = volume.migration.take_if(is_side);
         let (node_id, by_whom, proof) = (node.clone(), by.to_owned(), evidence.to_owned());
         self.record(id, Fact::Detached { node: node_id, by: by_whom, evidence: proof });
@@ -126,7 +141,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Command;
+
     use crate::migration::ENDED_MIGRATIONS_KEPT;
     use crate::testing::*;
 
@@ -233,5 +248,23 @@ mod tests {
         }
         assert_eq!(ledger.state.ended_migrations().len(), ENDED_MIGRATIONS_KEPT);
         assert_eq!(ledger.state.ended_migrations()[0].id.0, 6);
+    }
+
+    #[test]
+    fn an_unpublish_without_asking_revokes_nothing_if_the_node_has_connected_since() {
+        let mut ledger = Ledger::with_volume();
+        let command = ledger.state.unpublish_without_asking(&volume(V), None).unwrap();
+        ledger.connect("a", BLOCK_RWX);
+        let connected = ledger.volume().clone();
+        assert_eq!(ledger.apply(command.clone()).refusal(), Refusal::MayBeConnected { volume: volume(V) });
+        assert_eq!(*ledger.volume(), connected);
+        let moment = ledger.moment("boot-1");
+        ledger.report_off("a", moment);
+        assert_eq!((ledger.apply(command), ledger.holders().len()), (Response::Done, 0));
+        assert_eq!(
+            State::default().unpublish_without_asking(&volume(V), None),
+            None,
+            "an old cluster version"
+        );
     }
 }

@@ -1,0 +1,80 @@
+//! Reads a volume's export before its publish is proposed, on any replica, so that one log entry can grant it.
+//!
+//! This is only a shortcut. Without a quick answer, or with another one than expected, the leader confirms or repairs the
+//! export after the publish is recorded, and reports what is wrong.
+
+use std::time::{Duration, Instant};
+
+use backend::BackendError;
+use replica::Replica;
+use state_machine::{Generation, State, VolumeId};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::executor::StepRunner;
+use crate::metrics::Metrics;
+
+const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time between two reads of the fence.
+const FENCE_INTERVAL: Duration = Duration::from_secs(30);
+/// Pause after a read that fails or shows no fence of this cluster; it doubles up to the interval.
+const FIRST_RETRY: Duration = Duration::from_millis(250);
+
+#[derive(Clone)]
+pub(crate) struct ExportCheck {
+    replica: Replica,
+    runner: StepRunner,
+    metrics: Metrics,
+    /// Each attachment changes the export, which only the leader can do.
+    restricts_hosts: bool,
+    /// The highest term on the appliance; `None` while it is not known to answer.
+    fence: watch::Sender<Option<u64>>,
+}
+
+impl ExportCheck {
+    pub(crate) fn new(replica: Replica, runner: StepRunner, metrics: Metrics, restricts_hosts: bool) -> Self {
+        Self { replica, runner, metrics, restricts_hosts, fence: watch::Sender::new(None) }
+    }
+
+    /// Never returns. This also keeps a follower logged in, so that it can start at once when it becomes the leader.
+    pub(crate) async fn watch_fence(self) {
+        let mut retry = FIRST_RETRY;
+        loop {
+            let fence = self.runner.backend.highest_term().await;
+            self.metrics.appliance_reached(!matches!(fence, Err(BackendError::Unavailable { .. })));
+            self.fence.send_replace(fence.ok());
+            if self.owns_fence() {
+                retry = FIRST_RETRY;
+                sleep(FENCE_INTERVAL).await;
+            } else {
+                sleep(retry).await;
+                retry = (retry * 2).min(FENCE_INTERVAL);
+            }
+        }
+    }
+
+    /// A lower fence has not stopped the cluster from before a restore; with a higher one, another cluster has taken over.
+    fn owns_fence(&self) -> bool {
+        let (epoch, term) = (self.replica.read_local(State::epoch), self.replica.term());
+        self.fence.borrow().is_some_and(|fence| epoch < fence && fence - epoch <= term)
+    }
+
+    /// The generation of the volume whose export was seen during this call.
+    pub(crate) async fn exported(&self, id: &VolumeId, deadline: Instant) -> Option<Generation> {
+        if self.restricts_hosts || !self.owns_fence() {
+            return None;
+        }
+        let (generation, disk) = self.replica.read_local(|state| self.runner.disk_to_check(state, id))?;
+        let limit = CHECK_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        // The query runs to its end: other callers share it, and it counts against the limit of SSH sessions.
+        let runner = self.runner.clone();
+        match timeout(limit, tokio::spawn(async move { runner.is_exported(&disk).await })).await {
+            Ok(Ok(Err(BackendError::Unavailable { .. })) | Err(_)) | Err(_) => {
+                // Later publishes do not wait for an appliance that is slow or down.
+                self.fence.send_replace(None);
+                None
+            }
+            Ok(Ok(answer)) => (answer == Ok(true)).then_some(generation),
+        }
+    }
+}
