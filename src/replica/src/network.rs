@@ -155,7 +155,7 @@ impl<P: Platform> Link<P> {
     /// The entry beyond `after` that the other replica acknowledged to an earlier leader, if both replicas have it now.
     async fn confirm_promise(&self, vote: Vote, after: LogId) -> Result<Option<LogId>, RPCError<P>> {
         let is_useful = |id: &LogId| *id > after && id.leader_id.term < vote.leader_id.term;
-        let Some(id) = self.promised().and_then(|promise| promise.log).filter(is_useful) else {
+        let Some(id) = self.network.known_promises.lock().last_acknowledged(self.to).filter(is_useful) else {
             return Ok(None);
         };
         if !self.network.log.entries(id.index, id.index).await.iter().any(|entry| entry.log_id == id) {

@@ -77,6 +77,11 @@ impl Promises {
         Some(Promise { log: known.log, ..known.greatest })
     }
 
+    /// The last entry that the replica has acknowledged, even if it has voted in a later term since.
+    pub(crate) fn last_acknowledged(&self, id: u64) -> Option<LogId> {
+        self.0.get(&id)?.log
+    }
+
     /// Adds what the other replicas of `own`'s cluster know.
     pub(crate) fn learn<'a>(&mut self, own: &Report, reports: impl IntoIterator<Item = &'a Report>) {
         for report in reports.into_iter().filter(|report| report.cluster_id.is_some()) {

@@ -382,7 +382,7 @@ impl Cluster {
         self.wait_for_exit(name).await
     }
 
-    pub(crate) fn signal(&mut self, name: &str, signal: Signal) -> anyhow::Result<()> {
+    pub fn signal(&mut self, name: &str, signal: Signal) -> anyhow::Result<()> {
         self.process(name)?.signal(signal)
     }
 
