@@ -360,3 +360,22 @@ async fn an_abandoned_directory_is_emptied_by_the_next_start() {
     drop(store);
     assert_eq!(open(dir.path()).abandoned, None);
 }
+
+#[tokio::test]
+async fn every_vote_is_synced_except_the_news_that_its_candidate_has_won() {
+    use storage::Vote;
+
+    let dir = tempdir().unwrap();
+    let mut store = open(dir.path());
+    let rows = [
+        (Vote::new(1, 7), 1),
+        (Vote::new_committed(1, 7), 1),
+        (Vote::new_committed(2, 7), 2),
+        (Vote::new(3, 7), 3),
+        (Vote::new_committed(3, 8), 4),
+    ];
+    for (vote, syncs) in rows {
+        store.log.save_vote(&vote).await.unwrap();
+        assert_eq!(store.log.stats().syncs, syncs, "{vote}");
+    }
+}

@@ -28,7 +28,10 @@ pub(super) struct Alarms {
 impl Alarms {
     /// Searches the output of `source` for alarms.
     pub(super) fn scan(&mut self, source: &str, text: &str) {
-        for line in text.lines().filter(|line| SIGNS.iter().any(|sign| line.contains(sign))) {
+        // "DEBUG:" is not the kernel's "BUG:".
+        let is_alarm =
+            |line: &&str| line.split("DEBUG:").any(|part| SIGNS.iter().any(|sign| part.contains(sign)));
+        for line in text.lines().filter(is_alarm) {
             self.raise(format!("{source}: {}", line.trim()));
         }
     }
@@ -58,8 +61,10 @@ mod tests {
                     [   32.1] WARNING: CPU: 0 PID: 9 at fs/ext4/inode.c:1 ext4_x+0x1/0x2\n\
                     [   33.1] Out of memory: Killed process 7 (rds-csi)\n\
                     thread 'main' panicked at src/node/src/run.rs:1:1:\n\
+                    [   34.1] BUG: kernel NULL pointer dereference\n\
                     init: the agent ended\n";
         let mut alarms = Alarms::default();
+        alarms.scan("target", "ssh_packet_send_debug: send DEBUG: Broken pipe");
         alarms.scan("node-a", text);
         alarms.scan("node-a", text);
         assert_eq!(alarms.found().len(), text.lines().count() - 1, "{:?}", alarms.found());
