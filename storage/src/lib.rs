@@ -37,5 +37,6 @@ pub use store::Store;
 pub use sync::disable_sync;
 pub use types::{
     LogEntry, LogId, Membership, Proposal, ReplicaNode, SnapshotMeta, StoredMembership, TypeConfig, Vote,
+    vote_needs_sync,
 };
 pub use writer::LogStats;

@@ -23,7 +23,9 @@ use crate::error::StorageError;
 use crate::format::{MAX_ENTRY_BYTES, encode};
 use crate::identity::Identity;
 use crate::recover::{Mirror, Recovered, recover};
-use crate::types::{LogEntry, LogId, Membership, Proposal, ReplicaNode, StoredMembership, TypeConfig, Vote};
+use crate::types::{
+    LogEntry, LogId, Membership, Proposal, ReplicaNode, StoredMembership, TypeConfig, Vote, vote_needs_sync,
+};
 use crate::writer::{LogStats, Operation, QUEUE_OPERATIONS, Shared, Slot, Writer};
 
 /// An upper bound for the size of the IDs and tags that openraft adds to a proposal.
@@ -220,13 +222,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let value = encode("a vote", vote, MAX_ENTRY_BYTES)?;
         planted::point("vote-before");
-        // That the candidate has won is no promise. It becomes durable before the first entry of its term.
-        let has_won =
-            vote.committed && self.mirror().vote.is_some_and(|saved| saved.leader_id == vote.leader_id);
-        match has_won {
+        let saved = self.mirror().vote;
+        match vote_needs_sync(saved, vote) {
             _ if planted::is(planted::Bug::VoteNotPersisted) => {}
-            true => self.send(Operation::PutLazily { slot: Slot::Vote, value }).await?,
-            false => self.send_and_wait(|done| Operation::Put { slot: Slot::Vote, value, done }).await?,
+            false => self.send(Operation::PutLazily { slot: Slot::Vote, value }).await?,
+            true => self.send_and_wait(|done| Operation::Put { slot: Slot::Vote, value, done }).await?,
         }
         planted::point("vote-after");
         self.mirror().vote = Some(*vote);

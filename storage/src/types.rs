@@ -29,6 +29,13 @@ pub type StoredMembership = StoredMembershipOf<TypeConfig>;
 /// The metadata of a snapshot.
 pub type SnapshotMeta = SnapshotMetaOf<TypeConfig>;
 
+/// Whether `vote` must be synced before the replica goes on. That the candidate of the `saved` vote has won is no promise:
+/// it becomes durable with the first entry of its term.
+#[must_use]
+pub fn vote_needs_sync(saved: Option<Vote>, vote: &Vote) -> bool {
+    !vote.committed || saved.is_none_or(|saved| saved.leader_id != vote.leader_id)
+}
+
 /// A ledger entry with the traits that openraft needs; the text form is for logs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]

@@ -53,7 +53,7 @@ impl Content {
                 self.entries = self.entries.split_off(&(upto.index + 1));
                 self.purged = Some(*upto);
             }
-            Change::Committed(committed) => self.committed = *committed,
+            Change::Committed(committed) => self.committed = Some(*committed),
             Change::Snapshot(meta, body) => self.snapshot = Some((meta.clone(), body.clone())),
         }
     }
@@ -65,7 +65,7 @@ enum Change {
     Append(Vec<LogEntry>),
     Truncate { from: u64 },
     Purge(LogId),
-    Committed(Option<LogId>),
+    Committed(LogId),
     Snapshot(SnapshotMeta, Arc<Vec<u8>>),
 }
 
@@ -181,6 +181,8 @@ impl Disk {
 }
 
 enum Completion {
+    /// The change is synced with a later one.
+    Deferred,
     Ignored,
     Reply(oneshot::Sender<io::Result<()>>),
     Flushed(IOFlushed<SimTypeConfig>),
@@ -189,7 +191,7 @@ enum Completion {
 impl Completion {
     fn complete(self, result: io::Result<()>) {
         match self {
-            Self::Ignored => {}
+            Self::Deferred | Self::Ignored => {}
             Self::Reply(sender) => drop(sender.send(result)),
             Self::Flushed(callback) => callback.io_completed(result),
         }
@@ -200,6 +202,8 @@ impl Completion {
 #[derive(Clone)]
 pub(crate) struct LogStore {
     mirror: Arc<Mutex<Content>>,
+    /// The committed index, until it is written with the next entries.
+    unsaved_committed: Option<LogId>,
     queue: mpsc::UnboundedSender<(Change, Completion)>,
 }
 
@@ -219,7 +223,7 @@ fn io_error(why: &'static str) -> io::Error {
 pub(crate) fn open(world: &Arc<World>, host: usize, id: u64) -> (LogStore, Writer) {
     let content = world.hosts[host].disk().content();
     let (sender, queue) = mpsc::unbounded_channel();
-    let log = LogStore { mirror: Arc::new(Mutex::new(content)), queue: sender };
+    let log = LogStore { mirror: Arc::new(Mutex::new(content)), unsaved_committed: None, queue: sender };
     (log, Writer { world: world.clone(), host, id, queue })
 }
 
@@ -269,6 +273,9 @@ impl Writer {
         if fault == Some(DiskFault::Full) {
             self.record_fault(DiskFault::Full);
             return Err("no space left on device");
+        }
+        if batch.iter().all(|(_, completion)| matches!(completion, Completion::Deferred)) {
+            return Ok(());
         }
         let (least, most) = if fault == Some(DiskFault::Slow) { SLOW_FLUSH_US } else { FLUSH_US };
         if fault == Some(DiskFault::Slow) {
@@ -397,14 +404,20 @@ impl RaftLogStorage<SimTypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.send_and_wait(Change::Vote(*vote)).await?;
+        let saved = self.mirror().vote;
+        if storage::vote_needs_sync(saved, vote) {
+            self.send_and_wait(Change::Vote(*vote)).await?;
+        } else {
+            self.send(Change::Vote(*vote), Completion::Deferred)?;
+        }
         self.mirror().vote = Some(*vote);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.mirror().committed = committed;
-        self.send(Change::Committed(committed), Completion::Ignored)
+        self.unsaved_committed = committed;
+        Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -418,6 +431,9 @@ impl RaftLogStorage<SimTypeConfig> for LogStore {
     {
         let change = Change::Append(entries.into_iter().collect());
         self.mirror().apply(&change);
+        if let Some(committed) = self.unsaved_committed.take() {
+            self.send(Change::Committed(committed), Completion::Deferred)?;
+        }
         self.send(change, Completion::Flushed(flushed))
     }
 
