@@ -21,6 +21,8 @@ use tokio::sync::mpsc;
 
 /// Extra time for the simulator: it finishes its current seed and checks it.
 const SIM_GRACE: Duration = Duration::from_secs(60);
+/// How much longer the simulator searches for a bug that real processes cannot show.
+const SIMULATOR_ONLY_FACTOR: u64 = 10;
 /// Extra time for a run with real processes. Each phase of a run has its own limit, and few runs need them
 /// all.
 const PROCESSES_GRACE: Duration = Duration::from_secs(420);
@@ -47,7 +49,7 @@ pub struct Arguments {
     /// Number of seeds that the simulator tries for each bug
     #[arg(long, default_value_t = 2_000)]
     seeds: u64,
-    /// Time limit of the simulator for each bug, in seconds; 0 skips it
+    /// Time limit of the simulator for each bug, in seconds, and ten times that if only it can find the bug; 0 skips it
     #[arg(long, default_value_t = 60)]
     sim_seconds: u64,
     /// Duration of each run with real processes if the simulator did not find the bug, in seconds; 0 skips
@@ -59,7 +61,8 @@ pub struct Arguments {
     rounds: u32,
 }
 
-/// The faults that expose the bug in a run with real processes.
+/// The faults that expose the bug in a run with real processes. None if the bug needs Kubernetes or snapshots, which only
+/// the simulator exercises.
 fn faults(bug: Bug) -> &'static [&'static str] {
     match bug {
         Bug::NoFsync => &["power cut on two", "power cut on three"],
@@ -79,9 +82,7 @@ fn faults(bug: Bug) -> &'static [&'static str] {
         Bug::CloneIsReboot => &["node cloned"],
         Bug::ForeignDirectory => &["replica directory copied", "replica directories swapped"],
         Bug::RollbackUnnoticed => &["replica rolled back"],
-        Bug::UnknownAdmits | Bug::PendingIsMigrating | Bug::SourceNotHeld | Bug::RetryForgetsSource => {
-            &["leader killed"]
-        }
+        Bug::UnknownAdmits | Bug::PendingIsMigrating | Bug::SourceNotHeld | Bug::RetryForgetsSource => &[],
     }
 }
 
@@ -185,7 +186,10 @@ fn chosen(names: &[String]) -> Result<Vec<Bug>> {
 /// adds a message.
 async fn find(bug: Bug, arguments: &Arguments, messages: &mut Vec<String>) -> Result<Option<Finding>> {
     let begun = Instant::now();
-    let (sim_seconds, run_seconds) = (arguments.sim_seconds, arguments.run_seconds);
+    let (mut sim_seconds, mut run_seconds) = (arguments.sim_seconds, arguments.run_seconds);
+    if faults(bug).is_empty() {
+        (sim_seconds, run_seconds) = (sim_seconds.saturating_mul(SIMULATOR_ONLY_FACTOR), 0);
+    }
     let (seeds, minutes) = (arguments.seeds.to_string(), sim_seconds.div_ceil(60).to_string());
     let seconds = run_seconds.to_string();
     let sim = ["sim", "--bug", bug.name(), "--seeds", &seeds, "--minutes", &minutes];
@@ -304,8 +308,10 @@ mod tests {
 
     #[test]
     fn every_bug_has_faults_that_ordinary_runs_inject() {
+        let only_simulated =
+            [Bug::UnknownAdmits, Bug::PendingIsMigrating, Bug::SourceNotHeld, Bug::RetryForgetsSource];
         for bug in BUGS {
-            assert!(!faults(*bug).is_empty(), "{}", bug.name());
+            assert_eq!(faults(*bug).is_empty(), only_simulated.contains(bug), "{}", bug.name());
             for name in faults(*bug) {
                 let is_known = processes::fault_names().any(|known| known == *name);
                 assert!(is_known, "{}: there is no fault {name}", bug.name());

@@ -8,9 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use proto::csi::v1::node_client::NodeClient;
+use proto::leader::v1::SightsRequest;
+use proto::leader::v1::leader_client::LeaderClient;
+use proto::leader::v1::node_sight::Sight;
 use rand::Rng;
+use rds_csi::certificates::CertificateFiles;
 use rds_csi::dev::requests::{self, with_timeout};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use toml::Value;
 use tonic::transport::Endpoint;
 use uuid::Uuid;
@@ -25,6 +29,11 @@ const BOTH_RUN_MS: std::ops::Range<u64> = 1_500..4_000;
 const CALL_LIMIT: Duration = Duration::from_millis(800);
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// How long a node may take to reach the leader after the previous fault.
+const RECONNECT_LIMIT: Duration = Duration::from_secs(6);
+/// Time limit for a requested report. The leader waits longer, and then answers with an old one.
+const REPORT_LIMIT: Duration = Duration::from_millis(400);
+
 /// A running clone of a node.
 pub(in crate::processes) struct Clone {
     plugin: Child,
@@ -35,8 +44,13 @@ pub(in crate::processes) struct Clone {
 impl Nemesis {
     pub(super) async fn clone_node(&mut self) -> Result<Vec<FaultOutcome>> {
         let Some(target) = self.any_node() else { return Ok(self.skipped("a node")) };
-        if !self.lab.is_running(&target) {
-            return Ok(self.skipped(&target));
+        // The previous fault may have silenced the node for as long as a reboot takes.
+        let until = Instant::now() + RECONNECT_LIMIT;
+        while !is_reporting(&self.lab, &target).await? {
+            if Instant::now() >= until {
+                return Ok(self.skipped(&target));
+            }
+            sleep(PAUSE).await;
         }
         let number = self.lab.recorder.next_clone(&target);
         let mut clone = Clone::boot(&self.lab, &target, number)?;
@@ -56,6 +70,30 @@ impl Nemesis {
     }
 }
 
+/// Whether the node answers the leader's request for a report.
+async fn is_reporting(lab: &Lab, node: &str) -> Result<bool> {
+    let Some(leader) = lab.watch.leader() else { return Ok(false) };
+    // Only a replica may ask, so this uses the leader's certificate.
+    let settings = Value::Table(settings_of(lab, &leader.name)?);
+    let setting = |path: &[&str]| {
+        let value = path.iter().try_fold(&settings, |table, key| table.get(key));
+        value.and_then(Value::as_str).with_context(|| format!("the leader has no setting {}", path.join(".")))
+    };
+    let file = |name: &str| setting(&["tls", name]).map(PathBuf::from);
+    let own = CertificateFiles { cert: file("cert")?, key: file("key")? };
+    let mut client = LeaderClient::new(tests::tls_channel(setting(&["listen"])?, &file("ca")?, Some(&own))?);
+    let request =
+        SightsRequest { volume_id: "none".to_owned(), node_ids: vec![node.to_owned()], look_again: true };
+    let Ok(Ok(reply)) = timeout(REPORT_LIMIT, client.sights(request)).await else { return Ok(false) };
+    Ok(reply.get_ref().sights.iter().any(|node| matches!(node.sight, Some(Sight::Absent(_)))))
+}
+
+fn settings_of(lab: &Lab, process: &str) -> Result<toml::Table> {
+    let file = lab.cluster().config_path(process);
+    let text = fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
+    text.parse().with_context(|| format!("cannot parse {}", file.display()))
+}
+
 /// The state directory of a node's clone.
 pub(in crate::processes) fn directory(lab: &Lab, node: &str, number: u32) -> PathBuf {
     lab.directory().join(format!("{node}-clone-{number}"))
@@ -68,11 +106,7 @@ impl Clone {
         let directory = directory(lab, node, number);
         let (kubelet, socket) = (directory.join("kubelet"), directory.with_extension("sock"));
         fs::create_dir_all(&kubelet).with_context(|| format!("cannot create {}", kubelet.display()))?;
-        let original = lab.cluster().config_path(node);
-        let text =
-            fs::read_to_string(&original).with_context(|| format!("cannot read {}", original.display()))?;
-        let mut settings: toml::Table =
-            text.parse().with_context(|| format!("cannot parse {}", original.display()))?;
+        let mut settings = settings_of(lab, node)?;
         let shown = |path: &Path| Value::String(path.display().to_string());
         settings.insert("boot_id".to_owned(), Value::String(Uuid::new_v4().to_string()));
         settings.insert("csi_socket".to_owned(), Value::String(format!("unix://{}", socket.display())));
