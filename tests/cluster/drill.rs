@@ -19,6 +19,16 @@ async fn a_drill_replaces_the_leader_but_never_risks_the_quorum() -> Result<()> 
             ensure!(report["new_term"].as_u64() > report["old_term"].as_u64(), "{report}");
             ensure!(report["failed_requests"] == 0 && report["gap_ms"].as_f64() > Some(0.0), "{report}");
         }
+        let mut calls = 0;
+        for name in lab.controllers() {
+            calls +=
+                std::fs::read_to_string(lab.log_path(&name))?.matches("/ControllerUnpublishVolume").count();
+        }
+        let status = lab.status_without_hash(&lab.leader_name().await?).await?;
+        ensure!(status.state_hash.is_empty());
+        let committed = status.committed_index;
+        ensure!(calls >= 80 && committed >= Some(80), "{calls} CSI calls, {committed:?} entries");
+
         let killed = report["old_leader"].as_str().context("no leader")?;
         ensure!(lab.wait_for_exit(killed).await?.code() == Some(137));
 

@@ -189,7 +189,7 @@ fn calls() -> Vec<Call> {
         call!(Nobody, NodeGatewayClient.report_disconnected(report(OTHER_NODE))),
         call!(Nobody, NodeGatewayClient.describe_volumes(describe(OTHER_NODE))),
         call!(Nobody, NodeGatewayClient.session(session(OTHER_NODE))),
-        call!(Operator, OperatorClient.status(StatusRequest {})),
+        call!(Operator, OperatorClient.status(StatusRequest::default())),
         call!(Operator, OperatorClient.list_volumes(ListVolumesRequest::default())),
         call!(
             Operator,

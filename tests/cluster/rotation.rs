@@ -58,7 +58,10 @@ async fn an_authority_is_replaced_in_a_running_cluster() -> Result<()> {
         let mut open = Vec::new();
         for name in lab.controllers() {
             let mut operator = OperatorClient::new(tls_channel(&lab.address(&name)?, &ca, Some(&early))?);
-            operator.status(StatusRequest {}).await.context("a certificate of the first authority")?;
+            operator
+                .status(StatusRequest::default())
+                .await
+                .context("a certificate of the first authority")?;
             open.push((name, operator));
         }
 
@@ -81,12 +84,12 @@ async fn an_authority_is_replaced_in_a_running_cluster() -> Result<()> {
         for name in lab.controllers() {
             let channel = tls_channel(&lab.address(&name)?, &ca, Some(&early))?;
             let mut operator = OperatorClient::new(channel);
-            let answer = operator.status(StatusRequest {}).await;
+            let answer = operator.status(StatusRequest::default()).await;
             ensure!(answer.is_err(), "{name} still trusts the old authority");
             lab.status(&name).await?;
         }
         for (name, mut operator) in open {
-            let answer = operator.status(StatusRequest {}).await;
+            let answer = operator.status(StatusRequest::default()).await;
             ensure!(answer.is_err(), "{name} still answers on a connection with an old certificate");
         }
         retry("publish", || csi.publish(publish(&id, "node-a"))).await?;

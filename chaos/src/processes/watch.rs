@@ -135,7 +135,7 @@ pub(super) async fn statuses(lab: &Lab, name: &str) -> anyhow::Result<()> {
     let operator = lab.endpoints.operator(name)?;
     loop {
         let mut operator = operator.clone();
-        let reply = operator.status(with_timeout(STATUS_LIMIT, StatusRequest {}));
+        let reply = operator.status(with_timeout(STATUS_LIMIT, StatusRequest::default()));
         if let Ok(Ok(reply)) = timeout(STATUS_LIMIT, reply).await {
             let status = reply.into_inner();
             lab.recorder.hash(StateHash {

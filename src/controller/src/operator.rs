@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::appliance;
 use crate::orphans::Orphans;
 use crate::recovery::{BackupStream, Recovery};
+pub(crate) use drill::CsiCaller;
 use messages::{all_migrations, history, volume_message};
 
 /// The timeout of a request whose caller sets none, and the longest one.
@@ -32,6 +33,7 @@ pub(crate) struct OperatorService {
     /// `None`: the hotplug webhook is off.
     pub(crate) webhook: Option<Webhook>,
     pub(crate) recovery: Recovery,
+    pub(crate) csi: CsiCaller,
 }
 
 impl OperatorService {
@@ -103,10 +105,15 @@ impl Operator for OperatorService {
         Ok(Response::new(reply))
     }
 
-    async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
+    async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
         let replica = self.replica.status();
-        let hashed = self.replica.state_hash().await;
-        let (applied_index, hash) = hashed.map_err(|error| status::no_quorum(&error.to_string()))?;
+        let (applied_index, state_hash) = if request.get_ref().without_hash {
+            (replica.applied_index, String::new())
+        } else {
+            let hashed = self.replica.state_hash().await;
+            let (index, hash) = hashed.map_err(|error| status::no_quorum(&error.to_string()))?;
+            (Some(index), hash.iter().map(|byte| format!("{byte:02x}")).collect())
+        };
         let reply = self.replica.read_local(|state| v1::StatusReply {
             cluster_version: state.cluster_version(),
             ledger_time_ms: state.clock().0,
@@ -123,10 +130,10 @@ impl Operator for OperatorService {
             term: replica.term,
             last_log_index: replica.last_log_index,
             committed_index: replica.committed_index,
-            applied_index: Some(applied_index),
+            applied_index,
             replicas: members(&replica),
             responder_id: replica.id,
-            state_hash: hash.iter().map(|byte| format!("{byte:02x}")).collect(),
+            state_hash,
             ..reply
         }))
     }
@@ -148,7 +155,8 @@ impl Operator for OperatorService {
     }
 
     async fn probe(&self, request: Request<v1::ProbeRequest>) -> Result<Response<v1::ProbeReply>, Status> {
-        drill::probe(&self.replica, deadline(&request)).await.map(Response::new)
+        self.csi.call(deadline(&request)).await?;
+        Ok(Response::new(v1::ProbeReply { term: self.replica.term() }))
     }
 
     async fn end_leadership(

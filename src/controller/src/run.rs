@@ -34,7 +34,7 @@ use crate::metrics::Metrics;
 use crate::node_callers::AdmitNodes;
 use crate::node_gateway::Gateway;
 use crate::node_keys::NodeKeys;
-use crate::operator::OperatorService;
+use crate::operator::{CsiCaller, OperatorService};
 use crate::orphans;
 use crate::port::Port;
 use crate::reaper;
@@ -87,7 +87,9 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
     let count_connect = move |ok, took| counted.appliance_connect(ok, took);
     let backend = backend::open(config.appliance.clone(), count_connect)?;
     let topology = Topology::parse(&config.topology).map_err(RunError::Topology)?;
-    let socket = Socket::bind(&SocketPath::parse(&config.csi_socket)?).await?;
+    let socket_path = SocketPath::parse(&config.csi_socket)?;
+    let socket = Socket::bind(&socket_path).await?;
+    let csi = CsiCaller::new(&socket_path).map_err(csi::ServeError::from)?;
     let http_listener =
         TcpListener::bind(config.metrics_address).await.map_err(|error| metrics_error(&config, error))?;
     let listener = TcpListener::bind(config.listen)
@@ -132,7 +134,8 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
         nqn_prefix: config.volumes.nqn_prefix.clone(),
         defaults: class_defaults(&config),
     };
-    let operator = OperatorService { replica: replica.clone(), orphans, webhook: webhook.clone(), recovery };
+    let operator =
+        OperatorService { replica: replica.clone(), orphans, webhook: webhook.clone(), recovery, csi };
     let gateway = Gateway {
         replica: replica.clone(),
         leader: leader.clone(),

@@ -21,6 +21,7 @@
 //! | `service`, `network`, `codec` | the peer protocol: server, Raft's clients, encoding |
 //! | `identity`, `tls` | callers and certificates |
 //! | `watched` | values that tasks wait for |
+//! | `serial_work` | blocking work for requests, one piece at a time |
 
 mod bootstrap;
 mod clock;
@@ -45,6 +46,7 @@ mod read_rounds;
 mod recent;
 mod replica;
 mod report;
+mod serial_work;
 mod service;
 mod status;
 #[cfg(test)]

@@ -11,7 +11,6 @@ use openraft::type_config::TypeConfigExt;
 use state_machine::{Command, LedgerTime, Response, State};
 use storage::{StorageError, TypeConfig};
 use tls::Tls;
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
@@ -36,6 +35,7 @@ use crate::production::Server;
 use crate::promises::{KnownPromises, Participation, Promise};
 use crate::read_rounds::ReadRounds;
 use crate::recent::RecentProposals;
+use crate::serial_work::SerialWork;
 use crate::service::{PeerEndpoint, PeerService, endpoint};
 use crate::status::{self, ReplicaStatus};
 use crate::watched::{Watched, Watcher};
@@ -80,6 +80,7 @@ pub(crate) struct Inner<P: Platform> {
     /// Derived from Raft's metrics, which change with every entry and would wake every waiting request.
     pub(crate) leader: Watched<P, Leader>,
     pub(crate) read_rounds: ReadRounds,
+    hashing: SerialWork,
     cluster_view: Mutex<ClusterView>,
     failure: Watched<P, Option<Failure>>,
     /// This process has seen a committed membership with this replica in it.
@@ -134,7 +135,7 @@ impl Replica {
     /// The last applied index and the SHA-256 of the state there, which is the same on all replicas.
     pub async fn state_hash(&self) -> Result<(u64, [u8; 32]), ReadError> {
         let machine = self.inner.machine.clone();
-        spawn_blocking(move || machine.state_hash()).await.map_err(|_| ReadError::Fatal)
+        self.inner.hashing.run(move || machine.state_hash()).await.map_err(|_| ReadError::Fatal)
     }
 }
 
@@ -383,6 +384,7 @@ impl<P: Platform> Inner<P> {
             leader_term: Watched::new(None),
             leader: Watched::new(Leader::Unknown),
             read_rounds: ReadRounds::default(),
+            hashing: SerialWork::default(),
             cluster_view: Mutex::default(),
             failure: Watched::new(None),
             was_member: AtomicBool::new(false),

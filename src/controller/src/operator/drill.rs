@@ -2,11 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use csi::status;
+use csi::SocketPath;
+use proto::csi::v1::ControllerUnpublishVolumeRequest;
+use proto::csi::v1::controller_client::ControllerClient;
 use proto::operator::v1;
 use replica::{Replica, ReplicaStatus, Role};
 use state_machine::Command;
-use tonic::Status;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
+
+/// The volume and the node of a drill's calls. No Kubernetes node has an underscore in its name.
+const UNUSED_ID: &str = "rds_csi_drill";
 
 /// How long the voters may take to store a new entry, which proves that they run.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -15,9 +21,27 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// What a shell reports for SIGKILL, which the first process of a container cannot send to itself.
 const KILLED: i32 = 137;
 
-pub(super) async fn probe(replica: &Replica, deadline: Instant) -> Result<v1::ProbeReply, Status> {
-    replica.propose(Command::Tick, deadline).await.map_err(|error| status::no_quorum(&error.to_string()))?;
-    Ok(v1::ProbeReply { term: replica.term() })
+/// Calls this controller through its CSI socket, as a sidecar does.
+#[derive(Clone)]
+pub(crate) struct CsiCaller(ControllerClient<Channel>);
+
+impl CsiCaller {
+    /// Connects at the first call.
+    pub(crate) fn new(socket: &SocketPath) -> Result<Self, tonic::transport::Error> {
+        let endpoint = Endpoint::from_shared(format!("unix://{}", socket.as_path().display()))?;
+        Ok(Self(ControllerClient::new(endpoint.connect_lazy())))
+    }
+
+    /// Unpublishes a volume that does not exist: the leader commits that like any other unpublish.
+    pub(super) async fn call(&self, deadline: Instant) -> Result<(), Status> {
+        let mut request = Request::new(ControllerUnpublishVolumeRequest {
+            volume_id: UNUSED_ID.to_owned(),
+            node_id: UNUSED_ID.to_owned(),
+            ..Default::default()
+        });
+        request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+        self.0.clone().controller_unpublish_volume(request).await.map(drop)
+    }
 }
 
 pub(super) async fn end_leadership(

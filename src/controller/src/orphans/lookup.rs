@@ -53,10 +53,9 @@ impl Lookup for LeaderLookup {
     }
 
     fn directories(&self) -> BTreeSet<AppliancePath> {
-        let of_volumes = self.replica.read_local(|state| {
-            let paths = state.volumes().values().map(|volume| volume.parameters.volume_path.clone());
-            paths.collect::<BTreeSet<_>>()
-        });
+        // A copy, so that writes do not wait for the scan.
+        let state = self.replica.read_local(Clone::clone);
+        let of_volumes = state.volumes().values().map(|volume| volume.parameters.volume_path.clone());
         std::iter::once(self.volume_path.clone()).chain(of_volumes).collect()
     }
 

@@ -77,7 +77,7 @@ pub(super) async fn measure_on(
 
     eprintln!("killing the leader and waiting until all nodes have a session with the next one");
     let leader = cluster.leader(LEADER_LIMIT).await?.name;
-    let term = cluster.status(&leader).await?.term;
+    let term = cluster.status_without_hash(&leader).await?.term;
     let killed = Instant::now();
     cluster.kill(&leader)?;
     drop(before);
@@ -114,7 +114,7 @@ pub(super) async fn measure_on(
         table.row([format!("memory of {name}"), String::new(), String::new(), format!("{peak:.0} MiB")]);
     }
     let successor = cluster.leader(LEADER_LIMIT).await?.name;
-    let elections = cluster.status(&successor).await?.term - term;
+    let elections = cluster.status_without_hash(&successor).await?.term - term;
     table.row(["elections".to_owned(), String::new(), String::new(), elections.to_string()]);
     print!(
         "{count} nodes with {volumes} volumes each, {idle} idle connections to each controller\n{}",

@@ -30,6 +30,7 @@ const FEW: u64 = 100;
 const SMALL_VOLUME_BYTES: i64 = 4 << 20;
 const VOLUMES_PER_NODE: u32 = 20;
 const PAGE_VOLUMES: i32 = 500;
+const LIST_LIMIT: Duration = Duration::from_secs(300);
 const CONCURRENT_PROPOSALS: u64 = 64;
 /// RouterOS gets one change at a time, so more would only wait.
 const CONCURRENT_CREATIONS: u64 = 8;
@@ -104,7 +105,7 @@ async fn measure_with(
     rows.push(("ListVolumes, a page of up to 500, ms", millis(begun.elapsed())));
 
     let begun = Instant::now();
-    let listed = ctl::list_volumes(&load(&bench.cluster.access_file()?)?, CALL_LIMIT).await;
+    let listed = ctl::list_volumes(&load(&bench.cluster.access_file()?)?, LIST_LIMIT).await;
     let listed = listed.map_err(|failure| anyhow!("cannot list the volumes: {failure:?}"))?.volumes;
     rows.push(("the list of ctl volumes, ms", millis(begun.elapsed())));
     let is_complete = listed.len() as u64 >= volumes && listed.is_sorted_by(|one, next| one.id < next.id);
@@ -117,7 +118,7 @@ async fn measure_with(
 
 async fn create_missing(bench: &Bench, volumes: u64) -> anyhow::Result<()> {
     let leader = bench.cluster.leader(LEADER_LIMIT).await?.name;
-    let (present, mut tasks) = (bench.cluster.status(&leader).await?.volumes, JoinSet::new());
+    let (present, mut tasks) = (bench.cluster.status_without_hash(&leader).await?.volumes, JoinSet::new());
     for first in present..present + CONCURRENT_CREATIONS {
         let mut client = bench.cluster.csi_controller(&leader)?;
         tasks.spawn(async move {
@@ -138,7 +139,7 @@ async fn create_missing(bench: &Bench, volumes: u64) -> anyhow::Result<()> {
 async fn fill(bench: &Bench, volumes: u64) -> anyhow::Result<bool> {
     let cluster = &bench.cluster;
     let leader = cluster.leader(LEADER_LIMIT).await?.name;
-    let status = cluster.status(&leader).await?;
+    let status = cluster.status_without_hash(&leader).await?;
     let authority = Authority::open_or_create(&cluster.directory().join("certificates"))?;
     let files = authority.files(&Owner::Replica(leader.clone()), &leader)?;
     let endpoints = vec![cluster.layout().controller(&leader)?.address().to_string()];

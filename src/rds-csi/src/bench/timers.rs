@@ -35,7 +35,7 @@ pub(super) async fn measure(arguments: &TimersArguments) -> anyhow::Result<()> {
         eprintln!("election_min_ms = {ms}");
         let mut bench = Bench::start(Cluster::builder().election_min_ms(ms)).await?;
         let replica = bench.cluster.leader(LEADER_LIMIT).await?.name;
-        let first_term = bench.cluster.status(&replica).await?.term;
+        let first_term = bench.cluster.status_without_hash(&replica).await?.term;
         let (mut idle_cpu, mut slowest_ms) = (0.0, 0.0_f64);
         for _ in 0..arguments.overloads {
             bench.forget_silent_leaders().await?;
@@ -46,7 +46,7 @@ pub(super) async fn measure(arguments: &TimersArguments) -> anyhow::Result<()> {
             slowest_ms = slowest_ms.max(publishes.quantile_ms(1.0).unwrap_or_default());
             overloading.await??;
         }
-        let elections = bench.cluster.status(&replica).await?.term - first_term;
+        let elections = bench.cluster.status_without_hash(&replica).await?.term - first_term;
         table.row([
             ms.to_string(),
             format!("{idle_cpu:.1}"),

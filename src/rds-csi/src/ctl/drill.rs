@@ -1,4 +1,4 @@
-//! `ctl drill leader`: ends the leader's term, and measures how long requests through a follower wait.
+//! `ctl drill leader`: ends the leader's term, and measures how long CSI calls to a follower wait.
 
 use std::time::{Duration, Instant};
 
@@ -18,9 +18,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Drill {
-    /// Transfer leadership to another replica, and show how long requests waited
+    /// Transfer leadership to another replica, and show how long CSI calls waited
     ///
-    /// The requests are empty log entries, sent through a follower on the path of a CSI call. No volume is changed, and
+    /// The calls go to a follower's CSI socket, and unpublish a volume that does not exist. No volume is changed, and
     /// the I/O of pods and VMs does not depend on the controllers.
     Leader {
         /// End the leader's process instead, as in a crash; kubelet restarts it
@@ -140,7 +140,7 @@ impl Roles {
     }
 }
 
-/// Commits an empty entry, and returns the term.
+/// Makes one CSI call, and returns the term.
 async fn probe(client: &mut call::Client) -> anyhow::Result<u64> {
     match client.probe(ProbeRequest {}).await {
         Ok(reply) => Ok(reply.into_inner().term),

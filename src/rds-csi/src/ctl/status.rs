@@ -41,7 +41,7 @@ pub(super) async fn fetch(access: &Access, deadline: Duration) -> Result<Report,
     for (index, (address, channel)) in access.channels().enumerate() {
         addresses.push(address.to_owned());
         let mut client = call::client(channel, deadline);
-        requests.spawn(async move { (index, client.status(StatusRequest {}).await) });
+        requests.spawn(async move { (index, client.status(StatusRequest::default()).await) });
     }
     let timed_out = || Err(Status::deadline_exceeded("no reply before the deadline"));
     let mut results: Vec<Result<StatusReply, Status>> = addresses.iter().map(|_| timed_out()).collect();

@@ -64,8 +64,17 @@ impl Cluster {
 
     /// The status that the controller `name` reports, without asking its peers.
     pub async fn status(&self, name: &str) -> anyhow::Result<StatusReply> {
+        self.request_status(name, StatusRequest::default()).await
+    }
+
+    /// As [`Cluster::status`], but fast with a ledger of any size.
+    pub async fn status_without_hash(&self, name: &str) -> anyhow::Result<StatusReply> {
+        self.request_status(name, StatusRequest { without_hash: true }).await
+    }
+
+    async fn request_status(&self, name: &str, request: StatusRequest) -> anyhow::Result<StatusReply> {
         let mut operator = self.operator(name)?;
-        let request = operator.status(Request::new(StatusRequest {}));
+        let request = operator.status(Request::new(request));
         let reply = timeout(Duration::from_millis(STATUS_TIMEOUT_MS), request)
             .await
             .with_context(|| format!("{name} did not report its status in time"))?
@@ -79,7 +88,7 @@ impl Cluster {
         loop {
             let mut newest: Option<(u64, Option<Leader>)> = None;
             for name in self.controllers() {
-                let Ok(status) = self.status(&name).await else { continue };
+                let Ok(status) = self.status_without_hash(&name).await else { continue };
                 let leads = status.leader_id == Some(status.responder_id);
                 let leader = leads.then_some(Leader { name, id: status.responder_id, term: status.term });
                 if newest.as_ref().is_none_or(|(term, known)| {

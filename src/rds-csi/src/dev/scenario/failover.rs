@@ -43,7 +43,7 @@ pub(crate) async fn kill_the_leader(
             let before = actors.volume(&through, disk).await?.ok("GetVolume")?;
             // Connects before the kill, as a sidecar would have, so that only the election is measured.
             let mut reader = actors.cluster.operator(&through)?;
-            reader.status(StatusRequest {}).await.context("cannot read the survivor's status")?;
+            reader.status(StatusRequest::default()).await.context("cannot read the survivor's status")?;
             let killed_at = Instant::now();
             actors.cluster.kill(&killed.name)?;
             let (read, published) = tokio::join!(

@@ -94,7 +94,7 @@ pub(crate) async fn kill_leader(
     let through = survivors(actors, &killed).into_iter().next().context("there is only one controller")?;
     // Connects before the kill, so that only the election is measured.
     let mut reader = actors.cluster.operator(&through)?;
-    reader.status(StatusRequest {}).await.context("cannot read the survivor's status")?;
+    reader.status(StatusRequest::default()).await.context("cannot read the survivor's status")?;
     if let Some(at) = at {
         sleep_until(at).await;
     }
