@@ -215,7 +215,7 @@ data:
 
     [fabric]
     kind = "nvme"
-    # The appliance's prefix and a colon.
+    # Node plugins of version 0.1.0 need the colon.
     nqn_prefix = "nqn.2000-02.com.mikrotik:"
 ---
 # Source: rds-csi/templates/storageprofiles.yaml
@@ -326,9 +326,6 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: [namespaces, nodes, persistentvolumes, persistentvolumeclaims, pods]
-    verbs: [list, watch]
-  - apiGroups: [storage.k8s.io]
-    resources: [volumeattachments]
     verbs: [list, watch]
   - apiGroups: [kubevirt.io]
     resources: [virtualmachineinstances, virtualmachineinstancemigrations, kubevirts]
@@ -576,7 +573,7 @@ spec:
         app.kubernetes.io/component: node
       annotations:
         kubectl.kubernetes.io/default-container: node
-        rds.csi.srvlab.io/settings: f41567be3395e6c9fb878f968378acac15d54787c56c2109343a87068805171c
+        rds.csi.srvlab.io/settings: 32077471cd295c7a277715388c1fc76286c837c6b3248e573e48703ff48dd4d8
     spec:
       serviceAccountName: rds-csi-node
       automountServiceAccountToken: false

@@ -1,16 +1,21 @@
 //! The driver's gRPC protocols as generated code: messages, clients and servers.
 //!
-//! `build.rs` compiles the `.proto` files of this package with protox, so `protoc` is not needed. The only
-//! other code here is the wire [`codec`]; messages are interpreted by the packages that receive them.
+//! `build.rs` compiles the `.proto` files of this package with protox, so `protoc` is not needed. Beside them
+//! are only the wire [`codec`] and the constants that both sides need; messages are interpreted by the packages that receive them.
 
 pub mod codec;
+
+/// The most volumes in one `DescribeVolumes` request of a node.
+pub const MAX_DESCRIBED_VOLUMES: usize = 256;
+/// The DNS name in every controller's certificate. Clients check it instead of the server's address.
+pub const SERVER_NAME: &str = "rds-csi";
 
 macro_rules! generated {
     ($(#[$doc:meta])* $module:ident, $package:literal) => {
         $(#[$doc])*
         pub mod $module {
             /// Version 1 of the protocol.
-            #[allow(missing_docs, unreachable_pub, rust_2018_idioms, clippy::all, clippy::unwrap_used)]
+            #[allow(unreachable_pub, rust_2018_idioms, clippy::all, clippy::unwrap_used)]
             #[allow(clippy::wildcard_enum_match_arm)]
             pub mod v1 {
                 tonic::include_proto!($package);

@@ -53,7 +53,7 @@ impl Platform for SimTypeConfig {
     type Host = SimHost;
     type Deadline = SimInstant;
 
-    fn moment(deadline: SimInstant) -> InstantOf<Self> {
+    fn instant(deadline: SimInstant) -> InstantOf<Self> {
         deadline
     }
 

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout, timeout_at};
 use tonic::Status;
 
-use crate::executor::problem_of;
 use crate::metrics::Metrics;
+use crate::problems::problem_of;
 
 /// How long a new cluster may take to reach the version that knows cuts, and to record them.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);

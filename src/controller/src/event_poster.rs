@@ -45,7 +45,7 @@ struct Progress {
     waiting: VecDeque<(VolumeId, Record, Instant)>,
 }
 
-/// When this replica first saw which records. The ledger's own clock cannot tell their age, because it
+/// The time at which this replica first saw each record. The ledger's own clock cannot tell their age, because it
 /// advances only with new entries.
 #[derive(Debug, Default)]
 struct RecordAges {

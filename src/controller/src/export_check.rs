@@ -53,7 +53,7 @@ impl ExportCheck {
         }
     }
 
-    /// A lower fence has not stopped the cluster from before a restore; with a higher one, another cluster has taken over.
+    /// With a lower fence, the cluster from before a restore can still write; with a higher one, another cluster has taken over.
     fn owns_fence(&self) -> bool {
         let (epoch, term) = (self.replica.read_local(State::epoch), self.replica.term());
         self.fence.borrow().is_some_and(|fence| epoch < fence && fence - epoch <= term)

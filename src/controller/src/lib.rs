@@ -8,7 +8,6 @@ mod config;
 mod deadline;
 mod event_poster;
 mod evidence;
-#[allow(missing_docs, reason = "reachable for the simulator of the chaos suite only")]
 mod executor;
 mod export_check;
 mod hand_over;
@@ -20,14 +19,14 @@ mod node_callers;
 mod node_gateway;
 mod node_keys;
 mod operator;
+mod operator_messages;
 mod orphans;
 mod port;
-#[allow(missing_docs, reason = "reachable for the simulator of the chaos suite only")]
+mod problems;
 mod reaper;
 mod recovery;
 mod run;
 mod service;
-#[allow(missing_docs, reason = "reachable for the simulator of the chaos suite only")]
 mod sessions;
 mod status_page;
 

@@ -197,6 +197,17 @@ impl NodeTokens {
     }
 }
 
+/// Fails unless `caller` sent its own node ID.
+pub(crate) fn check_own_node(caller: &NodeId, claimed: &str) -> Result<(), Status> {
+    let claimed =
+        NodeId::parse(claimed).map_err(|error| Status::invalid_argument(format!("node_id {error}")))?;
+    if *caller == claimed {
+        return Ok(());
+    }
+    tracing::warn!(%caller, node = %claimed, "refused a request for another node");
+    Err(Status::permission_denied(format!("node {caller} may not send requests for node {claimed}")))
+}
+
 #[cfg(test)]
 mod tests {
     use tonic::Code;

@@ -9,26 +9,25 @@ use std::time::{Duration, Instant};
 use backend::{Host, KeyChange};
 use csi::status;
 use observer::{Event, EventReason, Events, Observer, Subject};
+use proto::MAX_DESCRIBED_VOLUMES;
 use proto::node::v1;
 use proto::node::v1::node_gateway_server::NodeGateway;
 use replica::Replica;
 use state_machine::{
-    AttachmentPhase, BootId, Command, Generation, HostKey, IdError, NodeId, NodeMoment, Nqn, Refusal,
-    Response as LedgerResponse, State, VolumeId,
+    AttachmentPhase, BootId, Command, Generation, HostKey, IdError, NodeId, NodeMoment, Nqn, Refusal, State,
+    VolumeId,
 };
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::appliance;
 use crate::metrics::Metrics;
-use crate::node_callers::{AdmittedNode, NodeCallers};
+use crate::node_callers::{AdmittedNode, NodeCallers, check_own_node};
 use crate::node_keys::NodeKeys;
 use crate::service::refusal_beside_holder;
 use crate::sessions::{LeaderQueries, SessionStream};
 
 /// The longest time for a request. After that, the node tries another replica.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most volumes in a request of a node.
-const MAX_DESCRIBED_VOLUMES: usize = 256;
 
 #[derive(Clone)]
 pub(crate) struct Gateway {
@@ -60,7 +59,8 @@ impl Gateway {
     async fn record_second_machine<T: Sync>(&self, request: &Request<T>, node: &NodeId, boot: &BootId) {
         let command = Command::RunsBeside { node: node.clone(), boot: boot.clone() };
         let is_due = |state: &State| {
-            state.cluster_version() >= command.since_version() && state.is_beside_news(node, boot)
+            state.cluster_version() >= command.since_version()
+                && state.must_record_concurrent_boot(node, boot)
         };
         if !self.replica.read_local(is_due) {
             return;
@@ -108,14 +108,7 @@ impl Gateway {
         command: Command,
     ) -> Result<Result<(), Refusal>, Status> {
         let answer = self.replica.propose(command, crate::deadline::of(request, ANSWER_TIMEOUT)).await;
-        match answer.map_err(|error| status::no_quorum(&error.to_string()))? {
-            LedgerResponse::Refused(refusal) => Ok(Err(refusal)),
-            LedgerResponse::Done
-            | LedgerResponse::Pending { .. }
-            | LedgerResponse::Exists { .. }
-            | LedgerResponse::Attached { .. }
-            | LedgerResponse::Revoking { .. } => Ok(Ok(())),
-        }
+        Ok(answer.map_err(|error| status::no_quorum(&error.to_string()))?.into_result())
     }
 }
 
@@ -351,16 +344,6 @@ fn own_node<T>(request: &Request<T>, claimed: &str) -> Result<NodeId, Status> {
     Ok(caller.clone())
 }
 
-/// Fails unless `caller` sent its own node ID.
-pub(crate) fn check_own_node(caller: &NodeId, claimed: &str) -> Result<(), Status> {
-    let claimed = field("node_id", NodeId::parse(claimed))?;
-    if *caller == claimed {
-        return Ok(());
-    }
-    tracing::warn!(%caller, node = %claimed, "refused a request for another node");
-    Err(Status::permission_denied(format!("node {caller} may not send requests for node {claimed}")))
-}
-
 fn moment(boot: &str, since_boot_ns: u64) -> Result<NodeMoment, Status> {
     Ok(NodeMoment { boot: field("boot_id", BootId::parse(boot))?, since_boot_ns })
 }
@@ -375,6 +358,7 @@ mod tests {
     use proto::csi::v1::volume_capability::access_mode::Mode;
     use proto::csi::v1::volume_capability::{AccessMode as Access, AccessType as Type, BlockVolume};
     use proto::csi::v1::{CreateVolumeRequest, VolumeCapability};
+    use state_machine::Response as LedgerResponse;
     use state_machine::{
         AccessMode, AccessType, AppliancePath, AttachmentMode, ByteSize, Entry, HostAddress, LedgerTime,
         Observed,

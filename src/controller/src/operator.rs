@@ -3,7 +3,6 @@
 mod detach;
 mod drill;
 mod holds;
-pub(crate) mod messages;
 mod snapshots;
 
 use std::time::{Duration, Instant};
@@ -17,10 +16,10 @@ use state_machine::{IdError, LedgerTime, NodeId, State, VolumeId};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::appliance;
+use crate::operator_messages::{add_exports, all_migrations, history, usage_text, volume_message};
 use crate::orphans::Orphans;
 use crate::recovery::{BackupStream, Recovery};
 pub(crate) use drill::CsiCaller;
-use messages::{all_migrations, history, volume_message};
 
 /// The timeout of a request whose caller sets none, and the longest one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,7 +45,7 @@ impl OperatorService {
         let are_attached = volumes.iter().any(|volume| !volume.attachments.is_empty());
         if are_attached && self.replica.read_local(State::appliance_cuts) {
             let exports = appliance::exports(&*self.recovery.backend, only).await;
-            messages::add_exports(volumes, exports.as_deref());
+            add_exports(volumes, exports.as_deref());
         }
     }
 
@@ -54,10 +53,11 @@ impl OperatorService {
     async fn add_usage(&self, id: &VolumeId, attachments: &mut [v1::Attachment]) {
         let nodes: Vec<NodeId> =
             attachments.iter().filter_map(|one| NodeId::parse(&one.node_id).ok()).collect();
-        let reports = self.recovery.leader.sights(id, &nodes, false, Instant::now() + USAGE_TIMEOUT).await;
+        let reports =
+            self.recovery.leader.connection_states(id, &nodes, false, Instant::now() + USAGE_TIMEOUT).await;
         for attachment in attachments {
             let report = reports.iter().flatten().find(|(node, _)| node.as_str() == attachment.node_id);
-            attachment.usage = report.map(|(_, connection)| messages::usage_text(connection));
+            attachment.usage = report.map(|(_, connection)| usage_text(connection));
         }
     }
 

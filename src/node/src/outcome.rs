@@ -102,7 +102,7 @@ impl NodeError {
                 | GatewayError::RegisterAgain { .. }
                 | GatewayError::OtherBoot { .. },
             ) => Code::Unavailable,
-            Self::Gateway(GatewayError::Refused { .. } | GatewayError::SetBack { .. }) => {
+            Self::Gateway(GatewayError::Refused { .. } | GatewayError::RolledBack { .. }) => {
                 Code::FailedPrecondition
             }
             // Unknown is never NOT_FOUND, so kubelet has to retry.

@@ -52,7 +52,7 @@ impl NodeVolumes {
                 GatewayError::NoAnswer { .. }
                     | GatewayError::RegisterAgain { .. }
                     | GatewayError::OtherBoot { .. }
-                    | GatewayError::SetBack { .. }
+                    | GatewayError::RolledBack { .. }
             )
         ) {
             return failure;

@@ -28,7 +28,7 @@ pub(crate) struct NodeVolumes {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) metrics: Metrics,
     pub(crate) steps: Steps,
-    /// Read from the permission to connect until the connect, written while the key is renewed. A connect with a wrong key can
+    /// Read-locked from the permission until the connect; write-locked while the key is renewed. A connect with a wrong key can
     /// block all connects of the machine for a minute.
     pub(crate) key_lock: Arc<RwLock<()>>,
 }

@@ -13,8 +13,8 @@ use crate::tls::TlsFiles;
 
 /// Entries between two snapshots, unless configured otherwise.
 pub const DEFAULT_SNAPSHOT_EVERY: u64 = 20_000;
-/// Part of the entries between two snapshots that stays in the log after one, so that a replica that was away briefly
-/// does not need a snapshot: one of so many.
+/// After a snapshot, the log keeps `snapshot_every / KEPT_SHARE` entries, so that a replica that was away briefly does not
+/// need the snapshot.
 const KEPT_SHARE: u64 = 10;
 /// How long transferring and installing a snapshot may take.
 const INSTALL_SNAPSHOT_TIMEOUT_MS: u64 = 120_000;

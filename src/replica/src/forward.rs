@@ -39,7 +39,7 @@ pub(crate) type Client<P> = PeerClient<Channel<P>>;
 #[derive(Debug)]
 pub(crate) enum Attempt<T> {
     Answered(T),
-    /// Not answered, for this reason; it may have been decided all the same.
+    /// The attempt failed for this reason; a command may still have been committed.
     Retry(String),
     /// This replica has stopped.
     Stopped,
@@ -321,7 +321,7 @@ impl<P: Platform> LeaderRequest<P> for Propose {
                 Err(status) => return failed(status),
             };
             return match reply.outcome {
-                // This replica did not know the latest commands about the same volume. Now it does.
+                // Rejected as delayed. The caller still waits, so retry with the leader's count of proposals.
                 Some(propose_reply::Outcome::NotLeader(_))
                     if reply.turns_taken > 0 && matches!(since, Since::Index(_)) =>
                 {

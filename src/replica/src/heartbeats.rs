@@ -1,4 +1,4 @@
-//! When a follower has heard from its leader, to tell a leader that has stopped from one that is overloaded.
+//! Tracks the leader's heartbeats, to distinguish a stopped leader from an overloaded one.
 //!
 //! Only a sudden silence is suspicious. A leader that is new, or was late recently, gets Raft's full timeout: each election
 //! makes all nodes reconnect, which would overload its successor, too. For the same reason it happens rarely: a leader needs

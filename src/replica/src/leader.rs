@@ -25,7 +25,7 @@ use crate::promises::Promise;
 use crate::recent::{RecentProposals, Since};
 use crate::replica::Inner;
 
-/// Interval of ticks while a deadline is pending: the most by which one is late while there is a leader.
+/// Interval of ticks while a deadline is pending: a leader's maximum delay in noticing it.
 const TICK_INTERVAL: Duration = Duration::from_millis(1_000);
 
 /// A term in which this replica leads.
@@ -91,7 +91,7 @@ pub(crate) async fn follow_raft<P: Platform>(inner: Arc<Inner<P>>) {
     }
 }
 
-/// What a leader counts for itself: the part of its log that is on its own disk.
+/// The leader's own acknowledgement: the part of its log that is on its own disk.
 fn acknowledged_by_leader<P: Platform>(metrics: &Metrics<P>) -> Option<Promise> {
     let log = *metrics.replication.as_ref()?.get(&metrics.id)?;
     (metrics.state == ServerState::Leader).then_some(Promise { term: metrics.current_term, log })
@@ -190,6 +190,7 @@ impl<P: Platform> Inner<P> {
         command: Command,
         since: Option<Since>,
     ) -> Attempt<Applied> {
+        // If the leader must confirm the export itself, the proposer's check does not count.
         let command =
             if self.confirms_exports.load(Ordering::Relaxed) { command.without_export() } else { command };
         let needed = command.since_version();
@@ -211,7 +212,9 @@ impl<P: Platform> Inner<P> {
         let number = {
             let mut recent = self.recent();
             let Some(number) = recent.admit(term, &entry.command, since) else {
-                return Attempt::Retry("another command about the same volume or node came first".to_owned());
+                return Attempt::Retry(
+                    "stale command: a newer one for the same volume or node was proposed".to_owned(),
+                );
             };
             // Under the lock: commands are proposed in the order of their checks.
             place.send(Write { term, proposal: Proposal(entry), responder });

@@ -12,7 +12,7 @@
 //! | `leader` | leader terms, the ledger's clock, writes |
 //! | `forward`, `read_rounds` | requests to the leader, with retries |
 //! | `recent` | rejection of delayed commands |
-//! | `bootstrap` | forming a cluster, joining one, noticing the own removal |
+//! | `bootstrap` | forming a cluster, joining one, detecting this replica's removal |
 //! | `hand_over` | transfer of leadership |
 //! | `fast_election` | an election as soon as the leader's process has ended |
 //! | `membership`, `past_members` | changes of the membership, on the leader |

@@ -40,8 +40,8 @@ pub trait Platform:
     /// How callers give a deadline.
     type Deadline: Copy + Send + Sync;
 
-    /// The moment of a deadline by the runtime's clock.
-    fn moment(deadline: Self::Deadline) -> InstantOf<Self>;
+    /// The instant of a deadline by the runtime's clock.
+    fn instant(deadline: Self::Deadline) -> InstantOf<Self>;
 
     /// A responder for a write, and what receives the result.
     fn responder() -> (WriteResponderOf<Self>, OneshotReceiverOf<Self, ClientWriteResult<Self>>);

@@ -42,7 +42,7 @@ impl Platform for TypeConfig {
     type Host = Server;
     type Deadline = Instant;
 
-    fn moment(deadline: Instant) -> InstantOf<Self> {
+    fn instant(deadline: Instant) -> InstantOf<Self> {
         Self::now() + deadline.saturating_duration_since(Instant::now())
     }
 

@@ -286,9 +286,9 @@ pub(crate) fn check_disk<'a>(
     let others: Vec<&Report> = reports.into_iter().filter(ours).collect();
     let newest = others.iter().copied().chain([own]).filter_map(|report| report.membership.as_ref());
     let newest = newest.max_by_key(|known| known.index);
-    let told = promises.missing_in(own.replica_id, held);
+    let reported = promises.missing_in(own.replica_id, held);
     let found_before = own.lost.filter(|lost| lost.is_missing_in(held));
-    match told.into_iter().chain(found_before).reduce(Promise::and) {
+    match reported.into_iter().chain(found_before).reduce(Promise::and) {
         Some(lost) => DiskState::RolledBack {
             lost,
             why: format!(
@@ -488,10 +488,10 @@ mod tests {
             panic!("not detected")
         };
         assert!(!lost.lets_vote(4, log(2, 5)) && lost.lets_vote(4, log(2, 9)), "{lost}");
-        let mut told = Promises::from_message(witness.promises.clone().into_message());
-        assert_eq!(told, witness.promises);
-        told.merge(&Promises::default());
-        assert_eq!(told, witness.promises);
+        let mut reported = Promises::from_message(witness.promises.clone().into_message());
+        assert_eq!(reported, witness.promises);
+        reported.merge(&Promises::default());
+        assert_eq!(reported, witness.promises);
     }
 
     #[test]

@@ -25,7 +25,7 @@ enum Subject {
     Time,
 }
 
-/// What a forwarded command must be the first one about its subject since.
+/// The point after which another command for the same subject makes a forwarded one stale.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Since {
     /// This log entry, which the sender had applied.
@@ -90,7 +90,7 @@ impl RecentProposals {
                     || self.latest.iter().rev().take(newer).any(|other| other.subject == *subject)
             }
             Since::Index(index) => {
-                // The indexes increase, also those that were not recorded.
+                // Proposals are in log order; one without an index counts as newer.
                 let is_newer = |other: &&Proposal| other.index.is_none_or(|other| other > index);
                 let mut newer = self.latest.iter().rev().take_while(is_newer);
                 let may_be_forgotten = newer.clone().count() == MAX_REMEMBERED;

@@ -169,7 +169,7 @@ impl<P: Platform> Replica<P> {
     /// The same, with the index of the log entry.
     pub async fn decide(&self, command: Command, deadline: P::Deadline) -> Result<Decided, ProposeError> {
         let request = Propose::new(command)?;
-        match self.inner.ask_leader(&request, P::moment(deadline)).await {
+        match self.inner.ask_leader(&request, P::instant(deadline)).await {
             Ok(Answered { answer: Applied { response, index }, retried }) => {
                 Ok(Decided { response, index, retried })
             }
@@ -194,7 +194,7 @@ impl<P: Platform> Replica<P> {
         }
     }
 
-    /// While this is set, this replica as the leader ignores the exports that the proposers of publishes have seen.
+    /// While this is set and this replica leads, it ignores the proposers' export checks and confirms each export.
     pub fn confirm_exports_itself(&self, is_needed: bool) {
         self.inner.confirms_exports.store(is_needed, Ordering::Relaxed);
     }
@@ -206,13 +206,13 @@ impl<P: Platform> Replica<P> {
         deadline: P::Deadline,
         read: impl FnOnce(&State) -> T,
     ) -> Result<T, ReadError> {
-        let moment = P::moment(deadline);
-        let index = match self.inner.ask_leader(&ReadIndex, moment).await {
+        let until = P::instant(deadline);
+        let index = match self.inner.ask_leader(&ReadIndex, until).await {
             Ok(answered) => answered.answer,
             Err(Unanswered::Deadline(why)) => return Err(ReadError::Deadline(why)),
             Err(Unanswered::Stopped) => return Err(ReadError::Fatal),
         };
-        self.await_applied(index, moment).await?;
+        self.await_applied(index, until).await?;
         Ok(self.read_local(read))
     }
 
@@ -223,7 +223,7 @@ impl<P: Platform> Replica<P> {
         deadline: P::Deadline,
         read: impl FnOnce(&State) -> T,
     ) -> Result<T, ReadError> {
-        self.await_applied(index, P::moment(deadline)).await?;
+        self.await_applied(index, P::instant(deadline)).await?;
         Ok(self.read_local(read))
     }
 
@@ -309,7 +309,7 @@ impl<P: Platform> Replica<P> {
     }
 
     async fn change_membership(&self, change: Change, deadline: P::Deadline) -> Result<u64, MembershipError> {
-        match self.inner.ask_leader(&change, P::moment(deadline)).await {
+        match self.inner.ask_leader(&change, P::instant(deadline)).await {
             Ok(Answered { answer: Ok(id), .. }) => Ok(id),
             Ok(Answered { answer: Err(refused), .. }) => Err(MembershipError::Refused(refused)),
             Err(Unanswered::Deadline(why)) => Err(MembershipError::Deadline(why)),

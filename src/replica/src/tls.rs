@@ -3,10 +3,8 @@
 
 use std::path::PathBuf;
 
+pub use proto::SERVER_NAME;
 use tls::{Files, OwnFiles};
-
-/// The DNS name in every replica's certificate. Clients check it instead of the server's address.
-pub const SERVER_NAME: &str = "rds-csi";
 
 /// The paths of the PEM files.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -33,7 +33,8 @@ pub struct Observed {
     pub other_users: Option<String>,
     /// The VM that the volume is published for.
     pub vm: Option<String>,
-    /// Whether only one volume of a VM is attached at a time: a setting of the controller.
+    /// Whether only one volume of a VM is attached at a time. A setting, not an observation, but its place is part of the
+    /// log's format.
     pub one_publish_per_vm: bool,
     /// The minimum timeout of the migration: KubeVirt's own limit for the VM.
     pub least_timeout_seconds: Option<u32>,

@@ -31,6 +31,13 @@ pub enum Response {
     Refused(Refusal),
 }
 
+impl Response {
+    /// For callers that only need to know whether the command was accepted.
+    pub fn into_result(self) -> Result<(), Refusal> {
+        if let Self::Refused(refusal) = self { Err(refusal) } else { Ok(()) }
+    }
+}
+
 /// Why a command was refused, and what to do next. The entry may still record that the node is alive, or that two machines
 /// share its name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Error)]

@@ -33,7 +33,7 @@ pub struct VmFacts {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SecondNode {
-    /// It does not matter, or there is nothing to tell.
+    /// The migration check does not apply.
     NotJudged,
     /// The VM migrates from the node that has the volume to the requested one.
     Migrates,
@@ -60,7 +60,7 @@ pub fn second_node(view: &VmView, holder: Option<&NodeId>, target: &NodeId) -> S
 }
 
 impl SecondNode {
-    /// The observation to propose. The ledger admits a second node on `Unknown` and `Migrating`, so an unknown result is
+    /// The observation to propose. The ledger admits a second node on `NotJudged` and `Migrating`, so an unknown result is
     /// proposed as `NotMigrating`: that does not affect a first attachment, and refuses a second one.
     pub fn observation(&self) -> VmiObservation {
         match self {

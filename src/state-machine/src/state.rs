@@ -103,7 +103,8 @@ impl State {
         self.last_generation.0 >> u32::BITS
     }
 
-    /// Whether a backup is being restored. Its volumes take effect together, at the end.
+    /// Whether a backup is being restored. Its volumes take effect together, at the end. Derived from them, because a field
+    /// would change the format of snapshots.
     pub fn is_restoring(&self) -> bool {
         let problem = self.volumes.first().and_then(|first| first.problem.as_ref());
         problem.is_some_and(|problem| problem.kind == ProblemKind::Restoring)
@@ -149,7 +150,7 @@ impl State {
         for (node, attachment) in &mut volume.attachments {
             let boot = self.nodes.get(node).map(|known| &known.boot);
             if attachment.connection == Connection::Permitted
-                && boot.is_some_and(|boot| !attachment.may_be_of(boot))
+                && boot.is_some_and(|boot| !attachment.is_only_of_boot(boot))
             {
                 attachment.connection = Connection::Contested;
             }

@@ -86,7 +86,7 @@ impl Replica {
         node: &NodeId,
         until: SimInstant,
     ) -> Option<bool> {
-        let Some(holder) = self.read_local(|state| state.volume(id)?.connects_beside(node).cloned()) else {
+        let Some(holder) = self.read_local(|state| state.volume(id)?.connected_peer(node).cloned()) else {
             return Some(true);
         };
         self.await_pod(id, node, until).await;

@@ -245,7 +245,7 @@ impl Replica {
         };
         let answer = self.ask_leader(until.remaining().min(REPORT_TIMEOUT), ask).await;
         if let Some(Err(NotReplaced::TwoMachines(_))) = &answer
-            && self.read_local(|state| state.is_beside_news(node, boot))
+            && self.read_local(|state| state.must_record_concurrent_boot(node, boot))
         {
             let beside = Command::RunsBeside { node: node.clone(), boot: boot.clone() };
             // If this fails, the next registration repeats it.

@@ -24,7 +24,7 @@ data:
 
     [fabric]
     kind = "nvme"
-    # The appliance's prefix and a colon.
+    # Node plugins of version 0.1.0 need the colon.
     nqn_prefix = "{{ .Values.rds.nqnPrefix }}:"
     {{- with include "rds-csi.topologyToml" . }}
     {{ . | nindent 4 }}

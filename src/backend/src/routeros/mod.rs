@@ -11,10 +11,10 @@
 //! interleave command by command; docs/status.md says what a deposed leader's script can still do.
 //!
 //! - `script`: builds all commands
-//! - `session`: the SSH connection
+//! - `crate::ssh`: the connection
 //! - `lookups`: batches concurrent lookups
 //! - `answer`, `parse`: interpret responses
-//! - `config`: settings
+//! - `crate::config`: settings
 
 mod answer;
 
@@ -89,7 +89,7 @@ enum Sent {
     Done(Option<Presence>),
     /// The appliance has a higher fence number.
     Stale,
-    Refused(BackendError),
+    Failed(BackendError),
 }
 
 /// What the appliance's state means for a change.
@@ -158,7 +158,7 @@ impl RouterOs {
             let (presence, error) = match self.send(term, &mut deadline, &change).await? {
                 Sent::Stale => continue,
                 Sent::Done(presence) => (presence, None),
-                Sent::Refused(error) => (None, Some(error)),
+                Sent::Failed(error) => (None, Some(error)),
             };
             let deadline = deadline.unwrap_or_else(Instant::now);
             let presence = match presence {
@@ -237,7 +237,7 @@ impl RouterOs {
         Ok(None)
     }
 
-    /// Sends a change once, with the next number of `term`. A lost response is `Sent::Refused` with
+    /// Sends a change once, with the next number of `term`. A lost response is `Sent::Failed` with
     /// [`BackendError::Unavailable`]. An `Err` means that the state need not be checked.
     async fn send(
         &self,
@@ -263,7 +263,7 @@ impl RouterOs {
         *last_end = Some(Instant::now());
         match response {
             Err(CommandError::NotSent(reason)) => Err(BackendError::Unavailable { reason }),
-            Err(CommandError::Lost(reason)) => Ok(Sent::Refused(BackendError::Unavailable { reason })),
+            Err(CommandError::Lost(reason)) => Ok(Sent::Failed(BackendError::Unavailable { reason })),
             Ok(answer) => {
                 self.changes.answered.fetch_add(1, Ordering::Relaxed);
                 match answer.change_outcome() {
@@ -274,7 +274,7 @@ impl RouterOs {
                         self.fence.refused(number, stored)?;
                         Ok(Sent::Stale)
                     }
-                    ChangeAnswer::Refused(error) => Ok(Sent::Refused(error)),
+                    ChangeAnswer::Refused(error) => Ok(Sent::Failed(error)),
                 }
             }
         }

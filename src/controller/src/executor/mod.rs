@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use backend::BackendError;
 use state_machine::{Command, Generation, Problem, SnapshotContent, Step, Subject};
 
-pub(crate) use outcomes::problem_of;
+use crate::problems::problem_of;
 use outcomes::{Next, next_after, record_problem};
 pub use runner::StepRunner;
 pub(crate) use shell::Shell;
@@ -159,7 +159,7 @@ impl Executor {
         self.term.is_some()
     }
 
-    /// Whether the appliance has refused this term, or could not be told of it.
+    /// Whether the appliance has refused this term, or could not be reached.
     pub fn has_term_failed(&self) -> bool {
         self.term_failure.is_some()
     }

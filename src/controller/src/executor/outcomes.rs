@@ -1,14 +1,11 @@
 //! What follows an action on the appliance: the command that records it, an undo, or a retry.
 
-use backend::BackendError;
 use state_machine::{
     Command, Problem, ProblemKind, SnapshotStep, SnapshotStepKind, Step, StepKind, VolumeStep,
 };
 
 use super::{Action, Outcome};
-
-/// Longest problem message that is stored in the ledger.
-const MAX_PROBLEM_BYTES: usize = 500;
+use crate::problems::{problem, problem_of};
 
 pub(super) enum Next {
     Propose(Command),
@@ -105,21 +102,4 @@ pub(super) fn record_problem(step: &Step, problem: Problem) -> Command {
         | StepKind::Expand { .. }
         | StepKind::Delete => Command::OperationFailed { volume, generation, problem },
     }
-}
-
-/// An appliance error as it is stored in the ledger and returned to callers.
-pub(crate) fn problem_of(error: &BackendError) -> Problem {
-    let kind = match error {
-        BackendError::Full => ProblemKind::Full,
-        BackendError::Unavailable { .. } | BackendError::StaleTerm { .. } | BackendError::Busy { .. } => {
-            ProblemKind::Unavailable
-        }
-        BackendError::Conflict { .. } => ProblemKind::Conflict,
-        BackendError::Rejected { .. } => ProblemKind::Rejected,
-    };
-    problem(kind, &error.to_string())
-}
-
-fn problem(kind: ProblemKind, message: &str) -> Problem {
-    Problem { kind, message: message[..message.floor_char_boundary(MAX_PROBLEM_BYTES)].to_owned() }
 }

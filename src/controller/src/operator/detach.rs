@@ -73,7 +73,7 @@ impl Order<'_> {
         let generation = attachment.generation;
         let command = if self.request.cut {
             Command::Cut { volume, node, generation, reason: CutReason::Operator { name } }
-        } else if attachment.may_be_of(&known.boot) || self.request.every_machine_is_off {
+        } else if attachment.is_only_of_boot(&known.boot) || self.request.every_machine_is_off {
             let (message_count, proof) = (known.message_count, OffProof::Operator { name });
             Command::NodeIsOff { node, volume: Some(volume), up_to: generation, message_count, proof }
         } else {

@@ -79,13 +79,9 @@ pub enum Answer {
 
 impl From<Response> for Answer {
     fn from(response: Response) -> Self {
-        match response {
-            Response::Refused(refusal) => Self::Refused { why: refusal.to_string() },
-            Response::Done
-            | Response::Pending { .. }
-            | Response::Exists { .. }
-            | Response::Attached { .. }
-            | Response::Revoking { .. } => Self::Accepted,
+        match response.into_result() {
+            Ok(()) => Self::Accepted,
+            Err(refusal) => Self::Refused { why: refusal.to_string() },
         }
     }
 }

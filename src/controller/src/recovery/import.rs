@@ -168,7 +168,7 @@ impl Recovery {
         nodes: &[NodeId],
         deadline: Instant,
     ) -> Result<BTreeMap<NodeId, crate::sessions::ConnectionState>, Status> {
-        let reports = self.leader.sights(volume, nodes, false, deadline).await;
+        let reports = self.leader.connection_states(volume, nodes, false, deadline).await;
         Ok(reports
             .map_err(|why| Status::unavailable(format!("cannot read node reports from the leader: {why}")))?
             .into_iter()

@@ -23,7 +23,7 @@ use csi::status;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use proto::operator::v1::FilePart;
-use state_machine::{Command, Nqn, Response, State};
+use state_machine::{Command, Nqn, State};
 use tonic::Status;
 
 use crate::appliance;
@@ -54,14 +54,8 @@ impl Recovery {
     /// Proposes the command; a refusal is an error.
     async fn propose(&self, command: Command, deadline: Instant) -> Result<(), Status> {
         let answer = self.leader.replica.propose(command, deadline).await;
-        match answer.map_err(|error| status::no_quorum(&error.to_string()))? {
-            Response::Refused(refusal) => Err(status::of_refusal(&refusal)),
-            Response::Done
-            | Response::Pending { .. }
-            | Response::Exists { .. }
-            | Response::Attached { .. }
-            | Response::Revoking { .. } => Ok(()),
-        }
+        let response = answer.map_err(|error| status::no_quorum(&error.to_string()))?;
+        response.into_result().map_err(|refusal| status::of_refusal(&refusal))
     }
 
     /// The leader may not have reached the appliance yet, and it cannot do this once the ledger has volumes.

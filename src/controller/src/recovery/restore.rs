@@ -8,7 +8,7 @@ use tonic::{Status, Streaming};
 
 use super::backup::decode;
 use super::{Recovery, collect};
-use crate::operator::messages::volume_message;
+use crate::operator_messages::volume_message;
 
 impl Recovery {
     /// Checks the file, and restores it if the first part has `apply`. An interrupted restore is continued by

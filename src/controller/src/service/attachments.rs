@@ -135,8 +135,8 @@ impl ControllerService {
         }
     }
 
-    /// Reads the export, except for a repeated publish, which does not need the appliance, and for volumes that have to take
-    /// turns on it.
+    /// Reads the export, except for a repeated publish, which does not need the appliance, and with
+    /// `one_publish_per_vm`.
     async fn seen_export(&self, id: &VolumeId, node: &NodeId, deadline: Instant) -> Option<Generation> {
         let is_repeated =
             |state: &State| state.volume(id).is_some_and(|volume| volume.attachments.contains_key(node));
@@ -236,7 +236,7 @@ impl ControllerService {
     async fn detach(&self, wanted: &parse::ControllerUnpublish, deadline: Instant) -> Result<(), Status> {
         let Decided { response, index, .. } = accepted(self.propose_unpublish(wanted, deadline).await?)?;
         let Response::Revoking { nodes } = response else {
-            // Only for the speed of the next publish through this replica, which would look like a repeated one.
+            // Catch up, or the next publish through this replica looks like a retry and skips the export check.
             let _ = self.replica.read_from(index, deadline.min(Instant::now() + CATCH_UP_WAIT), |_| ()).await;
             return Ok(());
         };
@@ -323,12 +323,13 @@ impl ControllerService {
         if nodes.is_empty() {
             return (in_use, unknown);
         }
-        let sights = self.leader.sights(id, nodes, refresh, until).await.unwrap_or_else(|reason| {
-            tracing::info!(volume = %id, reason, "cannot read node reports from the leader");
-            Vec::new()
-        });
-        for (node, told) in sights {
-            match told {
+        let states =
+            self.leader.connection_states(id, nodes, refresh, until).await.unwrap_or_else(|reason| {
+                tracing::info!(volume = %id, reason, "cannot read node reports from the leader");
+                Vec::new()
+            });
+        for (node, state) in states {
+            match state {
                 ConnectionState::Connected(Usage::InUse { by }) => in_use.push((node, by)),
                 ConnectionState::Connected(Usage::Idle | Usage::Busy | Usage::Unseen { .. })
                 | ConnectionState::Absent => {}

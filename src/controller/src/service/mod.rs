@@ -6,9 +6,9 @@
 
 mod attachments;
 mod conflict_event;
+mod ledger_limit;
 mod observation;
 mod queries;
-mod room;
 mod second_node;
 mod snapshots;
 mod volumes;
@@ -34,7 +34,7 @@ use crate::kubernetes::Kubernetes;
 use crate::metrics::Metrics;
 use crate::sessions::LeaderQueries;
 pub(crate) use attachments::unconfirmed_cut;
-pub use room::MAX_VOLUMES;
+pub use ledger_limit::MAX_VOLUMES;
 pub(crate) use second_node::refusal_beside_holder;
 pub(crate) use wait::wait_for;
 

@@ -20,7 +20,7 @@ impl ControllerService {
         let second = index.second_node(volume, holder, node);
         let checks_vm =
             |state: &State| state.volume(volume).is_some_and(|known| known.parameters.same_vm_check);
-        // If the pods are unknown, so is the second node, and the ledger refuses the publish for that reason.
+        // If the pods are unknown, the migration is unknown too, and the ledger refuses a second node.
         let (other_users, second) = match index.users(volume) {
             Answer::Known(Users::NotOneVm { pods })
                 if holder.is_some() && are_all_on(&pods, node) && self.replica.read_local(checks_vm) =>

@@ -36,8 +36,7 @@ pub(crate) async fn refusal_beside_holder(
     node: &NodeId,
     deadline: Instant,
 ) -> Result<Option<Refusal>, Status> {
-    let Some(holder) = replica.read_local(|state| state.volume(volume)?.connects_beside(node).cloned())
-    else {
+    let Some(holder) = replica.read_local(|state| state.volume(volume)?.connected_peer(node).cloned()) else {
         return Ok(None);
     };
     wait_for_pod(observer, volume, node, deadline).await;

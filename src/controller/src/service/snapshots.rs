@@ -14,8 +14,8 @@ use state_machine::{
 use tonic::Status;
 
 use super::ControllerService;
+use super::ledger_limit::{MAX_VOLUMES, check_room};
 use super::queries::take_page;
-use super::room::{MAX_VOLUMES, check_room};
 use super::wait::{accepted, wait_for};
 
 pub(super) const CANNOT_COPY: &str =

@@ -14,7 +14,7 @@ use state_machine::{
 use tonic::Status;
 
 use super::ControllerService;
-use super::room::{MAX_VOLUMES, check_room};
+use super::ledger_limit::{MAX_VOLUMES, check_room};
 use super::snapshots::CANNOT_COPY;
 use super::wait::accepted;
 use crate::appliance;
@@ -134,7 +134,7 @@ impl ControllerService {
         }
         let wait_until = deadline.min(Instant::now() + Duration::from_millis(REPORTS_TIMEOUT_MS));
         loop {
-            let reports = self.leader.sights(id, &[], true, wait_until).await;
+            let reports = self.leader.connection_states(id, &[], true, wait_until).await;
             let mut connected = Vec::new();
             let mut unknown = None;
             for (node, connection) in reports.map_err(|reason| status::no_quorum(&reason))? {

@@ -144,9 +144,9 @@ struct Disconnect {
 
 /// Why a volume must not stay connected on a node.
 enum Reason {
-    /// The attachment is being revoked. A proof has to be newer than `heard_ns`, the node's last message in
+    /// The attachment is being revoked. A proof has to be newer than `last_report_ns`, the node's last message in
     /// the ledger; `provable` says whether this boot of the node can prove it.
-    Revoking { generation: Generation, heard_ns: Option<u64>, provable: bool },
+    Revoking { generation: Generation, last_report_ns: Option<u64>, provable: bool },
     /// The node has no attachment.
     NotAttached,
 }
@@ -260,7 +260,7 @@ impl Sessions {
         let connection = match session.content.of(volume) {
             None => {
                 let attachment = state.volume(volume).and_then(|known| known.attachments.get(node));
-                if attachment.is_some_and(|held| !held.may_be_of(&moment.boot)) {
+                if attachment.is_some_and(|held| !held.is_only_of_boot(&moment.boot)) {
                     let (volume, node) = (volume.clone(), node.clone());
                     return unknown(Refusal::OnOtherMachine { volume, node }.to_string());
                 }
@@ -498,8 +498,8 @@ impl Sessions {
                     disconnect.is_logged = true;
                     effects.push(Effect::Note(Note::Held { volume, node: node.clone(), by }));
                 }
-                (None, Reason::Revoking { heard_ns, provable: true, .. })
-                    if is_new_proof(&session.time.moment, heard_ns, disconnect.proposed_ns) =>
+                (None, Reason::Revoking { last_report_ns, provable: true, .. })
+                    if is_new_proof(&session.time.moment, last_report_ns, disconnect.proposed_ns) =>
                 {
                     let moment = session.time.moment.clone();
                     disconnect.proposed_ns = Some(moment.since_boot_ns);
@@ -537,8 +537,8 @@ fn reason_to_disconnect(
             AttachmentPhase::Granting | AttachmentPhase::Granted => None,
             AttachmentPhase::Revoking => Some(Reason::Revoking {
                 generation: attachment.generation,
-                heard_ns: attachment.reported_in(reporting_boot),
-                provable: attachment.may_be_of(reporting_boot) && !state.is_being_cut(volume, node),
+                last_report_ns: attachment.reported_in(reporting_boot),
+                provable: attachment.is_only_of_boot(reporting_boot) && !state.is_being_cut(volume, node),
             }),
         },
     }
@@ -546,6 +546,6 @@ fn reason_to_disconnect(
 
 /// Whether a report of this moment is newer than the node's last message in the ledger and than the last
 /// proposed proof.
-fn is_new_proof(moment: &NodeMoment, heard_ns: Option<u64>, proposed_ns: Option<u64>) -> bool {
-    [heard_ns, proposed_ns].into_iter().flatten().all(|earlier| earlier < moment.since_boot_ns)
+fn is_new_proof(moment: &NodeMoment, last_report_ns: Option<u64>, proposed_ns: Option<u64>) -> bool {
+    [last_report_ns, proposed_ns].into_iter().flatten().all(|earlier| earlier < moment.since_boot_ns)
 }

@@ -110,7 +110,7 @@ impl LeaderQueries {
     /// The volume's connection on these nodes, or, if `nodes` is empty, on all that may have it. With
     /// `refresh`, the nodes send a new report first. While there is no leader, retries until `deadline`; the
     /// error is the last cause.
-    pub(crate) async fn sights(
+    pub(crate) async fn connection_states(
         &self,
         volume: &VolumeId,
         nodes: &[NodeId],

@@ -1,6 +1,6 @@
 //! Which nodes do not answer, and the cuts that follow from that.
 //!
-//! Silence proves nothing, and frees nothing: the appliance's cut does. It only decides that waiting for the node is over.
+//! A timeout only starts a cut. The attachment is freed when the appliance confirms the cut.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +33,7 @@ impl Silence {
 impl Sessions {
     /// Whether the node would be cut off from a volume that is revoked there.
     ///
-    /// Without an open order, a report is due a session timeout after the last one. A node needs as long to find a new leader.
+    /// With no disconnect pending, the node must report within one session timeout, which it may need to find a new leader.
     pub(super) fn is_silent(&mut self, node: &NodeId, state: &State, now: Duration) -> bool {
         let (Some(cut_after), Some(receiving_since)) = (self.cut_after, self.receiving_since(now)) else {
             return false;

@@ -16,8 +16,8 @@ use super::core::SessionId;
 use super::recheck::Recheck;
 use super::report::Report;
 use super::shell::{NodeSessions, Orders};
+use crate::node_callers::check_own_node;
 use crate::node_callers::{AdmittedNode, NodeCallers};
-use crate::node_gateway::check_own_node;
 
 /// Limit for the first report of a session.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);

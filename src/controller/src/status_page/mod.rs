@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 use state_machine::{AttachmentPhase, MigrationPhase, Refusal, State as Ledger, Volume};
 
 use crate::metrics::Metrics;
-use crate::operator::messages::{all_migrations, volume_message};
 use crate::operator::{members, not_ready_reason};
+use crate::operator_messages::{all_migrations, volume_message};
 
 /// The most entries of each list.
 const MAX_ROWS: usize = 200;

@@ -1,8 +1,7 @@
 //! The node's requests to the controllers, over TLS to any replica.
 //!
 //! A request goes first to the replica that answered last, then to the others in turn, until one answers or
-//! the time is up. An answer that decides nothing, such as "no quorum", is a reason to ask the next replica,
-//! never a decision.
+//! the time is up. After a transient error, such as "no quorum", the next replica is tried.
 
 mod description;
 mod registration;
@@ -31,14 +30,10 @@ use crate::credentials::Credentials;
 use crate::identity::NodeIdentity;
 pub(crate) use description::{Described, InLedger};
 
-/// The name in every controller's certificate.
-const CONTROLLER_NAME: &str = "rds-csi";
 /// Time limit for one replica's answer, in ms: longer than an election.
 const ATTEMPT_LIMIT_MS: u64 = 5_000;
 /// Pause after no replica answered, in ms.
 const ROUND_PAUSE_MS: u64 = 200;
-/// The most volumes in one request for descriptions.
-const DESCRIBED_AT_ONCE: usize = 256;
 
 /// Why a request to the controllers failed.
 #[derive(Debug, Error)]
@@ -60,7 +55,7 @@ pub(crate) enum GatewayError {
          up for {up_s} s in boot {boot}, and the controllers have reports from {reported_s} s; reboot it, \
          because its connections may differ from what its memory says"
     )]
-    SetBack {
+    RolledBack {
         node: NodeId,
         boot: BootId,
         /// Its present uptime.
@@ -114,7 +109,7 @@ impl Gateway {
         let own = tls.cert.clone().zip(tls.key.clone()).map(|(cert, key)| OwnFiles { cert, key });
         let tls = Tls::follow(Files { ca: tls.ca.clone(), own })?;
         let replicas = controllers.iter().map(|address| {
-            let channel = tls.channel(CONTROLLER_NAME, address, connector(), with_limits)?;
+            let channel = tls.channel(proto::SERVER_NAME, address, connector(), with_limits)?;
             let channel = InterceptedService::new(channel, credentials.clone());
             Ok(Replica { address: address.clone(), client: Client::new(channel) })
         });
@@ -222,7 +217,7 @@ impl Gateway {
         until: Instant,
     ) -> Result<Described, GatewayError> {
         let mut described = Described::default();
-        for part in volumes.chunks(DESCRIBED_AT_ONCE) {
+        for part in volumes.chunks(proto::MAX_DESCRIBED_VOLUMES) {
             let request = DescribeVolumesRequest {
                 node_id: self.identity.node.to_string(),
                 volume_ids: part.iter().map(ToString::to_string).collect(),
@@ -274,7 +269,7 @@ impl Gateway {
                     },
                 };
                 tracing::debug!(reason, "trying the next controller");
-                // An attempt that the deadline cut short says less than the answer before it.
+                // Keep the previous error if the deadline interrupted this attempt.
                 if last.is_none() || Instant::now() < until {
                     last = Some(reason);
                 }

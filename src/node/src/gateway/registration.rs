@@ -52,7 +52,9 @@ impl Gateway {
             match error {
                 // Only an administrator can resolve these two, and no volume can be staged until then: log
                 // each try.
-                GatewayError::SetBack { .. } => tracing::error!(%node, error = text, "node not registered"),
+                GatewayError::RolledBack { .. } => {
+                    tracing::error!(%node, error = text, "node not registered")
+                }
                 GatewayError::Refused { .. } => {
                     let NodeIdentity { boot, host_nqn, .. } = &self.identity;
                     tracing::error!(
@@ -126,6 +128,6 @@ impl Gateway {
         }
         let [up_s, reported_s] = [now_ns, last_heard_ns].map(|ns| ns / 1_000_000_000);
         let NodeIdentity { node, boot, .. } = &self.identity;
-        Err(GatewayError::SetBack { node: node.clone(), boot: boot.clone(), up_s, reported_s })
+        Err(GatewayError::RolledBack { node: node.clone(), boot: boot.clone(), up_s, reported_s })
     }
 }

@@ -28,7 +28,7 @@ impl State {
     }
 
     /// Whether it has to be recorded, or recorded again, that `boot` runs at the same time as another one.
-    pub fn is_beside_news(&self, node: &NodeId, boot: &BootId) -> bool {
+    pub fn must_record_concurrent_boot(&self, node: &NodeId, boot: &BootId) -> bool {
         !self.ran_beside(node, boot) || self.millis_since_two(node).is_none_or(|ago| ago > BESIDE_RENEWED_MS)
     }
 
@@ -66,7 +66,7 @@ impl State {
         }
         let held = |volume: &crate::Volume| {
             let attachment = volume.attachments.get(node)?;
-            let is_its = attachment.connection == Connection::Permitted && attachment.may_be_of(&boot);
+            let is_its = attachment.connection == Connection::Permitted && attachment.is_only_of_boot(&boot);
             is_its.then(|| (volume.id.clone(), attachment.clone()))
         };
         let attachments = self.volumes.attached_to(node).filter_map(held).collect();

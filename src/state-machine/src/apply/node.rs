@@ -32,7 +32,7 @@ impl State {
             return Err(Refusal::OtherMachine { node: id, host_nqn: known.host_nqn });
         }
         if rebooted && self.was_replaced(&id, &boot) {
-            // Only a running machine can name the boot that has replaced its own.
+            // A replaced boot registers again, so two machines share this name.
             return Err(self.begin_conflict(&id, boot, known.boot));
         }
         self.check_conflict(&id, &boot)?;
@@ -64,7 +64,7 @@ impl State {
         for id in self.volumes.ids_attached_to(node) {
             if let Some(attachment) =
                 self.volumes.get_mut(&id).and_then(|volume| volume.attachments.get_mut(node))
-                && attachment.may_be_of(boot)
+                && attachment.is_only_of_boot(boot)
             {
                 attachment.last_report = None;
                 if has_reported {
@@ -127,8 +127,8 @@ impl State {
         Ok(Response::Done)
     }
 
-    /// Counts a message of the node's present boot, and refuses others. The content may still be stale; that the node runs is
-    /// certain.
+    /// Counts a message of the node's present boot, and refuses others. The content may be stale, but it proves that the node
+    /// is running.
     fn accept_message(&mut self, id: &NodeId, moment: &NodeMoment) -> Result<(), Refusal> {
         if let Some(conflict) = self.conflict(id) {
             return Err(Refusal::TwoMachines { node: id.clone(), boots: conflict.keys().cloned().collect() });
@@ -154,7 +154,7 @@ impl Attachment {
     }
 
     /// Whether no other boot of the node can have it connected.
-    pub fn may_be_of(&self, boot: &BootId) -> bool {
+    pub fn is_only_of_boot(&self, boot: &BootId) -> bool {
         match self.connection {
             Connection::Disconnected => true,
             Connection::Permitted => {
@@ -166,7 +166,7 @@ impl Attachment {
 
     /// Refuses a report about a volume that another machine with the node's name may have connected.
     fn check_machine(&self, id: &VolumeId, node: &NodeId, boot: &BootId) -> Result<(), Refusal> {
-        if self.may_be_of(boot) {
+        if self.is_only_of_boot(boot) {
             return Ok(());
         }
         Err(Refusal::OnOtherMachine { volume: id.clone(), node: node.clone() })

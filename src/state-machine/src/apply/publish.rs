@@ -23,7 +23,7 @@ const REPEATED_PUBLISH_MS: u64 = 180_000;
 enum Admission {
     Alone,
     /// Its VM migrates from this node.
-    Beside(NodeId),
+    MigrationFrom(NodeId),
     /// This node is proven to be disconnected, and has finished with the volume.
     InPlaceOf(NodeId),
 }
@@ -73,7 +73,7 @@ impl State {
         self.check_vm_is_not_busy(id, &observed)?;
         let source = match admission {
             Admission::Alone => None,
-            Admission::Beside(source) => Some(source),
+            Admission::MigrationFrom(source) => Some(source),
             Admission::InPlaceOf(left) => {
                 // Kubernetes would attach it there again, until it has detached it.
                 self.force_detach(id, &left, format!("the volume is published to {node}"));
@@ -213,7 +213,7 @@ impl Volume {
         let granted = self.history.iter().position(|record| record.fact == granted_fact(node, attachment));
         match granted.and_then(|at| self.history.get(at)) {
             None => true,
-            // Not if the ledger of the backup had granted it.
+            // A grant from before the import needs no new publish.
             Some(record) => imported < granted && now.millis_since(record.at) < REPEATED_PUBLISH_MS,
         }
     }
@@ -238,7 +238,7 @@ impl Volume {
     }
 
     /// The other node that may be connected, if `node` was admitted as a second one and is not connected yet.
-    pub fn connects_beside(&self, node: &NodeId) -> Option<&NodeId> {
+    pub fn connected_peer(&self, node: &NodeId) -> Option<&NodeId> {
         let own = self.attachments.get(node).filter(|own| own.connection == Connection::Disconnected)?;
         let is_shared = !own.mode.access_mode.is_single_node();
         let mut others = self.attachments.iter().filter(|(other, held)| {
@@ -281,10 +281,10 @@ impl Volume {
         };
         let others: Vec<_> = self.attachments.iter().filter(|(n, a)| *n != node && !ignored(a)).collect();
         let Some((other, attachment)) = others.first() else { return Ok(Admission::Alone) };
-        let is_left = has_version_3_rules && others.len() == 1 && attachment.is_left(now);
+        let is_vacated = has_version_3_rules && others.len() == 1 && attachment.is_vacated(now);
         let single = [attachment.mode, mode].into_iter().find(|mode| mode.access_mode.is_single_node());
         if let Some(single) = single {
-            if is_left {
+            if is_vacated {
                 return Ok(Admission::InPlaceOf((*other).clone()));
             }
             let (volume, node, mode) = (self.id.clone(), (*other).clone(), single.to_string());
@@ -307,9 +307,9 @@ impl Volume {
             _ if has_version_3_rules && attachment.phase == AttachmentPhase::Revoking => {
                 Err(Refusal::BeingRevoked { volume, node: other })
             }
-            VmiObservation::NotMigrating if is_left => Ok(Admission::InPlaceOf(other)),
+            VmiObservation::NotMigrating if is_vacated => Ok(Admission::InPlaceOf(other)),
             VmiObservation::NotMigrating => Err(Refusal::NotMigrating { volume, node: other }),
-            VmiObservation::NotJudged | VmiObservation::Migrating => Ok(Admission::Beside(other)),
+            VmiObservation::NotJudged | VmiObservation::Migrating => Ok(Admission::MigrationFrom(other)),
         }
     }
 }
@@ -328,7 +328,7 @@ impl Volume {
 impl Attachment {
     /// Whether the node is proven to be disconnected, and has finished with the volume: it was connected before, or it had
     /// the time to connect. After a reboot only the time distinguishes it from a node whose pod is about to start.
-    fn is_left(&self, now: LedgerTime) -> bool {
+    fn is_vacated(&self, now: LedgerTime) -> bool {
         let had_time = self.last_report.is_some() || now.millis_since(self.since) >= FIRST_CONNECT_MS;
         self.connection == Connection::Disconnected && had_time
     }

@@ -21,7 +21,7 @@
 //! The kernel reconnects a lost connection. `reset_controller` is never written: in Linux 6.1 it hangs
 //! forever while the appliance refuses connects.
 //!
-//! The only state in memory is the set of connects that have not returned from the kernel: see [`UnderWay`].
+//! Only calls that have not returned from the kernel are tracked in memory: see [`UnderWay`].
 
 mod authentication;
 mod connect;

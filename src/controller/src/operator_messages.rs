@@ -49,7 +49,7 @@ fn attachment_message((node, attachment): (&NodeId, &Attachment)) -> v1::Attachm
     }
 }
 
-pub(super) fn usage_text(connection: &ConnectionState) -> String {
+pub(crate) fn usage_text(connection: &ConnectionState) -> String {
     match connection {
         ConnectionState::Unknown { why } => format!("unknown: {why}"),
         ConnectionState::Absent => "not connected".to_owned(),
@@ -61,7 +61,7 @@ pub(super) fn usage_text(connection: &ConnectionState) -> String {
 }
 
 /// Adds who can connect to each attachment's own export. `exports` is `None` if the appliance does not respond.
-pub(super) fn add_exports(volumes: &mut [v1::Volume], exports: Option<&[ExportStatus]>) {
+pub(crate) fn add_exports(volumes: &mut [v1::Volume], exports: Option<&[ExportStatus]>) {
     let found = exports
         .into_iter()
         .flatten()
@@ -131,7 +131,7 @@ fn ended_message(ended: &EndedMigration) -> v1::Migration {
 }
 
 /// A volume's history, oldest first.
-pub(super) fn history(volume: &Volume) -> Vec<v1::Record> {
+pub(crate) fn history(volume: &Volume) -> Vec<v1::Record> {
     volume.history.iter().map(record_message).collect()
 }
 
