@@ -71,7 +71,7 @@ pub(super) async fn measure(arguments: &AppliancesArguments) -> anyhow::Result<(
             ));
         }
     }
-    crate::output::print(&super::table(rows))
+    crate::output::print(&super::table(&rows))
 }
 
 fn new_ids(count: usize) -> Vec<String> {

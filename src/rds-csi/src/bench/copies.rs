@@ -85,7 +85,7 @@ pub(super) fn measure(arguments: &CopiesArguments) -> anyhow::Result<()> {
             ]);
         }
     }
-    print!("{}", super::table(rows));
+    print!("{}", super::table(&rows));
     Ok(())
 }
 

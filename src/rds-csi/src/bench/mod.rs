@@ -87,6 +87,13 @@ enum Measurement {
 
 /// Numbers of concurrent clients; each has its own row.
 const CLIENTS: [usize; 2] = [1, 64];
+/// Sizes of the ledger at which the cost of a command is compared; `bench scale` goes further.
+const VOLUMES: [u64; 2] = [500, 3_000];
+
+const PUBLISH: &str = "publish";
+const READ: &str = "linearizable read";
+const ETCD_ATTACH: &str = "etcd attach (compare and set)";
+const ETCD_READ: &str = "etcd linearizable read";
 
 /// Runs the measurement and prints its table.
 pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(), Failure> {
@@ -143,14 +150,20 @@ async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
     ];
     for (name, signal, rounds, load) in failovers.into_iter().filter(|(_, _, rounds, _)| *rounds > 0) {
         let span = if signal == Signal::TERM { ", longest gap" } else { " to the next publish" };
-        let what = format!("{name} of the leader{span}, {} clients", load + 1);
+        let what = row_name(&format!("{name} of the leader{span}"), load + 1);
         eprintln!("{what}, {rounds} times");
         let (samples, failures) =
             bench.failovers(signal, rounds, load, Duration::from_millis(arguments.pause_ms)).await?;
         rows.push((what, samples));
         failed += failures;
     }
-    println!("{}", table(rows));
+    let mut costs = String::new();
+    for volumes in VOLUMES {
+        eprintln!("publishes with {volumes} volumes in the ledger");
+        let cpu_ms = scale::cpu_ms_with(&mut bench, volumes, arguments.seconds).await?;
+        costs += &format!("leader's CPU for a publish and an unpublish, {volumes} volumes: {cpu_ms:.2} ms\n");
+    }
+    print!("{}\n{}{costs}", table(&rows), ratios_to_etcd(&rows));
     println!("failed requests during changes of leader: {failed}");
     println!("CPU of an idle replica: {:.1} % of a core", idle_cpu * 100.0);
     Ok(())
@@ -165,20 +178,19 @@ async fn measure_requests(
     let leader = bench.cluster.leader(cluster::LEADER_LIMIT).await?.name;
     let follower = bench.cluster.controllers().into_iter().find(|name| *name != leader);
     let [publish, _] = bench.publishes(&follower.context("there is no follower")?, 1, 1).await?;
-    let mut rows = vec![("publish through a follower, 1 clients".to_owned(), publish)];
+    let mut rows = vec![(row_name("publish through a follower", 1), publish)];
     for clients in CLIENTS {
-        let mut add =
-            |what: &str, samples: Samples| rows.push((format!("{what}, {clients} clients"), samples));
+        let mut add = |what: &str, samples: Samples| rows.push((row_name(what, clients), samples));
         let [publish, unpublish] = bench.publishes(&leader, clients, 1).await?;
-        add("publish", publish);
+        add(PUBLISH, publish);
         add("unpublish", unpublish);
-        add("linearizable read", bench.reads(&leader, clients, 1).await?);
+        add(READ, bench.reads(&leader, clients, 1).await?);
         #[cfg(feature = "etcd")]
         if !arguments.etcd.is_empty() {
             let [attach, detach] = etcd::attaches(&arguments.etcd, clients, 1).await?;
-            add("etcd attach (compare and set)", attach);
+            add(ETCD_ATTACH, attach);
             add("etcd detach", detach);
-            add("etcd linearizable read", etcd::reads(&arguments.etcd, clients, 1).await?);
+            add(ETCD_READ, etcd::reads(&arguments.etcd, clients, 1).await?);
         }
     }
     Ok(rows)
@@ -195,13 +207,38 @@ fn require_open_files(needed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn table(rows: Vec<(String, Samples)>) -> String {
+/// One line for each comparison with etcd, if it was measured.
+fn ratios_to_etcd(rows: &[(String, Samples)]) -> String {
+    let row = |what: &str, clients: usize| {
+        rows.iter().find(|(name, _)| *name == row_name(what, clients)).map(|(_, samples)| samples)
+    };
+    let line = |ours: &str, theirs: &str, clients: usize| {
+        let (own, other) = (row(ours, clients)?, row(theirs, clients)?);
+        let (ratio, of) = match clients {
+            1 => (own.quantile_ms(0.5)? / other.quantile_ms(0.5)?, "median"),
+            _ => (own.per_second()? / other.per_second()?, "rate"),
+        };
+        Some(format!("{}: {ratio:.2} times etcd's {of}\n", row_name(ours, clients)))
+    };
+    let pairs = [(PUBLISH, ETCD_ATTACH), (READ, ETCD_READ)];
+    pairs
+        .iter()
+        .flat_map(|(ours, theirs)| CLIENTS.map(|clients| line(ours, theirs, clients)))
+        .flatten()
+        .collect()
+}
+
+fn row_name(what: &str, clients: usize) -> String {
+    format!("{what}, {clients} {}", if clients == 1 { "client" } else { "clients" })
+}
+
+fn table(rows: &[(String, Samples)]) -> String {
     let mut table = Table::new(["WHAT", "SAMPLES", "PER SECOND", "P50 MS", "P99 MS", "MAX MS"]);
     for (name, samples) in rows {
         let ms =
             |quantile: f64| samples.quantile_ms(quantile).map(|ms| format!("{ms:.2}")).unwrap_or_default();
         let rate = samples.per_second().map(|rate| format!("{rate:.0}")).unwrap_or_default();
-        table.row([name, samples.len().to_string(), rate, ms(0.5), ms(0.99), ms(1.0)]);
+        table.row([name.clone(), samples.len().to_string(), rate, ms(0.5), ms(0.99), ms(1.0)]);
     }
     table.render()
 }
@@ -209,6 +246,21 @@ fn table(rows: Vec<(String, Samples)>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_client_is_compared_by_its_median_and_many_by_their_rate() {
+        let row = |what: &str, clients: usize, count: usize, ms: u64| {
+            let durations = vec![Duration::from_millis(ms); count];
+            (row_name(what, clients), Samples::within(durations, Duration::from_secs(1)))
+        };
+        let mut rows = vec![row(PUBLISH, 1, 10, 3), row(READ, 64, 50, 1), row(PUBLISH, 64, 1, 1)];
+        assert_eq!(ratios_to_etcd(&rows), "");
+        rows.extend([row(ETCD_ATTACH, 1, 10, 2), row(ETCD_READ, 64, 20, 1)]);
+        assert_eq!(
+            ratios_to_etcd(&rows),
+            "publish, 1 client: 1.50 times etcd's median\nlinearizable read, 64 clients: 2.50 times etcd's rate\n"
+        );
+    }
 
     #[test]
     fn a_measurement_that_needs_more_open_files_than_allowed_is_refused() {

@@ -18,6 +18,7 @@ use uuid::Uuid;
 
 use super::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, VOLUME_BYTES};
 use super::reconnect;
+use super::samples::Samples;
 use super::sessions::{cpu_share, memory_mib};
 use crate::certificates::{Authority, Owner};
 use crate::ctl::{self, Access, AccessFile};
@@ -87,15 +88,11 @@ async fn measure_with(
     let mut client = bench.cluster.csi_controller(&leader)?;
 
     eprintln!("publish and unpublish, {seconds} s");
-    let cpu = cpu_share(pid, Duration::from_secs(seconds));
-    let ([publishes, _], cpu) = tokio::try_join!(bench.publishes(&leader, 1, seconds), cpu)?;
+    let (publishes, cpu_ms) = publishes_with_cpu(bench, seconds).await?;
     let mut rows = vec![
         ("publish p50, ms", publishes.quantile_ms(0.5).unwrap_or_default()),
         ("publish p99, ms", publishes.quantile_ms(0.99).unwrap_or_default()),
-        (
-            "leader's CPU for a publish and an unpublish, ms",
-            cpu * 1000.0 / publishes.per_second().unwrap_or_default(),
-        ),
+        ("leader's CPU for a publish and an unpublish, ms", cpu_ms),
         ("leader's memory, MiB", memory_mib(pid, "VmRSS:")?),
         ("leader's peak memory, MiB", memory_mib(pid, "VmHWM:")?),
     ];
@@ -114,6 +111,22 @@ async fn measure_with(
     bench.cluster.kill(&leader)?;
     rows.push(("restart to the first request, ms", millis(bench.restart(&leader).await?)));
     Ok(rows)
+}
+
+/// The publishes of one client, and the leader's CPU time for a publish and an unpublish, in ms.
+async fn publishes_with_cpu(bench: &mut Bench, seconds: u64) -> anyhow::Result<(Samples, f64)> {
+    let leader = bench.cluster.leader(LEADER_LIMIT).await?.name;
+    let pid = bench.cluster.pid(&leader).context("the leader is not running")?;
+    let cpu = cpu_share(pid, Duration::from_secs(seconds));
+    let ([publishes, _], cpu) = tokio::try_join!(bench.publishes(&leader, 1, seconds), cpu)?;
+    let cpu_ms = cpu * 1000.0 / publishes.per_second().unwrap_or_default();
+    Ok((publishes, cpu_ms))
+}
+
+/// Fills the ledger up to `volumes`, and returns the leader's CPU time for a publish and an unpublish, in ms.
+pub(super) async fn cpu_ms_with(bench: &mut Bench, volumes: u64, seconds: u64) -> anyhow::Result<f64> {
+    while !fill(bench, volumes).await? {}
+    Ok(publishes_with_cpu(bench, seconds).await?.1)
 }
 
 async fn create_missing(bench: &Bench, volumes: u64) -> anyhow::Result<()> {
