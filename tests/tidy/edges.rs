@@ -32,6 +32,7 @@ const fn row_with_tests(
 /// ARCHITECTURE.md describes the packages.
 const TABLE: &[Row] = &[
     row("planted", &[]),
+    row("base2histogram", &[]),
     row("proto", &[]),
     row("state-machine", &[]),
     row("storage", &["state-machine", "planted"]),
@@ -207,6 +208,18 @@ fn packages_have_only_allowed_dependencies() {
 #[test]
 fn openraft_sled_and_the_kubernetes_client_are_restricted() {
     expect_none("dependencies on restricted crates", &restricted_crates(&packages(&root())));
+}
+
+/// Cargo only warns if openraft needs another version than the replacement has.
+#[test]
+fn openraft_uses_the_replacement_of_its_histograms() {
+    let lock = fs::read_to_string(root().join("Cargo.lock")).expect("readable");
+    let entries: Vec<_> =
+        lock.split("\n\n").filter(|entry| entry.contains("name = \"base2histogram\"")).collect();
+    assert!(
+        matches!(entries[..], [entry] if !entry.contains("source = ")),
+        "see storage/no-histograms: {entries:?}"
+    );
 }
 
 /// Creates a workspace with these packages: name and dependency tables of the manifest.

@@ -59,7 +59,10 @@ async fn metrics(State(http): State<Http>) -> Response {
     let expiry = http.replica.tls().expiry();
     // If the holds are unknown, the webhook denies nothing, so there are none.
     let holds = http.webhook.and_then(|webhook| webhook.holds().ok()).unwrap_or_default();
+    // A copy, so that writes do not wait for the scan.
+    let snapshots = http.replica.read_local(|ledger| ledger.snapshots().clone());
     let gauges = Gauges {
+        snapshots: snapshots.values().map(|snapshot| snapshot.content.sizes.len()).sum(),
         // A leader without a quorum may already be replaced. Then both would export the ledger's gauges.
         is_leader: status.leader == Some(status.id) && status.quorum_ok,
         term: status.term,
@@ -100,7 +103,6 @@ fn ledger_gauges(ledger: &Ledger) -> Gauges {
     let migrations = ledger.volumes().unsettled().filter_map(|volume| volume.migration.as_deref());
     Gauges {
         volumes: ledger.volumes().len(),
-        snapshots: ledger.snapshots().values().map(|snapshot| snapshot.content.sizes.len()).sum(),
         attachments: ledger.volumes().attachment_count(),
         migrations: migrations.clone().count(),
         overdue_migrations: migrations.filter(|migration| migration.phase != MigrationPhase::Active).count(),

@@ -16,6 +16,9 @@ impl State {
         if !self.volumes.are_indexed() {
             found.push("the indexes do not match the volumes".to_owned());
         }
+        if !self.snapshots().are_indexed() {
+            found.push("the index does not match the snapshots".to_owned());
+        }
         let timed: BTreeSet<_> = self
             .volumes
             .values()

@@ -21,6 +21,7 @@ mod plan;
 mod response;
 mod second_node;
 mod snapshot;
+mod snapshots;
 mod state;
 mod state_format;
 #[cfg(test)]
@@ -50,6 +51,7 @@ pub use second_node::{SecondNode, VmFacts, VmView, second_node};
 pub use snapshot::{
     Image, MAX_GROUP_VOLUMES, Snapshot, SnapshotContent, SnapshotId, SnapshotMember, SnapshotPhase, Source,
 };
+pub use snapshots::Snapshots;
 pub use state::{FAILURES_KEPT, Failure, Node, OperationStatus, State};
 pub use volume::{
     Attachment, AttachmentPhase, Connection, DEFAULT_CTRL_LOSS_TMO_SECONDS, DEFAULT_FAST_IO_FAIL_TMO_SECONDS,

@@ -138,7 +138,10 @@ pub fn plan(state: &State) -> Vec<Step> {
     if state.is_restoring() {
         return Vec::new();
     }
-    volume_steps(state).map(Step::from).chain(state.snapshots().values().filter_map(snapshot_step)).collect()
+    volume_steps(state)
+        .map(Step::from)
+        .chain(state.snapshots().unsettled().filter_map(snapshot_step))
+        .collect()
 }
 
 fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {

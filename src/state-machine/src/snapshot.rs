@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
+use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::ids::{
     ByteSize, IdError, MAX_VOLUME_ID_BYTES, VolumeId, VolumeName, check_name, string_id, uuid_after,
 };
+use crate::snapshots::Snapshots;
 use crate::state::{OperationStatus, State};
 use crate::volume::{Generation, Problem, VolumePhase};
 
@@ -151,15 +153,15 @@ pub struct Image {
 /// Part of the state from cluster version 5 on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Copies {
-    pub(crate) snapshots: BTreeMap<SnapshotId, Snapshot>,
+    pub(crate) snapshots: Snapshots,
     /// Of the volumes that were not created empty.
-    pub(crate) sources: BTreeMap<VolumeId, Source>,
+    pub(crate) sources: RedBlackTreeMapSync<VolumeId, Source>,
     /// The last abandoned snapshots, for the callers that wait for them.
     pub(crate) failures: VecDeque<(Generation, Problem)>,
 }
 
 impl State {
-    pub fn snapshots(&self) -> &BTreeMap<SnapshotId, Snapshot> {
+    pub fn snapshots(&self) -> &Snapshots {
         &self.copies.snapshots
     }
 
@@ -198,7 +200,7 @@ impl State {
             self.volumes.unsettled().filter(|volume| matches!(volume.phase, VolumePhase::Creating { .. }));
         let clones = creating.filter_map(|volume| self.copies.sources.get_key_value(&volume.id));
         let snapshots =
-            self.snapshots().values().filter(|snapshot| snapshot.phase == SnapshotPhase::Creating);
+            self.snapshots().unsettled().filter(|snapshot| snapshot.phase == SnapshotPhase::Creating);
         let members = snapshots.flat_map(Snapshot::members);
         clones
             .map(|(id, source)| (id.as_str(), source.clone()))

@@ -122,7 +122,7 @@ impl State {
             piece.volumes.insert(id.clone(), self.for_backup(volume));
             if let Some(source) = self.source_of(id) {
                 piece.cluster_version = COPY_VERSION;
-                piece.copies.sources.insert(id.clone(), source.clone());
+                piece.copies.sources.insert_mut(id.clone(), source.clone());
             }
             while !fits(&piece) && piece.volumes.get_mut(id).is_some_and(|v| v.history.pop_front().is_some())
             {
@@ -130,12 +130,9 @@ impl State {
             piece
         };
         let snapshot = |snapshot: &Snapshot| {
-            let snapshots = [(snapshot.id.clone(), Snapshot { problem: None, ..snapshot.clone() })].into();
-            Self {
-                cluster_version: COPY_VERSION,
-                copies: Copies { snapshots, ..Copies::default() },
-                ..bare.clone()
-            }
+            let mut piece = Self { cluster_version: COPY_VERSION, ..bare.clone() };
+            piece.copies.snapshots.insert(Snapshot { problem: None, ..snapshot.clone() });
+            piece
         };
         // Snapshots come last: the first volume marks the ledger as being restored.
         let pieces = self.nodes.iter().map(node).chain(self.volumes.iter().map(volume));

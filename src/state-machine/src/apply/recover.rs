@@ -49,9 +49,13 @@ impl State {
             volume.problem = Some(restoring.clone());
             self.volumes.insert(id, volume);
         }
-        self.copies.sources.extend(piece.copies.sources);
-        for (id, snapshot) in piece.copies.snapshots {
-            self.copies.snapshots.entry(id).or_insert(snapshot);
+        for (id, source) in &piece.copies.sources {
+            self.copies.sources.insert_mut(id.clone(), source.clone());
+        }
+        for snapshot in piece.copies.snapshots.values() {
+            if !self.snapshots().contains_key(&snapshot.id) {
+                self.copies.snapshots.insert(snapshot.clone());
+            }
         }
         let Some(volumes) = end else { return Ok(Response::Done) };
         let all: Vec<VolumeId> = self.volumes.keys().cloned().collect();

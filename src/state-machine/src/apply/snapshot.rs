@@ -15,8 +15,10 @@ impl State {
         id: SnapshotId,
         volumes: BTreeSet<VolumeId>,
     ) -> Result<Response, Refusal> {
-        if let Some(existing) = self.copies.snapshots.get_mut(&id) {
-            return existing.create_again(&volumes);
+        if let Some(mut existing) = self.snapshots().get(&id).cloned() {
+            let response = existing.create_again(&volumes);
+            self.copies.snapshots.insert(existing);
+            return response;
         }
         let sized = |volume: VolumeId| Ok((volume.clone(), self.size_of_ready(&Source::Volume(volume))?));
         let sizes = volumes.into_iter().map(sized).collect::<Result<_, Refusal>>()?;
@@ -47,7 +49,7 @@ impl State {
             return Err(Refusal::Unsound { reason: format!("snapshot {id} cannot have {count} volumes") });
         }
         let generation = self.next_generation();
-        self.copies.snapshots.insert(id.clone(), Snapshot { id, content, phase, generation, problem: None });
+        self.copies.snapshots.insert(Snapshot { id, content, phase, generation, problem: None });
         Ok(generation)
     }
 
@@ -58,7 +60,12 @@ impl State {
         content: SnapshotContent,
     ) -> Result<Response, Refusal> {
         let snapshot = self.running_snapshot(id, generation, &[SnapshotPhase::Creating])?;
-        (snapshot.content, snapshot.phase, snapshot.problem) = (content, SnapshotPhase::Ready, None);
+        self.copies.snapshots.insert(Snapshot {
+            content,
+            phase: SnapshotPhase::Ready,
+            problem: None,
+            ..snapshot
+        });
         Ok(Response::Done)
     }
 
@@ -69,12 +76,12 @@ impl State {
         for member in self.snapshots().get(id).into_iter().flat_map(Snapshot::members) {
             self.check_not_copied(Source::Snapshot(member.id))?;
         }
-        let Some(mut snapshot) = self.copies.snapshots.remove(id) else { return Ok(Response::Done) };
+        let Some(mut snapshot) = self.snapshots().get(id).cloned() else { return Ok(Response::Done) };
         if snapshot.phase != SnapshotPhase::Deleting {
             (snapshot.phase, snapshot.generation) = (SnapshotPhase::Deleting, self.next_generation());
         }
         let generation = snapshot.generation;
-        self.copies.snapshots.insert(id.clone(), Snapshot { problem: None, ..snapshot });
+        self.copies.snapshots.insert(Snapshot { problem: None, ..snapshot });
         Ok(Response::Pending { generation })
     }
 
@@ -94,8 +101,9 @@ impl State {
         generation: Generation,
         problem: Problem,
     ) -> Result<Response, Refusal> {
-        self.running_snapshot(id, generation, &[SnapshotPhase::Creating, SnapshotPhase::Deleting])?.problem =
-            Some(problem);
+        let snapshot =
+            self.running_snapshot(id, generation, &[SnapshotPhase::Creating, SnapshotPhase::Deleting])?;
+        self.copies.snapshots.insert(Snapshot { problem: Some(problem), ..snapshot });
         Ok(Response::Done)
     }
 
@@ -115,14 +123,15 @@ impl State {
     }
 
     fn running_snapshot(
-        &mut self,
+        &self,
         id: &SnapshotId,
         generation: Generation,
         phases: &[SnapshotPhase],
-    ) -> Result<&mut Snapshot, Refusal> {
-        let found = self.copies.snapshots.get_mut(id);
-        found
+    ) -> Result<Snapshot, Refusal> {
+        self.snapshots()
+            .get(id)
             .filter(|snapshot| snapshot.generation == generation && phases.contains(&snapshot.phase))
+            .cloned()
             .ok_or_else(|| Refusal::StaleSnapshotResult { snapshot: id.clone(), generation })
     }
 
@@ -150,7 +159,7 @@ impl State {
             return Err(Refusal::SourceTooLarge { of: source, size, limit_bytes });
         }
         let response = self.create_volume(id.clone(), name, size, limit_bytes, parameters)?;
-        self.copies.sources.insert(id, source);
+        self.copies.sources.insert_mut(id, source);
         Ok(response)
     }
 

@@ -235,7 +235,7 @@ impl State {
     }
 
     fn remove_volume(&mut self, id: &VolumeId) -> Option<Volume> {
-        self.copies.sources.remove(id);
+        self.copies.sources.remove_mut(id);
         self.volumes.remove(id)
     }
 
