@@ -69,9 +69,23 @@ impl<P: Platform> Consensus<P> {
         (self.raft)().runtime_config().elect(allowed);
     }
 
+    /// openraft checks no timers until the result is dropped.
+    pub(crate) fn pause_timers(&self) -> PausedTimers<'_, P> {
+        (self.raft)().runtime_config().tick(false);
+        PausedTimers(self)
+    }
+
     /// Stops openraft; does nothing if it has ended.
     pub(crate) async fn shut_down(&self) -> Result<(), Fatal<P>> {
         self.call(|raft| async move { raft.shutdown().await.map_err(|_| Fatal::Panicked) }).await
+    }
+}
+
+pub(crate) struct PausedTimers<'a, P: Platform>(&'a Consensus<P>);
+
+impl<P: Platform> Drop for PausedTimers<'_, P> {
+    fn drop(&mut self) {
+        (self.0.raft)().runtime_config().tick(true);
     }
 }
 

@@ -54,6 +54,7 @@ pub(crate) async fn watch_leaders<P: Platform>(inner: Arc<Inner<P>>) {
             () = inner.wait_for_other_leader(&leader) => {}
             () = inner.watch_connection(&leader) => {}
             () = inner.watch_heartbeats(&leader) => {}
+            () = inner.pause_timers_while_following(&leader) => {}
         }
     }
 }
@@ -81,6 +82,24 @@ impl<P: Platform> Inner<P> {
                 self.replace_leader(*id, *term, Finding::Silent).await;
             }
             P::sleep(WATCH_INTERVAL).await;
+        }
+    }
+
+    /// Never returns. openraft checks its timers five times for each heartbeat, which would be most of an idle follower's
+    /// work. None of them expires within `election_min` of the leader's last message.
+    async fn pause_timers_while_following(&self, leader: &Leader) {
+        let Leader::Other { term, .. } = leader else { return future::pending().await };
+        let election_min = self.settings.timing.election_min;
+        let mut paused = None;
+        loop {
+            let expiry = self.heartbeats().last_of(*term).map(|last| last + election_min);
+            if let Some(expiry) = expiry.filter(|expiry| P::now() < *expiry) {
+                paused.get_or_insert_with(|| self.consensus.pause_timers());
+                P::sleep_until(expiry).await;
+            } else {
+                paused = None;
+                P::sleep(election_min).await;
+            }
         }
     }
 

@@ -299,7 +299,7 @@ impl<P: Platform> LeaderRequest<P> for Propose {
     type Answer = Applied;
 
     async fn handle(&self, inner: &Inner<P>, term: u64) -> Attempt<Applied> {
-        let Some(leader) = inner.await_term(term).await else {
+        let Some(leader) = inner.await_writable(term, &self.command).await else {
             return Attempt::Retry(format!("this replica does not lead in term {term}"));
         };
         inner.write(&leader, self.command.clone(), self.since).await

@@ -1,7 +1,8 @@
 //! Leadership of this replica: the ledger's clock, its ticks, and writes to the log.
 //!
 //! A replica counts as the leader once it has applied an entry of its own term: from then on its state
-//! contains every earlier decision. Each write is bound to the term, so that nothing that was stamped in one
+//! contains every earlier decision. Commands of callers do not wait for that, so that they are committed together with
+//! the term's first entry. Each write is bound to the term, so that nothing that was stamped in one
 //! term is appended in another.
 
 use std::sync::atomic::Ordering;
@@ -182,6 +183,28 @@ impl<P: Platform> Inner<P> {
         }
     }
 
+    /// Waits until this replica can append `command` in `term`; none if the term ends before.
+    ///
+    /// The applied state may still lack entries of earlier leaders. Its time is then too early, which the ledger ignores. Its
+    /// cluster version may be too low, so a command that needs a higher one waits until the state is complete.
+    pub(crate) async fn await_writable(&self, term: u64, command: &Command) -> Option<LeaderTerm> {
+        let has_begun = || self.leader_term().is_some_and(|leader| leader.term == term);
+        if has_begun() || command.since_version() > self.machine.read(State::cluster_version) {
+            return self.await_term(term).await;
+        }
+        // openraft refuses writes until a quorum has answered the leader.
+        let has_quorum = self.wait_for_metrics(|seen| {
+            seen.current_term == term && seen.state == ServerState::Leader && seen.last_quorum_acked.is_some()
+        });
+        tokio::select! {
+            biased;
+            leader = self.await_term(term) => leader,
+            true = has_quorum => {
+                Some(LeaderTerm { term, clock: LedgerClock::start(self.machine.read(State::clock), &*self.clock) })
+            }
+        }
+    }
+
     /// Stamps `command`, and waits until it is applied or the term ends. After a `Retry` it may still be
     /// applied. A forwarded command is rejected if another one about its subject was proposed `since`.
     pub(crate) async fn write(
@@ -220,8 +243,12 @@ impl<P: Platform> Inner<P> {
             place.send(Write { term, proposal: Proposal(entry), responder });
             number
         };
-        let mut present = self.leader_term.subscribe();
-        let over = present.wait_for(|present| present.is_none_or(|present| present.term != term));
+        let over = async {
+            if self.await_term(term).await.is_some() {
+                let mut present = self.leader_term.subscribe();
+                let _ = present.wait_for(|present| present.is_none_or(|present| present.term != term)).await;
+            }
+        };
         tokio::select! {
             biased;
             written = answer => match written {
@@ -235,7 +262,47 @@ impl<P: Platform> Inner<P> {
             response = std::future::ready(guess), if guess.is_some() => {
                 Attempt::Answered(Applied { response: response.unwrap_or(Response::Done), index: 0 })
             }
-            _ = over => Attempt::Retry(format!("this replica lost leadership in term {term}")),
+            () = over => Attempt::Retry(format!("this replica lost leadership in term {term}")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use futures::FutureExt;
+    use storage::ReplicaNode;
+
+    use super::*;
+    use crate::testing::opened;
+
+    /// The time limit; the answers come at once.
+    const LIMIT: Duration = Duration::from_secs(30);
+
+    #[tokio::test]
+    async fn a_new_leader_appends_at_once_unless_its_cluster_version_may_be_stale() {
+        let dir = tempfile::tempdir().unwrap();
+        // Without `follow_raft`, the term does not begin.
+        let inner = opened(dir.path()).await;
+        let node = ReplicaNode { name: "a".to_owned(), address: "127.0.0.1:1".to_owned() };
+        let members = BTreeMap::from([(inner.id, node)]);
+        inner.consensus.call(|raft| async move { raft.initialize(members).await }).await.unwrap();
+        inner.consensus.call(|raft| async move { raft.trigger().elect(false).await }).await.unwrap();
+        assert!(inner.wait_for_metrics(|seen| led_term(seen).is_some()).await);
+        let term = inner.metrics().current_term;
+
+        let early = tokio::time::timeout(LIMIT, inner.await_writable(term, &Command::Tick)).await;
+        let written = inner.write(&early.unwrap().unwrap(), Command::Tick, None).await;
+        assert!(
+            matches!(written, Attempt::Answered(Applied { response: Response::Done, .. })),
+            "{written:?}"
+        );
+        assert_eq!(inner.await_writable(term + 1, &Command::Tick).now_or_never(), Some(None));
+
+        let newer = Command::SetApplianceCuts { enabled: true };
+        assert_eq!(inner.await_writable(term, &newer).now_or_never(), None);
+        inner.begin_term(term);
+        assert_eq!(inner.await_writable(term, &newer).now_or_never(), Some(inner.leader_term()));
     }
 }
