@@ -6,6 +6,9 @@
 //! A leader that hangs or is cut off refuses nothing. The same election follows if its heartbeats to a majority suddenly
 //! stop ([`crate::heartbeats`]), and it does not answer a call that needs no disk.
 //!
+//! A last message of the leader can make a log longer after it was compared. Then two voters campaign in one term, and each
+//! refuses the other. The one with the longer log campaigns again at once.
+//!
 //! Only the wait is skipped. Votes, the comparison of logs and the quorum stay, and no read relies on the lease, so a false
 //! alarm costs an election and nothing else.
 
@@ -16,7 +19,7 @@ use std::time::Duration;
 use std::{future, io, iter};
 
 use openraft::alias::InstantOf;
-use openraft::raft::TransferLeaderRequest;
+use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use openraft::type_config::TypeConfigExt;
 use proto::peer::v1::{CheckLeaderReply, CheckLeaderRequest, WaitRequest};
 use storage::{ReplicaNode, Vote};
@@ -57,6 +60,37 @@ pub(crate) async fn watch_leaders<P: Platform>(inner: Arc<Inner<P>>) {
             () = inner.pause_timers_while_following(&leader) => {}
         }
     }
+}
+
+/// Campaigns again after each split vote that this replica should win, until the replica stops.
+pub(crate) async fn resolve_split_votes<P: Platform>(inner: Arc<Inner<P>>) {
+    let mut split_term = inner.split_term.subscribe();
+    loop {
+        tokio::select! {
+            biased;
+            () = inner.stopping.cancelled() => return,
+            _ = split_term.changed() => {}
+        }
+        let (term, metrics) = (*split_term.borrow_and_update(), inner.metrics());
+        if metrics.current_term == term && metrics.current_leader.is_none() && inner.participates_fully() {
+            tracing::info!(replica = inner.id, term, "the vote is split; starting another election");
+            // If this fails, the timers elect a leader.
+            let _ = inner.consensus.call(|raft| async move { raft.trigger().elect(false).await }).await;
+        }
+    }
+}
+
+/// Whether `voter` refused a fast election because it campaigns itself, although the sender ranks higher. The repeated
+/// election is an ordinary one, so it is not repeated again.
+pub(crate) fn is_split_vote<P: Platform>(
+    request: &VoteRequest<P>,
+    voter: u64,
+    answer: &VoteResponse<P>,
+) -> bool {
+    let candidate = request.vote.leader_id;
+    request.leadership_transfer
+        && answer.vote == Vote::new(candidate.term, voter)
+        && (request.last_log_id, Reverse(candidate.voted_for)) > (answer.last_log_id, Reverse(voter))
 }
 
 impl<P: Platform> Inner<P> {
@@ -129,13 +163,15 @@ impl<P: Platform> Inner<P> {
         answer.map_err(|_| Status::deadline_exceeded("no answer"))?.map(drop)
     }
 
-    /// Whether the leader of `term` is silent or refuses connections.
+    /// Whether the leader of `term` is silent, refuses connections, or is being replaced.
     pub(crate) async fn check_leader(&self, term: u64) -> CheckLeaderReply {
         let is_gone = match self.leader.get() {
             Leader::Other { term: known, node, .. } if known == term => {
                 self.participates_fully() && (self.is_suspected(term) || self.is_refused_by(&node).await)
             }
-            Leader::Other { .. } | Leader::ThisReplica { .. } | Leader::Unknown => false,
+            // This replica campaigns already, perhaps with a shorter log than the caller's.
+            Leader::Unknown => self.participates_fully() && self.metrics().current_term > term,
+            Leader::Other { .. } | Leader::ThisReplica { .. } => false,
         };
         let (last_term, last_index) = self.last_entry();
         CheckLeaderReply { is_gone, last_term, last_index }

@@ -22,9 +22,11 @@ use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
 use crate::codec::{self, SNAPSHOT_CHUNK_BYTES};
+use crate::fast_election::is_split_vote;
 use crate::forward::{Client, client};
 use crate::platform::{Log, Platform};
 use crate::promises::{KnownPromises, Promise, promise_in};
+use crate::watched::Watched;
 
 /// How long a replica may take to store a batch of entries. Heartbeats have a shorter limit of their own.
 const APPEND_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -45,6 +47,7 @@ pub(crate) struct Network<P: Platform> {
     pub(crate) log: P::Log,
     pub(crate) cluster_id: Arc<OnceLock<Uuid>>,
     pub(crate) known_promises: Arc<KnownPromises>,
+    pub(crate) split_term: Arc<Watched<P, u64>>,
 }
 
 impl<P: Platform> Clone for Network<P> {
@@ -55,6 +58,7 @@ impl<P: Platform> Clone for Network<P> {
             log: self.log.clone(),
             cluster_id: self.cluster_id.clone(),
             known_promises: self.known_promises.clone(),
+            split_term: self.split_term.clone(),
         }
     }
 }
@@ -212,6 +216,8 @@ impl<P: Platform> RaftNetworkV2<P> for Link<P> {
         let answer: VoteResponse<P> = self.answer(client.vote(message), option.hard_ttl()).await?;
         if answer.vote_granted {
             self.record(request.vote.leader_id.term, None);
+        } else if is_split_vote(&request, self.to, &answer) {
+            self.network.split_term.set(request.vote.leader_id.term);
         }
         Ok(answer)
     }

@@ -79,6 +79,8 @@ pub(crate) struct Inner<P: Platform> {
     pub(crate) leader_term: Watched<P, Option<LeaderTerm>>,
     /// Derived from Raft's metrics, which change with every entry and would wake every waiting request.
     pub(crate) leader: Watched<P, Leader>,
+    /// The last term in which this replica should campaign again.
+    pub(crate) split_term: Arc<Watched<P, u64>>,
     pub(crate) read_rounds: ReadRounds,
     hashing: SerialWork,
     cluster_view: Mutex<ClusterView>,
@@ -149,6 +151,7 @@ impl<P: Platform> Replica<P> {
         let inner = Arc::new(Inner::open(host, settings, clock).await?);
         inner.run("leadership", leader::follow_raft(inner.clone()));
         inner.run("fast election", fast_election::watch_leaders(inner.clone()));
+        inner.run("split votes", fast_election::resolve_split_votes(inner.clone()));
         inner.run("ticks", leader::tick(inner.clone()));
         inner.run("bootstrap", bootstrap::maintain(inner.clone()));
         inner.run("membership", membership::maintain(inner.clone()));
@@ -354,12 +357,14 @@ impl<P: Platform> Inner<P> {
         let (id, known_cluster) = (directory.identity.replica_id(), directory.identity.cluster_id());
         let cluster_id = Arc::new(known_cluster.map(OnceLock::from).unwrap_or_default());
         let known_promises = Arc::new(KnownPromises::new(promises));
+        let split_term = Arc::new(Watched::new(0));
         let network = Network {
             name: settings.name.clone(),
             host: host.clone(),
             log: directory.log.clone(),
             cluster_id: cluster_id.clone(),
             known_promises: known_promises.clone(),
+            split_term: split_term.clone(),
         };
         let (log, machine) = (directory.log, directory.machine);
         let raft = openraft::Raft::new(id, raft_config, network, log.clone(), machine.clone()).await;
@@ -383,6 +388,7 @@ impl<P: Platform> Inner<P> {
             identity: Arc::new(Mutex::new(directory.identity)),
             leader_term: Watched::new(None),
             leader: Watched::new(Leader::Unknown),
+            split_term,
             read_rounds: ReadRounds::default(),
             hashing: SerialWork::default(),
             cluster_view: Mutex::default(),
