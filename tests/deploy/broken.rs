@@ -32,7 +32,7 @@ fn access() -> Vec<Violation> {
         ("no wildcard", ROLE, "/rules/0/resources/0", json!("pods/*"), "a wildcard in resources"),
         ("no wildcard", ROLE, "/rules/0/apiGroups/0", json!("*"), "a wildcard in apiGroups"),
         ("no wildcard", ROLE, "/rules/0/verbs/0", json!("escalate"), "escalate"),
-        ("no permission to write", ROLE, "/rules/5/resources/0", json!("pods"), "writes pods"),
+        ("no permission to write", ROLE, "/rules/4/resources/0", json!("pods"), "writes pods"),
         (
             "keys stay",
             ("CronJob", "rds-csi-certificates"),
