@@ -33,7 +33,9 @@ use crate::replica::Inner;
 
 /// The duration of each call that watches the leader.
 pub(crate) const WATCH_MS: u32 = 10_000;
-/// The least time between two such calls.
+/// The time from the start of a call that ends early to the next one doubles from the first value to the second. The leader is
+/// not watched meanwhile, and a channel to a restarted replica can fail once with an old error.
+const FIRST_WATCH_RETRY: Duration = Duration::from_millis(10);
 const WATCH_INTERVAL: Duration = Duration::from_millis(1_000);
 /// A process that is ending resets connections for a moment before it refuses them.
 const CONNECT_PAUSES_MS: [u64; 6] = [0, 0, 0, 1, 5, 25];
@@ -140,8 +142,9 @@ impl<P: Platform> Inner<P> {
     /// Never returns.
     async fn watch_connection(&self, leader: &Leader) {
         let Leader::Other { term, id, node } = leader else { return future::pending().await };
+        let mut retry = FIRST_WATCH_RETRY;
         loop {
-            let next = P::now() + WATCH_INTERVAL;
+            let begun = P::now();
             match self.wait_on(node, WATCH_MS).await {
                 Ok(()) => {}
                 // The leader runs an older program.
@@ -152,7 +155,12 @@ impl<P: Platform> Inner<P> {
                     }
                 }
             }
-            P::sleep_until(next).await;
+            if P::now() >= begun + WATCH_INTERVAL {
+                retry = FIRST_WATCH_RETRY;
+            } else {
+                P::sleep_until(begun + retry).await;
+                retry = (retry * 2).min(WATCH_INTERVAL);
+            }
         }
     }
 
