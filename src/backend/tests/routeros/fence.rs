@@ -1,6 +1,20 @@
 //! Terms, and commands that arrive late, twice or from a deposed leader.
 
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
 use super::*;
+
+/// Cancels `call` before it can repeat its delayed command: the lost connection wakes it after the command is held.
+async fn cancel_when_held(lab: &Lab, call: impl Future<Output = Result<(), BackendError>>) {
+    let mut call = pin!(call);
+    poll_fn(|context| match lab.simulator.held() {
+        0 => call.as_mut().poll(context).map(|outcome| panic!("nothing was held: {outcome:?}")),
+        _ => Poll::Ready(()),
+    })
+    .await;
+}
 
 #[tokio::test]
 async fn begin_term_is_retried_after_a_lost_response() {
@@ -34,10 +48,7 @@ async fn an_add_delivered_after_a_delete_that_found_nothing_does_no_harm() {
     lab.simulator.inject(Fault::DelayDelivery, adds(), 1);
     // The caller drops the future as soon as the command is sent.
     let spec = spec("pvc-1", GIB);
-    tokio::select! {
-        outcome = leader.create(&spec) => panic!("{outcome:?}"),
-        () = wait_until("the add is held", || lab.simulator.held() == 1) => {}
-    }
+    cancel_when_held(&lab, leader.create(&spec)).await;
     leader.remove(&spec.volume, &directory()).await.unwrap();
     assert_eq!(added(&lab), 0);
     assert_eq!(lab.simulator.deliver_held(), 1);
@@ -86,10 +97,7 @@ async fn a_late_command_of_a_deposed_leader_does_no_harm() {
     let old = lab.leader(1).await;
     let spec = spec("pvc-1", GIB);
     lab.simulator.inject(Fault::DelayDelivery, adds(), 1);
-    tokio::select! {
-        outcome = old.create(&spec) => panic!("{outcome:?}"),
-        () = wait_until("the add is held", || lab.simulator.held() == 1) => {}
-    }
+    cancel_when_held(&lab, old.create(&spec)).await;
     let new = lab.leader(2).await;
     assert_eq!(lab.simulator.deliver_held(), 1);
     assert_eq!(lab.disks(), []);
@@ -118,10 +126,7 @@ async fn a_term_that_begins_late_is_refused() {
     let lab = lab().await;
     let old = lab.connect();
     lab.simulator.inject(Fault::DelayDelivery, Scope::Any, 1);
-    tokio::select! {
-        outcome = old.begin_term(1) => panic!("{outcome:?}"),
-        () = wait_until("the term is held", || lab.simulator.held() == 1) => {}
-    }
+    cancel_when_held(&lab, old.begin_term(1)).await;
     let new = lab.leader(2).await;
     lab.simulator.deliver_held();
     new.create(&spec("pvc-1", GIB)).await.unwrap();

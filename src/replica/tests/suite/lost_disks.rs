@@ -41,12 +41,16 @@ async fn two_wiped_replicas_never_form_a_cluster() {
     }
     let cluster_id = cluster.replica(0).status().cluster_id;
     cluster.until_equal().await;
-    let end = cluster.replica(2).status().last_log_index;
-    // The replica with data is down: the other two see no old cluster, but one configured replica does not
-    // answer.
     for i in 0..3 {
         cluster.crash(i).await;
     }
+    // Read only now: two replicas can elect a leader, which appends an entry, between two crashes.
+    cluster.start(2).await;
+    cluster.until("it reports its log", || cluster.replica(2).status().last_log_index.is_some()).await;
+    let end = cluster.replica(2).status().last_log_index;
+    // The replica with data is down: the other two see no old cluster, but one configured replica does not
+    // answer.
+    cluster.crash(2).await;
     cluster.wipe(0);
     cluster.wipe(1);
     cluster.start(0).await;
