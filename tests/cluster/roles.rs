@@ -167,7 +167,7 @@ fn calls() -> Vec<Call> {
         call!(Replica, PeerClient.transfer_leader(invalid_message())),
         call!(Replica, PeerClient.propose(ProposeRequest { command: vec![0xff; 16], ..Default::default() })),
         call!(Replica, PeerClient.read_index(ReadIndexRequest::default())),
-        call!(Replica, PeerClient.identify(IdentifyRequest {})),
+        call!(Replica, PeerClient.identify(IdentifyRequest::default())),
         call!(Replica, PeerClient.join(JoinRequest { name: REPLICA.to_owned(), ..Default::default() })),
         call!(Replica, PeerClient.change_membership(ChangeMembershipRequest::default())),
         call!(Replica, PeerClient.adopt(AdoptRequest::default())),

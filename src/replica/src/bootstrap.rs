@@ -24,7 +24,7 @@ use openraft::alias::{AsyncRuntimeOf, InstantOf};
 use openraft::type_config::TypeConfigExt;
 use openraft::{AsyncRuntime, Instant as _};
 use planted::Bug;
-use proto::peer::v1::{AdoptRequest, JoinRequest, join_reply};
+use proto::peer::v1::{AdoptRequest, IdentifyRequest, JoinRequest, join_reply};
 use rand_core::Rng;
 use storage::{ReplicaNode, StoredMembership};
 use uuid::{Builder, Uuid};
@@ -266,12 +266,15 @@ fn form(own: &Report, reports: &BTreeMap<String, Result<Report, String>>) -> Joi
 pub(crate) async fn maintain<P: Platform>(inner: Arc<Inner<P>>) {
     let member_pause = MEMBER_PAUSE.max(inner.settings.timing.heartbeat * MEMBER_PAUSE_HEARTBEATS);
     let mut reminded: Option<InstantOf<P>> = None;
+    let (mut has_started, mut peer_started) = (true, inner.peer_started.subscribe());
     loop {
         // Read before the report: a membership that arrives in between must not look like a removal.
         let was_member = inner.was_member.load(Ordering::Relaxed);
         let Some(own) = inner.report().await else { return };
         let membership = inner.metrics().membership_config;
-        let reports = ask_all::<P>(&inner.host, &inner.settings, &membership, IDENTIFY_TIMEOUT).await;
+        let request = IdentifyRequest { has_started: std::mem::take(&mut has_started) };
+        let reports =
+            ask_all::<P>(&inner.host, &inner.settings, &membership, request, IDENTIFY_TIMEOUT).await;
         let decision = decide(&own, was_member, &reports);
         let lost = inner.check_disk(&own, &reports).await;
         inner.check_followers(&own, &reports);
@@ -294,6 +297,7 @@ pub(crate) async fn maintain<P: Platform>(inner: Arc<Inner<P>>) {
         tokio::select! {
             biased;
             () = inner.stopping.cancelled() => return,
+            _ = peer_started.changed() => {}
             () = P::sleep(if is_settled { member_pause } else { JOINING_PAUSE }) => {}
         }
     }
@@ -314,6 +318,7 @@ pub(crate) async fn ask_all<P: Platform>(
     host: &P::Host,
     settings: &Settings,
     membership: &StoredMembership,
+    request: IdentifyRequest,
     timeout: Duration,
 ) -> BTreeMap<String, Result<Report, String>> {
     let mut peers: BTreeMap<String, String> =
@@ -323,7 +328,8 @@ pub(crate) async fn ask_all<P: Platform>(
     }
     peers.remove(&settings.name);
     let ask = |(name, address): (String, String)| async move {
-        let report = identify::<P>(host, &PeerAddress { name: name.clone(), address }, timeout).await;
+        let report =
+            identify::<P>(host, &PeerAddress { name: name.clone(), address }, request, timeout).await;
         (name, report)
     };
     join_all(peers.into_iter().map(ask)).await.into_iter().collect()

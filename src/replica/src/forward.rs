@@ -369,18 +369,24 @@ pub(crate) struct ReadIndex;
 impl<P: Platform> LeaderRequest<P> for ReadIndex {
     type Answer = u64;
 
-    async fn handle(&self, inner: &Inner<P>, _term: u64) -> Attempt<u64> {
+    async fn handle(&self, inner: &Inner<P>, term: u64) -> Attempt<u64> {
         if planted::is(planted::Bug::NoLeaseCheck) {
             return Attempt::Answered(inner.machine.applied().map_or(0, |id| id.index));
         }
-        // Never LeaseRead: it would trust clocks.
-        let round = inner.consensus.call(|raft| async move {
-            raft.get_read_log_id(ReadPolicy::ReadIndex).await.map(|(read_at, _)| read_at.index())
-        });
-        match inner.read_rounds.index(round).await {
-            Ok(index) => Attempt::Answered(index),
-            Err(error) => Attempt::Retry(error.to_string()),
+        let not_leader = || format!("this replica does not lead in term {term}");
+        // Confirmations of leadership from before the term has begun prove nothing: see `log_search`.
+        let has_begun = inner.leader_term().is_some_and(|leader| leader.term == term);
+        if !has_begun && inner.await_term(term).await.is_none() {
+            return Attempt::Retry(not_leader());
         }
+        let round = async {
+            // Never LeaseRead: it would trust clocks.
+            let confirmed =
+                inner.consensus.call(|raft| async move { raft.get_read_log_id(ReadPolicy::ReadIndex).await });
+            let (read_at, _) = confirmed.await.map_err(|error| error.to_string())?;
+            if read_at.log_id().leader_id.term == term { Ok(read_at.index()) } else { Err(not_leader()) }
+        };
+        inner.read_rounds.index(round).await.map_or_else(Attempt::Retry, Attempt::Answered)
     }
 
     async fn forward(&self, _inner: &Inner<P>, mut leader: Client<P>, envelope: Envelope) -> Attempt<u64> {

@@ -270,28 +270,53 @@ impl<P: Platform> Inner<P> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::path::Path;
 
     use futures::FutureExt;
-    use storage::ReplicaNode;
+    use storage::{ReplicaNode, TypeConfig};
 
     use super::*;
+    use crate::forward::{LeaderRequest, ReadIndex};
     use crate::testing::opened;
 
     /// The time limit; the answers come at once.
     const LIMIT: Duration = Duration::from_secs(30);
 
-    #[tokio::test]
-    async fn a_new_leader_appends_at_once_unless_its_cluster_version_may_be_stale() {
-        let dir = tempfile::tempdir().unwrap();
-        // Without `follow_raft`, the term does not begin.
-        let inner = opened(dir.path()).await;
+    /// The only voter, and its term. Without `follow_raft`, the term does not begin.
+    async fn elected(dir: &Path) -> (Inner<TypeConfig>, u64) {
+        let inner = opened(dir).await;
         let node = ReplicaNode { name: "a".to_owned(), address: "127.0.0.1:1".to_owned() };
         let members = BTreeMap::from([(inner.id, node)]);
         inner.consensus.call(|raft| async move { raft.initialize(members).await }).await.unwrap();
         inner.consensus.call(|raft| async move { raft.trigger().elect(false).await }).await.unwrap();
         assert!(inner.wait_for_metrics(|seen| led_term(seen).is_some()).await);
         let term = inner.metrics().current_term;
+        (inner, term)
+    }
 
+    #[tokio::test]
+    async fn a_read_is_confirmed_only_in_a_term_that_has_begun() {
+        let dir = tempfile::tempdir().unwrap();
+        let (inner, term) = elected(dir.path()).await;
+        let mut read = Box::pin(ReadIndex.handle(&inner, term));
+        // Each write gives openraft the time to answer the read.
+        let early = inner.await_writable(term, &Command::Tick).await.unwrap();
+        for _ in 0..3 {
+            assert!((&mut read).now_or_never().is_none(), "answered before the term has begun");
+            inner.write(&early, Command::Tick, None).await;
+        }
+        inner.begin_term(term);
+        assert!(matches!(read.await, Attempt::Answered(_)));
+
+        // openraft has been elected again, and the replica has not noticed it yet.
+        inner.begin_term(term - 1);
+        assert!(matches!(ReadIndex.handle(&inner, term - 1).await, Attempt::Retry(_)));
+    }
+
+    #[tokio::test]
+    async fn a_new_leader_appends_at_once_unless_its_cluster_version_may_be_stale() {
+        let dir = tempfile::tempdir().unwrap();
+        let (inner, term) = elected(dir.path()).await;
         let early = tokio::time::timeout(LIMIT, inner.await_writable(term, &Command::Tick)).await;
         let written = inner.write(&early.unwrap().unwrap(), Command::Tick, None).await;
         assert!(

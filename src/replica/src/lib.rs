@@ -35,6 +35,7 @@ mod hand_over;
 mod heartbeats;
 mod identity;
 mod leader;
+mod log_search;
 mod membership;
 mod network;
 mod opening;

@@ -15,7 +15,9 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{ChangeMembers, Instant as _, Precondition, ServerState};
 use planted::Bug;
 use proto::peer::v1::change_membership_request::Change as WireChange;
-use proto::peer::v1::{AdoptRequest, ChangeMembershipRequest, ReplicaAddress, change_membership_reply};
+use proto::peer::v1::{
+    AdoptRequest, ChangeMembershipRequest, IdentifyRequest, ReplicaAddress, change_membership_reply,
+};
 use state_machine::{CLUSTER_VERSION, Command, State};
 use storage::{LogId, Membership, ReplicaNode, check_membership_size};
 
@@ -200,7 +202,7 @@ impl<P: Platform> Inner<P> {
         let mut common = CLUSTER_VERSION;
         for member in view.members.iter().filter(|member| member.id != self.id) {
             let peer = PeerAddress { name: member.name.clone(), address: member.address.clone() };
-            match identify::<P>(&self.host, &peer, IDENTIFY_TIMEOUT).await {
+            match identify::<P>(&self.host, &peer, IdentifyRequest::default(), IDENTIFY_TIMEOUT).await {
                 Ok(report) if report.replica_id == member.id => {
                     common = common.min(report.newest_cluster_version);
                 }
@@ -280,10 +282,11 @@ impl<P: Platform> Inner<P> {
         if let Err(why) = peer.check() {
             return Attempt::Answered(Err(why));
         }
-        let report = match identify::<P>(&self.host, &peer, IDENTIFY_TIMEOUT).await {
-            Ok(report) => report,
-            Err(why) => return Attempt::Answered(Err(format!("cannot add {}: {why}", peer.name))),
-        };
+        let report =
+            match identify::<P>(&self.host, &peer, IdentifyRequest::default(), IDENTIFY_TIMEOUT).await {
+                Ok(report) => report,
+                Err(why) => return Attempt::Answered(Err(format!("cannot add {}: {why}", peer.name))),
+            };
         let id = report.replica_id;
         let Some(cluster_id) = self.cluster_id.get() else {
             return Attempt::Retry("it belongs to no cluster yet".to_owned());

@@ -24,7 +24,8 @@ use uuid::Uuid;
 use crate::codec::{self, SNAPSHOT_CHUNK_BYTES};
 use crate::fast_election::is_split_vote;
 use crate::forward::{Client, client};
-use crate::platform::{Log, Platform};
+use crate::log_search::{Search, Step, VoterLogs};
+use crate::platform::{Log, Machine, Platform};
 use crate::promises::{KnownPromises, Promise, promise_in};
 use crate::watched::Watched;
 
@@ -45,6 +46,8 @@ pub(crate) struct Network<P: Platform> {
     pub(crate) name: String,
     pub(crate) host: Arc<P::Host>,
     pub(crate) log: P::Log,
+    pub(crate) machine: P::Machine,
+    pub(crate) voter_logs: Arc<VoterLogs>,
     pub(crate) cluster_id: Arc<OnceLock<Uuid>>,
     pub(crate) known_promises: Arc<KnownPromises>,
     pub(crate) split_term: Arc<Watched<P, u64>>,
@@ -56,6 +59,8 @@ impl<P: Platform> Clone for Network<P> {
             name: self.name.clone(),
             host: self.host.clone(),
             log: self.log.clone(),
+            machine: self.machine.clone(),
+            voter_logs: self.voter_logs.clone(),
             cluster_id: self.cluster_id.clone(),
             known_promises: self.known_promises.clone(),
             split_term: self.split_term.clone(),
@@ -70,24 +75,6 @@ pub(crate) struct Link<P: Platform> {
     client: Result<Client<P>, String>,
     network: Network<P>,
     search: Option<Search>,
-}
-
-/// A new leader bisects the log for the last entry that a follower has, with a round trip for each step. Once the follower
-/// has confirmed an entry, the steps before it need none.
-#[derive(Debug)]
-struct Search {
-    confirmed: Option<LogId>,
-    skipped_to: Option<LogId>,
-}
-
-impl Search {
-    /// Whether the entries after `previous`, up to `last`, need not be sent. Never twice for the same ones: the search would
-    /// not advance.
-    fn skips(&mut self, previous: Option<LogId>, last: LogId) -> bool {
-        let skips = Some(last) <= self.confirmed && previous > self.skipped_to;
-        self.skipped_to = self.skipped_to.max(previous);
-        skips
-    }
 }
 
 impl<P: Platform> RaftNetworkFactory<P> for Network<P> {
@@ -156,13 +143,25 @@ impl<P: Platform> Link<P> {
         Ok(answer)
     }
 
-    /// The entry beyond `after` that the other replica acknowledged to an earlier leader, if both replicas have it now.
-    async fn confirm_promise(&self, vote: Vote, after: LogId) -> Result<Option<LogId>, RPCError<P>> {
-        let is_useful = |id: &LogId| *id > after && id.leader_id.term < vote.leader_id.term;
+    async fn has_entry(&self, id: LogId) -> bool {
+        self.network.log.entries(id.index, id.index).await.iter().any(|entry| entry.log_id == id)
+    }
+
+    /// An entry that both replicas have: the other one's last when it voted, or else one beyond `after` that it acknowledged
+    /// to an earlier leader and confirms now.
+    async fn common_entry(&self, vote: Vote, after: LogId) -> Result<Option<LogId>, RPCError<P>> {
+        let term = vote.leader_id.term;
+        if let Some(id) = self.network.voter_logs.take(self.to, term)
+            && self.has_entry(id).await
+        {
+            self.record(term, Some(id));
+            return Ok(Some(id));
+        }
+        let is_useful = |id: &LogId| *id > after && id.leader_id.term < term;
         let Some(id) = self.network.known_promises.lock().last_acknowledged(self.to).filter(is_useful) else {
             return Ok(None);
         };
-        if !self.network.log.entries(id.index, id.index).await.iter().any(|entry| entry.log_id == id) {
+        if !self.has_entry(id).await {
             return Ok(None);
         }
         let request =
@@ -197,14 +196,16 @@ impl<P: Platform> RaftNetworkV2<P> for Link<P> {
             return self.append(request, option.hard_ttl()).await;
         };
         if self.search.is_none() {
-            self.search =
-                Some(Search { confirmed: self.confirm_promise(request.vote, last).await?, skipped_to: None });
+            self.search = Some(Search::new(self.common_entry(request.vote, last).await?));
         }
-        if self.search.as_mut().is_some_and(|search| search.skips(request.prev_log_id, last)) {
-            // Not `Success`: openraft would count that as a new confirmation of its leadership, on which reads rely.
-            return Ok(AppendEntriesResponse::PartialSuccess(request.prev_log_id));
+        // A read begins only after this is true, so later than openraft has stamped the request.
+        let serves_reads =
+            self.network.machine.applied().is_some_and(|id| id.leader_id.term >= request.vote.leader_id.term);
+        match self.search.as_mut().map(|search| search.step(request.prev_log_id, last, serves_reads)) {
+            Some(Step::HasEntries) => Ok(AppendEntriesResponse::Success),
+            Some(Step::HasPrevious) => Ok(AppendEntriesResponse::PartialSuccess(request.prev_log_id)),
+            Some(Step::Send) | None => self.append(request, APPEND_TIMEOUT).await,
         }
-        self.append(request, APPEND_TIMEOUT).await
     }
 
     async fn vote(
@@ -216,6 +217,9 @@ impl<P: Platform> RaftNetworkV2<P> for Link<P> {
         let answer: VoteResponse<P> = self.answer(client.vote(message), option.hard_ttl()).await?;
         if answer.vote_granted {
             self.record(request.vote.leader_id.term, None);
+            if let Some(last) = answer.last_log_id {
+                self.network.voter_logs.record(self.to, request.vote.leader_id.term, last);
+            }
         } else if is_split_vote(&request, self.to, &answer) {
             self.network.split_term.set(request.vote.leader_id.term);
         }
@@ -268,27 +272,5 @@ impl<P: Platform> RaftNetworkV2<P> for Link<P> {
     ) -> Result<TransferLeaderResponse<P>, RPCError<P>> {
         let (mut client, message) = (self.client()?, self.message(&request)?);
         self.answer(client.transfer_leader(message), option.hard_ttl()).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_confirmed_entries_are_skipped_and_only_once() {
-        let id = |index: u64| LogId::new(1.into(), index);
-        let mut search = Search { confirmed: Some(id(100)), skipped_to: None };
-        let rows = [
-            (None, 7, false),
-            (Some(50), 58, true),
-            (Some(92), 100, true),
-            (Some(92), 100, false),
-            (Some(93), 101, false),
-        ];
-        for (previous, last, skips) in rows {
-            assert_eq!(search.skips(previous.map(id), id(last)), skips, "after {previous:?}");
-        }
-        assert!(!Search { confirmed: None, skipped_to: None }.skips(Some(id(1)), id(2)));
     }
 }

@@ -14,6 +14,7 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{VoteRequest, VoteResponse};
 use planted::Bug;
+use proto::peer::v1::IdentifyRequest;
 use state_machine::State;
 use storage::{LogEntry, LogId, Vote};
 
@@ -51,7 +52,9 @@ pub(crate) async fn open<P: Platform>(host: &P::Host, settings: &Settings) -> Re
         return Err(StartError::Removed { replica_id: directory.identity.replica_id(), name, data_dir });
     }
     let own = Report::before_start(settings, &directory);
-    let reports = ask_all::<P>(host, settings, &directory.membership, OPENING_TIMEOUT).await;
+    let reports =
+        ask_all::<P>(host, settings, &directory.membership, IdentifyRequest::default(), OPENING_TIMEOUT)
+            .await;
     let mut promises = Promises::default();
     promises.learn(&own, reports.values().flatten());
     let held = Promise::held_in::<P>(&directory.log, &directory.machine);

@@ -81,6 +81,8 @@ pub(crate) struct Inner<P: Platform> {
     pub(crate) leader: Watched<P, Leader>,
     /// The last term in which this replica should campaign again.
     pub(crate) split_term: Arc<Watched<P, u64>>,
+    /// Set each time that another replica reports its start.
+    pub(crate) peer_started: Watched<P, ()>,
     pub(crate) read_rounds: ReadRounds,
     hashing: SerialWork,
     cluster_view: Mutex<ClusterView>,
@@ -362,6 +364,8 @@ impl<P: Platform> Inner<P> {
             name: settings.name.clone(),
             host: host.clone(),
             log: directory.log.clone(),
+            machine: directory.machine.clone(),
+            voter_logs: Arc::default(),
             cluster_id: cluster_id.clone(),
             known_promises: known_promises.clone(),
             split_term: split_term.clone(),
@@ -389,6 +393,7 @@ impl<P: Platform> Inner<P> {
             leader_term: Watched::new(None),
             leader: Watched::new(Leader::Unknown),
             split_term,
+            peer_started: Watched::new(()),
             read_rounds: ReadRounds::default(),
             hashing: SerialWork::default(),
             cluster_view: Mutex::default(),

@@ -127,10 +127,11 @@ impl<P: Platform> Inner<P> {
 pub(crate) async fn identify<P: Platform>(
     host: &P::Host,
     peer: &PeerAddress,
+    request: IdentifyRequest,
     timeout: Duration,
 ) -> Result<Report, String> {
     let mut client = client::<P>(host, &peer.name, &peer.address)?;
-    let asked = P::timeout(timeout, client.identify(IdentifyRequest {})).await;
+    let asked = P::timeout(timeout, client.identify(request)).await;
     let reply = asked.map_err(|_| format!("{} does not answer", peer.name))?;
     let reply = reply.map_err(|status| format!("{} does not answer ({})", peer.name, status.message()))?;
     let report = Report::from_message(reply.into_inner())?;

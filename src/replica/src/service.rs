@@ -386,7 +386,10 @@ impl<P: Platform> Peer for PeerService<P> {
         Ok(Response::new(ChangeMembershipReply { outcome: Some(outcome) }))
     }
 
-    async fn identify(&self, _request: Request<IdentifyRequest>) -> Answer<IdentifyReply> {
+    async fn identify(&self, request: Request<IdentifyRequest>) -> Answer<IdentifyReply> {
+        if request.into_inner().has_started {
+            self.inner.peer_started.set(());
+        }
         let report = self.inner.report().await.ok_or_else(stopped)?;
         Ok(Response::new(report.into_message()))
     }

@@ -141,7 +141,7 @@ async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
             }
         }
     }
-    let (kills, mut failed) = (arguments.kills, 0);
+    let (kills, mut failed, mut all_kills) = (arguments.kills, 0, Samples::default());
     let failovers = [
         ("SIGKILL", Signal::KILL, kills.div_ceil(2), 0),
         ("SIGKILL", Signal::KILL, kills / 2, failover::LOAD),
@@ -154,8 +154,14 @@ async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
         eprintln!("{what}, {rounds} times");
         let (samples, failures) =
             bench.failovers(signal, rounds, load, Duration::from_millis(arguments.pause_ms)).await?;
+        if signal == Signal::KILL {
+            all_kills.extend(samples.clone());
+        }
         rows.push((what, samples));
         failed += failures;
+    }
+    if kills > 1 {
+        rows.push(("all kills, with and without load".to_owned(), all_kills));
     }
     let mut costs = String::new();
     for volumes in VOLUMES {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Samples {
     sorted: Vec<Duration>,
     /// The wall time of the whole measurement, from which the rate is computed.

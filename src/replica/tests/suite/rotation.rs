@@ -39,7 +39,7 @@ async fn the_authority_can_be_replaced_without_interruption() {
     let old_only = cluster.dir.path().join("old-only.pem");
     fs::copy(&ca, &old_only).unwrap();
     let mut early = client(&cluster, 0, &old).await.unwrap();
-    early.identify(IdentifyRequest {}).await.unwrap();
+    early.identify(IdentifyRequest::default()).await.unwrap();
 
     // First both authorities are trusted, then the new one signs all certificates, then the old one is
     // removed.
@@ -60,10 +60,10 @@ async fn the_authority_can_be_replaced_without_interruption() {
     // The removal closes open connections with old certificates. New ones need a certificate of the new
     // authority.
     assert!(
-        early.identify(IdentifyRequest {}).await.is_err(),
+        early.identify(IdentifyRequest::default()).await.is_err(),
         "a connection with an old certificate is still open"
     );
-    client(&cluster, 0, &new_files).await.unwrap().identify(IdentifyRequest {}).await.unwrap();
+    client(&cluster, 0, &new_files).await.unwrap().identify(IdentifyRequest::default()).await.unwrap();
     let trusts_old = TlsFiles { ca: old_only, ..new_files.clone() };
     assert!(
         client(&cluster, 0, &trusts_old).await.is_err(),
@@ -71,7 +71,7 @@ async fn the_authority_can_be_replaced_without_interruption() {
     );
     let presents_old = TlsFiles { ca: new.issue("replica", "x").ca, ..old };
     let accepted = match client(&cluster, 0, &presents_old).await {
-        Ok(mut client) => client.identify(IdentifyRequest {}).await.is_ok(),
+        Ok(mut client) => client.identify(IdentifyRequest::default()).await.is_ok(),
         Err(_) => false,
     };
     assert!(!accepted, "the old authority is still trusted");
@@ -110,11 +110,11 @@ async fn invalid_files_do_not_replace_the_certificate_in_use() {
         for (path, content) in &good {
             fs::write(path, content).unwrap();
         }
-        client(&cluster, 0, &caller).await.unwrap().identify(IdentifyRequest {}).await.unwrap();
+        client(&cluster, 0, &caller).await.unwrap().identify(IdentifyRequest::default()).await.unwrap();
     }
     fs::remove_file(&files.cert).unwrap();
     assert!(cluster.replica(0).tls().reread().unwrap_err().to_string().contains("cannot read"));
-    client(&cluster, 0, &caller).await.unwrap().identify(IdentifyRequest {}).await.unwrap();
+    client(&cluster, 0, &caller).await.unwrap().identify(IdentifyRequest::default()).await.unwrap();
     // A newly started program has no earlier certificate to use.
     assert!(ask_to_hand_over(files, "127.0.0.1:1").await.unwrap_err().contains("cannot read"));
 }

@@ -34,7 +34,7 @@ pub(crate) async fn client(
 
 async fn identify(cluster: &Cluster, tls: &TlsFiles) -> Code {
     match client(cluster, 0, tls).await {
-        Ok(mut client) => match client.identify(IdentifyRequest {}).await {
+        Ok(mut client) => match client.identify(IdentifyRequest::default()).await {
             Ok(_) => Code::Ok,
             Err(status) => status.code(),
         },
@@ -65,7 +65,7 @@ async fn only_replicas_with_a_certificate_of_the_authority_are_accepted() {
     let tls = tonic::transport::ClientTlsConfig::new().domain_name("rds-csi").ca_certificate(ca);
     let anonymous = endpoint.tls_config(tls).unwrap().connect().await;
     let accepted = match anonymous {
-        Ok(channel) => PeerClient::new(channel).identify(IdentifyRequest {}).await.is_ok(),
+        Ok(channel) => PeerClient::new(channel).identify(IdentifyRequest::default()).await.is_ok(),
         Err(_) => false,
     };
     assert!(!accepted);
