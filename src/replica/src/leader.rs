@@ -28,6 +28,8 @@ use crate::replica::Inner;
 
 /// Interval of ticks while a deadline is pending: a leader's maximum delay in noticing it.
 const TICK_INTERVAL: Duration = Duration::from_millis(1_000);
+/// The reason for the rejection of a delayed command.
+pub(crate) const STALE_COMMAND: &str = "stale command: a newer one for the same volume or node was proposed";
 
 /// A term in which this replica leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -235,9 +237,7 @@ impl<P: Platform> Inner<P> {
         let number = {
             let mut recent = self.recent();
             let Some(number) = recent.admit(term, &entry.command, since) else {
-                return Attempt::Retry(
-                    "stale command: a newer one for the same volume or node was proposed".to_owned(),
-                );
+                return Attempt::Retry(STALE_COMMAND.to_owned());
             };
             // Under the lock: commands are proposed in the order of their checks.
             place.send(Write { term, proposal: Proposal(entry), responder });

@@ -55,10 +55,13 @@ impl Search {
     pub(crate) fn step(&mut self, previous: Option<LogId>, last: LogId, serves_reads: bool) -> Step {
         let advances = previous > self.skipped_to;
         self.skipped_to = self.skipped_to.max(previous);
-        match (Some(last) <= self.common, serves_reads) {
-            (true, false) => Step::HasEntries,
-            (true, true) if advances => Step::HasPrevious,
-            (true, true) | (false, _) => Step::Send,
+        // The common entry itself is always sent: the follower compares its content, to detect a reused ID.
+        if Some(last) < self.common && !serves_reads {
+            Step::HasEntries
+        } else if Some(last) <= self.common && advances {
+            Step::HasPrevious
+        } else {
+            Step::Send
         }
     }
 }
@@ -88,10 +91,12 @@ mod tests {
     }
 
     #[test]
-    fn before_the_first_read_only_new_entries_are_sent() {
+    fn before_the_first_read_everything_before_the_common_entry_is_skipped() {
         let mut search = Search::new(Some(id(100)));
         assert_eq!(search.step(None, id(7), false), Step::HasEntries);
-        assert_eq!(search.step(Some(id(92)), id(100), false), Step::HasEntries);
+        assert_eq!(search.step(Some(id(84)), id(92), false), Step::HasEntries);
+        assert_eq!(search.step(Some(id(92)), id(100), false), Step::HasPrevious);
+        assert_eq!(search.step(Some(id(92)), id(100), false), Step::Send);
         assert_eq!(search.step(Some(id(93)), id(101), false), Step::Send);
         assert_eq!(Search::new(None).step(Some(id(1)), id(2), false), Step::Send);
     }

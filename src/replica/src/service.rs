@@ -28,6 +28,7 @@ use crate::config::PeerAddress;
 use crate::fast_election::WATCH_MS;
 use crate::forward::{Attempt, LeaderRequest, ProposalCount, Propose, ReadIndex};
 use crate::identity::{RequireRole, Role, RoleKind, caller};
+use crate::leader::STALE_COMMAND;
 use crate::membership::Change;
 use crate::network::SnapshotHeader;
 use crate::platform::Platform;
@@ -355,8 +356,9 @@ impl<P: Platform> Peer for PeerService<P> {
                 ProposeReply { outcome, log_index: applied.index, turns_taken: 0 }
             }
             Err(not_leader) => {
-                let leads = self.inner.leads_in(term);
-                let turns_taken = if leads { self.inner.recent().count() } else { 0 };
+                // The count makes the caller retry at once, which is useless during a transfer of leadership.
+                let may_retry = not_leader.reason == STALE_COMMAND && self.inner.leads_in(term);
+                let turns_taken = if may_retry { self.inner.recent().count() } else { 0 };
                 let outcome = Some(propose_reply::Outcome::NotLeader(not_leader));
                 ProposeReply { outcome, log_index: 0, turns_taken }
             }

@@ -18,9 +18,12 @@ async fn a_leader_transfers_its_leadership_on_request() {
         let begun = Instant::now();
         ask_to_hand_over(files.clone(), &cluster.peers[leader].address).await.unwrap();
         let took = begun.elapsed();
+        assert!(cluster.replica(leader).status().leader.is_some_and(|id| id != cluster.id(leader)));
+        // Another task ends the term, perhaps after the response.
+        let leadership = cluster.replica(leader).watch_leadership();
+        cluster.until("its term has ended", || leadership.borrow().is_none()).await;
         let next = cluster.leader().await;
         assert_ne!(next, leader);
-        assert!(cluster.replica(leader).status().leader.is_some_and(|id| id != cluster.id(leader)));
         // The request does nothing on a follower.
         ask_to_hand_over(files, &cluster.peers[leader].address).await.unwrap();
         assert_eq!(cluster.leader().await, next);
