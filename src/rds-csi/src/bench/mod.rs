@@ -163,10 +163,9 @@ async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
     if kills > 1 {
         rows.push(("all kills, with and without load".to_owned(), all_kills));
     }
+    drop(bench);
     let mut costs = String::new();
-    for volumes in VOLUMES {
-        eprintln!("publishes with {volumes} volumes in the ledger");
-        let cpu_ms = scale::cpu_ms_with(&mut bench, volumes, arguments.seconds).await?;
+    for (volumes, cpu_ms) in VOLUMES.into_iter().zip(scale::cpu_ms_with(VOLUMES, arguments.seconds).await?) {
         costs += &format!("leader's CPU for a publish and an unpublish, {volumes} volumes: {cpu_ms:.2} ms\n");
     }
     print!("{}\n{}{costs}", table(&rows), ratios_to_etcd(&rows));

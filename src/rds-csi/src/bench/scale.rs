@@ -1,6 +1,6 @@
-//! Measures the same cluster with few volumes and with many.
+//! Measures a cluster with few volumes and one with many.
 //!
-//! The added volumes are not attached.
+//! They take turns, so that a machine whose speed varies favours neither. The added volumes are not attached.
 
 use std::time::{Duration, Instant};
 
@@ -50,16 +50,19 @@ pub(super) struct ScaleArguments {
     nodes: Option<u32>,
 
     /// Duration of each measurement of publishes, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
 }
 
 pub(super) async fn measure(arguments: &ScaleArguments) -> anyhow::Result<()> {
     let nodes = arguments.nodes.unwrap_or((u32::try_from(arguments.volumes)? / VOLUMES_PER_NODE).min(5_000));
     reconnect::require_files_for(nodes, 0)?;
-    let mut bench = Bench::start(Cluster::builder()).await?;
-    let few = measure_with(&mut bench, FEW, arguments).await?;
-    let many = measure_with(&mut bench, arguments.volumes, arguments).await?;
+    let mut small = start_with(FEW, arguments.ledger_only).await?;
+    let mut bench = start_with(arguments.volumes, arguments.ledger_only).await?;
+    let [few, many] = publishes_in_turns([&mut small, &mut bench], arguments.seconds).await?;
+    let few = measure_rest(&mut small, FEW, few).await?;
+    drop(small);
+    let many = measure_rest(&mut bench, arguments.volumes, many).await?;
     let mut table = Table::new(["WHAT", "FEW", "MANY", "RATIO"]);
     table.row(["volumes".to_owned(), FEW.to_string(), arguments.volumes.to_string(), String::new()]);
     for ((what, few), (_, many)) in few.into_iter().zip(many) {
@@ -69,30 +72,33 @@ pub(super) async fn measure(arguments: &ScaleArguments) -> anyhow::Result<()> {
     reconnect::measure_on(&mut bench.cluster, nodes, VOLUMES_PER_NODE, 0).await
 }
 
-async fn measure_with(
-    bench: &mut Bench,
-    volumes: u64,
-    &ScaleArguments { seconds, ledger_only, .. }: &ScaleArguments,
-) -> anyhow::Result<Vec<(&'static str, f64)>> {
-    eprintln!("filling the ledger with {volumes} volumes");
+async fn start_with(volumes: u64, ledger_only: bool) -> anyhow::Result<Bench> {
+    let bench = Bench::start(Cluster::builder()).await?;
+    eprintln!("filling a ledger with {volumes} volumes");
     let begun = Instant::now();
     if ledger_only {
-        while !fill(bench, volumes).await? {}
+        while !fill(&bench, volumes).await? {}
     } else {
-        create_missing(bench, volumes).await?;
+        create_missing(&bench, volumes).await?;
     }
     eprintln!("filled in {:.1} s", begun.elapsed().as_secs_f64());
+    Ok(bench)
+}
+
+async fn measure_rest(
+    bench: &mut Bench,
+    volumes: u64,
+    publishes: Publishes,
+) -> anyhow::Result<Vec<(&'static str, f64)>> {
     let millis = |duration: Duration| duration.as_secs_f64() * 1000.0;
     let leader = bench.cluster.leader(LEADER_LIMIT).await?.name;
     let pid = bench.cluster.pid(&leader).context("the leader is not running")?;
     let mut client = bench.cluster.csi_controller(&leader)?;
 
-    eprintln!("publish and unpublish, {seconds} s");
-    let (publishes, cpu_ms) = publishes_with_cpu(bench, seconds).await?;
     let mut rows = vec![
-        ("publish p50, ms", publishes.quantile_ms(0.5).unwrap_or_default()),
-        ("publish p99, ms", publishes.quantile_ms(0.99).unwrap_or_default()),
-        ("leader's CPU for a publish and an unpublish, ms", cpu_ms),
+        ("publish p50, ms", publishes.samples.quantile_ms(0.5).unwrap_or_default()),
+        ("publish p99, ms", publishes.samples.quantile_ms(0.99).unwrap_or_default()),
+        ("leader's CPU for a publish and an unpublish, ms", publishes.cpu_ms()),
         ("leader's memory, MiB", memory_mib(pid, "VmRSS:")?),
         ("leader's peak memory, MiB", memory_mib(pid, "VmHWM:")?),
     ];
@@ -113,20 +119,40 @@ async fn measure_with(
     Ok(rows)
 }
 
-/// The publishes of one client, and the leader's CPU time for a publish and an unpublish, in ms.
-async fn publishes_with_cpu(bench: &mut Bench, seconds: u64) -> anyhow::Result<(Samples, f64)> {
-    let leader = bench.cluster.leader(LEADER_LIMIT).await?.name;
-    let pid = bench.cluster.pid(&leader).context("the leader is not running")?;
-    let cpu = cpu_share(pid, Duration::from_secs(seconds));
-    let ([publishes, _], cpu) = tokio::try_join!(bench.publishes(&leader, 1, seconds), cpu)?;
-    let cpu_ms = cpu * 1000.0 / publishes.per_second().unwrap_or_default();
-    Ok((publishes, cpu_ms))
+/// The publishes of one client.
+#[derive(Default)]
+struct Publishes {
+    samples: Samples,
+    leader_cpu_seconds: f64,
 }
 
-/// Fills the ledger up to `volumes`, and returns the leader's CPU time for a publish and an unpublish, in ms.
-pub(super) async fn cpu_ms_with(bench: &mut Bench, volumes: u64, seconds: u64) -> anyhow::Result<f64> {
-    while !fill(bench, volumes).await? {}
-    Ok(publishes_with_cpu(bench, seconds).await?.1)
+impl Publishes {
+    /// The leader's CPU time for a publish and an unpublish.
+    fn cpu_ms(&self) -> f64 {
+        self.leader_cpu_seconds * 1000.0 / self.samples.len() as f64
+    }
+}
+
+async fn publishes_in_turns(mut benches: [&mut Bench; 2], seconds: u64) -> anyhow::Result<[Publishes; 2]> {
+    eprintln!("publish and unpublish, {seconds} turns of 1 s on each cluster");
+    let mut totals: [Publishes; 2] = Default::default();
+    for _ in 0..seconds {
+        for (bench, total) in benches.iter_mut().zip(&mut totals) {
+            let leader = bench.cluster.leader(LEADER_LIMIT).await?.name;
+            let pid = bench.cluster.pid(&leader).context("the leader is not running")?;
+            let cpu = cpu_share(pid, Duration::from_secs(1));
+            let ([samples, _], cpu) = tokio::try_join!(bench.publishes(&leader, 1, 1), cpu)?;
+            total.samples.extend(samples);
+            total.leader_cpu_seconds += cpu;
+        }
+    }
+    Ok(totals)
+}
+
+/// The leader's CPU time for a publish and an unpublish, in ms, for two sizes of the ledger.
+pub(super) async fn cpu_ms_with([few, many]: [u64; 2], seconds: u64) -> anyhow::Result<[f64; 2]> {
+    let (mut small, mut large) = (start_with(few, true).await?, start_with(many, true).await?);
+    Ok(publishes_in_turns([&mut small, &mut large], seconds).await?.map(|publishes| publishes.cpu_ms()))
 }
 
 async fn create_missing(bench: &Bench, volumes: u64) -> anyhow::Result<()> {
