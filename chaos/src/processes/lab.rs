@@ -15,6 +15,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rds_csi::dev::{Appliance as ApplianceKind, Cluster, ProcessEnvironment};
 use tempfile::TempDir;
 
+use invariants::history::Connection;
 use simulator::REAP_AFTER_SECONDS;
 
 use super::appliance::Appliance;
@@ -88,6 +89,8 @@ pub(super) struct Lab {
     pub(super) ledger_reader: LedgerReader,
     pub(super) capabilities: Capabilities,
     pub(super) program: PathBuf,
+    /// The boot ID that each rebooted node was given last.
+    boots: Mutex<BTreeMap<String, String>>,
     directory: TempDir,
 }
 
@@ -135,6 +138,7 @@ impl Lab {
             ledger_reader: LedgerReader::default(),
             capabilities,
             program: program.to_owned(),
+            boots: Mutex::default(),
             directory,
         })
     }
@@ -161,6 +165,28 @@ impl Lab {
         cluster.kill(name)?;
         ensure!(cluster.pid(name).is_none(), "{name} still runs after SIGKILL");
         Ok(())
+    }
+
+    /// The node counts as off until its plugin has started with this boot ID.
+    pub(super) fn expect_boot(&self, node: &str, boot: String) {
+        self.boots.lock().unwrap_or_else(PoisonError::into_inner).insert(node.to_owned(), boot);
+    }
+
+    /// Lets a simulated process open the device, and records that. Returns whether the device existed. The devices of a node
+    /// that is off remain as files until its plugin starts, but do not count.
+    pub(super) fn open_device(&self, node: &str, volume: &str) -> bool {
+        let cluster = self.cluster();
+        let has_booted = |boot: &String| {
+            fs::read_to_string(cluster.state_directory(node).join("boot"))
+                .is_ok_and(|last| last.trim() == boot)
+        };
+        let is_on =
+            self.boots.lock().unwrap_or_else(PoisonError::into_inner).get(node).is_none_or(has_booted);
+        let opened = is_on && cluster.open_device(node, volume).is_ok();
+        if opened {
+            self.recorder.device_use(node, volume, Connection::Opened);
+        }
+        opened
     }
 
     pub(super) fn is_running(&self, name: &str) -> bool {

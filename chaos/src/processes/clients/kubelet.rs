@@ -102,11 +102,7 @@ impl Kubelet<'_> {
 
     /// The VM opens the device. Returns whether the device existed.
     pub(super) fn open(self) -> bool {
-        let opened = self.lab.cluster().open_device(self.node, self.volume).is_ok();
-        if opened {
-            self.lab.recorder.device_use(self.node, self.volume, Connection::Opened);
-        }
-        opened
+        self.lab.open_device(self.node, self.volume)
     }
 
     /// The VM closes the device, if it has it open.

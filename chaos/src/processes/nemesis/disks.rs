@@ -34,6 +34,8 @@ impl Nemesis {
         let has_struck = self.has_exited(&target, FULL_LIMIT).await;
         let at = lab.recorder.now();
         disk.free_space()?;
+        // A write may have failed at the last moment.
+        let has_struck = has_struck || self.has_exited(&target, END_LIMIT).await;
         let installed = if has_struck { Installed::Yes } else { Installed::Skipped };
         Ok(vec![FaultOutcome { target, at, installed, hit_leader, healed: true }])
     }

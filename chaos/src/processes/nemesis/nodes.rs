@@ -56,7 +56,10 @@ impl Nemesis {
         let settings =
             fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let kept: Vec<&str> = settings.lines().filter(|line| !line.starts_with(BOOT_ID)).collect();
-        let settings = format!("{BOOT_ID}\"{}\"\n{}\n", Uuid::new_v4(), kept.join("\n"));
+        let boot = Uuid::new_v4().to_string();
+        let settings = format!("{BOOT_ID}\"{boot}\"\n{}\n", kept.join("\n"));
+        // Before the kill, which waits for the lock that an opening process holds.
+        self.lab.expect_boot(&target, boot);
         self.lab.kill(&target)?;
         let at = self.lab.recorder.now();
         for entry in fs::read_dir(&held).with_context(|| format!("cannot read {}", held.display()))? {
