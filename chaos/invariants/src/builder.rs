@@ -104,7 +104,19 @@ impl Run {
     }
 
     fn fact(mut self, at: u64, ledger_ms: u64, fact: LedgerFact) -> Self {
-        self.0.ledger.push(Transition { at: at * MICROS_PER_MS, ledger_ms, volume: V.to_owned(), fact });
+        self.0.ledger.push(Transition {
+            at: at * MICROS_PER_MS,
+            delay: 0,
+            ledger_ms,
+            volume: V.to_owned(),
+            fact,
+        });
+        self
+    }
+
+    /// The observer's requests for all transitions so far took this long.
+    pub(super) fn observed_within(mut self, delay_ms: u64) -> Self {
+        self.0.ledger.iter_mut().for_each(|transition| transition.delay = delay_ms * MICROS_PER_MS);
         self
     }
 

@@ -157,6 +157,9 @@ pub enum Connection {
 pub struct Transition {
     /// When an observer saw it: the earliest time at which any replica had applied it.
     pub at: Micros,
+    /// How much earlier it may have happened: the duration of the observer's request.
+    #[serde(default)]
+    pub delay: Micros,
     /// The ledger's own clock, in milliseconds.
     pub ledger_ms: u64,
     pub volume: String,

@@ -107,15 +107,15 @@ fn ledger_calls<'a>(history: &'a History, volume: &str) -> Vec<TracedCall<'a>> {
     for transition in history.ledger.iter().filter(|transition| transition.volume == volume) {
         match &transition.fact {
             LedgerFact::Attached { node, .. } => {
-                attachments
-                    .insert(node, Attachment { attached: transition.at, last: transition.at, reaped: false });
+                let (attached, last) = (transition.at, (transition.at, transition.delay));
+                attachments.insert(node, Attachment { attached, last, reaped: false });
             }
             LedgerFact::Revoking { node, .. } => {
-                attachments.entry(node).or_default().last = transition.at;
+                attachments.entry(node).or_default().last = (transition.at, transition.delay);
             }
             LedgerFact::Reaping { node, .. } => {
                 let side = attachments.entry(node).or_default();
-                (side.last, side.reaped) = (transition.at, true);
+                (side.last, side.reaped) = ((transition.at, transition.delay), true);
             }
             LedgerFact::Detached { node, .. } => {
                 let side = attachments.remove(node.as_str()).unwrap_or_default();
@@ -137,15 +137,16 @@ fn ledger_calls<'a>(history: &'a History, volume: &str) -> Vec<TracedCall<'a>> {
 #[derive(Default)]
 struct Attachment {
     attached: Micros,
-    /// The time of the last transition.
-    last: Micros,
+    /// The time of the last transition, and how much earlier it may have happened.
+    last: (Micros, Micros),
     reaped: bool,
 }
 
 impl Attachment {
     /// The call took effect after the attachment's previous transition and before this one was observed.
     fn detached<'a>(&self, transition: &'a Transition, node: &str) -> TracedCall<'a> {
-        let after = if self.last < transition.at { self.last } else { self.attached };
+        let (last, delay) = self.last;
+        let after = if last < transition.at { last.saturating_sub(delay) } else { self.attached };
         let started = after.max(transition.at.saturating_sub(OBSERVER_LAG_MICROS)).min(transition.at);
         let ended = Some(transition.at + OBSERVER_LEAD_MICROS);
         let call = Call { action: Action::Detach { node: node.to_owned() }, started, ended };
@@ -204,6 +205,16 @@ mod tests {
         assert_none(broken(lost(attached().reap(4_000, 1, "a").revoke(4_000, "a", 1))));
         let too_soon = attached().reap(4_000, 1, "a").call(2_000, 2_001, read(), on(SIZE, &[]));
         assert_one(broken(too_soon.detach(5_000, "a", 1)), "not linearizable");
+    }
+
+    #[test]
+    fn a_reap_may_precede_its_date_by_the_observers_request_and_no_more() {
+        let run = |delay_ms| {
+            let reaped = attached().reap(4_000, 1, "a").observed_within(delay_ms);
+            reaped.call(3_950, 3_960, read(), on(SIZE, &[])).detach(4_050, "a", 1)
+        };
+        assert_none(broken(run(60)));
+        assert_one(broken(run(30)), "not linearizable");
     }
 
     #[test]

@@ -234,7 +234,13 @@ impl Recorder {
         let (at, ledger_ms) = (now_micros(), state.clock().0);
         for (volume, fact) in facts {
             self.reaped += u64::from(matches!(fact, LedgerFact::Reaping { .. }));
-            self.history.ledger.push(Transition { at, ledger_ms, volume: volume.to_string(), fact });
+            self.history.ledger.push(Transition {
+                at,
+                delay: 0,
+                ledger_ms,
+                volume: volume.to_string(),
+                fact,
+            });
         }
     }
 }

@@ -17,6 +17,8 @@ use invariants::history::{LedgerFact, Micros, Transition};
 /// Pause between two polls of all volumes.
 const PAUSE: Duration = Duration::from_millis(100);
 const POLL_LIMIT: Duration = Duration::from_millis(1_000);
+/// A record's age is the difference of two times in whole milliseconds, rounded down.
+const ROUNDING_MICROS: Micros = 2_000;
 
 /// The existing volumes, and the state that is needed to interpret their records.
 #[derive(Debug, Default)]
@@ -50,8 +52,10 @@ impl LedgerReader {
         self.volumes().keys().cloned().collect()
     }
 
-    /// Adds new records of the volume to the history. `answered` is the time of the answer.
-    fn add_records(&self, lab: &Lab, volume: &Volume, answered: Micros) {
+    /// Adds new records of the volume to the history. `asked` is the time of the request.
+    fn add_records(&self, lab: &Lab, volume: &Volume, asked: Micros) {
+        let answered = lab.recorder.now();
+        let delay = answered.saturating_sub(asked) + ROUNDING_MICROS;
         let mut volumes = self.volumes();
         let Some(reader) = volumes.get_mut(&volume.id) else { return };
         for record in &volume.history {
@@ -65,7 +69,7 @@ impl LedgerReader {
             match fact(record, &mut reader.generations) {
                 Some(fact) => {
                     let (at, ledger_ms) = (answered.saturating_sub(age), record.at_ms);
-                    let transition = Transition { at, ledger_ms, volume: volume.id.clone(), fact };
+                    let transition = Transition { at, delay, ledger_ms, volume: volume.id.clone(), fact };
                     lab.recorder.transition(record.number, transition);
                 }
                 None if is_expected => {
@@ -92,9 +96,10 @@ pub(super) async fn poll_volume(lab: &Lab, volume: &str) -> bool {
     let Some(leader) = lab.watch.leader() else { return false };
     let Ok(mut operator) = lab.endpoints.operator(&leader.name) else { return false };
     let request = GetVolumeRequest { id: volume.to_owned(), with_history: true, with_usage: false };
+    let asked = lab.recorder.now();
     match timeout(POLL_LIMIT, operator.get_volume(with_timeout(POLL_LIMIT, request))).await {
         Ok(Ok(reply)) if reply.get_ref().by_leader => {
-            lab.ledger_reader.add_records(lab, reply.get_ref(), lab.recorder.now());
+            lab.ledger_reader.add_records(lab, reply.get_ref(), asked);
             true
         }
         Ok(Err(status)) => status.code() == tonic::Code::NotFound,
