@@ -375,8 +375,7 @@ impl<P: Platform> LeaderRequest<P> for ReadIndex {
         }
         let not_leader = || format!("this replica does not lead in term {term}");
         // Confirmations of leadership from before the term has begun prove nothing: see `log_search`.
-        let has_begun = inner.leader_term().is_some_and(|leader| leader.term == term);
-        if !has_begun && inner.await_term(term).await.is_none() {
+        if !inner.has_begun(term) && inner.await_term(term).await.is_none() {
             return Attempt::Retry(not_leader());
         }
         let round = async {

@@ -133,12 +133,16 @@ impl<P: Platform> Inner<P> {
         self.leader_term.get()
     }
 
+    pub(crate) fn has_begun(&self, term: u64) -> bool {
+        self.leader_term().is_some_and(|leader| leader.term == term)
+    }
+
     pub(crate) fn recent(&self) -> MutexGuard<'_, RecentProposals> {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn begin_term(&self, term: u64) {
-        if self.leader_term().is_some_and(|leader| leader.term == term) {
+        if self.has_begun(term) {
             return;
         }
         let restarts = planted::is(Bug::ClockRestarts);
@@ -190,8 +194,7 @@ impl<P: Platform> Inner<P> {
     /// The applied state may still lack entries of earlier leaders. Its time is then too early, which the ledger ignores. Its
     /// cluster version may be too low, so a command that needs a higher one waits until the state is complete.
     pub(crate) async fn await_writable(&self, term: u64, command: &Command) -> Option<LeaderTerm> {
-        let has_begun = || self.leader_term().is_some_and(|leader| leader.term == term);
-        if has_begun() || command.since_version() > self.machine.read(State::cluster_version) {
+        if self.has_begun(term) || command.since_version() > self.machine.read(State::cluster_version) {
             return self.await_term(term).await;
         }
         // openraft refuses writes until a quorum has answered the leader.
