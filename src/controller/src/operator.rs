@@ -345,6 +345,7 @@ mod tests {
             answering: answering(id),
         };
         ReplicaStatus {
+            members_committed: true,
             id: 1,
             name: "controller-1".to_owned(),
             cluster_id: None,

@@ -28,7 +28,7 @@ use crate::leader::LeaderTerm;
 use crate::platform::{Machine, Platform, leader_of};
 use crate::replica::Inner;
 use crate::report::{IDENTIFY_TIMEOUT, identify};
-use crate::status::{MemberStatus, members};
+use crate::status::{MemberStatus, is_membership_committed, members};
 
 /// How often the leader checks for learners that have caught up and for incomplete changes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -70,7 +70,7 @@ impl View {
         Self {
             at: *effective.log_id(),
             joint: effective.get_joint_config().len() > 1,
-            committed: effective.log_id() == metrics.committed_membership_config.log_id(),
+            committed: is_membership_committed(metrics),
             last_log_index: metrics.last_log_index.unwrap_or(0),
             members: members(metrics, &inner.settings.timing),
         }

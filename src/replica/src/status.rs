@@ -45,6 +45,8 @@ pub struct ReplicaStatus {
     /// Why the replica belongs to no working cluster, and what to do.
     pub trouble: Option<String>,
     pub members: Vec<MemberStatus>,
+    /// Whether `members` is committed. Until then, a quorum of the previous members may be needed.
+    pub members_committed: bool,
 }
 
 /// A member, as this replica knows it.
@@ -90,7 +92,12 @@ pub(crate) fn status<P: Platform>(inner: &Inner<P>) -> ReplicaStatus {
         quorum_ok,
         trouble: view.problem,
         members: members(&metrics, &inner.settings.timing),
+        members_committed: is_membership_committed(&metrics),
     }
+}
+
+pub(crate) fn is_membership_committed<P: Platform>(metrics: &Metrics<P>) -> bool {
+    metrics.membership_config.log_id() == metrics.committed_membership_config.log_id()
 }
 
 /// Whether the replica leads and a quorum answered it recently. A single voter is a quorum without any answer.

@@ -163,7 +163,8 @@ impl Replica {
         let runs = |member: &MemberStatus| {
             self.world.id_of(World::host_of(member.id)) == member.id && member.answering == Some(true)
         };
-        let is_whole = status.members.len() == self.world.hosts.len()
+        let is_whole = status.members_committed
+            && status.members.len() == self.world.hosts.len()
             && status.members.iter().all(|member| member.voter && runs(member));
         (!is_whole)
             .then(|| format!("replica {} does not see all members as running voters: {status:?}", self.id))
