@@ -58,7 +58,7 @@ pub struct BenchArguments {
     /// Number of leaders that are killed, half of them under load; a tenth as many get SIGTERM, and a hundredth SIGSTOP
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(0..=10_000))]
     kills: u32,
-    /// Pause before each change of leader; after a restart, replicas need a second to connect to each other again
+    /// Pause before each change of leader, which otherwise follows the last one's restart at once
     #[arg(long, value_name = "MS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=60_000))]
     pause_ms: u64,
     /// Directory of the cluster, on the file system that is to be measured [default: a temporary directory]
