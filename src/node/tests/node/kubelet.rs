@@ -8,9 +8,13 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use proto::csi::v1::volume_capability::access_mode::Mode;
 use proto::csi::v1::{NodeExpandVolumeRequest, NodeGetVolumeStatsResponse, VolumeCapability};
+use rustix::io::Errno;
+use rustix::mount::{UnmountFlags, unmount};
 use tonic::{Code, Status};
 
 use crate::common::refused;
@@ -24,6 +28,8 @@ const PODS: [&str; 2] = ["6f1c1a52-6d0e-4f6b-9a43-0d6f5f2a9f01", "6f1c1a52-6d0e-
 const CSI: &str = "plugins/kubernetes.io/csi";
 /// `O_NONBLOCK`, for open(2).
 const NON_BLOCKING: i32 = 0o4000;
+/// How long a detached loop device may keep its file.
+const DETACH_LIMIT: Duration = Duration::from_secs(10);
 
 /// kubelet's volume handling.
 struct Kubelet {
@@ -84,7 +90,12 @@ impl Kubelet {
     fn unmap(&self, pod: &str, lock: &str) {
         run("losetup", &["--detach".as_ref(), lock.as_ref()]);
         let map = self.block_map(pod);
-        run("umount", &[map.as_ref()]);
+        // Linux defers the detach while another process has the loop device open, such as another test's losetup.
+        let deadline = Instant::now() + DETACH_LIMIT;
+        while let Err(error) = unmount(&map, UnmountFlags::empty()) {
+            assert!(error == Errno::BUSY && Instant::now() < deadline, "cannot unmount {map:?}: {error}");
+            thread::sleep(Duration::from_millis(10));
+        }
         fs::remove_file(map).unwrap();
         fs::remove_file(self.prepare(&format!("pods/{pod}/volumeDevices/kubernetes.io~csi/{VOLUME}")))
             .unwrap();
