@@ -154,7 +154,10 @@ fn cut_power(sync: Sync, cuts: u32) -> Result<Outcome> {
         outcome.acknowledged_entries += acknowledged.index - before.index;
         outcome.acknowledged_votes += acknowledged.term - before.term;
         match check(&disk.store(), &acknowledged) {
-            Ok(found) => before = found,
+            Ok(found) => {
+                wait_for_locks(&disk.store())?;
+                before = found;
+            }
             Err(lost) => outcome.lost.push(format!("cut {}: {lost:#}", outcome.cuts)),
         }
     }
@@ -192,6 +195,17 @@ fn check(dir: &Path, acknowledged: &Acknowledged) -> Result<Acknowledged> {
         Ok(compared) => compared,
         Err(_) => bail!("the store cannot be read: it panics"),
     }
+}
+
+/// Waits until the locks of a closed store are free. A child of another test holds them between fork and exec.
+fn wait_for_locks(dir: &Path) -> Result<()> {
+    for path in [dir.to_owned(), dir.join("log/db")] {
+        let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
+        file.lock()?;
+        // Closing is not enough, for the same reason.
+        file.unlock()?;
+    }
+    Ok(())
 }
 
 fn compare(dir: &Path, acknowledged: &Acknowledged) -> Result<Acknowledged> {
@@ -253,13 +267,16 @@ impl Writer {
     }
 
     fn wait_for_first(&mut self) -> Result<()> {
-        let deadline = Instant::now() + START_TIMEOUT;
+        let (deadline, mut output) = (Instant::now() + START_TIMEOUT, Vec::new());
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let line = self.lines.recv_timeout(left).context("the writer acknowledges nothing")?;
+            let line = self.lines.recv_timeout(left);
+            let line =
+                line.with_context(|| format!("the writer acknowledges nothing; it printed {output:?}"))?;
             if self.acknowledged.parse_line(&line) {
                 return Ok(());
             }
+            output.push(line);
         }
     }
 
