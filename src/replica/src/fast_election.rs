@@ -13,10 +13,9 @@
 //! alarm costs an election and nothing else.
 
 use std::cmp::Reverse;
-use std::error::Error;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
-use std::{future, io, iter};
+use std::{future, io};
 
 use openraft::alias::InstantOf;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
@@ -30,6 +29,7 @@ use crate::forward::Leader;
 use crate::heartbeats::Heartbeats;
 use crate::platform::{Log, Platform};
 use crate::replica::Inner;
+use crate::tcp::is_caused_by;
 
 /// The duration of each call that watches the leader.
 pub(crate) const WATCH_MS: u32 = 10_000;
@@ -192,7 +192,7 @@ impl<P: Platform> Inner<P> {
             }
             match self.wait_on(node, 0).await {
                 Ok(()) => return false,
-                Err(status) if is_refusal(&status) => return true,
+                Err(status) if is_caused_by(&status, io::ErrorKind::ConnectionRefused) => return true,
                 Err(_) => {}
             }
         }
@@ -262,12 +262,6 @@ type Rank = ((u64, u64), Reverse<u64>);
 fn delay_of(own: Rank, others: &[Rank], voters: usize) -> Option<Duration> {
     (others.len() + 1 > voters / 2)
         .then(|| others.iter().filter(|other| **other > own).map(|_| BACKUP_DELAY).sum())
-}
-
-fn is_refusal(status: &Status) -> bool {
-    iter::successors(status.source(), |cause| (*cause).source())
-        .filter_map(|cause| cause.downcast_ref::<io::Error>())
-        .any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //! | file | subject |
 //! |---|---|
 //! | `replica` | the handle; start and stop |
-//! | `platform`, `production` | the runtime, disk and connections that a replica runs on |
+//! | `platform`, `production`, `tcp` | the runtime, disk and connections that a replica runs on |
 //! | `leader` | leader terms, the ledger's clock, writes |
 //! | `forward`, `read_rounds` | requests to the leader, with retries |
 //! | `recent` | rejection of delayed commands |
@@ -50,6 +50,7 @@ mod report;
 mod serial_work;
 mod service;
 mod status;
+mod tcp;
 #[cfg(test)]
 mod testing;
 mod tls;

@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use hyper_util::client::legacy::connect::HttpConnector;
 use openraft::alias::{InstantOf, OneshotReceiverOf, WatchReceiverOf, WriteResponderOf};
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
@@ -19,11 +18,13 @@ use storage::{LogEntry, LogId, LogStore, MachineStore, StorageError, Store, Type
 use tls::{Tls, TlsError};
 use tokio::task::spawn_blocking;
 use tonic::transport::Channel;
+use tower::service_fn;
 use uuid::Uuid;
 
 use crate::config::ReplicaConfig;
 use crate::identity::own_names_problem;
 use crate::platform::{Directory, Host, Identity, Log, Machine, Platform};
+use crate::tcp;
 use crate::tls::SERVER_NAME;
 
 /// How long opening a connection may take, TLS included.
@@ -191,11 +192,9 @@ impl Host<TypeConfig> for Server {
 
 /// A channel to the replica at `address`; connects when it is first used.
 pub(crate) fn connect(tls: &Tls, address: &str) -> Result<Channel, TlsError> {
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    tls.channel(SERVER_NAME, address, connector, |endpoint| {
+    tls.channel(SERVER_NAME, address, service_fn(tcp::connect), |endpoint| {
         endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
+            .connect_timeout(tcp::FIRST_ATTEMPT + CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .keep_alive_while_idle(true)

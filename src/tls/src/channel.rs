@@ -2,9 +2,9 @@
 
 use std::io;
 
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::{InvalidDnsNameError, ServerName};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::{BoxError, Service, service_fn};
@@ -19,13 +19,19 @@ impl Tls {
     /// whatever host it runs. The channel connects on first use and reconnects after a failure. `connector`
     /// opens the TCP connections. A connect timeout in `settings` includes the TLS handshake. Needs a Tokio
     /// runtime.
-    pub fn channel(
+    pub fn channel<Connector>(
         &self,
         server: &'static str,
         address: &str,
-        connector: HttpConnector,
+        connector: Connector,
         settings: impl FnOnce(Endpoint) -> Endpoint,
-    ) -> Result<Channel, TlsError> {
+    ) -> Result<Channel, TlsError>
+    where
+        Connector: Service<Uri, Response = TokioIo<TcpStream>, Error: Into<BoxError>, Future: Send>
+            + Clone
+            + Send
+            + 'static,
+    {
         let invalid_address = |problem: String| TlsError::Address { address: address.to_owned(), problem };
         let server = ServerName::try_from(server);
         let server = server.map_err(|error: InvalidDnsNameError| invalid_address(error.to_string()))?;
@@ -36,7 +42,7 @@ impl Tls {
         let connect = service_fn(move |uri: Uri| {
             let (tls, mut tcp, server) = (tls.clone(), connector.clone(), server.clone());
             async move {
-                let tcp = Connection::new(tcp.call(uri).await?.into_inner());
+                let tcp = Connection::new(tcp.call(uri).await.map_err(Into::into)?.into_inner());
                 let handle = tcp.handle().clone();
                 let configs = tls.configs();
                 let connector = TlsConnector::from(configs.client.clone());

@@ -1,5 +1,6 @@
 //! Measures changes of leader as a sidecar on a surviving replica sees them.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -17,6 +18,16 @@ use crate::dev::requests::{publish, unpublish, with_timeout};
 pub(super) const LOAD: usize = 8;
 /// After this time, followers know whether their leader is punctual.
 pub(super) const SETTLING: Duration = replica::PUNCTUAL_FOR.saturating_add(Duration::from_secs(2));
+
+/// How long the load runs before SIGTERM, to show its gaps without a change of leader.
+const UNDISTURBED: Duration = Duration::from_millis(250);
+
+pub(super) struct Failovers {
+    pub(super) durations: Samples,
+    /// For SIGTERM: the longest gaps in equally long periods before the signals.
+    pub(super) undisturbed: Samples,
+    pub(super) failed_requests: u64,
+}
 
 struct Client {
     csi: ControllerClient<Channel>,
@@ -57,13 +68,11 @@ impl Client {
     }
 }
 
-/// The longest time between two successful responses that ends after `since`.
-fn longest_gap(clients: &[Client], since: Instant) -> Duration {
-    let mut successes: Vec<Instant> = clients.iter().flat_map(|client| &client.successes).copied().collect();
-    successes.sort_unstable();
+/// The longest time between two successful responses of which the second is in `period`.
+fn longest_gap(successes: &[Instant], period: Range<Instant>) -> Duration {
     successes
         .windows(2)
-        .filter(|pair| pair[1] > since)
+        .filter(|pair| period.contains(&pair[1]))
         .map(|pair| pair[1] - pair[0])
         .max()
         .unwrap_or_default()
@@ -78,8 +87,8 @@ impl Bench {
         rounds: u32,
         load: usize,
         pause: Duration,
-    ) -> anyhow::Result<(Samples, u64)> {
-        let (mut durations, mut failed) = (Vec::new(), 0);
+    ) -> anyhow::Result<Failovers> {
+        let (mut durations, mut undisturbed, mut failed_requests) = (Vec::new(), Vec::new(), 0);
         for round in 0..rounds as usize {
             tokio::time::sleep(pause).await;
             if signal == Signal::STOP {
@@ -102,6 +111,9 @@ impl Bench {
             }
             let mut client = self.client(&survivors[round % survivors.len()], 0)?;
             client.cycle().await?;
+            if signal == Signal::TERM {
+                tokio::time::sleep(UNDISTURBED).await;
+            }
 
             let begun = Instant::now();
             self.cluster.signal(&leader, signal)?;
@@ -117,11 +129,24 @@ impl Bench {
             let mut clients: Vec<Client> =
                 others.join_all().await.into_iter().collect::<anyhow::Result<_>>()?;
             clients.push(client);
-            failed += clients.iter().map(|client| client.failed).sum::<u64>();
-            durations.push(if signal == Signal::TERM { longest_gap(&clients, begun) } else { first_publish });
+            failed_requests += clients.iter().map(|client| client.failed).sum::<u64>();
+            if signal == Signal::TERM {
+                let ended = Instant::now();
+                let mut successes: Vec<Instant> =
+                    clients.into_iter().flat_map(|client| client.successes).collect();
+                successes.sort_unstable();
+                durations.push(longest_gap(&successes, begun..ended));
+                undisturbed.push(longest_gap(&successes, begun - UNDISTURBED.min(ended - begun)..begun));
+            } else {
+                durations.push(first_publish);
+            }
             self.restart(&leader).await?;
         }
-        Ok((Samples::new(durations), failed))
+        Ok(Failovers {
+            durations: Samples::new(durations),
+            undisturbed: Samples::new(undisturbed),
+            failed_requests,
+        })
     }
 
     /// A replica helps to replace a silent leader early only once in ten minutes. A restart saves the wait.
@@ -150,5 +175,19 @@ impl Bench {
             failed: 0,
             successes: Vec::new(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_gap_belongs_to_the_period_in_which_it_ends() {
+        let start = Instant::now();
+        let at = |ms: u64| start + Duration::from_millis(ms);
+        let successes = [0, 1, 4, 12, 13].map(at);
+        assert_eq!(longest_gap(&successes, at(0)..at(5)), Duration::from_millis(3));
+        assert_eq!(longest_gap(&successes, at(5)..at(20)), Duration::from_millis(8));
     }
 }

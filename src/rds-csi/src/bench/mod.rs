@@ -31,6 +31,7 @@ use crate::dev::Cluster;
 use crate::failure::Failure;
 use crate::open_files;
 use crate::table::Table;
+use failover::Failovers;
 use samples::Samples;
 
 /// Measure publish, unpublish, linearizable reads and failover on a cluster of real processes
@@ -152,13 +153,16 @@ async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
         let span = if signal == Signal::TERM { ", longest gap" } else { " to the next publish" };
         let what = row_name(&format!("{name} of the leader{span}"), load + 1);
         eprintln!("{what}, {rounds} times");
-        let (samples, failures) =
+        let Failovers { durations, undisturbed, failed_requests } =
             bench.failovers(signal, rounds, load, Duration::from_millis(arguments.pause_ms)).await?;
         if signal == Signal::KILL {
-            all_kills.extend(samples.clone());
+            all_kills.extend(durations.clone());
         }
-        rows.push((what, samples));
-        failed += failures;
+        rows.push((what, durations));
+        if signal == Signal::TERM {
+            rows.push((row_name("the same load without a signal, longest gap", load + 1), undisturbed));
+        }
+        failed += failed_requests;
     }
     if kills > 1 {
         rows.push(("all kills, with and without load".to_owned(), all_kills));
