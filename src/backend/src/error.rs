@@ -5,8 +5,9 @@ use thiserror::Error;
 /// Why an operation on an appliance failed. Callers branch on the variant; the text is for people.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BackendError {
-    #[error("the appliance has not enough space")]
-    Full,
+    /// `detail` has the figures and the remedy, as far as the appliance gives them.
+    #[error("the appliance has not enough space: {detail}")]
+    Full { detail: String },
     /// The appliance is unreachable, or its response is lost or cannot be parsed. Whether the operation took
     /// effect is unknown.
     #[error("the appliance is unavailable: {reason}")]
@@ -14,6 +15,9 @@ pub enum BackendError {
     /// A later leader has taken over. This client can no longer make changes.
     #[error("the appliance has accepted term {highest}, which is later than this replica's term")]
     StaleTerm { highest: u64 },
+    /// The pool belongs to another cluster, or is not the ledger's. This client cannot make changes.
+    #[error("{reason}")]
+    Foreign { reason: String },
     /// The disk is in use on the appliance. A retry may succeed.
     #[error("the appliance reports that the disk is in use: {message}")]
     Busy { message: String },
@@ -33,7 +37,7 @@ impl From<io::Error> for BackendError {
             kind,
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge
         ) {
-            Self::Full
+            Self::full(error.to_string())
         } else if kind == io::ErrorKind::AlreadyExists {
             Self::conflict(error.to_string())
         } else {
@@ -43,6 +47,10 @@ impl From<io::Error> for BackendError {
 }
 
 impl BackendError {
+    pub fn full(detail: impl Into<String>) -> Self {
+        Self::Full { detail: detail.into() }
+    }
+
     pub(crate) fn unavailable(reason: impl Into<String>) -> Self {
         Self::Unavailable { reason: reason.into() }
     }

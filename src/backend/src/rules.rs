@@ -13,7 +13,7 @@ pub fn check_create(spec: &DiskSpec, found: &Presence, free_bytes: u64) -> Resul
         Presence::FileOnly => {
             Err(BackendError::conflict(format!("the file {} already exists", spec.file_path())))
         }
-        Presence::Absent if size_bytes > free_bytes => Err(BackendError::Full),
+        Presence::Absent if size_bytes > free_bytes => Err(too_little(size_bytes, free_bytes)),
         Presence::Absent => Ok(false),
         Presence::Disk(disk) => match disk.conflict_with(spec) {
             Some(reason) => Err(BackendError::conflict(reason)),
@@ -44,9 +44,13 @@ pub fn check_resize(spec: &DiskSpec, found: &Presence, free_bytes: u64) -> Resul
         None => {
             Err(BackendError::conflict(format!("the disk of {} already has {size_bytes} bytes", spec.volume)))
         }
-        Some(more) if more > free_bytes => Err(BackendError::Full),
+        Some(more) if more > free_bytes => Err(too_little(more, free_bytes)),
         Some(_) => Ok(()),
     }
+}
+
+fn too_little(needed_bytes: u64, free_bytes: u64) -> BackendError {
+    BackendError::full(format!("{needed_bytes} bytes are needed, and {free_bytes} are left"))
 }
 
 /// Returns the size of the disk that `spec` describes.

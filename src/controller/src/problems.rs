@@ -7,10 +7,11 @@ const MAX_PROBLEM_BYTES: usize = 500;
 
 pub(crate) fn problem_of(error: &BackendError) -> Problem {
     let kind = match error {
-        BackendError::Full => ProblemKind::Full,
-        BackendError::Unavailable { .. } | BackendError::StaleTerm { .. } | BackendError::Busy { .. } => {
-            ProblemKind::Unavailable
-        }
+        BackendError::Full { .. } => ProblemKind::Full,
+        BackendError::Unavailable { .. }
+        | BackendError::StaleTerm { .. }
+        | BackendError::Foreign { .. }
+        | BackendError::Busy { .. } => ProblemKind::Unavailable,
         BackendError::Conflict { .. } => ProblemKind::Conflict,
         BackendError::Rejected { .. } => ProblemKind::Rejected,
     };

@@ -21,7 +21,11 @@ use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeP
 /// - 4: appliances that cut attachments.
 /// - 5: snapshots and clones.
 /// - 6: publishes and unpublishes that need the quorum only once.
-pub const CLUSTER_VERSION: u32 = 6;
+/// - 7: the pool's ID, findings about the appliance, deletion of a group's members, and more ways out of a pending operation.
+pub const CLUSTER_VERSION: u32 = 7;
+
+/// From this cluster version on, the state has the pool's ID and the findings, and the rules of version 7 apply.
+pub const POOL_VERSION: u32 = 7;
 
 /// From this cluster version on, a publish or an unpublish may need the quorum only once.
 pub(crate) const ONE_ROUND_VERSION: u32 = 6;

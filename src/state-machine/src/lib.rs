@@ -30,7 +30,7 @@ mod volume;
 mod volumes;
 
 pub use access::{AccessMode, AccessType, AttachmentMode, FsType};
-pub use command::{CLUSTER_VERSION, Command, Entry};
+pub use command::{CLUSTER_VERSION, Command, Entry, POOL_VERSION};
 pub use conflict::{Conflict, ReplacedBoot};
 pub use cut::CutReason;
 pub use history::{BY_UNPUBLISH, Fact, HISTORY_KEPT, PROVEN_OFF, Record};

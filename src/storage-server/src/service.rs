@@ -174,7 +174,8 @@ impl StorageServer for Service {
 fn to_status(error: BackendError) -> Status {
     let message = error.to_string();
     match error {
-        BackendError::Full => Status::resource_exhausted(message),
+        BackendError::Full { detail } => Status::resource_exhausted(detail),
+        BackendError::Foreign { reason } => Status::permission_denied(reason),
         BackendError::Unavailable { reason } => Status::unavailable(reason),
         BackendError::Conflict { .. } | BackendError::StaleTerm { .. } => {
             Status::failed_precondition(message)

@@ -53,8 +53,13 @@ impl Contents {
         changes: &mut Vec<ApplianceChange>,
     ) -> Result<Option<SnapshotContent>, BackendError> {
         let missing = || BackendError::Rejected { message: "the source does not exist".to_owned() };
-        let space =
-            || if random(|rng| rng.per_mille(FULL_PER_MILLE)) { Err(BackendError::Full) } else { Ok(()) };
+        let space = || {
+            if random(|rng| rng.per_mille(FULL_PER_MILLE)) {
+                Err(BackendError::full("no room"))
+            } else {
+                Ok(())
+            }
+        };
         match script {
             CopyScript::Clone(spec, _) if self.disks.contains_key(&spec.volume) => {}
             CopyScript::Clone(spec, from) => {

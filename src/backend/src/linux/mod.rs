@@ -170,7 +170,12 @@ impl From<Status> for BackendError {
         let message =
             text::with_causes(status.message().to_owned(), &status).replace(": transport error", "");
         match status.code() {
-            Code::ResourceExhausted => Self::Full,
+            // A server of 0.2.0 sends only the words that this error has itself.
+            Code::ResourceExhausted if message == "the appliance has not enough space" => {
+                Self::full("`rds-csi storage-server check` on the server has the figures")
+            }
+            Code::ResourceExhausted => Self::Full { detail: message },
+            Code::PermissionDenied => Self::Foreign { reason: message },
             Code::FailedPrecondition => Self::Conflict { reason: message },
             Code::Aborted => Self::Busy { message },
             Code::InvalidArgument => Self::Rejected { message },
@@ -184,7 +189,6 @@ impl From<Status> for BackendError {
             | Code::DeadlineExceeded
             | Code::NotFound
             | Code::AlreadyExists
-            | Code::PermissionDenied
             | Code::OutOfRange
             | Code::Internal
             | Code::Unavailable

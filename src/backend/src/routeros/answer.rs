@@ -9,6 +9,8 @@ use crate::error::BackendError;
 use crate::fence::FenceNumber;
 use crate::ssh::Answer;
 
+/// RouterOS gives no figures.
+const FULL_REMEDY: &str = "delete volumes, or request a smaller size";
 /// Maximum length of an appliance message that is repeated in an error, in characters.
 const MAX_MESSAGE_CHARS: usize = 200;
 
@@ -79,7 +81,7 @@ impl Answer {
         if text.contains(FILE_WITHOUT_DISK) {
             BackendError::conflict(FILE_WITHOUT_DISK)
         } else if text.contains("not enough space") {
-            BackendError::Full
+            BackendError::full(FULL_REMEDY)
         } else if text.contains("disk is in use") || text.contains("disk is busy") {
             BackendError::Busy { message }
         } else {
@@ -123,7 +125,7 @@ mod tests {
         let rejected = |words: &str| BackendError::Rejected { message: words.to_owned() };
         let busy = |words: &str| BackendError::Busy { message: words.to_owned() };
         for (words, expected) in [
-            ("not enough space", BackendError::Full),
+            ("not enough space", BackendError::full(FULL_REMEDY)),
             ("disk is in use", busy("disk is in use")),
             ("failure: disk is busy", busy("failure: disk is busy")),
             ("failure: no such item", rejected("failure: no such item")),
@@ -154,7 +156,7 @@ mod tests {
         assert!(matches!(answer("rds-csi-do", "", 0).change_outcome(), ChangeAnswer::Refused(_)));
         assert_eq!(
             answer("rds-csi-done\r\n", "not enough space\r\n", 1).change_outcome(),
-            ChangeAnswer::Refused(BackendError::Full)
+            ChangeAnswer::Refused(BackendError::full(FULL_REMEDY))
         );
     }
 

@@ -196,7 +196,8 @@ impl RouterOs {
                     )));
                 }
                 error @ (BackendError::Unavailable { .. }
-                | BackendError::Full
+                | BackendError::Full { .. }
+                | BackendError::Foreign { .. }
                 | BackendError::Busy { .. }
                 | BackendError::StaleTerm { .. }) => return Err(error),
             }

@@ -195,7 +195,7 @@ fn a_failed_step_is_recorded_and_retried_with_backoff() {
 fn a_creation_on_a_full_appliance_is_undone_and_abandoned() {
     let (mut executor, step) = (leading(), step(StepKind::Create, 3));
     planned(&mut executor, 0, &step);
-    let effects = performed(&mut executor, Outcome::Failed(BackendError::Full));
+    let effects = performed(&mut executor, Outcome::Failed(BackendError::full("no room")));
     assert!(
         matches!(&effects[..], [Effect::Perform { action: Action::UndoCreate { .. }, .. }]),
         "{effects:?}"
@@ -213,7 +213,7 @@ fn a_creation_on_a_full_appliance_is_undone_and_abandoned() {
 fn a_creation_is_not_abandoned_before_it_is_undone() {
     let (mut executor, step) = (leading(), step(StepKind::Create, 3));
     planned(&mut executor, 0, &step);
-    performed(&mut executor, Outcome::Failed(BackendError::Full));
+    performed(&mut executor, Outcome::Failed(BackendError::full("no room")));
     let effects = performed(&mut executor, unavailable());
     assert!(
         matches!(&effects[..], [Effect::Propose { command: Command::OperationFailed { .. }, .. }]),
@@ -230,7 +230,7 @@ fn only_final_failures_are_abandoned() {
     let abandoned = |command| matches!(command, Command::OperationAbandoned { .. });
     let retried = |command| matches!(command, Command::OperationFailed { .. } | Command::GrantFailed { .. });
     assert!(abandoned(proposal(StepKind::InspectSlot, Outcome::SlotTaken("a disk".to_owned()))));
-    assert!(abandoned(proposal(StepKind::Expand { to }, Outcome::Failed(BackendError::Full))));
+    assert!(abandoned(proposal(StepKind::Expand { to }, Outcome::Failed(BackendError::full("no room")))));
     assert!(abandoned(proposal(StepKind::Expand { to }, rejected())));
     assert!(retried(proposal(StepKind::Expand { to }, conflict())));
     assert!(retried(proposal(StepKind::Create, conflict())));

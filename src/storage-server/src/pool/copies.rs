@@ -81,7 +81,7 @@ impl Pool {
         // The change decides. This only spares the source a pause at each retry while the pool is full.
         let mut space = self.space_after(self.records.fence()?);
         if volume_bytes.unwrap_or(data_bytes) > self.known(&mut space)?.free_bytes() {
-            return Err(BackendError::Full);
+            return Err(BackendError::full("the copy does not fit into the pool"));
         }
         Ok(files)
     }
@@ -208,7 +208,7 @@ impl Pool {
         }
         let space = self.known(space)?;
         if record.total_data_bytes() > space.free_bytes() {
-            return Err(BackendError::Full);
+            return Err(BackendError::full("the copy does not fit into the pool"));
         }
         self.records.store_snapshot(&record, &files)?;
         space.promise(record.total_data_bytes());
@@ -240,9 +240,6 @@ impl Pool {
 /// The ledger would retry other errors for ever, and the source could not be deleted meanwhile. The sidecars retry this one.
 fn as_final(error: io::Error) -> BackendError {
     let message = format!("cannot copy: {error}");
-    if BackendError::from(error) == BackendError::Full {
-        BackendError::Full
-    } else {
-        BackendError::Rejected { message }
-    }
+    let error = BackendError::from(error);
+    if matches!(error, BackendError::Full { .. }) { error } else { BackendError::Rejected { message } }
 }

@@ -161,7 +161,7 @@ fn shared_blocks_do_not_make_the_pool_look_larger() {
     let taken = (0..20)
         .take_while(|number| pool.capacity().and(take(&pool, &format!("s{number}"), "pvc-1")).is_ok())
         .count();
-    assert_eq!(take(&pool, "last", "pvc-1"), Err(BackendError::Full));
+    assert!(matches!(take(&pool, "last", "pvc-1"), Err(BackendError::Full { .. })));
     let capacity = pool.capacity().unwrap();
     assert!(taken > 1 && capacity.snapshot_bytes == taken as u64 * 48 * MIB, "{taken}: {capacity:?}");
     assert!(capacity.snapshot_bytes + 48 * MIB <= capacity.total_bytes, "{capacity:?}");
