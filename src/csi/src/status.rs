@@ -90,6 +90,7 @@ pub fn of_refusal(refusal: &Refusal) -> Status {
         | Refusal::NothingToReap { .. }
         | Refusal::Unsound { .. }
         | Refusal::OtherAppliance { .. }
+        | Refusal::OtherPool { .. }
         | Refusal::CannotCut
         | Refusal::VersionTooLow { .. } => Code::FailedPrecondition,
     };

@@ -21,7 +21,7 @@ enum Subject {
     Snapshot(SnapshotId),
     Node(NodeId),
     Ledger,
-    /// Ticks delay no other command.
+    /// Ticks and findings delay no other command.
     Time,
 }
 
@@ -102,11 +102,12 @@ impl RecentProposals {
 
 fn subject(command: &Command) -> Subject {
     match command {
-        Command::Tick => Subject::Time,
+        Command::Tick | Command::SetFinding { .. } => Subject::Time,
         Command::SetClusterVersion { .. }
         | Command::RaiseClusterVersion { .. }
         | Command::Restore { .. }
         | Command::SetApplianceCuts { .. }
+        | Command::RecordPool { .. }
         | Command::RaiseEpoch { .. } => Subject::Ledger,
         Command::CreateSnapshot { id, .. }
         | Command::SnapshotTaken { id, .. }
@@ -127,6 +128,8 @@ fn subject(command: &Command) -> Subject {
         | Command::OperationAbandoned { volume, .. }
         | Command::Publish { volume, .. }
         | Command::PublishExported { volume, .. }
+        | Command::PublishReturning { volume, .. }
+        | Command::UpdateVolume { volume, .. }
         | Command::ExportConfirmed { volume, .. }
         | Command::GrantFailed { volume, .. }
         | Command::Unpublish { volume, .. }

@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::AttachmentMode;
 use crate::cut::CutReason;
-use crate::ids::{BootId, ByteSize, NodeId, Nqn, VolumeId, VolumeName};
+use crate::ids::{BootId, ByteSize, HostAddress, NodeId, Nqn, VolumeId, VolumeName};
 use crate::migration::{MigrationId, ReapDecision};
 use crate::observed::{Observed, OffProof};
+use crate::pool::{Finding, PoolId, Topic};
 use crate::snapshot::{SnapshotContent, SnapshotId, Source};
 use crate::state::State;
 use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeParameters};
@@ -202,6 +203,23 @@ pub enum Command {
     },
     /// `Unpublish`, but refused if a node may be connected: the proposer has not asked whether it uses the volume.
     UnpublishDisconnected { volume: VolumeId, node: Option<NodeId> },
+    /// Records the pool that this cluster has claimed.
+    RecordPool {
+        pool: PoolId,
+        /// The pool that a rebuild gives up. Without it, a ledger that knows another pool refuses.
+        replaces: Option<PoolId>,
+    },
+    /// Records what the leader found wrong about a topic, or that nothing is wrong any more.
+    SetFinding { topic: Topic, finding: Option<Finding> },
+    /// Corrects a ready volume whose last operation has `generation`: the appliance has a larger size, or another address.
+    UpdateVolume {
+        volume: VolumeId,
+        generation: Generation,
+        size: Option<ByteSize>,
+        nvme_address: Option<HostAddress>,
+    },
+    /// `Publish`, for which the proposer saw a pod on the node that uses the volume's claim.
+    PublishReturning { volume: VolumeId, node: NodeId, mode: AttachmentMode, observed: Observed },
 }
 
 impl Command {
@@ -265,6 +283,10 @@ impl Command {
             | Self::SnapshotAbandoned { .. }
             | Self::AdoptSnapshot { .. } => COPY_VERSION,
             Self::PublishExported { .. } | Self::UnpublishDisconnected { .. } => ONE_ROUND_VERSION,
+            Self::RecordPool { .. }
+            | Self::SetFinding { .. }
+            | Self::UpdateVolume { .. }
+            | Self::PublishReturning { .. } => POOL_VERSION,
         }
     }
 }

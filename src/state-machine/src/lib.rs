@@ -18,6 +18,7 @@ mod migration;
 mod mkfs;
 mod observed;
 mod plan;
+mod pool;
 mod response;
 mod second_node;
 mod snapshot;
@@ -46,6 +47,7 @@ pub use migration::{
 pub use mkfs::{MAX_MKFS_OPTIONS_BYTES, MAX_MKFS_WORDS, MkfsOptions};
 pub use observed::{MAX_TEXT_CHARS, Observed, OffProof, VmiObservation, cut_text};
 pub use plan::{SnapshotStep, SnapshotStepKind, Step, StepKind, Subject, VolumeStep, plan};
+pub use pool::{ClusterId, Finding, PoolId, Severity, Topic};
 pub use response::{Refusal, Response};
 pub use second_node::{SecondNode, VmFacts, VmView, second_node};
 pub use snapshot::{

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{BootId, ByteSize, NodeId, Nqn, VolumeId};
+use crate::pool::PoolId;
 use crate::snapshot::{SnapshotId, Source};
 use crate::volume::Generation;
 
@@ -160,6 +161,10 @@ pub enum Refusal {
     StaleSnapshotResult { snapshot: SnapshotId, generation: Generation },
     #[error("a node may have connected to volume {volume} during this request; try again")]
     MayBeConnected { volume: VolumeId },
+    #[error(
+        "the ledger has pool {known}, not pool {found}; only `rds-csi ctl rebuild --apply` changes the pool"
+    )]
+    OtherPool { known: PoolId, found: PoolId },
 }
 
 fn two_machines(node: &NodeId, boots: &[BootId]) -> String {

@@ -9,6 +9,7 @@ use crate::conflict::Machines;
 use crate::cut::Cuts;
 use crate::ids::{BootId, NodeId, Nqn, VolumeId};
 use crate::migration::{ENDED_MIGRATIONS_KEPT, EndedMigration, MigrationId, MigrationOutcome};
+use crate::pool::Pool;
 use crate::snapshot::{Copies, Snapshot};
 use crate::volume::{Connection, Generation, LedgerTime, Problem, ProblemKind, Volume, VolumePhase};
 use crate::volumes::Volumes;
@@ -65,6 +66,7 @@ pub struct State {
     pub(crate) machines: Machines,
     pub(crate) cuts: Cuts,
     pub(crate) copies: Copies,
+    pub(crate) pool: Pool,
 }
 
 impl Default for State {
@@ -84,6 +86,7 @@ impl Default for State {
             machines: Machines::default(),
             cuts: Cuts::default(),
             copies: Copies::default(),
+            pool: Pool::default(),
         }
     }
 }
@@ -101,6 +104,11 @@ impl State {
     /// The upper half of the last generation. A restore raises it above the generations of the lost ledger.
     pub fn epoch(&self) -> u64 {
         self.last_generation.0 >> u32::BITS
+    }
+
+    /// The highest generation that was given to an operation or an attachment.
+    pub fn last_generation(&self) -> Generation {
+        self.last_generation
     }
 
     /// Whether a backup is being restored. Its volumes take effect together, at the end. Derived from them, because a field

@@ -11,18 +11,19 @@ use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::command::{COPY_VERSION, CUT_VERSION};
+use crate::command::{COPY_VERSION, CUT_VERSION, POOL_VERSION};
 use crate::conflict::Machines;
 use crate::cut::Cuts;
 use crate::ids::{NodeId, VolumeId};
 use crate::migration::{EndedMigration, MigrationId};
+use crate::pool::Pool;
 use crate::snapshot::Copies;
 use crate::state::{Failure, Node, State};
 use crate::volume::{Generation, LedgerTime};
 use crate::volumes::Volumes;
 
-/// The fields in their order on disk; `machines` from cluster version 3 on, `cuts` from 4 on, `copies` from 5 on.
-const FIELDS: [&str; 14] = [
+/// The fields in their order on disk; `machines` from cluster version 3 on, `cuts` from 4 on, `copies` from 5 on, `pool` from 7 on.
+const FIELDS: [&str; 15] = [
     "cluster_version",
     "clock",
     "last_generation",
@@ -37,14 +38,19 @@ const FIELDS: [&str; 14] = [
     "machines",
     "cuts",
     "copies",
+    "pool",
 ];
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let has_cuts = self.cluster_version >= CUT_VERSION;
         let has_copies = self.cluster_version >= COPY_VERSION;
+        let has_pool = self.cluster_version >= POOL_VERSION;
         let fields = FIELDS.len()
-            - [self.has_version_3_rules(), has_cuts, has_copies].iter().filter(|has| !**has).count();
+            - [self.has_version_3_rules(), has_cuts, has_copies, has_pool]
+                .iter()
+                .filter(|has| !**has)
+                .count();
         let mut state = serializer.serialize_struct("State", fields)?;
         state.serialize_field(FIELDS[0], &self.cluster_version)?;
         state.serialize_field(FIELDS[1], &self.clock)?;
@@ -65,6 +71,9 @@ impl Serialize for State {
         }
         if has_copies {
             state.serialize_field(FIELDS[13], &self.copies)?;
+        }
+        if has_pool {
+            state.serialize_field(FIELDS[14], &self.pool)?;
         }
         state.end()
     }
@@ -109,6 +118,9 @@ impl<'de> Visitor<'de> for Fields {
         if state.cluster_version >= COPY_VERSION {
             state.copies = next(&mut fields, 13)?;
         }
+        if state.cluster_version >= POOL_VERSION {
+            state.pool = next(&mut fields, 14)?;
+        }
         Ok(state)
     }
 
@@ -138,6 +150,8 @@ struct NamedFields {
     cuts: Cuts,
     #[serde(default)]
     copies: Copies,
+    #[serde(default)]
+    pool: Pool,
 }
 
 fn next<'de, A: SeqAccess<'de>, T: Deserialize<'de>>(fields: &mut A, index: usize) -> Result<T, A::Error> {

@@ -5,6 +5,7 @@ mod cut;
 mod migration;
 mod node;
 mod off;
+mod pool;
 mod publish;
 mod recover;
 mod snapshot;
@@ -125,6 +126,14 @@ impl State {
             }
             Command::SnapshotAbandoned { id, generation, problem } => {
                 self.snapshot_abandoned(&id, generation, problem)
+            }
+            Command::RecordPool { pool, replaces } => self.record_pool(pool, replaces.as_ref()),
+            Command::SetFinding { topic, finding } => Ok(self.set_finding(topic, finding)),
+            Command::UpdateVolume { volume, generation, size, nvme_address } => {
+                self.update_volume(&volume, generation, size, nvme_address)
+            }
+            Command::PublishReturning { volume, node, mode, observed } => {
+                self.publish_returning(&volume, &node, mode, observed)
             }
             Command::AdoptSnapshot { id, content } => self.adopt_snapshot(id, content),
         }

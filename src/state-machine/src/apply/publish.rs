@@ -86,6 +86,16 @@ impl State {
         Ok(self.attach(id, node, mode, source, observed))
     }
 
+    pub(super) fn publish_returning(
+        &mut self,
+        id: &VolumeId,
+        node: &NodeId,
+        mode: AttachmentMode,
+        observed: Observed,
+    ) -> Result<Response, Refusal> {
+        self.publish(id, node, mode, observed)
+    }
+
     /// Records the attachment and, if the volume is on `source` already, the migration.
     fn attach(
         &mut self,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::history::{Fact, Record};
 use crate::ids::{ByteSize, VolumeId, VolumeName};
+use crate::pool::Topic;
 use crate::response::{Refusal, Response};
 use crate::snapshot::Source;
 use crate::state::{Failure, State};
@@ -236,11 +237,16 @@ impl State {
 
     fn remove_volume(&mut self, id: &VolumeId) -> Option<Volume> {
         self.copies.sources.remove_mut(id);
+        self.pool.findings.remove_mut(&Topic::Volume(id.clone()));
         self.volumes.remove(id)
     }
 
     /// The volume, if `generation` is that of its last operation.
-    fn running_operation(&mut self, id: &VolumeId, generation: Generation) -> Result<&mut Volume, Refusal> {
+    pub(super) fn running_operation(
+        &mut self,
+        id: &VolumeId,
+        generation: Generation,
+    ) -> Result<&mut Volume, Refusal> {
         self.volumes
             .get_mut(id)
             .filter(|volume| volume.generation == generation)

@@ -1,0 +1,125 @@
+//! The pool's ID, the findings about the appliance, and corrections of a volume that follow the appliance.
+
+use crate::history::Fact;
+use crate::ids::{ByteSize, HostAddress, VolumeId};
+use crate::pool::{Finding, PoolId, Topic};
+use crate::response::{Refusal, Response};
+use crate::snapshot::Source;
+use crate::state::State;
+use crate::volume::{Generation, VolumePhase};
+
+impl State {
+    pub(super) fn record_pool(
+        &mut self,
+        pool: PoolId,
+        replaces: Option<&PoolId>,
+    ) -> Result<Response, Refusal> {
+        if let Some(known) = self.pool_id().filter(|known| **known != pool && Some(*known) != replaces) {
+            return Err(Refusal::OtherPool { known: known.clone(), found: pool });
+        }
+        self.pool.id = Some(pool);
+        Ok(Response::Done)
+    }
+
+    pub(super) fn set_finding(&mut self, topic: Topic, finding: Option<Finding>) -> Response {
+        match finding {
+            Some(finding) => self.pool.findings.insert_mut(topic, finding),
+            None => drop(self.pool.findings.remove_mut(&topic)),
+        }
+        Response::Done
+    }
+
+    pub(super) fn update_volume(
+        &mut self,
+        id: &VolumeId,
+        generation: Generation,
+        size: Option<ByteSize>,
+        nvme_address: Option<HostAddress>,
+    ) -> Result<Response, Refusal> {
+        if size.is_some() {
+            self.check_not_copied(Source::Volume(id.clone()))?;
+        }
+        let volume = self.running_operation(id, generation)?;
+        if volume.phase != VolumePhase::Ready {
+            return Err(volume.busy());
+        }
+        if let Some(address) = nvme_address {
+            volume.parameters.nvme_address = address;
+        }
+        if let Some(size) = size.filter(|size| *size > volume.size) {
+            volume.size = size;
+            self.record(id, Fact::Expanded { size });
+        }
+        Ok(Response::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::*;
+    use crate::*;
+
+    fn pool(text: &str) -> PoolId {
+        PoolId::parse(text).unwrap()
+    }
+
+    fn set(ledger: &mut Ledger, topic: Topic, message: &str) {
+        let finding = Finding { severity: Severity::Error, message: message.to_owned() };
+        ledger.apply(Command::SetFinding { topic, finding: Some(finding) });
+    }
+
+    #[test]
+    fn the_pool_changes_only_if_the_command_names_the_known_one() {
+        let mut ledger = Ledger::of_new_version();
+        let mut record = |id, replaces: Option<&str>| {
+            ledger.apply(Command::RecordPool { pool: pool(id), replaces: replaces.map(pool) })
+        };
+        assert_eq!([record("a", None), record("a", None)], [Response::Done, Response::Done]);
+        for replaces in [None, Some("c")] {
+            assert_eq!(
+                record("b", replaces).refusal(),
+                Refusal::OtherPool { known: pool("a"), found: pool("b") }
+            );
+        }
+        assert_eq!(record("b", Some("a")), Response::Done);
+        assert_eq!(ledger.state.pool_id(), Some(&pool("b")));
+    }
+
+    #[test]
+    fn a_volume_shows_the_findings_that_affect_it_and_takes_its_own_along() {
+        let mut ledger = Ledger::with_volume();
+        let shown = |ledger: &Ledger| ledger.state.finding_for(&volume(V)).map(|found| found.message.clone());
+        set(&mut ledger, Topic::Exports, "exports");
+        assert_eq!(shown(&ledger), None);
+        ledger.grant("a", EXT4_RWO);
+        assert_eq!(shown(&ledger).as_deref(), Some("exports"));
+        set(&mut ledger, Topic::Volume(volume(V)), "own");
+        assert_eq!(shown(&ledger).as_deref(), Some("own"));
+
+        ledger.unpublish("a");
+        let generation = ledger.apply(Command::DeleteVolume { volume: volume(V) }).generation();
+        ledger.apply(Command::VolumeDeleted { volume: volume(V), generation });
+        ledger.apply(Command::SetFinding { topic: Topic::Exports, finding: None });
+        assert_eq!(ledger.state.findings().count(), 0);
+    }
+
+    #[test]
+    fn a_ready_volume_takes_a_larger_size_of_its_own_generation_only() {
+        let mut ledger = Ledger::with_volume();
+        let update = |generation, gibibytes| Command::UpdateVolume {
+            volume: volume(V),
+            generation,
+            size: Some(size(gibibytes)),
+            nvme_address: None,
+        };
+        let first = ledger.volume().generation;
+        ledger.apply(update(first, 3));
+        ledger.apply(update(first, 2));
+        assert_eq!(ledger.volume().size, size(3));
+
+        let expand = Command::ExpandVolume { volume: volume(V), required: size(4), limit_bytes: None };
+        let second = ledger.apply(expand).generation();
+        assert!(matches!(ledger.apply(update(first, 9)).refusal(), Refusal::StaleOperation { .. }));
+        assert!(matches!(ledger.apply(update(second, 9)).refusal(), Refusal::VolumeBusy { .. }));
+    }
+}

@@ -1,0 +1,95 @@
+//! What the ledger knows about the appliance's pool: its ID, and what the leader found wrong there.
+
+use std::fmt;
+
+use rpds::RedBlackTreeMapSync;
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{IdError, VolumeId, check_name, string_id};
+use crate::snapshot::SnapshotId;
+use crate::state::State;
+
+/// Longest ID of a pool or a cluster, in bytes.
+const MAX_ID_BYTES: usize = 64;
+
+string_id!(
+    /// The ID that a pool keeps for its whole life, also when it is copied to another disk.
+    PoolId,
+    |text| check_name(text, MAX_ID_BYTES)
+);
+
+string_id!(
+    /// The ID that the replicas choose when they form a cluster.
+    ClusterId,
+    |text| check_name(text, MAX_ID_BYTES)
+);
+
+/// What a finding is about. New variants are appended: their order is the encoding on disk.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Topic {
+    /// The pool is not the ledger's, or belongs to another cluster. This affects every volume.
+    Identity,
+    /// The server exports nothing. This affects every attached volume.
+    Exports,
+    /// The comparison itself failed or is incomplete.
+    Comparison,
+    /// One of the server's own checks, by its name.
+    Server(String),
+    Volume(VolumeId),
+    Snapshot(SnapshotId),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Severity {
+    /// Volumes work, with a risk.
+    Warning,
+    Error,
+}
+
+impl Severity {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Warning => "warning",
+            Self::Error => "error",
+        }
+    }
+}
+
+/// Something wrong on the appliance that the leader cannot repair. No decision depends on it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    pub severity: Severity,
+    /// What is wrong, and the remedy.
+    pub message: String,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Pool {
+    pub(crate) id: Option<PoolId>,
+    pub(crate) findings: RedBlackTreeMapSync<Topic, Finding>,
+}
+
+impl State {
+    /// The pool that has the ledger's volumes; `None` until a leader has claimed one.
+    pub fn pool_id(&self) -> Option<&PoolId> {
+        self.pool.id.as_ref()
+    }
+
+    /// Those about the whole appliance come first.
+    pub fn findings(&self) -> impl Iterator<Item = (&Topic, &Finding)> {
+        self.pool.findings.iter()
+    }
+
+    pub fn finding(&self, topic: &Topic) -> Option<&Finding> {
+        self.pool.findings.get(topic)
+    }
+
+    /// The error that affects this volume most.
+    pub fn finding_for(&self, id: &VolumeId) -> Option<&Finding> {
+        let is_attached = self.volume(id).is_some_and(|volume| !volume.attachments.is_empty());
+        let identity = self.finding(&Topic::Identity).filter(|found| found.severity == Severity::Error);
+        identity
+            .or_else(|| self.finding(&Topic::Volume(id.clone())))
+            .or_else(|| self.finding(&Topic::Exports).filter(|_| is_attached))
+    }
+}
