@@ -2,7 +2,8 @@
 //!
 //! Each changing script has a fence number. In one step, the appliance rejects it unless the number is
 //! greater than all before, stores the number and makes the change (`src/backend/src/fence.rs`). Like the
-//! RouterOS backend, [`SimBackend`] reads the state before and after each change.
+//! RouterOS backend, [`SimBackend`] reads the state before and after each change, and after a failed one
+//! with a barrier, which invalidates the attempts that are still in flight.
 
 mod copies;
 
@@ -84,6 +85,8 @@ pub(crate) struct Appliance {
 enum Script {
     BeginTerm(FenceNumber),
     Read(VolumeId),
+    /// A read that stores its number.
+    Barrier(FenceNumber, VolumeId),
     Create(FenceNumber, DiskSpec),
     Export(FenceNumber, DiskSpec),
     Resize(FenceNumber, DiskSpec),
@@ -158,7 +161,8 @@ impl World {
                 contents.fence = contents.fence.max(number.raw());
                 return Answer::Stale(contents.fence);
             }
-            Script::Create(number, _)
+            Script::Barrier(number, _)
+            | Script::Create(number, _)
             | Script::Export(number, _)
             | Script::Resize(number, _)
             | Script::Remove(number, _)
@@ -184,6 +188,7 @@ impl World {
                 Answer::Done
             }
             Script::Copy(_, copy) => Answer::Copied(contents.copy(copy, &mut changes)),
+            Script::Barrier(_, volume) => Answer::Found(contents.presence(volume)),
             Script::BeginTerm(_) | Script::Read(_) => Answer::Done,
         };
         drop(contents);
@@ -192,7 +197,7 @@ impl World {
                 spec.volume.as_str()
             }
             Script::Copy(_, copy) => copy.subject(),
-            Script::Remove(_, volume) | Script::Read(volume) => volume.as_str(),
+            Script::Remove(_, volume) | Script::Barrier(_, volume) | Script::Read(volume) => volume.as_str(),
             Script::BeginTerm(_) => return answer,
         };
         for change in changes {
@@ -307,6 +312,32 @@ impl SimBackend {
         }
     }
 
+    /// Sends a script with the next number of `term`; none if there is no answer.
+    async fn send_numbered(
+        &self,
+        term: u64,
+        script: impl FnOnce(FenceNumber) -> Script + Send,
+    ) -> Result<Option<Answer>, BackendError> {
+        let _turn = self.change_lock.lock().await;
+        let number = self.fence.next()?;
+        if number.term() != term {
+            return Err(BackendError::StaleTerm { highest: number.term() });
+        }
+        let answer = self.send(script(number)).await.ok();
+        if let Some(Answer::Stale(stored)) = answer {
+            self.fence.refused(number, FenceNumber::from_raw(stored))?;
+        }
+        Ok(answer)
+    }
+
+    /// The state that the earlier attempts have left for good.
+    async fn settle(&self, term: u64, volume: &VolumeId) -> Result<Presence, BackendError> {
+        match self.send_numbered(term, |number| Script::Barrier(number, volume.clone())).await? {
+            Some(Answer::Found(presence)) => Ok(presence),
+            Some(_) | None => Err(unavailable("the result of a change is unknown")),
+        }
+    }
+
     async fn change(
         &self,
         volume: &VolumeId,
@@ -319,33 +350,24 @@ impl SimBackend {
         }
         let term = self.fence.term()?;
         for _ in 0..CHANGE_ATTEMPTS {
-            let sent = {
-                let _turn = self.change_lock.lock().await;
-                let number = self.fence.next()?;
-                if number.term() != term {
-                    return Err(BackendError::StaleTerm { highest: number.term() });
-                }
-                let sent = self.send(script(number)).await;
-                if let Ok(Answer::Stale(stored)) = sent {
-                    self.fence.refused(number, FenceNumber::from_raw(stored))?;
-                    continue;
-                }
-                sent
+            let is_accepted = match self.send_numbered(term, &script).await? {
+                Some(Answer::Stale(_)) => continue,
+                answer => answer == Some(Answer::Done),
             };
-            let refusal = match sent {
-                Ok(Answer::Refused(reason)) => Some(unavailable(&reason)),
-                Ok(Answer::Done | Answer::Stale(_) | Answer::Copied(_) | Answer::Found(_)) => None,
-                Err(error) => Some(error),
+            let presence = if is_accepted {
+                self.presence(volume, directory).await?
+            } else {
+                self.settle(term, volume).await?
             };
-            match (judge(&self.presence(volume, directory).await?), refusal) {
+            match (judge(&presence), is_accepted) {
                 (Verdict::Done, _) => return Ok(()),
                 (Verdict::Conflict(reason), _) => return Err(BackendError::Conflict { reason }),
-                (Verdict::NotYet, None) => {
+                (Verdict::NotYet, true) => {
                     return Err(BackendError::Rejected {
                         message: "the script succeeded, but changed nothing".to_owned(),
                     });
                 }
-                (Verdict::NotYet, Some(_)) => sleep_ms(RETRY_PAUSE_MS).await,
+                (Verdict::NotYet, false) => sleep_ms(RETRY_PAUSE_MS).await,
             }
         }
         Err(unavailable("the change failed after several attempts"))

@@ -9,9 +9,9 @@
 //!   delete, or a remove that arrives after a re-create;
 //! - a lost response is harmless, because a retry has a higher number.
 //!
-//! The last point requires every idempotent call to send its change even if nothing seems left to do: only an
-//! accepted number invalidates copies that are still in flight. The list of allowed hosts is the exception: it is
-//! compared with the ledger's again at each change of an attachment.
+//! Only an accepted number invalidates copies that are still in flight. So a call succeeds, or fails for good, only
+//! when the appliance has accepted a number at least as high as those of all earlier attempts. A state that is read
+//! before that proves nothing, even if it is the desired one.
 //!
 //! An appliance may interleave the commands of two scripts. A script therefore reads the number again after
 //! storing its own, and stops if it finds a different one. One gap remains between comparing and storing: if
@@ -82,39 +82,50 @@ impl FenceNumber {
 /// Issues the fence numbers of one client: strictly increasing, and only within the term that has begun.
 #[derive(Debug, Default)]
 pub struct FenceIssuer {
-    last: Mutex<Option<FenceNumber>>,
+    numbers: Mutex<Numbers>,
+}
+
+#[derive(Debug, Default)]
+struct Numbers {
+    /// The last number of the term that has begun.
+    last: Option<FenceNumber>,
+    /// The last number before a term was started again. A change with this number may still be in flight.
+    suspended: Option<FenceNumber>,
 }
 
 impl FenceIssuer {
-    fn last(&self) -> MutexGuard<'_, Option<FenceNumber>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    fn numbers(&self) -> MutexGuard<'_, Numbers> {
+        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Issues no numbers until [`begin`](Self::begin), because `term` is being started. Returns its first
     /// number.
     pub fn suspend(&self, term: u64) -> Result<FenceNumber, BackendError> {
-        *self.last() = None;
+        let mut numbers = self.numbers();
+        numbers.suspended = numbers.last.take().or(numbers.suspended);
         FenceNumber::of_term(term).ok_or_else(|| BackendError::rejected("the term is too high"))
     }
 
-    /// Starts a term. `stored` is the appliance's current number; this client continues above it. Fails if a
-    /// later term has begun.
+    /// Starts a term. `stored` is the appliance's current number; this client continues above it, and above its own
+    /// numbers of that term. Fails if a later term has begun.
     pub fn begin(&self, term: u64, stored: FenceNumber) -> Result<(), BackendError> {
         if stored.term() > term {
             return Err(BackendError::StaleTerm { highest: stored.term() });
         }
-        *self.last() = Some(stored);
+        let mut numbers = self.numbers();
+        let own = numbers.last.or(numbers.suspended).filter(|own| own.term() == term);
+        numbers.last = own.max(Some(stored));
         Ok(())
     }
 
     /// The current term.
     pub fn term(&self) -> Result<u64, BackendError> {
-        self.last().map(FenceNumber::term).ok_or_else(no_term_error)
+        self.numbers().last.map(FenceNumber::term).ok_or_else(no_term_error)
     }
 
     /// The fence number for the next change.
     pub fn next(&self) -> Result<FenceNumber, BackendError> {
-        let mut last = self.last();
+        let last = &mut self.numbers().last;
         let current = last.ok_or_else(no_term_error)?;
         let next =
             current.next().ok_or_else(|| BackendError::rejected("this term has no fence numbers left"))?;
@@ -129,7 +140,7 @@ impl FenceIssuer {
         if stored.term() > ours.term() {
             return Err(BackendError::StaleTerm { highest: stored.term() });
         }
-        let mut last = self.last();
+        let last = &mut self.numbers().last;
         if let Some(current) = *last
             && current.term() == stored.term()
         {
@@ -158,6 +169,16 @@ mod tests {
         assert_eq!(second.term(), 7);
         issuer.suspend(8).unwrap();
         assert!(issuer.next().is_err());
+    }
+
+    #[test]
+    fn a_term_that_begins_again_repeats_no_number() {
+        let (issuer, stored) = (FenceIssuer::default(), FenceNumber::of_term(7).unwrap());
+        issuer.begin(7, stored).unwrap();
+        let unanswered = issuer.next().unwrap();
+        issuer.suspend(7).unwrap();
+        issuer.begin(7, stored).unwrap();
+        assert!(issuer.next().unwrap() > unanswered);
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! A MikroTik ROSE Data Server (RouterOS 7) over SSH.
 //!
 //! A change is one script that compares the fence, stores it, makes the change and prints the resulting
-//! state. Only that state decides whether the change succeeded, whatever the response was: lost, an error or
-//! a success. If the change did not take effect and is still possible, it is sent again with a higher number,
-//! until the operation times out. Changes run one at a time with a pause between them, so that their numbers
-//! arrive in order and scripts of one leader never interleave. Reads do not wait for changes.
+//! state. Only that state decides whether the change succeeded. After a lost response or an error, a *barrier*
+//! prints it: a script that changes only the fence, so that no earlier attempt can take effect afterwards. If the
+//! change did not take effect and is still possible, it is sent again with a higher number, until the operation
+//! times out. Changes run one at a time with a pause between them, so that their numbers arrive in order and
+//! scripts of one leader never interleave. Reads do not wait for changes.
 //!
 //! **Not proven on hardware**: the fence (script objects, `:tonum`, the comparison), and growing an exported
 //! disk with `set file-size`. The simulator follows the documentation. On hardware, scripts of two sessions
@@ -27,7 +28,7 @@ mod script;
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -47,7 +48,7 @@ use script::{Location, Query};
 
 /// Maximum number of attempts for a change.
 const CHANGE_ATTEMPTS: u32 = 8;
-/// Maximum number of attempts for a read or for starting a term, if the connection drops.
+/// Maximum number of attempts for a read, a barrier or the start of a term, if the connection drops.
 const READ_ATTEMPTS: u32 = 3;
 /// Pause before a change is retried after a lost response, in ms.
 const RETRY_PAUSE_MS: u64 = 50;
@@ -62,6 +63,8 @@ pub struct RouterOs {
     settings: Arc<Settings>,
     session: Arc<Session>,
     fence: FenceIssuer,
+    /// The appliance is not known to have accepted this client's last number, so an attempt may be in flight.
+    is_in_doubt: AtomicBool,
     lookups: Arc<Lookups>,
     changes: Arc<ChangeQueue>,
 }
@@ -113,7 +116,8 @@ impl RouterOs {
         let settings = Arc::new(Settings::check(config)?);
         let session = Arc::new(Session::new(settings.clone(), Arc::new(on_connect)));
         let (lookups, changes) = (Arc::default(), Arc::default());
-        Ok(Self { settings, session, fence: FenceIssuer::default(), lookups, changes })
+        let (fence, is_in_doubt) = (FenceIssuer::default(), AtomicBool::new(false));
+        Ok(Self { settings, session, fence, is_in_doubt, lookups, changes })
     }
 
     /// Runs a query, with retries if the connection drops. Returns one list per menu that `query` reads.
@@ -145,6 +149,41 @@ impl RouterOs {
         self.lookups.look_up(location.clone(), query).await
     }
 
+    /// Sends a barrier, and returns the state after it. Any failure leaves the earlier attempts unknown.
+    async fn settle(&self, term: u64, location: &Location) -> Result<Presence, BackendError> {
+        let script = |number| Ok(script::barrier(&self.settings.fence, number, location));
+        let mut problem = "it has accepted a later change".to_owned();
+        for _ in 0..READ_ATTEMPTS {
+            match self.send(term, location, script, || self.settings.read_timeout).await? {
+                Sent::Done(presence) => return self.printed_or_looked_up(presence, location).await,
+                Sent::Stale => {}
+                Sent::Failed(BackendError::Unavailable { reason }) => problem = reason,
+                Sent::Failed(error) => problem = error.to_string(),
+            }
+        }
+        Err(BackendError::unavailable(format!("the result of a change is unknown: {problem}")))
+    }
+
+    async fn printed_or_looked_up(
+        &self,
+        printed: Option<Presence>,
+        location: &Location,
+    ) -> Result<Presence, BackendError> {
+        match printed {
+            Some(presence) => Ok(presence),
+            None => self.look_up(location).await,
+        }
+    }
+
+    /// The state, when no attempt of an earlier call can change it any more.
+    async fn look_up_settled(&self, location: &Location) -> Result<Presence, BackendError> {
+        if self.is_in_doubt.load(Ordering::Relaxed) {
+            self.settle(self.fence.term()?, location).await
+        } else {
+            self.look_up(location).await
+        }
+    }
+
     /// Sends a change until the appliance's state shows that it took effect or cannot succeed.
     async fn change(
         &self,
@@ -152,19 +191,15 @@ impl RouterOs {
         judge: impl Fn(&Presence) -> Verdict + Send + Sync,
     ) -> Result<Presence, BackendError> {
         let term = self.fence.term()?;
-        // The timeout starts when the change is first sent.
         let mut deadline = None;
         for attempt in 1..=CHANGE_ATTEMPTS {
-            let (presence, error) = match self.send(term, &mut deadline, &change).await? {
+            let limit = || self.attempt_limit(&mut deadline);
+            let (presence, error) = match self.send(term, change.location, &change.script, limit).await? {
                 Sent::Stale => continue,
-                Sent::Done(presence) => (presence, None),
-                Sent::Failed(error) => (None, Some(error)),
+                Sent::Done(printed) => (self.printed_or_looked_up(printed, change.location).await?, None),
+                Sent::Failed(error) => (self.settle(term, change.location).await?, Some(error)),
             };
             let deadline = deadline.unwrap_or_else(Instant::now);
-            let presence = match presence {
-                Some(presence) => presence,
-                None => self.look_up(change.location).await?,
-            };
             let error = match (judge(&presence), error) {
                 (Verdict::Done, _) => return Ok(presence),
                 (Verdict::Conflict(reason), _) => return Err(BackendError::Conflict { reason }),
@@ -206,13 +241,19 @@ impl RouterOs {
         Err(BackendError::unavailable(format!("the change failed after {CHANGE_ATTEMPTS} attempts")))
     }
 
+    /// The time limit of an attempt that is sent now. The first one sets the deadline of the change.
+    fn attempt_limit(&self, deadline: &mut Option<Instant>) -> Duration {
+        let deadline = deadline.get_or_insert_with(|| Instant::now() + self.settings.operation_timeout);
+        self.settings.change_timeout.min(deadline.saturating_duration_since(Instant::now()))
+    }
+
     /// As `change`, for a script that does not check every conflict itself: checks for conflicts first.
     async fn change_if_allowed(
         &self,
         change: Change<'_, impl Fn(FenceNumber) -> Result<String, BackendError> + Send + Sync>,
         judge: impl Fn(&Presence) -> Verdict + Send + Sync,
     ) -> Result<(), BackendError> {
-        match judge(&self.look_up(change.location).await?) {
+        match judge(&self.look_up_settled(change.location).await?) {
             Verdict::Conflict(reason) => Err(BackendError::Conflict { reason }),
             Verdict::Done | Verdict::NotYet => self.change(change, judge).await.map(drop),
         }
@@ -238,13 +279,14 @@ impl RouterOs {
         Ok(None)
     }
 
-    /// Sends a change once, with the next number of `term`. A lost response is `Sent::Failed` with
+    /// Sends a script once, with the next number of `term`. A lost response is `Sent::Failed` with
     /// [`BackendError::Unavailable`]. An `Err` means that the state need not be checked.
     async fn send(
         &self,
         term: u64,
-        deadline: &mut Option<Instant>,
-        change: &Change<'_, impl Fn(FenceNumber) -> Result<String, BackendError> + Send + Sync>,
+        location: &Location,
+        script: impl FnOnce(FenceNumber) -> Result<String, BackendError> + Send,
+        limit: impl FnOnce() -> Duration + Send,
     ) -> Result<Sent, BackendError> {
         let mut last_end = self.wait_for_turn().await?;
         if let Some(end) = *last_end {
@@ -255,12 +297,11 @@ impl RouterOs {
             // A new term has begun since this call started.
             return Err(BackendError::StaleTerm { highest: number.term() });
         }
-        let deadline = *deadline.get_or_insert_with(|| Instant::now() + self.settings.operation_timeout);
-        let limit = self.settings.change_timeout.min(deadline.saturating_duration_since(Instant::now()));
-        let script = (change.script)(number)?;
-        // Also set before sending, because the caller may drop this future.
+        let script = script(number)?;
+        // Set before sending, because the caller may drop this future.
+        self.is_in_doubt.store(true, Ordering::Relaxed);
         *last_end = Some(Instant::now());
-        let response = self.session.run(&script, limit).await;
+        let response = self.session.run(&script, limit()).await;
         *last_end = Some(Instant::now());
         match response {
             Err(CommandError::NotSent(reason)) => Err(BackendError::Unavailable { reason }),
@@ -269,7 +310,8 @@ impl RouterOs {
                 self.changes.answered.fetch_add(1, Ordering::Relaxed);
                 match answer.change_outcome() {
                     ChangeAnswer::Done => {
-                        Ok(Sent::Done(presence_after_change(answer.output_before_end(), change.location)))
+                        self.is_in_doubt.store(false, Ordering::Relaxed);
+                        Ok(Sent::Done(presence_after_change(answer.output_before_end(), location)))
                     }
                     ChangeAnswer::Stale(stored) => {
                         self.fence.refused(number, stored)?;
@@ -327,6 +369,7 @@ impl Backend for RouterOs {
             settings: self.settings.clone(),
             session: self.session.clone(),
             fence: FenceIssuer::default(),
+            is_in_doubt: AtomicBool::new(false),
             lookups: self.lookups.clone(),
             changes: self.changes.clone(),
         })
@@ -442,7 +485,7 @@ impl Backend for RouterOs {
             description: format!("access to {} for these hosts only: {hosts}", location.path),
             script: |number| Ok(script::allow_hosts(&self.settings.fence, number, spec, &hosts)),
         };
-        match judge(&self.look_up(&location).await?) {
+        match judge(&self.look_up_settled(&location).await?) {
             Verdict::Done => Ok(()),
             Verdict::Conflict(reason) => Err(BackendError::Conflict { reason }),
             Verdict::NotYet => self.change(change, judge).await.map(drop),

@@ -216,6 +216,11 @@ pub(super) fn remove(fence: &FenceName, number: FenceNumber, location: &Location
     )
 }
 
+/// Changes only the fence, which invalidates all earlier attempts, and prints the state that they have left.
+pub(super) fn barrier(fence: &FenceName, number: FenceNumber, location: &Location) -> String {
+    format!("{{ {}; {} }}", pass_fence(fence, number), print_result(location))
+}
+
 /// Reads the fence into `$f`; stops the script if it is not a number.
 fn read_fence(fence: &FenceName) -> String {
     format!(
@@ -224,19 +229,26 @@ fn read_fence(fence: &FenceName) -> String {
     )
 }
 
-/// Wraps a change in the fence check. Scripts of two sessions may interleave: if both have passed the
-/// comparison, the second comparison stops the one whose number was overwritten.
 fn fenced(fence: &FenceName, number: FenceNumber, location: &Location, change: &str) -> String {
+    format!("{{ {}; {change}; {} }}", pass_fence(fence, number), print_result(location))
+}
+
+/// Compares and stores the number. Scripts of two sessions may interleave: if both have passed the
+/// comparison, the second comparison stops the one whose number was overwritten.
+fn pass_fence(fence: &FenceName, number: FenceNumber) -> String {
     let number = number.raw();
     let newest = if planted::is(planted::Bug::NoFence) { u64::MAX >> 1 } else { number };
     format!(
-        "{{ {read}; :if ({newest} <= $f) do={{ :error \"{STALE}$f\" }}; \
+        "{read}; :if ({newest} <= $f) do={{ :error \"{STALE}$f\" }}; \
          /system script set [find where name=\"{fence}\"] source=\"{number}\"; \
          :local g [:tonum [/system script get [find where name=\"{fence}\"] source]]; \
-         :if ($g != {number}) do={{ :error \"{STALE}$g\" }}; {change}; {state}; :put \"{DONE}\" }}",
+         :if ($g != {number}) do={{ :error \"{STALE}$g\" }}",
         read = read_fence(fence),
-        state = print_locations(std::slice::from_ref(location)),
     )
+}
+
+fn print_result(location: &Location) -> String {
+    format!("{}; :put \"{DONE}\"", print_locations(std::slice::from_ref(location)))
 }
 
 /// Sets properties of the disks that match `filter`. Skipped if there are none, because it is not proven what

@@ -46,7 +46,7 @@ async fn a_retried_removal_checks_again_that_the_volume_is_unneeded() {
 }
 
 #[tokio::test]
-async fn a_lost_response_to_a_remove_is_resolved_by_a_query() {
+async fn a_lost_response_to_a_remove_is_resolved_by_a_barrier() {
     let lab = lab().await;
     let leader = lab.leader(1).await;
     for fault in [Fault::DropAfterEffect, Fault::DropBeforeEffect, Fault::Garbage(b"\xff\xfe[[[".to_vec())] {
@@ -59,7 +59,7 @@ async fn a_lost_response_to_a_remove_is_resolved_by_a_query() {
 }
 
 #[tokio::test]
-async fn a_lost_response_to_a_resize_is_resolved_by_a_query() {
+async fn a_lost_response_to_a_resize_is_resolved_by_a_barrier() {
     let lab = lab().await;
     let leader = lab.leader(1).await;
     leader.create(&spec("pvc-1", GIB)).await.unwrap();
@@ -119,8 +119,8 @@ async fn a_change_is_unavailable_if_its_result_cannot_be_queried() {
     let leader = lab.leader(1).await;
     lab.simulator.inject(Fault::DropAfterEffect, adds(), 1);
     let spec = spec("pvc-1", GIB);
-    // All attempts of the query after the lost add fail.
-    lab.simulator.inject(Fault::DropBeforeEffect, queries(), 3);
+    // All attempts of the barrier after the lost add fail.
+    lab.simulator.inject(Fault::DropBeforeEffect, changes(), 3);
     assert_unavailable(leader.create(&spec).await);
     lab.simulator.clear_faults();
     leader.create(&spec).await.unwrap();

@@ -55,6 +55,73 @@ async fn an_add_delivered_after_a_delete_that_found_nothing_does_no_harm() {
     assert_eq!(lab.disks(), []);
 }
 
+/// The removal gets no response either, and the disk is absent only because the add is still on its way.
+#[tokio::test]
+async fn a_removal_is_not_done_before_its_number_is_accepted() {
+    let lab = lab().await;
+    let leader = lab.leader(1).await;
+    let spec = spec("pvc-1", GIB);
+    lab.simulator.inject(Fault::DelayDelivery, adds(), 1);
+    cancel_when_held(&lab, leader.create(&spec)).await;
+    lab.simulator.inject(Fault::DropBeforeEffect, removes(), 1);
+    leader.remove(&spec.volume, &directory()).await.unwrap();
+    assert_eq!(lab.simulator.deliver_held(), 1);
+    assert_eq!(lab.disks(), []);
+}
+
+/// The reverse: the disk exists only because the removal is still on its way.
+#[tokio::test]
+async fn a_creation_is_not_done_before_its_number_is_accepted() {
+    let lab = lab().await;
+    let leader = lab.leader(1).await;
+    let spec = spec("pvc-1", GIB);
+    leader.create(&spec).await.unwrap();
+    lab.simulator.inject(Fault::DelayDelivery, removes(), 1);
+    cancel_when_held(&lab, leader.remove(&spec.volume, &directory())).await;
+    lab.simulator.inject(Fault::DropBeforeEffect, adds(), 1);
+    leader.create(&spec).await.unwrap();
+    assert_eq!(lab.simulator.deliver_held(), 1);
+    assert_eq!(lab.disks(), [("pvc-1".to_owned(), GIB)]);
+}
+
+#[tokio::test]
+async fn a_change_is_unavailable_while_no_number_is_accepted() {
+    let lab = lab().await;
+    let leader = lab.leader(1).await;
+    lab.simulator.inject(Fault::DropBeforeEffect, changes(), u32::MAX);
+    assert_unavailable(leader.remove(&volume("pvc-1"), &directory()).await);
+}
+
+/// A conflict is final too: the caller gives up, so its earlier attempt must not take effect afterwards.
+#[tokio::test]
+async fn a_conflict_invalidates_an_earlier_attempt() {
+    let lab = lab().await;
+    let leader = lab.leader(1).await;
+    leader.create(&spec("pvc-1", 2 * GIB)).await.unwrap();
+    lab.simulator.inject(Fault::DelayDelivery, changes(), 1);
+    cancel_when_held(&lab, leader.resize(&spec("pvc-1", 3 * GIB))).await;
+    let outcome = leader.resize(&spec("pvc-1", GIB)).await;
+    assert!(matches!(outcome, Err(BackendError::Conflict { .. })), "{outcome:?}");
+    assert_eq!(lab.simulator.deliver_held(), 1);
+    assert_eq!(lab.disks(), [("pvc-1".to_owned(), 2 * GIB)]);
+}
+
+#[tokio::test]
+async fn a_list_of_hosts_that_looks_right_invalidates_an_earlier_attempt() {
+    let lab = lab().await;
+    let leader = RouterOs::new(ApplianceConfig { restrict_hosts: true, ..lab.config() }).unwrap();
+    leader.begin_term(1).await.unwrap();
+    let spec = spec("pvc-1", GIB);
+    let only = |host: &str| BTreeSet::from([Nqn::parse(host).unwrap()]);
+    leader.create(&spec).await.unwrap();
+    leader.allow_hosts(&spec, &only("nqn.2014-08.a")).await.unwrap();
+    lab.simulator.inject(Fault::DelayDelivery, changes(), 1);
+    cancel_when_held(&lab, leader.allow_hosts(&spec, &only("nqn.2014-08.b"))).await;
+    leader.allow_hosts(&spec, &only("nqn.2014-08.a")).await.unwrap();
+    assert_eq!(lab.simulator.deliver_held(), 1);
+    assert_eq!(lab.simulator.disks()[0].allowed_hosts, "nqn.2014-08.a");
+}
+
 #[tokio::test]
 async fn a_remove_delivered_after_a_re_create_does_no_harm() {
     let lab = lab().await;

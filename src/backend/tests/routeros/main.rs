@@ -40,6 +40,11 @@ fn queries() -> Scope {
     Scope::Containing("{ :put [:serialize".to_owned())
 }
 
+/// Scripts with a fence number.
+fn changes() -> Scope {
+    Scope::Containing("rds-csi-done".to_owned())
+}
+
 fn removes() -> Scope {
     Scope::Containing("/disk remove".to_owned())
 }
