@@ -1,4 +1,4 @@
-use std::io;
+use std::io::{self, ErrorKind};
 
 use thiserror::Error;
 
@@ -29,16 +29,32 @@ pub enum BackendError {
     Rejected { message: String },
 }
 
+const FULL: [ErrorKind; 3] = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::FileTooLarge];
+
+/// What no retry resolves: somebody has to change the request or the appliance. A damaged record is `InvalidData`.
+const PERMANENT: [ErrorKind; 11] = [
+    ErrorKind::CrossesDevices,
+    ErrorKind::DirectoryNotEmpty,
+    ErrorKind::InvalidData,
+    ErrorKind::InvalidFilename,
+    ErrorKind::InvalidInput,
+    ErrorKind::IsADirectory,
+    ErrorKind::NotADirectory,
+    ErrorKind::PermissionDenied,
+    ErrorKind::ReadOnlyFilesystem,
+    ErrorKind::TooManyLinks,
+    ErrorKind::Unsupported,
+];
+
 /// For appliances that the driver implements itself, on files.
 impl From<io::Error> for BackendError {
     fn from(error: io::Error) -> Self {
         let kind = error.kind();
-        if matches!(
-            kind,
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge
-        ) {
+        if FULL.contains(&kind) {
             Self::full(error.to_string())
-        } else if kind == io::ErrorKind::AlreadyExists {
+        } else if PERMANENT.contains(&kind) {
+            Self::rejected(error.to_string())
+        } else if kind == ErrorKind::AlreadyExists {
             Self::conflict(error.to_string())
         } else {
             Self::unavailable(error.to_string())

@@ -29,13 +29,22 @@ pub fn check_create(spec: &DiskSpec, found: &Presence, free_bytes: u64) -> Resul
 /// Returns the disk's size in bytes.
 pub fn check_export(spec: &DiskSpec, found: &Presence) -> Result<u64, BackendError> {
     let size_bytes = check_disk(spec, found)?;
-    if size_bytes < spec.size.bytes() {
-        return Err(BackendError::conflict(format!(
-            "the disk of {} has {size_bytes} bytes, fewer than {}",
-            spec.volume, spec.size
-        )));
-    }
+    check_size(spec, size_bytes)?;
     Ok(size_bytes)
+}
+
+/// Fails if a volume's file is smaller than the ledger says.
+pub fn check_size(spec: &DiskSpec, size_bytes: u64) -> Result<(), BackendError> {
+    let wanted_bytes = spec.size.bytes();
+    if size_bytes >= wanted_bytes {
+        return Ok(());
+    }
+    Err(BackendError::conflict(format!(
+        "the disk of {} has {size_bytes} bytes, fewer than {wanted_bytes}: restore a newer copy of its file, or keep this \
+         one and run `truncate -s {wanted_bytes} .{}` in the pool's directory",
+        spec.volume,
+        spec.file_path()
+    )))
 }
 
 pub fn check_resize(spec: &DiskSpec, found: &Presence, free_bytes: u64) -> Result<(), BackendError> {

@@ -26,7 +26,7 @@ pub struct ServerArguments {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Make the configured directory a pool; an existing pool is left as it is
+    /// Make the configured directory, which has to be on XFS, a pool; an existing pool is left as it is
     Init,
     /// Check this machine, and name everything that is missing
     Check {
@@ -36,9 +36,9 @@ enum Action {
     },
     /// Serve one controller on standard input and output; its SSH login runs this
     Serve,
-    /// Create all exports again, without the cluster; the unit rds-csi-exports runs this at boot
+    /// Create all exports again, and remove those without a record; the unit rds-csi-exports runs this at boot
     Restore,
-    /// Remove all exports from the kernel until the next restore; I/O on the nodes waits meanwhile
+    /// Remove all exports from the kernel until the next restore, which takes 12 s; I/O on the nodes waits meanwhile
     Stop,
     /// Remove an export that the ledger does not know; I/O to the volume fails on that node. For others, use `ctl detach --cut`
     Cut {
@@ -52,8 +52,12 @@ enum Action {
 }
 
 pub(crate) async fn run(arguments: ServerArguments) -> Result<(), Failure> {
-    let config = settings::read::<ServerConfig, _>(&arguments.config, "", parse).map_err(Failure::Usage)?;
-    Ok(arguments.action.run(config).await?)
+    let config = read(&arguments.config).map_err(Failure::Usage)?;
+    Ok(arguments.action.run(config, arguments.config).await?)
+}
+
+fn read(path: &Path) -> Result<ServerConfig, Vec<String>> {
+    settings::read::<ServerConfig, _>(path, "", parse)
 }
 
 fn parse(text: &str) -> Result<ServerConfig, Vec<String>> {
@@ -63,7 +67,7 @@ fn parse(text: &str) -> Result<ServerConfig, Vec<String>> {
 }
 
 impl Action {
-    async fn run(self, config: ServerConfig) -> anyhow::Result<()> {
+    async fn run(self, config: ServerConfig, path: PathBuf) -> anyhow::Result<()> {
         ensure!(
             config.simulated_nvmet.is_some() || rustix::process::geteuid().is_root(),
             "only root can use the kernel's NVMe target; use sudo"
@@ -75,7 +79,7 @@ impl Action {
             }
             Self::Check { authorized_keys } => check(&config, &authorized_keys),
             Self::Serve => {
-                let pool = Arc::new(Pool::open(config)?);
+                let pool = Arc::new(Pool::open(config)?.following(move || read(&path)));
                 print(&format!("{}\n", backend::GREETING))?;
                 storage_server::serve(pool, join(stdin(), stdout())).await.context("the connection failed")
             }
@@ -94,11 +98,14 @@ impl Action {
 
 fn restore(pool: &Pool) -> anyhow::Result<()> {
     let begun = Instant::now();
-    let Restored { exports, problems } = pool.restore()?;
+    let Restored { exports, withdrawn, problems } = pool.restore()?;
     print(&format!("restored {exports} exports in {} ms\n", begun.elapsed().as_millis()))?;
+    for nqn in withdrawn {
+        eprintln!("warning: removed the export {nqn}, which has no record");
+    }
     // Not a failure: systemd would not stop the other exports with a unit that has failed.
     for problem in problems {
-        eprintln!("warning: an export is missing: {problem}");
+        eprintln!("warning: an export was not restored: {problem}");
     }
     Ok(())
 }

@@ -1,5 +1,8 @@
 //! Checks everything that the machine needs, and goes on after a failure.
 
+mod machine;
+mod pool;
+
 use std::io;
 use std::net::TcpListener;
 use std::path::Path;
@@ -8,13 +11,14 @@ use backend::SERVE_COMMAND;
 
 use crate::config::ServerConfig;
 use crate::durable::at;
-use crate::firewall;
+use crate::file_system::{self, is_mount_point};
 use crate::nvmet::Nvmet;
-use crate::pool::{Pool, check_file_system};
+use crate::pool::Pool;
 use crate::records::Records;
+use crate::settings::Unapplied;
 
-/// A pool with less unwritten space is nearly full, as for the alert.
-const NEARLY_FULL_PERCENT: u64 = 10;
+/// Maximum number of problems that one finding spells out.
+const MAX_LISTED: usize = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
@@ -37,35 +41,22 @@ fn ok(detail: impl ToString) -> Outcome {
     Ok((Verdict::Ok, detail.to_string()))
 }
 
-/// `authorized_keys` is the file with the controllers' SSH key. What depends on a missing pool or module is left out.
-pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
-    let mut outcomes = vec![
-        ("file system", check_file_system(config).and(ok("writable, with reflink"))),
-        ("pool", Records::open(&config.directory).and(ok(config.directory.display()))),
-    ];
-    match Nvmet::open(config) {
-        Ok(nvmet) => outcomes.extend([
-            ("modules", ok("nvmet-tcp")),
-            ("authentication", authentication(config, &nvmet)),
-            ("port", nvmet.check_port().and(ok(config.listen))),
-        ]),
-        Err(error) => {
-            let bound = TcpListener::bind(config.listen)
-                .map_err(|error| io::Error::other(format!("{}: {error}", config.listen)));
-            outcomes.extend([("modules", Err(error)), ("port", bound.and(ok(config.listen)))]);
-        }
-    }
-    if config.simulated_nvmet.is_none() {
-        outcomes.push(("firewall", firewall::check(config.listen.port()).and(ok("nftables"))));
-    }
-    if let Ok(pool) = Pool::open(config.clone()) {
-        outcomes.extend([
-            ("space", space(&pool)),
-            ("volumes", volumes(&pool)),
-            ("snapshots", snapshots(&pool)),
-        ]);
-    }
-    outcomes.push(("SSH key", ssh_keys(authorized_keys).map_err(at(authorized_keys))));
+fn warning(detail: impl ToString) -> Outcome {
+    Ok((Verdict::Warning, detail.to_string()))
+}
+
+fn failed(detail: impl ToString) -> Outcome {
+    Ok((Verdict::Failed, detail.to_string()))
+}
+
+/// The first problems; `None` if there is none.
+fn list(problems: &[String]) -> Option<String> {
+    let (shown, rest) = problems.split_at(problems.len().min(MAX_LISTED));
+    let more = if rest.is_empty() { String::new() } else { format!("; and {} more", rest.len()) };
+    (!shown.is_empty()).then(|| shown.join("; ") + &more)
+}
+
+fn findings(outcomes: Vec<(&'static str, Outcome)>) -> Vec<Finding> {
     let finding = |(subject, outcome): (&'static str, Outcome)| {
         let (verdict, detail) = outcome.unwrap_or_else(|error| (Verdict::Failed, error.to_string()));
         Finding { subject, verdict, detail }
@@ -73,54 +64,64 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
     outcomes.into_iter().map(finding).collect()
 }
 
-fn authentication(config: &ServerConfig, nvmet: &Nvmet) -> Outcome {
-    let (verdict, detail) = match (nvmet.can_authenticate()?, config.require_authentication) {
-        (true, true) => (Verdict::Ok, "DH-HMAC-CHAP is required"),
-        (true, false) => (Verdict::Ok, "DH-HMAC-CHAP for the nodes whose kernels have it"),
-        (false, true) => {
-            (Verdict::Failed, "require_authentication is set, but the kernel has no DH-HMAC-CHAP")
+/// `authorized_keys` is the file with the controllers' SSH key. What depends on a missing pool or module is left out.
+pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
+    let mut outcomes = vec![
+        ("file system", file_system::probe(config).and_then(machine::file_system)),
+        ("pool", Records::open(&config.directory).and(ok(config.directory.display()))),
+    ];
+    match Nvmet::open(config) {
+        Ok(nvmet) => outcomes.extend([
+            ("modules", ok("nvmet-tcp")),
+            ("authentication", machine::authentication(config, &nvmet)),
+            ("zeroing", machine::zeroing(config, &nvmet)),
+            (
+                "port",
+                nvmet
+                    .check_port()
+                    .and(ok(format!("{}; a firewall has to admit the nodes there", config.listen))),
+            ),
+        ]),
+        Err(error) => {
+            let bound = TcpListener::bind(config.listen)
+                .map_err(|error| io::Error::other(format!("{}: {error}", config.listen)));
+            outcomes.extend([("modules", Err(error)), ("port", bound.and(ok(config.listen)))]);
         }
-        (false, false) => (
-            Verdict::Warning,
-            "the kernel has no DH-HMAC-CHAP: volumes are open to any machine that reaches the port",
-        ),
+    }
+    outcomes.extend(machine::other_programs(config));
+    if let Ok(pool) = Pool::open(config.clone()) {
+        outcomes.extend(pool::standing(&pool, true));
+        outcomes.extend([
+            ("volumes", pool::volumes(&pool)),
+            ("files", pool::unrecorded_files(&pool)),
+            ("exports", pool::exports(&pool)),
+            ("snapshots", pool::snapshots(&pool)),
+        ]);
+    }
+    outcomes.push(("SSH key", ssh_keys(authorized_keys).map_err(at(authorized_keys))));
+    findings(outcomes)
+}
+
+/// The findings that are not `Ok` and that the cluster shows. It compares volumes and exports with its ledger instead.
+///
+/// This runs regularly beside the changes: it writes nothing to the pool, and does not bind the port.
+pub fn standing_findings(pool: &Pool) -> Vec<Finding> {
+    let settings = match pool.config.reload() {
+        None => ok("as in the file"),
+        Some(why @ Unapplied::Fixed(_)) => warning(why),
+        Some(why @ Unapplied::Invalid(_)) => failed(why),
     };
-    Ok((verdict, detail.to_owned()))
-}
-
-fn space(pool: &Pool) -> Outcome {
-    let capacity = pool.capacity().map_err(io::Error::other)?;
-    let is_short = capacity.free_bytes == 0
-        || capacity.writable_bytes < capacity.total_bytes / 100 * NEARLY_FULL_PERCENT;
-    let [total, writable, free] = [capacity.total_bytes, capacity.writable_bytes, capacity.free_bytes]
-        .map(|bytes| bytes as f64 / f64::from(1 << 30));
-    let detail = format!("{writable:.1} of {total:.1} GiB are unwritten; new volumes can get {free:.1} GiB");
-    Ok((if is_short { Verdict::Warning } else { Verdict::Ok }, detail))
-}
-
-fn volumes(pool: &Pool) -> Outcome {
-    let disks = pool.volumes().map_err(io::Error::other)?;
-    let damaged = disks.iter().filter_map(|disk| pool.presence(&disk.volume, &disk.directory()?).err());
-    let mut problems: Vec<String> = damaged.map(|error| error.to_string()).collect();
-    let unexported = disks.iter().filter(|disk| !disk.exported).count();
-    if unexported > 0 {
-        problems.push(format!(
-            "{unexported} are attached but not exported; run `rds-csi storage-server restore`"
-        ));
+    let config: &ServerConfig = &pool.config;
+    let mut outcomes =
+        vec![("settings", settings), ("authentication", machine::authentication(config, &pool.nvmet))];
+    // The disk of a developer's machine is not the simulated server's.
+    let has_own_disk = config.simulated_nvmet.is_none() || is_mount_point(&config.directory);
+    if has_own_disk {
+        outcomes.push(("file system", file_system::inspect(config).and_then(machine::file_system)));
     }
-    if problems.is_empty() { ok(disks.len()) } else { Err(io::Error::other(problems.join("; "))) }
-}
-
-fn snapshots(pool: &Pool) -> Outcome {
-    let snapshots = pool.snapshots(None).map_err(io::Error::other)?;
-    for snapshot in &snapshots {
-        snapshot
-            .content
-            .sizes
-            .iter()
-            .try_for_each(|(volume, size)| pool.check_snapshot_file(&snapshot.id, volume, *size))?;
-    }
-    ok(snapshots.len())
+    outcomes.extend(machine::other_programs(config));
+    outcomes.extend(pool::standing(pool, has_own_disk));
+    findings(outcomes).into_iter().filter(|finding| finding.verdict != Verdict::Ok).collect()
 }
 
 fn ssh_keys(path: &Path) -> Outcome {

@@ -15,9 +15,10 @@ const MAX_PAUSE_MS: u64 = 12_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServerConfig {
-    /// The pool: a directory on XFS with reflink, or on btrfs. A StorageClass's `volumePath` is a path inside it.
+    /// The pool: a directory on XFS with reflink. A StorageClass's `volumePath` is a path inside it. A change applies only to
+    /// new logins.
     pub directory: PathBuf,
-    /// Address and port for NVMe/TCP. The port is the `nvmePort` of all StorageClasses.
+    /// Address and port for NVMe/TCP. The port is the `nvmePort` of all StorageClasses. A change applies only to new logins.
     pub listen: SocketAddr,
     /// Export volumes only with DH-HMAC-CHAP. Otherwise it is used where the kernels of server and node have it.
     pub require_authentication: bool,

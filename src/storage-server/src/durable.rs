@@ -10,15 +10,20 @@ use std::path::Path;
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 use tempfile::NamedTempFile;
 
+/// The unit of `st_blocks`, in bytes.
+pub(crate) const BLOCK_BYTES: u64 = 512;
+
 /// Adds the path to an error.
 pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// `None` if the file does not exist.
+/// `None` if the file does not exist, also because its directory is a file.
 pub(crate) fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(None)
+        }
         other => other.map(Some),
     }
 }
@@ -59,7 +64,7 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Overwrites a file of less than a sector with as many bytes. Unlike [`replace`], this works on a full file system.
+/// Overwrites the start of a file, which changes at most its first sector. Unlike [`replace`], this needs no new file.
 pub(crate) fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(path).map_err(at(path))?;
     file.write_all(content).and_then(|()| file.sync_data()).map_err(at(path))
@@ -82,6 +87,8 @@ pub(crate) fn create_sparse(path: &Path, size_bytes: u64) -> io::Result<()> {
 ///
 /// A host that reconnects after a power cut of this machine repeats its open flush, but not the completed writes before it.
 /// With any cache here, that flush would succeed although the writes are lost.
+///
+/// btrfs honours the flag only for buffered writes, and not for zeroing.
 pub(crate) fn write_through(path: &Path) -> io::Result<()> {
     File::open(path).and_then(|file| add_flag(&file, IFlags::SYNC)).map_err(at(path))
 }
@@ -103,4 +110,11 @@ pub(crate) fn grow(path: &Path, size_bytes: u64) -> io::Result<()> {
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     if_there(fs::remove_file(path)).map_err(at(path))?;
     sync_parent(path)
+}
+
+/// Removes a file or a directory with its content, if it exists. Does not sync.
+pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
+    let removed = fs::symlink_metadata(path)
+        .and_then(|found| if found.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) });
+    if_there(removed).map(drop).map_err(at(path))
 }

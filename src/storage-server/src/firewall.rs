@@ -13,6 +13,9 @@ const FIRST_RETRANSMISSION: Duration = Duration::from_millis(200);
 /// The kernel's timeouts may end up to one timer tick early.
 const TIMER_TICKS: Duration = Duration::from_millis(20);
 
+/// A host with the default `keepAliveTmo` of 5 s gives up a silent connection within twice that time.
+const HOST_TIMEOUT: Duration = Duration::from_secs(12);
+
 /// Runs `work` while no host learns that a command has completed; `None` if it took longer than `limit`.
 ///
 /// A write that depends on another one is sent only after that one has completed. So copies that are made meanwhile, one after
@@ -48,6 +51,28 @@ pub(crate) fn with_port_blocked<T>(port: u16, work: impl FnOnce() -> T) -> io::R
     nft(&[&rules(port)])?;
     let result = work();
     nft(&[&format!("delete table {TABLE}_{port}")])?;
+    Ok(result)
+}
+
+/// Runs `work` while the port's packets are dropped in both directions, and returns once the hosts have timed out.
+///
+/// Linux's host sends in the context of the program that does the I/O, and that program gets SIGPIPE if the server has closed
+/// the connection. The wait cannot be left to the rule: a shutdown flushes it, and the next boot resets what is still open.
+/// The kernel ends the silence even if this process is killed.
+pub(crate) fn with_port_silent<T>(port: u16, work: impl FnOnce() -> T) -> io::Result<T> {
+    let (table, timeout_ms) = (format!("{TABLE}_stop_{port}"), HOST_TIMEOUT.as_millis());
+    let remove = format!("add table {table}; delete table {table}");
+    nft(&[&format!(
+        "{remove}; add table {table}; add set {table} ports {{ type inet_service; flags timeout; }}; \
+         add chain {table} input {{ type filter hook input priority filter; }}; \
+         add chain {table} output {{ type filter hook output priority filter; }}; \
+         add rule {table} input tcp dport @ports drop; add rule {table} output tcp sport @ports drop; \
+         add element {table} ports {{ {port} timeout {timeout_ms}ms }}"
+    )])?;
+    let begun = Instant::now();
+    let result = work();
+    sleep(HOST_TIMEOUT.saturating_sub(begun.elapsed()));
+    nft(&[&remove])?;
     Ok(result)
 }
 

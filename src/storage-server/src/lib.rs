@@ -7,20 +7,23 @@
 //! - `pool`: the lock and the fence; volumes, copies, exports and keys
 //! - `records`, `durable`, `reflink`: the pool's files, which a power cut leaves whole
 //! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored or a group is copied
+//! - `file_system`, `settings`: what the pool is on; the settings file, which may change at any time
 //! - `check`: what the machine lacks
 //! - `service`: the protocol
 
 mod check;
 mod config;
 mod durable;
+mod file_system;
 mod firewall;
 mod nvmet;
 mod pool;
 mod records;
 mod reflink;
 mod service;
+mod settings;
 
-pub use check::{Finding, Verdict, check};
+pub use check::{Finding, Verdict, check, standing_findings};
 pub use config::ServerConfig;
 pub use pool::{Change, Pool, PreparedCopy, Restored};
 pub use service::serve;

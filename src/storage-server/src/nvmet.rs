@@ -7,12 +7,14 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use state_machine::{HostKey, Nqn};
 use uuid::Uuid;
 
 use crate::config::ServerConfig;
 use crate::durable::{self, at, if_there, names};
+use crate::file_system::{FileSystem, limit_cow};
 use crate::firewall;
 
 const CONFIGFS: &str = "/sys/kernel/config/nvmet";
@@ -25,6 +27,12 @@ const NAMESPACE: &str = "namespaces/1";
 const MAX_SERIAL_BYTES: usize = 20;
 /// The attribute of a host with its key. Kernels without authentication do not have it.
 const KEY: &str = "dhchap_key";
+/// The attribute of a port, from Linux 7.1 on, that limits a command to this power of two times 4 KiB. Without a limit, hosts
+/// send Write Zeroes for more blocks than the command can count, and only a part is zeroed.
+const MAX_TRANSFER: &str = "param_mdts";
+/// 1 MiB.
+const MAX_TRANSFER_EXPONENT: &str = "8";
+const BUFFERED: &str = "buffered_io";
 
 /// The kernel's target, or a plain directory in its place: then nothing is exported, and a reader of the directory knows what
 /// would be.
@@ -33,6 +41,16 @@ pub(crate) struct Nvmet {
     configfs: PathBuf,
     listen: SocketAddr,
     is_simulated: bool,
+    /// Locked during the probe: two threads of this process would remove each other's.
+    can_authenticate: Mutex<Option<bool>>,
+}
+
+/// A subsystem with this program's model, as the kernel has it.
+#[derive(Debug)]
+pub(crate) struct Subsystem {
+    pub(crate) nqn: Nqn,
+    pub(crate) file: PathBuf,
+    pub(crate) hosts: Vec<Nqn>,
 }
 
 /// An error that a retry does not resolve.
@@ -46,18 +64,49 @@ impl Nvmet {
         let is_simulated = configfs.is_some();
         if !is_simulated && !Path::new(TCP_MODULE).exists() {
             return Err(io::Error::other(
-                "the kernel module nvmet-tcp is not loaded; run `modprobe nvmet-tcp`",
+                "the kernel module nvmet-tcp is not loaded; run `modprobe nvmet-tcp`. Ubuntu has it in the package \
+                 linux-modules-extra, which linux-image-generic keeps installed",
             ));
         }
         if !is_simulated && !Path::new(CONFIGFS).exists() {
             return Err(io::Error::other(format!("{CONFIGFS} does not exist; mount configfs")));
         }
-        Ok(Self { configfs: configfs.unwrap_or_else(|| CONFIGFS.into()), listen, is_simulated })
+        let configfs = configfs.unwrap_or_else(|| CONFIGFS.into());
+        Ok(Self { configfs, listen, is_simulated, can_authenticate: Mutex::default() })
     }
 
     /// Whether hosts can connect. The link is created last, and cannot exist without the subsystem.
     pub(crate) fn is_offered(&self, nqn: &Nqn) -> bool {
         self.link(nqn).is_symlink()
+    }
+
+    /// Whether this host can connect, and no other one.
+    pub(crate) fn is_offered_to(&self, nqn: &Nqn, host: &Nqn) -> bool {
+        self.is_offered(nqn) && self.hosts_of(nqn).is_ok_and(|hosts| hosts == std::slice::from_ref(host))
+    }
+
+    fn hosts_of(&self, nqn: &Nqn) -> io::Result<Vec<Nqn>> {
+        let names = names(&self.subsystem(nqn).join("allowed_hosts"))?;
+        Ok(names.iter().filter_map(|name| Nqn::parse(name).ok()).collect())
+    }
+
+    /// This program's subsystems with a wanted name, also those of other pools on this machine.
+    pub(crate) fn own_subsystems(&self, is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<Subsystem>> {
+        let mut own = Vec::new();
+        let names = names(&self.configfs.join("subsystems"))?;
+        for nqn in names.iter().filter(|name| is_wanted(name)).filter_map(|name| Nqn::parse(name).ok()) {
+            let subsystem = self.subsystem(&nqn);
+            if read(&subsystem.join("attr_model"))? == MODEL {
+                let file = read(&subsystem.join(NAMESPACE).join("device_path"))?.into();
+                own.push(Subsystem { hosts: self.hosts_of(&nqn)?, nqn, file });
+            }
+        }
+        Ok(own)
+    }
+
+    /// Whether the kernel writes this export's data through its page cache.
+    pub(crate) fn is_buffered(&self, nqn: &Nqn) -> io::Result<bool> {
+        Ok(read(&self.subsystem(nqn).join(NAMESPACE).join(BUFFERED))? == "1")
     }
 
     /// Whether another program has a subsystem with this name. An empty one is what a crash leaves of ours before it is marked.
@@ -81,6 +130,7 @@ impl Nvmet {
         if !self.is_simulated {
             durable::write_through(file)?;
         }
+        limit_cow(file)?;
         let subsystem = self.subsystem(nqn);
         create_group(&subsystem)?;
         // First, as it marks the subsystem as ours.
@@ -94,6 +144,10 @@ impl Nvmet {
         create_group(&namespace)?;
         write(&namespace.join("device_path"), &file.display().to_string())?;
         write(&namespace.join("device_uuid"), &uuid.to_string())?;
+        if FileSystem::of(file)? == FileSystem::Btrfs {
+            // btrfs completes a direct write before the extent that points to it is on the disk.
+            write(&namespace.join(BUFFERED), "1")?;
+        }
         write(&namespace.join("enable"), "1")?;
         let allowed = subsystem.join("allowed_hosts");
         create_group(&allowed)?;
@@ -137,11 +191,22 @@ impl Nvmet {
 
     /// Whether the kernel has DH-HMAC-CHAP. Only a host's attributes show that.
     pub(crate) fn can_authenticate(&self) -> io::Result<bool> {
+        let mut known = self.can_authenticate.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = self.is_simulated.then_some(true).or(*known) {
+            return Ok(known);
+        }
         let probe = self.configfs.join(format!("hosts/{MODEL}-probe-{}", std::process::id()));
         create_group(&probe)?;
         let has_attribute = probe.join(KEY).try_exists();
         self.remove_group(&probe)?;
-        Ok(self.is_simulated || has_attribute?)
+        Ok(*known.insert(has_attribute?))
+    }
+
+    pub(crate) fn key_of(&self, host: &Nqn) -> io::Result<Option<HostKey>> {
+        let path = self.host(host).join(KEY);
+        let secret = read(&path)?;
+        let invalid = |_| conflict(format!("{} has a key that this program did not make", path.display()));
+        (!secret.is_empty()).then(|| HostKey::parse(&secret).map_err(invalid)).transpose()
     }
 
     pub(crate) fn has_host(&self, host: &Nqn) -> bool {
@@ -180,7 +245,16 @@ impl Nvmet {
                 write(&port.join(name), &value)?;
             }
         }
+        // The kernel refuses the change while it listens.
+        if self.limits_transfers()? == Some(false) && !self.is_listening()? {
+            write(&port.join(MAX_TRANSFER), MAX_TRANSFER_EXPONENT)?;
+        }
         Ok(())
+    }
+
+    /// Whether the port limits the size of commands; `None` if there is no port, or the kernel cannot.
+    pub(crate) fn limits_transfers(&self) -> io::Result<Option<bool>> {
+        Ok(read(&self.port().join(MAX_TRANSFER))?.parse::<i32>().ok().map(|exponent| exponent > 0))
     }
 
     /// Removes the port, unless another program has subsystems there.
@@ -201,6 +275,14 @@ impl Nvmet {
     /// Runs `work` while no host can begin to connect.
     pub(crate) fn with_port_blocked<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
         if self.is_simulated { Ok(work()) } else { firewall::with_port_blocked(self.listen.port(), work) }
+    }
+
+    /// Runs `work`, which ends connections, so that their hosts time out instead of finding them closed.
+    pub(crate) fn with_hosts_timing_out<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
+        if self.is_simulated || !self.is_listening()? {
+            return Ok(work());
+        }
+        firewall::with_port_silent(self.listen.port(), work)
     }
 
     fn is_listening(&self) -> io::Result<bool> {

@@ -8,23 +8,31 @@
 //! .rds-csi/snapshots/snapshot-1/  a snapshot: snapshot.json, and pvc-1.img
 //! .rds-csi/hosts/NQN.json         a host with exports, and its key
 //! .rds-csi/fence                  the highest fence number that was accepted; also the lock
+//! .rds-csi/ballast                space that is given up when the file system is full
 //! .rds-csi/format                 the version of all this
 //! ```
 //!
 //! Cuts and deletions create no file, so that they work on a full file system.
+//!
+//! A damaged record affects only its own object: reading it fails with [`is_damage`], and listings leave it out.
 
+mod ballast;
 mod snapshots;
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use backend::{FenceNumber, file_path};
+use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, VolumeId};
 
-use crate::durable::{self, at, if_there, names};
+use crate::durable::{self, BLOCK_BYTES, at, if_there, names};
+use crate::file_system::is_written_in_place;
 pub(crate) use snapshots::{SnapshotRecord, snapshot_path};
 
 /// [`AppliancePath`] has no hidden components, so no volume is in it.
@@ -34,6 +42,12 @@ const RECORD_SUFFIX: &str = ".json";
 const CUT_SUFFIX: &str = ".cut";
 /// Number of a volume's last cuts that are kept.
 const CUTS_KEPT: usize = 32;
+const MAX_RECORD_BYTES: u64 = 1 << 20;
+/// btrfs keeps a smaller file in its tree, and cannot overwrite it there without free space.
+const PADDED_FENCE_BYTES: usize = 4096;
+
+/// The damaged records of one kind: whose each is, and an error that names its file.
+pub(crate) type Damaged<K> = Vec<(K, io::Error)>;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct VolumeRecord {
@@ -79,10 +93,14 @@ impl Records {
         Self { root: root.to_owned(), state: root.join(STATE_DIRECTORY) }
     }
 
+    pub(crate) fn exist(root: &Path) -> io::Result<bool> {
+        Self::at(root).state.join("format").try_exists()
+    }
+
     /// Makes `root` a pool. Returns false if it is one already.
     pub(crate) fn create(root: &Path) -> io::Result<bool> {
         let records = Self::at(root);
-        if records.state.join("format").try_exists()? {
+        if Self::exist(root)? {
             return Ok(false);
         }
         for directory in ["volumes", "exports", "hosts"] {
@@ -93,6 +111,7 @@ impl Records {
             durable::create_sparse(&records.fence_path(), zero.len() as u64)?;
             durable::overwrite(&records.fence_path(), zero.as_bytes())?;
         }
+        records.fill_ballast();
         durable::replace(&records.state.join("format"), FORMAT.as_bytes())?;
         Ok(true)
     }
@@ -127,7 +146,20 @@ impl Records {
 
     fn locked(&self, lock: fn(&File) -> io::Result<()>) -> io::Result<Lock> {
         let path = self.fence_path();
-        File::open(&path).and_then(|file| lock(&file).map(|()| Lock(file))).map_err(at(&path))
+        let Some(file) = if_there(File::open(&path)).map_err(at(&path))? else {
+            // Usually the pool was unmounted after this process had started.
+            Self::open(&self.root)?;
+            return Err(io::Error::other(format!(
+                "cannot read the fence number: {} is missing",
+                path.display()
+            )));
+        };
+        lock(&file).map_err(at(&path))?;
+        Ok(Lock(file))
+    }
+
+    pub(crate) fn is_state_directory(&self, path: &Path) -> bool {
+        path == self.state
     }
 
     fn fence_path(&self) -> PathBuf {
@@ -143,7 +175,11 @@ impl Records {
     }
 
     pub(crate) fn store_fence(&self, number: FenceNumber) -> io::Result<()> {
-        durable::overwrite(&self.fence_path(), fence_text(number).as_bytes())
+        let (path, text) = (self.fence_path(), fence_text(number));
+        // Readers of all releases ignore the spaces.
+        let is_padded = File::open(&path).is_ok_and(|file| is_written_in_place(&file));
+        let width = if is_padded { PADDED_FENCE_BYTES } else { 0 };
+        self.with_room(|| durable::overwrite(&path, format!("{text:width$}").as_bytes()))
     }
 
     /// The place of a path that the controllers know.
@@ -160,22 +196,32 @@ impl Records {
     }
 
     pub(crate) fn volume(&self, volume: &VolumeId) -> io::Result<Option<VolumeRecord>> {
-        read(&self.volume_path(volume))
+        read_checked(&self.volume_path(volume), |record: &VolumeRecord| record.volume == *volume)
     }
 
     pub(crate) fn volumes(&self) -> io::Result<Vec<VolumeRecord>> {
-        read_all(&self.state.join("volumes"))
+        Ok(self.read_volumes()?.0)
+    }
+
+    pub(crate) fn damaged_volumes(&self) -> io::Result<Damaged<VolumeId>> {
+        Ok(self.read_volumes()?.1)
+    }
+
+    fn read_volumes(&self) -> io::Result<(Vec<VolumeRecord>, Damaged<VolumeId>)> {
+        read_all(&self.state.join("volumes"), |name| VolumeId::parse(name).ok(), |volume| self.volume(volume))
     }
 
     pub(crate) fn store_volume(&self, record: &VolumeRecord) -> io::Result<()> {
         write(&self.volume_path(&record.volume), record)
     }
 
-    /// Removes the records of a volume without exports.
+    /// Removes the records of a volume that the kernel does not export.
     pub(crate) fn remove_volume(&self, volume: &VolumeId) -> io::Result<()> {
-        let cuts = self.exports_path(volume);
-        if_there(fs::remove_dir_all(&cuts)).map_err(at(&cuts))?;
-        durable::remove(&self.volume_path(volume))
+        let record = self.volume_path(volume);
+        durable::remove_tree(&self.exports_path(volume))?;
+        durable::sync_parent(&self.exports_path(volume))?;
+        durable::remove_tree(&record)?;
+        durable::sync_parent(&record)
     }
 
     fn exports_path(&self, volume: &VolumeId) -> PathBuf {
@@ -187,17 +233,32 @@ impl Records {
     }
 
     pub(crate) fn exports_of(&self, volume: &VolumeId) -> io::Result<Vec<ExportRecord>> {
-        read_all(&self.exports_path(volume))
+        Ok(self.read_exports(volume)?.0)
     }
 
-    /// The exports of each volume. They are read as the iterator advances.
-    pub(crate) fn exports(&self) -> io::Result<impl Iterator<Item = io::Result<Vec<ExportRecord>>> + use<>> {
-        let directory = self.state.join("exports");
-        Ok(names(&directory)?.into_iter().map(move |volume| read_all(&directory.join(volume))))
+    pub(crate) fn damaged_exports_of(&self, volume: &VolumeId) -> io::Result<Damaged<Generation>> {
+        Ok(self.read_exports(volume)?.1)
+    }
+
+    pub(crate) fn read_exports(
+        &self,
+        volume: &VolumeId,
+    ) -> io::Result<(Vec<ExportRecord>, Damaged<Generation>)> {
+        let read = |generation: &Generation| {
+            let is_own = |record: &ExportRecord| record.volume == *volume && record.generation == *generation;
+            read_checked(&self.export_path(volume, *generation, RECORD_SUFFIX), is_own)
+        };
+        read_all(&self.exports_path(volume), |name| name.parse().ok().map(Generation), read)
+    }
+
+    /// The volumes that have or had an export.
+    pub(crate) fn exported_volumes(&self) -> io::Result<Vec<VolumeId>> {
+        Ok(names(&self.state.join("exports"))?.iter().filter_map(|name| VolumeId::parse(name).ok()).collect())
     }
 
     pub(crate) fn all_exports(&self) -> io::Result<Vec<ExportRecord>> {
-        Ok(self.exports()?.collect::<io::Result<Vec<_>>>()?.concat())
+        let exports = self.exported_volumes()?.into_iter().map(|volume| self.exports_of(&volume));
+        Ok(exports.collect::<io::Result<Vec<_>>>()?.concat())
     }
 
     pub(crate) fn store_export(&self, export: &ExportRecord) -> io::Result<()> {
@@ -211,11 +272,11 @@ impl Records {
     }
 
     /// Records that these exports of the volume were cut.
-    pub(crate) fn store_cuts(&self, volume: &VolumeId, exports: &[ExportRecord]) -> io::Result<()> {
-        for export in exports {
+    pub(crate) fn store_cuts(&self, volume: &VolumeId, generations: &[Generation]) -> io::Result<()> {
+        for generation in generations {
             let [from, to] =
-                [RECORD_SUFFIX, CUT_SUFFIX].map(|suffix| self.export_path(volume, export.generation, suffix));
-            fs::rename(&from, to).map_err(at(&from))?;
+                [RECORD_SUFFIX, CUT_SUFFIX].map(|suffix| self.export_path(volume, *generation, suffix));
+            self.with_room(|| fs::rename(&from, &to).map_err(at(&from)))?;
         }
         let directory = self.exports_path(volume);
         let mut cuts: Vec<u64> = names(&directory)?
@@ -224,7 +285,7 @@ impl Records {
             .collect();
         cuts.sort_unstable();
         for old in cuts.into_iter().rev().skip(CUTS_KEPT) {
-            fs::remove_file(self.export_path(volume, Generation(old), CUT_SUFFIX)).map_err(at(&directory))?;
+            durable::remove_tree(&self.export_path(volume, Generation(old), CUT_SUFFIX))?;
         }
         durable::sync_directory(&directory)
     }
@@ -241,12 +302,26 @@ impl Records {
         read(&self.host_path(host))
     }
 
+    pub(crate) fn damaged_hosts(&self) -> io::Result<Damaged<Nqn>> {
+        Ok(read_all(&self.state.join("hosts"), |name| Nqn::parse(name).ok(), |host| self.host(host))?.1)
+    }
+
     pub(crate) fn store_host(&self, host: &Nqn, record: &HostRecord) -> io::Result<()> {
         write(&self.host_path(host), record)
     }
 
     pub(crate) fn remove_host(&self, host: &Nqn) -> io::Result<()> {
         durable::remove(&self.host_path(host))
+    }
+
+    /// What the files of the snapshots occupy that are not `listed`, as their records are damaged or missing.
+    pub(crate) fn bytes_of_other_snapshots(&self, listed: &[SnapshotRecord]) -> io::Result<u64> {
+        let directory = self.state.join("snapshots");
+        let listed: BTreeSet<&str> = listed.iter().map(|record| record.id.as_str()).collect();
+        let others = names(&directory)?.into_iter().filter(|name| !listed.contains(name.as_str()));
+        let files = others.filter_map(|name| fs::read_dir(directory.join(name)).ok());
+        let files = files.flat_map(|entries| entries.map_while(Result::ok));
+        Ok(files.filter_map(|file| file.metadata().ok()).map(|found| found.blocks() * BLOCK_BYTES).sum())
     }
 }
 
@@ -255,15 +330,55 @@ fn fence_text(number: FenceNumber) -> String {
     format!("{:020}\n", number.raw())
 }
 
-fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    let record = fs::read(path).and_then(|json| Ok(serde_json::from_slice(&json)?));
-    if_there(record).map_err(at(path))
+/// Whether reading failed because of that record itself, so that a retry does not help.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::InvalidData
 }
 
-fn read_all<T: DeserializeOwned>(directory: &Path) -> io::Result<Vec<T>> {
+fn damage(path: &Path, cause: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the record {} is damaged: {cause}", path.display()))
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    let mut json = Vec::new();
+    let is_of_process = |error: &io::Error| {
+        [Errno::MFILE, Errno::NFILE, Errno::NOMEM].map(Some).contains(&Errno::from_io_error(error))
+    };
+    match if_there(File::open(path).and_then(|file| file.take(MAX_RECORD_BYTES).read_to_end(&mut json))) {
+        Ok(None) => Ok(None),
+        Ok(Some(0)) => Err(damage(path, "it is empty")),
+        // serde's own message may quote a value, which may be a key.
+        Ok(Some(_)) => serde_json::from_slice(&json).map(Some).map_err(|error| {
+            damage(path, format_args!("it is invalid at line {}, column {}", error.line(), error.column()))
+        }),
+        Err(error) if is_of_process(&error) => Err(at(path)(error)),
+        Err(error) => Err(damage(path, error)),
+    }
+}
+
+fn read_checked<T: DeserializeOwned>(path: &Path, is_own: impl Fn(&T) -> bool) -> io::Result<Option<T>> {
+    match read(path)? {
+        Some(record) if !is_own(&record) => Err(damage(path, "its content does not match its name")),
+        record => Ok(record),
+    }
+}
+
+/// Reads each record in a directory whose name is a key.
+fn read_all<K, T>(
+    directory: &Path,
+    key_of: impl Fn(&str) -> Option<K>,
+    read: impl Fn(&K) -> io::Result<Option<T>>,
+) -> io::Result<(Vec<T>, Damaged<K>)> {
+    let (mut records, mut damaged) = (Vec::new(), Vec::new());
     // A process that was killed may have left temporary files.
-    let records = names(directory)?.into_iter().filter(|name| name.ends_with(RECORD_SUFFIX));
-    records.filter_map(|name| read(&directory.join(name)).transpose()).collect()
+    for key in names(directory)?.iter().filter_map(|name| key_of(name.strip_suffix(RECORD_SUFFIX)?)) {
+        match read(&key) {
+            Ok(record) => records.extend(record),
+            Err(error) if is_damage(&error) => damaged.push((key, error)),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok((records, damaged))
 }
 
 fn write(path: &Path, record: &impl Serialize) -> io::Result<()> {

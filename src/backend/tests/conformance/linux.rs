@@ -53,6 +53,7 @@ impl Server {
 
 impl Fixture for Server {
     type Backend = LinuxServer;
+    const REPAIRS_DISKS: bool = true;
 
     fn connect(&self) -> LinuxServer {
         let pool = self.pool.clone();

@@ -18,6 +18,8 @@ use support::Lab;
 /// A kind of appliance under test.
 trait Fixture {
     type Backend: backend::Backend;
+    /// Whether an export makes a disk of a file that has the volume's path and size.
+    const REPAIRS_DISKS: bool = false;
     /// A client of the same appliance for another leader.
     fn connect(&self) -> Self::Backend;
     /// Adds a disk without any check, in the slot that earlier releases used.

@@ -63,11 +63,11 @@ pub(super) async fn disables_the_appliances_own_mount(fixture: &impl Fixture) {
     assert_eq!(leader.list().await.unwrap(), [disk_of(&spec)]);
 }
 
-pub(super) async fn export_never_creates_a_disk(fixture: &impl Fixture) {
+pub(super) async fn export_never_creates_a_disk<F: Fixture>(fixture: &F) {
     let leader = leader(fixture, 1).await;
     let (missing, file_only) = (spec("pvc-1", GIB), spec("pvc-2", GIB));
     let (unexported, larger, smaller) = (spec("pvc-3", GIB), spec("pvc-4", GIB), spec("pvc-5", 2 * GIB));
-    fixture.plant_file(&file_only.file_path(), GIB);
+    fixture.plant_file(&file_only.file_path(), if F::REPAIRS_DISKS { GIB / 2 } else { GIB });
     fixture.plant(Disk { exported: false, nqn: None, nvme_port: None, ..disk_of(&unexported) });
     fixture.plant(Disk { size_bytes: 2 * GIB, mounted_by_appliance: true, ..disk_of(&larger) });
     fixture.plant(Disk { size_bytes: GIB, exported: false, ..disk_of(&smaller) });

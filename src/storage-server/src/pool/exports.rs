@@ -1,14 +1,15 @@
 //! One export for each attachment. Its record is made before its subsystem and removed after it, so the records name everything
 //! that a node may be connected to.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use backend::rules::check_export;
 use backend::{BackendError, DiskSpec, ExportSpec, ExportStatus};
-use state_machine::{NodeId, Nqn, VolumeId};
+use state_machine::{Generation, NodeId, Nqn, VolumeId};
 
 use super::Pool;
 use crate::durable::{at, names};
@@ -20,7 +21,9 @@ use crate::records::ExportRecord;
 pub struct Restored {
     /// The number of exports that were missing and exist now.
     pub exports: usize,
-    /// Why the others are still missing.
+    /// The subsystems that were removed, as they have no record.
+    pub withdrawn: Vec<Nqn>,
+    /// Why other exports are still missing, or lack their key.
     pub problems: Vec<String>,
 }
 
@@ -31,15 +34,25 @@ impl Restored {
 }
 
 impl Pool {
-    /// Creates all exports that the kernel does not have, as after a reboot. A damaged volume does not stop the others.
+    /// Makes the kernel's exports those of the records, as after a reboot. A damaged volume does not stop the others.
     pub fn restore(&self) -> io::Result<Restored> {
         let _lock = self.records.lock()?;
-        let mut restored = Restored::default();
-        let mut missing: Vec<_> =
-            self.records.exports()?.filter_map(|read| restored.note(read)).flatten().collect();
-        missing.retain(|export| {
-            !self.nvmet.is_offered(&export.nqn) && restored.note(self.prepare(export)).is_some()
-        });
+        self.records.fill_ballast();
+        let mut restored = Restored { withdrawn: self.withdraw_strays()?, ..Restored::default() };
+        self.records.damaged_hosts()?.iter().for_each(|(host, _)| self.release_host(host));
+        let mut exports = Vec::new();
+        for volume in self.records.exported_volumes()? {
+            let (readable, damaged) = restored.note(self.records.read_exports(&volume)).unwrap_or_default();
+            exports.extend(readable);
+            restored.problems.extend(damaged.iter().map(|(_, error)| error.to_string()));
+        }
+        let (present, mut missing): (Vec<_>, Vec<_>) =
+            exports.into_iter().partition(|export| self.nvmet.is_offered_to(&export.nqn, &export.host));
+        // nvmetcli restores hosts without their keys.
+        for host in present.iter().map(|export| &export.host).collect::<BTreeSet<_>>() {
+            restored.note(self.load_host(host));
+        }
+        missing.retain(|export| restored.note(self.prepare(export)).is_some());
         self.nvmet.with_port_blocked(|| {
             self.nvmet.make_port()?;
             if let Err(error) = missing.iter().try_for_each(|export| self.nvmet.offer(&export.nqn)) {
@@ -53,11 +66,17 @@ impl Pool {
 
     /// Removes all exports from the kernel, so that the pool can be unmounted. Nodes wait for [`Pool::restore`].
     pub fn stop(&self) -> io::Result<()> {
-        let _lock = self.records.lock()?;
+        let lock = self.records.lock()?;
+        let subsystems = self.unrecorded(&[], |_| true)?;
         let exports = self.records.all_exports()?;
-        self.nvmet.with_port_blocked(|| {
-            exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
-            self.nvmet.remove_port()
+        self.nvmet.with_hosts_timing_out(|| {
+            // Released before the wait for the hosts.
+            let _lock = lock;
+            self.nvmet.with_port_blocked(|| {
+                subsystems.iter().try_for_each(|subsystem| self.nvmet.withdraw(&subsystem.nqn))?;
+                exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
+                self.nvmet.remove_port()
+            })?
         })?
     }
 
@@ -66,7 +85,10 @@ impl Pool {
         let exports =
             volume.map_or_else(|| self.records.all_exports(), |volume| self.records.exports_of(volume))?;
         let status = |export: ExportRecord| {
-            let is_authenticated = self.records.host(&export.host)?.is_some_and(|host| host.key.is_some());
+            let is_authenticated = match self.records.host(&export.host) {
+                Ok(Some(host)) => host.key.is_some(),
+                Ok(None) | Err(_) => self.nvmet.key_of(&export.host)?.is_some(),
+            };
             Ok(ExportStatus { volume: export.volume, generation: export.generation, is_authenticated })
         };
         exports.into_iter().map(status).collect()
@@ -74,7 +96,7 @@ impl Pool {
 
     pub(super) fn attach(&self, spec: &DiskSpec, wanted: &ExportSpec) -> Result<(), BackendError> {
         self.check_port_of(spec)?;
-        check_export(spec, &self.find(&spec.volume, &spec.directory)?)?;
+        check_export(spec, &self.find_and_repair(spec)?)?;
         let file = self.records.path(&spec.file_path());
         let export = ExportRecord {
             volume: spec.volume.clone(),
@@ -86,6 +108,7 @@ impl Pool {
         };
         let present = self.records.exports_of(&spec.volume)?;
         self.check_attach(&export, &present, &file)?;
+        let had_record = self.check_unrecorded(&export, &present)?;
         if let Some(ExportRecord { volume, node, .. }) =
             present.iter().find(|other| !wanted.attached.contains(&other.node))
         {
@@ -102,8 +125,14 @@ impl Pool {
         if former_host.is_some() {
             self.nvmet.withdraw(&export.nqn)?;
         }
-        let exported = self.records.store_export(&export).and_then(|()| self.offer(&export));
-        if exported.is_err() && before.is_none() {
+        let exported = self.records.store_export(&export).and_then(|()| {
+            if before.is_none() && had_record {
+                // The subsystem may be one that nvmetcli has restored, without its host's key.
+                self.load_host(&export.host)?;
+            }
+            self.offer(&export)
+        });
+        if exported.is_err() && before.is_none() && !had_record {
             self.nvmet.withdraw(&export.nqn)?;
             self.records.remove_export(&export)?;
             self.release_host(&export.host);
@@ -121,9 +150,7 @@ impl Pool {
             other.generation == *generation && (other.node != export.node || other.nqn != export.nqn)
         };
         if self.records.was_cut(volume, *generation)? || present.iter().any(is_of_another) {
-            return Err(conflict(format!(
-                "attachment {generation} of {volume} existed before; delete the pod, so that the volume is attached again"
-            )));
+            return Err(existed_before(export));
         }
         if let Some(other) =
             present.iter().find(|other| other.inode != export.inode && self.nvmet.is_offered(&other.nqn))
@@ -140,6 +167,35 @@ impl Pool {
         self.nvmet.check_owner(&export.nqn)
     }
 
+    /// Refuses a new export beside one whose node is unknown. Returns whether `export` is such a one itself, and only needs
+    /// its record again.
+    fn check_unrecorded(&self, export: &ExportRecord, present: &[ExportRecord]) -> io::Result<bool> {
+        let ExportRecord { volume, generation, .. } = export;
+        let (own, strays): (Vec<_>, Vec<_>) =
+            self.unrecorded_of(volume, present)?.into_iter().partition(|found| found.nqn == export.nqn);
+        if own.iter().flat_map(|found| &found.hosts).any(|host| *host != export.host) {
+            return Err(existed_before(export));
+        }
+        let (own_record, damaged): (Vec<_>, Vec<_>) =
+            self.records.damaged_exports_of(volume)?.into_iter().partition(|(other, _)| other == generation);
+        if !self.nvmet.is_offered_to(&export.nqn, &export.host) {
+            if let Some((other, error)) = damaged.first() {
+                return Err(conflict(format!(
+                    "another node may use {volume}: {error}; unless `ctl volume {volume}` shows the attachment {other}, \
+                     delete that file and run `rds-csi storage-server restore` on the server"
+                )));
+            }
+            if let Some(stray) = strays.first() {
+                return Err(conflict(format!(
+                    "{volume} has an export without a record, {}; run `rds-csi storage-server restore` on the server, which \
+                     removes it",
+                    stray.nqn
+                )));
+            }
+        }
+        Ok(!own.is_empty() || !own_record.is_empty())
+    }
+
     /// The first export opens the port. Before a restore, the hosts of all others would be refused there, and give up.
     pub(super) fn check_restored(&self) -> io::Result<()> {
         if !self.nvmet.has_port() && !self.records.all_exports()?.is_empty() {
@@ -150,10 +206,14 @@ impl Pool {
         self.nvmet.make_port()
     }
 
-    /// Creates the exports of a volume that the kernel does not have.
+    /// Creates the exports of a volume that the kernel does not have, and repairs the records of the volume and its hosts.
     pub(super) fn export_again(&self, spec: &DiskSpec) -> Result<(), BackendError> {
-        check_export(spec, &self.find(&spec.volume, &spec.directory)?)?;
-        self.records.exports_of(&spec.volume)?.iter().try_for_each(|export| Ok(self.offer(export)?))
+        check_export(spec, &self.find_and_repair(spec)?)?;
+        for export in self.records.exports_of(&spec.volume)? {
+            self.read_host(&export.host)?;
+            self.offer(&export)?;
+        }
+        Ok(())
     }
 
     pub(super) fn offer(&self, export: &ExportRecord) -> io::Result<()> {
@@ -167,43 +227,78 @@ impl Pool {
 
     /// Does everything but the link to the port. The key comes first: a host without one needs no authentication.
     fn prepare(&self, export: &ExportRecord) -> io::Result<()> {
-        let volume = self.records.volume(&export.volume)?;
-        let volume = volume.ok_or_else(|| conflict(format!("the record of {} is missing", export.volume)))?;
-        let inode = self.intact_file(&volume)?.ino();
+        let (file, inode) = self.file_of_export(export)?;
         if inode != export.inode {
             // The pool was copied to another disk.
             self.records.store_export(&ExportRecord { inode, ..export.clone() })?;
         }
         self.load_host(&export.host)?;
-        self.nvmet.make(&export.nqn, &self.records.file_of(&volume), &export.host)
+        self.nvmet.make(&export.nqn, &file, &export.host)
     }
 
-    pub(super) fn cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> io::Result<()> {
-        let (own, others): (Vec<_>, Vec<_>) =
-            self.records.exports_of(volume)?.into_iter().partition(|export| export.node == *node);
-        self.end_exports(volume, &own)?;
-        // The proof must also hold if the record was deleted by hand.
-        if others.iter().all(|other| other.nqn != *nqn) && !self.nvmet.is_foreign(nqn)? {
-            self.nvmet.withdraw(nqn)?;
+    /// The path and the inode. Without the volume's record, only the very file that was exported before will do.
+    fn file_of_export(&self, export: &ExportRecord) -> io::Result<(PathBuf, u64)> {
+        if let Some(record) = self.readable_record(&export.volume)? {
+            return Ok((self.records.file_of(&record), self.intact_file(&record)?.ino()));
         }
-        Ok(())
+        let mut files = self.survey()?.unrecorded.into_iter();
+        let found = files.find(|file| file.volume == export.volume && file.metadata.ino() == export.inode);
+        found
+            .map(|file| (file.path, export.inode))
+            .ok_or_else(|| conflict(format!("the record of {} is missing or damaged", export.volume)))
+    }
+
+    /// The proof must also hold if the export's record is damaged, or was deleted by hand.
+    pub(super) fn cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> io::Result<()> {
+        let is_of_another =
+            self.records.exports_of(volume)?.iter().any(|other| other.nqn == *nqn && other.node != *node);
+        self.cut_node(volume, node, (!is_of_another).then_some(nqn)).map(drop)
     }
 
     /// Ends a node's exports of a volume without the controllers. Returns whether it had one.
     pub fn cut_by_operator(&self, volume: &VolumeId, node: &NodeId) -> io::Result<bool> {
         let _lock = self.records.lock()?;
-        let mut exports = self.records.exports_of(volume)?;
+        self.cut_node(volume, node, None)
+    }
+
+    /// Ends the exports that the records or the kernel show to be the node's, and the one called `named`.
+    fn cut_node(&self, volume: &VolumeId, node: &NodeId, named: Option<&Nqn>) -> io::Result<bool> {
+        let (mut exports, damaged) = self.records.read_exports(volume)?;
+        let mut unrecorded = self.unrecorded_of(volume, &exports)?;
+        unrecorded.retain(|subsystem| Some(&subsystem.nqn) == named || self.admits(subsystem, node));
         exports.retain(|export| export.node == *node);
         self.end_exports(volume, &exports)?;
-        Ok(!exports.is_empty())
+        if let Some(nqn) = named
+            && !self.nvmet.is_foreign(nqn)?
+        {
+            self.nvmet.withdraw(nqn)?;
+        }
+        unrecorded.iter().try_for_each(|subsystem| self.nvmet.withdraw(&subsystem.nqn))?;
+        // A damaged record may become readable again, and must not bring the export back then.
+        let ended = unrecorded.iter().map(|subsystem| &subsystem.nqn).chain(named);
+        let mut generations: Vec<_> = damaged.into_iter().map(|(generation, _)| generation).collect();
+        generations
+            .retain(|damaged| ended.clone().any(|nqn| Nqn::attachment_of(nqn.as_str()) == Some(*damaged)));
+        if !generations.is_empty() {
+            self.records.store_cuts(volume, &generations)?;
+        }
+        unrecorded.iter().flat_map(|subsystem| &subsystem.hosts).for_each(|host| self.release_host(host));
+        Ok(!exports.is_empty() || !unrecorded.is_empty())
     }
 
     pub(super) fn end_exports(&self, volume: &VolumeId, exports: &[ExportRecord]) -> io::Result<()> {
         exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
-        self.records.store_cuts(volume, exports)?;
+        let generations: Vec<Generation> = exports.iter().map(|export| export.generation).collect();
+        self.records.store_cuts(volume, &generations)?;
         exports.iter().for_each(|export| self.release_host(&export.host));
         Ok(())
     }
+}
+
+fn existed_before(ExportRecord { volume, generation, .. }: &ExportRecord) -> io::Error {
+    conflict(format!(
+        "attachment {generation} of {volume} existed before; delete the pod, so that the volume is attached again"
+    ))
 }
 
 /// The kernel's target takes no exclusive hold of a file, so it would not notice that this machine has mounted the volume.

@@ -12,13 +12,14 @@ use state_machine::{HostKey, Nqn};
 
 use super::Pool;
 use crate::nvmet::conflict;
-use crate::records::{ExportRecord, HostRecord};
+use crate::records::{HostRecord, is_damage};
 
 const NO_AUTHENTICATION: &str = "the server's kernel has no DH-HMAC-CHAP";
 
 impl Pool {
     pub fn host_key(&self, host: &Host) -> Result<Option<IssuedKey>, BackendError> {
         let _lock = self.records.lock()?;
+        self.config.reload();
         if self.record_of(host)?.is_none() {
             return Ok(None);
         }
@@ -66,22 +67,59 @@ impl Pool {
         if self.record_of(host)?.is_some() {
             return Ok(());
         }
-        if self.nvmet.has_host(&host.nqn) {
+        if self.nvmet.has_host(&host.nqn) && !self.is_own_host(&host.nqn)? {
             return Err(conflict(format!(
                 "another program on the server uses the host NQN {}, and a key would lock it out; give node {} another host_nqn",
                 host.nqn, host.node
             )));
         }
-        let key = self.nvmet.can_authenticate()?.then(new_key).transpose()?;
+        let key = self.key_for(&host.nqn)?;
         if key.is_none() {
             self.check_may_be_open(NO_AUTHENTICATION)?;
         }
         self.records.store_host(&host.nqn, &new_record(host, key))
     }
 
+    /// Whether a host without a readable record is this pool's.
+    fn is_own_host(&self, host: &Nqn) -> io::Result<bool> {
+        Ok(self.records.host(host).is_err_and(|error| is_damage(&error))
+            || self.unrecorded(&[], |_| true)?.iter().any(|subsystem| subsystem.hosts.contains(host)))
+    }
+
+    /// The key for a new record: the kernel's, with which the node may be connected, or else a new one.
+    fn key_for(&self, host: &Nqn) -> io::Result<Option<HostKey>> {
+        if self.nvmet.has_host(host) {
+            return self.nvmet.key_of(host);
+        }
+        self.nvmet.can_authenticate()?.then(new_key).transpose()
+    }
+
+    /// A host's record. If that is damaged, or missing although the kernel has the host, it is repaired first.
+    pub(super) fn read_host(&self, host: &Nqn) -> io::Result<Option<HostRecord>> {
+        match self.records.host(host) {
+            Ok(None) if self.nvmet.has_host(host) => self.repair_host(host),
+            Err(error) if is_damage(&error) => self.repair_host(host),
+            record => record,
+        }
+    }
+
+    /// Writes a host's record again, if an export names its node.
+    fn repair_host(&self, nqn: &Nqn) -> io::Result<Option<HostRecord>> {
+        let Some(export) = self.records.all_exports()?.into_iter().find(|export| export.host == *nqn) else {
+            return Ok(None);
+        };
+        let record = new_record(&Host { node: export.node, nqn: export.host }, self.key_for(nqn)?);
+        self.records.store_host(nqn, &record)?;
+        tracing::warn!(host = %nqn, node = %record.node, "wrote a missing or damaged record again");
+        Ok(Some(record))
+    }
+
     /// Gives the kernel a host as its record has it.
     pub(super) fn load_host(&self, host: &Nqn) -> io::Result<HostRecord> {
-        let record = self.records.host(host)?;
+        let record = match self.read_host(host)? {
+            None => self.repair_host(host)?,
+            record => record,
+        };
         let mut record =
             record.ok_or_else(|| conflict(format!("the record of the host {host} is missing")))?;
         if record.key.is_none() {
@@ -102,9 +140,12 @@ impl Pool {
     /// Removes a host that has no export left. One that stays opens nothing, so a failure is only logged.
     pub(super) fn release_host(&self, host: &Nqn) {
         let release = || {
-            let has_host = |exports: Vec<ExportRecord>| exports.iter().any(|export| export.host == *host);
-            if self.records.exports()?.any(|exports| exports.map_or(true, has_host)) {
-                return Ok(());
+            for volume in self.records.exported_volumes()? {
+                // A damaged record may be this host's.
+                let (exports, damaged) = self.records.read_exports(&volume)?;
+                if !damaged.is_empty() || exports.iter().any(|export| export.host == *host) {
+                    return Ok(());
+                }
             }
             self.nvmet.remove_host(host)?;
             self.records.remove_host(host)
@@ -116,7 +157,7 @@ impl Pool {
 
     /// Fails if the host NQN is another node's: a node chooses its host NQN, and must not get the key of another one.
     fn record_of(&self, host: &Host) -> io::Result<Option<HostRecord>> {
-        match self.records.host(&host.nqn)? {
+        match self.read_host(&host.nqn)? {
             Some(record) if record.node != host.node => Err(conflict(format!(
                 "nodes {} and {} have the same host NQN {}; give each its own machine ID, or its own host_nqn",
                 record.node, host.node, host.nqn

@@ -2,25 +2,29 @@
 
 mod copies;
 mod exports;
+mod files;
 mod keys;
 mod space;
+mod strays;
 mod volumes;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Mutex;
+use std::sync::{Mutex, Once};
 
 use backend::{BackendError, DiskSpec, ExportSpec, FenceNumber, Host, KeyChange, SnapshotSpec};
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
 
 use crate::config::ServerConfig;
+use crate::file_system;
 use crate::nvmet::Nvmet;
 use crate::records::Records;
+use crate::settings::Settings;
 use copies::Prepared;
 pub use copies::PreparedCopy;
 pub use exports::Restored;
 use space::Space;
-pub(crate) use space::check_file_system;
+pub(crate) use space::size;
 
 /// The changes of [`backend::Backend`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,9 +44,11 @@ pub enum Change {
 
 #[derive(Debug)]
 pub struct Pool {
-    config: ServerConfig,
-    records: Records,
-    nvmet: Nvmet,
+    pub(crate) config: Settings,
+    pub(crate) records: Records,
+    pub(crate) nvmet: Nvmet,
+    /// Done when this process has looked at the files that were attached before it started.
+    provided: Once,
     /// The space after the change with this number, so that a series of creations does not read all records each time.
     space: Mutex<Option<(FenceNumber, Space)>>,
     /// Copies that wait for their change, by handle.
@@ -52,13 +58,26 @@ pub struct Pool {
 impl Pool {
     /// Makes the configured directory a pool. Returns false if it is one already.
     pub fn init(config: &ServerConfig) -> io::Result<bool> {
-        check_file_system(config)?;
+        let kind = file_system::probe(config)?;
+        if config.simulated_nvmet.is_none() && !Records::exist(&config.directory)? {
+            kind.check_for_new_pool(&config.directory)?;
+        }
         Records::create(&config.directory)
     }
 
     pub fn open(config: ServerConfig) -> io::Result<Self> {
         let (records, nvmet) = (Records::open(&config.directory)?, Nvmet::open(&config)?);
-        Ok(Self { config, records, nvmet, space: Mutex::default(), prepared: Mutex::default() })
+        let (config, provided) = (Settings::new(config), Once::new());
+        Ok(Self { config, records, nvmet, provided, space: Mutex::default(), prepared: Mutex::default() })
+    }
+
+    /// Makes each request that depends on a setting call `read` first, which returns the present settings or their mistakes.
+    pub fn following(
+        mut self,
+        read: impl Fn() -> Result<ServerConfig, Vec<String>> + Send + Sync + 'static,
+    ) -> Self {
+        self.config.follow(Box::new(read));
+        self
     }
 
     pub fn fence(&self) -> Result<FenceNumber, BackendError> {
@@ -71,6 +90,7 @@ impl Pool {
         let _lock = self.records.lock()?;
         let number = self.records.fence()?.max(to);
         self.records.store_fence(number)?;
+        self.renew_provisions();
         Ok(number)
     }
 
@@ -98,10 +118,11 @@ impl Pool {
             Change::CreateSnapshot(spec, handle) => self.create_snapshot(spec, *handle, &mut space)?,
             Change::RemoveSnapshot(spec) => {
                 space = None;
-                self.remove_snapshot(spec)?;
+                self.records.with_room(|| self.remove_snapshot(spec))?;
             }
         }
         self.remember_space(number, space);
+        self.records.fill_ballast();
         change.log(number);
         Ok(None)
     }

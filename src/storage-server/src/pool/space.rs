@@ -1,52 +1,149 @@
-//! The pool's file system. Files are sparse, so free space is what is not promised to a volume yet.
+//! The pool's space. Files are sparse, so free space is what is not promised to a volume or a snapshot yet.
 
-use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::sync::PoisonError;
 
 use backend::{BackendError, Capacity, FenceNumber};
 
 use super::Pool;
-use crate::config::ServerConfig;
-use crate::durable::{at, if_there};
+pub(super) use crate::durable::BLOCK_BYTES;
+use crate::file_system::limit_cow;
 use crate::records::SnapshotRecord;
 
 /// The part of the file system that is never promised: records and the extent maps of fragmented files need it.
 const RESERVE_PERCENT: u64 = 2;
-/// The unit of `st_blocks`, in bytes.
-pub(super) const BLOCK_BYTES: u64 = 512;
+/// What an empty XFS shows as used: this part for its trees, and an emergency reserve.
+const STRUCTURES_PERCENT: u64 = 2;
+const EMERGENCY_PERCENT: u64 = 5;
+const MAX_EMERGENCY_BYTES: u64 = 32 << 20;
+
+/// The file system as `df` shows it.
+#[derive(Debug, Clone, Copy)]
+struct Usage {
+    size_bytes: u64,
+    writable_bytes: u64,
+}
+
+impl Usage {
+    fn reserve_bytes(self) -> u64 {
+        self.size_bytes / 100 * RESERVE_PERCENT
+    }
+
+    fn is_full(self) -> bool {
+        self.writable_bytes < self.reserve_bytes()
+    }
+
+    /// What volumes and snapshots may occupy, if their files have `written_bytes` and other files `other_bytes`.
+    fn space_bytes(self, written_bytes: u64, other_bytes: u64) -> u64 {
+        // With overcommitment, the limit alone would admit new volumes to a full file system.
+        if self.is_full() {
+            return 0;
+        }
+        // A shared block was counted for each of its files, which hides whatever else takes space.
+        let percent = self.size_bytes / 100;
+        let own_bytes = percent * STRUCTURES_PERCENT + (percent * EMERGENCY_PERCENT).min(MAX_EMERGENCY_BYTES);
+        let most_bytes = (self.size_bytes - own_bytes).saturating_sub(other_bytes);
+        self.writable_bytes.saturating_add(written_bytes).min(most_bytes).saturating_sub(self.reserve_bytes())
+    }
+
+    /// Whether the reserve covers the difference, whoever has written or freed it.
+    fn is_close_to(self, other: Self) -> bool {
+        (self.size_bytes, self.is_full()) == (other.size_bytes, other.is_full())
+            && self.writable_bytes.abs_diff(other.writable_bytes) <= self.reserve_bytes() / 4
+    }
+}
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Space {
-    /// The sum of all volumes' sizes and all snapshots' data: what they occupy once no block is shared any more.
+pub(crate) struct Space {
+    /// What all volumes and snapshots occupy once the volumes are full and no block is shared any more.
     promised_bytes: u64,
+    /// The snapshots' part of that.
+    snapshot_bytes: u64,
     /// The largest allowed sum.
     limit_bytes: u64,
+    usage: Usage,
+    /// The settings from which the limit was computed.
+    overcommit_percent: u32,
+    capacity_bytes: Option<u64>,
 }
 
 impl Space {
-    pub(super) fn free_bytes(self) -> u64 {
+    pub(crate) fn free_bytes(self) -> u64 {
         self.limit_bytes.saturating_sub(self.promised_bytes)
     }
 
-    pub(super) fn promise(&mut self, bytes: u64) {
+    pub(crate) fn limit_bytes(self) -> u64 {
+        self.limit_bytes
+    }
+
+    /// Counts a new volume.
+    pub(super) fn promise_volume(&mut self, bytes: u64) {
         self.promised_bytes = self.promised_bytes.saturating_add(bytes);
     }
+
+    /// Counts a new snapshot's data.
+    pub(super) fn promise(&mut self, bytes: u64) {
+        self.promised_bytes = self.promised_bytes.saturating_add(bytes);
+        self.snapshot_bytes = self.snapshot_bytes.saturating_add(bytes);
+    }
+
+    /// Fails with the figures and the remedy unless `needed_bytes` can be promised.
+    pub(super) fn check(self, needed_bytes: u64) -> Result<(), BackendError> {
+        if needed_bytes <= self.free_bytes() {
+            return Ok(());
+        }
+        let (needed, left) = (size(needed_bytes), size(self.free_bytes()));
+        Err(BackendError::full(format!("{needed} are needed, and {left} are left: {}", self.why_short())))
+    }
+
+    pub(crate) fn why_short(self) -> String {
+        if self.capacity_bytes.is_none() && self.usage.is_full() {
+            return "the pool's file system is full; delete volumes or snapshots, or enlarge it".to_owned();
+        }
+        let [limit, volumes, snapshots] =
+            [self.limit_bytes, self.promised_bytes - self.snapshot_bytes, self.snapshot_bytes].map(size);
+        let or_capacity = if self.capacity_bytes.is_some() { " or capacity_bytes" } else { "" };
+        format!(
+            "of {limit}, volumes have {volumes} and snapshots have set aside {snapshots}; delete some, enlarge the pool, \
+             or raise overcommit_percent (now {}){or_capacity} on the server",
+            self.overcommit_percent
+        )
+    }
+
+    pub(crate) fn capacity(self) -> Capacity {
+        Capacity {
+            total_bytes: self.capacity_bytes.unwrap_or(self.usage.size_bytes),
+            free_bytes: self.free_bytes(),
+            writable_bytes: self.usage.writable_bytes,
+            snapshot_bytes: self.snapshot_bytes,
+        }
+    }
+}
+
+pub(crate) fn size(bytes: u64) -> String {
+    let (unit, shift) = if bytes >> 30 > 0 { ("GiB", 30) } else { ("MiB", 20) };
+    format!("{:.1} {unit}", bytes as f64 / f64::from(1 << shift))
 }
 
 impl Pool {
     pub fn capacity(&self) -> Result<Capacity, BackendError> {
         let _lock = self.records.lock_for_reading()?;
-        let (capacity, space) = self.measure()?;
+        self.config.reload();
+        let space = self.measure()?;
         self.remember_space(self.records.fence()?, Some(space));
-        Ok(capacity)
+        Ok(space.capacity())
     }
 
-    /// The remembered space, unless another process has made a change since.
+    /// Reloads the settings. Returns the remembered space, unless they, the file system or another process have changed it.
     pub(super) fn space_after(&self, last_change: FenceNumber) -> Option<Space> {
-        let remembered = *self.space.lock().unwrap_or_else(PoisonError::into_inner);
-        remembered.filter(|(number, _)| *number == last_change).map(|(_, space)| space)
+        self.config.reload();
+        let (number, space) = (*self.space.lock().unwrap_or_else(PoisonError::into_inner))?;
+        let is_current = number == last_change
+            && space.overcommit_percent == self.config.overcommit_percent
+            && space.capacity_bytes == self.config.capacity_bytes
+            && self.usage().is_ok_and(|usage| usage.is_close_to(space.usage));
+        is_current.then_some(space)
     }
 
     pub(super) fn remember_space(&self, last_change: FenceNumber, space: Option<Space>) {
@@ -57,66 +154,56 @@ impl Pool {
     pub(super) fn known<'a>(&self, space: &'a mut Option<Space>) -> io::Result<&'a mut Space> {
         Ok(match space {
             Some(known) => known,
-            None => space.insert(self.measure()?.1),
+            None => space.insert(self.measure()?),
         })
     }
 
-    fn measure(&self) -> io::Result<(Capacity, Space)> {
-        let snapshot_bytes = self
-            .records
-            .snapshots()?
-            .iter()
-            .map(SnapshotRecord::total_data_bytes)
-            .fold(0, u64::saturating_add);
-        let (mut promised_bytes, mut written_bytes) = (snapshot_bytes, snapshot_bytes);
-        for record in self.records.volumes()? {
-            let file = self.records.file_of(&record);
-            let Some(found) = if_there(fs::metadata(&file)).map_err(at(&file))? else { continue };
-            promised_bytes = promised_bytes.saturating_add(found.len());
-            written_bytes += found.blocks() * BLOCK_BYTES;
-        }
+    fn usage(&self) -> io::Result<Usage> {
         let found = rustix::fs::statvfs(&self.config.directory)?;
-        let (size_bytes, writable_bytes) = (found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize);
-        let reserve_bytes = size_bytes / 100 * RESERVE_PERCENT;
-        let space_bytes = match self.config.capacity_bytes {
-            Some(bytes) => bytes,
-            // With overcommitment, the limit alone would admit new volumes to a full file system.
-            None if writable_bytes < reserve_bytes => 0,
-            // A shared block was counted for each of its files. That also hides the file system's own structures, which take
-            // about as much as the reserve.
-            None => {
-                writable_bytes.saturating_add(written_bytes).min(size_bytes - reserve_bytes) - reserve_bytes
-            }
-        };
-        let excess_bytes = (space_bytes / 100).saturating_mul(self.config.overcommit_percent.into());
-        let space = Space { promised_bytes, limit_bytes: space_bytes.saturating_add(excess_bytes) };
-        let total_bytes = self.config.capacity_bytes.unwrap_or(size_bytes);
-        Ok((Capacity { total_bytes, free_bytes: space.free_bytes(), writable_bytes, snapshot_bytes }, space))
+        Ok(Usage {
+            size_bytes: found.f_blocks * found.f_frsize,
+            writable_bytes: found.f_bavail * found.f_frsize,
+        })
     }
-}
 
-/// Checks that the pool's directory is writable and can clone files. The files for that have no names, and leave no trace.
-pub(crate) fn check_file_system(config: &ServerConfig) -> io::Result<()> {
-    let directory = &config.directory;
-    let problem = |what: String| io::Error::other(format!("{} {what}", directory.display()));
-    let Some(found) = if_there(fs::metadata(directory)).map_err(at(directory))?.filter(fs::Metadata::is_dir)
-    else {
-        return Err(problem("is not a directory; create it, and mount the pool's disk there".to_owned()));
-    };
-    let not_writable = |error: io::Error| problem(format!("is not writable: {error}"));
-    let create = || tempfile::tempfile_in(directory).map_err(not_writable);
-    let (mut source, clone) = (create()?, create()?);
-    if config.simulated_nvmet.is_some() {
-        return Ok(());
+    pub(crate) fn measure(&self) -> io::Result<Space> {
+        let snapshots = self.records.snapshots()?;
+        let unlisted_bytes = self.records.bytes_of_other_snapshots(&snapshots)?;
+        let snapshot_bytes =
+            snapshots.iter().map(SnapshotRecord::total_data_bytes).fold(unlisted_bytes, u64::saturating_add);
+        let (survey, device) = (self.survey()?, self.device()?);
+        let (mut promised_bytes, mut written_bytes) = (snapshot_bytes, snapshot_bytes);
+        for found in survey.recorded.iter().chain(&survey.unrecorded).map(|file| &file.metadata) {
+            // More than the length if the file has a large extent map, or blocks that XFS has reserved for it.
+            let allocated_bytes = found.blocks() * BLOCK_BYTES;
+            promised_bytes = promised_bytes.saturating_add(found.len().max(allocated_bytes));
+            if found.dev() == device {
+                written_bytes = written_bytes.saturating_add(allocated_bytes);
+            }
+        }
+        let usage = self.usage()?;
+        let (overcommit_percent, capacity_bytes) =
+            (self.config.overcommit_percent, self.config.capacity_bytes);
+        let space_bytes =
+            capacity_bytes.unwrap_or_else(|| usage.space_bytes(written_bytes, survey.other_bytes));
+        let limit_bytes =
+            space_bytes.saturating_add((space_bytes / 100).saturating_mul(overcommit_percent.into()));
+        Ok(Space { promised_bytes, snapshot_bytes, limit_bytes, usage, overcommit_percent, capacity_bytes })
     }
-    source.write_all(&[0; 4096]).map_err(not_writable)?;
-    if let Err(error) = rustix::fs::ioctl_ficlone(&clone, &source) {
-        return Err(problem(format!("is on a file system without reflink: {error}; use XFS or btrfs")));
+
+    /// Gives a pool of an earlier release, or a copy of a pool, what keeps its space in bounds: the ballast, and the limit for
+    /// copy-on-write of the volumes that are attached already.
+    pub(super) fn renew_provisions(&self) {
+        self.records.fill_ballast();
+        self.provided.call_once(|| {
+            for export in self.records.all_exports().unwrap_or_default() {
+                if let Ok(Some(record)) = self.records.volume(&export.volume)
+                    && self.intact_file(&record).is_ok()
+                    && let Err(error) = limit_cow(&self.records.file_of(&record))
+                {
+                    tracing::warn!(%error, "cannot limit the space for copy-on-write");
+                }
+            }
+        });
     }
-    if found.uid() != 0 || found.mode() & 0o022 != 0 {
-        return Err(problem(
-            "can be changed by other users than root; run `chown root:` and `chmod go-w` on it".to_owned(),
-        ));
-    }
-    Ok(())
 }

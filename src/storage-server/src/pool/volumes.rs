@@ -6,15 +6,19 @@ use std::fs::{self, Metadata};
 use std::io;
 use std::path::Path;
 
-use backend::rules::{check_create, check_resize};
+use backend::rules::{check_create, check_resize, check_size};
 use backend::{BackendError, Disk, DiskSpec, Presence, file_path};
 use state_machine::{AppliancePath, VolumeId};
 
 use super::Pool;
 use super::space::Space;
 use crate::durable::{self, at, if_there, names};
+use crate::file_system::limit_cow;
 use crate::nvmet::conflict;
-use crate::records::VolumeRecord;
+use crate::records::{VolumeRecord, is_damage};
+
+/// The free space for the shared rules: [`Space::check`] decides afterwards, as it can explain a refusal.
+const UNLIMITED_BYTES: u64 = u64::MAX;
 
 impl Pool {
     pub fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError> {
@@ -22,7 +26,7 @@ impl Pool {
         Ok(self.find(volume, directory)?)
     }
 
-    /// All volumes, sorted.
+    /// All volumes with a readable record, sorted.
     pub fn volumes(&self) -> Result<Vec<Disk>, BackendError> {
         let _lock = self.records.lock_for_reading()?;
         self.records.volumes()?.iter().map(|record| Ok(self.disk_of(record)?)).collect()
@@ -48,20 +52,36 @@ impl Pool {
         make_file: impl FnOnce(&Path) -> Result<(), BackendError>,
     ) -> Result<(), BackendError> {
         self.check_port_of(spec)?;
-        let space = self.known(space)?;
-        let exists = check_create(spec, &self.find(&spec.volume, &spec.directory)?, space.free_bytes())?;
+        let exists = check_create(spec, &self.find(&spec.volume, &spec.directory)?, UNLIMITED_BYTES)?;
+        let file = self.records.path(&spec.file_path());
         if !exists {
+            if let Some(flaw) = self.flaw_of(&spec.directory)? {
+                let message =
+                    format!("{flaw}; use a StorageClass whose volumePath is a plain directory of the pool");
+                return Err(BackendError::Rejected { message });
+            }
+            let space = self.known(space)?;
+            space.check(spec.size.bytes())?;
             durable::create_directory(&self.config.directory, &self.records.path(spec.directory.as_str()))?;
-            make_file(&self.records.path(&spec.file_path()))?;
-            space.promise(spec.size.bytes());
+            make_file(&file)?;
+            space.promise_volume(spec.size.bytes());
         }
+        limit_cow(&file)?;
         self.records.store_volume(&record_of(spec))?;
         self.export_again(spec)
     }
 
     pub(super) fn resize(&self, spec: &DiskSpec, space: &mut Option<Space>) -> Result<(), BackendError> {
-        let free_bytes = self.known(&mut space.take())?.free_bytes();
-        check_resize(spec, &self.find(&spec.volume, &spec.directory)?, free_bytes)?;
+        *space = None;
+        // The request has only the new size, so the old one is the file's.
+        if let Some(file_bytes) = self.unrecorded_bytes(spec)?.filter(|bytes| *bytes > 0) {
+            self.repair_record(spec, file_bytes)?;
+        }
+        let found = self.find(&spec.volume, &spec.directory)?;
+        check_resize(spec, &found, UNLIMITED_BYTES)?;
+        if let Presence::Disk(disk) = found {
+            self.measure()?.check(spec.size.bytes().saturating_sub(disk.size_bytes))?;
+        }
         durable::grow(&self.records.path(&spec.file_path()), spec.size.bytes())?;
         self.records.store_volume(&record_of(spec))?;
         for export in self.records.exports_of(&spec.volume)? {
@@ -73,12 +93,47 @@ impl Pool {
     }
 
     pub(super) fn remove(&self, volume: &VolumeId, directory: &AppliancePath) -> io::Result<()> {
-        if let Some(record) = self.records.volume(volume)?.filter(|record| record.directory != *directory) {
+        if let Some(record) = self.readable_record(volume)?.filter(|record| record.directory != *directory) {
             return Err(conflict(format!("{volume} is in {}, not in {directory}", record.directory)));
         }
-        self.end_exports(volume, &self.records.exports_of(volume)?)?;
-        self.records.remove_volume(volume)?;
-        durable::remove(&self.records.path(&file_path(directory, volume)))
+        let exports = self.records.exports_of(volume)?;
+        self.withdraw_all(&self.unrecorded_of(volume, &exports)?)?;
+        self.end_exports(volume, &exports)?;
+        self.records.with_room(|| {
+            self.records.remove_volume(volume)?;
+            durable::remove(&self.records.path(&file_path(directory, volume)))
+        })
+    }
+
+    /// `None` if the record is missing or damaged.
+    pub(super) fn readable_record(&self, volume: &VolumeId) -> io::Result<Option<VolumeRecord>> {
+        self.records.volume(volume).or_else(|error| if is_damage(&error) { Ok(None) } else { Err(error) })
+    }
+
+    /// Finds a volume that the ledger has. Writes its record again if that is missing or damaged, and the file has the size.
+    pub(super) fn find_and_repair(&self, spec: &DiskSpec) -> Result<Presence, BackendError> {
+        if let Some(file_bytes) = self.unrecorded_bytes(spec)? {
+            check_size(spec, file_bytes)?;
+            self.repair_record(spec, file_bytes)?;
+        }
+        Ok(self.find(&spec.volume, &spec.directory)?)
+    }
+
+    /// The size of a volume's file, if that is a regular one without a readable record.
+    fn unrecorded_bytes(&self, spec: &DiskSpec) -> io::Result<Option<u64>> {
+        if self.readable_record(&spec.volume)?.is_some() {
+            return Ok(None);
+        }
+        Ok(metadata(&self.records.path(&spec.file_path()))?
+            .filter(Metadata::is_file)
+            .map(|found| found.len()))
+    }
+
+    fn repair_record(&self, spec: &DiskSpec, file_bytes: u64) -> io::Result<()> {
+        let size_bytes = file_bytes.min(spec.size.bytes());
+        self.records.store_volume(&VolumeRecord { size_bytes, ..record_of(spec) })?;
+        tracing::warn!(volume = %spec.volume, "wrote a missing or damaged record again");
+        Ok(())
     }
 
     pub(super) fn check_port_of(&self, spec: &DiskSpec) -> Result<(), BackendError> {
@@ -91,9 +146,14 @@ impl Pool {
     }
 
     pub(super) fn find(&self, volume: &VolumeId, directory: &AppliancePath) -> io::Result<Presence> {
-        let Some(record) = self.records.volume(volume)? else {
-            let found = metadata(&self.records.path(&file_path(directory, volume)))?;
-            return Ok(if found.is_some() { Presence::FileOnly } else { Presence::Absent });
+        let has_file =
+            || metadata(&self.records.path(&file_path(directory, volume))).map(|found| found.is_some());
+        let record = match self.records.volume(volume) {
+            Ok(Some(record)) => record,
+            Ok(None) => return Ok(if has_file()? { Presence::FileOnly } else { Presence::Absent }),
+            Err(error) if is_damage(&error) && has_file()? => return Ok(Presence::FileOnly),
+            // The file may be in another directory.
+            Err(error) => return Err(error),
         };
         self.intact_file(&record)?;
         self.disk_of(&record).map(Presence::Disk)
@@ -121,7 +181,7 @@ impl Pool {
         Ok(Disk {
             volume: record.volume.clone(),
             file_path: file_path(&record.directory, &record.volume),
-            size_bytes: metadata(&self.records.file_of(record))?.map_or(0, |found| found.len()),
+            size_bytes: fs::symlink_metadata(self.records.file_of(record)).map_or(0, |found| found.len()),
             exported: exports.iter().all(|export| self.nvmet.is_offered(&export.nqn)),
             nqn: Some(record.nqn.clone()),
             nvme_port: Some(record.nvme_port),

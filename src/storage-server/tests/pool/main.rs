@@ -4,6 +4,11 @@
 #![allow(clippy::unwrap_used)]
 
 mod copies;
+mod damage;
+mod file_systems;
+mod helpers;
+mod space;
+mod target;
 
 use std::fs;
 use std::net::TcpListener;

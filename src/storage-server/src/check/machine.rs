@@ -1,0 +1,94 @@
+//! Checks of the kernel, the file system and other programs.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use super::{Outcome, failed, ok, warning};
+use crate::config::ServerConfig;
+use crate::durable::names;
+use crate::file_system::FileSystem;
+use crate::firewall;
+use crate::nvmet::Nvmet;
+
+/// From this version of Linux on, the target may admit I/O queues without authenticating them.
+const OPEN_IO_QUEUES: (u32, u32) = (6, 16);
+/// From this version on, a port can limit the size of commands.
+const TRANSFER_LIMIT: (u32, u32) = (7, 1);
+const NVMETCLI_UNIT: &str = "nvmet.service";
+
+/// A file of the machine. A simulated one has its files in the directory of its target.
+fn machine_path(config: &ServerConfig, path: &str) -> PathBuf {
+    config.simulated_nvmet.as_deref().unwrap_or(Path::new("/")).join(path)
+}
+
+fn kernel_version(config: &ServerConfig) -> Option<(u32, u32)> {
+    let release = fs::read_to_string(machine_path(config, "proc/sys/kernel/osrelease")).ok()?;
+    let mut numbers = release.split(|character: char| !character.is_ascii_digit()).map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+pub(super) fn file_system(kind: FileSystem) -> Outcome {
+    match kind {
+        FileSystem::Xfs => ok("XFS, writable, with reflink"),
+        FileSystem::Btrfs => warning(
+            "btrfs: a power cut can bring back data that was zeroed or discarded, and writes can fail for lack of space \
+             without overcommitment; move the pool to XFS, as linux-server.md describes",
+        ),
+        FileSystem::Zfs | FileSystem::Ext4 | FileSystem::Other => ok("writable; the target is simulated"),
+    }
+}
+
+pub(super) fn authentication(config: &ServerConfig, nvmet: &Nvmet) -> Outcome {
+    let affected = kernel_version(config).filter(|version| *version >= OPEN_IO_QUEUES);
+    match (nvmet.can_authenticate()?, config.require_authentication, affected) {
+        (true, _, Some((major, minor))) => warning(format!(
+            "Linux {major}.{minor} may not authenticate I/O queues: a machine or pod that reaches the port and knows the \
+             NQNs of an attachment can then use its volume without a key; admit only the nodes to the port"
+        )),
+        (true, true, None) => ok("DH-HMAC-CHAP is required"),
+        (true, false, None) => ok("DH-HMAC-CHAP for the nodes whose kernels have it"),
+        (false, true, _) => failed("require_authentication is set, but the kernel has no DH-HMAC-CHAP"),
+        (false, false, _) => {
+            warning("the kernel has no DH-HMAC-CHAP: volumes are open to any machine that reaches the port")
+        }
+    }
+}
+
+pub(super) fn zeroing(config: &ServerConfig, nvmet: &Nvmet) -> Outcome {
+    let fault = "zeroing more than 256 MiB of a volume at once succeeds and leaves old data";
+    let will_limit = || !nvmet.has_port() && kernel_version(config) >= Some(TRANSFER_LIMIT);
+    match nvmet.limits_transfers()? {
+        Some(false) => warning(format!("{fault}; run `systemctl restart rds-csi-exports` to prevent that")),
+        None if config.simulated_nvmet.is_some() => ok("the target is simulated"),
+        None if !will_limit() => {
+            warning(format!("{fault}; Linux 7.1 or newer on this machine prevents that"))
+        }
+        Some(true) | None => ok("the port limits the size of commands"),
+    }
+}
+
+pub(super) fn other_programs(config: &ServerConfig) -> Vec<(&'static str, Outcome)> {
+    let mut outcomes = vec![("nvmetcli", nvmetcli(config))];
+    if config.simulated_nvmet.is_none() {
+        let usable = firewall::check(config.listen.port());
+        outcomes.push(("nftables", usable.and(ok("can hold back the port's packets"))));
+    }
+    outcomes
+}
+
+fn nvmetcli(config: &ServerConfig) -> Outcome {
+    let units = machine_path(config, "etc/systemd/system");
+    let is_masked =
+        fs::read_link(units.join(NVMETCLI_UNIT)).is_ok_and(|target| target == Path::new("/dev/null"));
+    let wants_it = |name: &String| {
+        (name.ends_with(".wants") || name.ends_with(".requires"))
+            && units.join(name).join(NVMETCLI_UNIT).exists()
+    };
+    if is_masked || !names(&units)?.iter().any(wants_it) {
+        return ok(format!("{NVMETCLI_UNIT} is not enabled"));
+    }
+    failed(format!(
+        "{NVMETCLI_UNIT} is enabled: at boot it opens exports that were cut, and without keys; run `systemctl disable \
+         {NVMETCLI_UNIT}`, without --now"
+    ))
+}

@@ -1,0 +1,149 @@
+//! Checks of the pool's space, records and files. Each takes the lock for itself, so that changes wait only briefly.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+
+use super::{Outcome, failed, list, ok, warning};
+use crate::file_system::{FileSystem, is_written_in_place};
+use crate::pool::{Pool, size};
+
+/// A pool with less unwritten space is nearly full, as for the alert. So is one that can promise less.
+const NEARLY_FULL_PERCENT: u64 = 10;
+
+/// The checks whose findings the cluster shows, too.
+pub(super) fn standing(pool: &Pool, has_own_disk: bool) -> Vec<(&'static str, Outcome)> {
+    let mut outcomes =
+        vec![("space", space(pool, has_own_disk)), ("records", records(pool)), ("volume paths", paths(pool))];
+    if has_own_disk && FileSystem::of(&pool.config.directory).is_ok_and(|kind| kind == FileSystem::Btrfs) {
+        outcomes.push(("btrfs", btrfs(pool)));
+    }
+    outcomes
+}
+
+fn space(pool: &Pool, has_own_disk: bool) -> Outcome {
+    let _lock = pool.records.lock_for_reading()?;
+    let space = pool.measure()?;
+    let capacity = space.capacity();
+    let [total, writable, free] =
+        [capacity.total_bytes, capacity.writable_bytes, capacity.free_bytes].map(size);
+    let detail = format!("{writable} of {total} are unwritten; new volumes can get {free}");
+    if capacity.free_bytes <= space.limit_bytes() / 100 * NEARLY_FULL_PERCENT {
+        warning(format!("{detail}: {}", space.why_short()))
+    } else if has_own_disk && capacity.writable_bytes < capacity.total_bytes / 100 * NEARLY_FULL_PERCENT {
+        warning(format!("{detail}; delete volumes or snapshots, or enlarge the file system"))
+    } else {
+        ok(detail)
+    }
+}
+
+fn records(pool: &Pool) -> Outcome {
+    let (records, _lock) = (&pool.records, pool.records.lock_for_reading()?);
+    let by_controllers = |error| format!("{error} (the controllers write it again if the ledger has it)");
+    let mut problems: Vec<_> =
+        records.damaged_volumes()?.into_iter().map(|(_, error)| by_controllers(error)).collect();
+    let mut hosts = BTreeSet::new();
+    for volume in records.exported_volumes()? {
+        let (exports, damaged) = records.read_exports(&volume)?;
+        hosts.extend(exports.into_iter().map(|export| export.host));
+        problems.extend(damaged.into_iter().map(|(_, error)| by_controllers(error)));
+    }
+    let damaged = records.damaged_hosts()?.into_iter().map(|(_, error)| error.to_string());
+    let missing = hosts.iter().filter(|host| matches!(records.host(host), Ok(None)));
+    let of_hosts = damaged.chain(missing.map(|host| format!("the record of the host {host} is missing")));
+    problems.extend(of_hosts.map(|problem| format!("{problem} (run `rds-csi storage-server restore`)")));
+    list(&problems).map_or_else(|| ok("all are readable"), failed)
+}
+
+fn paths(pool: &Pool) -> Outcome {
+    let _lock = pool.records.lock_for_reading()?;
+    let directories: BTreeSet<_> =
+        pool.records.volumes()?.into_iter().map(|record| record.directory).collect();
+    let flaws = directories.iter().filter_map(|directory| pool.flaw_of(directory).transpose());
+    match list(&flaws.collect::<io::Result<Vec<_>>>()?) {
+        None => ok("all are on the pool's file system"),
+        Some(flaws) => warning(format!(
+            "{flaws}. New volumes are refused there, and the space of the existing ones is not checked; move their files \
+             into a plain directory at that path"
+        )),
+    }
+}
+
+fn btrfs(pool: &Pool) -> Outcome {
+    let _lock = pool.records.lock_for_reading()?;
+    let mut problems = Vec::new();
+    let mut exports = pool.records.all_exports()?;
+    exports.retain(|export| {
+        pool.nvmet.is_offered(&export.nqn) && !pool.nvmet.is_buffered(&export.nqn).unwrap_or(false)
+    });
+    if !exports.is_empty() {
+        problems.push(format!(
+            "{} exports lack buffered_io, and lose acknowledged writes in a power cut: run `systemctl restart rds-csi-exports`",
+            exports.len()
+        ));
+    }
+    let mut files = pool.survey()?.recorded;
+    files.retain(|file| {
+        file.metadata.is_file() && File::open(&file.path).is_ok_and(|file| !is_written_in_place(&file))
+    });
+    if let Some(file) = files.first() {
+        problems.push(format!(
+            "{} files lack `chattr +C`, so each overwrite needs new space, such as {}: move the pool to XFS",
+            files.len(),
+            file.path.display()
+        ));
+    }
+    list(&problems).map_or_else(|| ok("all exports are buffered, and all files have `chattr +C`"), warning)
+}
+
+pub(super) fn volumes(pool: &Pool) -> Outcome {
+    let disks = pool.volumes().map_err(io::Error::other)?;
+    let damaged = disks.iter().filter_map(|disk| pool.presence(&disk.volume, &disk.directory()?).err());
+    let mut problems: Vec<String> = damaged.map(|error| error.to_string()).collect();
+    let unexported = disks.iter().filter(|disk| !disk.exported).count();
+    if unexported > 0 {
+        problems.insert(
+            0,
+            format!("{unexported} are attached but not exported; run `rds-csi storage-server restore`"),
+        );
+    }
+    list(&problems).map_or_else(|| ok(disks.len()), failed)
+}
+
+pub(super) fn unrecorded_files(pool: &Pool) -> Outcome {
+    let _lock = pool.records.lock_for_reading()?;
+    let files: Vec<_> =
+        pool.survey()?.unrecorded.iter().map(|file| file.path.display().to_string()).collect();
+    match list(&files) {
+        None => ok("each has its record"),
+        Some(files) => warning(format!(
+            "without a readable record: {files}. The controllers write it again if the ledger has the volume; \
+             `ctl orphans` shows the others"
+        )),
+    }
+}
+
+pub(super) fn exports(pool: &Pool) -> Outcome {
+    let _lock = pool.records.lock_for_reading()?;
+    let strays: Vec<_> = pool.stray_subsystems()?.iter().map(ToString::to_string).collect();
+    match list(&strays) {
+        None => ok(pool.records.all_exports()?.len()),
+        Some(strays) => {
+            failed(format!("without a record: {strays}. `rds-csi storage-server restore` removes them"))
+        }
+    }
+}
+
+pub(super) fn snapshots(pool: &Pool) -> Outcome {
+    let snapshots = pool.snapshots(None).map_err(io::Error::other)?;
+    let mut problems = Vec::new();
+    for snapshot in &snapshots {
+        let checked = snapshot
+            .content
+            .sizes
+            .iter()
+            .map(|(volume, size)| pool.check_snapshot_file(&snapshot.id, volume, *size));
+        problems.extend(checked.filter_map(Result::err).map(|error| error.to_string()));
+    }
+    list(&problems).map_or_else(|| ok(snapshots.len()), failed)
+}
