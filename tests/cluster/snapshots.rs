@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Context, Result, ensure};
-use proto::csi::v1::{CreateVolumeRequest, ListSnapshotsRequest, VolumeGroupSnapshot};
+use proto::csi::v1::{CreateVolumeRequest, ListSnapshotsRequest, Snapshot, VolumeGroupSnapshot};
 use serde_json::json;
 use tests::copies::{Groups, of_snapshot};
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
@@ -83,15 +83,12 @@ async fn the_next_leader_completes_a_group_whose_members_are_listed_and_restored
         let mut page = ListSnapshotsRequest { max_entries: 1, ..Default::default() };
         for member in &group.snapshots {
             retry("delete", || csi.delete(delete(&member.source_volume_id))).await?;
-            expect_refused(
-                csi.delete_snapshot(&member.snapshot_id).await,
-                Code::InvalidArgument,
-                "part of a group",
-            )?;
             expect_restores(lab, &csi, &member.snapshot_id, &member.source_volume_id).await?;
             let listed = lab.csi_controller(&follower)?.list_snapshots(page.clone()).await?.into_inner();
+            let alone = Snapshot { group_snapshot_id: String::new(), ..member.clone() };
+            ensure!(member.group_snapshot_id == group.group_snapshot_id, "{member:?}");
             ensure!(
-                listed.entries.iter().map(|entry| entry.snapshot.as_ref()).eq([Some(member)]),
+                listed.entries.iter().map(|entry| entry.snapshot.as_ref()).eq([Some(&alone)]),
                 "{listed:?}"
             );
             page.starting_token = listed.next_token;
@@ -103,6 +100,48 @@ async fn the_next_leader_completes_a_group_whose_members_are_listed_and_restored
         expect_refused(groups.delete(&half).await, Code::InvalidArgument, "snapshot_ids")?;
         retry("delete", || groups.delete(&group)).await?;
         server::expect_empty(lab, rds_csi::dev::Appliance::Linux).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_of_a_group_are_deleted_one_by_one() -> Result<()> {
+    Lab::run_on(cluster(), async |lab| {
+        let (csi, groups) = (lab.csi("controller-1")?, Groups::new(lab, "controller-1")?);
+        let volumes =
+            [marked(lab, &csi, "a").await?, marked(lab, &csi, "b").await?, marked(lab, &csi, "c").await?];
+        let all = volumes.each_ref().map(String::as_str);
+        let (group, other) = (
+            retry("create", || groups.create("g", &all)).await?,
+            retry("create", || groups.create("h", &all)).await?,
+        );
+        let [first, second, last] = [0, 1, 2].map(|position| &group.snapshots[position]);
+        let delete_member =
+            async |member: &Snapshot| retry("delete", || csi.delete_snapshot(&member.snapshot_id)).await;
+        tokio::try_join!(delete_member(second), delete_member(first))?;
+        delete_member(&other.snapshots[0]).await?;
+        retry("delete a partly deleted group", || groups.delete(&other)).await?;
+        let stored = server::client(lab)?.snapshots().await?;
+        ensure!(
+            stored.len() == 1
+                && stored[0].data_bytes.keys().map(|id| id.as_str()).eq([&last.source_volume_id]),
+            "{stored:?}"
+        );
+
+        let backup = lab.directory().join("backup").display().to_string();
+        ctl_ok(lab, &["backup", &backup]).await?;
+        lose_everything(lab).await?;
+        ctl_eventually_ok(lab, &["restore", &backup]).await?;
+        let listed = ctl_eventually_ok(lab, &["snapshots"]).await?;
+        ensure!(listed.contains(&last.snapshot_id) && !listed.contains(&first.snapshot_id), "{listed}");
+        expect_restores(lab, &csi, &last.snapshot_id, &last.source_volume_id).await?;
+
+        for member in &group.snapshots {
+            delete_member(member).await?;
+            retry("delete", || csi.delete(delete(&member.source_volume_id))).await?;
+        }
+        server::expect_empty(lab, rds_csi::dev::Appliance::Linux).await?;
+        retry("delete a deleted group", || groups.delete(&group)).await
     })
     .await
 }

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use state_machine::{AppliancePath, ByteSize, Image, NodeId, Nqn, Slot, SnapshotContent, VolumeId};
+use state_machine::{AppliancePath, ByteSize, FsType, Image, NodeId, Nqn, Slot, SnapshotContent, VolumeId};
 
 pub use config::{ApplianceConfig, ApplianceKind, ConfigErrors};
 pub use error::BackendError;
@@ -263,8 +263,14 @@ pub trait Backend: Send + Sync + 'static {
         Err(cannot_copy())
     }
 
-    /// Removes the snapshot, unless it is of other volumes. Idempotent.
+    /// Removes the snapshot, unless it is of other volumes. Idempotent. With the ID of a group's member and its one volume,
+    /// removes only that member.
     async fn remove_snapshot(&self, _spec: &SnapshotSpec) -> Result<(), BackendError> {
+        Err(cannot_copy())
+    }
+
+    /// The file system that an image begins with; `None` if it has other data, or none. Fails like [`Backend::clone_volume`].
+    async fn file_system_of(&self, _image: &Image) -> Result<Option<FsType>, BackendError> {
         Err(cannot_copy())
     }
 

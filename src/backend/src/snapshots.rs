@@ -15,8 +15,19 @@ pub struct SnapshotSpec {
 pub struct StoredSnapshot {
     pub id: SnapshotId,
     pub content: SnapshotContent,
-    /// What had been written to each volume: the most that the snapshot can occupy.
+    /// What had been written to each volume: the most that the snapshot can occupy. Without the deleted members of
+    /// a group, which `content` still has.
     pub data_bytes: BTreeMap<VolumeId, u64>,
     /// Its directory in the pool.
     pub path: String,
+}
+
+impl StoredSnapshot {
+    /// The members of a group that were deleted one by one.
+    pub fn deleted_members(&self) -> Vec<SnapshotId> {
+        let volumes = self.content.sizes.keys().enumerate();
+        let deleted =
+            volumes.filter(|(_, volume)| self.id.is_group() && !self.data_bytes.contains_key(*volume));
+        deleted.map(|(position, _)| self.id.member(position)).collect()
+    }
 }

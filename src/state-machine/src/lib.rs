@@ -51,7 +51,8 @@ pub use pool::{ClusterId, Finding, PoolId, Severity, Topic};
 pub use response::{Refusal, Response};
 pub use second_node::{SecondNode, VmFacts, VmView, second_node};
 pub use snapshot::{
-    Image, MAX_GROUP_VOLUMES, Snapshot, SnapshotContent, SnapshotId, SnapshotMember, SnapshotPhase, Source,
+    Image, MAX_GROUP_VOLUMES, Positions, Snapshot, SnapshotContent, SnapshotId, SnapshotMember,
+    SnapshotPhase, Source,
 };
 pub use snapshots::Snapshots;
 pub use state::{FAILURES_KEPT, Failure, Node, OperationStatus, State};

@@ -37,7 +37,7 @@ impl Step {
     pub fn subject(&self) -> Subject {
         match self {
             Self::Volume(step) => Subject::Volume(step.volume.clone()),
-            Self::Snapshot(step) => Subject::Snapshot(step.id.clone()),
+            Self::Snapshot(step) => Subject::Snapshot(step.id.whole()),
         }
     }
 
@@ -73,6 +73,7 @@ impl From<VolumeStep> for Step {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotStep {
+    /// A deletion may be of one member of a group.
     pub id: SnapshotId,
     pub generation: Generation,
     pub volumes: BTreeSet<VolumeId>,
@@ -149,6 +150,16 @@ fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {
         SnapshotPhase::Creating => SnapshotStepKind::Take,
         SnapshotPhase::Deleting => SnapshotStepKind::Delete,
         SnapshotPhase::Ready => return None,
+        SnapshotPhase::Partial { .. } => {
+            let member = snapshot.members().find(|member| member.phase == SnapshotPhase::Deleting)?;
+            return Some(Step::Snapshot(SnapshotStep {
+                id: member.id,
+                generation: snapshot.generation,
+                volumes: [member.volume.clone()].into(),
+                problem: snapshot.problem.clone(),
+                kind: SnapshotStepKind::Delete,
+            }));
+        }
     };
     let Snapshot { id, content, generation, problem, .. } = snapshot.clone();
     Some(Step::Snapshot(SnapshotStep {

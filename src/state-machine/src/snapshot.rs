@@ -7,6 +7,7 @@ use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::command::{COPY_VERSION, POOL_VERSION};
 use crate::ids::{
     ByteSize, IdError, MAX_VOLUME_ID_BYTES, VolumeId, VolumeName, check_name, string_id, uuid_after,
 };
@@ -49,6 +50,10 @@ impl SnapshotId {
         uuid_after(GROUP_PREFIX, &self.0).is_some()
     }
 
+    pub fn is_member(&self) -> bool {
+        self.whole() != *self
+    }
+
     /// The group of a member; any other ID is returned as it is.
     pub fn whole(&self) -> Self {
         let group = self.0.rsplit_once('.').map(|(group, _)| Self(group.into()));
@@ -61,13 +66,13 @@ impl SnapshotId {
     }
 }
 
-/// The content of one volume, or of a group of volumes, at one moment. It is taken and deleted as a whole.
+/// The content of one volume, or of a group of volumes, at one moment. It is taken as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     pub id: SnapshotId,
     pub content: SnapshotContent,
     pub phase: SnapshotPhase,
-    /// The generation of its creation or deletion.
+    /// The generation of its creation or deletion. The deletion of a member, which never comes back, needs no new one.
     pub generation: Generation,
     /// The last failure of the running operation.
     pub problem: Option<Problem>,
@@ -75,7 +80,8 @@ pub struct Snapshot {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotContent {
-    /// The volumes with the sizes that they had. They may have been deleted since.
+    /// The volumes with the sizes that they had. They may have been deleted since. A group keeps the entries of its deleted
+    /// members, because positions give the IDs: see [`Snapshot::members`].
     pub sizes: BTreeMap<VolumeId, ByteSize>,
     /// By the appliance's clock, in ms since 1970; 0 until it is taken.
     pub taken_at_ms: u64,
@@ -92,6 +98,40 @@ pub enum SnapshotPhase {
     Creating,
     Ready,
     Deleting,
+    /// A group that has lost members, or is losing them, and has at least one that is ready. From cluster version 7 on.
+    Partial {
+        deleting: Positions,
+        deleted: Positions,
+    },
+}
+
+/// A set of a group's members, one bit for each.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Positions(u32);
+
+const _: () = assert!(MAX_GROUP_VOLUMES <= u32::BITS as usize);
+
+impl Positions {
+    pub(crate) fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    fn contains(self, position: usize) -> bool {
+        self.0 & Self::bit(position) != 0
+    }
+
+    pub(crate) fn with(self, position: usize) -> Self {
+        Self(self.0 | Self::bit(position))
+    }
+
+    pub(crate) fn without(self, position: usize) -> Self {
+        Self(self.0 & !Self::bit(position))
+    }
+
+    /// A backup that was edited may have a larger group.
+    fn bit(position: usize) -> u32 {
+        if position < MAX_GROUP_VOLUMES { 1 << position } else { 0 }
+    }
 }
 
 impl SnapshotPhase {
@@ -100,6 +140,17 @@ impl SnapshotPhase {
             Self::Creating => "Creating",
             Self::Ready => "Ready",
             Self::Deleting => "Deleting",
+            Self::Partial { .. } => "Partial",
+        }
+    }
+
+    /// `None` if the member is deleted.
+    fn of_member(self, position: usize) -> Option<Self> {
+        match self {
+            Self::Partial { deleted, .. } if deleted.contains(position) => None,
+            Self::Partial { deleting, .. } if deleting.contains(position) => Some(Self::Deleting),
+            Self::Partial { .. } => Some(Self::Ready),
+            Self::Creating | Self::Ready | Self::Deleting => Some(self),
         }
     }
 }
@@ -111,17 +162,27 @@ pub struct SnapshotMember<'a> {
     pub snapshot: &'a Snapshot,
     pub volume: &'a VolumeId,
     pub size: ByteSize,
+    /// Never [`SnapshotPhase::Partial`].
+    pub phase: SnapshotPhase,
+    pub position: usize,
 }
 
 impl Snapshot {
-    /// In the order of their IDs.
+    /// Those that are not deleted, in the order of their IDs.
     pub fn members(&self) -> impl Iterator<Item = SnapshotMember<'_>> {
-        self.content.sizes.iter().enumerate().map(|(position, (volume, size))| SnapshotMember {
-            id: self.id.member(position),
-            snapshot: self,
-            volume,
-            size: *size,
+        self.content.sizes.iter().enumerate().filter_map(|(position, (volume, size))| {
+            let (id, phase) = (self.id.member(position), self.phase.of_member(position)?);
+            Some(SnapshotMember { id, snapshot: self, volume, size: *size, phase, position })
         })
+    }
+
+    pub fn has_ready_members(&self) -> bool {
+        self.members().any(|member| member.phase == SnapshotPhase::Ready)
+    }
+
+    /// The cluster version from which on a ledger can have it.
+    pub(crate) fn since_version(&self) -> u32 {
+        if matches!(self.phase, SnapshotPhase::Partial { .. }) { POOL_VERSION } else { COPY_VERSION }
     }
 }
 
@@ -177,15 +238,26 @@ impl State {
         if let Some((_, problem)) = self.copies.failures.iter().find(|(failed, _)| *failed == generation) {
             return OperationStatus::Abandoned(problem.clone());
         }
+        let running = |found: &Snapshot| {
+            found.problem.clone().map_or(OperationStatus::Running, OperationStatus::Retrying)
+        };
+        if id.is_member() {
+            // A member's only operation is its deletion, which that of its group may complete.
+            return match self.snapshot_member(id) {
+                None => OperationStatus::Gone,
+                Some(member) if member.phase == SnapshotPhase::Deleting => running(member.snapshot),
+                Some(_) => OperationStatus::Overtaken,
+            };
+        }
         match self.snapshots().get(id) {
             None => OperationStatus::Gone,
             Some(found) if found.generation != generation => OperationStatus::Overtaken,
-            Some(found) if found.phase == SnapshotPhase::Ready => OperationStatus::Succeeded,
-            Some(found) => found.problem.clone().map_or(OperationStatus::Running, OperationStatus::Retrying),
+            Some(found) if found.has_ready_members() => OperationStatus::Succeeded,
+            Some(found) => running(found),
         }
     }
 
-    pub(crate) fn image_of(&self, source: &Source) -> Option<Image> {
+    pub fn image_of(&self, source: &Source) -> Option<Image> {
         Some(match source {
             Source::Volume(id) => Image { volume: id.clone(), snapshot: None },
             Source::Snapshot(id) => {

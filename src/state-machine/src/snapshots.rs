@@ -54,7 +54,11 @@ impl Snapshots {
 
 impl Snapshot {
     fn is_unsettled(&self) -> bool {
-        self.phase != SnapshotPhase::Ready
+        match self.phase {
+            SnapshotPhase::Creating | SnapshotPhase::Deleting => true,
+            SnapshotPhase::Ready => false,
+            SnapshotPhase::Partial { deleting, .. } => !deleting.is_empty(),
+        }
     }
 }
 

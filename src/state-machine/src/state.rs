@@ -138,7 +138,7 @@ impl State {
             piece
         };
         let snapshot = |snapshot: &Snapshot| {
-            let mut piece = Self { cluster_version: COPY_VERSION, ..bare.clone() };
+            let mut piece = Self { cluster_version: snapshot.since_version(), ..bare.clone() };
             piece.copies.snapshots.insert(Snapshot { problem: None, ..snapshot.clone() });
             piece
         };

@@ -1,28 +1,42 @@
 //! Copies of files that share their blocks with the original until one of them is written.
+//!
+//! The kernel locks the source while it shares extents, and writes to it wait. A copy has the source's `flock` for just that
+//! time. So a write waits for one copy at most, and a change can find out that it would have to wait: [`hold_off_copies`].
 
-use std::fs::File;
+mod extents;
+
+use std::fs::{File, TryLockError};
 use std::io::{self, Read, Seek};
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{
-    AtFlags, CWD, IFlags, Mode, OFlags, SeekFrom, copy_file_range, fstatfs, ioctl_ficlone, ioctl_getflags,
+    AtFlags, CWD, IFlags, Mode, OFlags, SeekFrom, copy_file_range, ioctl_ficlone, ioctl_getflags,
     ioctl_setflags, linkat, open, seek,
 };
 use rustix::io::Errno;
 
 use crate::durable::{at, sync_parent};
+use crate::file_system::FileSystem;
+use extents::{Extents, PIECE_EXTENTS, pieces};
 
-/// `f_type` of XFS in statfs(2).
-const XFS: i64 = 0x5846_5342;
+/// What one extent adds to the time of a capture, in microseconds, as measured on a busy machine. XFS skips an extent that the
+/// copy has already.
+const XFS_SKIP_US: u64 = 4;
+const XFS_SHARE_US: u64 = 100;
+const BTRFS_SHARE_US: u64 = 50;
 
-/// The part of a file that [`FileCopy::presync`] locks at a time: at most 4,096 extents.
-const PRESYNC_BYTES: usize = 16 << 20;
+/// Each pass shares what was written during the one before.
+const MAX_PASSES: usize = 4;
+/// The most that one call of copy_file_range(2) shares is a little under 2 GiB.
+const CALL_BYTES: u64 = 1 << 30;
 
-/// After this much work, waiting writes get a turn of a quarter of that time.
-const PRESYNC_SLICE: Duration = Duration::from_millis(20);
+/// How long a change waits for a copy. The leader's other changes wait as long.
+const HOLD_OFF_WAIT: Duration = Duration::from_millis(250);
+const HOLD_OFF_POLL: Duration = Duration::from_millis(1);
 
 /// A copy without a name: it disappears when it is dropped, or the machine crashes.
 #[derive(Debug)]
@@ -48,33 +62,88 @@ impl FileCopy {
         Ok(Self { source, file })
     }
 
-    /// Shares the blocks piece by piece, while writes go on. The result is not consistent, but XFS skips the extents that are
-    /// shared already, so [`FileCopy::capture`] holds back writes for a fraction of the time. btrfs would gain nothing.
-    pub(crate) fn presync(&self) -> io::Result<()> {
-        if fstatfs(&self.source)?.f_type != XFS {
-            return Ok(());
+    /// Does what can be done while writes go on. Returns why the capture would still take longer than `limit`, if it would.
+    pub(crate) fn prepare(&self, limit: Duration) -> io::Result<Option<String>> {
+        let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
+        match FileSystem::of(Path::new(&by_descriptor(&self.source)))? {
+            FileSystem::Xfs => self.prepare_on_xfs(limit_us),
+            FileSystem::Btrfs => {
+                let remedy = "run `btrfs filesystem defragment` on its file, or move the pool to XFS";
+                Ok(too_fragmented(self.count(limit_us / BTRFS_SHARE_US)?, limit_us / BTRFS_SHARE_US, remedy))
+            }
+            // A simulated pool.
+            FileSystem::Zfs | FileSystem::Ext4 | FileSystem::Other => Ok(None),
         }
-        let (mut position, mut slice) = (0, Instant::now());
-        while let Some(start) = self.data_from(position)? {
-            copy_file_range(
-                &self.source,
-                Some(&mut { start }),
-                &self.file,
-                Some(&mut { start }),
-                PRESYNC_BYTES,
-            )?;
-            position = start + PRESYNC_BYTES as u64;
-            if slice.elapsed() > PRESYNC_SLICE {
-                sleep(PRESYNC_SLICE / 4);
-                slice = Instant::now();
+    }
+
+    fn prepare_on_xfs(&self, limit_us: u64) -> io::Result<Option<String>> {
+        let most = limit_us / XFS_SKIP_US;
+        let found = self.count(most)?;
+        if let Some(reason) = too_fragmented(found, most, "run `xfs_fsr` on its file while it is detached") {
+            return Ok(Some(reason));
+        }
+        // What other files share, this copy still lacks.
+        let mut left = Extents { unshared: found.all, ..found };
+        for pass in 0..MAX_PASSES {
+            if left.unshared <= PIECE_EXTENTS as u64 {
+                break;
+            }
+            self.share_pieces(pass == 0)?;
+            left = self.count(most)?;
+        }
+        Ok((left.all * XFS_SKIP_US + left.unshared * XFS_SHARE_US > limit_us).then(|| {
+            format!(
+                "it is written faster than it is copied: {} of its {} extents are new; retry when it is written less",
+                left.unshared, left.all
+            )
+        }))
+    }
+
+    /// Stops soon after `most` extents.
+    fn count(&self, most: u64) -> io::Result<Extents> {
+        let mut sum = Extents::default();
+        for piece in pieces(&self.source) {
+            let Extents { all, unshared } = piece?.extents;
+            sum = Extents { all: sum.all + all, unshared: sum.unshared + unshared };
+            if sum.all > most {
+                break;
+            }
+        }
+        Ok(sum)
+    }
+
+    /// Shares the blocks piece by piece, while writes go on. The result is not consistent, but the capture has less to do.
+    ///
+    /// A volume's file is synchronous, so each call flushes the disk. That is why extents make a piece, and not bytes.
+    fn share_pieces(&self, is_first_pass: bool) -> io::Result<()> {
+        for piece in pieces(&self.source) {
+            let piece = piece?;
+            if is_first_pass || piece.extents.unshared > 0 {
+                let turn = self.turn()?;
+                let begun = Instant::now();
+                self.share(piece.bytes)?;
+                drop(turn);
+                // For the writes and changes that have waited.
+                sleep(begun.elapsed() / 4);
             }
         }
         Ok(())
     }
 
-    /// Makes the copy equal to the source at one moment: the kernel holds back writes meanwhile.
-    pub(crate) fn capture(&self) -> io::Result<()> {
-        Ok(ioctl_ficlone(&self.file, &self.source)?)
+    fn share(&self, bytes: Range<u64>) -> io::Result<()> {
+        let mut position = bytes.start;
+        while let Some(start) = self.data_from(position)?.filter(|start| *start < bytes.end) {
+            let length = (bytes.end - start).min(CALL_BYTES);
+            let (from, to) = (&mut { start }, &mut { start });
+            copy_file_range(&self.source, Some(from), &self.file, Some(to), length as usize)?;
+            position = start + length;
+        }
+        Ok(())
+    }
+
+    /// Waits until no other copy and no change works on the source.
+    pub(crate) fn turn(&self) -> io::Result<Turn<'_>> {
+        self.source.lock().map(|()| Turn(self))
     }
 
     /// For simulated pools without reflink. Not consistent if the source is written meanwhile.
@@ -99,9 +168,52 @@ impl FileCopy {
 
     /// Gives the copy a durable name. Fails if that exists.
     pub(crate) fn persist(&self, path: &Path) -> io::Result<()> {
-        let own = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+        let own = by_descriptor(&self.file);
         let linked = linkat(CWD, own, CWD, path, AtFlags::SYMLINK_FOLLOW).map_err(io::Error::from);
         linked.and_then(|()| self.file.sync_all()).map_err(at(path))?;
         sync_parent(path)
     }
+}
+
+/// The right to lock the source of a copy, until this is dropped.
+pub(crate) struct Turn<'a>(&'a FileCopy);
+
+impl Turn<'_> {
+    /// Makes the copy equal to the source at one moment: the kernel holds back writes meanwhile.
+    pub(crate) fn capture(self) -> io::Result<()> {
+        Ok(ioctl_ficlone(&self.0.file, &self.0.source)?)
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        // Closing the file releases the lock, too.
+        let _ = self.0.source.unlock();
+    }
+}
+
+/// Keeps copies, of any process, from locking a file until the result is dropped. Fails if one has it locked for long.
+///
+/// A file that cannot be opened is not being copied, and must not stop a cut.
+pub(crate) fn hold_off_copies(path: &Path) -> Result<Option<File>, TryLockError> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let Ok(file) = open(path, flags, Mode::empty()).map(File::from) else { return Ok(None) };
+    let begun = Instant::now();
+    loop {
+        match file.try_lock_shared() {
+            Ok(()) => return Ok(Some(file)),
+            Err(TryLockError::Error(_)) => return Ok(None),
+            Err(TryLockError::WouldBlock) if begun.elapsed() < HOLD_OFF_WAIT => sleep(HOLD_OFF_POLL),
+            Err(locked) => return Err(locked),
+        }
+    }
+}
+
+fn by_descriptor(file: &File) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
+}
+
+fn too_fragmented(found: Extents, most: u64, remedy: &str) -> Option<String> {
+    (found.all > most)
+        .then(|| format!("it has more than {most} extents; stop its pod and retry, or {remedy}"))
 }

@@ -146,6 +146,14 @@ impl StorageServer for Service {
         }))
     }
 
+    async fn get_file_system(&self, request: Request<v1::Image>) -> Answer<v1::GetFileSystemReply> {
+        let image = parse_image(request.into_inner())?;
+        let found = self.run(move |pool| pool.file_system_of(&image)).await?;
+        Ok(Response::new(v1::GetFileSystemReply {
+            fs_type: found.map(|fs_type| fs_type.as_str().to_owned()),
+        }))
+    }
+
     async fn prepare_copy(
         &self,
         request: Request<v1::PrepareCopyRequest>,
@@ -166,7 +174,11 @@ impl StorageServer for Service {
     async fn change(&self, request: Request<ChangeRequest>) -> Answer<ChangeReply> {
         let ChangeRequest { fence_number, change } = request.into_inner();
         let change = parse_change(change)?;
-        let refused = self.run(move |pool| pool.change(FenceNumber::from_raw(fence_number), &change)).await?;
+        let make = move |pool: &Pool| {
+            let _no_copy_meanwhile = pool.hold_off_copies(&change)?;
+            pool.change(FenceNumber::from_raw(fence_number), &change)
+        };
+        let refused = self.run(make).await?;
         Ok(Response::new(ChangeReply { refused_by: refused.map(FenceNumber::raw) }))
     }
 }
@@ -180,7 +192,7 @@ fn to_status(error: BackendError) -> Status {
         BackendError::Conflict { .. } | BackendError::StaleTerm { .. } => {
             Status::failed_precondition(message)
         }
-        BackendError::Busy { .. } => Status::aborted(message),
+        BackendError::Busy { message } => Status::aborted(message),
         BackendError::Rejected { message } => Status::invalid_argument(message),
     }
 }
@@ -292,7 +304,9 @@ fn parse_change(change: Option<ChangeMessage>) -> Result<Change, Status> {
         ChangeMessage::CreateSnapshot(v1::CreateSnapshot { snapshot, handle }) => {
             Change::CreateSnapshot(parse_snapshot(snapshot.ok_or_else(|| missing("snapshot"))?)?, handle)
         }
-        ChangeMessage::RemoveSnapshot(spec) => Change::RemoveSnapshot(parse_snapshot(spec)?),
+        ChangeMessage::RemoveSnapshot(spec) | ChangeMessage::RemoveMember(spec) => {
+            Change::RemoveSnapshot(parse_snapshot(spec)?)
+        }
         ChangeMessage::Remove(location) => {
             let (volume, directory) = parse_location(location)?;
             Change::Remove(volume, directory)

@@ -21,12 +21,8 @@ impl LinuxServer {
         if self.presence(&spec.volume, &spec.directory).await? != Presence::Absent {
             return self.change(change(None)).await;
         }
-        let image = v1::Image {
-            volume_id: from.volume.to_string(),
-            snapshot_id: from.snapshot.clone().map(String::from),
-        };
-        self.copy(PrepareCopyRequest { images: vec![image], volume_bytes: Some(spec.size.bytes()) }, change)
-            .await
+        let images = vec![image_message(from)];
+        self.copy(PrepareCopyRequest { images, volume_bytes: Some(spec.size.bytes()) }, change).await
     }
 
     pub(super) async fn copy_to_snapshot(
@@ -81,7 +77,16 @@ impl LinuxServer {
     }
 }
 
-pub(super) fn snapshot_message(spec: &SnapshotSpec) -> v1::SnapshotSpec {
+pub(super) fn image_message(image: &Image) -> v1::Image {
+    v1::Image { volume_id: image.volume.to_string(), snapshot_id: image.snapshot.clone().map(String::from) }
+}
+
+pub(super) fn removal(spec: &SnapshotSpec) -> Change {
+    let change = if spec.id.is_member() { Change::RemoveMember } else { Change::RemoveSnapshot };
+    change(snapshot_message(spec))
+}
+
+fn snapshot_message(spec: &SnapshotSpec) -> v1::SnapshotSpec {
     v1::SnapshotSpec {
         snapshot_id: spec.id.to_string(),
         volume_ids: spec.volumes.iter().map(VolumeId::to_string).collect(),

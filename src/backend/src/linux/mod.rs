@@ -19,7 +19,9 @@ use proto::storage::v1::{
     self, ChangeRequest, Fence, GetCapabilitiesRequest, GetCapacityRequest, GetFenceRequest,
     ListExportsRequest, ListUnusedFilesRequest, ListVolumesRequest, Volume, VolumeLocation, VolumeSpec,
 };
-use state_machine::{AppliancePath, Generation, HostKey, Image, NodeId, Nqn, SnapshotContent, VolumeId};
+use state_machine::{
+    AppliancePath, FsType, Generation, HostKey, Image, NodeId, Nqn, SnapshotContent, VolumeId,
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -118,13 +120,15 @@ impl LinuxServer {
     }
 
     /// Sends a change until there is a response. Calls `check` after each number was drawn, before it is sent.
+    ///
+    /// Reports the first failure, because a later one may only be its result: a prepared copy does not outlive an attempt.
     async fn change_if(
         &self,
         change: Change,
         check: impl Fn() -> Result<(), BackendError> + Send + Sync,
     ) -> Result<(), BackendError> {
         let term = self.fence.term()?;
-        let mut problem = String::new();
+        let (mut failure, mut refusal) = (None, String::new());
         for _ in 0..CHANGE_ATTEMPTS {
             let too_long = |_| timed_out(self.change_timeout);
             let turn = timeout(self.change_timeout, self.changes.lock()).await.map_err(too_long)?;
@@ -141,17 +145,18 @@ impl LinuxServer {
                 Ok(None) => return Ok(()),
                 Ok(Some(stored)) => {
                     self.fence.refused(number, FenceNumber::from_raw(stored))?;
-                    problem = format!("it has accepted the later change {stored}");
+                    refusal = format!("it has accepted the later change {stored}");
                 }
                 Err(status) => {
                     let error = BackendError::from(status);
                     let BackendError::Unavailable { reason } = error else { return Err(error) };
-                    problem = reason;
+                    failure.get_or_insert(reason);
                 }
             }
             drop(turn);
             tokio::time::sleep(RETRY_PAUSE).await;
         }
+        let problem = failure.unwrap_or(refusal);
         Err(BackendError::unavailable(format!(
             "the change failed after {CHANGE_ATTEMPTS} attempts: {problem}"
         )))
@@ -357,7 +362,12 @@ impl Backend for LinuxServer {
         if !self.capabilities().await?.copies {
             return Ok(());
         }
-        self.change(Change::RemoveSnapshot(copies::snapshot_message(spec))).await
+        self.change(copies::removal(spec)).await
+    }
+
+    async fn file_system_of(&self, image: &Image) -> Result<Option<FsType>, BackendError> {
+        let found = self.ask(self.client.clone().get_file_system(copies::image_message(image))).await?;
+        Ok(found.fs_type.as_deref().and_then(FsType::parse))
     }
 
     async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, BackendError> {

@@ -9,9 +9,9 @@ use state_machine::{Snapshot, SnapshotMember, SnapshotPhase};
 /// `stored` is `None` if the appliance does not respond. It has to be newer than `snapshots`.
 pub(super) fn list(snapshots: &[Snapshot], stored: Option<&[StoredSnapshot]>) -> v1::ListSnapshotsReply {
     let by_id: BTreeMap<_, _> = stored.into_iter().flatten().map(|stored| (&stored.id, stored)).collect();
-    let message = |SnapshotMember { id, snapshot, volume, size }| {
+    let message = |SnapshotMember { id, snapshot, volume, size, phase, .. }| {
         let data_bytes = by_id.get(&snapshot.id).and_then(|stored| stored.data_bytes.get(volume)).copied();
-        let is_missing = snapshot.phase == SnapshotPhase::Ready && stored.is_some() && data_bytes.is_none();
+        let is_missing = phase == SnapshotPhase::Ready && stored.is_some() && data_bytes.is_none();
         v1::Snapshot {
             id: id.into(),
             group_id: snapshot.id.is_group().then(|| snapshot.id.to_string()),
@@ -19,8 +19,8 @@ pub(super) fn list(snapshots: &[Snapshot], stored: Option<&[StoredSnapshot]>) ->
             size_bytes: size.bytes(),
             data_bytes,
             taken_unix_ms: Some(snapshot.content.taken_at_ms).filter(|time| *time > 0),
-            phase: snapshot.phase.name().to_owned(),
-            problem: match &snapshot.problem {
+            phase: phase.name().to_owned(),
+            problem: match snapshot.problem.as_ref().filter(|_| phase != SnapshotPhase::Ready) {
                 Some(problem) => problem.message.clone(),
                 None if is_missing => "the appliance does not have it".to_owned(),
                 None => String::new(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use backend::{Backend, BackendError};
+use backend::{Backend, BackendError, StoredSnapshot};
 use observer::Client;
 use proto::operator::v1;
 use replica::Replica;
@@ -28,26 +28,25 @@ impl OrphanedSnapshots {
         backend: &dyn Backend,
         now: Duration,
     ) -> Result<Vec<v1::Orphan>, BackendError> {
-        let mut stored: BTreeMap<_, _> =
+        let stored: BTreeMap<_, _> =
             backend.snapshots().await?.into_iter().map(|one| (one.id.clone(), one)).collect();
         // A restored ledger also has those that were deleted after its backup.
         let all: BTreeSet<_> =
             self.replica.read_local(|state| state.snapshots().keys().chain(stored.keys()).cloned().collect());
         let handles = if all.is_empty() { None } else { self.handles().await };
         let orphans: Vec<_> = self.replica.read_local(|state| {
-            all.into_iter().filter_map(|id| Some((reason(&id, state, handles.as_ref())?, id))).collect()
+            all.into_iter().flat_map(|id| orphans_in(id, state, handles.as_ref())).collect()
         });
         self.seen.record(orphans.iter().map(|(_, id)| id.clone()), now);
-        let message = |(reason, id)| {
-            let (path, data_bytes) =
-                stored.remove(&id).map(|one| (one.path, one.data_bytes)).unwrap_or_default();
+        let message = |(reason, id): (&str, SnapshotId)| {
+            let found = stored.get(&id.whole());
             let seen_for = self.seen.seen_for(&id, now);
             // Kubernetes gets the handle of a new snapshot only with the response.
             (reason == NOT_IN_LEDGER || seen_for > self.grace).then(|| v1::Orphan {
-                volume_id: id.into(),
-                file_path: path,
+                volume_id: id.to_string(),
+                file_path: found.map(|found| found.path.clone()).unwrap_or_default(),
                 form: "snapshot".to_owned(),
-                size_bytes: Some(data_bytes.into_values().fold(0, u64::saturating_add)),
+                size_bytes: Some(found.map_or(0, |found| data_bytes(found, &id))),
                 exported: false,
                 seen_for_ms: u64::try_from(seen_for.as_millis()).unwrap_or(u64::MAX),
                 verdict: "kept".to_owned(),
@@ -64,8 +63,25 @@ impl OrphanedSnapshots {
     }
 }
 
-fn reason(id: &SnapshotId, state: &State, handles: Option<&BTreeSet<String>>) -> Option<&'static str> {
-    let Some(snapshot) = state.snapshots().get(id) else { return Some(NOT_IN_LEDGER) };
-    let handles = handles?;
-    snapshot.members().all(|member| !handles.contains(member.id.as_str())).then_some(NO_CONTENT)
+/// The snapshot itself, or those members of a group that have no VolumeSnapshotContent while others have one.
+fn orphans_in(
+    id: SnapshotId,
+    state: &State,
+    handles: Option<&BTreeSet<String>>,
+) -> Vec<(&'static str, SnapshotId)> {
+    let Some(snapshot) = state.snapshots().get(&id) else { return vec![(NOT_IN_LEDGER, id)] };
+    let Some(handles) = handles else { return Vec::new() };
+    let (named, unnamed): (Vec<_>, Vec<_>) =
+        snapshot.members().partition(|member| handles.contains(member.id.as_str()));
+    if named.is_empty() {
+        return vec![(NO_CONTENT, id)];
+    }
+    unnamed.into_iter().map(|member| (NO_CONTENT, member.id)).collect()
+}
+
+/// Of a whole snapshot, or of one of its members.
+fn data_bytes(stored: &StoredSnapshot, id: &SnapshotId) -> u64 {
+    let volumes = stored.content.sizes.keys().enumerate();
+    let volumes = volumes.filter(|(position, _)| *id == stored.id || *id == stored.id.member(*position));
+    volumes.filter_map(|(_, volume)| stored.data_bytes.get(volume).copied()).fold(0, u64::saturating_add)
 }

@@ -54,9 +54,7 @@ impl ControllerService {
         deadline: Instant,
     ) -> Result<v1::GetSnapshotResponse, Status> {
         let id = parse::snapshot_id(&request.snapshot_id)?;
-        let find = |state: &State| {
-            state.snapshot_member(&id).filter(|member| is_ready(member.snapshot)).map(message)
-        };
+        let find = |state: &State| state.snapshot_member(&id).filter(is_ready).map(message);
         let snapshot = self.read(deadline, find).await?.ok_or_else(|| not_found(id))?;
         Ok(v1::GetSnapshotResponse { snapshot: Some(snapshot) })
     }
@@ -70,7 +68,7 @@ impl ControllerService {
         let bound = |id: Option<&SnapshotId>| id.map_or(Bound::Unbounded, |id| Bound::Included(id.whole()));
         let range = (bound(only.as_ref().or(page.after.as_ref())), bound(only.as_ref()));
         let is_wanted = |member: &SnapshotMember<'_>| {
-            is_ready(member.snapshot)
+            is_ready(member)
                 && page.after.as_ref().is_none_or(|after| member.id > *after)
                 && only.as_ref().is_none_or(|only| member.id == *only)
                 && of_volume.as_ref().is_none_or(|volume| member.volume == volume)
@@ -113,12 +111,15 @@ impl ControllerService {
         deadline: Instant,
     ) -> Result<v1::GetVolumeGroupSnapshotResponse, Status> {
         let wanted = parse::GroupReference::parse(&request.group_snapshot_id, &request.snapshot_ids)?;
-        let group =
-            self.read_group(&wanted, deadline).await?.filter(is_ready).ok_or_else(|| not_found(wanted.id))?;
+        let group = self
+            .read_group(&wanted, deadline)
+            .await?
+            .filter(Snapshot::has_ready_members)
+            .ok_or_else(|| not_found(wanted.id))?;
         Ok(v1::GetVolumeGroupSnapshotResponse { group_snapshot: Some(group_message(&group)) })
     }
 
-    /// Fails if the caller lists other members than the group has.
+    /// Fails if the caller lists other members than the group has. It may list those that were deleted, or omit them.
     async fn read_group(
         &self,
         wanted: &parse::GroupReference,
@@ -127,7 +128,12 @@ impl ControllerService {
         let parse::GroupReference { id, members } = wanted;
         let group =
             self.read(deadline, |state| state.snapshots().get(id).filter(|_| id.is_group()).cloned()).await?;
-        let differs = |group: &Snapshot| group.members().map(|member| member.id).ne(members.iter().cloned());
+        let differs = |group: &Snapshot| {
+            let all: Vec<_> = (0..group.content.sizes.len()).map(|position| id.member(position)).collect();
+            let mut kept = group.members().filter(|member| member.phase != SnapshotPhase::Deleting);
+            members.iter().any(|listed| !all.contains(listed))
+                || kept.any(|member| !members.contains(&member.id))
+        };
         if !members.is_empty() && group.as_ref().is_some_and(differs) {
             return Err(Status::invalid_argument(format!(
                 "snapshot_ids: are not the members of {id}; `rds-csi ctl snapshots` lists them"
@@ -147,7 +153,8 @@ impl ControllerService {
             .await?;
         status::of_new_snapshot(&id, &ended)?;
         let taken = self.read(deadline, |state| state.snapshots().get(&id).cloned()).await?;
-        let taken = taken.filter(|taken| is_ready(taken) && taken.content.is_of(&volumes));
+        let taken =
+            taken.filter(|taken| taken.phase == SnapshotPhase::Ready && taken.content.is_of(&volumes));
         let taken = taken.ok_or_else(|| {
             Status::aborted(format!("snapshot {id} was deleted during this request; try again"))
         })?;
@@ -181,27 +188,29 @@ impl ControllerService {
     }
 }
 
-fn is_ready(snapshot: &Snapshot) -> bool {
-    snapshot.phase == SnapshotPhase::Ready
+fn is_ready(member: &SnapshotMember<'_>) -> bool {
+    member.phase == SnapshotPhase::Ready
 }
 
 fn not_found(snapshot: SnapshotId) -> Status {
     status::of_refusal(&Refusal::SnapshotNotFound { snapshot })
 }
 
-fn message(SnapshotMember { id, snapshot, volume, size }: SnapshotMember<'_>) -> v1::Snapshot {
+/// Without its group: csi-snapshotter never deletes a snapshot that is listed with one, and waits for that group's objects.
+fn message(SnapshotMember { id, snapshot, volume, size, .. }: SnapshotMember<'_>) -> v1::Snapshot {
     v1::Snapshot {
         snapshot_id: id.into(),
         source_volume_id: volume.to_string(),
         size_bytes: i64::try_from(size.bytes()).unwrap_or(i64::MAX),
         creation_time: Some((UNIX_EPOCH + Duration::from_millis(snapshot.content.taken_at_ms)).into()),
         ready_to_use: true,
-        group_snapshot_id: if snapshot.id.is_group() { snapshot.id.to_string() } else { String::new() },
+        group_snapshot_id: String::new(),
     }
 }
 
 fn group_message(group: &Snapshot) -> v1::VolumeGroupSnapshot {
-    let snapshots: Vec<_> = group.members().map(message).collect();
+    let in_group = |member| v1::Snapshot { group_snapshot_id: group.id.to_string(), ..message(member) };
+    let snapshots: Vec<_> = group.members().filter(is_ready).map(in_group).collect();
     let creation_time = snapshots.first().and_then(|first| first.creation_time);
     v1::VolumeGroupSnapshot {
         group_snapshot_id: group.id.to_string(),

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, ensure};
 use backend::{DiskSpec, FenceNumber, SnapshotSpec};
 use clap::Args;
-use rustix::fs::OFlags;
+use rustix::fs::{IFlags, OFlags, ioctl_getflags, ioctl_setflags};
 use state_machine::{AppliancePath, ByteSize, Image, Nqn, SnapshotId, VolumeId};
 use storage_server::{Change, Pool, ServerConfig};
 
@@ -75,7 +75,9 @@ pub(super) fn measure(arguments: &CopiesArguments) -> anyhow::Result<()> {
         eprintln!("{layout}");
         // Writes fragment a file only while another one shares its blocks.
         let _shares = bench.pool.prepare_copy(&[bench.image()], None)?;
+        bench.set_synchronous(false)?;
         (0..scattered).try_for_each(|_| bench.write_anywhere())?;
+        bench.set_synchronous(true)?;
         for (what, is_clone) in [("snapshot", false), ("clone", true)] {
             let (copies, writes) =
                 bench.write_during(|| (0..ROUNDS).map(|_| bench.copy(is_clone)).collect())?;
@@ -110,8 +112,16 @@ impl Bench {
             File::options().write(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(path)?;
         let bench = Self { pool, source, file, zeros: vec![0; FILL_BYTES + BLOCK_BYTES] };
         (0..size_bytes).step_by(FILL_BYTES).try_for_each(|offset| bench.write(offset, FILL_BYTES))?;
-        bench.file.sync_data()?;
+        bench.set_synchronous(true)?;
         Ok(bench)
+    }
+
+    /// An export sets this flag, and it makes each step of a copy flush the disk. Without it, preparing the file is faster.
+    fn set_synchronous(&self, is_synchronous: bool) -> io::Result<()> {
+        let mut flags = ioctl_getflags(&self.file)?;
+        flags.set(IFlags::SYNC, is_synchronous);
+        ioctl_setflags(&self.file, flags)?;
+        self.file.sync_all()
     }
 
     fn write(&self, offset: u64, bytes: usize) -> io::Result<()> {
@@ -133,7 +143,7 @@ impl Bench {
             let (work, mut writes) = (scope.spawn(work), Vec::new());
             while !work.is_finished() {
                 let begun = Instant::now();
-                self.write_anywhere().and_then(|()| self.file.sync_data())?;
+                self.write_anywhere()?;
                 writes.push(begun.elapsed());
                 thread::sleep(WRITE_PAUSE);
             }

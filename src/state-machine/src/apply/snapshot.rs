@@ -3,9 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use crate::command::POOL_VERSION;
 use crate::ids::{ByteSize, VolumeId, VolumeName};
 use crate::response::{Refusal, Response};
-use crate::snapshot::{MAX_GROUP_VOLUMES, Snapshot, SnapshotContent, SnapshotId, SnapshotPhase, Source};
+use crate::snapshot::{
+    MAX_GROUP_VOLUMES, Positions, Snapshot, SnapshotContent, SnapshotId, SnapshotPhase, Source,
+};
 use crate::state::{FAILURES_KEPT, State};
 use crate::volume::{Generation, Problem, VolumeParameters, VolumePhase};
 
@@ -70,8 +73,8 @@ impl State {
     }
 
     pub(super) fn delete_snapshot(&mut self, id: &SnapshotId) -> Result<Response, Refusal> {
-        if self.snapshot_member(id).is_some_and(|member| member.snapshot.id != *id) {
-            return Err(Refusal::InGroup { snapshot: id.clone(), group: id.whole() });
+        if let Some(member) = self.snapshot_member(id).filter(|_| id.is_member()) {
+            return self.delete_member(member.snapshot.clone(), member.position);
         }
         for member in self.snapshots().get(id).into_iter().flat_map(Snapshot::members) {
             self.check_not_copied(Source::Snapshot(member.id))?;
@@ -85,13 +88,44 @@ impl State {
         Ok(Response::Pending { generation })
     }
 
+    fn delete_member(&mut self, group: Snapshot, position: usize) -> Result<Response, Refusal> {
+        let id = group.id.member(position);
+        if self.cluster_version < POOL_VERSION {
+            return Err(Refusal::InGroup { snapshot: id, group: group.id });
+        }
+        let (deleting, deleted) = match group.phase {
+            SnapshotPhase::Creating => return Err(group.busy()),
+            SnapshotPhase::Deleting => return self.delete_snapshot(&group.id),
+            SnapshotPhase::Ready => (Positions::default(), Positions::default()),
+            SnapshotPhase::Partial { deleting, deleted } => (deleting, deleted),
+        };
+        self.check_not_copied(Source::Snapshot(id))?;
+        let phase = SnapshotPhase::Partial { deleting: deleting.with(position), deleted };
+        let group = Snapshot { phase, problem: None, ..group };
+        if !group.has_ready_members() {
+            return self.delete_snapshot(&group.id);
+        }
+        let generation = group.generation;
+        self.copies.snapshots.insert(group);
+        Ok(Response::Pending { generation })
+    }
+
     pub(super) fn snapshot_deleted(
         &mut self,
         id: &SnapshotId,
         generation: Generation,
     ) -> Result<Response, Refusal> {
-        self.running_snapshot(id, generation, &[SnapshotPhase::Deleting])?;
-        self.copies.snapshots.remove(id);
+        let snapshot = self.running_snapshot(id, generation, &[SnapshotPhase::Deleting])?;
+        match (snapshot.phase, self.snapshot_member(id).map(|member| member.position)) {
+            (SnapshotPhase::Partial { deleting, deleted }, Some(position)) => {
+                let phase = SnapshotPhase::Partial {
+                    deleting: deleting.without(position),
+                    deleted: deleted.with(position),
+                };
+                self.copies.snapshots.insert(Snapshot { phase, problem: None, ..snapshot });
+            }
+            _ => self.copies.snapshots.remove(id),
+        }
         Ok(Response::Done)
     }
 
@@ -122,16 +156,19 @@ impl State {
         Ok(Response::Done)
     }
 
+    /// For the ID of a member that is deleted by itself: its group.
     fn running_snapshot(
         &self,
         id: &SnapshotId,
         generation: Generation,
         phases: &[SnapshotPhase],
     ) -> Result<Snapshot, Refusal> {
-        self.snapshots()
-            .get(id)
-            .filter(|snapshot| snapshot.generation == generation && phases.contains(&snapshot.phase))
-            .cloned()
+        let whole = self.snapshots().get(id).map(|snapshot| (snapshot, snapshot.phase));
+        let member = self.snapshot_member(id).map(|member| (member.snapshot, member.phase));
+        whole
+            .or(member.filter(|(group, _)| matches!(group.phase, SnapshotPhase::Partial { .. })))
+            .filter(|(snapshot, phase)| snapshot.generation == generation && phases.contains(phase))
+            .map(|(snapshot, _)| snapshot.clone())
             .ok_or_else(|| Refusal::StaleSnapshotResult { snapshot: id.clone(), generation })
     }
 
@@ -195,10 +232,12 @@ impl State {
                 let member = self
                     .snapshot_member(id)
                     .ok_or_else(|| Refusal::SnapshotNotFound { snapshot: id.clone() })?;
-                if member.snapshot.phase == SnapshotPhase::Ready {
-                    Ok(member.size)
-                } else {
-                    Err(member.snapshot.busy())
+                match (member.phase, member.snapshot.phase) {
+                    (SnapshotPhase::Ready, _) => Ok(member.size),
+                    (phase, SnapshotPhase::Partial { .. }) => {
+                        Err(Refusal::SnapshotBusy { snapshot: member.id, phase: phase.name().to_owned() })
+                    }
+                    _ => Err(member.snapshot.busy()),
                 }
             }
         }
@@ -212,6 +251,7 @@ impl Snapshot {
             SnapshotPhase::Creating | SnapshotPhase::Ready if !self.content.is_of(volumes) => {
                 Err(Refusal::SnapshotDiffers { snapshot: self.id.clone() })
             }
+            SnapshotPhase::Partial { .. } => Err(Refusal::SnapshotDiffers { snapshot: self.id.clone() }),
             SnapshotPhase::Ready => Ok(Response::Done),
             SnapshotPhase::Creating => {
                 self.problem = None;
@@ -356,18 +396,91 @@ mod tests {
         assert_eq!(ledger.state.volumes()[&volume(CLONE)].size, size(1));
     }
 
+    const GROUPED: [&str; 3] = [V, "pvc-second", "pvc-third"];
+
+    fn with_group(version: u32) -> (Ledger, SnapshotId) {
+        let mut ledger = Ledger::default();
+        ledger.apply(Command::RaiseClusterVersion { version });
+        for name in GROUPED {
+            let generation = ledger.create(name, 1).generation();
+            ledger.created(name, generation);
+        }
+        let group = SnapshotId::for_group_name(&VolumeName::parse("all").unwrap());
+        take(&mut ledger, &group, &GROUPED);
+        (ledger, group)
+    }
+
+    /// The one planned step has to be the deletion of `id`. Returns its result.
+    #[track_caller]
+    fn planned_deletion(ledger: &Ledger, id: &SnapshotId, volumes: &[&str]) -> Command {
+        let [Step::Snapshot(step)] = &plan(&ledger.state)[..] else { panic!("not one step") };
+        assert_eq!((&step.id, step.kind), (id, SnapshotStepKind::Delete));
+        assert_eq!(step.volumes, volumes.iter().copied().map(volume).collect());
+        assert_eq!(Step::Snapshot(step.clone()).subject(), Subject::Snapshot(id.whole()));
+        Command::SnapshotDeleted { id: id.clone(), generation: step.generation }
+    }
+
     #[test]
-    fn members_of_a_group_are_restored_alone_and_deleted_together() {
-        let mut ledger = Ledger::with_volume();
-        let generation = ledger.create("pvc-second", 1).generation();
-        ledger.created("pvc-second", generation);
-        let group = SnapshotId::for_group_name(&VolumeName::parse("both").unwrap());
-        take(&mut ledger, &group, &[V, "pvc-second"]);
+    fn members_are_deleted_one_by_one_and_the_group_with_the_last() {
+        let (mut ledger, group) = with_group(POOL_VERSION);
+        let [first, second, third] = [0, 1, 2].map(|position| group.member(position));
+        let generation = ledger.apply(Command::DeleteSnapshot { id: second.clone() }).generation();
+        ledger.apply(Command::DeleteSnapshot { id: first.clone() }).generation();
+        let restore = clone(Source::Snapshot(second.clone()), 1, None);
+        assert!(matches!(ledger.apply(restore.clone()).refusal(), Refusal::SnapshotBusy { .. }));
+        for (member, of) in [(&first, V), (&second, "pvc-second")] {
+            let problem = problem(ProblemKind::Rejected);
+            ledger.apply(Command::SnapshotFailed {
+                id: member.clone(),
+                generation,
+                problem: problem.clone(),
+            });
+            assert_eq!(
+                ledger.state.snapshot_operation(member, generation),
+                OperationStatus::Retrying(problem)
+            );
+            assert_eq!(ledger.apply(planned_deletion(&ledger, member, &[of])), Response::Done);
+            assert_eq!(ledger.state.snapshot_operation(member, generation), OperationStatus::Gone);
+            assert_eq!(ledger.apply(Command::DeleteSnapshot { id: member.clone() }), Response::Done);
+        }
+        assert_eq!(plan(&ledger.state), []);
+        assert!(matches!(ledger.apply(restore).refusal(), Refusal::SnapshotNotFound { .. }));
+        assert!(matches!(ledger.apply(create(&group, &GROUPED)).refusal(), Refusal::SnapshotDiffers { .. }));
+        assert_eq!(ledger.state.snapshot_member(&third).unwrap().volume, &volume("pvc-third"));
+        for stale in [&third, &group] {
+            ledger.apply(Command::SnapshotDeleted { id: stale.clone(), generation }).refusal();
+        }
+
+        let generation = ledger.apply(Command::DeleteSnapshot { id: third.clone() }).generation();
+        assert_eq!(ledger.apply(planned_deletion(&ledger, &group, &GROUPED)), Response::Done);
+        assert_eq!(ledger.state.snapshot_operation(&third, generation), OperationStatus::Gone);
+        assert!(ledger.state.snapshots().is_empty());
+    }
+
+    #[test]
+    fn a_member_stays_in_its_group_until_the_cluster_version_is_raised() {
+        let (mut ledger, group) = with_group(POOL_VERSION - 1);
+        let refusal = ledger.apply(Command::DeleteSnapshot { id: group.member(1) }).refusal();
+        assert!(matches!(refusal, Refusal::InGroup { .. }));
+    }
+
+    #[test]
+    fn a_backup_keeps_which_members_are_deleted_and_needs_their_cluster_version() {
+        let (mut lost, group) = with_group(POOL_VERSION);
+        lost.apply(Command::DeleteSnapshot { id: group.member(0) });
+        lost.apply(planned_deletion(&lost, &group.member(0), &[V]));
+        let piece = Box::new(lost.state.pieces(|_| true).pop().unwrap());
+        let restore = Command::Restore { backup: "b".to_owned(), piece, volumes: Some(0) };
+        assert_eq!(restore.since_version(), POOL_VERSION);
+        let mut ledger = Ledger::of_new_version();
+        assert_eq!(ledger.apply(restore), Response::Done);
+        assert_eq!(ledger.state.snapshots(), lost.state.snapshots());
+    }
+
+    #[test]
+    fn a_member_that_is_being_restored_holds_itself_and_its_group_but_no_other_member() {
+        let (mut ledger, group) = with_group(POOL_VERSION);
         let member = SnapshotId::parse(&format!("{group}.01")).unwrap();
-        assert!(matches!(
-            ledger.apply(Command::DeleteSnapshot { id: member.clone() }).refusal(),
-            Refusal::InGroup { .. }
-        ));
         let whole = ledger.apply(clone(Source::Snapshot(group.clone()), 1, None));
         assert!(matches!(whole.refusal(), Refusal::SnapshotNotFound { .. }));
 
@@ -375,10 +488,13 @@ mod tests {
         ledger.apply(Command::SlotWasFree { volume: volume(CLONE), generation });
         let from = Image { volume: volume("pvc-second"), snapshot: Some(group.clone()) };
         assert_eq!(ledger.steps()[0].kind, StepKind::Clone { from });
-        assert!(matches!(
-            ledger.apply(Command::DeleteSnapshot { id: group }).refusal(),
-            Refusal::BeingCopied { .. }
-        ));
+        ledger.apply(Command::DeleteSnapshot { id: group.member(0) }).generation();
+        for id in [group.member(1), group] {
+            assert!(matches!(
+                ledger.apply(Command::DeleteSnapshot { id }).refusal(),
+                Refusal::BeingCopied { .. }
+            ));
+        }
     }
 
     #[test]

@@ -4,20 +4,30 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use backend::{BackendError, DiskSpec, SnapshotSpec, StoredSnapshot};
-use state_machine::{ByteSize, Image, SnapshotContent, SnapshotId, VolumeId};
+use rustix::fs::{Advice, fadvise};
+use state_machine::{ByteSize, FsType, Image, SnapshotContent, SnapshotId, VolumeId};
 
-use super::Pool;
-use super::space::{BLOCK_BYTES, Space};
+use super::space::Space;
+use super::{Change, Pool};
 use crate::durable::{at, if_there};
 use crate::firewall;
 use crate::nvmet::conflict;
 use crate::records::{SnapshotRecord, snapshot_path};
-use crate::reflink::FileCopy;
+use crate::reflink::{FileCopy, Turn, hold_off_copies};
+
+/// The longest estimated time for which a copy may hold back an attached volume's writes. Nodes give up on a command after 30 s.
+const MAX_STALL: Duration = Duration::from_secs(10);
+
+/// The magic numbers of the file systems, with their offsets in a volume. XFS is first: its metadata may look like the other.
+const MAGIC_NUMBERS: [(FsType, usize, &[u8]); 2] =
+    [(FsType::Xfs, 0, b"XFSB"), (FsType::Ext4, 1080, &[0x53, 0xef])];
+const MAGIC_BYTES: usize = 2048;
 
 #[derive(Debug)]
 pub(super) struct Prepared {
@@ -51,14 +61,29 @@ impl Pool {
         images: &[Image],
         volume_bytes: Option<u64>,
     ) -> Result<PreparedCopy, BackendError> {
+        self.prepare_copy_within(images, volume_bytes, MAX_STALL)
+    }
+
+    /// The same, with another limit for the time that an attached volume's writes are held back.
+    pub fn prepare_copy_within(
+        self: &Arc<Self>,
+        images: &[Image],
+        volume_bytes: Option<u64>,
+        max_stall: Duration,
+    ) -> Result<PreparedCopy, BackendError> {
         let files = self.begin_copies(images, volume_bytes)?;
-        files
-            .values()
-            .try_for_each(FileCopy::presync)
-            .and_then(|()| self.capture(&files))
-            .map_err(as_final)?;
+        let mut too_slow = BTreeMap::new();
+        for (volume, copy) in &files {
+            let reason = copy.prepare(max_stall).map_err(as_final)?;
+            // Nothing writes to a snapshot, so it can always be restored.
+            let is_live = images.iter().any(|image| image.volume == *volume && image.snapshot.is_none());
+            too_slow.extend(reason.filter(|_| is_live).map(|reason| (volume, reason)));
+        }
+        let check =
+            || too_slow.iter().try_for_each(|(volume, why)| self.check_detached(volume, why, max_stall));
+        self.capture(&files, check).map_err(as_final)?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        files.values().try_for_each(|copy| copy.file.sync_all())?;
+        files.values().try_for_each(|copy| copy.file.sync_all()).map_err(as_final)?;
         // Random, because a change may reach another process after a reconnect.
         let handle = rand::random();
         self.prepared()
@@ -75,14 +100,13 @@ impl Pool {
         let (mut files, mut data_bytes) = (BTreeMap::new(), 0);
         for image in images {
             let source = self.open_image(image).map_err(as_final)?;
-            data_bytes += source.metadata()?.blocks() * BLOCK_BYTES;
-            files.insert(image.volume.clone(), FileCopy::begin(source, &self.config.directory)?);
+            data_bytes += SnapshotRecord::data_bytes_of(&source.metadata().map_err(as_final)?);
+            let copy = FileCopy::begin(source, &self.config.directory).map_err(as_final)?;
+            files.insert(image.volume.clone(), copy);
         }
         // The change decides. This only spares the source a pause at each retry while the pool is full.
         let mut space = self.space_after(self.records.fence()?);
-        if volume_bytes.unwrap_or(data_bytes) > self.known(&mut space)?.free_bytes() {
-            return Err(BackendError::full("the copy does not fit into the pool"));
-        }
+        self.known(&mut space).map_err(as_final)?.check(volume_bytes.unwrap_or(data_bytes))?;
         Ok(files)
     }
 
@@ -97,7 +121,9 @@ impl Pool {
                 self.records.file_of(&record)
             }
             Some(id) => {
-                let size = self.records.snapshot(id)?.and_then(|record| record.sizes.get(volume).copied());
+                let record =
+                    self.records.snapshot(id)?.filter(|_| !self.records.is_member_deleted(id, volume));
+                let size = record.and_then(|record| record.sizes.get(volume).copied());
                 let size = size.ok_or_else(|| conflict(format!("it has no snapshot {id} of {volume}")))?;
                 self.check_snapshot_file(id, volume, size)?;
                 self.records.snapshot_file(id, volume)
@@ -106,6 +132,22 @@ impl Pool {
         File::open(&path).map_err(at(&path))
     }
 
+    /// The file system that an image begins with. Without the pool's lock, because a read may wait for a copy.
+    pub fn file_system_of(&self, image: &Image) -> Result<Option<FsType>, BackendError> {
+        let read = |file: File| {
+            let mut start = [0; MAGIC_BYTES];
+            // The target's direct writes bypass the cache, so nothing stays there.
+            fadvise(&file, 0, None, Advice::Random)?;
+            file.read_exact_at(&mut start, 0)?;
+            fadvise(&file, 0, None, Advice::DontNeed)?;
+            Ok(start)
+        };
+        let start = self.open_image(image).and_then(read).map_err(as_final)?;
+        let found = MAGIC_NUMBERS.iter().find(|(_, offset, magic)| start[*offset..].starts_with(magic));
+        Ok(found.map(|(fs_type, ..)| *fs_type))
+    }
+
+    /// A deleted member of a group needs no file.
     pub(crate) fn check_snapshot_file(
         &self,
         id: &SnapshotId,
@@ -114,7 +156,9 @@ impl Pool {
     ) -> io::Result<()> {
         let path = self.records.snapshot_file(id, volume);
         let found = if_there(fs::symlink_metadata(&path)).map_err(at(&path))?;
-        if found.is_some_and(|found| found.is_file() && found.len() == size.bytes()) {
+        if found.is_some_and(|found| found.is_file() && found.len() == size.bytes())
+            || self.records.is_member_deleted(id, volume)
+        {
             return Ok(());
         }
         Err(conflict(format!(
@@ -123,22 +167,77 @@ impl Pool {
         )))
     }
 
-    fn capture(&self, files: &BTreeMap<VolumeId, FileCopy>) -> io::Result<()> {
+    fn check_detached(&self, volume: &VolumeId, why: &str, max_stall: Duration) -> io::Result<()> {
+        let (exports, damaged) = self.records.read_exports(volume)?;
+        if exports.is_empty() && damaged.is_empty() {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "writes to {volume} would wait for more than {max_stall:?}, because {why}"
+        )))
+    }
+
+    /// `check` runs when no volume can be attached any more.
+    fn capture(
+        &self,
+        files: &BTreeMap<VolumeId, FileCopy>,
+        check: impl Fn() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let _one_group_at_a_time = (files.len() > 1).then(|| self.records.lock_for_pause()).transpose()?;
+        let turns = files.values().map(FileCopy::turn).collect::<io::Result<Vec<_>>>()?;
+        check()?;
         if self.config.simulated_nvmet.is_some() {
-            return files.values().try_for_each(|copy| copy.capture().or_else(|_| copy.copy_bytes()));
+            let mut copies = turns.into_iter().zip(files.values());
+            return copies.try_for_each(|(turn, copy)| turn.capture().or_else(|_| copy.copy_bytes()));
         }
-        let capture = || files.values().try_for_each(FileCopy::capture);
         if files.len() == 1 {
-            return capture();
+            return turns.into_iter().try_for_each(Turn::capture);
         }
-        let _one_at_a_time = self.records.lock_for_pause()?;
         let limit_ms = self.config.max_group_pause_ms;
-        let captured =
-            firewall::with_replies_held(self.config.listen.port(), Duration::from_millis(limit_ms), capture)?;
+        let limit = Duration::from_millis(limit_ms);
+        let captured = firewall::with_replies_held(self.config.listen.port(), limit, || {
+            // After the limit the group has failed, and more captures would only hold back writes.
+            let begun = Instant::now();
+            turns.into_iter().take_while(|_| begun.elapsed() < limit).try_for_each(Turn::capture)
+        })?;
         captured.ok_or_else(|| io::Error::other(format!(
                 "the group needs more than max_group_pause_ms ({limit_ms}); retry when its volumes are written less, or raise \
                  that setting on the server"
     )))?
+    }
+
+    /// Keeps copies off the files that a change needs, until the result is dropped. Call it before [`Pool::change`].
+    ///
+    /// A cut waits for the volume's writes, and those wait for a copy; so do a resize, a removal and the flag of an export. With
+    /// the pool's lock and the target's, that would stop all other volumes. So such a change is refused, and is repeated later.
+    pub fn hold_off_copies(&self, change: &Change) -> Result<Vec<File>, BackendError> {
+        let hold = |(volume, path): (&VolumeId, PathBuf)| {
+            let busy = |_| BackendError::Busy {
+                message: format!("{volume} is being copied; retry in a few seconds"),
+            };
+            hold_off_copies(&path).map_err(busy).transpose()
+        };
+        self.files_needed_by(change).into_iter().filter_map(hold).collect()
+    }
+
+    fn files_needed_by<'a>(&self, change: &'a Change) -> Vec<(&'a VolumeId, PathBuf)> {
+        if let Change::RemoveSnapshot(SnapshotSpec { id, volumes }) = change {
+            return volumes
+                .iter()
+                .map(|volume| (volume, self.records.snapshot_file(&id.whole(), volume)))
+                .collect();
+        }
+        let (Change::Export(DiskSpec { volume, .. })
+        | Change::Resize(DiskSpec { volume, .. })
+        | Change::Attach(DiskSpec { volume, .. }, _)
+        | Change::Remove(volume, _)
+        | Change::Cut(volume, ..)) = change
+        else {
+            return Vec::new();
+        };
+        // A volume without a readable record cannot be copied.
+        let record = self.records.volume(volume).ok().flatten();
+        Vec::from_iter(record.map(|record| (volume, self.records.file_of(&record))))
     }
 
     fn prepared(&self) -> MutexGuard<'_, BTreeMap<u64, Prepared>> {
@@ -157,10 +256,11 @@ impl Pool {
         handle: Option<u64>,
         space: &mut Option<Space>,
     ) -> Result<(), BackendError> {
-        self.create_with(spec, space, |path| {
+        let mut is_gone = false;
+        let created = self.create_with(spec, space, |path| {
             let rejected = |message| Err(BackendError::Rejected { message });
-            let Ok([(source, copy)]) = <[_; 1]>::try_from(Vec::from_iter(self.take_prepared(handle)?.files))
-            else {
+            let Prepared { files, .. } = self.take_prepared(handle).inspect_err(|_| is_gone = true)?;
+            let Ok([(source, copy)]) = <[_; 1]>::try_from(Vec::from_iter(files)) else {
                 return rejected("a volume is the copy of one image".to_owned());
             };
             let source_bytes = copy.file.metadata()?.len();
@@ -169,7 +269,8 @@ impl Pool {
             }
             copy.file.set_len(spec.size.bytes())?;
             Ok(copy.persist(path)?)
-        })
+        });
+        if is_gone { created } else { created.map_err(not_retried) }
     }
 
     pub(super) fn create_snapshot(
@@ -179,7 +280,7 @@ impl Pool {
         space: &mut Option<Space>,
     ) -> Result<(), BackendError> {
         match self.records.snapshot(&spec.id)? {
-            Some(record) if record.is_of(spec) => return Ok(self.records.sync_snapshots()?),
+            Some(record) if record.is_of(spec) => return self.records.sync_snapshots().map_err(as_final),
             Some(_) => {
                 return Err(
                     conflict(format!("the appliance has a snapshot {} of other volumes", spec.id)).into()
@@ -187,7 +288,15 @@ impl Pool {
             }
             None => {}
         }
-        let Prepared { files, taken_at_ms } = self.take_prepared(handle)?;
+        self.store_snapshot(spec, self.take_prepared(handle)?, space).map_err(not_retried)
+    }
+
+    fn store_snapshot(
+        &self,
+        spec: &SnapshotSpec,
+        Prepared { files, taken_at_ms }: Prepared,
+        space: &mut Option<Space>,
+    ) -> Result<(), BackendError> {
         let mut record = SnapshotRecord {
             id: spec.id.clone(),
             taken_at_ms,
@@ -199,7 +308,7 @@ impl Pool {
             let size = ByteSize::try_from(found.len())
                 .map_err(|error| conflict(format!("the size of {volume} {error}")))?;
             record.sizes.insert(volume.clone(), size);
-            record.data_bytes.insert(volume.clone(), found.blocks() * BLOCK_BYTES);
+            record.data_bytes.insert(volume.clone(), SnapshotRecord::data_bytes_of(&found));
         }
         if !record.is_of(spec) {
             return Err(BackendError::Rejected {
@@ -207,26 +316,50 @@ impl Pool {
             });
         }
         let space = self.known(space)?;
-        if record.total_data_bytes() > space.free_bytes() {
-            return Err(BackendError::full("the copy does not fit into the pool"));
-        }
+        space.check(record.total_data_bytes())?;
         self.records.store_snapshot(&record, &files)?;
         space.promise(record.total_data_bytes());
         Ok(())
     }
 
+    /// Removes a snapshot or a member of a group, unless it is of other volumes. A damaged record does not prevent that.
     pub(super) fn remove_snapshot(&self, spec: &SnapshotSpec) -> io::Result<()> {
-        if self.records.snapshot(&spec.id)?.is_some_and(|record| !record.is_of(spec)) {
-            return Ok(());
+        let group = spec.id.whole();
+        if group != spec.id {
+            return spec.volumes.iter().try_for_each(|volume| self.remove_member(&group, &spec.id, volume));
         }
-        self.records.remove_snapshot(&spec.id)
+        let is_of_others = match self.records.snapshot(&spec.id) {
+            Ok(record) => record.is_some_and(|record| !record.is_of(spec)),
+            Err(_) => {
+                self.records.volumes_with_files(&spec.id)?.iter().any(|found| !spec.volumes.contains(found))
+            }
+        };
+        if is_of_others { Ok(()) } else { self.records.remove_snapshot(&spec.id) }
     }
 
-    /// One snapshot, or all.
+    fn remove_member(&self, group: &SnapshotId, member: &SnapshotId, volume: &VolumeId) -> io::Result<()> {
+        if let Ok(Some(record)) = self.records.snapshot(group) {
+            let position = record.sizes.keys().position(|found| found == volume);
+            if position.is_none_or(|position| group.member(position) != *member) {
+                return Ok(());
+            }
+        }
+        self.records.remove_member(group, volume)
+    }
+
+    /// The snapshots whose records cannot be read, each with a message that names the file.
+    pub fn damaged_snapshots(&self) -> Result<Vec<(SnapshotId, String)>, BackendError> {
+        let _lock = self.records.lock_for_reading()?;
+        Ok(self.records.damaged_snapshots()?)
+    }
+
+    /// One snapshot, or all; without [`Pool::damaged_snapshots`].
     pub fn snapshots(&self, only: Option<&SnapshotId>) -> Result<Vec<StoredSnapshot>, BackendError> {
         let _lock = self.records.lock_for_reading()?;
-        let records = only
-            .map_or_else(|| self.records.snapshots(), |id| self.records.snapshot(id).map(Vec::from_iter))?;
+        let records = match only {
+            Some(id) => Vec::from_iter(self.records.snapshot(id).ok().flatten()),
+            None => self.records.snapshots()?,
+        };
         let stored = |SnapshotRecord { id, taken_at_ms, sizes, data_bytes }| StoredSnapshot {
             path: snapshot_path(&id),
             id,
@@ -242,4 +375,10 @@ fn as_final(error: io::Error) -> BackendError {
     let message = format!("cannot copy: {error}");
     let error = BackendError::from(error);
     if matches!(error, BackendError::Full { .. }) { error } else { BackendError::Rejected { message } }
+}
+
+/// The same for a change, in which a conflict is about the copy's place and keeps its meaning.
+fn not_retried(error: BackendError) -> BackendError {
+    let BackendError::Unavailable { reason } = error else { return error };
+    BackendError::Rejected { message: format!("cannot copy: {reason}") }
 }

@@ -1,8 +1,12 @@
 //! Each snapshot is a directory with its record and one file for each volume. It appears and disappears by one rename.
+//!
+//! The record never changes, because the order of its volumes gives a group's members their IDs. A deleted member has a marker,
+//! `pvc-1.del`, in place of `pvc-1.img`: that tells it from a lost file.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, Metadata};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use backend::SnapshotSpec;
@@ -10,11 +14,15 @@ use serde::{Deserialize, Serialize};
 use state_machine::{ByteSize, SnapshotId, VolumeId};
 
 use super::{Records, STATE_DIRECTORY, read, write};
-use crate::durable::{self, at, if_there, names};
+use crate::durable::{self, BLOCK_BYTES, at, if_there, names};
+use crate::nvmet::conflict;
 use crate::reflink::FileCopy;
 
 const DIRECTORY: &str = "snapshots";
 const RECORD: &str = "snapshot.json";
+const DATA_SUFFIX: &str = ".img";
+/// As long as [`DATA_SUFFIX`], so that the marker fits into the directory of a full file system.
+const DELETED_SUFFIX: &str = ".del";
 
 /// A snapshot that is being created or removed. No ID begins with a dot.
 const INCOMPLETE: &str = ".incomplete";
@@ -25,10 +33,16 @@ pub(crate) struct SnapshotRecord {
     /// In ms since 1970.
     pub(crate) taken_at_ms: u64,
     pub(crate) sizes: BTreeMap<VolumeId, ByteSize>,
+    /// As it is read: without the deleted members.
     pub(crate) data_bytes: BTreeMap<VolumeId, u64>,
 }
 
 impl SnapshotRecord {
+    /// What a copy of the file can come to occupy. XFS also counts blocks that it has reserved for later writes to the file.
+    pub(crate) fn data_bytes_of(file: &Metadata) -> u64 {
+        file.blocks().saturating_mul(BLOCK_BYTES).min(file.len())
+    }
+
     pub(crate) fn is_of(&self, spec: &SnapshotSpec) -> bool {
         self.sizes.keys().eq(&spec.volumes)
     }
@@ -44,7 +58,7 @@ pub(crate) fn snapshot_path(id: &SnapshotId) -> String {
 }
 
 fn file_name(volume: &VolumeId) -> String {
-    format!("{volume}.img")
+    format!("{volume}{DATA_SUFFIX}")
 }
 
 impl Records {
@@ -52,14 +66,52 @@ impl Records {
         self.path(&snapshot_path(id)).join(file_name(volume))
     }
 
-    pub(crate) fn snapshot(&self, id: &SnapshotId) -> io::Result<Option<SnapshotRecord>> {
-        read(&self.path(&snapshot_path(id)).join(RECORD))
+    fn deletion_marker(&self, id: &SnapshotId, volume: &VolumeId) -> PathBuf {
+        self.path(&snapshot_path(id)).join(format!("{volume}{DELETED_SUFFIX}"))
     }
 
+    pub(crate) fn is_member_deleted(&self, id: &SnapshotId, volume: &VolumeId) -> bool {
+        self.deletion_marker(id, volume).exists()
+    }
+
+    /// An error is about this snapshot alone, and a retry does not resolve it.
+    pub(crate) fn snapshot(&self, id: &SnapshotId) -> io::Result<Option<SnapshotRecord>> {
+        let directory = self.path(&snapshot_path(id));
+        let path = directory.join(RECORD);
+        let problem = match read::<SnapshotRecord>(&path) {
+            Ok(Some(mut record)) if record.id == *id => {
+                record.data_bytes.retain(|volume, _| !(id.is_group() && self.is_member_deleted(id, volume)));
+                return Ok(Some(record));
+            }
+            Ok(Some(record)) => format!("{} is the record of {}", path.display(), record.id),
+            Ok(None) if directory.exists() => format!("{} is missing", path.display()),
+            Ok(None) => return Ok(None),
+            Err(error) => error.to_string(),
+        };
+        Err(conflict(format!(
+            "the record of snapshot {id} is damaged: {problem}; restore the file from a backup, or delete the snapshot"
+        )))
+    }
+
+    fn snapshot_ids(&self) -> io::Result<impl Iterator<Item = SnapshotId> + use<>> {
+        Ok(names(&self.state.join(DIRECTORY))?.into_iter().filter_map(|name| SnapshotId::parse(&name).ok()))
+    }
+
+    /// Without [`Records::damaged_snapshots`].
     pub(crate) fn snapshots(&self) -> io::Result<Vec<SnapshotRecord>> {
-        let ids =
-            names(&self.state.join(DIRECTORY))?.into_iter().filter_map(|name| SnapshotId::parse(&name).ok());
-        ids.filter_map(|id| self.snapshot(&id).transpose()).collect()
+        Ok(self.snapshot_ids()?.filter_map(|id| self.snapshot(&id).ok().flatten()).collect())
+    }
+
+    /// The snapshots whose records cannot be read, each with a message that names the file.
+    pub(crate) fn damaged_snapshots(&self) -> io::Result<Vec<(SnapshotId, String)>> {
+        let damage = |id| self.snapshot(&id).err().map(|error| (id, error.to_string()));
+        Ok(self.snapshot_ids()?.filter_map(damage).collect())
+    }
+
+    /// The volumes of a snapshot, as far as its directory shows them without the record.
+    pub(crate) fn volumes_with_files(&self, id: &SnapshotId) -> io::Result<Vec<VolumeId>> {
+        let names = names(&self.path(&snapshot_path(id)))?;
+        Ok(names.iter().filter_map(|name| VolumeId::parse(name.strip_suffix(DATA_SUFFIX)?).ok()).collect())
     }
 
     pub(crate) fn store_snapshot(
@@ -81,6 +133,17 @@ impl Records {
         self.sync_snapshots()?;
         self.remove_incomplete()?;
         self.sync_snapshots()
+    }
+
+    /// Works on a full file system: the marker is a second name of the record, in the place that the file has left. If this is
+    /// interrupted, the file counts as lost until the controllers repeat the change.
+    pub(crate) fn remove_member(&self, group: &SnapshotId, volume: &VolumeId) -> io::Result<()> {
+        let (directory, marker) = (self.path(&snapshot_path(group)), self.deletion_marker(group, volume));
+        durable::remove(&self.snapshot_file(group, volume))?;
+        if !marker.exists() {
+            if_there(fs::hard_link(directory.join(RECORD), &marker)).map_err(at(&marker))?;
+        }
+        durable::sync_directory(&directory)
     }
 
     pub(crate) fn sync_snapshots(&self) -> io::Result<()> {

@@ -2,15 +2,23 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use backend::SnapshotSpec;
-use state_machine::{Image, SnapshotId};
+use backend::{Backend, LinuxServer, SnapshotSpec};
+use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags, major, minor, statvfs};
+use state_machine::{FsType, Image, SnapshotId};
 
+use super::helpers::checked;
 use super::*;
+
+const GROUP: &str = "groupsnapshot-00000000-0000-4000-8000-000000000001";
+const BLOCK_BYTES: u64 = 4096;
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn snapshot(name: &str, volume: &str) -> SnapshotSpec {
     SnapshotSpec { id: SnapshotId::parse(name).unwrap(), volumes: [VolumeId::parse(volume).unwrap()].into() }
@@ -38,7 +46,29 @@ fn remove(pool: &Pool, volume: &str) {
     make(pool, &Change::Remove(volume, directory)).unwrap();
 }
 
+#[track_caller]
+fn assert_rejected<T: std::fmt::Debug>(result: Result<T, BackendError>, cause: &str) {
+    assert!(
+        matches!(&result, Err(BackendError::Rejected { message }) if message.contains(cause)),
+        "{result:?}"
+    );
+}
+
 impl Machine {
+    fn in_snapshots(&self, path: &str) -> PathBuf {
+        self.config.directory.join(".rds-csi/snapshots").join(path)
+    }
+
+    /// Writes one block at each multiple of the distance, which gives as many extents. The file gets the flag of an export.
+    fn scatter(&self, volume: &str, blocks: u64, distance_bytes: u64) {
+        let file = File::options().write(true).open(self.data(volume)).unwrap();
+        for block in 0..blocks {
+            file.write_all_at(&(block + 1).to_le_bytes(), block * distance_bytes).unwrap();
+        }
+        file.sync_all().unwrap();
+        ioctl_setflags(&file, ioctl_getflags(&file).unwrap() | IFlags::SYNC).unwrap();
+    }
+
     fn data(&self, volume: &str) -> PathBuf {
         self.config.directory.join(format!("csi/{volume}.img"))
     }
@@ -126,6 +156,236 @@ fn what_a_crash_leaves_of_a_snapshot_is_not_listed_and_is_removed() {
     assert_eq!(fs::read_dir(directory).unwrap().count(), 0);
 }
 
+#[test]
+fn a_damaged_record_stays_with_its_snapshot_which_can_be_deleted() {
+    let machine = Machine::new();
+    let pool = machine.open_filled(MIB);
+    take(&pool, "intact", "pvc-1").unwrap();
+    let record = machine.in_snapshots("s/snapshot.json");
+    for content in [Some(String::new()), Some(read(&machine.in_snapshots("intact/snapshot.json"))), None] {
+        take(&pool, "s", "pvc-1").unwrap();
+        content.map_or_else(|| fs::remove_file(&record), |content| fs::write(&record, content)).unwrap();
+        let pool = Arc::new(machine.open());
+        assert_eq!(
+            (pool.snapshots(None).unwrap().len(), pool.capacity().unwrap().snapshot_bytes / MIB),
+            (1, 2)
+        );
+        let [(id, message)] = &pool.damaged_snapshots().unwrap()[..] else { panic!("not one") };
+        assert!(id.as_str() == "s" && message.contains(record.to_str().unwrap()), "{message}");
+        assert_rejected(clone(&pool, image("pvc-1", Some("s")), spec("pvc-2", MIB)), "snapshot.json");
+        clone(&pool, image("pvc-1", Some("intact")), spec("pvc-2", MIB)).unwrap();
+        remove(&pool, "pvc-2");
+
+        make(&pool, &Change::RemoveSnapshot(snapshot("s", "pvc-other"))).unwrap();
+        assert!(machine.in_snapshots("s/pvc-1.img").exists());
+        make(&pool, &Change::RemoveSnapshot(snapshot("s", "pvc-1"))).unwrap();
+        assert!(!machine.in_snapshots("s").exists());
+    }
+}
+
+#[test]
+fn a_snapshot_needs_no_more_than_the_length_of_its_volume() {
+    let machine = Machine::new();
+    let pool = machine.open_filled(MIB);
+    let file = File::options().write(true).open(machine.data("pvc-1")).unwrap();
+    fallocate(&file, FallocateFlags::KEEP_SIZE, MIB, 60 * MIB).unwrap();
+    pool.capacity().unwrap();
+    take(&pool, "s", "pvc-1").unwrap();
+    assert_eq!(pool.capacity().unwrap().snapshot_bytes, MIB);
+}
+
+#[test]
+fn a_member_of_a_group_is_deleted_alone_even_if_the_pool_is_full() {
+    let Mounted(machine) = &Mounted::new("xfs");
+    let (pool, volumes) = (machine.open_filled(8 * MIB), ["pvc-1", "pvc-2", "pvc-3"]);
+    for (byte, volume) in (2..).zip(&volumes[1..]) {
+        make(&pool, &Change::Create(spec(volume, 8 * MIB))).unwrap();
+        machine.fill(volume, byte);
+    }
+    let copy = pool.prepare_copy(&volumes.map(|volume| image(volume, None)), None).unwrap();
+    let group = SnapshotSpec {
+        volumes: volumes.map(|id| VolumeId::parse(id).unwrap()).into(),
+        ..snapshot(GROUP, "pvc-1")
+    };
+    make(&pool, &Change::CreateSnapshot(group.clone(), Some(copy.handle()))).unwrap();
+    let removal =
+        |position, volume| Change::RemoveSnapshot(snapshot(group.id.member(position).as_str(), volume));
+
+    // The member shares its blocks with its volume, so its deletion frees none for the marker.
+    let filler = machine.config.directory.join("filler");
+    let file = File::create(&filler).unwrap();
+    for bytes in [MIB, BLOCK_BYTES] {
+        while fallocate(&file, FallocateFlags::empty(), file.metadata().unwrap().len(), bytes).is_ok() {}
+    }
+    assert!(statvfs(&filler).unwrap().f_bavail < 16);
+    for change in [removal(0, "pvc-1"), removal(0, "pvc-1"), removal(1, "pvc-3")] {
+        make(&pool, &change).unwrap();
+    }
+    file.set_len(0).unwrap();
+    assert!(!machine.in_snapshots(&format!("{GROUP}/pvc-1.img")).exists());
+    assert_eq!(pool.capacity().unwrap().snapshot_bytes, 16 * MIB);
+    assert_rejected(clone(&pool, image("pvc-1", Some(GROUP)), spec("pvc-4", 8 * MIB)), "no snapshot");
+    clone(&pool, image("pvc-3", Some(GROUP)), spec("pvc-4", 8 * MIB)).unwrap();
+    assert_eq!(fs::read(machine.data("pvc-4")).unwrap()[0], 3);
+
+    let state = || {
+        let verdict = checked(machine, "snapshots").verdict;
+        (pool.snapshots(None).unwrap()[0].deleted_members().len(), verdict)
+    };
+    assert_eq!(state(), (1, Verdict::Ok));
+    // What a crash in the middle leaves is a lost file, until the change is repeated.
+    fs::remove_file(machine.in_snapshots(&format!("{GROUP}/pvc-2.img"))).unwrap();
+    assert_eq!(state(), (1, Verdict::Failed));
+    make(&pool, &removal(1, "pvc-2")).unwrap();
+    assert_eq!(state(), (2, Verdict::Ok));
+    make(&pool, &Change::RemoveSnapshot(group)).unwrap();
+    assert!(!machine.in_snapshots(GROUP).exists());
+}
+
+#[test]
+fn the_file_system_of_an_image_is_read_from_its_data() {
+    let Mounted(machine) = &Mounted::new("xfs");
+    let pool = machine.open_filled(8 * MIB);
+    let found = |snapshot| pool.file_system_of(&image("pvc-1", snapshot)).unwrap();
+    assert_eq!(found(None), None);
+    assert!(Command::new("mkfs.ext4").arg("-qF").arg(machine.data("pvc-1")).status().unwrap().success());
+    take(&pool, "s", "pvc-1").unwrap();
+    let mut start_of_xfs = [0; 512];
+    File::open(machine.root.path().join("disk")).unwrap().read_exact_at(&mut start_of_xfs, 0).unwrap();
+    File::options().write(true).open(machine.data("pvc-1")).unwrap().write_all(&start_of_xfs).unwrap();
+    assert_eq!([found(Some("s")), found(None)], [Some(FsType::Ext4), Some(FsType::Xfs)]);
+}
+
+#[test]
+fn a_fragmented_volume_is_not_copied_while_its_writes_would_wait_too_long() {
+    for (file_system, remedy) in [("xfs", "xfs_fsr"), ("btrfs", "defragment")] {
+        let Mounted(machine) = &Mounted::new(file_system);
+        let pool = Arc::new(machine.open());
+        make(&pool, &Change::Create(spec("pvc-1", 24 * MIB))).unwrap();
+        make(&pool, &attach("pvc-1", "a", 1)).unwrap();
+        machine.scatter("pvc-1", 3_000, 2 * BLOCK_BYTES);
+        let within = |snapshot, limit_ms| {
+            pool.prepare_copy_within(&[image("pvc-1", snapshot)], None, Duration::from_millis(limit_ms))
+        };
+        assert_rejected(within(None, 5), remedy);
+        // Only the first pass, which btrfs does not have, makes this enough.
+        assert_eq!(within(None, 100).is_ok(), file_system == "xfs");
+
+        take(&pool, "s", "pvc-1").unwrap();
+        assert!(
+            fs::read(machine.in_snapshots("s/pvc-1.img")).unwrap()
+                == fs::read(machine.data("pvc-1")).unwrap()
+        );
+        within(Some("s"), 5).unwrap();
+        make(&pool, &cut("pvc-1", "a", 1)).unwrap();
+        within(None, 5).unwrap();
+    }
+}
+
+/// XFS flushes the disk for each call that shares blocks of a synchronous file.
+#[test]
+fn the_flushes_of_a_copy_do_not_grow_with_the_size_of_its_volume() {
+    let Mounted(machine) = &Mounted::new("xfs");
+    let pool = Arc::new(
+        Pool::open(ServerConfig { capacity_bytes: Some(1 << 40), ..machine.config.clone() }).unwrap(),
+    );
+    make(&pool, &Change::Create(spec("pvc-1", 2_000 * 16 * MIB))).unwrap();
+    machine.scatter("pvc-1", 2_000, 16 * MIB);
+    let device = fs::metadata(machine.data("pvc-1")).unwrap().dev();
+    let flushes = || -> u64 {
+        let counters = read(Path::new(&format!("/sys/dev/block/{}:{}/stat", major(device), minor(device))));
+        counters.split_whitespace().nth(15).unwrap().parse().unwrap()
+    };
+    let before = flushes();
+    pool.prepare_copy(&[image("pvc-1", None)], None).unwrap();
+    assert!((1..500).contains(&(flushes() - before)), "{}", flushes() - before);
+}
+
+/// A client of one process of the server, for each connection that `may_connect` allows.
+async fn client(
+    pool: Arc<Pool>,
+    may_connect: impl Fn() -> io::Result<()> + Clone + Send + 'static,
+    served: impl Fn(tokio::task::AbortHandle) + Clone + Send + 'static,
+) -> LinuxServer {
+    let connect = move || {
+        std::future::ready(may_connect().map(|()| {
+            let (ours, mut relay) = tokio::io::duplex(1 << 16);
+            let (mut relayed, theirs) = tokio::io::duplex(1 << 16);
+            tokio::spawn(storage_server::serve(pool.clone(), theirs));
+            served(
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut relay, &mut relayed).await })
+                    .abort_handle(),
+            );
+            ours
+        }))
+    };
+    let client = LinuxServer::new(connect, TIMEOUT, TIMEOUT);
+    client.begin_term(1).await.unwrap();
+    client
+}
+
+#[tokio::test]
+async fn a_change_does_not_wait_for_a_capture_and_other_volumes_are_cut_meanwhile() {
+    let machine = Machine::new();
+    let pool = Arc::new(machine.open_attached());
+    make(&pool, &Change::Create(spec("pvc-2", MIB))).unwrap();
+    make(&pool, &attach("pvc-2", "a", 2)).unwrap();
+    let server = client(pool.clone(), || Ok(()), drop).await;
+    let (DiskSpec { volume, directory, .. }, node) = (spec("pvc-1", MIB), host("a").node);
+
+    // Stands in for a capture in another process.
+    let capture = File::open(machine.data("pvc-1")).unwrap();
+    capture.lock().unwrap();
+    for refused in [
+        server.cut(&volume, &node, &nqn("1")).await,
+        server.resize(&spec("pvc-1", 2 * MIB)).await,
+        server.remove(&volume, &directory).await,
+    ] {
+        assert_eq!(
+            refused,
+            Err(BackendError::Busy { message: "pvc-1 is being copied; retry in a few seconds".to_owned() })
+        );
+    }
+    server.cut(&spec("pvc-2", MIB).volume, &node, &nqn("2")).await.unwrap();
+    assert!(machine.subsystem(1).exists() && !machine.subsystem(2).exists());
+    capture.unlock().unwrap();
+    server.cut(&volume, &node, &nqn("1")).await.unwrap();
+}
+
+#[test]
+fn a_capture_waits_for_a_change_of_its_volume_without_the_lock_of_the_pool() {
+    let machine = Machine::new();
+    let (pool, cut) = (Arc::new(machine.open_attached()), cut("pvc-1", "a", 1));
+    let inode = format!(":{} ", fs::metadata(machine.data("pvc-1")).unwrap().ino());
+    let is_waiting =
+        || read(Path::new("/proc/locks")).lines().any(|line| line.contains("->") && line.contains(&inode));
+    thread::scope(|scope| {
+        let _held_off = machine.open().hold_off_copies(&cut).unwrap();
+        let copy = scope.spawn(|| take(&pool, "s", "pvc-1").unwrap());
+        while !is_waiting() {
+            assert!(!copy.is_finished(), "the capture has not waited");
+            thread::sleep(Duration::from_millis(5));
+        }
+        make(&machine.open(), &cut).unwrap();
+    });
+}
+
+#[tokio::test]
+async fn a_change_that_fails_at_each_attempt_reports_the_first_cause() {
+    let (machine, connects) = (Machine::new(), Arc::new(AtomicU64::new(0)));
+    let may_connect = move || match connects.fetch_add(1, Ordering::SeqCst) {
+        0 => Ok(()),
+        1 => Err(io::Error::other("the first failure")),
+        _ => Err(io::Error::other("a later failure")),
+    };
+    let (sender, connections) = std::sync::mpsc::channel();
+    let server =
+        client(Arc::new(machine.open()), may_connect, move |served| sender.send(served).unwrap()).await;
+    connections.recv().unwrap().abort();
+    let error = server.create(&spec("pvc-1", MIB)).await.unwrap_err().to_string();
+    assert!(error.contains("after 3 attempts") && !error.contains("a later failure"), "{error}");
+}
+
 /// A machine whose pool is a file system of its own, of 320 MiB.
 struct Mounted(Machine);
 
@@ -161,7 +421,11 @@ fn shared_blocks_do_not_make_the_pool_look_larger() {
     let taken = (0..20)
         .take_while(|number| pool.capacity().and(take(&pool, &format!("s{number}"), "pvc-1")).is_ok())
         .count();
-    assert!(matches!(take(&pool, "last", "pvc-1"), Err(BackendError::Full { .. })));
+    let refused = take(&pool, "last", "pvc-1");
+    assert!(
+        matches!(&refused, Err(BackendError::Full { detail }) if detail.contains("48.0 MiB are needed")),
+        "{refused:?}"
+    );
     let capacity = pool.capacity().unwrap();
     assert!(taken > 1 && capacity.snapshot_bytes == taken as u64 * 48 * MIB, "{taken}: {capacity:?}");
     assert!(capacity.snapshot_bytes + 48 * MIB <= capacity.total_bytes, "{capacity:?}");

@@ -1,0 +1,89 @@
+//! A file's extents, by FIEMAP. The time to share a file's blocks depends on their number, and hardly on the file's size.
+
+use std::fs::File;
+use std::io;
+use std::iter;
+use std::ops::Range;
+
+use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
+
+/// Sharing that many extents takes about 0.1 s.
+pub(super) const PIECE_EXTENTS: usize = 1024;
+
+/// From `linux/fs.h` and `linux/fiemap.h`.
+const FS_IOC_FIEMAP: Opcode = opcode::read_write::<Header>(b'f', 11);
+const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
+const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Extents {
+    pub(super) all: u64,
+    /// With data that no other file has.
+    pub(super) unshared: u64,
+}
+
+/// A part of a file with at most [`PIECE_EXTENTS`].
+pub(super) struct Piece {
+    pub(super) bytes: Range<u64>,
+    pub(super) extents: Extents,
+}
+
+/// Each piece is read as the iterator advances, so the file may be written meanwhile.
+pub(super) fn pieces(file: &File) -> impl Iterator<Item = io::Result<Piece>> {
+    let mut position = Some(0);
+    iter::from_fn(move || {
+        let piece = piece_from(file, position?).transpose()?;
+        position = piece.as_ref().ok().map(|piece| piece.bytes.end);
+        Some(piece)
+    })
+}
+
+fn piece_from(file: &File, start: u64) -> io::Result<Option<Piece>> {
+    // Blocks that are allocated beyond the end are not copied.
+    let end = file.metadata()?.len();
+    if start >= end {
+        return Ok(None);
+    }
+    let header = Header { start, length: end - start, capacity: PIECE_EXTENTS as u32, ..Header::default() };
+    let mut map = Map { header, extents: [Extent::default(); PIECE_EXTENTS] };
+    #[expect(unsafe_code, reason = "ioctl(2); Map has the kernel's layout, and room for `capacity` extents")]
+    unsafe {
+        ioctl(file, Updater::<FS_IOC_FIEMAP, Map>::new(&mut map))?;
+    }
+    let found = &map.extents[..PIECE_EXTENTS.min(map.header.mapped as usize)];
+    let is_unshared = |extent: &&Extent| extent.flags & (FIEMAP_EXTENT_SHARED | FIEMAP_EXTENT_UNWRITTEN) == 0;
+    let extents =
+        Extents { all: found.len() as u64, unshared: found.iter().filter(is_unshared).count() as u64 };
+    let bytes = found.last().map(|last| start..last.logical.saturating_add(last.length).min(end));
+    Ok(bytes.filter(|bytes| !bytes.is_empty()).map(|bytes| Piece { bytes, extents }))
+}
+
+#[repr(C)]
+struct Map {
+    header: Header,
+    extents: [Extent; PIECE_EXTENTS],
+}
+
+/// `struct fiemap`, without its extents.
+#[derive(Default)]
+#[repr(C)]
+struct Header {
+    start: u64,
+    length: u64,
+    flags: u32,
+    mapped: u32,
+    capacity: u32,
+    reserved: u32,
+}
+
+/// `struct fiemap_extent`.
+#[derive(Clone, Copy, Default)]
+#[repr(C)]
+struct Extent {
+    logical: u64,
+    physical: u64,
+    length: u64,
+    reserved: [u64; 2],
+    flags: u32,
+    reserved_flags: [u32; 3],
+}
