@@ -31,6 +31,18 @@ alerts:
     severity: critical
     summary: The leader cannot reach the appliance over SSH
     description: Volumes cannot be created, expanded or newly attached; volumes in use are not affected. Check the appliance, its management address, and the user's key and the host key in the Secret.
+  - alert: RdsCsiApplianceProblem
+    expr: sum by (kind) (rds_csi_appliance_findings{severity="error"}) > 0
+    for: 2m
+    severity: critical
+    summary: The appliance differs from the ledger, or fails one of its own checks
+    description: Volumes may be unusable, or their I/O may wait. `rds-csi ctl status` shows each problem with its remedy.
+  - alert: RdsCsiApplianceWarning
+    expr: sum by (kind) (rds_csi_appliance_findings{severity="warning"}) > 0
+    for: 1h
+    severity: info
+    summary: The appliance works with a risk
+    description: "`rds-csi ctl status` shows each warning with its remedy."
   - alert: RdsCsiPoolNearlyFull
     expr: sum(rds_csi_pool_bytes{kind="writable"}) < 0.1 * sum(rds_csi_pool_bytes{kind="total"})
     for: 2m

@@ -51,7 +51,9 @@ async fn a_publish_takes_one_entry_unless_the_export_is_off_or_the_cluster_is_fe
 
         // Another cluster takes over. The leader learns it from its next change, before the follower reads the fence again.
         change_appliance(lab, |state| {
-            state["scripts"].get_mut(0)?["source"] = json!((1_u64 << 52).to_string());
+            let mut scripts = state["scripts"].as_array_mut()?.iter_mut();
+            scripts.find(|script| script["name"] == "rds-csi-fence")?["source"] =
+                json!((1_u64 << 52).to_string());
             Some(())
         })
         .await?;

@@ -21,6 +21,7 @@
 //! - `migrations`: overdue migrations
 //! - `detach`: an operator force-detaches a volume
 //! - `linux`: a Linux server as the appliance
+//! - `pool`: the identity of the pool, and its comparison with the ledger
 //! - `snapshots`: snapshots, groups and copies of volumes
 //! - `metrics`: the documented metrics
 //! - `clones`: machines that share a node's name or host NQN
@@ -50,6 +51,7 @@ mod names;
 mod off;
 mod orphans;
 mod package;
+mod pool;
 mod program;
 mod quorum;
 mod recover;

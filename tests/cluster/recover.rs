@@ -41,7 +41,9 @@ async fn expect_taken_over(lab: &Lab) -> Result<()> {
     let file = lab.state_directory(lab.simulator()).join("state.json");
     eventually("the appliance has the new fence", async || {
         let state: Value = serde_json::from_str(&fs::read_to_string(&file)?)?;
-        let fence = state["scripts"][0]["source"].as_str().context("no fence")?.parse::<u64>()?;
+        let mut scripts = state["scripts"].as_array().into_iter().flatten();
+        let fence: u64 =
+            scripts.find_map(|script| script["source"].as_str()?.parse().ok()).context("no fence")?;
         ensure!(fence >> 32 > 1 << 16, "the appliance's fence has term {}", fence >> 32);
         Ok(())
     })

@@ -11,8 +11,11 @@ use tempfile::TempDir;
 use tests::Lab;
 use tests::ctl::ctl_ok;
 
-/// The released commit.
+/// The first released commit.
 pub(crate) const RELEASED: &str = "bf9d5ca";
+
+/// The commits of all releases.
+pub(crate) const RELEASES: [&str; 2] = [RELEASED, "fe73838"];
 
 /// Fields that depend on the time of the request or on the node's boot.
 const PASSING: [&str; 3] = ["ledger_time_ms", "by_leader", "connection"];
@@ -29,9 +32,9 @@ host_nqn = "nqn.2014-08.org.nvmexpress:uuid:5a0ad7a5-64b8-4f4b-a9f0-0a1c0d3b2c11
 /// ones.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
 
-/// Path of a file of the release.
+/// Path of a file of a release, given as `COMMIT/NAME`.
 pub(crate) fn path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(RELEASED).join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(name)
 }
 
 /// Unpacks the data directories of a recorded cluster, and adds a third node.

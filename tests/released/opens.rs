@@ -21,9 +21,9 @@ const IDLE: &str = "pvc-00000004-0000-4000-8000-000000000000";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_is_opened_and_its_migration_continues() -> Result<()> {
-    let directory = unpack("log-only")?;
+    let directory = unpack("bf9d5ca/log-only")?;
     Lab::run_on(Cluster::builder().directory(directory.path()), async |lab| {
-        expect_recorded(lab, "log-only").await?;
+        expect_recorded(lab, "bf9d5ca/log-only").await?;
         end_migration(lab).await?;
         use_cluster(lab).await
     })
@@ -32,9 +32,9 @@ async fn a_log_is_opened_and_its_migration_continues() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_is_opened() -> Result<()> {
-    let directory = unpack("with-snapshot")?;
+    let directory = unpack("bf9d5ca/with-snapshot")?;
     Lab::run_on(Cluster::builder().directory(directory.path()), async |lab| {
-        expect_recorded(lab, "with-snapshot").await?;
+        expect_recorded(lab, "bf9d5ca/with-snapshot").await?;
         use_cluster(lab).await
     })
     .await
@@ -42,17 +42,17 @@ async fn a_snapshot_is_opened() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_restored() -> Result<()> {
-    let directory = unpack("log-only")?;
+    let directory = unpack("bf9d5ca/log-only")?;
     // The replicas lose their data, but the appliance still has the volumes.
     for number in 0..3 {
         fs::remove_dir_all(directory.path().join(format!("controller-{number}")))?;
     }
     Lab::run_on(Cluster::builder().directory(directory.path()), async |lab| {
         ensure!(lab.ledger().await?.is_empty(), "the ledger still has volumes");
-        let backup = files::path("ledger.backup");
+        let backup = files::path("bf9d5ca/ledger.backup");
         ctl_eventually_ok(lab, &["restore", backup.to_str().context("the path is not UTF-8")?]).await?;
         // A backup does not contain ended migrations. The active one is part of its volume.
-        expect_output(lab, "log-only", "volumes").await?;
+        expect_output(lab, "bf9d5ca/log-only", "volumes").await?;
         end_migration(lab).await?;
         use_cluster(lab).await
     })

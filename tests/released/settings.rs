@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use tests::tools;
 
-use crate::files::path;
+use crate::files::{RELEASES, path};
 
 /// Type and default of each setting, by the heading of its table and its name.
 type Settings = BTreeMap<(String, String), [String; 2]>;
@@ -62,11 +62,13 @@ fn refusals(released: &Settings, now: &Settings) -> Vec<String> {
 
 #[test]
 fn released_settings_files_are_accepted() -> Result<()> {
-    let released = settings(&fs::read_to_string(path("configuration.md"))?);
     let now = settings(&fs::read_to_string(root().join("docs/configuration.md"))?);
-    ensure!(released.len() > 60, "found only {} released settings", released.len());
-    let refusals = refusals(&released, &now);
-    ensure!(refusals.is_empty(), "{}", refusals.join("\n"));
+    for commit in RELEASES {
+        let released = settings(&fs::read_to_string(path(&format!("{commit}/configuration.md")))?);
+        ensure!(released.len() > 60, "found only {} released settings", released.len());
+        let refusals = refusals(&released, &now);
+        ensure!(refusals.is_empty(), "{}", refusals.join("\n"));
+    }
     Ok(())
 }
 
@@ -81,11 +83,15 @@ fn incompatible_settings_are_reported() {
 
 #[test]
 fn released_chart_values_are_accepted() -> Result<()> {
-    let mut helm = Command::new(tools::helm()?);
-    helm.current_dir(root()).args(["template", "rds-csi", "deploy/chart", "--kube-version", "1.32.0"]);
-    // The released defaults, and the values without a default.
-    helm.arg("-f").arg(path("values.yaml")).args(["-f", "tests/deploy/values/minimal.yaml"]);
-    let output = helm.output().context("cannot start helm")?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    for commit in RELEASES {
+        let mut helm = Command::new(tools::helm()?);
+        helm.current_dir(root()).args(["template", "rds-csi", "deploy/chart", "--kube-version", "1.32.0"]);
+        // The released defaults, and the values without a default.
+        helm.arg("-f")
+            .arg(path(&format!("{commit}/values.yaml")))
+            .args(["-f", "tests/deploy/values/minimal.yaml"]);
+        let output = helm.output().context("cannot start helm")?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
     Ok(())
 }

@@ -25,7 +25,7 @@ use crate::opens::expect_limit;
 const START_MS: u64 = 60_000;
 
 /// Maximum duration of a call including its retries. It equals a sidecar's timeout for one attempt.
-const CALL_MS: u64 = 15_000;
+pub(crate) const CALL_MS: u64 = 15_000;
 
 /// How long a mixed cluster is observed: its leader checks every 2 s whether it can raise the cluster
 /// version.
@@ -35,9 +35,9 @@ const OBSERVED_MS: u64 = 5_000;
 const CHECK_MS: u64 = 200;
 
 /// Starts and stops the cluster in `directory` with the released program, which writes its settings files.
-async fn serve_once(program: &Path, directory: &Path) -> Result<()> {
+pub(crate) async fn serve_once(program: &Path, directory: &Path, arguments: &[&str]) -> Result<()> {
     let mut dev = Command::new(program);
-    dev.args(["dev", "--data-dir"]).arg(directory).stdout(Stdio::piped()).kill_on_drop(true);
+    dev.args(["dev", "--data-dir"]).arg(directory).args(arguments).stdout(Stdio::piped()).kill_on_drop(true);
     let mut dev = dev.spawn().context("cannot start the released program")?;
     let mut lines = BufReader::new(dev.stdout.take().context("standard output is not piped")?).lines();
     let first = timeout(Duration::from_millis(START_MS), lines.next_line()).await;
@@ -56,7 +56,7 @@ async fn serve_once(program: &Path, directory: &Path) -> Result<()> {
 }
 
 /// Stops the process with SIGTERM, and starts it with another program.
-async fn replace(lab: &mut Lab, name: &str, program: &Path) -> Result<()> {
+pub(crate) async fn replace(lab: &mut Lab, name: &str, program: &Path) -> Result<()> {
     let status = lab.terminate(name).await?;
     ensure!(status.success(), "{name} exited with {status}");
     lab.set_binary(name, program)?;
@@ -64,7 +64,7 @@ async fn replace(lab: &mut Lab, name: &str, program: &Path) -> Result<()> {
 }
 
 /// Kills leaders until one of `wanted` is elected.
-async fn kill_leaders_until(lab: &mut Lab, wanted: &[String]) -> Result<()> {
+pub(crate) async fn kill_leaders_until(lab: &mut Lab, wanted: &[String]) -> Result<()> {
     let give_up = Instant::now() + Duration::from_millis(PATIENCE_MS);
     loop {
         let leader = lab.leader_name().await?;
@@ -108,7 +108,7 @@ async fn expect_downgrade_refused(lab: &mut Lab, name: &str, old: &Path, new: &P
 }
 
 /// Creates a volume, stages it on the node, unpublishes and deletes it, all through one replica.
-async fn expect_node_works(lab: &Lab, controller: &str, node: &str) -> Result<()> {
+pub(crate) async fn expect_node_works(lab: &Lab, controller: &str, node: &str) -> Result<()> {
     let csi = lab.csi(controller)?;
     let volume = ConnectedVolume::create(lab, &csi, &format!("{controller}-{node}"), node).await?;
     retry("unpublish", || csi.unpublish(unpublish(&volume.id, node))).await?;
@@ -119,10 +119,10 @@ async fn expect_node_works(lab: &Lab, controller: &str, node: &str) -> Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_upgrade_does_not_interrupt_the_service() -> Result<()> {
     let (old, new) = (tools::released(RELEASED)?, tools::rds_csi()?);
-    let directory = unpack("log-only")?;
-    serve_once(&old, directory.path()).await?;
+    let directory = unpack("bf9d5ca/log-only")?;
+    serve_once(&old, directory.path(), &[]).await?;
     Lab::run_on(Cluster::builder().directory(directory.path()).released(&old), async |lab| {
-        expect_recorded(lab, "log-only").await?;
+        expect_recorded(lab, "bf9d5ca/log-only").await?;
         let controllers = lab.controllers();
         let before = lab.status(&controllers[0]).await?.cluster_version;
         let csi = lab.csi(&controllers[0])?;
@@ -180,7 +180,7 @@ async fn a_rolling_upgrade_does_not_interrupt_the_service() -> Result<()> {
             retry("unpublish", || csi.unpublish(unpublish(&volume.id, ""))).await?;
             retry("delete", || csi.delete(delete(&volume.id))).await?;
         }
-        expect_recorded(lab, "log-only").await?;
+        expect_recorded(lab, "bf9d5ca/log-only").await?;
         lab.settle().await?;
         eventually("all replicas have the same state", async || lab.expect_equal_replicas().await).await
     })
@@ -190,8 +190,8 @@ async fn a_rolling_upgrade_does_not_interrupt_the_service() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_without_data_accepts_a_snapshot_of_the_other_version() -> Result<()> {
     let (old, new) = (tools::released(RELEASED)?, tools::rds_csi()?);
-    let directory = unpack("with-snapshot")?;
-    serve_once(&old, directory.path()).await?;
+    let directory = unpack("bf9d5ca/with-snapshot")?;
+    serve_once(&old, directory.path(), &[]).await?;
     Lab::run_on(Cluster::builder().directory(directory.path()).released(&old), async |lab| {
         let controllers = lab.controllers();
         replace(lab, &controllers[2], &new).await?;
@@ -212,7 +212,7 @@ async fn a_replica_without_data_accepts_a_snapshot_of_the_other_version() -> Res
         for name in &controllers[..2] {
             replace(lab, name, &new).await?;
         }
-        expect_recorded(lab, "with-snapshot").await?;
+        expect_recorded(lab, "bf9d5ca/with-snapshot").await?;
         eventually("all replicas have the same state", async || lab.expect_equal_replicas().await).await
     })
     .await

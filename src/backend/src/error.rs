@@ -13,7 +13,10 @@ pub enum BackendError {
     #[error("the appliance is unavailable: {reason}")]
     Unavailable { reason: String },
     /// A later leader has taken over. This client can no longer make changes.
-    #[error("the appliance has accepted term {highest}, which is later than this replica's term")]
+    #[error(
+        "the appliance has accepted term {highest}, which is later than this replica's term; if this lasts, it belongs \
+         to another cluster: see `rds-csi ctl rebuild`"
+    )]
     StaleTerm { highest: u64 },
     /// The pool belongs to another cluster, or is not the ledger's. This client cannot make changes.
     #[error("{reason}")]
@@ -65,6 +68,10 @@ impl From<io::Error> for BackendError {
 impl BackendError {
     pub fn full(detail: impl Into<String>) -> Self {
         Self::Full { detail: detail.into() }
+    }
+
+    pub fn foreign(reason: impl Into<String>) -> Self {
+        Self::Foreign { reason: reason.into() }
     }
 
     pub(crate) fn unavailable(reason: impl Into<String>) -> Self {

@@ -30,6 +30,8 @@ pub struct ExportStatus {
     pub generation: Generation,
     /// Connecting takes the host's key. Otherwise the two NQNs are enough.
     pub is_authenticated: bool,
+    /// Whether the kernel has it now.
+    pub is_offered: bool,
 }
 
 /// The key that the appliance expects from a host.

@@ -16,6 +16,8 @@ mod error;
 mod exports;
 
 mod fence;
+mod identity;
+mod inventory;
 mod linux;
 mod memory;
 mod routeros;
@@ -30,6 +32,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use state_machine::{AppliancePath, ByteSize, FsType, Image, NodeId, Nqn, Slot, SnapshotContent, VolumeId};
+use tokio::sync::watch;
 
 pub use config::{ApplianceConfig, ApplianceKind, ConfigErrors};
 pub use error::BackendError;
@@ -37,6 +40,10 @@ pub use exports::{ExportSpec, ExportStatus, Host, IssuedKey, KeyChange};
 pub use fence::MAX_TERM;
 #[doc(hidden)]
 pub use fence::{FenceIssuer, FenceNumber};
+pub use identity::{Claim, Claimant, PoolIdentity};
+pub use inventory::{ExportId, ExportReport, Inventory};
+#[doc(hidden)]
+pub use linux::messages;
 pub use linux::{GREETING, LinuxServer, SERVE_COMMAND};
 pub use memory::{Memory, MemoryAppliance};
 pub use routeros::RouterOs;
@@ -200,6 +207,25 @@ pub trait Backend: Send + Sync + 'static {
     /// The highest term begun on the appliance by any leader of any cluster; 0 if there was none. Read-only.
     async fn highest_term(&self) -> Result<u64, BackendError>;
 
+    /// The pool's ID and owner; `None` if the appliance cannot store them. Read-only.
+    async fn identity(&self) -> Result<Option<PoolIdentity>, BackendError> {
+        Ok(None)
+    }
+
+    /// Changes the pool's owner, unless its identity is no longer the one that was found. Needs no term. Returns the present
+    /// identity.
+    async fn claim(&self, _claim: &Claim) -> Result<PoolIdentity, BackendError> {
+        Err(BackendError::rejected("it cannot store an owner"))
+    }
+
+    /// From now on, this client's changes fail with [`BackendError::Foreign`] unless the pool admits the claimant.
+    fn act_for(&self, _claimant: Claimant) {}
+
+    /// Changes whenever a connection begins or ends: the appliance may have been rebooted or replaced.
+    fn logins(&self) -> Option<watch::Receiver<()>> {
+        None
+    }
+
     /// What exists for `volume`, whose file belongs in `directory`. Fails with [`BackendError::Conflict`] if
     /// the slot holds something other than a file-backed disk, or if a disk in a foreign slot uses the file.
     async fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError>;
@@ -298,6 +324,22 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The exports of one volume, or of all.
     async fn exports(&self, _volume: Option<&VolumeId>) -> Result<Vec<ExportStatus>, BackendError> {
+        Err(shared_exports())
+    }
+
+    /// `None` if the appliance has none. Read-only.
+    async fn inventory(&self) -> Result<Option<Inventory>, BackendError> {
+        Ok(None)
+    }
+
+    /// Like [`Backend::cut`], but spares other exports to the same node, which may belong to a later attachment.
+    async fn end_export(&self, _export: &ExportId) -> Result<(), BackendError> {
+        Err(shared_exports())
+    }
+
+    /// Answers [`Inventory::needs_confirmation`], and restores the exports that were held back. Fails with
+    /// [`BackendError::Conflict`], without a change, if the pool has an export that is not among these.
+    async fn confirm_exports(&self, _counted: &BTreeSet<ExportId>) -> Result<(), BackendError> {
         Err(shared_exports())
     }
 

@@ -104,6 +104,7 @@ fn ledger_gauges(ledger: &Ledger) -> Gauges {
     Gauges {
         volumes: ledger.volumes().len(),
         attachments: ledger.volumes().attachment_count(),
+        findings: ledger.findings().map(|(topic, found)| [topic.kind(), found.severity.name()]).collect(),
         migrations: migrations.clone().count(),
         overdue_migrations: migrations.filter(|migration| migration.phase != MigrationPhase::Active).count(),
         migrations_ended: [MigrationOutcome::Success, MigrationOutcome::Failed, MigrationOutcome::Timeout]

@@ -4,6 +4,7 @@
 //! At shutdown, [`run`] transfers leadership before it stops serving. A fatal storage error ends the process.
 
 mod appliance;
+mod comparison;
 mod config;
 mod deadline;
 mod event_poster;
@@ -21,6 +22,7 @@ mod node_keys;
 mod operator;
 mod operator_messages;
 mod orphans;
+mod ownership;
 mod port;
 mod problems;
 mod reaper;
@@ -33,6 +35,10 @@ mod status_page;
 /// The parts of the leader that decide without IO or a clock, for the simulator of the chaos suite.
 #[doc(hidden)]
 pub mod cores {
+    pub mod comparison {
+        pub use crate::comparison::{Differences, Repair, after_failure, compare, compare_and_repair};
+        pub use crate::ownership::{Member, Standing};
+    }
     pub mod executor {
         pub use crate::executor::{Action, Effect, Event, Executor, Key, Outcome, StepRunner, key_of};
     }

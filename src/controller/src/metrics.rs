@@ -41,6 +41,7 @@ pub(crate) struct Metrics {
     appliance_connects: IntCounterVec,
     appliance_connect_seconds: Histogram,
     pool: IntGaugeVec,
+    findings: IntGaugeVec,
     storage: IntGauge,
     appliance_address: String,
     ledger: IntGaugeVec,
@@ -74,6 +75,8 @@ pub(crate) struct Gauges {
     pub(crate) attachments: usize,
     pub(crate) migrations: usize,
     pub(crate) overdue_migrations: usize,
+    /// The kind and the severity of each finding about the appliance.
+    pub(crate) findings: Vec<[&'static str; 2]>,
     /// Attachment pods whose deletion is denied.
     pub(crate) hotplug_held: usize,
     /// The age of the oldest of these holds.
@@ -126,6 +129,13 @@ impl Metrics {
                 "rds_csi_pool_bytes",
                 "Space of a pool with thin volumes; on the leader only.",
                 "kind",
+            )?,
+            findings: IntGaugeVec::new(
+                Opts::new(
+                    "rds_csi_appliance_findings",
+                    "Problems on the appliance that the leader cannot repair; on the leader only.",
+                ),
+                &["kind", "severity"],
             )?,
             storage: IntGauge::new(
                 "rds_csi_storage_bytes",
@@ -228,6 +238,7 @@ impl Metrics {
         self.registry.register(Box::new(self.orphans_cleaned.clone()))?;
         self.registry.register(Box::new(self.certificates.clone()))?;
         self.registry.register(Box::new(self.pool.clone()))?;
+        self.registry.register(Box::new(self.findings.clone()))?;
         self.hotplug.register(&self.registry)
     }
 
@@ -349,11 +360,13 @@ impl Metrics {
         }
         self.storage.set(i64::try_from(now.storage_bytes).unwrap_or(i64::MAX));
         self.ledger.reset();
+        self.findings.reset();
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         if now.is_leader {
             self.ledger.with_label_values(&["volumes"]).set(gauge(now.volumes));
             self.ledger.with_label_values(&["snapshots"]).set(gauge(now.snapshots));
             self.ledger.with_label_values(&["attachments"]).set(gauge(now.attachments));
+            now.findings.iter().for_each(|labels| self.findings.with_label_values(labels).inc());
         }
         self.active_migrations.set(if now.is_leader { gauge(now.migrations) } else { 0 });
         self.overdue_migrations.set(if now.is_leader { gauge(now.overdue_migrations) } else { 0 });

@@ -16,7 +16,7 @@ use state_machine::{IdError, LedgerTime, NodeId, State, VolumeId};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::appliance;
-use crate::operator_messages::{add_exports, all_migrations, history, usage_text, volume_message};
+use crate::operator_messages::{add_exports, all_migrations, findings, history, usage_text, volume_message};
 use crate::orphans::Orphans;
 use crate::recovery::{BackupStream, Recovery};
 pub(crate) use drill::CsiCaller;
@@ -116,6 +116,8 @@ impl Operator for OperatorService {
         };
         let reply = self.replica.read_local(|state| v1::StatusReply {
             cluster_version: state.cluster_version(),
+            pool_id: state.pool_id().map(ToString::to_string),
+            findings: findings(state),
             ledger_time_ms: state.clock().0,
             volumes: state.volumes().len() as u64,
             attachments: state.volumes().attachment_count() as u64,

@@ -1,14 +1,16 @@
 //! Converts the ledger's state to messages of the operator protocol.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use backend::ExportStatus;
 use proto::operator::v1;
 use state_machine::{
-    Attachment, Connection, EndedMigration, Fact, Migration, MigrationId, MigrationPhase, NodeId, Problem,
-    Record, State, Volume, VolumeId,
+    Attachment, Connection, EndedMigration, Fact, Finding, Migration, MigrationId, MigrationPhase, NodeId,
+    Problem, Record, State, Topic, Volume, VolumeId,
 };
 
+use crate::comparison::NOT_SERVING;
 use crate::sessions::{ConnectionState, Usage};
 
 /// A volume without its history.
@@ -19,7 +21,10 @@ pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
         size_bytes: volume.size.bytes(),
         phase: volume.phase.name().to_owned(),
         generation: volume.generation.0,
-        problem: problem_text(volume.problem.as_ref()),
+        problem: match state.finding_for(&volume.id) {
+            Some(finding) if volume.problem.is_none() => finding.message.clone(),
+            Some(_) | None => problem_text(volume.problem.as_ref()),
+        },
         attachments: volume.attachments.iter().map(attachment_message).collect(),
         migration: volume.migration.as_deref().map(|migration| running_message(&volume.id, migration)),
         cut_off_nodes: volume.force_detached.iter().map(ToString::to_string).collect(),
@@ -28,6 +33,24 @@ pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
         source: state.source_of(&volume.id).map(ToString::to_string),
         ..v1::Volume::default()
     }
+}
+
+/// Errors first.
+pub(crate) fn findings(state: &State) -> Vec<v1::Finding> {
+    let mut found = Vec::from_iter(state.findings());
+    found.sort_by_key(|(_, finding)| Reverse(finding.severity));
+    let subject = |topic: &Topic| match topic {
+        Topic::Server(check) => format!("{} {check}", topic.kind()),
+        Topic::Volume(id) => format!("{} {id}", topic.kind()),
+        Topic::Snapshot(id) => format!("{} {id}", topic.kind()),
+        Topic::Identity | Topic::Exports | Topic::Comparison => topic.kind().to_owned(),
+    };
+    let message = |(topic, finding): (&Topic, &Finding)| v1::Finding {
+        severity: finding.severity.name().to_owned(),
+        subject: subject(topic),
+        message: finding.message.clone(),
+    };
+    found.into_iter().map(message).collect()
 }
 
 fn attachment_message((node, attachment): (&NodeId, &Attachment)) -> v1::Attachment {
@@ -65,6 +88,7 @@ pub(crate) fn add_exports(volumes: &mut [v1::Volume], exports: Option<&[ExportSt
     let found = exports
         .into_iter()
         .flatten()
+        .filter(|export| export.is_offered)
         .map(|export| ((export.volume.as_str(), export.generation.0), export.is_authenticated));
     let found: BTreeMap<(&str, u64), bool> = found.collect();
     for volume in volumes {
@@ -76,6 +100,12 @@ pub(crate) fn add_exports(volumes: &mut [v1::Volume], exports: Option<&[ExportSt
                 None => "unknown",
             };
             attachment.export = Some(export.to_owned());
+        }
+        // This answer is newer than the leader's last comparison.
+        let is_offered =
+            |attachment: &v1::Attachment| found.contains_key(&(volume.id.as_str(), attachment.generation));
+        if volume.problem == NOT_SERVING && volume.attachments.iter().any(is_offered) {
+            volume.problem.clear();
         }
     }
 }

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::appliance::measure_pool;
+use crate::comparison;
 use crate::config::{ControllerConfig, LimitsConfig, count};
 use crate::event_poster::EventPoster;
 use crate::evidence::LeaderEvidence;
@@ -216,7 +217,11 @@ impl Tasks {
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(measuring));
         let runner = StepRunner { backend, nqn_prefix };
         let restricts_hosts = config.appliance.restrict_hosts;
+        let term = watch::Sender::new(None);
+        let comparison = comparison::Shell { replica: replica.clone(), term: term.subscribe() };
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(comparison.run()));
         let executor = Shell {
+            term,
             restricts_hosts,
             replica: replica.clone(),
             runner,

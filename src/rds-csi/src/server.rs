@@ -37,7 +37,11 @@ enum Action {
     /// Serve one controller on standard input and output; its SSH login runs this
     Serve,
     /// Create all exports again, and remove those without a record; the unit rds-csi-exports runs this at boot
-    Restore,
+    Restore {
+        /// Also if the pool may be an older copy. A node that was cut off since could then write again
+        #[arg(long)]
+        unconfirmed: bool,
+    },
     /// Remove all exports from the kernel until the next restore, which takes 12 s; I/O on the nodes waits meanwhile
     Stop,
     /// Remove an export that the ledger does not know; I/O to the volume fails on that node. For others, use `ctl detach --cut`
@@ -83,7 +87,7 @@ impl Action {
                 print(&format!("{}\n", backend::GREETING))?;
                 storage_server::serve(pool, join(stdin(), stdout())).await.context("the connection failed")
             }
-            Self::Restore => restore(&Pool::open(config)?),
+            Self::Restore { unconfirmed } => restore(&Pool::open(config)?, unconfirmed),
             Self::Stop => Ok(Pool::open(config)?.stop()?),
             Self::Cut { volume, node } => {
                 ensure!(
@@ -96,12 +100,19 @@ impl Action {
     }
 }
 
-fn restore(pool: &Pool) -> anyhow::Result<()> {
+fn restore(pool: &Pool, unconfirmed: bool) -> anyhow::Result<()> {
     let begun = Instant::now();
-    let Restored { exports, withdrawn, problems } = pool.restore()?;
+    let Restored { exports, withdrawn, problems, is_held_back } =
+        if unconfirmed { pool.restore_unconfirmed() } else { pool.restore() }?;
     print(&format!("restored {exports} exports in {} ms\n", begun.elapsed().as_millis()))?;
     for nqn in withdrawn {
         eprintln!("warning: removed the export {nqn}, which has no record");
+    }
+    if is_held_back {
+        eprintln!(
+            "warning: the pool may be an older copy, with exports that were cut since; the controllers compare them with the \
+             ledger and restore them within seconds. Without controllers: `rds-csi storage-server restore --unconfirmed`"
+        );
     }
     // Not a failure: systemd would not stop the other exports with a unit that has failed.
     for problem in problems {

@@ -39,6 +39,19 @@ pub enum Topic {
     Snapshot(SnapshotId),
 }
 
+impl Topic {
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Identity => "identity",
+            Self::Exports => "exports",
+            Self::Comparison => "comparison",
+            Self::Server(_) => "server",
+            Self::Volume(_) => "volume",
+            Self::Snapshot(_) => "snapshot",
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Severity {
     /// Volumes work, with a risk.

@@ -32,6 +32,8 @@ pub struct ServerConfig {
     /// How long a group snapshot may pause the I/O of all volumes, in ms; it fails if it needs longer. Above a quarter of
     /// `keepAliveTmo`, a pause can make nodes reconnect.
     pub max_group_pause_ms: u64,
+    /// A directory outside the pool, in which the machine remembers the pool's last cut. Without it: /var/lib/rds-csi-server.
+    pub state_directory: Option<PathBuf>,
     /// For development: a plain directory in place of the kernel's target. Nothing is exported, and any file system will do.
     pub simulated_nvmet: Option<PathBuf>,
 }
@@ -46,6 +48,7 @@ impl Default for ServerConfig {
             overcommit_percent: 0,
             capacity_bytes: None,
             max_group_pause_ms: 1_250,
+            state_directory: None,
             simulated_nvmet: None,
         }
     }
@@ -56,6 +59,12 @@ impl ServerConfig {
     pub fn mistakes(&self) -> Vec<String> {
         let rules = [
             (self.directory.is_absolute(), "directory: must be an absolute path".to_owned()),
+            (
+                self.state_directory
+                    .as_ref()
+                    .is_none_or(|path| path.is_absolute() && !path.starts_with(&self.directory)),
+                "state_directory: must be an absolute path outside the pool".to_owned(),
+            ),
             (self.listen.port() != 0, "listen: the port must not be 0".to_owned()),
             (
                 (1..=MAX_PAUSE_MS).contains(&self.max_group_pause_ms),

@@ -6,6 +6,7 @@
 //!
 //! - `pool`: the lock and the fence; volumes, copies, exports and keys
 //! - `records`, `durable`, `reflink`: the pool's files, which a power cut leaves whole
+//! - `witness`: what the machine remembers outside the pool, to notice an older copy
 //! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored or a group is copied
 //! - `file_system`, `settings`: what the pool is on; the settings file, which may change at any time
 //! - `check`: what the machine lacks
@@ -22,6 +23,7 @@ mod records;
 mod reflink;
 mod service;
 mod settings;
+mod witness;
 
 pub use check::{Finding, Verdict, check, standing_findings};
 pub use config::ServerConfig;

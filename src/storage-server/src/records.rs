@@ -9,6 +9,7 @@
 //! .rds-csi/hosts/NQN.json         a host with exports, and its key
 //! .rds-csi/fence                  the highest fence number that was accepted; also the lock
 //! .rds-csi/ballast                space that is given up when the file system is full
+//! .rds-csi/identity.json          the pool's ID, and the cluster that owns it
 //! .rds-csi/format                 the version of all this
 //! ```
 //!
@@ -17,6 +18,7 @@
 //! A damaged record affects only its own object: reading it fails with [`is_damage`], and listings leave it out.
 
 mod ballast;
+mod identity;
 mod snapshots;
 
 use std::collections::BTreeSet;
@@ -25,11 +27,11 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use backend::{FenceNumber, file_path};
+use backend::{ExportId, FenceNumber, PoolIdentity, file_path};
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, VolumeId};
+use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, PoolId, VolumeId};
 
 use crate::durable::{self, BLOCK_BYTES, at, if_there, names};
 use crate::file_system::is_written_in_place;
@@ -69,6 +71,12 @@ pub(crate) struct ExportRecord {
     pub(crate) host: Nqn,
     /// The file that the kernel has open. If it is replaced, a second export would serve other data.
     pub(crate) inode: u64,
+}
+
+impl ExportRecord {
+    pub(crate) fn id(&self) -> ExportId {
+        ExportId { volume: self.volume.clone(), generation: self.generation }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -112,6 +120,8 @@ impl Records {
             durable::overwrite(&records.fence_path(), zero.as_bytes())?;
         }
         records.fill_ballast();
+        let pool = PoolId::parse(&uuid::Uuid::new_v4().to_string()).map_err(io::Error::other)?;
+        records.store_identity(&PoolIdentity { pool: Some(pool), owner: None })?;
         durable::replace(&records.state.join("format"), FORMAT.as_bytes())?;
         Ok(true)
     }

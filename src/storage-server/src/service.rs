@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use backend::{
-    BackendError, Disk, DiskSpec, ExportSpec, ExportStatus, FenceNumber, Host, KeyChange, Presence,
-    SnapshotSpec, StoredSnapshot,
+    BackendError, Claimant, Disk, DiskSpec, ExportSpec, ExportStatus, FenceNumber, Host, KeyChange, Presence,
+    SnapshotSpec, StoredSnapshot, messages,
 };
 use proto::storage::v1::change_request::Change as ChangeMessage;
 use proto::storage::v1::storage_server_server::{StorageServer, StorageServerServer};
@@ -69,14 +69,28 @@ impl StorageServer for Service {
     type PrepareCopyStream = BoxStream<v1::PreparedCopy>;
 
     async fn get_fence(&self, _: Request<GetFenceRequest>) -> Answer<Fence> {
-        let number = self.run(Pool::fence).await?;
-        Ok(Response::new(Fence { number: number.raw() }))
+        let (number, identity) = self.run(|pool| Ok((pool.fence()?, pool.identity()?))).await?;
+        Ok(Response::new(Fence {
+            number: number.raw(),
+            claimant: None,
+            identity: Some(messages::of_identity(identity)),
+        }))
     }
 
     async fn raise_fence(&self, request: Request<Fence>) -> Answer<Fence> {
-        let to = FenceNumber::from_raw(request.into_inner().number);
-        let number = self.run(move |pool| pool.raise_fence(to)).await?;
-        Ok(Response::new(Fence { number: number.raw() }))
+        let Fence { number, claimant, .. } = request.into_inner();
+        let (to, claimant) = (FenceNumber::from_raw(number), parse_claimant(claimant)?);
+        let number = self.run(move |pool| pool.raise_fence_for(claimant.as_ref(), to)).await?;
+        Ok(Response::new(Fence { number: number.raw(), ..Fence::default() }))
+    }
+
+    async fn claim(&self, request: Request<v1::ClaimRequest>) -> Answer<v1::Identity> {
+        let claim = messages::claim(request.into_inner()).map_err(Status::invalid_argument)?;
+        Ok(Response::new(messages::of_identity(self.run(move |pool| pool.claim(&claim)).await?)))
+    }
+
+    async fn get_inventory(&self, _: Request<v1::GetInventoryRequest>) -> Answer<v1::Inventory> {
+        Ok(Response::new(messages::of_inventory(self.run(Pool::inventory).await?)))
     }
 
     async fn get_volume(&self, request: Request<VolumeLocation>) -> Answer<GetVolumeReply> {
@@ -121,6 +135,7 @@ impl StorageServer for Service {
             volume_id: export.volume.into(),
             generation: export.generation.0,
             is_authenticated: export.is_authenticated,
+            is_withdrawn: !export.is_offered,
         };
         Ok(Response::new(ListExportsReply { exports: exports.into_iter().map(message).collect() }))
     }
@@ -172,11 +187,11 @@ impl StorageServer for Service {
     }
 
     async fn change(&self, request: Request<ChangeRequest>) -> Answer<ChangeReply> {
-        let ChangeRequest { fence_number, change } = request.into_inner();
-        let change = parse_change(change)?;
+        let ChangeRequest { fence_number, claimant, change } = request.into_inner();
+        let (claimant, change) = (parse_claimant(claimant)?, parse_change(change)?);
         let make = move |pool: &Pool| {
             let _no_copy_meanwhile = pool.hold_off_copies(&change)?;
-            pool.change(FenceNumber::from_raw(fence_number), &change)
+            pool.change_for(claimant.as_ref(), FenceNumber::from_raw(fence_number), &change)
         };
         let refused = self.run(make).await?;
         Ok(Response::new(ChangeReply { refused_by: refused.map(FenceNumber::raw) }))
@@ -247,6 +262,10 @@ fn parse_spec(spec: VolumeSpec) -> Result<DiskSpec, Status> {
     })
 }
 
+fn parse_claimant(claimant: Option<v1::Claimant>) -> Result<Option<Claimant>, Status> {
+    claimant.map(messages::claimant).transpose().map_err(Status::invalid_argument)
+}
+
 fn parse_host(host: Option<v1::Host>) -> Result<Host, Status> {
     let host = host.ok_or_else(|| missing("host"))?;
     Ok(Host {
@@ -297,6 +316,16 @@ fn parse_change(change: Option<ChangeMessage>) -> Result<Change, Status> {
         ChangeMessage::RenewKey(v1::RenewKey { host, replaces }) => {
             Change::Key(parse_host(host)?, KeyChange::Renew(parse("replaces", &replaces, HostKey::parse)?))
         }
+        ChangeMessage::EndExport(export) => {
+            Change::EndExport(messages::export_id(export).map_err(Status::invalid_argument)?)
+        }
+        ChangeMessage::ConfirmExports(v1::ConfirmExports { exports }) => Change::ConfirmExports(
+            exports
+                .into_iter()
+                .map(messages::export_id)
+                .collect::<Result<_, _>>()
+                .map_err(Status::invalid_argument)?,
+        ),
         ChangeMessage::RemoveKey(host) => Change::Key(parse_host(Some(host))?, KeyChange::Remove),
         ChangeMessage::CloneVolume(v1::CloneVolume { volume, handle }) => {
             Change::CloneVolume(parse_spec(volume.ok_or_else(|| missing("volume"))?)?, handle)

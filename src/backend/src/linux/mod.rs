@@ -4,8 +4,10 @@
 //! one, the change is sent again with a higher number.
 
 mod copies;
+pub mod messages;
 mod program;
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -23,7 +25,7 @@ use state_machine::{
     AppliancePath, FsType, Generation, HostKey, Image, NodeId, Nqn, SnapshotContent, VolumeId,
 };
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Response, Status};
@@ -32,6 +34,8 @@ use crate::config::{ApplianceConfig, ConfigErrors, Settings};
 use crate::error::BackendError;
 use crate::exports::{ExportSpec, ExportStatus, Host, IssuedKey, KeyChange};
 use crate::fence::{FenceIssuer, FenceNumber};
+use crate::identity::{Acting, Claim, Claimant, PoolIdentity};
+use crate::inventory::{ExportId, Inventory};
 use crate::ssh::Session;
 use crate::{
     Backend, Capabilities, Capacity, Disk, DiskSpec, IsUnneeded, Presence, SnapshotSpec, StoredSnapshot,
@@ -53,6 +57,9 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 pub struct LinuxServer {
     client: StorageServerClient<Channel>,
     fence: FenceIssuer,
+    acting: Acting,
+    /// Changes when the program on the server starts or ends.
+    logins: watch::Sender<()>,
     /// Locked while a change is sent, so that the numbers arrive in order.
     changes: Arc<Mutex<()>>,
     read_timeout: Duration,
@@ -68,18 +75,20 @@ impl LinuxServer {
         let settings = Arc::new(Settings::check(config)?);
         let session = Arc::new(Session::new(settings.clone(), Arc::new(on_connect)));
         let limit = settings.connect_timeout;
+        let logins = watch::Sender::new(());
+        let reported = logins.clone();
         let connect = move || {
-            let (command, session) = (command.clone(), session.clone());
+            let (command, session, logins) = (command.clone(), session.clone(), reported.clone());
             async move {
                 let program = match command.split_first() {
                     Some((program, arguments)) => Program::start_here(program, arguments)?,
                     None => Program::start_by_ssh(&session).await?,
                 };
-                let connected = timeout(limit, program.connect()).await;
+                let connected = timeout(limit, program.connect(logins)).await;
                 connected.map_err(|_| io::Error::other("the storage server did not start in time"))?
             }
         };
-        Ok(Self::new(connect, settings.read_timeout, settings.change_timeout))
+        Ok(Self { logins, ..Self::new(connect, settings.read_timeout, settings.change_timeout) })
     }
 
     /// `connect` returns a stream to the server. It is called when there is no connection.
@@ -103,7 +112,15 @@ impl LinuxServer {
             .keep_alive_while_idle(true);
         let client = StorageServerClient::new(endpoint.connect_with_connector_lazy(connector))
             .max_decoding_message_size(MAX_RESPONSE_BYTES);
-        Self { client, fence: FenceIssuer::default(), changes: Arc::default(), read_timeout, change_timeout }
+        Self {
+            client,
+            fence: FenceIssuer::default(),
+            acting: Acting::default(),
+            logins: watch::Sender::new(()),
+            changes: Arc::default(),
+            read_timeout,
+            change_timeout,
+        }
     }
 
     /// Waits for the response to a request that needs no fence number.
@@ -113,6 +130,10 @@ impl LinuxServer {
     ) -> Result<T, BackendError> {
         let response = timeout(self.read_timeout, request).await.map_err(|_| timed_out(self.read_timeout))?;
         Ok(response?.into_inner())
+    }
+
+    fn claimant(&self) -> Option<v1::Claimant> {
+        self.acting.get().map(messages::of_claimant)
     }
 
     async fn change(&self, change: Change) -> Result<(), BackendError> {
@@ -138,7 +159,11 @@ impl LinuxServer {
                 return Err(BackendError::StaleTerm { highest: number.term() });
             }
             check()?;
-            let request = ChangeRequest { fence_number: number.raw(), change: Some(change.clone()) };
+            let request = ChangeRequest {
+                fence_number: number.raw(),
+                claimant: self.claimant(),
+                change: Some(change.clone()),
+            };
             let response =
                 timeout(self.change_timeout, self.client.clone().change(request)).await.map_err(too_long)?;
             match response.map(|reply| reply.into_inner().refused_by) {
@@ -241,12 +266,20 @@ fn disk(volume: Volume) -> Result<Disk, BackendError> {
 impl Backend for LinuxServer {
     fn for_another_term(&self) -> Arc<dyn Backend> {
         let (client, changes) = (self.client.clone(), self.changes.clone());
-        Arc::new(Self { client, fence: FenceIssuer::default(), changes, ..*self })
+        Arc::new(Self {
+            client,
+            fence: FenceIssuer::default(),
+            acting: Acting::default(),
+            logins: self.logins.clone(),
+            changes,
+            ..*self
+        })
     }
 
     async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
         let first = self.fence.suspend(term)?;
-        let stored = self.ask(self.client.clone().raise_fence(Fence { number: first.raw() })).await?;
+        let request = Fence { number: first.raw(), claimant: self.claimant(), identity: None };
+        let stored = self.ask(self.client.clone().raise_fence(request)).await?;
         self.fence.begin(term, FenceNumber::from_raw(stored.number))?;
         tracing::info!(term, "the storage server accepted the new term");
         Ok(())
@@ -255,6 +288,38 @@ impl Backend for LinuxServer {
     async fn highest_term(&self) -> Result<u64, BackendError> {
         let stored = self.ask(self.client.clone().get_fence(GetFenceRequest {})).await?;
         Ok(FenceNumber::from_raw(stored.number).term())
+    }
+
+    async fn identity(&self) -> Result<Option<PoolIdentity>, BackendError> {
+        let found = self.ask(self.client.clone().get_fence(GetFenceRequest {})).await?;
+        found.identity.map(messages::identity).transpose().map_err(BackendError::unavailable)
+    }
+
+    async fn claim(&self, claim: &Claim) -> Result<PoolIdentity, BackendError> {
+        let found = self.ask(self.client.clone().claim(messages::of_claim(claim))).await?;
+        messages::identity(found).map_err(BackendError::unavailable)
+    }
+
+    fn act_for(&self, claimant: Claimant) {
+        self.acting.set(claimant);
+    }
+
+    fn logins(&self) -> Option<watch::Receiver<()>> {
+        Some(self.logins.subscribe())
+    }
+
+    async fn inventory(&self) -> Result<Option<Inventory>, BackendError> {
+        let found = self.ask(self.client.clone().get_inventory(v1::GetInventoryRequest {})).await?;
+        messages::inventory(found).map(Some).map_err(BackendError::unavailable)
+    }
+
+    async fn end_export(&self, export: &ExportId) -> Result<(), BackendError> {
+        self.change(Change::EndExport(messages::of_export_id(export))).await
+    }
+
+    async fn confirm_exports(&self, counted: &BTreeSet<ExportId>) -> Result<(), BackendError> {
+        let exports = counted.iter().map(messages::of_export_id).collect();
+        self.change(Change::ConfirmExports(v1::ConfirmExports { exports })).await
     }
 
     async fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError> {
@@ -344,6 +409,7 @@ impl Backend for LinuxServer {
                 volume: volume_id(&export.volume_id)?,
                 generation: Generation(export.generation),
                 is_authenticated: export.is_authenticated,
+                is_offered: !export.is_withdrawn,
             })
         };
         listed.exports.into_iter().map(status).collect()

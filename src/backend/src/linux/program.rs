@@ -9,6 +9,7 @@ use tokio::io::{
     AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Join, duplex, join,
 };
 use tokio::process::Command;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::ssh::Session;
@@ -77,15 +78,18 @@ impl Program {
         Ok(Self { stdin: Box::new(stdin), stdout: output(stdout), stderr: output(stderr) })
     }
 
-    /// Waits for the greeting. From then on, the program's log goes to this one's.
-    pub(super) async fn connect(self) -> io::Result<Join<Output, Input>> {
+    /// Waits for the greeting. From then on, the program's log goes to this one's. `logins` changes now and at the
+    /// program's end.
+    pub(super) async fn connect(self, logins: watch::Sender<()>) -> io::Result<Join<Output, Input>> {
         let Self { stdin, mut stdout, mut stderr } = self;
         let problem = match read_line(&mut stdout).await? {
             Some(line) if line == GREETING => {
+                logins.send_replace(());
                 tokio::spawn(async move {
                     while let Ok(Some(line)) = read_line(&mut stderr).await {
                         tracing::warn!(line, "storage server log");
                     }
+                    logins.send_replace(());
                 });
                 return Ok(join(stdout, stdin));
             }

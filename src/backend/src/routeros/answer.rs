@@ -4,7 +4,10 @@
 //! standard error, and with which exit status. A change that printed its end marker has succeeded; other
 //! output is classified by the error messages that the appliance is known to use.
 
-use super::script::{DONE, FENCE, FILE_WITHOUT_DISK, STALE};
+use state_machine::{ClusterId, PoolId};
+
+use super::script::{DONE, FENCE, FILE_WITHOUT_DISK, OTHER_OWNER, OWNER, STALE};
+use crate::PoolIdentity;
 use crate::error::BackendError;
 use crate::fence::FenceNumber;
 use crate::ssh::Answer;
@@ -63,6 +66,25 @@ impl Answer {
         printed.map(FenceNumber::from_raw).ok_or_else(|| self.error())
     }
 
+    /// What [`super::script::show_owner`] printed.
+    pub(super) fn identity(&self) -> Result<PoolIdentity, BackendError> {
+        let text = self.text();
+        let source =
+            last_line(&text).and_then(|line| line.strip_prefix(OWNER)).ok_or_else(|| self.error())?;
+        if source.is_empty() {
+            return Ok(PoolIdentity::default());
+        }
+        let (pool, owner) = source.split_once(':').unwrap_or_default();
+        match (PoolId::parse(pool), ClusterId::parse(owner)) {
+            (Ok(pool), Ok(owner)) => Ok(PoolIdentity { pool: Some(pool), owner: Some(owner) }),
+            _ => Err(BackendError::foreign(format!(
+                "the script that names the appliance's owner was changed to {:?}; remove it (its name is the fence's, with \
+                 -owner), and run `rds-csi ctl rebuild`",
+                one_line(source)
+            ))),
+        }
+    }
+
     /// The output of a successful change before its end marker.
     pub(super) fn output_before_end(&self) -> &[u8] {
         let end = self.stdout.windows(DONE.len()).rposition(|text| text == DONE.as_bytes());
@@ -80,6 +102,8 @@ impl Answer {
         }
         if text.contains(FILE_WITHOUT_DISK) {
             BackendError::conflict(FILE_WITHOUT_DISK)
+        } else if text.contains(OTHER_OWNER) {
+            BackendError::foreign("the appliance was replaced, or another cluster has taken it over")
         } else if text.contains("not enough space") {
             BackendError::full(FULL_REMEDY)
         } else if text.contains("disk is in use") || text.contains("disk is busy") {

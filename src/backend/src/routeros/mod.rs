@@ -39,7 +39,8 @@ use tokio::time::Instant;
 use crate::config::{ApplianceConfig, ConfigErrors, Settings};
 use crate::error::BackendError;
 use crate::fence::{FenceIssuer, FenceNumber};
-use crate::ssh::{CommandError, Session};
+use crate::identity::{Acting, Claim, Claimant, PoolIdentity};
+use crate::ssh::{Answer, CommandError, Session};
 use crate::{Backend, Capacity, Disk, DiskSpec, IsUnneeded, Presence, missing_disk_message};
 use answer::ChangeAnswer;
 use lookups::Lookups;
@@ -65,6 +66,7 @@ pub struct RouterOs {
     fence: FenceIssuer,
     /// The appliance is not known to have accepted this client's last number, so an attempt may be in flight.
     is_in_doubt: AtomicBool,
+    acting: Acting,
     lookups: Arc<Lookups>,
     changes: Arc<ChangeQueue>,
 }
@@ -117,20 +119,23 @@ impl RouterOs {
         let session = Arc::new(Session::new(settings.clone(), Arc::new(on_connect)));
         let (lookups, changes) = (Arc::default(), Arc::default());
         let (fence, is_in_doubt) = (FenceIssuer::default(), AtomicBool::new(false));
-        Ok(Self { settings, session, fence, is_in_doubt, lookups, changes })
+        Ok(Self { settings, session, fence, acting: Acting::default(), is_in_doubt, lookups, changes })
     }
 
-    /// Runs a query, with retries if the connection drops. Returns one list per menu that `query` reads.
+    /// Runs a query. Returns one list per menu that `query` reads.
     async fn read<const N: usize>(&self, query: Query<'_>) -> Result<[Vec<Record>; N], BackendError> {
-        let script = query.script();
+        let answer = self.run_idempotent(&query.script()).await?;
+        parse::lists(&answer.stdout).map_err(|error| {
+            answer.known_error().unwrap_or_else(|| BackendError::unavailable(error.to_string()))
+        })
+    }
+
+    /// Runs a script, and again if the connection drops.
+    async fn run_idempotent(&self, script: &str) -> Result<Answer, BackendError> {
         let mut attempt = 1;
         loop {
-            match self.session.run(&script, self.settings.read_timeout).await {
-                Ok(answer) => {
-                    return parse::lists(&answer.stdout).map_err(|error| {
-                        answer.known_error().unwrap_or_else(|| BackendError::unavailable(error.to_string()))
-                    });
-                }
+            match self.session.run(script, self.settings.read_timeout).await {
+                Ok(answer) => return Ok(answer),
                 Err(CommandError::Lost(reason)) if attempt < READ_ATTEMPTS => {
                     tracing::debug!(reason, attempt, "lost the response to a read; retrying");
                     attempt += 1;
@@ -138,6 +143,12 @@ impl RouterOs {
                 Err(error) => return Err(BackendError::unavailable(error.to_string())),
             }
         }
+    }
+
+    /// Guards a script that changes something, once the ledger knows the appliance's ID.
+    fn if_owner(&self, script: String) -> String {
+        let Some(Claimant { cluster, pool: pool @ Some(_) }) = self.acting.get() else { return script };
+        script::if_owner(&self.settings.fence, &PoolIdentity { pool, owner: Some(cluster) }, &script)
     }
 
     async fn look_up(&self, location: &Location) -> Result<Presence, BackendError> {
@@ -297,7 +308,7 @@ impl RouterOs {
             // A new term has begun since this call started.
             return Err(BackendError::StaleTerm { highest: number.term() });
         }
-        let script = script(number)?;
+        let script = self.if_owner(script(number)?);
         // Set before sending, because the caller may drop this future.
         self.is_in_doubt.store(true, Ordering::Relaxed);
         *last_end = Some(Instant::now());
@@ -317,6 +328,7 @@ impl RouterOs {
                         self.fence.refused(number, stored)?;
                         Ok(Sent::Stale)
                     }
+                    ChangeAnswer::Refused(error @ BackendError::Foreign { .. }) => Err(error),
                     ChangeAnswer::Refused(error) => Ok(Sent::Failed(error)),
                 }
             }
@@ -370,6 +382,7 @@ impl Backend for RouterOs {
             session: self.session.clone(),
             fence: FenceIssuer::default(),
             is_in_doubt: AtomicBool::new(false),
+            acting: Acting::default(),
             lookups: self.lookups.clone(),
             changes: self.changes.clone(),
         })
@@ -377,7 +390,7 @@ impl Backend for RouterOs {
 
     async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
         let first = self.fence.suspend(term)?;
-        let script = script::begin_term(&self.settings.fence, first);
+        let script = self.if_owner(script::begin_term(&self.settings.fence, first));
         let mut attempt = 1;
         let stored = loop {
             let reason = match self.session.run(&script, self.settings.change_timeout).await {
@@ -409,6 +422,18 @@ impl Backend for RouterOs {
         let response = self.session.run(&script, self.settings.read_timeout).await;
         let answer = response.map_err(|error| BackendError::unavailable(error.to_string()))?;
         Ok(answer.fence_number()?.term())
+    }
+
+    async fn identity(&self) -> Result<Option<PoolIdentity>, BackendError> {
+        self.run_idempotent(&script::show_owner(&self.settings.fence)).await?.identity().map(Some)
+    }
+
+    async fn claim(&self, claim: &Claim) -> Result<PoolIdentity, BackendError> {
+        self.run_idempotent(&script::claim(&self.settings.fence, claim)).await?.identity()
+    }
+
+    fn act_for(&self, claimant: Claimant) {
+        self.acting.set(claimant);
     }
 
     async fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError> {

@@ -12,7 +12,7 @@
 use state_machine::{AppliancePath, Slot, VolumeId};
 
 use crate::fence::{FenceName, FenceNumber};
-use crate::{DiskSpec, file_path};
+use crate::{Claim, DiskSpec, PoolIdentity, file_path};
 
 /// The end marker: what a successful change prints last.
 pub(super) const DONE: &str = "rds-csi-done";
@@ -22,6 +22,11 @@ pub(super) const STALE: &str = "stale fence ";
 pub(super) const FILE_WITHOUT_DISK: &str = "file exists without its disk";
 /// What `begin_term` prints before the stored fence number.
 pub(super) const FENCE: &str = "rds-csi-fence=";
+
+/// What `show_owner` prints before the pool's ID and its owner.
+pub(super) const OWNER: &str = "rds-csi-owner=";
+/// The error if the appliance has another ID or owner than the change expects.
+pub(super) const OTHER_OWNER: &str = "another owner";
 
 /// Where a volume's disk and file are on the appliance, if they exist: the disk is in one of two slots.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -144,6 +149,51 @@ pub(super) fn show_fence(fence: &FenceName) -> String {
         "{{ :if ({found} = 0) do={{ :put \"{FENCE}0\" }}; :if ({found} > 0) do={{ \
          :local g [/system script get [find where name=\"{fence}\"] source]; :put \"{FENCE}$g\" }} }}"
     )
+}
+
+/// Finds the script object beside the fence whose source is `POOL:CLUSTER`.
+fn owner_object(fence: &FenceName) -> String {
+    format!("where name=\"{fence}-owner\"")
+}
+
+/// Empty without an owner.
+fn owner_source(identity: &PoolIdentity) -> String {
+    identity
+        .pool
+        .as_ref()
+        .zip(identity.owner.as_ref())
+        .map(|(pool, owner)| format!("{pool}:{owner}"))
+        .unwrap_or_default()
+}
+
+/// Reads the source of the owner's object into `$o`; empty if there is no such object.
+fn read_owner(fence: &FenceName) -> String {
+    let object = owner_object(fence);
+    format!(
+        ":local o \"\"; :if ([:len [/system script find {object}]] > 0) do={{ \
+         :set o [/system script get [find {object}] source] }}"
+    )
+}
+
+pub(super) fn show_owner(fence: &FenceName) -> String {
+    format!("{{ {}; :put \"{OWNER}$o\" }}", read_owner(fence))
+}
+
+/// Changes the owner if it is still the one that was found, and prints the result. Of two first claims, one fails at the `add`.
+pub(super) fn claim(fence: &FenceName, claim: &Claim) -> String {
+    let (found, new) = (owner_source(&claim.found), owner_source(&claim.result()));
+    let store = if found.is_empty() {
+        format!("/system script add name=\"{fence}-owner\" source=\"{new}\"")
+    } else {
+        format!("/system script set [find {}] source=\"{new}\"", owner_object(fence))
+    };
+    format!("{{ {}; :if ($o = \"{found}\") do={{ {store} }}; {} }}", read_owner(fence), show_owner(fence))
+}
+
+/// Runs `script` only on the appliance with this identity.
+pub(super) fn if_owner(fence: &FenceName, identity: &PoolIdentity, script: &str) -> String {
+    let (read, source) = (read_owner(fence), owner_source(identity));
+    format!("{{ {read}; :if ($o != \"{source}\") do={{ :error \"{OTHER_OWNER}\" }}; {script} }}")
 }
 
 /// Adds the exported disk if its slots and its file are free. Does not change an existing disk.

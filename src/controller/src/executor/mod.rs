@@ -255,9 +255,11 @@ impl Executor {
 
     fn performed(&mut self, term: u64, key: Key, outcome: Outcome) -> Option<Effect> {
         let Some(Work::Performing { step, action, failures }) = self.work.remove(&key) else { return None };
-        if let Outcome::Failed(error @ BackendError::StaleTerm { .. }) = &outcome {
+        if let Outcome::Failed(error @ (BackendError::StaleTerm { .. } | BackendError::Foreign { .. })) =
+            &outcome
+        {
             let problem = problem_of(error);
-            // A later leader has fenced off this term. Stop until the appliance accepts the term again.
+            // A later leader has fenced off this term, or the pool is another one. Stop until the appliance accepts the term again.
             self.begun = false;
             self.term_failure = Some(TermFailure { problem, failures: 0, retry_at_ms: Some(0) });
             return None;

@@ -54,20 +54,22 @@ fn record_success(step: &VolumeStep) -> Command {
 /// A creation or an expansion that the appliance refuses for good is abandoned. Everything else is retried.
 fn failed(step: &Step, problem: Problem) -> Next {
     let is_final = matches!(problem.kind, ProblemKind::Full | ProblemKind::Rejected);
+    let is_conflict = problem.kind == ProblemKind::Conflict;
     match step {
-        Step::Volume(of_volume) if is_final => match of_volume.kind {
-            StepKind::Create | StepKind::Clone { .. } => Next::Undo(problem),
+        Step::Volume(of_volume) if is_final || is_conflict => match of_volume.kind {
+            StepKind::Create | StepKind::Clone { .. } if is_final => Next::Undo(problem),
+            // What is in the way of a creation may not be the driver's, so it is not removed.
+            StepKind::InspectSlot | StepKind::Create | StepKind::Clone { .. } => {
+                Next::Propose(abandon(step, Problem { kind: ProblemKind::Conflict, ..problem }))
+            }
             StepKind::Expand { .. } => Next::Propose(abandon(step, problem)),
-            StepKind::InspectSlot
-            | StepKind::Delete
+            StepKind::Delete
             | StepKind::ConfirmExport { .. }
             | StepKind::Attach { .. }
             | StepKind::Cut { .. } => Next::Retry(problem),
         },
         // The undo spares a snapshot of other volumes, and its fence number stops an earlier attempt that is still on its way.
-        Step::Snapshot(SnapshotStep { kind: SnapshotStepKind::Take, .. })
-            if is_final || problem.kind == ProblemKind::Conflict =>
-        {
+        Step::Snapshot(SnapshotStep { kind: SnapshotStepKind::Take, .. }) if is_final || is_conflict => {
             Next::Undo(problem)
         }
         Step::Volume(_) | Step::Snapshot(_) => Next::Retry(problem),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use backend::{Backend, BackendError, DiskSpec, ExportSpec, Host, Presence, SnapshotSpec};
 use state_machine::{
     ByteSize, Generation, IdError, Image, NodeId, Nqn, Slot, SnapshotStep, SnapshotStepKind, State, Step,
-    StepKind, VolumeId, VolumeParameters, VolumeStep,
+    StepKind, Volume, VolumeId, VolumeParameters, VolumeStep,
 };
 
 use super::{Action, Outcome};
@@ -32,7 +32,12 @@ impl StepRunner {
     /// The volume's generation and disk, if a publish can be granted at once when [`Self::is_exported`] says so.
     pub fn disk_to_check(&self, state: &State, id: &VolumeId) -> Option<(Generation, DiskSpec)> {
         let volume = state.grantable_at_once(id)?;
-        Some((volume.generation, self.disk_of(id, id.slot(), &volume.parameters, volume.size).ok()?))
+        Some((volume.generation, self.disk_of_volume(volume).ok()?))
+    }
+
+    /// The disk of an existing volume.
+    pub(crate) fn disk_of_volume(&self, volume: &Volume) -> Result<DiskSpec, BackendError> {
+        self.disk_of(&volume.id, volume.id.slot(), &volume.parameters, volume.size)
     }
 
     /// Whether nodes can use the disk as it is. Needs no term.
@@ -119,15 +124,24 @@ impl StepRunner {
         if !matches!(created, Err(BackendError::Conflict { .. })) {
             return created;
         }
-        match self.backend.presence(&step.volume, &step.parameters.volume_path).await? {
-            Presence::FileOnly => self.remove(step).await?,
-            Presence::Disk(_) | Presence::Absent => return created,
+        if self.backend.presence(&step.volume, &step.parameters.volume_path).await? == Presence::FileOnly {
+            self.remove(step).await?;
         }
+        // A conflict ends the creation, so it has to show twice: RouterOS may list a new disk late.
         create().await
     }
 
+    /// A disk that is larger already, as after a growth by hand, keeps its size.
     async fn expand(&self, step: &VolumeStep, to: ByteSize) -> Result<(), BackendError> {
-        self.backend.resize(&self.disk(step, to)?).await
+        let resized = self.backend.resize(&self.disk(step, to)?).await;
+        if let Err(BackendError::Conflict { .. }) = resized
+            && let Presence::Disk(disk) =
+                self.backend.presence(&step.volume, &step.parameters.volume_path).await?
+            && let Some(larger) = ByteSize::at_least(disk.size_bytes).filter(|size| *size > to)
+        {
+            return self.backend.resize(&self.disk(step, larger)?).await;
+        }
+        resized
     }
 
     async fn remove(&self, step: &VolumeStep) -> Result<(), BackendError> {

@@ -5,14 +5,16 @@ use std::time::{Duration, Instant};
 
 use backend::{Backend, BackendError};
 use replica::Replica;
-use state_machine::{State, Step, Subject, plan};
+use state_machine::{Command, POOL_VERSION, Response, State, Step, Subject, plan};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::runner::StepRunner;
 use super::{Action, Effect, Event, Executor, Outcome, key_of};
 use crate::appliance::record_capabilities;
+use crate::comparison::Term;
 use crate::metrics::Metrics;
+use crate::ownership::{Member, Standing};
 
 /// Capacity of the event queue. Each volume has at most one running action, so senders rarely have to wait.
 const EVENT_QUEUE_LENGTH: usize = 1024;
@@ -27,6 +29,8 @@ pub(crate) struct Shell {
     /// The backend while this replica leads. Other writers to the appliance must use it too, because it
     /// numbers the commands of the term.
     pub(crate) leader_backend: watch::Sender<Option<Arc<dyn Backend>>>,
+    /// For the comparison, which needs a term that has begun.
+    pub(crate) term: watch::Sender<Option<Term>>,
 }
 
 impl Shell {
@@ -50,6 +54,7 @@ impl Shell {
                         Some(leadership) => self.lead(leadership.term),
                         None => {
                             self.leader_backend.send_replace(None);
+                            self.term.send_replace(None);
                             Event::LostLeadership
                         }
                     }
@@ -86,7 +91,39 @@ impl Shell {
     fn lead(&mut self, term: u64) -> Event {
         self.runner = self.runner.for_another_term();
         self.leader_backend.send_replace(Some(self.runner.backend.clone()));
+        self.term.send_replace(None);
         Event::Leading { term }
+    }
+
+    async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
+        record_capabilities(&self.replica, &*self.runner.backend).await?;
+        // After a restore or rebuild, the epoch puts this cluster's terms above those of the lost cluster.
+        let member = Member::of(&self.replica, term)?;
+        let ledger = self.replica.read_local(State::clone);
+        if let Standing::Owner(pool) = member.establish(&*self.runner.backend, &ledger).await?
+            && ledger.pool_id().is_none()
+            && ledger.cluster_version() >= POOL_VERSION
+        {
+            let recorded =
+                self.replica.propose_as_leader(term, Command::RecordPool { pool, replaces: None }).await;
+            let refused =
+                |why: String| BackendError::Unavailable { reason: format!("cannot record its pool: {why}") };
+            let recorded = recorded.map(Response::into_result).map_err(|error| refused(error.to_string()))?;
+            recorded.map_err(|refusal| refused(refusal.to_string()))?;
+        }
+        self.runner.begin_term(member.term).await
+    }
+
+    /// Tells the comparison, unless another term has begun since this attempt did.
+    fn report_term(&self, number: u64, result: &Result<(), BackendError>) {
+        let present = self.leader_backend.borrow();
+        if present.as_ref().is_some_and(|backend| Arc::ptr_eq(backend, &self.runner.backend)) {
+            self.term.send_replace(Some(Term {
+                number,
+                runner: self.runner.clone(),
+                result: result.clone(),
+            }));
+        }
     }
 
     fn handle(&self, executor: &mut Executor, event: Event, begun: Instant, sender: &mpsc::Sender<Event>) {
@@ -102,13 +139,8 @@ impl Shell {
     async fn perform(self, effect: Effect, begun: Instant, sender: mpsc::Sender<Event>) {
         let event = match effect {
             Effect::BeginTerm { term } => {
-                // After a restore or rebuild, the epoch puts this cluster's terms above those of the lost
-                // cluster.
-                let epoch = self.replica.read_local(State::epoch);
-                let result = match record_capabilities(&self.replica, &*self.runner.backend).await {
-                    Ok(()) => self.runner.begin_term(epoch.saturating_add(term)).await,
-                    Err(error) => Err(error),
-                };
+                let result = self.begin_term(term).await;
+                self.report_term(term, &result);
                 self.metrics.appliance_reached(!matches!(result, Err(BackendError::Unavailable { .. })));
                 match &result {
                     Ok(()) => tracing::info!(term, "leading; wrote the term to the appliance"),

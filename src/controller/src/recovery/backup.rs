@@ -6,7 +6,7 @@ use futures::stream;
 use proto::operator::v1::FilePart;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use state_machine::{Command, Entry, State};
+use state_machine::{Command, Entry, PoolId, State};
 use tonic::Status;
 
 use super::{BackupStream, Recovery};
@@ -26,6 +26,9 @@ const SHA256_HEX_BYTES: usize = 64;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) cluster_id: String,
+    /// The pool that has the volumes. 0.2.0 neither writes nor reads it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) pool_id: Option<PoolId>,
     pub(super) ledger_time_ms: u64,
     /// The number of lines with pieces.
     pub(super) pieces: u64,
@@ -69,6 +72,7 @@ pub(super) fn encode(state: &State, cluster_id: String) -> Result<String, String
     }
     let header = Header {
         cluster_id,
+        pool_id: state.pool_id().cloned(),
         ledger_time_ms: state.clock().0,
         pieces: pieces.len() as u64,
         volumes: state.volumes().len() as u64,

@@ -33,6 +33,7 @@ impl Recovery {
             objects.map_err(|why| Status::invalid_argument(format!("the Kubernetes objects: {why}")))?;
         let state = self.state(deadline).await?;
         let foreign = self.foreign_term(&state).await?;
+        let other_identity = self.other_identity(&state).await?;
         let disks = self.backend.list().await.map_err(|error| unreached(&error))?;
         let reports = self.node_reports(&objects, &disks, rebuild, deadline).await?;
         let rows = evaluate(&Facts {
@@ -49,6 +50,7 @@ impl Recovery {
         }
         if apply && rebuild {
             self.fence_off_lost_cluster(&state, foreign, deadline).await?;
+            self.take_pool(&state, deadline).await?;
         }
         let from = cut_text(format!("the appliance and Kubernetes, requested by {operator}"));
         let mut results = Vec::new();
@@ -59,7 +61,11 @@ impl Recovery {
         if rebuild || foreign.is_none() {
             results.extend(self.import_snapshots(&state, apply, deadline).await?);
         }
-        let warnings = warnings(foreign, rebuild);
+        let warnings = other_identity
+            .filter(|_| !(apply && rebuild))
+            .into_iter()
+            .chain(warnings(foreign, rebuild))
+            .collect();
         Ok(TakeInReply { applied: apply, rows: results, warnings })
     }
 
@@ -102,7 +108,7 @@ impl Recovery {
     ) -> Result<(), Status> {
         let own = state.epoch().saturating_add(self.leader.replica.term());
         let above = match foreign {
-            Some(highest) => highest,
+            Some(highest) => highest.max(own),
             None if state.epoch() == 0 => own,
             None => return Ok(()),
         };

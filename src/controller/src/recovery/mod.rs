@@ -13,6 +13,7 @@ mod import;
 mod import_rules;
 mod objects;
 mod restore;
+mod takeover;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -64,11 +65,11 @@ impl Recovery {
         recorded.map_err(|error| appliance::status_of(&error))
     }
 
-    /// The highest term on the appliance, if it belongs to another cluster: it is above this cluster's terms.
+    /// The highest term on the appliance, if it belongs to another cluster: it is above this cluster's terms, or the IDs differ.
     async fn foreign_term(&self, state: &State) -> Result<Option<u64>, Status> {
         let highest = self.backend.highest_term().await.map_err(|error| unreached(&error))?;
         let own = state.epoch().saturating_add(self.leader.replica.term());
-        Ok((highest > own).then_some(highest))
+        Ok((highest > own || self.other_identity(state).await?.is_some()).then_some(highest))
     }
 
     /// Raises the ledger's epoch above all terms and generations that the lost cluster may have used.

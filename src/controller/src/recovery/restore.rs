@@ -28,11 +28,13 @@ impl Recovery {
         let present = self.state(deadline).await?;
         refuse_if_in_use(&present)?;
         if apply {
+            self.check_pool_of(backup.header.pool_id.as_ref()).await?;
             self.record_capabilities().await?;
             // The epoch has to be raised first, above the generations and terms in the backup.
             let highest = self.foreign_term(&present).await?.unwrap_or(0).max(restored.epoch());
             if !present.is_restoring() {
                 self.raise_epoch(highest, deadline).await?;
+                self.take_pool(&present, deadline).await?;
             }
             for command in backup.commands() {
                 self.propose(command, deadline).await?;

@@ -17,7 +17,7 @@ use state_machine::{AttachmentPhase, MigrationPhase, Refusal, State as Ledger, V
 
 use crate::metrics::Metrics;
 use crate::operator::{members, not_ready_reason};
-use crate::operator_messages::{all_migrations, volume_message};
+use crate::operator_messages::{all_migrations, findings, volume_message};
 
 /// The most entries of each list.
 const MAX_ROWS: usize = 200;
@@ -71,6 +71,8 @@ fn document(status: &ReplicaStatus, ledger: &Ledger, is_appliance_unreached: boo
     problems.extend(
         (leads && is_appliance_unreached).then(|| "the appliance does not answer the leader".to_owned()),
     );
+    let found = findings(ledger).into_iter().take(MAX_ROWS);
+    problems.extend(found.map(|found| format!("{} ({}): {}", found.subject, found.severity, found.message)));
     let doubled = ledger.nodes().keys().filter(|node| ledger.conflict(node).is_some());
     problems.extend(doubled.map(|node| format!("two machines have the name {node}")));
     problems.extend(shown.iter().flat_map(|volume| problems_of(volume)));

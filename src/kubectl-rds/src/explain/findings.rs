@@ -44,6 +44,7 @@ impl Facts {
     /// Root causes first. Empty if nothing is wrong and nothing is in progress.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut found = vec![self.of_driver(), self.of_binding(), self.of_ownership(), self.of_operation()];
+        found.splice(1..1, self.of_appliance());
         found
             .extend(self.volume.list("/attachments").iter().map(|attachment| self.of_attachment(attachment)));
         found.extend([self.of_sharing(), self.of_migration()]);
@@ -75,6 +76,26 @@ impl Facts {
             format!("The leader cannot list the appliance's volumes: {}", self.appliance_error.as_ref()?),
             format!("Ask again, as the leader may be new or busy. {CHECK_APPLIANCE}"),
         )
+    }
+
+    /// The errors that concern this volume or all. Warnings are left to `kubectl rds status`.
+    fn appliance_errors(&self) -> impl Iterator<Item = &str> {
+        let concerns = |found: &&Value| match found.text("/subject").split_once(' ') {
+            Some(("volume" | "snapshot", id)) => id == self.id,
+            _ => found["subject"] != "exports" || !self.volume.list("/attachments").is_empty(),
+        };
+        let errors = self.appliance_findings.iter().filter(|found| found["severity"] == "error");
+        errors.filter(concerns).map(|found| found.text("/message"))
+    }
+
+    fn of_appliance(&self) -> impl Iterator<Item = Option<Finding>> {
+        self.appliance_errors().map(|message| {
+            finding(
+                format!("The leader reports a problem on the appliance: {message}"),
+                "Do what the message says; the leader looks again within 30 s. See \
+                 docs/troubleshooting.md#rdscsiapplianceproblem.",
+            )
+        })
     }
 
     fn last_warning(&self, object: &Value) -> &str {
@@ -168,6 +189,7 @@ impl Facts {
                 finding(format!("The volume is {phase}, and waits for the appliance."), "Wait.")
             }
             "" if is_resizing => reported("The expansion is not complete", self.last_warning(&self.claim)),
+            problem if self.appliance_errors().any(|message| message == problem) => None,
             problem => reported(&format!("The volume stays {phase}"), problem),
         }
     }

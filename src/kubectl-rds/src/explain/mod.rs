@@ -47,6 +47,8 @@ struct Facts {
     nodes: Vec<Value>,
     /// From the ledger.
     volume: Value,
+    /// From `ctl status`: what the leader found wrong on the appliance.
+    appliance_findings: Vec<Value>,
     /// From `ctl orphans`.
     orphan: Value,
     /// Why the ledger is unknown.
@@ -140,6 +142,7 @@ impl Facts {
         let controller = kubectl.controller()?;
         let status = controller.ctl(&["status"])?;
         ensure!(!status["leader_id"].is_null(), "{}", status.text("/trouble"));
+        self.appliance_findings = status.list("/findings").to_vec();
         match controller.ctl(&["volume", "--history", "--", &self.id]) {
             Ok(volume) => self.volume = volume,
             Err(error)

@@ -70,3 +70,23 @@ fn an_event_cannot_control_the_terminal_or_pose_as_advice() {
         "{text}"
     );
 }
+
+#[test]
+fn errors_on_the_appliance_are_shown_once_and_only_with_the_volumes_that_they_affect() {
+    let mut facts = Facts { id: "pvc-1".to_owned(), ..attached("True", "in use") };
+    facts.volume["problem"] = json!("its file is missing");
+    facts.appliance_findings = [
+        ("error", "exports", "nothing is exported"),
+        ("error", "volume pvc-1", "its file is missing"),
+        ("error", "volume pvc-2", "of another volume"),
+        ("warning", "server zeroing", "only a warning"),
+    ]
+    .map(|(severity, subject, message)| json!({"severity": severity, "subject": subject, "message": message}))
+    .to_vec();
+    let causes: Vec<_> = facts.findings().into_iter().map(|finding| finding.cause).collect();
+    let expected = ["nothing is exported", "its file is missing"];
+    assert_eq!(
+        causes,
+        expected.map(|cause| format!("The leader reports a problem on the appliance: {cause}"))
+    );
+}

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use proto::operator::v1::{
-    Attachment, ListMigrationsReply, ListReplicasReply, ListVolumesReply, Migration, ReplicaStatus, Volume,
+    Attachment, Finding, ListMigrationsReply, ListReplicasReply, ListVolumesReply, Migration, ReplicaStatus,
+    Volume,
 };
 
 use super::status::Report;
@@ -12,6 +13,7 @@ use text::units;
 
 /// Enough digits to compare state hashes by eye.
 const HASH_DIGITS_SHOWN: usize = 16;
+const FINDINGS_SHOWN: usize = 20;
 
 fn optional(number: Option<u64>) -> String {
     number.map(|number| number.to_string()).unwrap_or_default()
@@ -32,6 +34,9 @@ pub(super) fn status(report: &Report) -> String {
     };
     let mut facts = Table::without_headers();
     facts.row(["cluster".to_owned(), reply.cluster_id.clone()]);
+    if let Some(pool) = &reply.pool_id {
+        facts.row(["pool".to_owned(), pool.clone()]);
+    }
     facts.row(["answered by".to_owned(), name_of(&reply.replicas, reply.responder_id)]);
     facts.row(["leader".to_owned(), leader]);
     if !reply.trouble.is_empty() {
@@ -52,7 +57,20 @@ pub(super) fn status(report: &Report) -> String {
     });
     let errors: String = errors.collect();
     let end = if errors.is_empty() { "" } else { "\n" };
-    format!("{}\n{}{errors}{end}", facts.render(), status_table(report))
+    format!("{}\n{}{errors}{end}{}", facts.render(), status_table(report), findings(&reply.findings))
+}
+
+fn findings(findings: &[Finding]) -> String {
+    if findings.is_empty() {
+        return String::new();
+    }
+    let mut table = Table::new(["SEVERITY", "SUBJECT", "PROBLEM ON THE APPLIANCE"]);
+    for finding in findings.iter().take(FINDINGS_SHOWN) {
+        table.row([finding.severity.clone(), finding.subject.clone(), finding.message.clone()]);
+    }
+    let more = findings.len().saturating_sub(FINDINGS_SHOWN);
+    let rest = if more > 0 { format!("and {more} more; `-o json` has all\n") } else { String::new() };
+    format!("\n{}{rest}", table.render())
 }
 
 fn short(hash: &str) -> String {

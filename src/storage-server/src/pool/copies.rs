@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use backend::{BackendError, DiskSpec, SnapshotSpec, StoredSnapshot};
+use backend::{BackendError, DiskSpec, ExportId, SnapshotSpec, StoredSnapshot};
 use rustix::fs::{Advice, fadvise};
 use state_machine::{ByteSize, FsType, Image, SnapshotContent, SnapshotId, VolumeId};
 
@@ -231,6 +231,7 @@ impl Pool {
         | Change::Resize(DiskSpec { volume, .. })
         | Change::Attach(DiskSpec { volume, .. }, _)
         | Change::Remove(volume, _)
+        | Change::EndExport(ExportId { volume, .. })
         | Change::Cut(volume, ..)) = change
         else {
             return Vec::new();

@@ -12,6 +12,7 @@ use backend::{BackendError, DiskSpec, ExportSpec, ExportStatus};
 use state_machine::{Generation, NodeId, Nqn, VolumeId};
 
 use super::Pool;
+use super::identity::warn_of;
 use crate::durable::{at, names};
 use crate::nvmet::conflict;
 use crate::records::ExportRecord;
@@ -21,6 +22,8 @@ use crate::records::ExportRecord;
 pub struct Restored {
     /// The number of exports that were missing and exist now.
     pub exports: usize,
+    /// The pool may be an older copy, so its exports wait for a leader.
+    pub is_held_back: bool,
     /// The subsystems that were removed, as they have no record.
     pub withdrawn: Vec<Nqn>,
     /// Why other exports are still missing, or lack their key.
@@ -35,8 +38,27 @@ impl Restored {
 
 impl Pool {
     /// Makes the kernel's exports those of the records, as after a reboot. A damaged volume does not stop the others.
+    ///
+    /// A pool that may be an older copy gets no export before a leader has confirmed them.
     pub fn restore(&self) -> io::Result<Restored> {
+        self.restore_if(|| Ok(self.is_current()? || self.records.all_exports()?.is_empty()))
+    }
+
+    /// For an operator who cannot wait for a leader.
+    pub fn restore_unconfirmed(&self) -> io::Result<Restored> {
+        self.restore_if(|| Ok(true))
+    }
+
+    fn restore_if(&self, may_serve: impl FnOnce() -> io::Result<bool>) -> io::Result<Restored> {
         let _lock = self.records.lock()?;
+        warn_of(self.witness.set_stopped(false));
+        if may_serve()? {
+            return self.restore_exports();
+        }
+        Ok(Restored { is_held_back: true, withdrawn: self.withdraw_strays()?, ..Restored::default() })
+    }
+
+    pub(super) fn restore_exports(&self) -> io::Result<Restored> {
         self.records.fill_ballast();
         let mut restored = Restored { withdrawn: self.withdraw_strays()?, ..Restored::default() };
         self.records.damaged_hosts()?.iter().for_each(|(host, _)| self.release_host(host));
@@ -67,6 +89,7 @@ impl Pool {
     /// Removes all exports from the kernel, so that the pool can be unmounted. Nodes wait for [`Pool::restore`].
     pub fn stop(&self) -> io::Result<()> {
         let lock = self.records.lock()?;
+        warn_of(self.witness.set_stopped(true));
         let subsystems = self.unrecorded(&[], |_| true)?;
         let exports = self.records.all_exports()?;
         self.nvmet.with_hosts_timing_out(|| {
@@ -89,7 +112,12 @@ impl Pool {
                 Ok(Some(host)) => host.key.is_some(),
                 Ok(None) | Err(_) => self.nvmet.key_of(&export.host)?.is_some(),
             };
-            Ok(ExportStatus { volume: export.volume, generation: export.generation, is_authenticated })
+            Ok(ExportStatus {
+                volume: export.volume,
+                generation: export.generation,
+                is_authenticated,
+                is_offered: self.nvmet.is_offered(&export.nqn),
+            })
         };
         exports.into_iter().map(status).collect()
     }

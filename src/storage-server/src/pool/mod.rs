@@ -3,16 +3,20 @@
 mod copies;
 mod exports;
 mod files;
+mod identity;
+mod inventory;
 mod keys;
 mod space;
 mod strays;
 mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Mutex, Once};
 
-use backend::{BackendError, DiskSpec, ExportSpec, FenceNumber, Host, KeyChange, SnapshotSpec};
+use backend::{
+    BackendError, Claimant, DiskSpec, ExportId, ExportSpec, FenceNumber, Host, KeyChange, SnapshotSpec,
+};
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
 
 use crate::config::ServerConfig;
@@ -20,6 +24,7 @@ use crate::file_system;
 use crate::nvmet::Nvmet;
 use crate::records::Records;
 use crate::settings::Settings;
+use crate::witness::Witness;
 use copies::Prepared;
 pub use copies::PreparedCopy;
 pub use exports::Restored;
@@ -35,6 +40,8 @@ pub enum Change {
     Remove(VolumeId, AppliancePath),
     Attach(DiskSpec, ExportSpec),
     Cut(VolumeId, NodeId, Nqn),
+    EndExport(ExportId),
+    ConfirmExports(BTreeSet<ExportId>),
     Key(Host, KeyChange),
     /// With the handle of a [`PreparedCopy`], unless the volume exists already.
     CloneVolume(DiskSpec, Option<u64>),
@@ -47,6 +54,7 @@ pub struct Pool {
     pub(crate) config: Settings,
     pub(crate) records: Records,
     pub(crate) nvmet: Nvmet,
+    witness: Witness,
     /// Done when this process has looked at the files that were attached before it started.
     provided: Once,
     /// The space after the change with this number, so that a series of creations does not read all records each time.
@@ -67,8 +75,17 @@ impl Pool {
 
     pub fn open(config: ServerConfig) -> io::Result<Self> {
         let (records, nvmet) = (Records::open(&config.directory)?, Nvmet::open(&config)?);
+        let witness = Witness::of(&config);
         let (config, provided) = (Settings::new(config), Once::new());
-        Ok(Self { config, records, nvmet, provided, space: Mutex::default(), prepared: Mutex::default() })
+        Ok(Self {
+            config,
+            records,
+            nvmet,
+            witness,
+            provided,
+            space: Mutex::default(),
+            prepared: Mutex::default(),
+        })
     }
 
     /// Makes each request that depends on a setting call `read` first, which returns the present settings or their mistakes.
@@ -85,9 +102,24 @@ impl Pool {
         Ok(self.records.fence()?)
     }
 
-    /// Raises the fence number, unless it is higher already. Returns the present one.
+    /// [`Pool::raise_fence_for`] a caller that names no cluster, which only a pool without an owner admits.
     pub fn raise_fence(&self, to: FenceNumber) -> Result<FenceNumber, BackendError> {
+        self.raise_fence_for(None, to)
+    }
+
+    /// [`Pool::change_for`] such a caller.
+    pub fn change(&self, number: FenceNumber, change: &Change) -> Result<Option<FenceNumber>, BackendError> {
+        self.change_for(None, number, change)
+    }
+
+    /// Raises the fence number, unless it is higher already. Returns the present one.
+    pub fn raise_fence_for(
+        &self,
+        claimant: Option<&Claimant>,
+        to: FenceNumber,
+    ) -> Result<FenceNumber, BackendError> {
         let _lock = self.records.lock()?;
+        self.admit(claimant)?;
         let number = self.records.fence()?.max(to);
         self.records.store_fence(number)?;
         self.renew_provisions();
@@ -95,13 +127,22 @@ impl Pool {
     }
 
     /// Makes a change if `number` is higher than all before it. Otherwise changes nothing, and returns the stored number.
-    pub fn change(&self, number: FenceNumber, change: &Change) -> Result<Option<FenceNumber>, BackendError> {
+    pub fn change_for(
+        &self,
+        claimant: Option<&Claimant>,
+        number: FenceNumber,
+        change: &Change,
+    ) -> Result<Option<FenceNumber>, BackendError> {
         let _lock = self.records.lock()?;
+        self.admit(claimant)?;
         let stored = self.records.fence()?;
         if number <= stored {
             return Ok(Some(stored));
         }
-        self.records.store_fence(number)?;
+        // No error is final before the number is stored: an earlier attempt could still take effect.
+        self.records.store_fence(number).map_err(|error| BackendError::Unavailable {
+            reason: format!("cannot store the fence number: {error}"),
+        })?;
         let mut space = self.space_after(stored);
         match change {
             Change::Create(spec) => self.create(spec, &mut space)?,
@@ -112,7 +153,11 @@ impl Pool {
                 self.remove(volume, directory)?;
             }
             Change::Attach(spec, export) => self.attach(spec, export)?,
-            Change::Cut(volume, node, nqn) => self.cut(volume, node, nqn)?,
+            Change::Cut(volume, node, nqn) => {
+                self.cut(volume, node, nqn).and_then(|()| self.after_cut(number))?
+            }
+            Change::EndExport(export) => self.end_export(export).and_then(|()| self.after_cut(number))?,
+            Change::ConfirmExports(counted) => self.confirm(counted, number)?,
             Change::Key(host, change) => self.change_key(host, change)?,
             Change::CloneVolume(spec, handle) => self.clone_volume(spec, *handle, &mut space)?,
             Change::CreateSnapshot(spec, handle) => self.create_snapshot(spec, *handle, &mut space)?,
@@ -141,6 +186,8 @@ impl Change {
             Self::Remove(volume, _) => ("remove", Some(volume), None),
             Self::Attach(spec, export) => ("attach", Some(&spec.volume), Some(&export.host.node)),
             Self::Cut(volume, node, _) => ("cut", Some(volume), Some(node)),
+            Self::EndExport(export) => ("end export", Some(&export.volume), None),
+            Self::ConfirmExports(_) => ("confirm exports", None, None),
             Self::Key(host, _) => ("key", None, Some(&host.node)),
             Self::CloneVolume(spec, _) => ("clone", Some(&spec.volume), None),
             Self::CreateSnapshot(spec, _) => return of_snapshot("snapshot", spec),

@@ -1,0 +1,220 @@
+//! The differences between the ledger and an inventory of the appliance, without IO or a clock.
+//!
+//! The executor goes on while the inventory is read. So something counts as missing only if the ledger had it both before and
+//! after, and as uncounted only if the ledger does not have it afterwards.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use backend::{ExportId, ExportReport, Inventory};
+use state_machine::{
+    AttachmentPhase, ByteSize, Fact, Generation, SnapshotPhase, State, Topic, Volume, VolumeId, VolumePhase,
+};
+
+use super::{Findings, error};
+
+pub(crate) const NOT_SERVING: &str = "the server exports nothing, so I/O to all attached volumes waits; run `systemctl restart \
+    rds-csi-exports` there, and `rds-csi storage-server check` if that fails";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Repair {
+    /// Remove an export that no attachment has.
+    EndExport(ExportId),
+    /// Let a pool that may be an older copy serve these exports.
+    Confirm(BTreeSet<ExportId>),
+    /// Write the volume's record again, and offer the exports that the kernel has lost.
+    Export(VolumeId),
+    /// Grow the file to the ledger's size. That only adds zeros.
+    Grow(VolumeId),
+    /// Give the ledger the size of a larger file.
+    TakeSize { volume: VolumeId, generation: Generation, size: ByteSize },
+}
+
+impl Repair {
+    fn volume(&self) -> Option<&VolumeId> {
+        match self {
+            Self::Confirm(_) => None,
+            Self::EndExport(ExportId { volume, .. })
+            | Self::Export(volume)
+            | Self::Grow(volume)
+            | Self::TakeSize { volume, .. } => Some(volume),
+        }
+    }
+
+    pub(super) fn topic(&self) -> Topic {
+        self.volume().cloned().map_or(Topic::Exports, Topic::Volume)
+    }
+
+    /// Whether an operation on the volume has begun since the repair was decided, which explains its failure.
+    pub(super) fn is_overtaken(&self, then: &State, now: &State) -> bool {
+        let generation = |state: &State| Some(state.volume(self.volume()?)?.generation);
+        generation(then) != generation(now)
+    }
+}
+
+impl fmt::Display for Repair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::EndExport(ExportId { volume, generation }) => {
+                write!(f, "end export {generation} of {volume}, which the ledger does not have")
+            }
+            Self::Confirm(counted) => write!(f, "confirm the server's {} exports", counted.len()),
+            Self::Export(volume) => write!(f, "restore the record and the exports of {volume}"),
+            Self::Grow(volume) => write!(f, "grow the file of {volume} to the volume's size"),
+            Self::TakeSize { volume, size, .. } => {
+                write!(f, "expand {volume} to the {size} bytes of its file")
+            }
+        }
+    }
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Differences {
+    /// In the order in which they have to be made.
+    pub repairs: Vec<Repair>,
+    /// What cannot be repaired safely.
+    pub findings: Findings,
+}
+
+/// `before` and `after` are the leader's states before the inventory was requested and after it arrived.
+pub fn compare(before: &State, inventory: &Inventory, after: &State) -> Differences {
+    let mut found = Differences::default();
+    if before.is_restoring() || after.is_restoring() {
+        return found;
+    }
+    let of_server = inventory.findings.iter();
+    found.findings.extend(of_server.map(|(name, finding)| (Topic::Server(name.clone()), finding.clone())));
+    found.compare_exports(inventory, after);
+    for volume in after.volumes().values().filter(|volume| volume.phase == VolumePhase::Ready) {
+        let earlier = before.volume(&volume.id);
+        if let Some(earlier) =
+            earlier.filter(|it| (it.phase, it.generation) == (volume.phase, volume.generation))
+        {
+            found.compare_file(volume, inventory);
+            found.compare_attachments(earlier, volume, inventory);
+        }
+    }
+    found.compare_snapshots(before, inventory, after);
+    found
+}
+
+impl Differences {
+    /// The first finding about a volume is its cause; later ones follow from it.
+    fn report(&mut self, volume: &VolumeId, message: String) {
+        self.findings.entry(Topic::Volume(volume.clone())).or_insert(error(message));
+    }
+
+    fn compare_exports(&mut self, inventory: &Inventory, ledger: &State) {
+        let mut kept = BTreeSet::new();
+        let is_held_back = inventory.needs_confirmation && !inventory.is_serving;
+        for (id, export) in &inventory.exports {
+            let mut attachments =
+                ledger.volume(&id.volume).into_iter().flat_map(|volume| &volume.attachments);
+            let is_counted = attachments.any(|(node, attachment)| {
+                attachment.generation == id.generation && export.node.as_ref().is_none_or(|own| own == node)
+            });
+            match &export.node {
+                _ if is_counted => {}
+                Some(node) if !is_held_back && may_be_of_lost_ledger(id, export, ledger) => {
+                    let volume = &id.volume;
+                    let message = format!(
+                        "the server exports {volume} to node {node} for a ledger that was lost, and to no other node meanwhile; \
+                         import the volume with `rds-csi ctl rebuild`, or stop its pod there and run `rds-csi storage-server \
+                         cut {volume} {node}` on the server"
+                    );
+                    self.report(volume, message);
+                }
+                Some(_) | None => {
+                    self.repairs.push(Repair::EndExport(id.clone()));
+                    continue;
+                }
+            }
+            kept.insert(id.clone());
+        }
+        if inventory.needs_confirmation {
+            self.repairs.push(Repair::Confirm(kept));
+        } else if !inventory.is_serving && !kept.is_empty() {
+            self.findings.insert(Topic::Exports, error(NOT_SERVING));
+        }
+    }
+
+    fn compare_file(&mut self, volume: &Volume, inventory: &Inventory) {
+        let id = volume.id.clone();
+        match inventory.volumes.get(&id) {
+            None => self.repairs.push(Repair::Export(id)),
+            Some(Err(damage)) => self.report(&id, damage.clone()),
+            Some(Ok(bytes)) if *bytes == volume.size.bytes() => {}
+            Some(Ok(bytes)) if *bytes < volume.size.bytes() => self.repairs.push(Repair::Grow(id)),
+            Some(Ok(bytes)) => match ByteSize::exactly(*bytes) {
+                Some(size) => self.repairs.push(Repair::TakeSize { volume: id, generation: volume.generation, size }),
+                None => self.report(
+                    &id,
+                    format!("the file of {id} was grown to {bytes} bytes; round that up with `truncate --size %4096 FILE`"),
+                ),
+            },
+        }
+    }
+
+    fn compare_attachments(&mut self, earlier: &Volume, volume: &Volume, inventory: &Inventory) {
+        let id = &volume.id;
+        for (node, attachment) in &volume.attachments {
+            let generation = attachment.generation;
+            let is_granted = |of: &Volume| {
+                let found = of.attachments.get(node);
+                found.is_some_and(|it| (it.phase, it.generation) == (AttachmentPhase::Granted, generation))
+            };
+            if !(is_granted(earlier) && is_granted(volume)) {
+                continue;
+            }
+            match inventory.exports.get(&ExportId { volume: id.clone(), generation }) {
+                // A new export would let a running pod go on with its cache over older data.
+                None => self.report(
+                    id,
+                    format!(
+                        "the server has no export of {id} to node {node}: the pool or the ledger is an older copy, or the export \
+                         was cut by hand; delete the pod, so that the volume is attached again, and check its data"
+                    ),
+                ),
+                Some(export) if export.is_offered || !inventory.is_serving => {}
+                Some(ExportReport { node: None, .. }) => self.report(
+                    id,
+                    format!(
+                        "the record of the export of {id} to node {node} is damaged; delete the pod, so that the volume is \
+                         attached again"
+                    ),
+                ),
+                Some(_) if self.repairs.last() == Some(&Repair::Export(id.clone())) => {}
+                Some(_) => self.repairs.push(Repair::Export(id.clone())),
+            }
+        }
+    }
+
+    fn compare_snapshots(&mut self, before: &State, inventory: &Inventory, after: &State) {
+        for snapshot in after.snapshots().values().filter(|snapshot| snapshot.phase == SnapshotPhase::Ready) {
+            let id = &snapshot.id;
+            let message = match inventory.snapshots.get(id) {
+                _ if before.snapshots().get(id) != Some(snapshot) => continue,
+                Some(None) => continue,
+                Some(Some(damage)) => damage.clone(),
+                None => format!(
+                    "the server does not have snapshot {id}: restore it from a backup, or delete the snapshot"
+                ),
+            };
+            self.findings.insert(Topic::Snapshot(id.clone()), error(message));
+        }
+    }
+}
+
+/// Whether this ledger cannot know that the export has ended: an earlier ledger made it, and a VM may be running on it.
+fn may_be_of_lost_ledger(id: &ExportId, export: &ExportReport, ledger: &State) -> bool {
+    if id.generation > ledger.last_generation() {
+        return true;
+    }
+    let Some(volume) = ledger.volume(&id.volume) else { return true };
+    // A cut ends all of the volume's exports to its node.
+    let last = volume.history.iter().rev().find(|record| {
+        matches!(record.fact, Fact::Imported { .. })
+            || matches!(&record.fact, Fact::Detached { node, .. } if export.node.as_ref() == Some(node))
+    });
+    last.is_some_and(|record| matches!(record.fact, Fact::Imported { .. }))
+}

@@ -1,0 +1,153 @@
+//! The leader compares the ledger with the appliance (`docs/design.md`, Comparison): `decide` finds the differences, this file
+//! makes the repairs, and `shell` says when.
+
+mod decide;
+mod shell;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use backend::{BackendError, DiskSpec, Inventory};
+use state_machine::{Command, Finding, Severity, State, Topic, VolumeId};
+
+use crate::executor::StepRunner;
+use crate::ownership::{Member, Standing};
+pub(crate) use decide::NOT_SERVING;
+pub use decide::{Differences, Repair, compare};
+pub(crate) use shell::{Shell, Term};
+
+/// The most findings in the ledger; a last one counts the rest.
+const MAX_FINDINGS: usize = 1_000;
+const MAX_MESSAGE_BYTES: usize = 1_000;
+
+type Findings = BTreeMap<Topic, Finding>;
+
+fn error(message: impl Into<String>) -> Finding {
+    Finding { severity: Severity::Error, message: message.into() }
+}
+
+/// Compares once, with a runner whose term has begun, and makes the repairs. `ledger` returns the leader's present state.
+/// Returns what the ledger has to learn.
+pub async fn compare_and_repair(
+    runner: &StepRunner,
+    member: &Member,
+    ledger: impl Fn() -> State,
+) -> Result<Vec<Command>, BackendError> {
+    let before = ledger();
+    let (mut commands, mut findings) = (Vec::new(), Findings::new());
+    match member.establish(&*runner.backend, &before).await? {
+        Standing::Owner(pool) => {
+            if before.pool_id().is_none() {
+                commands.push(Command::RecordPool { pool, replaces: None });
+            }
+        }
+        Standing::Unclaimed(reason) => {
+            let message = format!("the pool has no owner yet, so a second cluster could take it: {reason}");
+            findings.insert(Topic::Identity, Finding { severity: Severity::Warning, message });
+        }
+    }
+    let inventory = match runner.backend.inventory().await {
+        // A server of 0.2.0 has none, and the finding above says so.
+        Err(BackendError::Rejected { .. }) if !findings.is_empty() => None,
+        read => read?,
+    };
+    if let Some(inventory) = inventory {
+        findings.extend(repair_all(runner, &before, &inventory, &ledger, &mut commands).await?);
+    }
+    commands.extend(record(&ledger(), findings));
+    Ok(commands)
+}
+
+/// What the ledger has to learn when no comparison was possible. Earlier findings about single objects stay.
+pub fn after_failure(ledger: &State, failure: &BackendError) -> Vec<Command> {
+    let (topic, message) = if matches!(failure, BackendError::Foreign { .. } | BackendError::StaleTerm { .. })
+    {
+        (Topic::Identity, failure.to_string())
+    } else {
+        (Topic::Comparison, format!("the leader cannot compare the ledger with the appliance: {failure}"))
+    };
+    let mut findings: Findings =
+        ledger.findings().map(|(topic, found)| (topic.clone(), found.clone())).collect();
+    findings.remove(&Topic::Comparison);
+    findings.insert(topic, error(message));
+    record(ledger, findings)
+}
+
+/// Returns what is still wrong afterwards.
+async fn repair_all(
+    runner: &StepRunner,
+    before: &State,
+    inventory: &Inventory,
+    ledger: impl Fn() -> State,
+    commands: &mut Vec<Command>,
+) -> Result<Findings, BackendError> {
+    let after = ledger();
+    let Differences { repairs, mut findings } = compare(before, inventory, &after);
+    for repair in repairs {
+        let topic = repair.topic();
+        // An export that should have ended may still be recorded, and must not be offered.
+        if matches!(repair, Repair::Export(_)) && findings.contains_key(&topic) {
+            continue;
+        }
+        match make(runner, &after, &repair).await {
+            Ok(command) => {
+                tracing::warn!(%repair, "repaired a difference between the ledger and the appliance");
+                commands.extend(command);
+            }
+            Err(failure @ (BackendError::Foreign { .. } | BackendError::StaleTerm { .. })) => {
+                return Err(failure);
+            }
+            // A copy is running; the next comparison tries again.
+            Err(BackendError::Busy { .. }) if !matches!(repair, Repair::EndExport(_)) => {}
+            Err(_) if repair.is_overtaken(&after, &ledger()) => {}
+            Err(failure) => drop(findings.insert(topic, error(format!("cannot {repair}: {failure}")))),
+        }
+    }
+    Ok(findings)
+}
+
+async fn make(runner: &StepRunner, ledger: &State, repair: &Repair) -> Result<Option<Command>, BackendError> {
+    let backend = &runner.backend;
+    let disk = |id: &VolumeId| {
+        let unknown = || BackendError::Rejected { message: format!("the ledger has no volume {id}") };
+        runner.disk_of_volume(ledger.volume(id).ok_or_else(unknown)?)
+    };
+    match repair {
+        Repair::EndExport(export) => backend.end_export(export).await?,
+        Repair::Confirm(counted) => backend.confirm_exports(counted).await?,
+        Repair::Export(volume) => backend.export(&disk(volume)?).await?,
+        Repair::Grow(volume) => backend.resize(&disk(volume)?).await?,
+        Repair::TakeSize { volume, generation, size } => {
+            // The kernel and the server's record learn the size first.
+            backend.resize(&DiskSpec { size: *size, ..disk(volume)? }).await?;
+            let (volume, generation) = (volume.clone(), *generation);
+            return Ok(Some(Command::UpdateVolume {
+                volume,
+                generation,
+                size: Some(*size),
+                nvme_address: None,
+            }));
+        }
+    }
+    Ok(None)
+}
+
+/// The commands after which the ledger has exactly these findings.
+fn record(ledger: &State, mut findings: Findings) -> Vec<Command> {
+    if let Some(first_left_out) = findings.keys().nth(MAX_FINDINGS).cloned() {
+        let more = findings.split_off(&first_left_out).len();
+        let message =
+            format!("{more} more findings are not listed; run `rds-csi storage-server check` on the server");
+        findings.entry(Topic::Comparison).or_insert(error(message));
+    }
+    let gone = ledger.findings().filter(|(topic, _)| !findings.contains_key(topic));
+    let gone: Vec<_> =
+        gone.map(|(topic, _)| Command::SetFinding { topic: topic.clone(), finding: None }).collect();
+    let new = findings.into_iter().filter_map(|(topic, mut finding)| {
+        finding.message.truncate(finding.message.floor_char_boundary(MAX_MESSAGE_BYTES));
+        (ledger.finding(&topic) != Some(&finding))
+            .then_some(Command::SetFinding { topic, finding: Some(finding) })
+    });
+    new.chain(gone).collect()
+}

@@ -1,0 +1,186 @@
+use std::collections::BTreeSet;
+
+use backend::{BackendError, ExportId, ExportReport, Inventory};
+use state_machine::*;
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+const MODE: AttachmentMode = AttachmentMode {
+    access_mode: AccessMode::SingleNodeWriter,
+    access_type: AccessType::Block,
+    read_only: false,
+};
+
+fn volume() -> VolumeId {
+    VolumeId::parse("pvc-1").unwrap()
+}
+
+fn node(name: &str) -> NodeId {
+    NodeId::parse(name).unwrap()
+}
+
+fn apply(state: &mut State, command: Command) {
+    state.apply(Entry { at: LedgerTime(0), command }).into_result().unwrap();
+}
+
+fn empty() -> State {
+    let mut state = State::default();
+    apply(&mut state, Command::SetClusterVersion { version: CLUSTER_VERSION });
+    apply(&mut state, Command::SetApplianceCuts { enabled: true });
+    for name in ["a", "b"] {
+        let (boot, host_nqn) = (BootId::parse("boot").unwrap(), Nqn::parse(&format!("nqn.{name}")).unwrap());
+        apply(
+            &mut state,
+            Command::RegisterNode { node: node(name), boot, replaces: None, host_nqn, max_volumes: 0 },
+        );
+    }
+    state
+}
+
+/// With one volume of 8 MiB.
+fn ledger() -> State {
+    let mut state = empty();
+    let (path, address) = (AppliancePath::parse("/csi").unwrap(), HostAddress::parse("127.0.0.1").unwrap());
+    let create = Command::CreateVolume {
+        id: volume(),
+        name: VolumeName::parse("pvc-1").unwrap(),
+        required: ByteSize::exactly(8 * MIB).unwrap(),
+        limit_bytes: None,
+        parameters: VolumeParameters::with_defaults(path, address, 4420),
+    };
+    apply(&mut state, create);
+    let generation = state.last_generation();
+    apply(&mut state, Command::SlotWasFree { volume: volume(), generation });
+    apply(&mut state, Command::VolumeCreated { volume: volume(), generation });
+    state
+}
+
+fn attach(state: &mut State, name: &str) -> ExportId {
+    apply(
+        state,
+        Command::Publish { volume: volume(), node: node(name), mode: MODE, observed: Observed::default() },
+    );
+    let generation = state.last_generation();
+    apply(state, Command::ExportConfirmed { volume: volume(), node: node(name), generation });
+    ExportId { volume: volume(), generation }
+}
+
+fn detach(state: &mut State, name: &str, export: &ExportId) {
+    apply(state, Command::Unpublish { volume: volume(), node: Some(node(name)), require_proof: true });
+    apply(state, Command::CutConfirmed { volume: volume(), node: node(name), generation: export.generation });
+}
+
+fn serving(exports: &[(&ExportId, &str)]) -> Inventory {
+    let report = |(id, name): &(&ExportId, &str)| {
+        ((*id).clone(), ExportReport { node: Some(node(name)), is_offered: true })
+    };
+    Inventory {
+        volumes: [(volume(), Ok(8 * MIB))].into(),
+        exports: exports.iter().map(report).collect(),
+        is_serving: true,
+        ..Inventory::default()
+    }
+}
+
+fn held_back(inventory: Inventory) -> Inventory {
+    Inventory { is_serving: false, needs_confirmation: true, ..inventory }
+}
+
+fn expect(state: &State, inventory: &Inventory, repairs: &[Repair], findings: &[&str]) {
+    let found = compare(state, inventory, state);
+    assert_eq!(found.repairs, repairs);
+    assert_eq!(found.findings.len(), findings.len(), "{found:?}");
+    for (finding, words) in found.findings.values().zip(findings) {
+        assert!(finding.message.contains(words), "{finding:?}");
+    }
+}
+
+#[test]
+fn an_export_that_was_cut_is_ended_before_the_others_are_confirmed() {
+    let mut state = ledger();
+    let old = attach(&mut state, "a");
+    expect(&state, &serving(&[(&old, "a")]), &[], &[]);
+    detach(&mut state, "a", &old);
+    let new = attach(&mut state, "a");
+    let both = serving(&[(&old, "a"), (&new, "a")]);
+    expect(&state, &both, &[Repair::EndExport(old.clone())], &[]);
+    expect(&state, &held_back(both), &[Repair::EndExport(old), Repair::Confirm([new].into())], &[]);
+}
+
+#[test]
+fn an_export_of_a_lost_ledger_is_reported_while_it_is_served_and_never_opened_again() {
+    let export = attach(&mut ledger(), "a");
+    let mut new = empty();
+    apply(&mut new, Command::RaiseEpoch { epoch: 7 });
+    let mut imported = new.clone();
+    let adopt = Command::AdoptVolume {
+        volume: Box::new(ledger().volumes()[&volume()].clone()),
+        from: "a backup".to_owned(),
+    };
+    apply(&mut imported, adopt);
+    let inventory = serving(&[(&export, "a")]);
+    // The last one is a ledger whose disks were all rolled back.
+    for state in [&new, &imported, &ledger()] {
+        expect(state, &inventory, &[], &["storage-server cut pvc-1 a"]);
+        let repairs = [Repair::EndExport(export.clone()), Repair::Confirm(BTreeSet::new())];
+        expect(state, &held_back(inventory.clone()), &repairs, &[]);
+    }
+    let own = attach(&mut imported, "a");
+    detach(&mut imported, "a", &own);
+    expect(&imported, &inventory, &[Repair::EndExport(export)], &[]);
+}
+
+#[test]
+fn a_missing_export_is_offered_again_only_if_the_server_has_its_record() {
+    let mut state = ledger();
+    let export = attach(&mut state, "a");
+    expect(&state, &serving(&[]), &[], &["no export of pvc-1 to node a"]);
+    let mut inventory = serving(&[(&export, "a")]);
+    inventory.exports.values_mut().for_each(|report| report.is_offered = false);
+    expect(&state, &inventory, &[Repair::Export(volume())], &[]);
+    expect(&state, &Inventory { is_serving: false, ..inventory }, &[], &["exports nothing"]);
+}
+
+#[test]
+fn what_changes_while_the_inventory_is_read_is_no_difference() {
+    let (before, mut after) = (ledger(), ledger());
+    let export = attach(&mut after, "a");
+    for inventory in [serving(&[]), serving(&[(&export, "a")])] {
+        assert_eq!(compare(&before, &inventory, &after), Differences::default());
+    }
+    assert_eq!(compare(&empty(), &Inventory::default(), &before), Differences::default());
+}
+
+#[test]
+fn files_are_compared_with_the_sizes_in_the_ledger() {
+    let state = ledger();
+    let with = |file: Option<Result<u64, String>>| Inventory {
+        volumes: file.map(|file| (volume(), file)).into_iter().collect(),
+        ..serving(&[])
+    };
+    let (generation, size) = (state.last_generation(), ByteSize::exactly(9 * MIB).unwrap());
+    expect(&state, &with(None), &[Repair::Export(volume())], &[]);
+    expect(&state, &with(Some(Ok(MIB))), &[Repair::Grow(volume())], &[]);
+    expect(&state, &with(Some(Ok(9 * MIB))), &[Repair::TakeSize { volume: volume(), generation, size }], &[]);
+    expect(&state, &with(Some(Ok(9 * MIB + 1))), &[], &["truncate"]);
+    expect(&state, &with(Some(Err("it is gone".to_owned()))), &[], &["it is gone"]);
+}
+
+#[test]
+fn findings_are_bounded_recorded_once_and_outlast_a_failed_comparison() {
+    let mut state = ledger();
+    let many =
+        (0..MAX_FINDINGS + 5).map(|number| (Topic::Server(number.to_string()), error("é".repeat(2_000))));
+    record(&state, many.clone().collect()).into_iter().for_each(|command| apply(&mut state, command));
+    assert_eq!(state.findings().count(), MAX_FINDINGS + 1);
+    assert!(state.finding(&Topic::Comparison).unwrap().message.starts_with("5 more"));
+    assert!(state.findings().all(|(_, finding)| finding.message.len() <= MAX_MESSAGE_BYTES));
+    assert_eq!(record(&state, many.collect()), []);
+
+    let one = Findings::from([(Topic::Exports, error("stopped"))]);
+    record(&state, one).into_iter().for_each(|command| apply(&mut state, command));
+    let failure = BackendError::foreign("another pool");
+    after_failure(&state, &failure).into_iter().for_each(|command| apply(&mut state, command));
+    assert_eq!(Vec::from_iter(state.findings().map(|(topic, _)| topic)), [&Topic::Identity, &Topic::Exports]);
+}

@@ -1,0 +1,138 @@
+//! Whether this cluster may change the appliance's pool (`docs/design.md`, Identity).
+
+use std::collections::BTreeSet;
+
+use backend::{Backend, BackendError, Claim, Claimant, PoolIdentity};
+use replica::Replica;
+use state_machine::{ClusterId, POOL_VERSION, PoolId, State, VolumeId, VolumePhase};
+use uuid::Uuid;
+
+/// This cluster, as it presents itself to a pool.
+#[derive(Debug, Clone)]
+pub struct Member {
+    pub cluster: ClusterId,
+    /// For a pool that has no ID yet.
+    pub new_pool: PoolId,
+    /// The leader's term, with the ledger's epoch.
+    pub term: u64,
+}
+
+/// How the cluster stands to a pool that it may change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Standing {
+    /// The ledger has to know this ID before the first change.
+    Owner(PoolId),
+    /// Only the fence protects the pool, for this reason.
+    Unclaimed(String),
+}
+
+impl Member {
+    pub(crate) fn of(replica: &Replica, term: u64) -> Result<Self, BackendError> {
+        let unknown = || BackendError::Unavailable { reason: "this replica has no cluster yet".to_owned() };
+        let cluster = replica.status().cluster_id.and_then(|id| ClusterId::parse(&id.to_string()).ok());
+        Ok(Self {
+            cluster: cluster.ok_or_else(unknown)?,
+            new_pool: PoolId::parse(&Uuid::new_v4().to_string()).map_err(|_| unknown())?,
+            term: replica.read_local(State::epoch).saturating_add(term),
+        })
+    }
+
+    /// Checks the pool against the ledger, and claims it if it has no owner. From then on, the backend's changes name this
+    /// cluster and its pool.
+    pub async fn establish(&self, backend: &dyn Backend, ledger: &State) -> Result<Standing, BackendError> {
+        let claimant =
+            |pool: Option<&PoolId>| Claimant { cluster: self.cluster.clone(), pool: pool.cloned() };
+        let known = claimant(ledger.pool_id());
+        backend.act_for(known.clone());
+        let found = backend.identity().await?;
+        found.clone().unwrap_or_default().admit(Some(&known))?;
+        let Some(mut found) = found else {
+            let reason = "rds-csi on the server is older than the controllers; upgrade it";
+            return Ok(Standing::Unclaimed(reason.to_owned()));
+        };
+        if found.owner.is_none() {
+            self.check_is_ours(backend, ledger).await?;
+            // The pool would refuse the replicas that are not upgraded yet.
+            if ledger.cluster_version() < POOL_VERSION {
+                return Ok(Standing::Unclaimed("some replicas are not upgraded yet".to_owned()));
+            }
+            found = match backend.claim(&self.claim(found)).await {
+                // A full pool still has to detach and delete.
+                Err(error @ BackendError::Full { .. }) => return Ok(Standing::Unclaimed(error.to_string())),
+                claimed => claimed?,
+            };
+        }
+        let pool = self.owned_pool(found)?;
+        backend.act_for(claimant(Some(&pool)));
+        Ok(Standing::Owner(pool))
+    }
+
+    /// Makes this cluster the owner, whoever it was.
+    pub(crate) async fn take_over(
+        &self,
+        backend: &dyn Backend,
+        found: PoolIdentity,
+    ) -> Result<PoolId, BackendError> {
+        if found.owner.as_ref() == Some(&self.cluster) {
+            return self.owned_pool(found);
+        }
+        self.owned_pool(backend.claim(&self.claim(found)).await?)
+    }
+
+    fn claim(&self, found: PoolIdentity) -> Claim {
+        Claim { found, cluster: self.cluster.clone(), new_pool: self.new_pool.clone() }
+    }
+
+    fn owned_pool(&self, found: PoolIdentity) -> Result<PoolId, BackendError> {
+        found.admit(Some(&Claimant { cluster: self.cluster.clone(), pool: None }))?;
+        let replaced =
+            || BackendError::Unavailable { reason: "its pool changed during the claim".to_owned() };
+        found.owner.and(found.pool).ok_or_else(replaced)
+    }
+
+    /// A pool without an owner may be in use by a cluster of an earlier release, or stand in for this ledger's own.
+    async fn check_is_ours(&self, backend: &dyn Backend, ledger: &State) -> Result<(), BackendError> {
+        // Other appliances may have the volumes of several installations.
+        if ledger.appliance_cuts() {
+            let volumes = backend.list().await?.into_iter().map(|disk| disk.volume).collect();
+            check_volumes(&self.cluster, ledger, &volumes)?;
+        }
+        match backend.highest_term().await? {
+            highest if highest > self.term => Err(BackendError::StaleTerm { highest }),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Without IDs, a common volume shows that a ledger and a pool belong together.
+fn check_volumes(
+    cluster: &ClusterId,
+    ledger: &State,
+    in_pool: &BTreeSet<VolumeId>,
+) -> Result<(), BackendError> {
+    let made = ledger
+        .volumes()
+        .values()
+        .filter(|volume| volume.phase != VolumePhase::Creating { slot_was_free: false });
+    let mut expected = None;
+    for volume in made {
+        if in_pool.contains(&volume.id) {
+            return Ok(());
+        }
+        if matches!(volume.phase, VolumePhase::Ready | VolumePhase::Expanding { .. }) {
+            expected = Some(&volume.id);
+        }
+    }
+    match (expected, in_pool.first()) {
+        (Some(volume), _) => Err(BackendError::foreign(format!(
+            "the appliance's pool has no owner and none of the volumes of this cluster, {cluster}, such as {volume}, so nothing \
+             is changed there; keep the claims, and mount the right disk. To continue with this pool, run `rds-csi ctl rebuild`"
+        ))),
+        (None, Some(volume)) if ledger.last_record() == 0 => Err(BackendError::foreign(format!(
+            "the appliance's pool has volumes of another cluster, such as {volume}, and this cluster, {cluster}, never had one, \
+             so nothing is changed there; check the appliance's address, or, if that cluster is gone, take the pool over with \
+             `rds-csi ctl restore` or `rds-csi ctl rebuild`"
+        ))),
+        (None, _) => Ok(()),
+    }
+}

@@ -1,0 +1,59 @@
+//! Restore and rebuild take the pool from its owner. Nothing else does.
+
+use std::time::Instant;
+
+use backend::{Claimant, PoolIdentity};
+use state_machine::{Command, POOL_VERSION, PoolId, State};
+use tonic::Status;
+
+use super::{Recovery, unreached};
+use crate::appliance::status_of;
+use crate::ownership::Member;
+
+impl Recovery {
+    fn member(&self) -> Result<Member, Status> {
+        Member::of(&self.leader.replica, self.leader.replica.term()).map_err(|error| status_of(&error))
+    }
+
+    async fn identity(&self) -> Result<Option<PoolIdentity>, Status> {
+        self.backend.identity().await.map_err(|error| unreached(&error))
+    }
+
+    /// Why this cluster may not change the pool; `None` if the IDs allow it.
+    pub(super) async fn other_identity(&self, state: &State) -> Result<Option<String>, Status> {
+        let claimant = Claimant { cluster: self.member()?.cluster, pool: state.pool_id().cloned() };
+        let found = self.identity().await?.unwrap_or_default();
+        Ok(found.admit(Some(&claimant)).err().map(|error| error.to_string()))
+    }
+
+    /// Refuses a backup whose volumes are in another pool.
+    pub(super) async fn check_pool_of(&self, backup: Option<&PoolId>) -> Result<(), Status> {
+        let found = self.identity().await?.and_then(|identity| identity.pool);
+        match backup.zip(found) {
+            Some((of_backup, found)) if *of_backup != found => Err(Status::failed_precondition(format!(
+                "the backup's volumes are in pool {of_backup}, but the appliance has pool {found}; mount the right disk, and \
+                 check the appliance's address. To continue with this pool, use `rds-csi ctl rebuild`"
+            ))),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// The epoch has to be raised first: the leader starts to change the pool as soon as this returns.
+    pub(super) async fn take_pool(&self, state: &State, deadline: Instant) -> Result<(), Status> {
+        let Some(found) = self.identity().await? else { return Ok(()) };
+        if self.leader.replica.read_local(State::cluster_version) < POOL_VERSION {
+            return match self.other_identity(state).await? {
+                None => Ok(()),
+                Some(_) => Err(Status::failed_precondition(
+                    "the pool has an owner, which only a cluster of version 7 can replace; upgrade every replica first",
+                )),
+            };
+        }
+        let (member, before) = (self.member()?, found.owner.clone());
+        let pool = member.take_over(&*self.backend, found).await.map_err(|error| status_of(&error))?;
+        if let Some(before) = before.filter(|before| *before != member.cluster) {
+            tracing::warn!(%pool, from = %before, "took the pool over from another cluster");
+        }
+        self.propose(Command::RecordPool { pool, replaces: state.pool_id().cloned() }, deadline).await
+    }
+}

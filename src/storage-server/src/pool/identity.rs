@@ -1,0 +1,85 @@
+//! Whose pool this is, and whether it is the current copy.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use backend::{BackendError, Claim, Claimant, ExportId, FenceNumber, PoolIdentity};
+
+use super::Pool;
+use crate::nvmet::conflict;
+
+impl Pool {
+    pub fn identity(&self) -> Result<PoolIdentity, BackendError> {
+        let _lock = self.records.lock_for_reading()?;
+        Ok(self.records.identity()?)
+    }
+
+    /// Changes the owner, unless the identity is no longer the one that was found. Returns the present one.
+    pub fn claim(&self, claim: &Claim) -> Result<PoolIdentity, BackendError> {
+        let _lock = self.records.lock()?;
+        let (present, new) = (self.records.identity()?, claim.result());
+        if present != claim.found {
+            return Ok(present);
+        }
+        let was_current = self.is_current()?;
+        self.records.store_identity(&new)?;
+        if was_current {
+            self.vouch(self.records.fence()?);
+        }
+        tracing::info!(owner = %claim.cluster, "the pool has a new owner");
+        Ok(new)
+    }
+
+    /// Refuses a stranger. Called under the lock, before the fence is raised.
+    pub(super) fn admit(&self, claimant: Option<&Claimant>) -> Result<(), BackendError> {
+        let identity = self.records.identity()?;
+        identity.admit(claimant)?;
+        if let Some(pool) = &identity.pool {
+            warn_of(self.witness.before_change(pool, self.records.fence()?));
+        }
+        Ok(())
+    }
+
+    /// Whether the records are known to have every cut.
+    pub(super) fn is_current(&self) -> io::Result<bool> {
+        Ok(self.witness.vouches_for(&self.records.identity().unwrap_or_default(), self.records.fence()?))
+    }
+
+    /// Makes copies of the pool from before this cut suspect.
+    pub(super) fn after_cut(&self, number: FenceNumber) -> io::Result<()> {
+        if self.is_current()? {
+            self.vouch(number);
+        }
+        Ok(())
+    }
+
+    fn vouch(&self, number: FenceNumber) {
+        if let Ok(PoolIdentity { pool: Some(pool), owner: Some(_) }) = self.records.identity() {
+            warn_of(self.witness.vouch(&pool, number));
+        }
+    }
+
+    /// The ledger counts these exports, so the pool may serve them.
+    pub(super) fn confirm(&self, counted: &BTreeSet<ExportId>, number: FenceNumber) -> io::Result<()> {
+        let mut recorded = self.records.all_exports()?.into_iter();
+        if let Some(other) = recorded.find(|export| !counted.contains(&export.id())) {
+            return Err(conflict(format!(
+                "the export of {} to node {} is not among them",
+                other.volume, other.node
+            )));
+        }
+        if !self.is_current()? && !self.witness.is_stopped() {
+            for problem in self.restore_exports()?.problems {
+                tracing::warn!(problem, "an export is missing");
+            }
+        }
+        self.records.identity()?.pool.map_or(Ok(()), |pool| self.witness.vouch(&pool, number))
+    }
+}
+
+/// Cuts have to go on while the machine's own disk is full or read-only.
+pub(super) fn warn_of(result: io::Result<()>) {
+    if let Err(error) = result {
+        tracing::warn!(%error, "cannot write to state_directory; an older copy of the pool may go unnoticed");
+    }
+}
