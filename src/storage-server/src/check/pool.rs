@@ -52,6 +52,7 @@ fn records(pool: &Pool) -> Outcome {
     let missing = hosts.iter().filter(|host| matches!(records.host(host), Ok(None)));
     let of_hosts = damaged.chain(missing.map(|host| format!("the record of the host {host} is missing")));
     problems.extend(of_hosts.map(|problem| format!("{problem} (run `rds-csi storage-server restore`)")));
+    problems.extend(records.damaged_snapshots()?.into_iter().map(|(_, problem)| problem));
     list(&problems).map_or_else(|| ok("all are readable"), failed)
 }
 

@@ -7,7 +7,7 @@ use std::sync::PoisonError;
 use backend::{BackendError, Capacity, FenceNumber};
 
 use super::Pool;
-pub(super) use crate::durable::BLOCK_BYTES;
+use crate::durable::BLOCK_BYTES;
 use crate::file_system::limit_cow;
 use crate::records::SnapshotRecord;
 

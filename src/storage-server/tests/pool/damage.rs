@@ -1,5 +1,7 @@
 //! Records that are damaged or missing, and directories that cannot have volumes.
 
+use std::sync::Arc;
+
 use super::helpers::*;
 use super::*;
 
@@ -145,6 +147,18 @@ fn a_host_record_is_written_again_with_the_key_that_the_node_uses() {
         make(&pool, &cut("pvc-1", "a", 1)).unwrap();
         assert!(!path.exists() && !machine.host("a").exists());
     }
+}
+
+#[test]
+fn a_snapshot_with_a_damaged_record_is_reported_and_still_counts() {
+    let machine = Machine::new();
+    let pool = Arc::new(machine.open_attached());
+    write_all(&machine, "pvc-1").unwrap();
+    take_snapshot(&pool, "s", "pvc-1").unwrap();
+    fs::write(record(&machine, "snapshots/s/snapshot"), "").unwrap();
+    assert_found(&machine, "records", Verdict::Failed, "snapshots/s/snapshot.json");
+    assert_eq!(standing(&pool), ["records"]);
+    assert!(pool.capacity().unwrap().snapshot_bytes >= MIB);
 }
 
 #[test]
