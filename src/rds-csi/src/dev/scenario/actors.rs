@@ -5,12 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use backend::Backend;
 use controller::ControllerConfig;
 use proto::operator::v1::{GetVolumeRequest, ListMigrationsRequest, Migration, Volume};
+use state_machine::CLUSTER_VERSION;
 use tonic::{Code, Response, Status};
 
+use super::overdue::{event_timeout, poll_until};
 use super::timeline::Step;
 use crate::ctl::{code_name, describe};
 use crate::dev::cluster::{Cluster, ClusterBuilder};
@@ -45,6 +47,8 @@ pub(crate) struct Disk {
 pub(crate) struct Actors {
     pub(crate) cluster: Cluster,
     pub(crate) appliance: Arc<dyn Backend>,
+    /// The appliance can cut off a single node.
+    pub(crate) can_cut: bool,
 }
 
 impl Actors {
@@ -54,13 +58,22 @@ impl Actors {
         let leader = cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
         let actual = format!("{} in term {}", leader.name, leader.term);
         step.check("the leader", leader.term > 0, "a controller, in a term after 0".to_owned(), actual);
+        // Until every replica has reported its version, a new cluster refuses the commands for a Linux server.
+        poll_until(event_timeout(), "the cluster version", async || {
+            let version = cluster.status(&leader.name).await?.cluster_version;
+            ensure!(version == CLUSTER_VERSION, "it is {version}, not {CLUSTER_VERSION}");
+            Ok(())
+        })
+        .await?;
         let first = cluster.controllers().into_iter().next().context("there is no controller")?;
         let text = fs::read_to_string(cluster.config_path(&first)).context("cannot read a settings file")?;
         let config =
             ControllerConfig::parse(&text).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
         let appliance =
             backend::open(config.appliance, |_, _| ()).context("cannot connect to the appliance")?;
-        Ok(Self { cluster, appliance })
+        let can_cut =
+            appliance.capabilities().await.context("cannot read the appliance's capabilities")?.cuts;
+        Ok(Self { cluster, appliance, can_cut })
     }
 
     /// Logs where the processes' logs are, after a failed scenario.

@@ -2,12 +2,14 @@
 //!
 //! - `migration`, `failover`: a successful migration during which the leader is killed
 //! - `stale`: an overdue migration whose source is unused; the source is detached
+//! - `cut`: the end of `stale` on a Linux server, which cuts off the source
 //! - `slow`: an overdue migration with both nodes in use; it is only reported
 //! - `overdue`: shared by `stale` and `slow`
 //! - `actors`: clients that act as sidecars, kubelet and operators
 //! - `timeline`: the recorded steps and checks
 
 mod actors;
+mod cut;
 mod failover;
 mod migration;
 mod overdue;
@@ -28,7 +30,7 @@ pub enum Scenario {
     /// A live migration during which the leading controller is killed.
     MigrationFailover,
     /// An overdue migration whose source is unused. The source is detached exactly once, although the leader
-    /// is killed at the deadline and again during the detach.
+    /// is killed at the deadline and again during the detach. A Linux server cuts off the source, which does not answer.
     StaleMigration,
     /// A migration that takes three times its timeout, with both nodes in use. It is reported, and nothing is
     /// detached.

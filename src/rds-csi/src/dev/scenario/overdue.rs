@@ -20,6 +20,8 @@ pub(crate) const CLASS: [(&str, &str); 1] = [("migrationTimeoutSeconds", "30")];
 /// Time limit for events that do not depend on a deadline.
 pub(crate) const EVENT_TIMEOUT_MS: u64 = 30_000;
 const POLL_INTERVAL_MS: u64 = 10;
+/// How long before its deadline a migration is polled.
+const WATCH_BEFORE_MS: u64 = 2_000;
 /// Allowed delay in addition to the time without a leader: a second for the new leader, one for the tick, and
 /// one for a busy machine.
 const MAX_DELAY_MS: u64 = 3_000;
@@ -126,6 +128,8 @@ pub(crate) async fn becomes_overdue(
     deadline: Deadline,
     without_leader: Duration,
 ) -> anyhow::Result<()> {
+    // A migration that is overdue even earlier is found at the first look, which is also too early.
+    sleep_until(deadline.at - Duration::from_millis(WATCH_BEFORE_MS)).await;
     let limit = event_timeout() + deadline.at.saturating_duration_since(Instant::now());
     let volume = poll_until(limit, "overdue", async || {
         let volume = actors.history(through, disk).await?;

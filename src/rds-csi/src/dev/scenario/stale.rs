@@ -5,12 +5,14 @@
 //!
 //! Suspended node plugins give the second kill its time window. The target's plugin is suspended before the
 //! deadline: without its report nothing is decided. The source's plugin is suspended after it has reported
-//! that the volume is unused: until it resumes, nothing is disconnected.
+//! that the volume is unused: until it resumes, nothing is disconnected. A Linux server does not wait for
+//! that: see `cut`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use proto::operator::v1::{Migration, Volume};
 use tokio::time::{Instant, sleep};
 
 use super::actors::{Actors, Disk, LEADER_LIMIT_MS, SOURCE, TARGET, THIRD, describe_migrations};
@@ -19,11 +21,13 @@ use super::overdue::{
     phases, poll_until, records, running, stop_vm, survivors, wait_for_line,
 };
 use super::timeline::{Aborted, Step, Timeline};
-use super::{failover, migration};
+use super::{cut, failover, migration};
 use crate::dev::clients::Leader;
 
 /// Pause between two attempts to publish on the third node.
-const RETRY_PAUSE_MS: u64 = 20;
+pub(super) const RETRY_PAUSE_MS: u64 = 20;
+/// What node-a has reported.
+const SOURCE_IS_IDLE: &str = "source node-a: connected, idle";
 
 pub(crate) async fn run(timeline: &mut Timeline, actors: &mut Actors) -> Result<(), Aborted> {
     let mut disk = migration::create(timeline, actors, &CLASS).await?;
@@ -37,11 +41,17 @@ pub(crate) async fn run(timeline: &mut Timeline, actors: &mut Actors) -> Result<
     let first = kill_at_the_deadline(timeline, actors, &disk, deadline).await?;
     migration::third_node_is_refused(timeline, actors, &disk, &survivors(actors, &first)).await?;
     failover::restart_killed(timeline, actors, &first).await?;
-    let second = wait_for_decision(timeline, actors, &disk, deadline).await?;
-    kill_after_decision(timeline, actors, &disk, deadline, &second).await?;
-    let left = survivors(actors, &second);
-    migration::third_node_is_refused(timeline, actors, &disk, &left).await?;
-    disconnect_source(timeline, actors, &disk, deadline, &left).await?;
+    let second = suspend_source(timeline, actors, &disk, deadline).await?;
+    if actors.can_cut {
+        cut::cut_off_source(timeline, actors, &disk, deadline, &second).await?;
+        cut::kill_after_cut(timeline, actors, &disk, deadline, &second).await?;
+    } else {
+        wait_for_decision(timeline, actors, &disk, deadline, &second).await?;
+        kill_after_decision(timeline, actors, &disk, deadline, &second).await?;
+        let left = survivors(actors, &second);
+        migration::third_node_is_refused(timeline, actors, &disk, &left).await?;
+        disconnect_source(timeline, actors, &disk, deadline, &left).await?;
+    }
     failover::restart_killed(timeline, actors, &second).await?;
     check_history(timeline, actors, &disk, deadline, &second).await?;
     reaped_node_is_refused(timeline, actors, &disk).await?;
@@ -82,24 +92,37 @@ async fn kill_at_the_deadline(
         .await
 }
 
-/// The next leader receives the report of node-a, then that of node-b, and decides. Node-a cannot carry it
-/// out yet.
-async fn wait_for_decision(
+/// The next leader receives the report of node-a, which is then suspended. Returns that leader.
+async fn suspend_source(
     timeline: &mut Timeline,
     actors: &mut Actors,
     disk: &Disk,
     deadline: Deadline,
 ) -> Result<Leader, Aborted> {
     timeline
-        .step("node-a has reported and is suspended, node-b resumes: the reap is decided", async |step| {
+        .step("node-a reports that the volume is unused; its plugin is suspended", async |step| {
             let leader = actors.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
-            let evidence = ["source node-a: connected, idle", "target node-b: unknown"];
-            let fragments = [disk.volume.as_str(), evidence[0], evidence[1]];
+            let fragments = [disk.volume.as_str(), SOURCE_IS_IDLE, "target node-b: unknown"];
             let line = wait_for_line(actors, &leader.name, &fragments).await?;
             step.note(format!("{}: {line}", leader.name));
             let volume = actors.history(&leader.name, disk).await?;
             step.equal("reaps decided without the report of node-b", 0, reaps(&volume, deadline));
             actors.cluster.suspend(SOURCE)?;
+            Ok(leader)
+        })
+        .await
+}
+
+/// The leader receives the report of node-b, and decides. Node-a cannot carry it out yet.
+async fn wait_for_decision(
+    timeline: &mut Timeline,
+    actors: &mut Actors,
+    disk: &Disk,
+    deadline: Deadline,
+    leader: &Leader,
+) -> Result<(), Aborted> {
+    timeline
+        .step("node-b resumes: the reap is decided", async |step| {
             let resumed_at = Instant::now();
             actors.cluster.resume(TARGET)?;
             let volume = poll_until(event_timeout(), "the decision", async || {
@@ -111,31 +134,36 @@ async fn wait_for_decision(
             .await?;
             step.measure("from the resumption of node-b until the decision", resumed_at.elapsed());
             step.measure("from the deadline until the decision", deadline.at.elapsed());
-            let decision = only(&volume, "ReapDecided", deadline.migration)?;
-            step.note(format!("ReapDecided: {}", decision.detail));
-            let decider = format!("the reaper of term {}, based on node reports", leader.term);
-            step.equal("decided by", &decider, &running(&volume)?.decided_by);
-            step.equal("the stale node", SOURCE, &decision.node_id);
-            let expected = [evidence[0], "target node-b: in use by simulated process"];
-            let actual = running(&volume)?.evidence.clone();
-            let has_both = expected.iter().all(|part| actual.contains(part));
-            step.check("its evidence", has_both, expected.join("; "), actual);
+            check_decision(step, &volume, running(&volume)?, leader)?;
             check_still_connected(step, actors, disk, &volume);
-            Ok(leader)
+            Ok(())
         })
         .await
 }
 
-fn reaps(volume: &proto::operator::v1::Volume, deadline: Deadline) -> usize {
+/// `leader` has decided that node-a is stale, on the reports of both nodes.
+pub(super) fn check_decision(
+    step: &mut Step,
+    volume: &Volume,
+    migration: &Migration,
+    leader: &Leader,
+) -> anyhow::Result<()> {
+    let decision = only(volume, "ReapDecided", migration.id)?;
+    step.note(format!("ReapDecided: {}", decision.detail));
+    let decider = format!("the reaper of term {}, based on node reports", leader.term);
+    step.equal("decided by", &decider, &migration.decided_by);
+    step.equal("the stale node", SOURCE, &decision.node_id);
+    let expected = [SOURCE_IS_IDLE, "target node-b: in use by simulated process"];
+    let has_both = expected.iter().all(|part| migration.evidence.contains(part));
+    step.check("its evidence", has_both, expected.join("; "), migration.evidence.clone());
+    Ok(())
+}
+
+pub(super) fn reaps(volume: &Volume, deadline: Deadline) -> usize {
     records(volume, "ReapDecided", deadline.migration).len()
 }
 
-fn check_still_connected(
-    step: &mut Step,
-    actors: &Actors,
-    disk: &Disk,
-    volume: &proto::operator::v1::Volume,
-) {
+fn check_still_connected(step: &mut Step, actors: &Actors, disk: &Disk, volume: &Volume) {
     step.equal("attachments", format!("{SOURCE} Revoking, {TARGET} Granted"), phases(volume));
     step.equal("connected on node-a", true, actors.cluster.is_connected(SOURCE, &disk.volume));
 }
@@ -268,6 +296,10 @@ fn check_logs(step: &mut Step, actors: &Actors, disk: &Disk, decider: &Leader) -
         }
     }
     step.equal("the leader that decided, by the logs", &decider.name, deciders.join(", "));
+    if actors.can_cut {
+        // The server has carried it out.
+        return Ok(());
+    }
     let disconnects = log_lines(actors, SOURCE, &[volume, "disconnected as ordered"])?;
     step.equal("ordered disconnects on node-a, by its log", 1, disconnects.len());
     for line in disconnects {
@@ -302,6 +334,7 @@ async fn reaped_node_is_refused(
             step.equal("publish on node-a, with a free slot", "FAILED_PRECONDITION", answer.code());
             // Kubelet can still unpublish and unstage the volume.
             migration::detach(step, actors, disk, &through, SOURCE).await?;
+            step.equal("connected on node-a", false, actors.cluster.is_connected(SOURCE, &disk.volume));
             let answer = actors.publish(&through, disk, SOURCE).await?;
             step.equal("publish on node-a once more", "OK", answer.message());
             let answer = actors.unpublish(&through, disk, SOURCE).await?;
