@@ -1,13 +1,17 @@
 //! Kubernetes objects decide which nodes may attach a volume, and events on the claims report it. The API
 //! server is simulated.
 
+mod imports;
+
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use proto::operator::v1::{ListMigrationsRequest, Migration};
-use rds_csi::dev::Cluster;
-use serde_json::Value;
+use rds_csi::dev::requests::unstage;
+use rds_csi::dev::{Cluster, ClusterBuilder};
+use serde_json::{Value, json};
+use tests::connected::ConnectedVolume;
 use tests::kubernetes::objects::{
     NAMESPACE, bound_claim, launcher, migrating_vm, migration, target_of_migration, vmi,
 };
@@ -163,6 +167,109 @@ async fn a_second_node_needs_a_migrating_vm() -> Result<()> {
             Ok(())
         })
         .await
+    })
+    .await
+}
+
+/// A pod of no VM that uses the claim, as CDI's pods do.
+fn pod(name: &str, node: &str, claim: &str, phase: &str) -> Value {
+    let mut pod = launcher(name, "", node, &[claim]);
+    pod["metadata"]["labels"] = json!({});
+    pod["metadata"]["ownerReferences"] = json!([]);
+    pod["status"]["phase"] = json!(phase);
+    pod
+}
+
+/// Runs a pod on the node until it has ended and the volume is unstaged. The volume is not unpublished.
+async fn run_pod(
+    lab: &Lab,
+    csi: &Csi,
+    server: &SimulatedApiServer,
+    id: &str,
+    name: &str,
+    node: &str,
+) -> Result<()> {
+    server.put([pod(name, node, "image", "Pending")]);
+    let published =
+        eventually("the pod gets the volume", async || Ok(csi.publish(publish(id, node)).await?));
+    let published = published.await?.publish_context;
+    let volume =
+        ConnectedVolume { id: id.to_owned(), node: node.to_owned(), published, context: Default::default() };
+    volume.stage(lab).await?;
+    ensure!(attached_nodes(lab, id).await? == [node]);
+    let staging = lab.state_directory(node).join("kubelet").join(id);
+    eventually("unstage", async || {
+        Ok(lab.csi_node(node)?.node_unstage_volume(unstage(id, &staging)).await?)
+    })
+    .await?;
+    server.put([pod(name, node, "image", "Succeeded")]);
+    Ok(())
+}
+
+async fn a_pod_returns(cluster: ClusterBuilder) -> Result<()> {
+    Lab::run_on(cluster, async |lab| {
+        let server = SimulatedApiServer::start([]).await?;
+        watch_simulated(lab, &server, "").await?;
+        let csi = lab.csi(&lab.follower_name().await?)?;
+        let id = volume(&csi, &server, "image", &[]).await?;
+        run_pod(lab, &csi, &server, &id, "first", SOURCE).await?;
+        run_pod(lab, &csi, &server, &id, "second", TARGET).await?;
+
+        // Without a pod, as the attacher publishes again for the old VolumeAttachment.
+        ensure!(
+            csi.publish(publish(&id, SOURCE)).await.is_err() && attached_nodes(lab, &id).await? == [TARGET]
+        );
+        run_pod(lab, &csi, &server, &id, "third", SOURCE).await?;
+
+        // The same for the other node, and a volume that is free.
+        retry("unpublish", || csi.unpublish(unpublish(&id, SOURCE))).await?;
+        let refused = retry("publish", || csi.publish(publish(&id, TARGET))).await;
+        ensure!(format!("{refused:?}").contains("was force-detached from node node-b"), "{refused:?}");
+        run_pod(lab, &csi, &server, &id, "fourth", TARGET).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_that_returns_to_the_node_which_has_lost_the_volume_gets_it() -> Result<()> {
+    tokio::try_join!(a_pod_returns(Cluster::builder()), a_pod_returns(crate::linux::cluster())).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_vm_on_a_third_node_does_not_block_a_migration() -> Result<()> {
+    const THIRD: &str = "node-c";
+    Lab::run_on(Cluster::builder().nodes(3), async |lab| {
+        let other_vm = |node| launcher("virt-launcher-other", "other", node, &["iso"]);
+        let server =
+            SimulatedApiServer::start([vmi("other", THIRD, "1Gi", &["iso"]), other_vm(THIRD)]).await?;
+        server.put(migrating_vm("vm", SOURCE, TARGET, &["iso"]));
+        watch_simulated(lab, &server, "").await?;
+        let csi = lab.csi(&lab.follower_name().await?)?;
+        let id = ConnectedVolume::create(lab, &csi, "iso", SOURCE).await?.id;
+        server.put(bound_claim(&id, "iso"));
+        let refused = retry("publish", || csi.publish(publish(&id, THIRD))).await;
+        ensure!(format!("{refused:?}").contains("virt-launcher-other (VM other)"), "{refused:?}");
+
+        wait_for_admission(&csi, &id).await?;
+        let published = retry("publish", || csi.publish(publish(&id, TARGET))).await?.publish_context;
+        ensure!(csi.publish(publish(&id, THIRD)).await.is_err(), "a third node was admitted");
+
+        // On the target, the other VM would get the device, too. A restart of the controllers makes sure that each has seen it.
+        server.put([other_vm(TARGET)]);
+        for name in lab.controllers() {
+            lab.terminate(&name).await?;
+            lab.start_again(&name).await?;
+        }
+        let target = ConnectedVolume {
+            id: id.clone(),
+            node: TARGET.to_owned(),
+            published,
+            context: Default::default(),
+        };
+        let refused = target.stage(lab).await;
+        ensure!(format!("{refused:?}").contains("do not all belong to one VM"), "{refused:?}");
+        server.put([other_vm(THIRD)]);
+        eventually("the target connects", async || target.stage(lab).await).await
     })
     .await
 }

@@ -77,7 +77,7 @@ pub struct VolumeContext {
     pub nqn: Option<Nqn>,
     /// The appliance's management address.
     pub rds_address: Option<HostAddress>,
-    /// Its file system has the UUID of another volume's, and may be smaller than the volume.
+    /// Its file system is that of another volume, and may be smaller than this one.
     pub is_copy: bool,
 }
 

@@ -66,6 +66,8 @@ pub enum EventReason {
     HotplugVolumeLeaving,
     /// Two machines have the same node name or host NQN.
     DuplicateNode,
+    /// A node was sent to a storage address that the controllers' settings do not name.
+    StorageAddressDiffers,
 }
 
 impl EventReason {
@@ -84,6 +86,7 @@ impl EventReason {
             Self::HotplugHoldExpired => "HotplugHoldExpired",
             Self::HotplugVolumeLeaving => "HotplugVolumeLeaving",
             Self::DuplicateNode => "DuplicateNode",
+            Self::StorageAddressDiffers => "StorageAddressDiffers",
         }
     }
 
@@ -95,7 +98,8 @@ impl EventReason {
             | Self::AttachmentConflict
             | Self::StaleAttachmentCleared
             | Self::HotplugHoldExpired
-            | Self::DuplicateNode => "Warning",
+            | Self::DuplicateNode
+            | Self::StorageAddressDiffers => "Warning",
             Self::MigrationStarted
             | Self::MigrationCompleted
             | Self::VolumeAttached

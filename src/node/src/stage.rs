@@ -101,12 +101,7 @@ impl NodeVolumes {
         match self.steps.take(Step::Probed, volume, self.mounts.content(device)).await? {
             Content::FileSystem(found) if found == wanted => {}
             Content::FileSystem(found) => {
-                return refuse(format!(
-                    "it has {}, but {} was requested; correct fsType in the PersistentVolume, or use \
-                     another volume",
-                    found.as_str(),
-                    wanted.as_str()
-                ));
+                return refuse(other_file_system(found, wanted, request.context.is_copy));
             }
             Content::Empty if options.read_only => {
                 return refuse(
@@ -181,6 +176,21 @@ impl NodeVolumes {
     }
 }
 
+/// The `fsType` of a PersistentVolume cannot be edited, so the advice is to create an object again.
+fn other_file_system(found: FsType, wanted: FsType, is_copy: bool) -> String {
+    let (found, wanted) = (found.as_str(), wanted.as_str());
+    let advice = if is_copy {
+        format!(
+            "a copy has the file system of its source: create the claim again with a class that has {found}"
+        )
+    } else {
+        format!(
+            "to keep the data, set the PersistentVolume's reclaim policy to Retain, and create it again with fsType {found}"
+        )
+    };
+    format!("it has {found}, but {wanted} was requested; {advice}")
+}
+
 fn connect_of(request: &NodeStage, key: Option<HostKey>) -> Connect {
     let parameters = &request.context.parameters;
     Connect {
@@ -208,8 +218,9 @@ fn options_of(request: &NodeStage, fs_type: FsType) -> MountOptions {
         Access::Block => Vec::new(),
         Access::Mount { flags, .. } => flags.iter().map(MountFlag::as_str).map(str::to_owned).collect(),
     };
-    if request.context.is_copy && fs_type == FsType::Xfs {
-        // XFS would refuse to mount it beside its source, or beside another copy.
+    if fs_type == FsType::Xfs {
+        // XFS would refuse to mount a copy beside its source, and a PersistentVolume that was written by hand does not
+        // say that it is one. The check is against two devices of one disk, which the fabric prevents.
         flags.push("nouuid".to_owned());
     }
     let reader = request.capability.access_mode == AccessMode::SingleNodeReaderOnly;

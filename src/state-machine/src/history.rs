@@ -4,10 +4,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::command::POOL_VERSION;
 use crate::ids::{ByteSize, NodeId, VolumeId};
 use crate::migration::{MigrationId, MigrationOutcome};
 use crate::state::State;
-use crate::volume::{Generation, LedgerTime};
+use crate::volume::{Generation, LedgerTime, Volume};
 
 /// Records that are kept of a volume.
 pub const HISTORY_KEPT: usize = 32;
@@ -90,6 +91,23 @@ pub enum Fact {
     },
 }
 
+impl Volume {
+    /// The record that says why the volume is force-detached from the node, if it is.
+    pub(crate) fn cause_of_force_detach(&self, node: &NodeId) -> Option<&Record> {
+        let marked = self.force_detached.get(node)?;
+        self.history
+            .iter()
+            .rfind(|record| matches!(&record.fact, Fact::Revoked { node, .. } if node == marked))
+    }
+
+    /// The position of the record to drop from a full history. The cause of a force-detach stays: a publish depends on it.
+    fn oldest_dispensable_record(&self) -> usize {
+        let causes = self.force_detached.iter().filter_map(|node| self.cause_of_force_detach(node));
+        let kept: Vec<u64> = causes.map(|record| record.number).collect();
+        self.history.iter().position(|record| !kept.contains(&record.number)).unwrap_or(0)
+    }
+}
+
 impl State {
     /// The number of the latest record; 0 if there is none.
     pub fn last_record(&self) -> u64 {
@@ -109,10 +127,12 @@ impl State {
     }
 
     pub(crate) fn record(&mut self, id: &VolumeId, fact: Fact) {
+        let keeps_causes = self.cluster_version >= POOL_VERSION;
         let Some(volume) = self.volumes.get_mut(id) else { return };
         self.last_record += 1;
         while volume.history.len() >= HISTORY_KEPT {
-            volume.history.pop_front();
+            let oldest = if keeps_causes { volume.oldest_dispensable_record() } else { 0 };
+            volume.history.remove(oldest);
         }
         // Spare capacity would be a large part of the ledger's memory.
         volume.history.reserve_exact(1);

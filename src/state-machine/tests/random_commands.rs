@@ -200,6 +200,16 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
             let generation = Generation(newest.0.saturating_sub(back));
             late(volume(v), node(n), generation, what)
         }
+        Draft::Publish { volume: v, node: n, mode: m, seen }
+            if m % 2 == 0 && state.may_return_to(&volume(v), &node(n)) =>
+        {
+            Command::PublishReturning {
+                volume: volume(v),
+                node: node(n),
+                mode: mode(m),
+                observed: observed(seen),
+            }
+        }
         Draft::Publish { volume: v, node: n, mode: m, seen } => {
             let exported = state.grantable_at_once(&volume(v)).map(|volume| volume.generation);
             let exported = [None, exported, exported.and(Some(newest))][(m + seen) % 3];
@@ -350,6 +360,16 @@ fn generations(state: &State) -> Generations {
     all.collect()
 }
 
+fn published_by(command: &Command) -> Option<(&VolumeId, &NodeId)> {
+    let (Command::Publish { volume, node, .. }
+    | Command::PublishExported { volume, node, .. }
+    | Command::PublishReturning { volume, node, .. }) = command
+    else {
+        return None;
+    };
+    Some((volume, node))
+}
+
 /// What one command may do to attachments, by its kind.
 fn check_step(
     before: &State,
@@ -366,8 +386,7 @@ fn check_step(
             Some(kept) => assert_eq!(kept, generation, "an attachment changed its generation"),
             None => {
                 assert!(*generation > *newest, "a generation came back: {generation} after {newest}");
-                let published = matches!(command, Command::Publish { volume, node, .. } | Command::PublishExported { volume, node, .. }
-                    if *key == (volume.clone(), node.clone()));
+                let published = published_by(command) == Some((&key.0, &key.1));
                 assert!(published || returned, "{command:?} attached {key:?}");
             }
         }
@@ -388,7 +407,7 @@ fn check_step(
                 | Command::NodeIsOff { .. }
         );
         let held = &before.volumes()[&key.0].attachments[&key.1];
-        let moved = matches!(command, Command::Publish { volume, .. } | Command::PublishExported { volume, .. } if *volume == key.0)
+        let moved = published_by(command).is_some_and(|(volume, _)| *volume == key.0)
             && held.connection == Connection::Disconnected
             && before.cluster_version() >= 3;
         let was_cut = matches!(command, Command::CutConfirmed { generation, .. } if *generation == old[key])

@@ -118,21 +118,27 @@ impl Recovery {
 
     async fn apply(&self, row: Row, apply: bool, from: &str, deadline: Instant) -> Result<TakeInRow, Status> {
         let Row { id, verdict, size_bytes, nodes, mut reasons, warnings } = row;
-        let verdict = match verdict {
-            Verdict::Known => "known",
-            Verdict::Refused => "refused",
-            Verdict::Adopt(_) if !apply => "adopt",
+        let (planned, done, command) = match verdict {
+            Verdict::Known => ("known", "known", None),
+            Verdict::Refused => ("refused", "refused", None),
             Verdict::Adopt(volume) => {
-                match self.propose(Command::AdoptVolume { volume, from: from.to_owned() }, deadline).await {
-                    Ok(()) => "adopted",
-                    // There is no quorum, so the other volumes would fail as well.
-                    Err(status) if status.code() == Code::Unavailable => return Err(status),
-                    Err(status) => {
-                        reasons.push(status.message().to_owned());
-                        "refused"
-                    }
-                }
+                ("adopt", "adopted", Some(Command::AdoptVolume { volume, from: from.to_owned() }))
             }
+            Verdict::Update { volume, generation, size, nvme_address } => {
+                ("update", "updated", Some(Command::UpdateVolume { volume, generation, size, nvme_address }))
+            }
+        };
+        let verdict = match command.filter(|_| apply) {
+            None => planned,
+            Some(command) => match self.propose(command, deadline).await {
+                Ok(()) => done,
+                // There is no quorum, so the other volumes would fail as well.
+                Err(status) if status.code() == Code::Unavailable => return Err(status),
+                Err(status) => {
+                    reasons.push(status.message().to_owned());
+                    "refused"
+                }
+            },
         };
         let node_ids = nodes.iter().map(ToString::to_string).collect();
         Ok(TakeInRow { volume_id: id, verdict: verdict.to_owned(), size_bytes, node_ids, reasons, warnings })

@@ -1,5 +1,5 @@
 //! Which volumes may be imported, without IO. The appliance and the PersistentVolume have to agree about a
-//! volume.
+//! volume. Of a volume that the ledger has, only the size and the storage address are ever changed.
 //!
 //! Its holders are the nodes with a VolumeAttachment that is attached, and those that report a connection.
 //! They count as connected until they report otherwise. Two holders are accepted for RWX block only, as a
@@ -9,13 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use backend::Disk;
-use csi::context::VolumeContext;
-use csi::parse::ClassDefaults;
+use csi::context::{VolumeContext, class_parameters};
+use csi::parse::{ClassDefaults, ClassParameters};
 use observer::quantity_bytes;
 use state_machine::{
     AccessMode, AccessType, Attachment, AttachmentMode, AttachmentPhase, ByteSize, Connection, FsType,
-    Generation, Migration, MigrationId, MigrationPhase, NodeId, Nqn, State, Volume, VolumeId, VolumeName,
-    VolumePhase,
+    Generation, HostAddress, Migration, MigrationId, MigrationPhase, NodeId, Nqn, State, Volume, VolumeId,
+    VolumeName, VolumeParameters, VolumePhase,
 };
 
 use super::objects::{CsiSource, Objects, PersistentVolume, VolumeAttachment};
@@ -40,6 +40,13 @@ pub(super) struct Facts<'a> {
 pub(super) enum Verdict {
     /// The volume may be imported with this state.
     Adopt(Box<Volume>),
+    /// The ledger has the volume in this generation, with a smaller size or another address.
+    Update {
+        volume: VolumeId,
+        generation: Generation,
+        size: Option<ByteSize>,
+        nvme_address: Option<HostAddress>,
+    },
     /// The ledger already has the volume, with the same size and parameters.
     Known,
     Refused,
@@ -101,16 +108,14 @@ struct Holder {
 
 impl Facts<'_> {
     fn evaluate_volume(&self, volume: &PersistentVolume) -> Row {
-        let name = &volume.metadata.name;
-        let Some(csi) = volume.csi() else { return Row::refused(name, "it is not a CSI volume".to_owned()) };
-        let parsed = VolumeName::parse(name).map(|parsed| (VolumeId::for_name(&parsed), parsed));
-        let (id, name) = match parsed {
-            Ok((id, name)) if id.as_str() == csi.volume_handle => (id, name),
-            Ok(_) | Err(_) => {
-                let why =
-                    format!("PersistentVolume {name} does not have the name that matches its volumeHandle");
-                return Row::refused(&csi.volume_handle, why);
-            }
+        let object = &volume.metadata.name;
+        let Some(csi) = volume.csi() else {
+            return Row::refused(object, "it is not a CSI volume".to_owned());
+        };
+        let Some((id, name)) = identify(object, &csi.volume_handle) else {
+            let why =
+                format!("the volumeHandle of PersistentVolume {object} does not have the form pvc-<uuid>");
+            return Row::refused(&csi.volume_handle, why);
         };
         let mut row = Row { reasons: Vec::new(), ..Row::refused(id.as_str(), String::new()) };
         let Some(disk) = self.disks.iter().find(|disk| disk.volume == id) else {
@@ -126,44 +131,63 @@ impl Facts<'_> {
                 return row;
             }
         };
-        let parameters = context.parameters.clone().or_defaults(self.defaults);
-        let fs_type = FsType::parse(&csi.fs_type);
-        let mode = mode_of(volume, csi, fs_type);
-        self.compare(&id, volume, &context, disk, &mut row);
+        let known = self.state.volume(&id);
+        let parameters = self.parameters(&context.parameters, csi, known, &mut row);
+        self.compare(&id, volume, &context, &parameters, disk, &mut row);
+        let Some(size) = ByteSize::exactly(disk.size_bytes) else {
+            row.reasons.push(format!("its size, {} bytes, is not valid for a volume", disk.size_bytes));
+            return row;
+        };
+        if let Some(known) = known {
+            return compare_with_ledger(known, size, &parameters, row);
+        }
         let holders = self.holders(&id, volume, &mut row);
-        let (mode, size) = match (mode, ByteSize::exactly(disk.size_bytes)) {
-            (Ok(mode), Some(size)) => (mode, size),
-            (mode, size) => {
-                row.reasons.extend(mode.err());
-                if size.is_none() {
-                    row.reasons
-                        .push(format!("its size, {} bytes, is not valid for a volume", disk.size_bytes));
-                }
+        let mode = match mode_of(volume, csi, parameters.fs_type) {
+            Ok(mode) => mode,
+            Err(why) => {
+                row.reasons.push(why);
                 return row;
             }
         };
         check_number(&holders, mode, &mut row);
         row.nodes = holders.iter().map(|holder| holder.node.clone()).collect();
-        let parameters =
-            state_machine::VolumeParameters { fs_type: fs_type.unwrap_or_default(), ..parameters };
-        let adopted = self.volume(id, name, size, parameters, mode, holders);
-        self.conclude(adopted, row)
-    }
-
-    fn conclude(&self, adopted: Volume, mut row: Row) -> Row {
-        match self.state.volume(&adopted.id) {
-            Some(known) if known.size == adopted.size && known.parameters == adopted.parameters => {
-                row.nodes = known.attachments.keys().cloned().collect();
-                (row.verdict, row.reasons) = (Verdict::Known, Vec::new());
-            }
-            Some(_) => row.reasons.push(
-                "the ledger already has it, with another size or other parameters; nothing is changed"
-                    .to_owned(),
-            ),
-            None if row.reasons.is_empty() => row.verdict = Verdict::Adopt(Box::new(adopted)),
-            None => {}
+        if row.reasons.is_empty() {
+            row.verdict = Verdict::Adopt(Box::new(self.volume(id, name, size, parameters, mode, holders)));
         }
         row
+    }
+
+    /// The parameters that the PersistentVolume sets, and for the others those in the ledger, or else the defaults.
+    fn parameters(
+        &self,
+        given: &ClassParameters,
+        csi: &CsiSource,
+        known: Option<&Volume>,
+        row: &mut Row,
+    ) -> VolumeParameters {
+        let fs_type = FsType::parse(&csi.fs_type).filter(|_| !csi.fs_type.is_empty()).or(given.fs_type);
+        let given = ClassParameters { fs_type, ..given.clone() };
+        let parameters = match known {
+            Some(known) => given.or(known.parameters.clone()),
+            None => given.or_defaults(self.defaults),
+        };
+        let stored = known.map(|known| &known.parameters.nvme_address);
+        let nvme_address = self.address(&parameters.nvme_address, stored).clone();
+        if !self.defaults.names_address(&nvme_address) {
+            row.warnings.push(self.defaults.describe_unknown_address(&nvme_address));
+        } else if known.is_none() && nvme_address != parameters.nvme_address {
+            let given = &parameters.nvme_address;
+            row.warnings
+                .push(format!("its nvmeAddress becomes {nvme_address}: the settings do not allow {given}"));
+        }
+        VolumeParameters { nvme_address, ..parameters }
+    }
+
+    /// The storage address of a volume. A PersistentVolume cannot be edited, so its address, `given`, is outdated once
+    /// the appliance has another one. It replaces the one in the ledger only if the settings name it.
+    fn address<'a>(&'a self, given: &'a HostAddress, stored: Option<&'a HostAddress>) -> &'a HostAddress {
+        let kept = stored.filter(|_| !self.defaults.names_address(given)).unwrap_or(given);
+        if self.defaults.allows_address(kept) { kept } else { &self.defaults.nvme_address }
     }
 
     /// Adds a reason for each difference between the appliance and the PersistentVolume.
@@ -172,10 +196,10 @@ impl Facts<'_> {
         id: &VolumeId,
         volume: &PersistentVolume,
         context: &VolumeContext,
+        parameters: &VolumeParameters,
         disk: &Disk,
         row: &mut Row,
     ) {
-        let parameters = context.parameters.clone().or_defaults(self.defaults);
         let mut require_equal = |what: &str, appliance: &str, kubernetes: &str| {
             if appliance != kubernetes {
                 row.reasons.push(format!(
@@ -265,7 +289,7 @@ impl Facts<'_> {
         id: VolumeId,
         name: VolumeName,
         size: ByteSize,
-        parameters: state_machine::VolumeParameters,
+        parameters: VolumeParameters,
         mode: AttachmentMode,
         holders: Vec<Holder>,
     ) -> Volume {
@@ -311,6 +335,64 @@ impl Facts<'_> {
     }
 }
 
+/// The ID and the name of a volume. The name in its `CreateVolume` is that of the PersistentVolume, unless somebody has
+/// written that object by hand.
+fn identify(object: &str, handle: &str) -> Option<(VolumeId, VolumeName)> {
+    let names = [object, handle].into_iter().filter_map(|name| VolumeName::parse(name).ok());
+    names.map(|name| (VolumeId::for_name(&name), name)).find(|(id, _)| id.as_str() == handle)
+}
+
+/// The verdict on a volume that the ledger has. The reasons in `row` are the differences between the appliance and the
+/// PersistentVolume: they prevent a new size, but not a new address, of which the appliance knows nothing.
+fn compare_with_ledger(known: &Volume, size: ByteSize, parameters: &VolumeParameters, mut row: Row) -> Row {
+    row.nodes = known.attachments.keys().cloned().collect();
+    let larger = Some(size).filter(|size| *size > known.size && row.reasons.is_empty());
+    let address = &known.parameters.nvme_address;
+    let moved = Some(parameters.nvme_address.clone()).filter(|new| new != address);
+    row.warnings.extend(
+        larger.map(|size| format!("its size in the ledger changes from {} to {size} bytes", known.size)),
+    );
+    row.warnings.extend(
+        moved.iter().map(|new| format!("its nvmeAddress in the ledger changes from {address} to {new}")),
+    );
+
+    let mut differences = fixed_differences(&known.parameters, parameters);
+    if size != known.size && larger.is_none() {
+        let remedy = if size > known.size { "; raise the claim to the appliance's size" } else { "" };
+        differences
+            .push(format!("its size in bytes: the ledger has {}, the appliance {size}{remedy}", known.size));
+    }
+    let is_same = differences.is_empty();
+    row.reasons.extend(differences);
+    row.verdict = if larger.is_some() || moved.is_some() {
+        Verdict::Update {
+            volume: known.id.clone(),
+            generation: known.generation,
+            size: larger,
+            nvme_address: moved,
+        }
+    } else if is_same {
+        Verdict::Known
+    } else {
+        return row;
+    };
+    row.warnings.append(&mut row.reasons);
+    row
+}
+
+/// The differences in the parameters that a volume keeps for good.
+fn fixed_differences(stored: &VolumeParameters, given: &VolumeParameters) -> Vec<String> {
+    let given =
+        class_parameters(&VolumeParameters { nvme_address: stored.nvme_address.clone(), ..given.clone() });
+    let stored = class_parameters(stored);
+    let differing = given.iter().filter(|(key, value)| stored.get(*key) != Some(value));
+    let describe = |(key, value): (&String, &String)| {
+        let stored = stored.get(key).map_or("none", String::as_str);
+        format!("its {key}: the ledger has {stored} and keeps that, the PersistentVolume has {value}")
+    };
+    differing.map(describe).collect()
+}
+
 fn holder(attachment: &VolumeAttachment) -> Result<Holder, String> {
     let name = &attachment.metadata.name;
     let node = NodeId::parse(&attachment.spec.node_name)
@@ -350,11 +432,7 @@ fn check_number(holders: &[Holder], mode: AttachmentMode, row: &mut Row) {
 }
 
 /// The mode in which the external-attacher publishes the volume.
-fn mode_of(
-    volume: &PersistentVolume,
-    csi: &CsiSource,
-    fs_type: Option<FsType>,
-) -> Result<AttachmentMode, String> {
+fn mode_of(volume: &PersistentVolume, csi: &CsiSource, fs_type: FsType) -> Result<AttachmentMode, String> {
     let modes = &volume.spec.access_modes;
     let has = |mode: &str| modes.iter().any(|given| given == mode);
     let is_block = volume.spec.volume_mode == "Block";
@@ -372,9 +450,9 @@ fn mode_of(
     } else {
         return Err(format!("its accessModes are {modes:?}, none of which is supported"));
     };
-    let access_type = match (is_block, fs_type) {
+    let access_type = match (is_block, FsType::parse(&csi.fs_type)) {
         (true, _) => AccessType::Block,
-        (false, Some(fs_type)) => AccessType::Mount { fs_type },
+        (false, Some(_)) => AccessType::Mount { fs_type },
         (false, None) => return Err(format!("its fsType is {:?}; supported are ext4 and xfs", csi.fs_type)),
     };
     // `csi.readOnly` is ignored: the attacher passes it only to drivers with the capability PUBLISH_READONLY.

@@ -13,6 +13,10 @@ fn node(name: &str) -> NodeId {
     NodeId::parse(name).unwrap()
 }
 
+fn address(text: &str) -> HostAddress {
+    HostAddress::parse(text).unwrap()
+}
+
 fn prefix() -> Nqn {
     Nqn::parse("nqn.2000-02.com.mikrotik").unwrap()
 }
@@ -79,11 +83,19 @@ struct World {
     objects: Vec<Value>,
     reports: Vec<(&'static str, ConnectionState)>,
     rebuild: bool,
+    /// The storage address in the settings, and the further ones.
+    addresses: Vec<&'static str>,
 }
 
 impl World {
     fn valid() -> Self {
-        Self { disks: vec![disk()], objects: vec![volume()], reports: Vec::new(), rebuild: false }
+        Self {
+            disks: vec![disk()],
+            objects: vec![volume()],
+            reports: Vec::new(),
+            rebuild: false,
+            addresses: vec!["192.0.2.1"],
+        }
     }
 
     fn with(change: impl FnOnce(&mut Self)) -> Self {
@@ -103,9 +115,9 @@ impl World {
             nqn_prefix: &prefix(),
             defaults: &ClassDefaults {
                 volume_path: AppliancePath::parse("/elsewhere").unwrap(),
-                nvme_address: HostAddress::parse("192.0.2.9").unwrap(),
+                nvme_address: address(self.addresses[0]),
                 nvme_port: 4420,
-                allowed_nvme_addresses: Vec::new(),
+                allowed_nvme_addresses: self.addresses[1..].iter().copied().map(address).collect(),
             },
             rebuild: self.rebuild,
         })
@@ -149,7 +161,13 @@ fn a_difference_is_refused_with_the_reason() {
         (set("/spec/capacity/storage", json!("2Gi")), "size in bytes"),
         (set("/spec/accessModes", json!(["ReadOnlyMany"])), "ReadOnlyMany"),
         (set("/spec/volumeMode", json!("Filesystem")), "destroy"),
-        (set("/metadata/name", json!("by-hand")), "does not have the name"),
+        (
+            World::with(|w| {
+                w.disks.clear();
+                w.objects[0]["spec"]["csi"]["volumeHandle"] = json!("by-hand");
+            }),
+            "does not have the form",
+        ),
         (attribute("volumePath", "/other"), "its file"),
         (attribute("nqn", "nqn.2000-02.com.mikrotik:pvc-1"), "volumeAttributes[nqn]"),
         (attribute("nvmePort", "4421"), "its NVMe port"),
@@ -230,20 +248,103 @@ fn a_missing_node_report_refuses_a_rebuild_but_only_warns_an_adoption() {
 }
 
 #[test]
-fn a_volume_in_the_ledger_is_never_changed() {
+fn a_volume_is_imported_by_its_handle_with_all_that_its_persistent_volume_says() {
+    let volume = World::with(|world| {
+        world.objects[0]["metadata"]["name"] = json!("database");
+        world.objects[0]["spec"]["accessModes"] = json!(["ReadWriteOnce"]);
+        world.objects[0]["spec"]["volumeMode"] = json!("Filesystem");
+        world.objects[0]["spec"]["csi"]["volumeAttributes"]["fsType"] = json!("xfs");
+        world.objects.push(attachment("a", 1, "7"));
+        world.objects[1]["spec"]["source"]["persistentVolumeName"] = json!("database");
+    })
+    .adopted();
+    assert_eq!((volume.id.as_str(), volume.name.as_str()), (ID, ID));
+    assert_eq!(volume.parameters.fs_type, FsType::Xfs);
+    assert_eq!(volume.attachments[&node("a")].mode.access_type, AccessType::Mount { fs_type: FsType::Xfs });
+}
+
+/// The verdict on `world` if the ledger has the volume of `before`, with all its messages.
+fn after(before: &World, world: &World) -> (Verdict, String) {
     let mut state = state();
     state.apply(Entry { at: LedgerTime(0), command: Command::SetClusterVersion { version: 2 } });
-    let volume = Box::new(World::valid().adopted());
-    let adopt = Command::AdoptVolume { volume, from: "a test".to_owned() };
+    let adopt = Command::AdoptVolume { volume: Box::new(before.adopted()), from: "a test".to_owned() };
     state.apply(Entry { at: LedgerTime(0), command: adopt });
-    assert_eq!(World::valid().rows(&state)[0].verdict, Verdict::Known);
-    let larger = World::with(|world| {
-        world.disks[0].size_bytes = 2 * GIB;
-        world.objects[0]["spec"]["capacity"]["storage"] = json!("2Gi");
-    });
-    let row = larger.rows(&state).remove(0);
-    assert!(row.verdict == Verdict::Refused && row.reasons[0].contains("another size"), "{row:?}");
     assert!(World::with(|world| world.objects.clear()).rows(&state).is_empty(), "the ledger has this volume");
+    let Row { verdict, reasons, warnings, .. } = world.rows(&state).remove(0);
+    assert_eq!(verdict == Verdict::Refused, !reasons.is_empty(), "{verdict:?}: {reasons:?}");
+    (verdict, [reasons, warnings].concat().join("; "))
+}
+
+fn update(size_bytes: Option<u64>, to: Option<&str>) -> Verdict {
+    let (size, nvme_address) = (size_bytes.and_then(ByteSize::exactly), to.map(address));
+    Verdict::Update { volume: VolumeId::parse(ID).unwrap(), generation: Generation(1), size, nvme_address }
+}
+
+#[test]
+fn a_volume_in_the_ledger_takes_a_larger_size_on_which_both_sides_agree() {
+    let sized = |disk_bytes: u64, capacity: &str| {
+        World::with(|world| {
+            world.disks[0].size_bytes = disk_bytes;
+            world.objects[0]["spec"]["capacity"]["storage"] = json!(capacity);
+        })
+    };
+    let rows = [
+        (sized(2 * GIB, "2Gi"), update(Some(2 * GIB), None), "changes from 1073741824 to 2147483648"),
+        (sized(2 * GIB, "1Gi"), Verdict::Refused, "the appliance 2147483648; raise the claim"),
+        (sized(GIB / 2, "512Mi"), Verdict::Refused, "the ledger has 1073741824, the appliance 536870912"),
+        (sized(GIB, "2Gi"), Verdict::Known, "the PersistentVolume 2147483648"),
+    ];
+    for (world, expected, words) in rows {
+        let (verdict, messages) = after(&World::valid(), &world);
+        assert!(verdict == expected && messages.contains(words), "{verdict:?}: {messages}");
+    }
+}
+
+#[test]
+fn only_the_parameters_that_a_persistent_volume_sets_are_compared_with_the_ledger() {
+    let attributes = |attributes: Value| {
+        World::with(|world| world.objects[0]["spec"]["csi"]["volumeAttributes"] = attributes)
+    };
+    let tuned = attributes(json!({"volumePath": "/pool/csi", "fsType": "xfs", "reconnectDelay": "9"}));
+    assert_eq!(after(&tuned, &attributes(json!({}))), (Verdict::Known, String::new()));
+    let (verdict, messages) = after(&tuned, &attributes(json!({"reconnectDelay": "3", "nrIoQueues": "2"})));
+    assert_eq!(verdict, Verdict::Refused);
+    for words in ["its reconnectDelay: the ledger has 9", "its nrIoQueues: the ledger has none"] {
+        assert!(messages.contains(words), "{messages}");
+    }
+}
+
+#[test]
+fn an_address_changes_only_to_one_that_the_settings_name() {
+    const OLD: &str = "192.0.2.1";
+    const NEW: &str = "192.0.2.2";
+    let world = |of_object: &str, addresses: &[&'static str]| {
+        World::with(|world| {
+            world.objects[0]["spec"]["csi"]["volumeAttributes"]["nvmeAddress"] = json!(of_object);
+            world.addresses = addresses.to_vec();
+        })
+    };
+    // In the ledger, in the PersistentVolume, in the settings.
+    let rows = [
+        (OLD, NEW, &[NEW][..], update(None, Some(NEW)), "changes from 192.0.2.1 to 192.0.2.2"),
+        (OLD, OLD, &[NEW, NEW], update(None, Some(NEW)), "changes from 192.0.2.1 to 192.0.2.2"),
+        // It may be the address of a StorageClass.
+        (OLD, OLD, &[NEW], Verdict::Known, "nodes connect to 192.0.2.1, but"),
+        (OLD, OLD, &[NEW, OLD], Verdict::Known, ""),
+        // The PersistentVolume is outdated.
+        (NEW, OLD, &[NEW], Verdict::Known, ""),
+        (NEW, OLD, &[NEW, NEW], Verdict::Known, ""),
+    ];
+    for (stored, given, addresses, expected, words) in rows {
+        let (verdict, messages) = after(&world(stored, &[stored]), &world(given, addresses));
+        assert_eq!(verdict, expected, "{stored}, {given}, {addresses:?}");
+        assert!(messages.contains(words) && messages.is_empty() == words.is_empty(), "{messages}");
+    }
+    for (addresses, expected) in [(&[NEW][..], OLD), (&[NEW, NEW], NEW)] {
+        let lost = world(OLD, addresses);
+        assert_eq!(lost.adopted().parameters.nvme_address, address(expected));
+        assert!(lost.row().warnings[0].contains(OLD), "{:?}", lost.row());
+    }
 }
 
 #[test]

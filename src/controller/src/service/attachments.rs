@@ -92,6 +92,7 @@ impl ControllerService {
         let (id, node) = (&wanted.volume, &wanted.node);
         let class_fs_type = self.class_fs_type(id, deadline).await?;
         let mode = wanted.mode(class_fs_type);
+        self.follow_address(wanted, deadline).await?;
         let (generation, index) = self.propose_publish(id, node, mode, deadline).await?;
         let ended = |state: &State| grant_of(state, id, node, generation);
         let parameters = match wait_for(&self.replica, index, deadline, ended).await? {
@@ -112,6 +113,7 @@ impl ControllerService {
         };
         let term = self.replica.term();
         tracing::info!(volume = %id, %node, generation = generation.0, term, %mode, "volume attached");
+        self.report_unknown_address(id, &parameters.nvme_address);
         let fs_type = match mode.access_type {
             AccessType::Mount { fs_type } => fs_type,
             AccessType::Block => class_fs_type,
@@ -169,7 +171,11 @@ impl ControllerService {
             {
                 return Err(migration_unknown(id, node, found, why).into());
             }
-            let command = Command::publish(id.clone(), node.clone(), mode, observed, exported);
+            let command = if self.is_returning(id, node) {
+                Command::PublishReturning { volume: id.clone(), node: node.clone(), mode, observed }
+            } else {
+                Command::publish(id.clone(), node.clone(), mode, observed, exported)
+            };
             let Decided { response, index, .. } = self.propose(command, deadline).await?;
             let refusal = match response {
                 Response::Attached { generation } => return Ok((generation, index)),

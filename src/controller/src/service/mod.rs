@@ -4,6 +4,7 @@
 //! state once the leader has executed it. The ledger decides; a request is refused
 //! before that only if it is malformed, if a node uses the volume, or if it is unknown whether a VM migrates.
 
+mod address;
 mod attachments;
 mod conflict_event;
 mod ledger_limit;

@@ -21,7 +21,7 @@ impl ControllerService {
         let checks_vm =
             |state: &State| state.volume(volume).is_some_and(|known| known.parameters.same_vm_check);
         // If the pods are unknown, the migration is unknown too, and the ledger refuses a second node.
-        let (other_users, second) = match index.users(volume) {
+        let (other_users, second) = match index.users_on(volume, holder, node) {
             Answer::Known(Users::NotOneVm { pods })
                 if holder.is_some() && are_all_on(&pods, node) && self.replica.read_local(checks_vm) =>
             {
@@ -34,12 +34,19 @@ impl ControllerService {
         let observed = Observed {
             vmi: second.observation(),
             other_users,
-            vm: index.vm(volume).known().map(|vm| format!("{}/{}", vm.namespace, vm.name)),
+            vm: index.vm_on(volume, holder, node).known().map(|vm| format!("{}/{}", vm.namespace, vm.name)),
             one_publish_per_vm: self.one_publish_per_vm,
             least_timeout_seconds: least_timeout_seconds
                 .map(|seconds| u32::try_from(seconds).unwrap_or(u32::MAX)),
         };
         (observed.bounded(), second)
+    }
+
+    /// Whether the volume has moved away from `node`, and a pod there needs it again. Kubernetes then keeps the old
+    /// VolumeAttachment, so the unpublish that the ledger waits for never comes.
+    pub(super) fn is_returning(&self, volume: &VolumeId, node: &NodeId) -> bool {
+        self.replica.read_local(|state| state.may_return_to(volume, node))
+            && self.kubernetes.observer.index().is_needed_on(volume, node)
     }
 
     /// Another node that has the volume attached, according to this replica's state, which may be stale.
@@ -57,7 +64,7 @@ fn are_all_on(pods: &[PodSeen], node: &NodeId) -> bool {
     pods.iter().all(|pod| pod.node.as_ref() == Some(node))
 }
 
-fn describe(pods: &[PodSeen]) -> String {
+pub(super) fn describe(pods: &[PodSeen]) -> String {
     let described = pods.iter().map(|pod| match &pod.vm {
         Some(vm) => format!("{} (VM {vm})", pod.name),
         None => format!("{} (no VM)", pod.name),

@@ -3,10 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use observer::Observer;
+use observer::{Answer, Observer, Users};
 use replica::Replica;
-use state_machine::{NodeId, Refusal, SecondNode, VolumeId};
+use state_machine::{NodeId, Refusal, SecondNode, VolumeId, cut_text};
 use tonic::Status;
+
+use super::observation::describe;
 
 /// How long to wait until this replica's watches show the pod that the volume is published for, and its
 /// migration.
@@ -28,7 +30,8 @@ pub(super) async fn wait_for_pod(observer: &Observer, volume: &VolumeId, node: &
 /// to it.
 ///
 /// This is checked again after the publish: the migration may have failed since, and the VM may have been
-/// restarted on `node` while it is not proven to have stopped on the other one.
+/// restarted on `node` while it is not proven to have stopped on the other one. Or another pod that uses the claim
+/// was scheduled to one of the two nodes.
 pub(crate) async fn refusal_beside_holder(
     replica: &Replica,
     observer: &Observer,
@@ -36,11 +39,19 @@ pub(crate) async fn refusal_beside_holder(
     node: &NodeId,
     deadline: Instant,
 ) -> Result<Option<Refusal>, Status> {
-    let Some(holder) = replica.read_local(|state| state.volume(volume)?.connected_peer(node).cloned()) else {
-        return Ok(None);
-    };
+    let beside = replica.read_local(|state| {
+        let known = state.volume(volume)?;
+        Some((known.connected_peer(node)?.clone(), known.parameters.same_vm_check))
+    });
+    let Some((holder, checks_vm)) = beside else { return Ok(None) };
     wait_for_pod(observer, volume, node, deadline).await;
-    match observer.index().second_node(volume, Some(&holder), node) {
+    let index = observer.index();
+    if checks_vm && let Answer::Known(Users::NotOneVm { pods }) = index.users_on(volume, Some(&holder), node)
+    {
+        let users = cut_text(describe(&pods));
+        return Ok(Some(Refusal::SeveralVms { volume: volume.clone(), node: holder, users }));
+    }
+    match index.second_node(volume, Some(&holder), node) {
         SecondNode::NotJudged | SecondNode::Migrates => Ok(None),
         SecondNode::Unknown { why } => Err(migration_unknown(volume, node, &holder, &why)),
         SecondNode::DoesNotMigrate => {

@@ -8,7 +8,7 @@ use csi::{parse, status};
 use proto::csi::v1;
 use replica::Decided;
 use state_machine::{
-    Command, OperationStatus, ProblemKind, Refusal, Response, State, Subject, Volume, VolumeId,
+    ByteSize, Command, OperationStatus, ProblemKind, Refusal, Response, State, Subject, Volume, VolumeId,
     VolumeParameters, VolumePhase,
 };
 use tonic::Status;
@@ -56,21 +56,21 @@ impl ControllerService {
     }
 
     /// Proposes the creation. Parameters that the StorageClass does not set come from the settings, or from
-    /// the existing volume: a default that has changed since must not make a repeated request fail.
+    /// the existing volume: a default or a minimum size that has changed since must not make a repeated request fail.
     async fn propose_creation(
         &self,
         wanted: &parse::CreateVolume,
         deadline: Instant,
     ) -> Result<Decided, Status> {
-        let with = |parameters: VolumeParameters| {
+        let with = |required: ByteSize, parameters: VolumeParameters| {
             let (id, name) = (wanted.volume.clone(), wanted.name.clone());
-            let parse::SizeRange { required, limit_bytes } = wanted.size;
+            let limit_bytes = wanted.size.limit_bytes;
             match wanted.source.clone() {
                 None => Command::CreateVolume { id, name, required, limit_bytes, parameters },
                 Some(source) => Command::CloneVolume { id, name, required, limit_bytes, parameters, source },
             }
         };
-        let decided = self.propose(with(wanted.parameters.clone()), deadline).await?;
+        let decided = self.propose(with(wanted.size.required, wanted.parameters.clone()), deadline).await?;
         if !matches!(&decided.response, Response::Refused(Refusal::VolumeDiffers { .. })) {
             return accepted(decided);
         }
@@ -79,7 +79,8 @@ impl ControllerService {
             return Err(Status::aborted(format!("volume {id} was deleted during this request; try again")));
         };
         let parameters = as_existing(wanted, &volume).map_err(|refusal| status::of_refusal(&refusal))?;
-        accepted(self.propose(with(parameters), deadline).await?)
+        let required = wanted.size.required.min(volume.size).max(wanted.sufficient);
+        accepted(self.propose(with(required, parameters), deadline).await?)
     }
 
     /// Fails if the appliance has no pool for the volume's directory. The creation itself fails only with

@@ -10,8 +10,10 @@ pub const DEFAULT_VOLUME_BYTES: u64 = 1 << 30;
 
 /// The alignment of partition tools. A smaller size probably lacks its unit.
 const MIN_BLOCK_BYTES: u64 = 1 << 20;
-/// mkfs.ext4 1.47.0 creates smaller file systems without a journal.
+/// mkfs.ext4 1.47.0 creates smaller file systems without a journal, even with sectors of 512 bytes.
 const MIN_EXT4_BYTES: u64 = 2 << 20;
+/// The same with sectors of 4,096 bytes, as a Linux server has them: a journal takes 2,048 blocks.
+const PREFERRED_EXT4_BYTES: u64 = 8 << 20;
 /// mkfs.xfs refuses smaller sizes since 5.19.
 const MIN_XFS_BYTES: u64 = 300 << 20;
 
@@ -19,6 +21,8 @@ const MIN_XFS_BYTES: u64 = 300 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MinSize {
     bytes: u64,
+    /// A new, empty volume gets at least this size, unless the request's limit is lower.
+    preferred_bytes: u64,
     volume_type: &'static str,
 }
 
@@ -27,11 +31,12 @@ impl MinSize {
     pub(super) fn of(capabilities: &[Capability], fs_type: FsType) -> Self {
         let is_mounted =
             capabilities.iter().any(|capability| matches!(capability.access, Access::Mount { .. }));
-        match fs_type {
-            _ if !is_mounted => Self { bytes: MIN_BLOCK_BYTES, volume_type: "a block volume" },
-            FsType::Ext4 => Self { bytes: MIN_EXT4_BYTES, volume_type: "an ext4 file system" },
-            FsType::Xfs => Self { bytes: MIN_XFS_BYTES, volume_type: "an XFS file system" },
-        }
+        let (bytes, preferred_bytes, volume_type) = match fs_type {
+            _ if !is_mounted => (MIN_BLOCK_BYTES, MIN_BLOCK_BYTES, "a block volume"),
+            FsType::Ext4 => (MIN_EXT4_BYTES, PREFERRED_EXT4_BYTES, "an ext4 file system"),
+            FsType::Xfs => (MIN_XFS_BYTES, MIN_XFS_BYTES, "an XFS file system"),
+        };
+        Self { bytes, preferred_bytes, volume_type }
     }
 }
 
@@ -62,6 +67,13 @@ impl SizeRange {
             DEFAULT_VOLUME_BYTES.min(largest)
         });
         Self::rounded(field, requested.max(min.bytes), limit_bytes)
+    }
+
+    /// Raises the size to the preferred minimum, if the limit allows that.
+    pub(super) fn preferred(self, min: MinSize) -> Self {
+        let fits = |size: &ByteSize| self.limit_bytes.is_none_or(|limit| size.bytes() <= limit);
+        let preferred = ByteSize::at_least(min.preferred_bytes).filter(fits);
+        Self { required: preferred.map_or(self.required, |size| size.max(self.required)), ..self }
     }
 
     /// For an expansion: the range is required.
@@ -114,7 +126,8 @@ mod tests {
         Some(CapacityRange { required_bytes, limit_bytes })
     }
 
-    const BLOCK: MinSize = MinSize { bytes: MIN_BLOCK_BYTES, volume_type: "a block volume" };
+    const BLOCK: MinSize =
+        MinSize { bytes: MIN_BLOCK_BYTES, preferred_bytes: MIN_BLOCK_BYTES, volume_type: "a block volume" };
     const MIB: i64 = 1 << 20;
 
     fn create(range: Option<CapacityRange>) -> Result<(u64, Option<u64>), RequestError> {

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use proto::csi::v1;
 use state_machine::{
-    AppliancePath, AttachmentMode, FsType, IdError, MAX_VOLUME_ID_BYTES, NodeId, Source, VolumeId,
+    AppliancePath, AttachmentMode, ByteSize, FsType, IdError, MAX_VOLUME_ID_BYTES, NodeId, Source, VolumeId,
     VolumeName, VolumeParameters,
 };
 
@@ -25,6 +25,8 @@ pub struct CreateVolume {
     pub volume: VolumeId,
     pub name: VolumeName,
     pub size: SizeRange,
+    /// The size from which on an existing volume satisfies the request. It may have been created with a lower minimum.
+    pub sufficient: ByteSize,
     /// At least one.
     pub capabilities: Vec<Capability>,
     /// With defaults for the parameters that the StorageClass does not set.
@@ -61,9 +63,21 @@ impl CreateVolume {
             // The default is the size of the source, to which the ledger raises this.
             range.get_or_insert_default().required_bytes = 1;
         }
-        let size = SizeRange::to_create("capacity_range", range.as_ref(), min)?;
+        let least = SizeRange::to_create("capacity_range", range.as_ref(), min)?;
+        // A copy has its file system already.
+        let size = if source.is_some() { least } else { least.preferred(min) };
+        let sufficient = least.required;
         let (given, parameters) = (parameters.clone(), parameters.or_defaults(defaults));
-        Ok(Self { volume: VolumeId::for_name(&name), name, size, capabilities, parameters, given, source })
+        Ok(Self {
+            volume: VolumeId::for_name(&name),
+            name,
+            size,
+            sufficient,
+            capabilities,
+            parameters,
+            given,
+            source,
+        })
     }
 }
 
@@ -84,7 +98,7 @@ pub struct ControllerPublish {
     pub node: NodeId,
     pub capability: Capability,
     pub read_only: bool,
-    /// Only checked: the driver uses the parameters in the ledger.
+    /// Only its storage address is used: the other parameters are those in the ledger.
     pub context: VolumeContext,
 }
 

@@ -66,6 +66,27 @@ pub struct ClassDefaults {
     pub allowed_nvme_addresses: Vec<HostAddress>,
 }
 
+impl ClassDefaults {
+    /// Whether the address is the default, or one of the further ones.
+    pub fn names_address(&self, address: &HostAddress) -> bool {
+        *address == self.nvme_address || self.allowed_nvme_addresses.contains(address)
+    }
+
+    pub fn allows_address(&self, address: &HostAddress) -> bool {
+        self.allowed_nvme_addresses.is_empty() || self.names_address(address)
+    }
+
+    /// The warning about a volume with an address that the settings do not name.
+    pub fn describe_unknown_address(&self, address: &HostAddress) -> String {
+        format!(
+            "nodes connect to {address}, but the controllers' storage address is {}; list all valid addresses in \
+             volumes.allowed_nvme_addresses (rds.allowedStorageIPs in the chart's values), and if {address} is not one \
+             of them, run `rds-csi ctl adopt --apply`",
+            self.nvme_address
+        )
+    }
+}
+
 /// The checked parameters; `None` for those that are not set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClassParameters {
@@ -157,13 +178,11 @@ impl ClassParameters {
         field: &str,
         defaults: &ClassDefaults,
     ) -> Result<(), RequestError> {
-        let ClassDefaults { nvme_address: default, allowed_nvme_addresses: allowed, .. } = defaults;
-        let Some(address) = self.nvme_address.as_ref().filter(|address| *address != default) else {
+        let Some(address) = self.nvme_address.as_ref().filter(|address| !defaults.allows_address(address))
+        else {
             return Ok(());
         };
-        if allowed.is_empty() || allowed.contains(address) {
-            return Ok(());
-        }
+        let default = &defaults.nvme_address;
         let problem = format!(
             "{} is not allowed: it is neither {default} nor in the controllers' setting \
              volumes.allowed_nvme_addresses (rds.allowedStorageIPs in the chart's values)",
@@ -181,7 +200,7 @@ impl ClassParameters {
     }
 
     /// The parameters that are set, and those of `own` for the others.
-    fn or(self, own: VolumeParameters) -> VolumeParameters {
+    pub fn or(self, own: VolumeParameters) -> VolumeParameters {
         VolumeParameters {
             volume_path: self.volume_path.unwrap_or(own.volume_path),
             nvme_address: self.nvme_address.unwrap_or(own.nvme_address),

@@ -34,6 +34,16 @@ pub enum Users {
     NotOneVm { pods: Vec<PodSeen> },
 }
 
+impl Users {
+    /// The name of the VMI that all pods belong to.
+    pub(super) fn vm(&self) -> Option<&str> {
+        match self {
+            Self::OneVm { vm, .. } => Some(vm),
+            Self::NotOneVm { .. } => None,
+        }
+    }
+}
+
 impl Index {
     /// Absent: the Node object does not exist.
     pub fn node(&self, node: &NodeId) -> Answer<NodeSeen> {
@@ -63,6 +73,35 @@ impl Index {
         Answer::of(self.find_users(volume))
     }
 
+    /// Whether a pod on `node` is known to need the volume. A pod that is being deleted does not.
+    pub fn is_needed_on(&self, volume: &VolumeId, node: &NodeId) -> bool {
+        match self.find_users_where(volume, |on| on == Some(node)) {
+            Ok(Some(Users::OneVm { pods, .. } | Users::NotOneVm { pods })) => {
+                pods.iter().any(|pod| !pod.terminating)
+            }
+            Ok(None) | Err(_) => false,
+        }
+    }
+
+    /// The pods that decide whether `target` gets the volume while `holder` has it: those on these two nodes. A pod on
+    /// another node, or on none, cannot write to the volume. All pods, if there is no holder or the two nodes have none.
+    pub fn users_on(&self, volume: &VolumeId, holder: Option<&NodeId>, target: &NodeId) -> Answer<Users> {
+        Answer::of(self.find_users_on(volume, holder, target))
+    }
+
+    pub(super) fn find_users_on(
+        &self,
+        volume: &VolumeId,
+        holder: Option<&NodeId>,
+        target: &NodeId,
+    ) -> Result<Option<Users>, UnknownReason> {
+        let is_on_either = |node: Option<&NodeId>| node == holder || node == Some(target);
+        match holder.map(|_| self.find_users_where(volume, is_on_either)) {
+            None | Some(Ok(None)) => self.find_users(volume),
+            Some(found) => found,
+        }
+    }
+
     pub(super) fn find_claim(&self, volume: &VolumeId) -> Result<Option<ClaimRef>, UnknownReason> {
         let found = bound_claim(with_handle(self.volumes.last_known()?, volume))?;
         if found.is_none() {
@@ -83,13 +122,24 @@ impl Index {
     }
 
     pub(super) fn find_users(&self, volume: &VolumeId) -> Result<Option<Users>, UnknownReason> {
+        self.find_users_where(volume, |_| true)
+    }
+
+    /// The users on the nodes that `counts` accepts.
+    pub(super) fn find_users_where(
+        &self,
+        volume: &VolumeId,
+        counts: impl Fn(Option<&NodeId>) -> bool,
+    ) -> Result<Option<Users>, UnknownReason> {
         let all = self.pods.current()?;
         let Some(claim) = self.existing_claim(volume)? else { return Ok(None) };
         let mut pods = Vec::new();
         let mut vms = BTreeSet::new();
         let mut unresolved = None;
         let uses_claim = |pod: &&PodFact| !pod.phase.has_ended() && pod.claims.contains(&claim.name);
-        for pod in in_namespace(all, &claim.namespace).filter(uses_claim) {
+        for pod in
+            in_namespace(all, &claim.namespace).filter(uses_claim).filter(|pod| counts(pod.node.as_ref()))
+        {
             let vm = match &pod.owner {
                 PodOwner::None => None,
                 PodOwner::Vm(vm) => Some(vm.clone()),

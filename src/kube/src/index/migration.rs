@@ -11,8 +11,8 @@ use std::time::Instant;
 
 use state_machine::{NodeId, VolumeId};
 
-use super::Index;
 use super::table::in_namespace;
+use super::{Index, Users};
 use crate::facts::{
     Answer, Key, MigrationFact, MigrationPhase, PodFact, UnknownReason, VmiFact, VmiPhase, VmimFact,
 };
@@ -34,6 +34,17 @@ pub struct VmSeen {
     /// A restarted VM gets another UID.
     pub uid: String,
     pub node: Option<NodeId>,
+}
+
+impl VmSeen {
+    fn of(vmi: &VmiFact) -> Self {
+        Self {
+            namespace: vmi.namespace.clone(),
+            name: vmi.name.clone(),
+            uid: vmi.uid.clone(),
+            node: vmi.node.clone(),
+        }
+    }
 }
 
 /// The state of a migration between two nodes, of the VM that uses a volume.
@@ -58,14 +69,12 @@ pub enum MigrationSeen {
 impl Index {
     /// The VMI that uses the volume's claim.
     pub fn vm(&self, volume: &VolumeId) -> Answer<VmSeen> {
-        Answer::of(self.find_vmi(volume).map(|found| {
-            found.map(|vmi| VmSeen {
-                namespace: vmi.namespace.clone(),
-                name: vmi.name.clone(),
-                uid: vmi.uid.clone(),
-                node: vmi.node.clone(),
-            })
-        }))
+        Answer::of(self.find_vmi(volume, None).map(|found| found.map(VmSeen::of)))
+    }
+
+    /// Like [`Index::vm`]; of several VMIs, the one whose pods are on the two nodes.
+    pub fn vm_on(&self, volume: &VolumeId, holder: Option<&NodeId>, target: &NodeId) -> Answer<VmSeen> {
+        Answer::of(self.find_vmi_on(volume, holder, target).map(|found| found.map(VmSeen::of)))
     }
 
     /// The migration of the volume's VM from `source` to `target`. Absent: no VMI uses the volume.
@@ -89,12 +98,27 @@ impl Index {
     /// limit in KubeVirt it is [`UNLIMITED_COMPLETION_SECONDS`]. Post-copy, which KubeVirt does not limit, is
     /// ignored.
     ///
-    /// It only sizes a timeout, so the answer may come from old facts.
+    /// It only sizes a timeout, so the answer may come from old facts, and is the longest limit of several VMIs.
     pub fn completion_timeout_seconds(&self, volume: &VolumeId) -> Answer<u64> {
         Answer::of(self.find_completion_timeout(volume))
     }
 
-    pub(super) fn find_vmi(&self, volume: &VolumeId) -> Result<Option<&VmiFact>, UnknownReason> {
+    fn find_vmi_on(
+        &self,
+        volume: &VolumeId,
+        holder: Option<&NodeId>,
+        target: &NodeId,
+    ) -> Result<Option<&VmiFact>, UnknownReason> {
+        let users = self.find_users_on(volume, holder, target).ok().flatten();
+        self.find_vmi(volume, users.as_ref().and_then(Users::vm))
+    }
+
+    /// The VMI that uses the volume's claim; of several, the one with this name.
+    pub(super) fn find_vmi(
+        &self,
+        volume: &VolumeId,
+        name: Option<&str>,
+    ) -> Result<Option<&VmiFact>, UnknownReason> {
         let vmis = match self.vmis.current() {
             Ok(vmis) => vmis,
             // Without KubeVirt there are no virtual machines.
@@ -102,7 +126,18 @@ impl Index {
             Err(why) => return Err(why),
         };
         let Some(claim) = self.existing_claim(volume)? else { return Ok(None) };
-        vmi_using(&claim.namespace, &claim.name, vmis)
+        let using = vmis_using(&claim.namespace, &claim.name, vmis);
+        match using.as_slice() {
+            [] => Ok(None),
+            [vmi] => Ok(Some(*vmi)),
+            [one, other, ..] => match using.iter().find(|vmi| name == Some(vmi.name.as_str())) {
+                Some(vmi) => Ok(Some(*vmi)),
+                None => Err(UnknownReason::Unclear(format!(
+                    "several VMIs in {} use the claim, including {} and {}",
+                    claim.namespace, one.name, other.name
+                ))),
+            },
+        }
     }
 
     fn find_migration(
@@ -114,7 +149,7 @@ impl Index {
     ) -> Result<Option<MigrationSeen>, UnknownReason> {
         let is_between = |vmi: &VmiFact, vmim: &VmimFact| self.may_end_on(vmi, vmim, [source, target]);
         // An unfinished migration may come from old facts: the caller then only waits longer.
-        if let Ok(Some(vmi)) = self.find_vmi(volume)
+        if let Ok(Some(vmi)) = self.find_vmi_on(volume, Some(source), target)
             && let Ok(vmims) = self.vmims.current()
             && let Some(vmim) = migrations_of(vmi, vmims)
                 .filter(|vmim| vmim.phase == MigrationPhase::Unfinished && is_between(vmi, vmim))
@@ -127,7 +162,7 @@ impl Index {
             Err(UnknownReason::NotInstalled(_)) => return Ok(None),
             Err(why) => return Err(why),
         }
-        let Some(vmi) = self.find_vmi(volume)? else { return Ok(None) };
+        let Some(vmi) = self.find_vmi(volume, None)? else { return Ok(None) };
         let vmims = self.vmims.newer_than(newer_than)?;
         let counts = |vmim: &&VmimFact| vmim.phase != MigrationPhase::Unfinished || is_between(vmi, vmim);
         let latest = migrations_of(vmi, vmims).filter(counts).max_by_key(|vmim| vmim.created_at_s);
@@ -187,10 +222,18 @@ impl Index {
             Err(why) => return Err(why),
         };
         let Some(claim) = self.find_claim(volume)? else { return Ok(None) };
-        let Some(vmi) = vmi_using(&claim.namespace, &claim.name, vmis)? else {
+        let using = vmis_using(&claim.namespace, &claim.name, vmis);
+        if using.is_empty() {
             self.vmis.current()?;
-            return Ok(None);
-        };
+        }
+        let limits: Vec<_> = using.into_iter().map(|vmi| self.completion_timeout_of(vmi)).collect();
+        match limits.iter().flatten().max() {
+            Some(seconds) => Ok(Some(*seconds)),
+            None => limits.into_iter().next().transpose(),
+        }
+    }
+
+    fn completion_timeout_of(&self, vmi: &VmiFact) -> Result<u64, UnknownReason> {
         let Some(memory_bytes) = vmi.memory_bytes else {
             return Err(UnknownReason::Unclear(format!(
                 "VMI {}/{} has no memory size",
@@ -205,14 +248,14 @@ impl Index {
             .or_else(|| cluster.clone().filter_map(|settings| settings.completion_seconds_per_gib).max())
             .unwrap_or(DEFAULT_COMPLETION_SECONDS_PER_GIB);
         if seconds_per_gib == 0 {
-            return Ok(Some(UNLIMITED_COMPLETION_SECONDS));
+            return Ok(UNLIMITED_COMPLETION_SECONDS);
         }
         let may_disrupt = state.and_then(|state| state.allow_workload_disruption).unwrap_or_else(|| {
             cluster.clone().any(|settings| settings.allow_workload_disruption == Some(true))
         });
         let units = memory_bytes.saturating_add(vmi.migrated_bytes).div_ceil(COMPLETION_UNIT_BYTES);
         let seconds = units.saturating_mul(seconds_per_gib);
-        Ok(Some(if may_disrupt { seconds.saturating_mul(2) } else { seconds }))
+        Ok(if may_disrupt { seconds.saturating_mul(2) } else { seconds })
     }
 }
 
@@ -248,25 +291,14 @@ fn check_agreement(vmi: &VmiFact, latest: Option<&VmimFact>) -> Result<(), Unkno
     }
 }
 
-/// The VMI in `namespace` that uses `claim`; of several, the one that has not ended.
-fn vmi_using<'a>(
-    namespace: &str,
-    claim: &str,
-    vmis: &'a BTreeMap<Key, VmiFact>,
-) -> Result<Option<&'a VmiFact>, UnknownReason> {
+/// The VMIs in `namespace` that use `claim`. Those that have ended count only if all have.
+fn vmis_using<'a>(namespace: &str, claim: &str, vmis: &'a BTreeMap<Key, VmiFact>) -> Vec<&'a VmiFact> {
     let uses_claim = |vmi: &&VmiFact| vmi.claims.iter().any(|used| used == claim);
     let mut using: Vec<_> = in_namespace(vmis, namespace).filter(uses_claim).collect();
     if using.iter().any(|vmi| vmi.phase != VmiPhase::Final) {
         using.retain(|vmi| vmi.phase != VmiPhase::Final);
     }
-    match using.as_slice() {
-        [] => Ok(None),
-        [vmi] => Ok(Some(*vmi)),
-        [one, other, ..] => Err(UnknownReason::Unclear(format!(
-            "several VMIs in {namespace} use the claim, including {} and {}",
-            one.name, other.name
-        ))),
-    }
+    using
 }
 
 /// The VMI's migrations, without those of a deleted VMI that had the same name.

@@ -10,43 +10,42 @@ use crate::facts::{MigrationPhase, PodFact, UnknownReason, VmiFact, VmiPhase};
 impl Index {
     /// Whether the volume's VM migrates from `holder`, the node that has the volume, to `target`.
     pub fn second_node(&self, volume: &VolumeId, holder: Option<&NodeId>, target: &NodeId) -> SecondNode {
-        second_node(&self.vm_view(volume), holder, target)
-    }
-
-    /// What is known of the VM that uses the volume.
-    pub fn vm_view(&self, volume: &VolumeId) -> VmView {
-        match self.find_view(volume) {
+        let view = match self.find_view(volume, holder, target) {
             Ok(view) => view,
             Err(UnknownReason::NoKubernetes) => VmView::NoKubeVirt,
             Err(why) => VmView::Unknown { why: why.to_string() },
-        }
+        };
+        second_node(&view, holder, target)
     }
 
     /// Whether the watches do not show yet what must exist when the volume is published to `target`: the pod
     /// there, its VM, or the migration whose target it is. These are separate watches.
     pub fn is_behind(&self, volume: &VolumeId, target: &NodeId) -> bool {
-        match self.find_users(volume) {
-            Ok(Some(Users::OneVm { pods, .. }))
-                if pods.iter().any(|pod| pod.node.as_ref() == Some(target)) =>
-            {
-                match self.find_vmi_if_installed(volume) {
-                    Ok(Some(vmi)) => self.lacks_migration(vmi, target),
-                    Err(UnknownReason::NotInstalled(_)) => false,
-                    Ok(None) => true,
-                    Err(why) => is_transient(&why),
-                }
-            }
-            Ok(Some(Users::OneVm { .. }) | None) => true,
+        match self.find_users_where(volume, |node| node == Some(target)) {
+            Ok(Some(Users::OneVm { vm, .. })) => match self.find_vmi_if_installed(volume, Some(&vm)) {
+                Ok(Some(vmi)) => self.lacks_migration(vmi, target),
+                Err(UnknownReason::NotInstalled(_)) => false,
+                Ok(None) => true,
+                Err(why) => is_transient(&why),
+            },
+            Ok(None) => true,
             Ok(Some(Users::NotOneVm { .. })) => false,
             Err(why) => is_transient(&why),
         }
     }
 
-    fn find_view(&self, volume: &VolumeId) -> Result<VmView, UnknownReason> {
-        if let Some(Users::NotOneVm { .. }) = self.find_users(volume)? {
+    /// What is known of the VM that uses the volume on the two nodes.
+    fn find_view(
+        &self,
+        volume: &VolumeId,
+        holder: Option<&NodeId>,
+        target: &NodeId,
+    ) -> Result<VmView, UnknownReason> {
+        let users = self.find_users_on(volume, holder, target)?;
+        if let Some(Users::NotOneVm { .. }) = users {
             return Ok(VmView::Shared);
         }
-        let vmi = match self.find_vmi_if_installed(volume) {
+        let vmi = match self.find_vmi_if_installed(volume, users.as_ref().and_then(Users::vm)) {
             Ok(Some(vmi)) => vmi,
             Ok(None) => return Err(UnknownReason::Unclear("no VMI uses the volume's claim".to_owned())),
             Err(UnknownReason::NotInstalled(_)) => return Ok(VmView::NoKubeVirt),
@@ -71,9 +70,13 @@ impl Index {
     }
 
     /// The VMI that uses the volume. Unlike for [`Index::find_vmi`], a cluster without KubeVirt is an error.
-    fn find_vmi_if_installed(&self, volume: &VolumeId) -> Result<Option<&VmiFact>, UnknownReason> {
+    fn find_vmi_if_installed(
+        &self,
+        volume: &VolumeId,
+        name: Option<&str>,
+    ) -> Result<Option<&VmiFact>, UnknownReason> {
         self.vmis.current()?;
-        self.find_vmi(volume)
+        self.find_vmi(volume, name)
     }
 
     /// Whether a pod on `target` belongs to a migration that the watch of migrations does not show.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use observer::{Answer, Health, Index, Kind, MigrationSeen, UnknownReason};
+use observer::{Answer, Health, Index, Kind, MigrationSeen, UnknownReason, Users};
 use serde_json::{Value, json};
 use state_machine::SecondNode;
 
@@ -258,8 +258,73 @@ fn a_vm_migrates_to_a_node_with_a_target_pod_of_an_unfinished_migration() {
     for (name, cluster) in rows {
         assert_eq!(judged(&cluster), SecondNode::DoesNotMigrate, "{name}");
     }
-    let shared = base.clone().set("Pod", "importer-web-disk", "/status/phase", json!("Running"));
-    assert_eq!(judged(&shared), SecondNode::NotJudged, "the ledger decides about other users");
+}
+
+/// Adds a pod of no VM that uses the claim.
+fn with_importer(cluster: &Cluster, node: Option<&str>) -> Cluster {
+    let pending = cluster.clone().set("Pod", "importer-web-disk", "/status/phase", json!("Pending"));
+    pending.set("Pod", "importer-web-disk", "/spec/nodeName", json!(node))
+}
+
+/// Adds the VM `mail`, which uses the claim, too, and whose pod is on `node`.
+fn with_second_vm(cluster: &Cluster, node: Option<&str>) -> Cluster {
+    let owner = json!([{"apiVersion": "kubevirt.io/v1", "kind": VMI, "name": "mail", "uid": "uid-of-mail", "controller": true}]);
+    cluster
+        .clone()
+        .copy(VMI, "web", "mail")
+        .set(VMI, "mail", "/status", json!({"phase": "Scheduling"}))
+        .copy("Pod", "virt-launcher-web-4xk9d", "virt-launcher-mail")
+        .set("Pod", "virt-launcher-mail", "/metadata/ownerReferences", owner)
+        .set("Pod", "virt-launcher-mail", "/spec/nodeName", json!(node))
+}
+
+#[test]
+fn only_the_pods_on_its_two_nodes_count_for_a_migration() {
+    let base = Cluster::recorded();
+    let (a, b, c) = (node("worker-a"), node("worker-b"), node("worker-c"));
+    let timeout = base.index(Instant::now()).completion_timeout_seconds(&volume()).known().unwrap();
+    for with_other in [with_importer, with_second_vm] {
+        for elsewhere in [Some("worker-c"), None] {
+            let index = with_other(&base, elsewhere).index(Instant::now());
+            assert_eq!(second_node(&index), SecondNode::Migrates, "{elsewhere:?}");
+            assert!(!index.is_behind(&volume(), &b));
+            assert_eq!(index.vm_on(&volume(), Some(&a), &b).known().unwrap().name, "web");
+            assert!(index.completion_timeout_seconds(&volume()).known().unwrap() >= timeout);
+            let seen = index.migration(&volume(), &a, &b, Instant::now());
+            assert_eq!(seen, Answer::Known(MigrationSeen::Running { uid: SECOND.to_owned() }));
+
+            // The other pod does not turn a restart into something that is not judged.
+            let restarted = with_other(&restarted_on_worker_b(&base), elsewhere).index(Instant::now());
+            assert_eq!(second_node(&restarted), SecondNode::DoesNotMigrate, "{elsewhere:?}");
+            let without_target = with_other(&base, elsewhere).without("Pod", TARGET_POD);
+            assert!(without_target.index(Instant::now()).is_behind(&volume(), &b));
+        }
+        // On these nodes it would be a second writer.
+        for (on, target) in [("worker-a", &b), ("worker-b", &b), ("worker-c", &c)] {
+            let index = with_other(&base, Some(on)).index(Instant::now());
+            assert_eq!(index.second_node(&volume(), Some(&a), target), SecondNode::NotJudged, "{on}");
+            let users = index.users_on(&volume(), Some(&a), target);
+            assert!(matches!(users, Answer::Known(Users::NotOneVm { .. })), "{on}: {users:?}");
+        }
+    }
+}
+
+#[test]
+fn a_volume_is_needed_on_a_node_with_a_pod_that_is_not_being_deleted() {
+    let is_needed = |index: Index| index.is_needed_on(&volume(), &node("worker-c"));
+    let there = with_importer(&Cluster::recorded(), Some("worker-c"));
+    assert!(is_needed(there.index(Instant::now())));
+    let changed = |pointer, value| there.clone().set("Pod", "importer-web-disk", pointer, json!(value));
+    for (pointer, value) in [
+        ("/spec/nodeName", "worker-a"),
+        ("/status/phase", "Succeeded"),
+        ("/metadata/deletionTimestamp", "2026-11-20T09:00:00Z"),
+    ] {
+        assert!(!is_needed(changed(pointer, value).index(Instant::now())), "{pointer}");
+    }
+    let mut broken = there.index(Instant::now());
+    broken.set_health(Kind::Pod, Health::Broken { since: Instant::now(), reason: "503".to_owned() });
+    assert!(!is_needed(broken) && !is_needed(Index::without_kubernetes()));
 }
 
 #[test]
@@ -279,7 +344,11 @@ fn an_unknown_answer_about_a_vm_has_a_reason() {
         assert_eq!(why(&index), format!("{kind} are not listed yet"));
     }
     assert!(why(&base.clone().without(VMI, "web").index(Instant::now())).contains("no VMI"));
-    let two = base.copy(VMI, "web", "mail").index(Instant::now());
+    let without_pods = base
+        .without("Pod", TARGET_POD)
+        .without("Pod", "virt-launcher-web-4xk9d")
+        .without("Pod", "hp-volume-x7k2p");
+    let two = without_pods.copy(VMI, "web", "mail").index(Instant::now());
     assert!(why(&two).contains("several VMIs"), "{}", why(&two));
 }
 

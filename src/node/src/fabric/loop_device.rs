@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use state_machine::VolumeId;
+use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -32,6 +33,10 @@ const SETTLE_LIMIT_MS: u64 = 5_000;
 const SETTLE_POLL_MS: u64 = 20;
 /// Unit of `/sys/block/*/size`, in bytes.
 const SYSFS_SECTOR_BYTES: u64 = 512;
+/// Sector size of a device, as on a Linux server.
+const SECTOR_BYTES: u16 = 4096;
+/// Sector size for a file system that was created with smaller sectors, and could not be mounted otherwise.
+const SMALL_SECTOR_BYTES: u16 = 512;
 /// Suffix that the kernel adds to the name of a deleted backing file.
 const DELETED_MARK: &str = " (deleted)";
 
@@ -140,7 +145,8 @@ impl Fabric for LoopFabric {
             return Err(unreachable(format!("{} is not a file", file.display())));
         }
         let limit = Duration::from_millis(LOSETUP_LIMIT_MS);
-        let arguments = [OsStr::new("--find"), "--nooverlap".as_ref(), file.as_os_str()];
+        let sectors = format!("--sector-size={}", sector_bytes(&file).await);
+        let arguments = [OsStr::new("--find"), "--nooverlap".as_ref(), sectors.as_ref(), file.as_os_str()];
         tool::succeed("losetup", &arguments, limit).await?;
         match self.wait_until(volume, |seen| *seen != Observed::Absent).await? {
             Observed::Known(device) => Ok(device),
@@ -213,6 +219,20 @@ impl Fabric for LoopFabric {
         let volumes = devices.into_iter().map(connection).collect();
         Ok(Connections { volumes, ..Connections::default() })
     }
+}
+
+/// The sector size for this backing file, by its superblock. If the file cannot be read, `losetup` reports that.
+async fn sector_bytes(file: &Path) -> u16 {
+    let mut head = [0; 2048];
+    let read = async { tokio::fs::File::open(file).await?.read_exact(&mut head).await };
+    if read.await.is_err() {
+        return SECTOR_BYTES;
+    }
+    // `sb_magicnum` and `sb_sectsize`.
+    let is_small_xfs = head.starts_with(b"XFSB") && u16::from_be_bytes([head[102], head[103]]) < SECTOR_BYTES;
+    // `s_magic`, and `s_log_block_size`, which counts from 1,024 bytes.
+    let is_small_ext4 = head[1080..1082] == [0x53, 0xef] && head[1048] < 2;
+    if is_small_xfs || is_small_ext4 { SMALL_SECTOR_BYTES } else { SECTOR_BYTES }
 }
 
 fn unreadable(attribute: &str, text: &str) -> io::Error {

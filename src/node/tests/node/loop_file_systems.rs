@@ -9,7 +9,7 @@ use proto::csi::v1::volume_capability::access_mode::Mode;
 use tonic::Code;
 
 use crate::common::refused;
-use crate::common::requests::{block, expand, file_system};
+use crate::common::requests::{block, expand, file_system, stage};
 use crate::loop_device::{Machine, loop_devices, writer};
 
 /// `O_EXCL`, for open(2).
@@ -110,7 +110,7 @@ async fn a_damaged_xfs_needs_xfs_repair() {
     machine.unstage().await.unwrap();
     // The headers of the first allocation group, after the superblock.
     let image = File::options().write(true).open(&machine.image).unwrap();
-    image.write_all_at(&[0; 1536], 512).unwrap();
+    image.write_all_at(&[0; 3 * 4096], 4096).unwrap();
     let words = ["cannot be mounted as it is", "repair it by hand with xfs_repair", "not formatted"];
     refused(machine.stage(&writer("xfs")).await, Code::FailedPrecondition, &words);
     assert_eq!(loop_devices(&machine.image), Vec::<String>::new());
@@ -247,4 +247,64 @@ async fn an_unknown_mount_option_is_not_reported_as_damage() {
     );
     machine.stage(&writer("ext4")).await.unwrap();
     machine.unstage().await.unwrap();
+}
+
+fn sector_bytes(machine: &Machine) -> String {
+    let device = loop_devices(&machine.image).remove(0);
+    let output = Command::new("blockdev").arg("--getss").arg(device).output().unwrap();
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
+}
+
+#[tokio::test]
+async fn the_smallest_ext4_has_a_journal_with_the_sectors_of_a_linux_server() {
+    let request = proto::csi::v1::CreateVolumeRequest {
+        name: "small".to_owned(),
+        capacity_range: Some(proto::csi::v1::CapacityRange { required_bytes: 1, limit_bytes: 0 }),
+        volume_capabilities: vec![writer("ext4")],
+        ..Default::default()
+    };
+    let defaults = csi::parse::ClassDefaults {
+        volume_path: state_machine::AppliancePath::parse("/pool").unwrap(),
+        nvme_address: state_machine::HostAddress::parse("192.0.2.1").unwrap(),
+        nvme_port: 4420,
+        allowed_nvme_addresses: Vec::new(),
+    };
+    let size = csi::parse::CreateVolume::parse(&request, &defaults).unwrap().size.required;
+    let mut machine = Machine::start().await;
+    File::options().write(true).open(&machine.image).unwrap().set_len(size.bytes()).unwrap();
+    machine.stage(&writer("ext4")).await.unwrap();
+    assert_eq!(sector_bytes(&machine), "4096");
+    machine.unstage().await.unwrap();
+    let superblock = Command::new("dumpe2fs").arg("-h").arg(&machine.image).output().unwrap().stdout;
+    assert!(String::from_utf8_lossy(&superblock).contains("has_journal"), "none in {size} bytes");
+}
+
+#[tokio::test]
+async fn a_file_system_with_small_sectors_is_still_mounted() {
+    for (fs_type, options) in [("ext4", ["-q", "-b", "1024"]), ("xfs", ["-q", "-s", "size=512"])] {
+        let mut machine = Machine::start().await;
+        on_image(&machine, &format!("mkfs.{fs_type}"), &options);
+        machine.stage(&writer(fs_type)).await.unwrap();
+        assert_eq!(sector_bytes(&machine), "512", "{fs_type}");
+        machine.unstage().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_copy_of_an_xfs_is_mounted_beside_its_source_although_its_context_does_not_say_so() {
+    let (mut source, mut copy) = (Machine::start().await, Machine::start().await);
+    on_image(&source, "mkfs.xfs", &["-q"]);
+    let copied = Command::new("cp").arg("--sparse=always").arg(&source.image).arg(&copy.image).status();
+    assert!(copied.unwrap().success());
+    source.stage(&writer("xfs")).await.unwrap();
+    copy.stage(&writer("xfs")).await.unwrap();
+    copy.unstage().await.unwrap();
+    source.unstage().await.unwrap();
+
+    let words = ["it has xfs, but ext4 was requested", "Retain", "create it again with fsType xfs"];
+    refused(copy.stage(&writer("ext4")).await, Code::FailedPrecondition, &words);
+    let mut request = stage(&copy.staging, writer("ext4"));
+    request.volume_context.insert("isCopy".to_owned(), "true".to_owned());
+    let words = ["create the claim again with a class that has xfs"];
+    refused(copy.node.client.node_stage_volume(request).await, Code::FailedPrecondition, &words);
 }

@@ -1,7 +1,7 @@
 //! Publish, by the table in docs/design.md, and the executor's results about the export.
 
 use crate::access::{AccessType, AttachmentMode};
-use crate::command::ONE_ROUND_VERSION;
+use crate::command::{ONE_ROUND_VERSION, POOL_VERSION};
 use crate::history::{BY_UNPUBLISH, Fact, PROVEN_OFF, Record};
 use crate::ids::{NodeId, VolumeId};
 use crate::migration::{MAX_MIGRATION_TIMEOUT_SECONDS, Migration, MigrationId, MigrationPhase};
@@ -18,6 +18,8 @@ const FIRST_CONNECT_MS: u64 = 60_000;
 /// How long an imported attachment is still reported as unpublished after its first publish. The response may get lost, and
 /// the external-attacher, which compares once a minute, publishes again only if the node is missing.
 const REPEATED_PUBLISH_MS: u64 = 180_000;
+/// The start of the reason in the history when a volume moves. The ledger stores it, so it never changes.
+const MOVED_TO: &str = "the volume is published to";
 
 /// How a node gets a volume, with regard to the other nodes that have it.
 enum Admission {
@@ -35,6 +37,15 @@ impl State {
         self.volume(id).filter(|volume| is_possible && volume.phase == VolumePhase::Ready)
     }
 
+    /// Whether [`Command::PublishReturning`](crate::Command::PublishReturning) makes a difference: the volume is
+    /// force-detached from the node only because it has moved. That node was proven to be disconnected.
+    pub fn may_return_to(&self, id: &VolumeId, node: &NodeId) -> bool {
+        let cause = self.volume(id).and_then(|volume| volume.cause_of_force_detach(node));
+        let is_move =
+            |record: &Record| matches!(&record.fact, Fact::Revoked { why, .. } if why.starts_with(MOVED_TO));
+        self.cluster_version >= POOL_VERSION && cause.is_some_and(is_move)
+    }
+
     pub(super) fn publish(
         &mut self,
         id: &VolumeId,
@@ -42,11 +53,33 @@ impl State {
         mode: AttachmentMode,
         observed: Observed,
     ) -> Result<Response, Refusal> {
+        self.decide_publish(id, node, mode, observed, false)
+    }
+
+    /// A publish for a pod on the node, not the attacher's repetition for a VolumeAttachment that is left over.
+    pub(super) fn publish_returning(
+        &mut self,
+        id: &VolumeId,
+        node: &NodeId,
+        mode: AttachmentMode,
+        observed: Observed,
+    ) -> Result<Response, Refusal> {
+        self.decide_publish(id, node, mode, observed, self.may_return_to(id, node))
+    }
+
+    fn decide_publish(
+        &mut self,
+        id: &VolumeId,
+        node: &NodeId,
+        mode: AttachmentMode,
+        observed: Observed,
+        returns: bool,
+    ) -> Result<Response, Refusal> {
         let observed = observed.bounded();
         let volume = self.volumes.get(id).ok_or_else(|| Refusal::VolumeNotFound { volume: id.clone() })?;
         let known = self.nodes.get(node).ok_or_else(|| Refusal::NodeNotFound { node: node.clone() })?;
         let max_volumes = known.max_volumes;
-        if volume.phase != VolumePhase::Ready {
+        if !self.can_attach_in(volume.phase) {
             return Err(volume.busy());
         }
         if !mode.access_mode.is_single_node() && mode.access_type != AccessType::Block {
@@ -63,7 +96,7 @@ impl State {
             }
             return Ok(Response::Attached { generation });
         }
-        if volume.force_detached.contains(node) {
+        if volume.force_detached.contains(node) && !returns {
             return Err(Refusal::ForceDetached { volume: id.clone(), node: node.clone() });
         }
         if max_volumes > 0 && self.attachments_of(node) >= max_volumes as usize {
@@ -76,7 +109,7 @@ impl State {
             Admission::MigrationFrom(source) => Some(source),
             Admission::InPlaceOf(left) => {
                 // Kubernetes would attach it there again, until it has detached it.
-                self.force_detach(id, &left, format!("the volume is published to {node}"));
+                self.force_detach(id, &left, format!("{MOVED_TO} {node}"));
                 if !self.release(id, &left, BY_UNPUBLISH, PROVEN_OFF) {
                     return Ok(Response::Revoking { nodes: vec![left] });
                 }
@@ -86,14 +119,13 @@ impl State {
         Ok(self.attach(id, node, mode, source, observed))
     }
 
-    pub(super) fn publish_returning(
-        &mut self,
-        id: &VolumeId,
-        node: &NodeId,
-        mode: AttachmentMode,
-        observed: Observed,
-    ) -> Result<Response, Refusal> {
-        self.publish(id, node, mode, observed)
+    /// An expansion is harmless: it is allowed for an attached volume, too, and the node is told to resize afterwards.
+    fn can_attach_in(&self, phase: VolumePhase) -> bool {
+        match phase {
+            VolumePhase::Ready => true,
+            VolumePhase::Expanding { .. } => self.cluster_version >= POOL_VERSION,
+            VolumePhase::Creating { .. } | VolumePhase::Deleting => false,
+        }
     }
 
     /// Records the attachment and, if the volume is on `source` already, the migration.
@@ -119,6 +151,7 @@ impl State {
                 vm: observed.vm,
             };
             volume.attachments.insert(node.clone(), attachment);
+            volume.force_detached.remove(node);
             if let Some(source) = source {
                 let class_seconds = volume.parameters.migration_timeout_seconds;
                 let least_seconds = observed.least_timeout_seconds.unwrap_or(0);
@@ -424,6 +457,12 @@ mod tests {
         matches!(response, Response::Attached { .. })
     }
 
+    fn expand(ledger: &mut Ledger) -> Generation {
+        ledger
+            .apply(Command::ExpandVolume { volume: volume(V), required: size(2), limit_bytes: None })
+            .generation()
+    }
+
     fn on_a(ledger: &mut Ledger) {
         ledger.grant("a", BLOCK_RWX);
     }
@@ -470,15 +509,12 @@ mod tests {
                 },
                 refused!(Refusal::VolumeBusy { .. }),
             ),
+            Row::new("being expanded", |l| _ = expand(l), attached),
             Row::new(
-                "another operation runs",
+                "being expanded, below cluster version 7",
                 |l| {
-                    l.grant("b", BLOCK_RWX);
-                    l.apply(Command::ExpandVolume {
-                        volume: volume(V),
-                        required: size(2),
-                        limit_bytes: None,
-                    });
+                    l.state.cluster_version = 6;
+                    expand(l);
                 },
                 refused!(Refusal::VolumeBusy { .. }),
             ),
@@ -738,6 +774,128 @@ mod tests {
                 assert_eq!(ledger.unpublish("a"), Response::Done);
                 assert_eq!(ledger.holders(), ["b"], "{name}, {mode}");
             }
+        }
+    }
+
+    #[test]
+    fn a_failing_expansion_keeps_no_node_from_the_volume_and_goes_on() {
+        let mut ledger = Ledger::with_volume();
+        let generation = expand(&mut ledger);
+        let problem = problem(crate::volume::ProblemKind::Unavailable);
+        ledger.apply(Command::OperationFailed { volume: volume(V), generation, problem });
+        ledger.publish("a", EXT4_RWO);
+        let sizes: Vec<_> = ledger.steps().iter().map(|step| step.size).collect();
+        assert_eq!(sizes, [size(1), size(1)], "the expansion, and an export that needs only the old size");
+        ledger.connect("a", EXT4_RWO);
+        assert_eq!(ledger.apply(Command::VolumeExpanded { volume: volume(V), generation }), Response::Done);
+        assert_eq!((ledger.volume().size, ledger.holders()), (size(2), vec!["a"]));
+    }
+
+    fn returning(ledger: &mut Ledger, name: &str) -> Response {
+        let observed = seen(VmiObservation::NotMigrating);
+        ledger.apply(Command::PublishReturning {
+            volume: volume(V),
+            node: node(name),
+            mode: BLOCK_RWX,
+            observed,
+        })
+    }
+
+    fn use_and_leave(ledger: &mut Ledger, name: &str) {
+        ledger.connect(name, BLOCK_RWX);
+        let moment = ledger.moment("boot-1");
+        ledger.report_off(name, moment);
+    }
+
+    /// Repeats `publish` after the cut that it waits for, if there is one.
+    fn through_cut(ledger: &mut Ledger, publish: impl Fn(&mut Ledger) -> Response) -> Response {
+        let response = publish(ledger);
+        assert_eq!(
+            matches!(response, Response::Revoking { .. }),
+            ledger.state.appliance_cuts(),
+            "{response:?}"
+        );
+        let Response::Revoking { nodes } = response else { return response };
+        let (node, generation) = (nodes[0].clone(), ledger.volume().attachments[&nodes[0]].generation);
+        assert!(matches!(returning(ledger, node.as_str()).refusal(), Refusal::BeingRevoked { .. }));
+        ledger.apply(Command::CutConfirmed { volume: volume(V), node, generation });
+        publish(ledger)
+    }
+
+    /// The volume has moved from a to b, and Kubernetes has not detached it from a.
+    fn moved_to_b(cuts: bool) -> Ledger {
+        let mut ledger = Ledger::of_new_version();
+        ledger.apply(Command::SetApplianceCuts { enabled: cuts });
+        let mut ledger = ledger.and_volume();
+        use_and_leave(&mut ledger, "a");
+        through_cut(&mut ledger, |ledger| {
+            ledger.publish_as("b", BLOCK_RWX, seen(VmiObservation::NotMigrating))
+        });
+        assert_eq!(ledger.holders(), ["b"]);
+        ledger
+    }
+
+    #[test]
+    fn a_pod_that_returns_gets_the_volume_once_the_other_node_has_finished() {
+        for cuts in [false, true] {
+            let mut ledger = moved_to_b(cuts);
+            ledger.connect("b", BLOCK_RWX);
+            let before = ledger.state.clone();
+            assert!(matches!(returning(&mut ledger, "a").refusal(), Refusal::NotMigrating { .. }));
+            assert_eq!(ledger.state, before, "the mark stays");
+
+            use_and_leave(&mut ledger, "b");
+            let without_pod = ledger.publish_as("a", BLOCK_RWX, seen(VmiObservation::NotMigrating));
+            assert!(matches!(without_pod.refusal(), Refusal::ForceDetached { .. }));
+            assert!(attached(&through_cut(&mut ledger, |ledger| returning(ledger, "a"))));
+            assert_eq!(ledger.holders(), ["a"]);
+            assert!(ledger.volume().force_detached.iter().eq([&node("b")]));
+        }
+    }
+
+    #[test]
+    fn a_pod_returns_to_a_free_volume_however_many_others_have_used_it() {
+        let mut ledger = moved_to_b(false);
+        for _ in 0..crate::HISTORY_KEPT {
+            ledger.grant("b", BLOCK_RWX);
+            ledger.unpublish("b");
+        }
+        assert!(ledger.state.may_return_to(&volume(V), &node("a")));
+        assert!(attached(&returning(&mut ledger, "a")));
+    }
+
+    #[test]
+    fn no_pod_returns_to_a_node_that_was_off_or_stale() {
+        let off = |ledger: &mut Ledger| {
+            let (up_to, proof) = (ledger.grant("a", BLOCK_RWX), crate::OffProof::OutOfService);
+            ledger.apply(Command::NodeIsOff {
+                node: node("a"),
+                volume: None,
+                up_to,
+                message_count: u64::MAX,
+                proof,
+            });
+        };
+        let reaped = |ledger: &mut Ledger| {
+            on_a_and_c(ledger);
+            ledger.pass_seconds(300);
+            let migration = ledger.volume().migration.as_deref().unwrap().id;
+            let decision = crate::ReapDecision {
+                stale: node("a"),
+                decided_by: "x".to_owned(),
+                evidence: "y".to_owned(),
+            };
+            ledger.apply(Command::Reap { volume: volume(V), migration, decision });
+            ledger.unpublish("c");
+        };
+        for detach in [off as fn(&mut Ledger), reaped] {
+            // An earlier move is in the history, too.
+            let mut ledger = moved_to_b(false);
+            ledger.unpublish("a");
+            ledger.unpublish("b");
+            detach(&mut ledger);
+            assert!(ledger.holders().is_empty() && !ledger.state.may_return_to(&volume(V), &node("a")));
+            assert!(matches!(returning(&mut ledger, "a").refusal(), Refusal::ForceDetached { .. }));
         }
     }
 

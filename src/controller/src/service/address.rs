@@ -1,0 +1,62 @@
+//! The storage address of a volume that is published, after the appliance's address has changed.
+//!
+//! Nodes get the address in the ledger. It cannot simply follow the setting: it may be that of a StorageClass.
+
+use std::time::Instant;
+
+use csi::parse;
+use observer::{Answer, Event, EventReason};
+use state_machine::{Command, HostAddress, VolumeId};
+use tonic::Status;
+
+use super::ControllerService;
+
+impl ControllerService {
+    /// Gives the volume the address of its PersistentVolume, if the settings name that address.
+    pub(super) async fn follow_address(
+        &self,
+        wanted: &parse::ControllerPublish,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let given = wanted.context.parameters.nvme_address.as_ref();
+        let Some(address) = given.filter(|address| self.defaults.names_address(address)) else {
+            return Ok(());
+        };
+        let volume = &wanted.volume;
+        let outdated = self.replica.read_local(|state| {
+            let known = state.volume(volume).filter(|known| known.parameters.nvme_address != *address);
+            known.map(|known| known.generation)
+        });
+        let Some(generation) = outdated else { return Ok(()) };
+        let command = Command::UpdateVolume {
+            volume: volume.clone(),
+            generation,
+            size: None,
+            nvme_address: Some(address.clone()),
+        };
+        match self.propose(command, deadline).await?.response.into_result() {
+            Ok(()) => {
+                tracing::info!(%volume, %address, "storage address changed to that of the PersistentVolume")
+            }
+            // The old address may still work, and the next publish tries again.
+            Err(refusal) => tracing::warn!(%volume, %address, %refusal, "storage address not changed"),
+        }
+        Ok(())
+    }
+
+    /// Warns, also on the claim, if a node is sent to an address that the settings do not name.
+    pub(super) fn report_unknown_address(&self, volume: &VolumeId, address: &HostAddress) {
+        if self.defaults.names_address(address) {
+            return;
+        }
+        let message = format!("volume {volume}: {}", self.defaults.describe_unknown_address(address));
+        tracing::warn!("{message}");
+        let Answer::Known(claim) = self.kubernetes.observer.index().claim(volume) else { return };
+        self.kubernetes.events.post(Event {
+            about: claim.into(),
+            reason: EventReason::StorageAddressDiffers,
+            message,
+            key: format!("{address} {}", self.defaults.nvme_address),
+        });
+    }
+}
