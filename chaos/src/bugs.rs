@@ -61,8 +61,8 @@ pub struct Arguments {
     rounds: u32,
 }
 
-/// The faults that expose the bug in a run with real processes. None if the bug needs Kubernetes or snapshots, which only
-/// the simulator exercises.
+/// The faults that expose the bug in a run with real processes. None if the bug needs what only the simulator
+/// exercises: Kubernetes, snapshots, a rollback of the pool, a second cluster, or an exact record of exports.
 fn faults(bug: Bug) -> &'static [&'static str] {
     match bug {
         Bug::NoFsync => &["power cut on two", "power cut on three"],
@@ -82,9 +82,18 @@ fn faults(bug: Bug) -> &'static [&'static str] {
         Bug::CloneIsReboot => &["node cloned"],
         Bug::ForeignDirectory => &["replica directory copied", "replica directories swapped"],
         Bug::RollbackUnnoticed => &["replica rolled back"],
-        Bug::UnknownAdmits | Bug::PendingIsMigrating | Bug::SourceNotHeld | Bug::RetryForgetsSource => &[],
+        Bug::UnknownAdmits
+        | Bug::PendingIsMigrating
+        | Bug::SourceNotHeld
+        | Bug::RetryForgetsSource
+        | Bug::UnansweredCutIsProof
+        | Bug::CutExportReturns
+        | Bug::OwnerIgnored => &[],
     }
 }
+
+/// The bugs that show only with a Linux server.
+const OF_LINUX: [Bug; 3] = [Bug::UnansweredCutIsProof, Bug::CutExportReturns, Bug::OwnerIgnored];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finder {
@@ -192,7 +201,9 @@ async fn find(bug: Bug, arguments: &Arguments, messages: &mut Vec<String>) -> Re
     }
     let (seeds, minutes) = (arguments.seeds.to_string(), sim_seconds.div_ceil(60).to_string());
     let seconds = run_seconds.to_string();
-    let sim = ["sim", "--bug", bug.name(), "--seeds", &seeds, "--minutes", &minutes];
+    let appliance = if OF_LINUX.contains(&bug) { "linux" } else { "routeros" };
+    let sim =
+        ["sim", "--appliance", appliance, "--bug", bug.name(), "--seeds", &seeds, "--minutes", &minutes];
     // The bug may prevent the number of leader kills that a run normally requires.
     let mut run = vec!["run", "--seconds", &seconds, "--min-kills", "0", "--patience", PATIENCE_SECONDS];
     run.extend(faults(bug).iter().flat_map(|name| ["--fault", *name]));
@@ -311,7 +322,8 @@ mod tests {
         let only_simulated =
             [Bug::UnknownAdmits, Bug::PendingIsMigrating, Bug::SourceNotHeld, Bug::RetryForgetsSource];
         for bug in BUGS {
-            assert_eq!(faults(*bug).is_empty(), only_simulated.contains(bug), "{}", bug.name());
+            let is_only_simulated = only_simulated.contains(bug) || OF_LINUX.contains(bug);
+            assert_eq!(faults(*bug).is_empty(), is_only_simulated, "{}", bug.name());
             for name in faults(*bug) {
                 let is_known = processes::fault_names().any(|known| known == *name);
                 assert!(is_known, "{}: there is no fault {name}", bug.name());

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::{
-    Answer, ApplianceChange, CommittedEntry, Connection, ConnectionChange, FaultRecord, FinalRead, History,
-    Installed, LedgerFact, Micros, Mutation, Operation, Request, StateHash, Transition, VolumeRead,
-    VoteGranted,
+    Answer, ApplianceChange, CommittedEntry, Connection, ConnectionChange, Export, ExportEvent, FaultRecord,
+    FinalRead, History, Installed, LedgerFact, Micros, Mutation, Operation, Request, Rollback, StateHash,
+    Transition, VolumeRead, VoteGranted,
 };
 
 pub(super) const V: &str = "v";
@@ -192,6 +192,16 @@ impl Run {
         if let Some(last) = self.0.appliance.last_mut() {
             last.at = at * MICROS_PER_MS;
         }
+        self
+    }
+
+    pub(super) fn export(mut self, at: u64, generation: u64, change: Export) -> Self {
+        self.0.exports.push(ExportEvent { at: at * MICROS_PER_MS, volume: V.to_owned(), generation, change });
+        self
+    }
+
+    pub(super) fn rolled_back(mut self, copied_at: u64, at: u64) -> Self {
+        self.0.rollbacks.push(Rollback { copied_at: copied_at * MICROS_PER_MS, at: at * MICROS_PER_MS });
         self
     }
 

@@ -30,6 +30,15 @@ pub struct History {
     /// What a client wrote, copied and read, in order.
     #[serde(default)]
     pub data: Vec<DataEvent>,
+    /// What happened to the exports of single attachments, in order.
+    #[serde(default)]
+    pub exports: Vec<ExportEvent>,
+    /// When the appliance's pool was replaced by an earlier copy.
+    #[serde(default)]
+    pub rollbacks: Vec<Rollback>,
+    /// What a cluster that does not own the pool has changed there.
+    #[serde(default)]
+    pub foreign_changes: Vec<ForeignChange>,
     /// Attempted faults.
     pub faults: Vec<FaultRecord>,
     /// The state after all faults were healed.
@@ -117,6 +126,38 @@ pub enum ApplianceChange {
     Unexported,
 }
 
+/// An event of one attachment's own export, as the appliance saw it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExportEvent {
+    pub at: Micros,
+    pub volume: String,
+    /// The attachment's generation.
+    pub generation: u64,
+    pub change: Export,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Export {
+    /// Its node can connect from now on.
+    Offered,
+    /// A write landed through it.
+    Written,
+    Withdrawn,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rollback {
+    /// When the copy was taken.
+    pub copied_at: Micros,
+    pub at: Micros,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForeignChange {
+    pub at: Micros,
+    pub what: String,
+}
+
 /// A real change of a connection on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionChange {
@@ -148,7 +189,7 @@ pub enum Connection {
     Opened,
     /// The volume is no longer in use.
     Closed,
-    /// Disconnected by the node plugin, or because the node went down.
+    /// Disconnected by the node plugin, or because the node or its export went down.
     Disconnected,
 }
 
@@ -206,6 +247,8 @@ pub enum DataEvent {
     Written { image: String, block: u64 },
     /// The appliance's content of an image whose creation was acknowledged, and whose deletion was not requested.
     Read { image: String, is_snapshot: bool, blocks: Option<Vec<u64>> },
+    /// The pool was replaced by an earlier copy. Any image may have earlier content from now on.
+    RolledBack,
 }
 
 /// A committed log entry.

@@ -1,7 +1,8 @@
 //! I4: in the appliance's own log, no mutation has a lower term than an earlier one, and the sequence numbers
 //! within a term increase. So neither a deposed leader nor a late copy of a command changes anything.
 //!
-//! One command may cause several mutations of its volume, each of another kind, with the same number.
+//! One command may cause several mutations of its volume, each of another kind, with the same number. A rollback
+//! of the pool takes the fence back too, so the order starts again there.
 
 use crate::history::{ApplianceChange, History, Mutation};
 
@@ -11,7 +12,11 @@ pub(super) fn check(history: &History) -> Vec<String> {
     let mut found = Vec::new();
     let mut last: Option<((u64, u64), &Mutation)> = None;
     let mut of_last: Vec<&ApplianceChange> = Vec::new();
+    let mut rollbacks = history.rollbacks.iter().peekable();
     for mutation in &history.appliance {
+        while rollbacks.next_if(|rollback| rollback.at <= mutation.at).is_some() {
+            last = None;
+        }
         let (what, at) = (format!("{:?} of {}", mutation.change, mutation.volume), time(mutation.at));
         let (Some(term), Some(sequence)) = (mutation.term, mutation.sequence) else {
             found.push(format!("{what} at {at} had no fence"));
@@ -62,6 +67,13 @@ mod tests {
     fn a_lower_number_in_the_same_term_is_reported() {
         let run = run().mutate(Some((1, 3)), V, Grown).mutate(Some((1, 2)), V, Removed);
         assert_one(check(&run.history()), "(1, 2) after (1, 3)");
+    }
+
+    #[test]
+    fn the_order_starts_again_after_a_rollback() {
+        let run = run().mutate(Some((2, 1)), V, Grown).rolled_back(0, 3).mutate(Some((1, 7)), V, Removed);
+        assert_none(check(&run.clone().history()));
+        assert_one(check(&run.mutate(Some((1, 6)), V, Created).history()), "(1, 6) after (1, 7)");
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! I9: after all faults were healed and the clients stopped, the ledger, the appliance and the nodes agree:
 //! they have the same volumes with the same sizes, exported if a node has them, and connected only where the
-//! ledger has them.
+//! ledger has them. The exception is a volume that a rollback of the pool has lost or brought back.
 
 use crate::history::{FinalRead, History};
 
 pub(super) fn check(history: &History) -> Vec<String> {
     let Some(end) = &history.end else { return vec!["the run has no final read".to_owned()] };
-    let mut found = volumes(end);
+    let mut found = volumes(end, |volume| !history.was_rolled_back(volume));
     for (node, volume) in &end.connected {
         if !end.ledger.get(volume).is_some_and(|known| known.nodes.contains(node)) {
             found.push(format!("{volume} is connected on {node}, but the ledger has no such attachment"));
@@ -15,9 +15,9 @@ pub(super) fn check(history: &History) -> Vec<String> {
     found
 }
 
-fn volumes(end: &FinalRead) -> Vec<String> {
+fn volumes(end: &FinalRead, is_checked: impl Fn(&str) -> bool) -> Vec<String> {
     let mut found = Vec::new();
-    for (volume, known) in &end.ledger {
+    for (volume, known) in end.ledger.iter().filter(|(volume, _)| is_checked(volume)) {
         match end.appliance.get(volume) {
             None => found.push(format!("{volume} is in the ledger but not on the appliance")),
             Some((size_bytes, exported)) => {
@@ -33,7 +33,8 @@ fn volumes(end: &FinalRead) -> Vec<String> {
             }
         }
     }
-    let orphans = end.appliance.keys().filter(|volume| !end.ledger.contains_key(*volume));
+    let orphans =
+        end.appliance.keys().filter(|volume| !end.ledger.contains_key(*volume) && is_checked(volume));
     found.extend(orphans.map(|volume| format!("{volume} is on the appliance but not in the ledger")));
     found
 }
@@ -42,6 +43,7 @@ fn volumes(end: &FinalRead) -> Vec<String> {
 mod tests {
     use super::super::builder::*;
     use super::*;
+    use crate::history::ApplianceChange;
 
     fn end(change: impl FnOnce(&mut FinalRead)) -> History {
         Run::default().final_read(10, &["a"]).with_final_read(change).history()
@@ -65,6 +67,17 @@ mod tests {
         let connection = |volume: &str| ("b".to_owned(), volume.to_owned());
         assert_one(check(&end(|end| _ = end.connected.insert(connection(V)))), "no such attachment");
         assert_one(check(&end(|end| _ = end.connected.insert(connection("w")))), "no such attachment");
+    }
+
+    #[test]
+    fn a_rollback_excuses_only_what_was_created_after_its_copy() {
+        let lost = |created_at| {
+            let run = Run::default().mutate_at(created_at, V, ApplianceChange::Created).rolled_back(3, 6);
+            run.final_read(10, &["a"]).with_final_read(|end| end.appliance.clear()).history()
+        };
+        assert_none(check(&lost(4)));
+        assert_one(check(&lost(2)), "not on the appliance");
+        assert_one(check(&lost(7)), "not on the appliance");
     }
 
     #[test]

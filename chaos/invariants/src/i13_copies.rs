@@ -27,6 +27,7 @@ fn replay(history: &History) -> (Vec<String>, Vec<String>) {
                 contents.insert(image, at_least.unwrap_or_default());
                 sources_of_unread.insert(image, source.as_ref());
             }
+            DataEvent::RolledBack => break,
             DataEvent::Written { image, block } => contents.entry(image).or_default().push(*block),
             DataEvent::Read { image, is_snapshot, blocks } => {
                 let source = sources_of_unread.remove(image).flatten();

@@ -20,6 +20,8 @@
 //! | I12 | Two VMs never have a volume open at the same time |
 //! | I13 | A ready snapshot never changes and is never lost |
 //! | I14 | A copy has the content of its source, and no block of another volume |
+//! | I15 | The export of an attachment is gone when it is freed, and never returns |
+//! | I16 | No cluster changes the pool of another one |
 
 #[cfg(test)]
 mod builder;
@@ -38,6 +40,8 @@ mod i10_repeated;
 mod i11_votes;
 mod i12_writers;
 mod i13_copies;
+mod i15_cuts;
+mod i16_owner;
 mod linearization;
 mod node_limit;
 mod queries;
@@ -49,7 +53,7 @@ use crate::history::History;
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The invariant's name, `I1` to `I14`.
+    /// The invariant's name, `I1` to `I16`.
     pub invariant: &'static str,
     /// A sentence that describes the violation.
     pub what: String,
@@ -89,6 +93,8 @@ const CHECKS: &[(&str, Check)] = &[
     ("I12", i12_writers::check),
     ("I13", i13_copies::check_snapshots),
     ("I14", i13_copies::check_sources),
+    ("I15", i15_cuts::check),
+    ("I16", i16_owner::check),
 ];
 
 /// Checks all invariants against a finished run.
@@ -134,7 +140,7 @@ mod tests {
         let mut names: Vec<_> = CHECKS.iter().map(|(name, _)| *name).collect();
         names.push("I7");
         names.sort_by_key(|name| name[1..].parse::<u8>().unwrap());
-        let expected: Vec<_> = (1..=14).map(|number| format!("I{number}")).collect();
+        let expected: Vec<_> = (1..=16).map(|number| format!("I{number}")).collect();
         assert_eq!(names, expected);
     }
 }

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::{Answer, FaultRecord, History, Installed, LedgerFact, Micros, Operation, Request};
+use crate::history::{
+    Answer, ApplianceChange, FaultRecord, History, Installed, LedgerFact, Micros, Operation, Request,
+};
 
 /// How late a ledger transition may be recorded: the recorder polls, and waits for an answer while a leader
 /// is elected. The simulator records without a delay.
@@ -30,6 +32,21 @@ pub(super) fn shared_volumes(history: &History) -> BTreeSet<&str> {
     let migration_ended: BTreeSet<&str> = migration_ended.map(|seen| seen.volume.as_str()).collect();
     let shared = made.iter().filter(|(_, shared)| **shared).map(|(volume, _)| *volume);
     shared.chain(migration_ended).collect()
+}
+
+impl History {
+    /// Whether a rollback of the pool has undone a creation or removal of this volume or snapshot. No repair brings
+    /// back what was lost, and none deletes what returned.
+    #[must_use]
+    pub fn was_rolled_back(&self, name: &str) -> bool {
+        self.rollbacks.iter().any(|rollback| {
+            self.appliance.iter().any(|mutation| {
+                (rollback.copied_at..=rollback.at).contains(&mutation.at)
+                    && matches!(mutation.change, ApplianceChange::Created | ApplianceChange::Removed)
+                    && mutation.volume == name
+            })
+        })
+    }
 }
 
 impl Request {

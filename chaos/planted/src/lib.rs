@@ -53,6 +53,12 @@ pub enum Bug {
     SourceNotHeld,
     /// A clone that has failed once is created as an empty volume.
     RetryForgetsSource,
+    /// A cut that got no answer counts as confirmed.
+    UnansweredCutIsProof,
+    /// The exports of a pool that was rolled back are restored without ending those that were cut since.
+    CutExportReturns,
+    /// A cluster takes a pool that belongs to another one.
+    OwnerIgnored,
 }
 
 pub const BUGS: &[Bug] = &[
@@ -79,6 +85,9 @@ pub const BUGS: &[Bug] = &[
     Bug::PendingIsMigrating,
     Bug::SourceNotHeld,
     Bug::RetryForgetsSource,
+    Bug::UnansweredCutIsProof,
+    Bug::CutExportReturns,
+    Bug::OwnerIgnored,
 ];
 
 impl Bug {
@@ -109,6 +118,9 @@ impl Bug {
             Self::PendingIsMigrating => "pending-is-migrating",
             Self::SourceNotHeld => "source-not-held",
             Self::RetryForgetsSource => "retry-forgets-source",
+            Self::UnansweredCutIsProof => "unanswered-cut-is-proof",
+            Self::CutExportReturns => "cut-export-returns",
+            Self::OwnerIgnored => "owner-ignored",
         }
     }
 }

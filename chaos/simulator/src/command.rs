@@ -8,18 +8,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use rand::Rng;
 use rustix::time::{ClockId, clock_gettime};
 
+use super::appliance::ApplianceKind;
 use super::recorder::{self, Violation};
-use super::run::{SeedResult, run_seed};
+use super::run::{Seed, SeedResult, run_seed};
 use super::runtime::wall_now_ms;
 use super::statistics::Statistics;
 
 const DEFAULT_SEEDS: u64 = 100;
-/// From this number of seeds on, each kind of fault must have occurred during a migration.
-const FULL_RUN_SEEDS: u64 = 300;
 /// Interval of the progress line.
 const PROGRESS: Duration = Duration::from_secs(5);
 /// Number of events that are printed for a failed seed.
@@ -29,7 +28,10 @@ const SEED_LIST: &str = include_str!("../../seeds.txt");
 
 #[derive(Debug, Clone, Args)]
 pub struct SimArguments {
-    /// Number of seeds [default: 100, or unlimited with --minutes]
+    /// What stores the volumes [default: routeros with --first, otherwise both]
+    #[arg(long, value_enum)]
+    appliance: Option<ApplianceKind>,
+    /// Number of seeds [default: 100, or unlimited with --minutes or --hours]
     #[arg(long)]
     seeds: Option<u64>,
     /// First seed; the others follow it [default: random]
@@ -38,6 +40,9 @@ pub struct SimArguments {
     /// Stop after this time, in minutes
     #[arg(long)]
     minutes: Option<u64>,
+    /// Stop after this much simulated time, in hours
+    #[arg(long)]
+    hours: Option<u32>,
     /// Run the seeds of the fixed list instead
     #[arg(long)]
     list: bool,
@@ -58,13 +63,17 @@ pub struct SimArguments {
     bug: Option<String>,
 }
 
-pub fn listed_seeds() -> Result<Vec<u64>> {
+pub fn listed_seeds() -> Result<Vec<Seed>> {
     let lines = SEED_LIST.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let seed = |line: &str| {
-        let word = line.split_whitespace().next().unwrap_or_default();
-        word.parse().with_context(|| format!("invalid line in the list of seeds: {word:?} is not a number"))
+        let mut words = line.split_whitespace();
+        let appliance = ApplianceKind::from_str(words.next()?, false).ok()?;
+        Some(Seed { appliance, number: words.next()?.parse().ok()? })
     };
-    lines.map(seed).collect()
+    let invalid = |line| {
+        format!("invalid line in the list of seeds: {line:?} does not start with an appliance and a number")
+    };
+    lines.map(|line| seed(line).with_context(|| invalid(line))).collect()
 }
 
 /// The violations of a seed, and the number of volumes for which linearizability is undecided.
@@ -80,12 +89,12 @@ pub fn check(result: &SeedResult) -> (Vec<Violation>, usize) {
 
 struct Results {
     totals: Statistics,
-    failures: Vec<(u64, Vec<Violation>)>,
+    failures: Vec<(Seed, Vec<Violation>)>,
 }
 
 struct Run<'a> {
     arguments: &'a SimArguments,
-    list: Vec<u64>,
+    list: Vec<Seed>,
     first: u64,
     count: u64,
     next: AtomicU64,
@@ -104,8 +113,9 @@ impl SimArguments {
         if self.follow {
             recorder::print_events();
         }
-        let list = if self.list { listed_seeds()? } else { Vec::new() };
-        let limit = if self.minutes.is_some() { u64::MAX } else { DEFAULT_SEEDS };
+        let mut list = if self.list { listed_seeds()? } else { Vec::new() };
+        list.retain(|seed| self.appliance.is_none_or(|appliance| appliance == seed.appliance));
+        let limit = if self.minutes.is_some() || self.hours.is_some() { u64::MAX } else { DEFAULT_SEEDS };
         let count = if self.list { list.len() as u64 } else { self.seeds.unwrap_or(limit) };
         let first = self.first.unwrap_or_else(|| u64::from(rand::rng().random::<u32>()) << 16);
         if !self.list {
@@ -129,6 +139,12 @@ impl SimArguments {
             run.show_progress();
         });
         run.conclude()
+    }
+
+    /// The appliance of the run with this position. A seed that is named alone has always meant RouterOS.
+    fn appliance_at(&self, position: u64) -> ApplianceKind {
+        let is_routeros = self.first.is_some() || position.is_multiple_of(2);
+        self.appliance.unwrap_or(if is_routeros { ApplianceKind::RouterOs } else { ApplianceKind::Linux })
     }
 }
 
@@ -163,7 +179,7 @@ fn plant(name: Option<&str>) -> Result<()> {
 }
 
 impl Run<'_> {
-    fn seed(&self, number: u64) -> Option<u64> {
+    fn seed(&self, number: u64) -> Option<Seed> {
         let is_late = self
             .arguments
             .minutes
@@ -173,7 +189,10 @@ impl Run<'_> {
         }
         match usize::try_from(number).ok().and_then(|number| self.list.get(number)) {
             Some(seed) => Some(*seed),
-            None => Some(self.first.wrapping_add(number)),
+            None => Some(Seed {
+                appliance: self.arguments.appliance_at(number),
+                number: self.first.wrapping_add(number),
+            }),
         }
     }
 
@@ -212,11 +231,14 @@ impl Run<'_> {
     ) {
         results.totals.add(result);
         results.totals.undecided += undecided as u64;
+        if self.arguments.hours.is_some_and(|hours| results.totals.cluster_hours() >= f64::from(hours)) {
+            self.is_over.store(true, Ordering::Relaxed);
+        }
         if self.arguments.story || !violations.is_empty() {
             let skipped = result.events.len().saturating_sub(EVENTS_SHOWN);
-            println!("last events of seed {}:", result.seed);
+            println!("last events of seed {}:", result.seed.number);
             result.events.iter().skip(skipped).for_each(|line| println!("  {line}"));
-            println!("seed {}: digest {:016x}", result.seed, result.digest);
+            println!("seed {}: digest {:016x}", result.seed.number, result.digest);
         }
         if !violations.is_empty() {
             results.totals.violations += 1;
@@ -276,8 +298,10 @@ impl Run<'_> {
                 all.violations
             );
         }
-        for (seed, violations) in &results.failures {
-            println!("failing seed {seed}: chaos sim --first {seed} --seeds 1 --story");
+        for (Seed { appliance, number }, violations) in &results.failures {
+            println!(
+                "failing seed {number}: chaos sim --appliance {appliance} --first {number} --seeds 1 --story"
+            );
             violations.iter().for_each(|found| println!("violation: {}: {}", found.invariant, found.what));
         }
         if !results.failures.is_empty() {
@@ -287,9 +311,9 @@ impl Run<'_> {
         if results.totals.seeds == 0 {
             bail!("no seed was run");
         }
-        let never = results.totals.never_in_migration();
-        if results.totals.seeds >= FULL_RUN_SEEDS && !never.is_empty() {
-            bail!("faults that never occurred during a migration: {}", never.join(", "));
+        let never = results.totals.uncovered();
+        if !never.is_empty() {
+            bail!("never occurred, or never during a migration: {}", never.join(", "));
         }
         Ok(())
     }

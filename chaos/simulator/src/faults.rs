@@ -65,6 +65,18 @@ pub(crate) enum ApplianceFault {
     CutOff,
 }
 
+/// What happens only with a Linux server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ServerFault {
+    /// The pool is replaced by an earlier copy, and the server boots with it.
+    RolledBack,
+    /// The kernel's exports are removed by hand.
+    ExportsCleared,
+    SecondCluster,
+    /// `ctl detach --cut`, whatever the node does.
+    OperatorCut,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NodeFault {
     Reboot,
@@ -92,6 +104,7 @@ pub(crate) enum Kind {
     CrashAt(CrashPoint),
     Disk(DiskFault),
     Appliance(ApplianceFault),
+    Server(ServerFault),
     Node(NodeFault),
     Watches(WatchFault),
 }
@@ -143,9 +156,17 @@ pub(crate) const KINDS: &[(Kind, &str)] = &[
     (Kind::CrashAt(CrashPoint::AfterApply), "crash-after-apply"),
     (Kind::CrashAt(CrashPoint::BeforeStep), "crash-before-step"),
     (Kind::CrashAt(CrashPoint::AfterStep), "crash-after-step"),
+    (Kind::Server(ServerFault::RolledBack), "pool-rolled-back"),
+    (Kind::Server(ServerFault::ExportsCleared), "exports-cleared"),
+    (Kind::Server(ServerFault::SecondCluster), "second-cluster"),
+    (Kind::Server(ServerFault::OperatorCut), "operator-cut"),
 ];
 
 impl Kind {
+    pub(crate) fn needs_linux(self) -> bool {
+        matches!(self, Self::Server(_))
+    }
+
     pub(crate) fn name(self) -> &'static str {
         KINDS.iter().find(|(kind, _)| *kind == self).map_or("unknown", |(_, name)| name)
     }

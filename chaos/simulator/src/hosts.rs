@@ -13,7 +13,7 @@ use super::replica::{Replica, start};
 use super::run::Flaw;
 use super::runtime::{ProcessId, exit_process, kill, new_process, random, sleep_ms, spawn_in};
 use super::world::{REPLICAS, World, lock};
-use invariants::history::{Connection, Installed};
+use invariants::history::Installed;
 
 /// Downtime of a replica's process after it ended, in ms.
 const RESTART_MS: (u64, u64) = (300, 4_000);
@@ -196,10 +196,7 @@ impl World {
     /// Powers the node's machine off without a shutdown.
     pub(crate) fn power_off_node(&self, node: usize) {
         for (volume, used) in self.nodes[node].power_off() {
-            if used.is_used() {
-                self.record_connection(node, &volume, Connection::Closed, None);
-            }
-            self.record_connection(node, &volume, Connection::Disconnected, None);
+            self.record_end_of(node, &volume, used);
         }
         if let Some(plugin) = self.nodes[node].plugin() {
             kill(plugin);

@@ -31,14 +31,18 @@ mod replica;
 mod rng;
 mod run;
 pub mod runtime;
+mod second_cluster;
+mod server_faults;
+mod situations;
 mod statistics;
 mod types;
 mod vm_restarts;
 mod world;
 
+pub use appliance::ApplianceKind;
 pub use command::{SimArguments, check, listed_seeds};
 pub use recorder::Violation;
-pub use run::{Flaw, SeedResult, run_seed, run_seed_with};
+pub use run::{Flaw, Seed, SeedResult, run_seed, run_seed_with};
 
 /// How long one side of an overdue migration has to be stale before it is reaped. It is short, because
 /// leaders are killed every few seconds. Runs with real processes use the same value.

@@ -87,7 +87,9 @@ impl Nemesis {
         let mut rng = random(SimRng::fork);
         let spares_replicas = rng.per_mille(SPARES_REPLICAS_PER_MILLE);
         let possible = || {
-            KINDS.iter().map(|(kind, _)| *kind).filter(|kind| !(spares_replicas && affects_replicas(*kind)))
+            let kinds = KINDS.iter().map(|(kind, _)| *kind);
+            let kinds = kinds.filter(|kind| world.appliance.is_linux() || !kind.needs_linux());
+            kinds.filter(|kind| !(spares_replicas && affects_replicas(*kind)))
         };
         let mut kinds: Vec<Kind> = possible().filter(|_| rng.per_mille(KINDS_PER_MILLE)).collect();
         if kinds.is_empty() {
@@ -127,19 +129,23 @@ impl Nemesis {
             Kind::Replica(what) => self.replica_fault(what, host),
             Kind::CrashAt(point) => {
                 self.world.arm(Some((host, point)));
-                return self.undo_after(None, Undo::DisarmCrash(host, point), CRASH_POINT_LIMIT_MS);
+                return undo_after(&self.world, None, Undo::DisarmCrash(host, point), CRASH_POINT_LIMIT_MS);
             }
             Kind::Disk(what) if self.world.hosts[host].disk().set_fault(what) => {
                 let ms = self.duration_ms(kind);
-                return self.undo_after(None, Undo::Disk(host), ms);
+                return undo_after(&self.world, None, Undo::Disk(host), ms);
             }
             Kind::Disk(_) => (None, host_name(host), None),
             Kind::Watches(WatchFault::BrokenInPublish) => {
                 self.world.kubernetes.break_in_publish(true);
-                return self.undo_after(None, Undo::CancelWatchBreak, CRASH_POINT_LIMIT_MS);
+                return undo_after(&self.world, None, Undo::CancelWatchBreak, CRASH_POINT_LIMIT_MS);
             }
             Kind::Watches(what) => self.watches(what, host),
             Kind::Appliance(what) => self.appliance(what, host),
+            Kind::Server(what) => {
+                let (ms, rng) = (self.duration_ms(kind), self.rng.fork());
+                return spawn(self.world.clone().disturb_server(what, ms, rng));
+            }
             Kind::Node(what) => self.node(what),
         };
         let installed = match undo {
@@ -151,7 +157,7 @@ impl Nemesis {
         let fault = self.world.record_fault(kind.name(), target, installed, target_host);
         if let Some(undo) = undo {
             let ms = self.duration_ms(kind);
-            self.undo_after(Some(fault), undo, ms);
+            undo_after(&self.world, Some(fault), undo, ms);
         }
     }
 
@@ -182,20 +188,6 @@ impl Nemesis {
             usual
         };
         self.rng.between(least, most)
-    }
-
-    /// Heals the fault after `ms`.
-    fn undo_after(&self, fault: Option<usize>, undo: Undo, ms: u64) {
-        let world = self.world.clone();
-        spawn(async move {
-            if !matches!(undo, Undo::Nothing) {
-                sleep_ms(ms).await;
-            }
-            undo_fault(&world, undo, fault);
-            if let Some(fault) = fault {
-                world.record_healed(fault);
-            }
-        });
     }
 
     fn messages(&mut self, what: MessageFault) -> (Option<Undo>, String, Option<usize>) {
@@ -332,10 +324,7 @@ impl Nemesis {
                 self.world.network().blocked.extend(links);
                 return (Some(Undo::Unblock(links.to_vec())), host_name(host), Some(host));
             }
-            ApplianceFault::Restart => {
-                appliance.restart();
-                appliance.set_faults(|faults| faults.is_down = true);
-            }
+            ApplianceFault::Restart => self.world.stop_appliance(),
         }
         (Some(Undo::Appliance), "the appliance".to_owned(), None)
     }
@@ -370,13 +359,7 @@ impl Nemesis {
                 spawn(async move { kill(plugin) });
                 Undo::Nothing
             }),
-            NodeFault::CutOff => {
-                let links: Vec<_> = (0..REPLICAS)
-                    .flat_map(|host| both_ways(Endpoint::Node(node), Endpoint::Replica(host)))
-                    .collect();
-                self.world.network().blocked.extend(links.iter().copied());
-                Some(Undo::Unblock(links))
-            }
+            NodeFault::CutOff => Some(cut_off(&self.world, node)),
             NodeFault::Cloned => {
                 self.world.start_clone(node);
                 Some(Undo::StopClone(node))
@@ -413,6 +396,39 @@ impl Nemesis {
     }
 }
 
+/// Heals the fault after `ms`.
+fn undo_after(world: &Arc<World>, fault: Option<usize>, undo: Undo, ms: u64) {
+    let world = world.clone();
+    spawn(async move {
+        if !matches!(undo, Undo::Nothing) {
+            sleep_ms(ms).await;
+        }
+        undo_fault(&world, undo, fault);
+        if let Some(fault) = fault {
+            world.record_healed(fault);
+        }
+    });
+}
+
+/// Separates the node from the replicas. It still reaches the appliance.
+fn cut_off(world: &World, node: usize) -> Undo {
+    let links: Vec<_> =
+        (0..REPLICAS).flat_map(|host| both_ways(Endpoint::Node(node), Endpoint::Replica(host))).collect();
+    world.network().blocked.extend(links.iter().copied());
+    Undo::Unblock(links)
+}
+
+/// The fault `node-cut-off` for `ms`, at a moment that a client chooses. Returns whether it was possible.
+pub(crate) fn cut_off_for(world: &Arc<World>, node: usize, ms: u64) -> bool {
+    let is_possible = world.phase() == RunPhase::Chaos && world.nodes[node].is_up() && !world.is_cloned(node);
+    if is_possible {
+        let (kind, target) = (Kind::Node(NodeFault::CutOff).name(), world.nodes[node].id.to_string());
+        let fault = world.record_fault(kind, target, Installed::Yes, None);
+        undo_after(world, Some(fault), cut_off(world, node), ms);
+    }
+    is_possible
+}
+
 /// A link in both directions.
 fn both_ways<T: Copy>(one: T, other: T) -> [(T, T); 2] {
     [(one, other), (other, one)]
@@ -422,7 +438,7 @@ fn both_ways<T: Copy>(one: T, other: T) -> [(T, T); 2] {
 fn affects_replicas(kind: Kind) -> bool {
     match kind {
         Kind::Partition(_) | Kind::Replica(_) | Kind::CrashAt(_) | Kind::Disk(_) => true,
-        Kind::Messages(_) | Kind::Appliance(_) | Kind::Node(_) | Kind::Watches(_) => false,
+        Kind::Messages(_) | Kind::Appliance(_) | Kind::Server(_) | Kind::Node(_) | Kind::Watches(_) => false,
     }
 }
 
@@ -458,7 +474,7 @@ fn undo_fault(world: &Arc<World>, undo: Undo, fault: Option<usize>) {
             let installed = if cancel_kill(process) { Installed::Skipped } else { Installed::Yes };
             fault.into_iter().for_each(|fault| world.set_installed(fault, installed));
         }
-        Undo::Appliance => world.appliance.set_faults(|faults| *faults = Default::default()),
+        Undo::Appliance => world.heal_appliance(),
         Undo::PowerOn(node) => boot(world, node),
         Undo::ReturnToService(node) => {
             world.set_node_status(&world.nodes[node].id, NodeStatus::Present);
@@ -521,7 +537,7 @@ pub(crate) fn heal_all(world: &Arc<World>) {
             freeze(process, false);
         }
     }
-    world.appliance.set_faults(|faults| *faults = Default::default());
+    world.heal_appliance();
     world.kubernetes.break_in_publish(false);
     (0..world.hosts.len()).for_each(|host| world.kubernetes.repair_watches(host));
     for node in 0..world.node_count {

@@ -29,6 +29,8 @@ pub(crate) enum Endpoint {
     Replica(usize),
     Node(usize),
     Appliance,
+    /// The leader of another cluster with the same settings.
+    SecondCluster,
 }
 
 /// The active network faults.

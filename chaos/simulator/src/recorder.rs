@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bincode::Options;
 use state_machine::{
-    AttachmentPhase, Command, Generation, Migration, MigrationId, MigrationOutcome, MigrationPhase, NodeId,
-    Response, State, Volume, VolumeId,
+    AttachmentPhase, Command, CutReason, Generation, Migration, MigrationId, MigrationOutcome,
+    MigrationPhase, NodeId, Response, State, Volume, VolumeId,
 };
 use storage::LogId;
 
 use super::runtime::now_micros;
+use super::situations::Situation;
 use invariants::history::{CommittedEntry, History, LedgerFact, StateHash, Transition};
 
 /// Number of events that are kept.
@@ -98,6 +99,7 @@ impl KnownVolume {
 pub(crate) struct Recorder {
     pub(crate) history: History,
     pub(crate) violations: Vec<Violation>,
+    pub(crate) situations: BTreeMap<&'static str, u64>,
     events: VecDeque<String>,
     digest: Digest,
     ledger: BTreeMap<VolumeId, KnownVolume>,
@@ -139,6 +141,10 @@ impl Recorder {
         self.violations.push(Violation { invariant: invariant.to_owned(), what });
     }
 
+    pub(crate) fn count(&mut self, situation: Situation) {
+        *self.situations.entry(situation.name()).or_default() += 1;
+    }
+
     /// Whether a migration is in progress, according to the last applied entry.
     pub(crate) fn is_migrating(&self) -> bool {
         self.migrations > 0
@@ -177,6 +183,12 @@ impl Recorder {
         if !matches!(command, Command::Tick) {
             let term = id.leader_id.term;
             self.log_event(&format!("{term}/{} {} -> {response:?}", id.index, describe(command)));
+        }
+        match (command, response) {
+            (_, Response::Refused(_)) => {}
+            (Command::Cut { reason: CutReason::NoAnswer, .. }, _) => self.count(Situation::CutForSilence),
+            (Command::CutFailed { .. }, _) => self.count(Situation::CutFailed),
+            _ => {}
         }
         for violation in state.violations() {
             self.add_violation("state", violation);

@@ -1,11 +1,13 @@
 //! Runs one seed: forms a cluster, runs clients and faults, heals all faults, and records the final state.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use replica::ReplicaRole;
-use state_machine::{AttachmentPhase, plan};
+use state_machine::{AttachmentPhase, State, Step, StepKind, plan};
 
+use super::appliance::ApplianceKind;
 use super::client::{Client, read_of};
 use super::hosts::host_name;
 use super::nemesis::{Nemesis, heal_all};
@@ -28,10 +30,17 @@ const POLL_MS: u64 = 500;
 /// Time limit for the first leader, in ms.
 const FIRST_LEADER_MS: u64 = 60_000;
 
+/// What determines a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Seed {
+    pub appliance: ApplianceKind,
+    pub number: u64,
+}
+
 /// The result of one seed.
 #[derive(Debug)]
 pub struct SeedResult {
-    pub seed: u64,
+    pub seed: Seed,
     pub history: History,
     /// Failures that were detected during the run, before the history was checked.
     pub violations: Vec<Violation>,
@@ -43,6 +52,8 @@ pub struct SeedResult {
     pub simulated_micros: u64,
     /// Number of migrations that were reaped.
     pub reaped: u64,
+    /// How often each situation with a Linux server occurred.
+    pub situations: BTreeMap<&'static str, u64>,
     /// Number of messages.
     pub messages: u64,
     /// Number of polls of tasks.
@@ -62,15 +73,15 @@ pub enum Flaw {
 
 /// Runs one seed on this thread.
 #[must_use]
-pub fn run_seed(seed: u64) -> SeedResult {
+pub fn run_seed(seed: Seed) -> SeedResult {
     run_seed_with(seed, Flaw::None)
 }
 
 #[must_use]
-pub fn run_seed_with(seed: u64, flaw: Flaw) -> SeedResult {
-    let simulation = Simulation::new(seed);
+pub fn run_seed_with(seed: Seed, flaw: Flaw) -> SeedResult {
+    let simulation = Simulation::new(seed.number);
     let nodes = random(|rng| rng.between(NODES.0, NODES.1));
-    let world = World::new(usize::try_from(nodes).unwrap_or(1));
+    let world = World::new(usize::try_from(nodes).unwrap_or(1), seed.appliance);
     for host in &world.hosts {
         host.disk().flaw = flaw;
     }
@@ -91,6 +102,7 @@ pub fn run_seed_with(seed: u64, flaw: Flaw) -> SeedResult {
         digest,
         violations: std::mem::take(&mut records.violations),
         reaped: records.reaped(),
+        situations: std::mem::take(&mut records.situations),
         history: std::mem::take(&mut records.history),
         simulated_micros,
         messages,
@@ -109,6 +121,9 @@ async fn run(world: Arc<World>) {
     for node in 0..world.node_count {
         world.nodes[node].power_on();
         spawn_world(world.clone().supervise_plugin(node));
+    }
+    if world.appliance.is_linux() {
+        spawn_world(world.clone().run_io());
     }
     let clients = random(|rng| rng.between(CLIENTS.0, CLIENTS.1));
     let busy = Arc::new(());
@@ -184,31 +199,52 @@ fn pending_work(world: &Arc<World>, busy_clients: usize) -> Option<String> {
             return Some(format!("replica {} is {role:?}", replica.id));
         }
     }
-    leader.read_local(|state| {
-        if let Some(step) = plan(state).first() {
-            return Some(format!("{:?} of {} is pending", step.kind(), step.subject()));
+    leader.read_local(|state| pending_in_ledger(world, state).or_else(|| pending_on_nodes(world, state)))
+}
+
+fn pending_in_ledger(world: &World, state: &State) -> Option<String> {
+    let was_rolled_back = |name: &str| world.records().history.was_rolled_back(name);
+    // The attachment of a volume that is lost is retried until its pod is deleted.
+    let is_endless = |step: &Step| {
+        matches!(step, Step::Volume(step)
+            if matches!(step.kind, StepKind::Attach { .. }) && was_rolled_back(step.volume.as_str()))
+    };
+    if let Some(step) = plan(state).iter().find(|step| !is_endless(step)) {
+        return Some(format!("{:?} of {} is pending", step.kind(), step.subject()));
+    }
+    if !state.snapshots().is_empty()
+        || !world.appliance.snapshots().iter().all(|id| was_rolled_back(id.as_str()))
+    {
+        return Some("a snapshot exists after all were deleted".to_owned());
+    }
+    let attachments = state
+        .volumes()
+        .iter()
+        .flat_map(|(id, volume)| volume.attachments.iter().map(move |(node, held)| (id, node, held.phase)));
+    for (volume, node, phase) in attachments {
+        if phase == AttachmentPhase::Revoking {
+            return Some(format!("{volume} is being revoked from {node}"));
         }
-        if !state.snapshots().is_empty() || world.appliance.has_snapshots() {
-            return Some("a snapshot exists after all were deleted".to_owned());
-        }
-        let attachments = state.volumes().iter().flat_map(|(id, volume)| {
-            volume.attachments.iter().map(move |(node, held)| (id, node, held.phase))
-        });
-        for (volume, node, phase) in attachments {
-            if phase == AttachmentPhase::Revoking {
-                return Some(format!("{volume} is being revoked from {node}"));
-            }
-        }
-        for node in &world.nodes {
-            for volume in node.connected().keys() {
-                let held = state.volume(volume).and_then(|known| known.attachments.get(&node.id));
-                if held.is_none() {
+    }
+    world.appliance.is_linux().then(|| world.difference_from_server(state)).flatten()
+}
+
+fn pending_on_nodes(world: &World, state: &State) -> Option<String> {
+    for node in &world.nodes {
+        for (volume, used) in node.connected() {
+            let is_attached = state.volume(&volume).map(|known| known.attachments.contains_key(&node.id));
+            match (is_attached, used.is_lost) {
+                // A cut connection stays if its volume was deleted before the node learned of the cut.
+                (Some(true), false) | (None, true) => {}
+                (Some(true), true) if !world.appliance.exports(&volume, used.generation()) => {}
+                (Some(true), true) => return Some(format!("{} has not reconnected to {volume}", node.id)),
+                (Some(false), _) | (None, false) => {
                     return Some(format!("{} is connected to {volume} without an attachment", node.id));
                 }
             }
         }
-        None
-    })
+    }
+    None
 }
 
 async fn record_end(world: &Arc<World>) {
@@ -234,7 +270,8 @@ async fn record_end(world: &Arc<World>) {
         return world.records().add_violation("convergence", "the final read failed".to_owned());
     };
     let connected = world.nodes.iter().flat_map(|node| {
-        node.connected().into_keys().map(|volume| (node.id.to_string(), volume.to_string()))
+        let live = node.connected().into_iter().filter(|(_, used)| !used.is_lost);
+        live.map(|(volume, _)| (node.id.to_string(), volume.to_string()))
     });
     let clusters = world.hosts.iter().filter_map(|host| host.disk().identity.cluster);
     let end = FinalRead {

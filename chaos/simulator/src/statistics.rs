@@ -1,4 +1,4 @@
-//! Statistics of one or more runs: simulated time, and how often each fault occurred.
+//! Statistics of one or more runs: simulated time, and how often each fault and situation occurred.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,12 +7,17 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
+use super::appliance::ApplianceKind;
 use super::faults::KINDS;
 use super::run::SeedResult;
+use super::situations::SITUATIONS;
 use invariants::history::Installed;
 
 /// A consequence of other faults: unsynced writes were lost when a replica ended.
 const WRITES_LOST: &str = "writes-lost";
+
+/// From this number of seeds on, a run has to cover everything: with any appliance, and with a Linux server.
+const FULL_RUN_SEEDS: u64 = 300;
 
 /// How often a fault occurred.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +35,9 @@ pub(crate) struct FaultCount {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Statistics {
     pub(crate) seeds: u64,
+    /// Those with a Linux server.
+    #[serde(default)]
+    pub(crate) linux_seeds: u64,
     pub(crate) simulated_micros: u64,
     /// Elapsed time of all threads.
     pub(crate) real_micros: u64,
@@ -46,6 +54,8 @@ pub(crate) struct Statistics {
     pub(crate) operations: u64,
     pub(crate) leaders_hit_in_migration: u64,
     pub(crate) faults: BTreeMap<String, FaultCount>,
+    #[serde(default)]
+    pub(crate) situations: BTreeMap<String, u64>,
 }
 
 impl Statistics {
@@ -68,6 +78,10 @@ impl Statistics {
     pub(crate) fn add(&mut self, result: &SeedResult) {
         use invariants::history::LedgerFact;
         self.seeds += 1;
+        self.linux_seeds += u64::from(result.seed.appliance == ApplianceKind::Linux);
+        for (name, count) in &result.situations {
+            *self.situations.entry((*name).to_owned()).or_default() += count;
+        }
         self.simulated_micros += result.simulated_micros;
         self.reaped += result.reaped;
         self.operations += result.history.operations.len() as u64;
@@ -90,6 +104,10 @@ impl Statistics {
 
     pub(crate) fn merge(&mut self, other: &Self) {
         self.seeds += other.seeds;
+        self.linux_seeds += other.linux_seeds;
+        for (name, count) in &other.situations {
+            *self.situations.entry(name.clone()).or_default() += count;
+        }
         self.simulated_micros += other.simulated_micros;
         self.real_micros += other.real_micros;
         self.cpu_micros += other.cpu_micros;
@@ -127,11 +145,19 @@ impl Statistics {
         faults as f64 / self.cluster_hours().max(f64::MIN_POSITIVE)
     }
 
-    /// The kinds of faults that never occurred during a migration.
+    /// The faults that never occurred during a migration, and the situations that never occurred, although there were
+    /// enough seeds.
     #[must_use]
-    pub(crate) fn never_in_migration(&self) -> Vec<&'static str> {
-        let names = KINDS.iter().map(|(_, name)| *name).chain([WRITES_LOST]);
-        names.filter(|name| self.faults.get(*name).is_none_or(|count| count.in_migration == 0)).collect()
+    pub(crate) fn uncovered(&self) -> Vec<&'static str> {
+        let is_due = |needs_linux| FULL_RUN_SEEDS <= if needs_linux { self.linux_seeds } else { self.seeds };
+        let faults =
+            KINDS.iter().map(|(kind, name)| (kind.needs_linux(), *name)).chain([(false, WRITES_LOST)]);
+        let faults = faults.filter(|(needs_linux, name)| {
+            is_due(*needs_linux) && self.faults.get(*name).is_none_or(|count| count.in_migration == 0)
+        });
+        let situations = SITUATIONS.iter().map(|(_, name)| *name);
+        let situations = situations.filter(|name| is_due(true) && !self.situations.contains_key(*name));
+        faults.map(|(_, name)| name).chain(situations).collect()
     }
 
     #[must_use]
@@ -143,6 +169,12 @@ impl Statistics {
         for (kind, count) in &self.faults {
             let FaultCount { installed, skipped, in_migration, hit_leader } = count;
             lines += &format!("{kind:<24}{installed:>11}{skipped:>9}{in_migration:>14}{hit_leader:>12}\n");
+        }
+        if self.linux_seeds > 0 {
+            lines += &format!("\nin {} seeds with a Linux server\n", self.linux_seeds);
+            for (_, name) in SITUATIONS {
+                lines += &format!("{name:<59}{:>11}\n", self.situations.get(*name).unwrap_or(&0));
+            }
         }
         lines
     }

@@ -1,8 +1,9 @@
 //! VMs that are restarted on another node after their pod was force-deleted, while the first instance still
-//! has the volume and sometimes still runs. This resembles a migration, but is none.
+//! has the volume and sometimes still runs. This resembles a migration, but is none. With a Linux server,
+//! the first node may also be unreachable: Kubernetes then unpublishes the volume there, and only a cut stops the writes.
 
 use super::client::{Client, Volume};
-use super::nemesis::STUCK_DURATION_MS;
+use super::nemesis::{STUCK_DURATION_MS, cut_off_for};
 use super::runtime::{now_micros, sleep_ms};
 
 /// VMs that are migrated again before their first node is proven to be disconnected, of a thousand.
@@ -13,10 +14,14 @@ const MIGRATION_REQUESTED_PER_MILLE: u64 = 500;
 const SILENT_MS: (u64, u64) = (STUCK_DURATION_MS.1 + 1_000, STUCK_DURATION_MS.1 + 6_000);
 /// How long the first instance continues to run, in ms.
 const STILL_RUNS_MS: (u64, u64) = (500, 15_000);
+/// Restarts with a Linux server whose first node is unreachable, of a thousand, and for how long, in ms.
+const UNREACHABLE_PER_MILLE: u64 = 500;
+const UNREACHABLE_MS: (u64, u64) = (8_000, 50_000);
 
 impl Client {
     /// Restarts the VM on another node while it still runs on `at`. Returns its node in the end.
     pub(super) async fn restart_elsewhere(&mut self, volume: &Volume, at: usize) -> usize {
+        let unreachable_until = self.make_unreachable(at);
         sleep_ms(self.rng.between(SILENT_MS.0, SILENT_MS.1)).await;
         if !self.faults_active() {
             return at;
@@ -28,13 +33,18 @@ impl Client {
             self.world.kubernetes.request_migration(&volume.id);
         }
         let until = now_micros() + self.rng.between(STILL_RUNS_MS.0, STILL_RUNS_MS.1) * 1_000;
-        let mut is_up = false;
+        let until = until.max(unreachable_until.unwrap_or(0));
+        let (mut is_up, mut must_unpublish) = (false, unreachable_until.is_some());
         while !is_up && now_micros() < until {
             self.pause().await;
+            must_unpublish = must_unpublish && self.unpublish_once(volume, at).await.is_err();
             is_up = self.publish_and_stage(volume, to).await && self.open(volume, to);
         }
         if is_up {
             self.world.kubernetes.set_vm_running(&volume.id);
+        }
+        if let Some(until) = unreachable_until {
+            sleep_ms(until.saturating_sub(now_micros()) / 1_000).await;
         }
         // The first node's kubelet is connected again, and stops the old instance.
         self.unstage_and_unpublish(volume, at).await;
@@ -47,6 +57,15 @@ impl Client {
             }
         }
         to
+    }
+
+    /// Sometimes separates the node from the controllers. Returns until when, in microseconds.
+    fn make_unreachable(&mut self, node: usize) -> Option<u64> {
+        if !self.world.appliance.is_linux() || !self.rng.per_mille(UNREACHABLE_PER_MILLE) {
+            return None;
+        }
+        let ms = self.rng.between(UNREACHABLE_MS.0, UNREACHABLE_MS.1);
+        cut_off_for(&self.world, node, ms).then(|| now_micros() + ms * 1_000)
     }
 
     /// Publishes the volume to one or two other nodes while `but` is being revoked, for a migration or for a

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use backend::FenceNumber;
 use controller::cores::reaper::NodeStatus;
-use state_machine::{NodeId, Nqn, VolumeId};
+use state_machine::{Generation, NodeId, Nqn, VolumeId};
 use storage::Vote;
 use tokio::sync::oneshot;
 
-use super::appliance::Appliance;
+use super::appliance::{Appliance, ApplianceKind};
 use super::faults::{CrashPoint, Kind};
 use super::hosts::{Host, host_name};
 use super::kubernetes::{Kubernetes, VmNumber};
@@ -17,9 +17,10 @@ use super::network::Network;
 use super::node::Node;
 use super::recorder::Recorder;
 use super::runtime::{ProcessId, WORLD, now_micros, spawn_in};
+use super::situations::Situation;
 use invariants::history::{
-    Answer, ApplianceChange, Connection, ConnectionChange, FaultRecord, Installed, Mutation, Operation,
-    VoteGranted,
+    Answer, ApplianceChange, Connection, ConnectionChange, Export, ExportEvent, FaultRecord, Installed,
+    Mutation, Operation, VoteGranted,
 };
 
 /// Number of replicas.
@@ -62,7 +63,7 @@ pub(crate) fn nqn_prefix() -> Nqn {
 }
 
 impl World {
-    pub(crate) fn new(nodes: usize) -> Arc<Self> {
+    pub(crate) fn new(nodes: usize, appliance: ApplianceKind) -> Arc<Self> {
         let node = |(machine, index): (u32, usize)| {
             let id = NodeId::parse(&format!("node-{index}")).expect("the node ID is valid");
             let nqn = Nqn::parse(&format!("nqn.2014-08.org.example:node-{index}"));
@@ -74,7 +75,7 @@ impl World {
             nodes: machines.map(node).collect(),
             node_count: nodes,
             kubernetes: Kubernetes::default(),
-            appliance: Appliance::default(),
+            appliance: Appliance::new(appliance),
             network: Mutex::default(),
             records: Mutex::default(),
             armed: Mutex::default(),
@@ -114,6 +115,10 @@ impl World {
     pub(crate) fn log_event(&self, line: impl FnOnce() -> String) {
         let line = line();
         self.records().log_event(&line);
+    }
+
+    pub(crate) fn count(&self, situation: Situation) {
+        self.records().count(situation);
     }
 
     /// The volumes that clients currently use.
@@ -218,6 +223,15 @@ impl World {
         let (term, sequence) = (Some(term), Some(sequence));
         let (at, volume) = (now_micros(), volume.to_string());
         records.history.appliance.push(Mutation { at, term, sequence, volume, change });
+    }
+
+    pub(crate) fn record_export(&self, volume: &VolumeId, generation: Generation, change: Export) {
+        let mut records = self.records();
+        if change != Export::Written {
+            records.log_event(&format!("appliance: export {generation} of {volume} {change:?}"));
+        }
+        let (at, volume, generation) = (now_micros(), volume.to_string(), generation.0);
+        records.history.exports.push(ExportEvent { at, volume, generation, change });
     }
 
     /// Records a change of a node's connection; `vm` is the VM that opened the device.

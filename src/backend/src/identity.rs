@@ -55,7 +55,7 @@ impl PoolIdentity {
             )));
         }
         match (&self.owner, claimant.map(|claimant| &claimant.cluster)) {
-            (Some(owner), cluster) if Some(owner) != cluster => {
+            (Some(owner), cluster) if Some(owner) != cluster && !planted::is(planted::Bug::OwnerIgnored) => {
                 let asker = cluster.map_or("this cluster".to_owned(), |id| format!("this cluster, {id}"));
                 Err(BackendError::foreign(format!(
                     "{found} belongs to cluster {owner}, not to {asker}, so nothing is changed there; check the appliance's \

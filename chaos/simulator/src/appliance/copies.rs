@@ -1,10 +1,10 @@
 //! The data on the simulated appliance, and its snapshots and clones, by the rules of the Linux server.
 
-use backend::{BackendError, DiskSpec, FenceNumber, SnapshotSpec};
+use backend::{BackendError, DiskSpec, SnapshotSpec};
 use invariants::history::ApplianceChange;
-use state_machine::{ByteSize, Image, SnapshotContent, VolumeId};
+use state_machine::{ByteSize, Image, SnapshotContent, SnapshotId, VolumeId};
 
-use super::{Answer, Appliance, Contents, Script, SimBackend, create, unavailable};
+use super::{Appliance, Contents, SimDisk};
 use crate::runtime::random;
 
 /// Copies that fail because the pool is full, of a thousand.
@@ -36,8 +36,8 @@ impl Appliance {
         self.contents().blocks(image)
     }
 
-    pub(crate) fn has_snapshots(&self) -> bool {
-        !self.contents().snapshots.is_empty()
+    pub(crate) fn snapshots(&self) -> Vec<SnapshotId> {
+        self.contents().snapshots.keys().cloned().collect()
     }
 }
 
@@ -45,6 +45,11 @@ impl Contents {
     fn blocks(&self, image: &Image) -> Option<Vec<u64>> {
         let disks = image.snapshot.as_ref().map_or(Some(&self.disks), |id| self.snapshots.get(id))?;
         Some(disks.get(&image.volume)?.blocks.clone())
+    }
+
+    /// Only a rollback of the pool leaves a snapshot of the same name behind.
+    fn has_other_snapshot(&self, spec: &SnapshotSpec) -> bool {
+        self.snapshots.get(&spec.id).is_some_and(|disks| !disks.keys().eq(&spec.volumes))
     }
 
     pub(super) fn copy(
@@ -64,9 +69,13 @@ impl Contents {
             CopyScript::Clone(spec, _) if self.disks.contains_key(&spec.volume) => {}
             CopyScript::Clone(spec, from) => {
                 let blocks = space().and(self.blocks(from).ok_or_else(missing))?;
-                create(self, spec, false, changes);
-                self.disks.entry(spec.volume.clone()).and_modify(|disk| disk.blocks = blocks);
+                self.disks.insert(spec.volume.clone(), SimDisk { blocks, ..SimDisk::of(spec) });
+                changes.extend([ApplianceChange::Created, ApplianceChange::Exported]);
             }
+            CopyScript::Take(spec) if self.has_other_snapshot(spec) => {
+                return Err(BackendError::Conflict { reason: "the snapshot is of other volumes".to_owned() });
+            }
+            CopyScript::Remove(spec) if self.has_other_snapshot(spec) => {}
             CopyScript::Take(spec) => {
                 if !self.snapshots.contains_key(&spec.id) {
                     let disks: Option<_> = spec
@@ -87,19 +96,5 @@ impl Contents {
             }
         }
         Ok(None)
-    }
-}
-
-impl SimBackend {
-    /// One attempt: the executor repeats it.
-    pub(super) async fn copy(&self, script: CopyScript) -> Result<Option<SnapshotContent>, BackendError> {
-        let _turn = self.change_lock.lock().await;
-        let number = self.fence.next()?;
-        match self.send(Script::Copy(number, script)).await? {
-            Answer::Copied(result) => return result,
-            Answer::Stale(stored) => self.fence.refused(number, FenceNumber::from_raw(stored))?,
-            Answer::Done | Answer::Refused(_) | Answer::Found(_) => {}
-        }
-        Err(unavailable("the appliance has accepted a later change"))
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use backend::BackendError;
 use controller::cores::executor::{Effect, Event, Executor, StepRunner, key_of};
 use controller::cores::reaper::{self, Answer, Evidence, KubeVirt, NodeStatus, Reaper, View};
 use controller::cores::sessions::{Event as SessionEvent, Observation};
@@ -11,11 +12,10 @@ use openraft::AsyncRuntime;
 use openraft::async_runtime::{WatchReceiver, WatchSender};
 use replica::MonotonicClock;
 use state_machine::{Migration, NodeId, State, VolumeId, plan};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use super::{NodeSessions, Replica};
 use crate::REAP_AFTER_SECONDS;
-use crate::appliance::SimBackend;
 use crate::faults::CrashPoint;
 use crate::platform::SimClock;
 use crate::runtime::{SimInstant, SimRuntime, exit_process, sleep_ms, spawn};
@@ -39,12 +39,14 @@ struct Leader {
     evidence: SimEvidence,
     inputs: mpsc::UnboundedSender<Input>,
     checks_without_quorum: u32,
+    /// The comparison with a Linux server runs until this is dropped.
+    comparison: Option<oneshot::Sender<()>>,
 }
 
 /// Runs as long as the process.
 pub(crate) async fn run(replica: Arc<Replica>) {
     let (sender, mut inputs) = mpsc::unbounded_channel();
-    let backend = Arc::new(SimBackend::new(replica.world.clone(), replica.host));
+    let backend = replica.world.backend(replica.host);
     let evidence = SimEvidence { sessions: replica.sessions.clone(), world: replica.world.clone() };
     let mut leader = Leader {
         runner: StepRunner { backend, nqn_prefix: nqn_prefix() },
@@ -53,6 +55,7 @@ pub(crate) async fn run(replica: Arc<Replica>) {
         evidence,
         inputs: sender,
         checks_without_quorum: 0,
+        comparison: None,
         replica,
     };
     let mut leadership = leader.replica.core.watch_leadership();
@@ -75,7 +78,7 @@ pub(crate) async fn run(replica: Arc<Replica>) {
                 term = leadership.borrow_and_update().map(|leader| leader.term);
                 leader.leadership_changed(term);
             }
-            Some(input) = inputs.recv() => leader.handle(input),
+            Some(input) = inputs.recv() => leader.handle(input, term),
             changed = applied.changed() => {
                 if changed.is_err() { return }
                 if term.is_some() { leader.ledger_changed(); }
@@ -108,6 +111,7 @@ impl Leader {
     }
 
     fn leadership_changed(&mut self, term: Option<u64>) {
+        self.comparison = None;
         match term {
             Some(term) => {
                 self.replica.world.record_leader(self.replica.host, term);
@@ -160,7 +164,26 @@ impl Leader {
         }
     }
 
-    fn handle(&mut self, input: Input) {
+    fn start_comparison(&mut self, term: u64, begun: Result<(), BackendError>) {
+        let (guard, dropped) = oneshot::channel();
+        self.comparison = Some(guard);
+        let comparison = self.replica.clone().compare(self.runner.clone(), term, begun);
+        spawn(async move {
+            tokio::select! {
+                biased;
+                _ = dropped => {}
+                () = comparison => {}
+            }
+        });
+    }
+
+    fn handle(&mut self, input: Input, leads_in: Option<u64>) {
+        if let Input::Executor(Event::TermBegun { term, result, .. }) = &input
+            && leads_in == Some(*term)
+            && self.replica.world.appliance.is_linux()
+        {
+            self.start_comparison(*term, result.clone());
+        }
         match input {
             Input::Executor(event) => self.step_executor(event),
             Input::Reaper(event) => self.step_reaper(event),
@@ -223,7 +246,11 @@ async fn perform(
 ) {
     let event = match effect {
         Effect::BeginTerm { term } => {
-            let result = runner.begin_term(term).await;
+            let result = if replica.world.appliance.is_linux() {
+                replica.begin_owned_term(&runner, term).await
+            } else {
+                runner.begin_term(term).await
+            };
             Event::TermBegun { now_ms: millis(), term, result }
         }
         Effect::Perform { term, step, action } => {

@@ -2,6 +2,7 @@
 //! cores.
 
 mod leader;
+mod pool;
 mod publish;
 mod service;
 mod sessions;
@@ -77,7 +78,7 @@ pub(crate) async fn start(world: Arc<World>, host: usize) -> Result<Arc<Replica>
         host,
         process: current_process(),
         core,
-        sessions: NodeSessions::default(),
+        sessions: NodeSessions::new(),
         report_count: watched(0),
     });
     spawn(exit_on_failure(replica.clone()));

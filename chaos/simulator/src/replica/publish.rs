@@ -11,7 +11,6 @@ use state_machine::{
 
 use super::Replica;
 use super::service::{Outcome, accepted, unavailable};
-use crate::appliance::SimBackend;
 use crate::faults::{Kind, WatchFault};
 use crate::hosts::host_name;
 use crate::runtime::{SimInstant, WORLD, random, sleep_ms, spawn_in, timeout};
@@ -60,6 +59,11 @@ impl Replica {
                 }
             }
             let response = accepted(decided)?;
+            if let Response::Revoking { nodes } = &response {
+                self.wait_until_free(id, nodes, until).await?;
+                holder = self.read_local(|state| other_holder(state, id, node));
+                continue;
+            }
             return if let Response::Attached { generation } = response {
                 Ok(generation)
             } else {
@@ -73,8 +77,7 @@ impl Replica {
         if random(|rng| rng.per_mille(500)) {
             return None;
         }
-        let backend = Arc::new(SimBackend::new(self.world.clone(), self.host));
-        let runner = StepRunner { backend, nqn_prefix: nqn_prefix() };
+        let runner = StepRunner { backend: self.world.backend(self.host), nqn_prefix: nqn_prefix() };
         let (generation, disk) = self.read_local(|state| runner.disk_to_check(state, id))?;
         timeout(until.remaining() / 2, runner.is_exported(&disk)).await?.ok()?.then_some(generation)
     }

@@ -215,10 +215,15 @@ impl Replica {
         let generation = self.propose_publish(id, node, mode, until).await?;
         let granted = self.wait_for(until, |state| grant_of(state, id, node, generation)).await?;
         let volume = granted.ok_or_else(|| unavailable("the export is not confirmed yet"))??;
+        let nqn = if self.read_local(State::appliance_cuts) {
+            Nqn::of_attachment(&nqn_prefix(), id, generation)
+        } else {
+            Nqn::of_volume(&nqn_prefix(), id)
+        };
         let context = PublishContext {
             nvme_address: volume.parameters.nvme_address.clone(),
             nvme_port: volume.parameters.nvme_port,
-            nvme_nqn: Nqn::of_volume(&nqn_prefix(), id).map_err(|error| unavailable(error.to_string()))?,
+            nvme_nqn: nqn.map_err(|error| unavailable(error.to_string()))?,
             fs_type: volume.parameters.fs_type,
             generation,
         };
@@ -257,16 +262,42 @@ impl Replica {
             Command::Unpublish { volume: id.clone(), node: Some(node.clone()), require_proof: true };
         let decided = self.propose(command, until).await.map_err(unavailable)?;
         let Response::Revoking { .. } = decided.response else { return Ok(()) };
+        self.wait_until_free(id, &nodes, until).await
+    }
+
+    /// Waits for the end of the revoked attachments of these nodes.
+    pub(super) async fn wait_until_free(
+        self: &Arc<Self>,
+        id: &VolumeId,
+        nodes: &[NodeId],
+        until: SimInstant,
+    ) -> Outcome<()> {
         let wait_until = until.min(SimInstant::now() + DETACH_WAIT);
         let off = |state: &State| {
-            let attachment = state.volume(id).and_then(|volume| volume.attachments.get(node));
-            let revoking = attachment.is_some_and(|held| held.phase == AttachmentPhase::Revoking);
-            (!revoking).then_some(())
+            let mut attachments = nodes.iter().filter_map(|node| state.volume(id)?.attachments.get(node));
+            attachments.all(|held| held.phase != AttachmentPhase::Revoking).then_some(())
         };
         match self.wait_for(wait_until, off).await? {
             Some(()) => Ok(()),
-            None => Err(indeterminate(&status::of_revoking(id, &nodes, &[]))),
+            None => Err(indeterminate(&status::of_revoking(id, nodes, &[]))),
         }
+    }
+
+    /// CheckExport: whether both the ledger and the server have ended the attachment.
+    pub(crate) async fn is_cut(
+        &self,
+        id: &VolumeId,
+        node: &NodeId,
+        generation: Generation,
+        until: SimInstant,
+    ) -> bool {
+        let has_ended =
+            |volume: &Volume| volume.attachments.get(node).is_none_or(|held| held.generation != generation);
+        if self.read(until, |state| state.volume(id).is_some_and(has_ended)).await != Ok(true) {
+            return false;
+        }
+        let exports = self.world.backend(self.host).exports(Some(id)).await;
+        exports.is_ok_and(|exports| exports.iter().all(|export| export.generation != generation))
     }
 
     /// A linearizable read of the volume.

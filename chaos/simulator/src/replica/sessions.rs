@@ -25,6 +25,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(3_000);
 /// How long a node has to be silent before a new boot replaces the registered one, as in production. Leaders
 /// rarely survive that long, except in seeds without faults of replicas and after the last fault.
 const REBOOT_SILENCE: Duration = Duration::from_secs(40);
+/// How long a node may leave the leader without an answer before it is cut, as in production.
+const CUT_AFTER: Duration = Duration::from_millis(500);
 /// Pause between two queries while there is no leader, in ms.
 const RETRY_PAUSE_MS: u64 = 50;
 
@@ -47,12 +49,17 @@ struct Inner {
 }
 
 /// The node sessions of one process.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct NodeSessions {
     inner: Arc<Mutex<Inner>>,
 }
 
 impl NodeSessions {
+    pub(crate) fn new() -> Self {
+        let inner = Inner { core: Sessions::cutting_after(CUT_AFTER), ..Inner::default() };
+        Self { inner: Arc::new(Mutex::new(inner)) }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -284,17 +291,37 @@ impl Replica {
             .collect();
         let mut connection_states = Vec::new();
         for (number, node) in asked {
-            let mut report_count = self.report_count.subscribe();
-            let mut state = read(&node);
-            while number.is_some_and(|number| !state.answers(number)) {
-                if timeout(until.remaining(), report_count.changed()).await.is_none() {
-                    break;
-                }
-                state = read(&node);
-            }
-            connection_states.push((node, state.connection));
+            let state = self.connection_after(number, volume, &node, until).await;
+            connection_states.push((node, state));
         }
         (self.sessions.leader_since() == Some(leader_since)).then_some(connection_states)
+    }
+
+    /// Waits for the report that answers `order`. The state of a node that is to be cut for its silence is unknown.
+    async fn connection_after(
+        &self,
+        order: Option<u64>,
+        volume: &VolumeId,
+        node: &NodeId,
+        until: SimInstant,
+    ) -> ConnectionState {
+        let can_cut = self.read_local(State::appliance_cuts);
+        let is_silent = |state: &State| self.sessions.lock().core.is_silent(node, state, SimClock.elapsed());
+        let read = || self.read_local(|state| self.sessions.connection(volume, node, state));
+        let mut report_count = self.report_count.subscribe();
+        let mut state = read();
+        while order.is_some_and(|order| !state.answers(order)) {
+            if can_cut && self.read_local(is_silent) {
+                return ConnectionState::Unknown { why: format!("node {node} does not answer") };
+            }
+            let is_last = !can_cut || until.remaining() <= CUT_AFTER;
+            let limit = if is_last { until.remaining() } else { CUT_AFTER };
+            if timeout(limit, report_count.changed()).await.is_none() && is_last {
+                break;
+            }
+            state = read();
+        }
+        state.connection
     }
 }
 

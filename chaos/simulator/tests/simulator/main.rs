@@ -6,45 +6,53 @@ use std::collections::BTreeSet;
 use std::panic::catch_unwind;
 
 use rand::Rng;
-use simulator::{Flaw, check, listed_seeds, run_seed, run_seed_with};
+use simulator::{ApplianceKind, Flaw, Seed, check, listed_seeds, run_seed, run_seed_with};
 
-/// Number of random seeds that run in addition to the list.
-const RANDOM_SEEDS: u64 = 2;
 /// Number of seeds within which lost synced data has to be detected.
 const SEEDS_TO_DETECT: u64 = 5;
 /// The same for a reused ID, which requires a seed that wipes a disk.
 const SEEDS_TO_DETECT_REUSED_ID: u64 = 30;
 
-fn violations(seed: u64) -> Vec<String> {
+fn routeros(number: u64) -> Seed {
+    Seed { appliance: ApplianceKind::RouterOs, number }
+}
+
+fn linux(number: u64) -> Seed {
+    Seed { appliance: ApplianceKind::Linux, number }
+}
+
+fn violations(seed: Seed) -> Vec<String> {
     let result = run_seed(seed);
     let (violations, _) = check(&result);
     if !violations.is_empty() {
         result.events.iter().for_each(|line| println!("{line}"));
     }
-    violations.into_iter().map(|found| format!("seed {seed}: {}: {}", found.invariant, found.what)).collect()
+    violations.into_iter().map(|found| format!("{seed:?}: {}: {}", found.invariant, found.what)).collect()
 }
 
 /// Whether any of the seeds up to `last` detects the flaw. openraft may detect it first, and panic.
 fn is_detected(flaw: Flaw, last: u64) -> bool {
-    let detects =
-        |seed: u64| catch_unwind(|| !check(&run_seed_with(seed, flaw)).0.is_empty()).unwrap_or(true);
+    let detects = |seed: u64| {
+        catch_unwind(|| !check(&run_seed_with(routeros(seed), flaw)).0.is_empty()).unwrap_or(true)
+    };
     (1..=last).any(detects)
 }
 
 #[test]
 fn a_seed_reproduces_its_run() {
-    for seed in [3, 5] {
+    let digests = [routeros(3), linux(5)].map(|seed| {
         let (one, other) = (run_seed(seed), run_seed(seed));
-        assert_eq!(one.digest, other.digest, "the events of seed {seed}");
-        assert_eq!(one.history, other.history, "the histories of seed {seed}");
+        assert_eq!(one.digest, other.digest, "the events of {seed:?}");
+        assert_eq!(one.history, other.history, "the histories of {seed:?}");
         assert_eq!((one.polls, one.messages), (other.polls, other.messages));
-    }
-    assert_ne!(run_seed(3).digest, run_seed(5).digest, "two seeds have different runs");
+        one.digest
+    });
+    assert!(!digests.contains(&run_seed(routeros(5)).digest), "two seeds have different runs");
 }
 
 #[test]
 fn a_seed_reproduces_its_run_on_parallel_threads() {
-    let digest = || run_seed(3).digest;
+    let digest = || run_seed(routeros(3)).digest;
     let others: Vec<_> = (0..2).map(|_| std::thread::spawn(digest)).collect();
     for other in others {
         assert_eq!(other.join().unwrap(), digest());
@@ -62,7 +70,7 @@ fn the_listed_seeds_have_no_violations() {
 fn random_seeds_have_no_violations() {
     let first = u64::from(rand::rng().random::<u32>()) << 16;
     println!("first seed {first}");
-    for seed in first..first + RANDOM_SEEDS {
+    for seed in [routeros(first), linux(first + 1)] {
         assert_eq!(violations(seed), [""; 0]);
     }
 }
@@ -79,7 +87,7 @@ fn a_wiped_replica_that_reuses_its_id_is_detected() {
 
 #[test]
 fn a_run_records_everything() {
-    let result = run_seed(3);
+    let result = run_seed(routeros(3));
     let history = &result.history;
     assert!(!history.operations.is_empty() && !history.appliance.is_empty());
     assert!(!history.connections.is_empty() && !history.ledger.is_empty());

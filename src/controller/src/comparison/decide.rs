@@ -114,7 +114,7 @@ impl Differences {
                 attachment.generation == id.generation && export.node.as_ref().is_none_or(|own| own == node)
             });
             match &export.node {
-                _ if is_counted => {}
+                _ if is_counted || is_held_back && planted::is(planted::Bug::CutExportReturns) => {}
                 Some(node) if !is_held_back && may_be_of_lost_ledger(id, export, ledger) => {
                     let volume = &id.volume;
                     let message = format!(

@@ -79,6 +79,9 @@ impl State {
         generation: Generation,
         problem: Problem,
     ) -> Result<Response, Refusal> {
+        if planted::is(planted::Bug::UnansweredCutIsProof) {
+            return self.cut_confirmed(id, node, generation);
+        }
         if !self.is_being_cut(id, node) {
             return Err(gone(id, node, generation, NOT_BEING_CUT));
         }

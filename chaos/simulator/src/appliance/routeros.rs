@@ -1,85 +1,30 @@
-//! The simulated appliance, and the leader's backend for it.
+//! RouterOS: its scripts, and the leader's backend for it.
 //!
 //! Each changing script has a fence number. In one step, the appliance rejects it unless the number is
 //! greater than all before, stores the number and makes the change (`src/backend/src/fence.rs`). Like the
-//! RouterOS backend, [`SimBackend`] reads the state before and after each change, and after a failed one
-//! with a barrier, which invalidates the attempts that are still in flight.
+//! shipped backend, [`SimRouterOs`] reads the state before and after each change, and after a failed one
+//! with a barrier, which invalidates the attempts that are still in flight. Unlike the hardware, it can copy.
 
-mod copies;
-
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use backend::{
     Backend, BackendError, Capacity, Disk, DiskSpec, FenceIssuer, FenceNumber, IsUnneeded, Presence,
     SnapshotSpec,
 };
-use state_machine::{AppliancePath, Image, Nqn, SnapshotContent, SnapshotId, VolumeId};
-use tokio::sync::oneshot;
-
-use self::copies::CopyScript;
-use super::network::Endpoint;
-use super::runtime::{WORLD, random, sleep, sleep_ms, spawn_in, timeout};
-use super::world::World;
 use invariants::history::ApplianceChange;
+use state_machine::{AppliancePath, Image, SnapshotContent, VolumeId};
 
-/// Duration of a script, in ms.
-const SCRIPT_MS: (u64, u64) = (5, 60);
-/// Time limit for a script's answer.
-const SCRIPT_LIMIT: Duration = Duration::from_secs(10);
+use super::copies::CopyScript;
+use super::{Contents, SimDisk, TOTAL_BYTES, unavailable};
+use crate::network::Endpoint;
+use crate::runtime::{random, sleep_ms};
+use crate::world::World;
+
 /// Maximum number of attempts for a change.
 const CHANGE_ATTEMPTS: u32 = 8;
 /// Pause before a change is repeated because its answer was lost, in ms.
 const RETRY_PAUSE_MS: u64 = 50;
-/// Maximum delay of a late or second execution, in ms.
-const LATE_EXECUTION_MS: u64 = 40_000;
-/// Capacity, in bytes.
-const TOTAL_BYTES: u64 = 1 << 44;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct SimDisk {
-    size_bytes: u64,
-    nqn: Option<Nqn>,
-    port: u16,
-    file_path: String,
-    blocks: Vec<u64>,
-}
-
-/// The active faults of the appliance.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct ApplianceFaults {
-    /// Scripts neither run nor get an answer.
-    pub(crate) hangs: bool,
-    /// The appliance is restarting.
-    pub(crate) is_down: bool,
-    /// Scripts whose answer is lost, of a thousand.
-    pub(crate) answer_lost_per_mille: u64,
-    /// Creations that stop before the export, of a thousand.
-    pub(crate) half_done_per_mille: u64,
-    /// Scripts that run a second time later, of a thousand.
-    pub(crate) twice_per_mille: u64,
-    /// Scripts that arrive late, of a thousand.
-    pub(crate) late_per_mille: u64,
-}
-
-#[derive(Debug, Default)]
-struct Contents {
-    /// The highest fence number accepted.
-    fence: u64,
-    disks: BTreeMap<VolumeId, SimDisk>,
-    snapshots: BTreeMap<SnapshotId, BTreeMap<VolumeId, SimDisk>>,
-    faults: ApplianceFaults,
-    /// Number of restarts. Each one loses the running scripts.
-    starts: u64,
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct Appliance {
-    contents: Mutex<Contents>,
-}
-
 /// A script. Those that change something have a fence number.
 #[derive(Debug, Clone)]
 enum Script {
@@ -102,53 +47,6 @@ enum Answer {
     Refused(String),
     Found(Presence),
     Copied(Result<Option<SnapshotContent>, BackendError>),
-}
-
-impl Appliance {
-    fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn set_faults(&self, change: impl FnOnce(&mut ApplianceFaults)) {
-        change(&mut self.contents().faults);
-    }
-
-    /// Restarts the appliance, which loses the running scripts.
-    pub(crate) fn restart(&self) {
-        self.contents().starts += 1;
-    }
-
-    /// Whether nodes can connect to the volume now.
-    pub(crate) fn exports(&self, volume: &VolumeId) -> bool {
-        let contents = self.contents();
-        let is_up = !contents.faults.hangs && !contents.faults.is_down;
-        is_up && contents.disks.get(volume).is_some_and(|disk| disk.nqn.is_some())
-    }
-
-    /// Each volume's size, and whether it is exported.
-    pub(crate) fn volumes(&self) -> BTreeMap<String, (u64, bool)> {
-        let contents = self.contents();
-        let volumes = contents.disks.iter();
-        volumes.map(|(id, disk)| (id.to_string(), (disk.size_bytes, disk.nqn.is_some()))).collect()
-    }
-}
-
-impl Contents {
-    fn presence(&self, volume: &VolumeId) -> Presence {
-        match self.disks.get(volume) {
-            None => Presence::Absent,
-            Some(disk) => Presence::Disk(Disk {
-                volume: volume.clone(),
-                file_path: disk.file_path.clone(),
-                size_bytes: disk.size_bytes,
-                exported: disk.nqn.is_some(),
-                nqn: disk.nqn.clone(),
-                nvme_port: Some(disk.port),
-                mounted_by_appliance: false,
-                allowed_hosts: String::new(),
-            }),
-        }
-    }
 }
 
 impl World {
@@ -214,13 +112,10 @@ fn create(
     changes: &mut Vec<ApplianceChange>,
 ) -> Answer {
     let is_new = !contents.disks.contains_key(&spec.volume);
-    let disk = contents.disks.entry(spec.volume.clone()).or_insert_with(|| SimDisk {
-        size_bytes: spec.size.bytes(),
-        nqn: None,
-        port: spec.nvme_port,
-        file_path: spec.file_path(),
-        blocks: Vec::new(),
-    });
+    let disk = contents
+        .disks
+        .entry(spec.volume.clone())
+        .or_insert_with(|| SimDisk { nqn: None, ..SimDisk::of(spec) });
     if is_new {
         changes.push(ApplianceChange::Created);
     }
@@ -257,7 +152,7 @@ fn resize(contents: &mut Contents, spec: &DiskSpec, changes: &mut Vec<ApplianceC
 }
 
 /// A replica's backend.
-pub(crate) struct SimBackend {
+pub(super) struct SimRouterOs {
     world: Arc<World>,
     host: usize,
     fence: FenceIssuer,
@@ -271,45 +166,16 @@ enum Verdict {
     Conflict(String),
 }
 
-fn unavailable(reason: &str) -> BackendError {
-    BackendError::Unavailable { reason: reason.to_owned() }
-}
-
-impl SimBackend {
-    pub(crate) fn new(world: Arc<World>, host: usize) -> Self {
+impl SimRouterOs {
+    pub(super) fn new(world: Arc<World>, host: usize) -> Self {
         Self { world, host, fence: FenceIssuer::default(), change_lock: tokio::sync::Mutex::default() }
     }
 
     /// Sends a script. An error means that there is no answer.
     async fn send(&self, script: Script) -> Result<Answer, BackendError> {
-        let (sender, answer) = oneshot::channel();
-        let (world, from) = (self.world.clone(), Endpoint::Replica(self.host));
-        let faults = world.appliance.contents().faults;
-        if random(|rng| rng.per_mille(faults.twice_per_mille)) {
-            let (world, script) = (world.clone(), script.clone());
-            spawn_in(WORLD, async move {
-                sleep_ms(random(|rng| rng.below(LATE_EXECUTION_MS))).await;
-                world.run_script(from, script).await;
-            });
-        }
-        spawn_in(WORLD, async move {
-            if random(|rng| rng.per_mille(faults.late_per_mille)) {
-                sleep_ms(random(|rng| rng.below(LATE_EXECUTION_MS))).await;
-            }
-            let answer = world.run_script(from, script).await;
-            let lost_per_mille = world.appliance.contents().faults.answer_lost_per_mille;
-            let is_lost = random(|rng| rng.per_mille(lost_per_mille));
-            match answer {
-                Some(answer) if !is_lost && world.transmit(Endpoint::Appliance, from).await => {
-                    let _ = sender.send(answer);
-                }
-                Some(_) | None => sleep(SCRIPT_LIMIT).await,
-            }
-        });
-        match timeout(SCRIPT_LIMIT, answer).await {
-            Some(Ok(answer)) => Ok(answer),
-            Some(Err(_)) | None => Err(unavailable("the appliance did not answer in time")),
-        }
+        self.world
+            .ask_appliance(Endpoint::Replica(self.host), move |world| Some(world.execute(&script)))
+            .await
     }
 
     /// Sends a script with the next number of `term`; none if there is no answer.
@@ -336,6 +202,18 @@ impl SimBackend {
             Some(Answer::Found(presence)) => Ok(presence),
             Some(_) | None => Err(unavailable("the result of a change is unknown")),
         }
+    }
+
+    /// One attempt: the executor repeats it.
+    async fn copy(&self, script: CopyScript) -> Result<Option<SnapshotContent>, BackendError> {
+        let _turn = self.change_lock.lock().await;
+        let number = self.fence.next()?;
+        match self.send(Script::Copy(number, script)).await? {
+            Answer::Copied(result) => return result,
+            Answer::Stale(stored) => self.fence.refused(number, FenceNumber::from_raw(stored))?,
+            Answer::Done | Answer::Refused(_) | Answer::Found(_) => {}
+        }
+        Err(unavailable("the appliance has accepted a later change"))
     }
 
     async fn change(
@@ -374,29 +252,8 @@ impl SimBackend {
     }
 }
 
-impl World {
-    /// Delivers a script to the appliance and runs it; none if it is lost.
-    async fn run_script(&self, from: Endpoint, script: Script) -> Option<Answer> {
-        if !self.transmit(from, Endpoint::Appliance).await {
-            return None;
-        }
-        let starts = self.appliance.contents().starts;
-        sleep_ms(random(|rng| rng.between(SCRIPT_MS.0, SCRIPT_MS.1))).await;
-        while self.appliance.contents().faults.hangs {
-            sleep_ms(SCRIPT_MS.1).await;
-        }
-        {
-            let contents = self.appliance.contents();
-            if contents.faults.is_down || contents.starts != starts {
-                return None;
-            }
-        }
-        Some(self.execute(&script))
-    }
-}
-
 #[async_trait]
-impl Backend for SimBackend {
+impl Backend for SimRouterOs {
     fn for_another_term(&self) -> Arc<dyn Backend> {
         Arc::new(Self::new(self.world.clone(), self.host))
     }

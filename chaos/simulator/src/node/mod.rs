@@ -2,7 +2,9 @@
 //!
 //! As in `src/node`, the plugin asks for permission before it connects, reports each disconnection, and
 //! disconnects revoked volumes unless they are in use. Connections belong to the machine: they survive the
-//! plugin's process, and end with a reboot.
+//! plugin's process, and end with a reboot. `exports` has what a Linux server adds to that.
+
+mod exports;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -51,9 +53,17 @@ pub(crate) struct DeviceUse {
     pub(crate) vm: Option<VmNumber>,
     /// Something other than a VM uses it.
     pub(crate) held: bool,
+    /// The attachment for which it was connected.
+    generation: u64,
+    /// Its export is gone, and the kernel tries to reconnect. The history has it as disconnected meanwhile.
+    pub(crate) is_lost: bool,
 }
 
 impl DeviceUse {
+    pub(crate) fn generation(self) -> Generation {
+        Generation(self.generation)
+    }
+
     pub(crate) fn is_used(self) -> bool {
         self.vm.is_some() || self.held
     }
@@ -250,14 +260,28 @@ impl World {
             change(used);
             (before, *used)
         };
+        self.nodes[node].notify();
+        if after.is_lost {
+            return true;
+        }
         if before.is_used() && (!after.is_used() || before.vm != after.vm) {
             self.record_connection(node, volume, Connection::Closed, None);
         }
         if after.is_used() && (!before.is_used() || before.vm != after.vm) {
             self.record_connection(node, volume, Connection::Opened, after.vm);
         }
-        self.nodes[node].notify();
         true
+    }
+
+    /// Records the end of a connection, unless it was lost before.
+    pub(crate) fn record_end_of(&self, node: usize, volume: &VolumeId, used: DeviceUse) {
+        if used.is_lost {
+            return;
+        }
+        if used.is_used() {
+            self.record_connection(node, volume, Connection::Closed, None);
+        }
+        self.record_connection(node, volume, Connection::Disconnected, None);
     }
 
     fn lock_volume(self: &Arc<Self>, node: usize, volume: &VolumeId) -> Result<VolumeLock, NodeError> {
@@ -376,6 +400,7 @@ impl World {
         let _lock = self.lock_volume(node, volume)?;
         let machine = &self.nodes[node];
         let until = SimInstant::now() + Duration::from_millis(ANSWER_MS);
+        self.end_earlier_connection(node, volume, generation).await?;
         match self.may_connect(node, volume).await {
             Some(true) => {}
             Some(false) => {
@@ -402,21 +427,22 @@ impl World {
             self.disconnect(node, volume).await?;
             return Err(NodeError::NotPermitted(format!("{response:?}")));
         }
-        if self.connect(node, volume).await {
+        if self.connect(node, volume, generation).await {
             return Ok(());
         }
         self.disconnect(node, volume).await?;
         Err(NodeError::Unavailable("the appliance does not export the volume".to_owned()))
     }
 
-    async fn connect(self: &Arc<Self>, node: usize, volume: &VolumeId) -> bool {
+    async fn connect(self: &Arc<Self>, node: usize, volume: &VolumeId, generation: Generation) -> bool {
         let machine = &self.nodes[node];
         let give_up = SimInstant::now() + Duration::from_millis(CONNECT_LIMIT_MS);
         while !machine.is_connected(volume) {
             sleep_ms(random(|rng| rng.between(CONNECT_MS.0, CONNECT_MS.1))).await;
             let is_cut_off = self.network().blocked.contains(&(Endpoint::Node(node), Endpoint::Appliance));
-            if !is_cut_off && self.appliance.exports(volume) {
-                machine.inner().connected.insert(volume.clone(), DeviceUse::default());
+            if !is_cut_off && self.appliance.exports(volume, generation) {
+                let unused = DeviceUse { generation: generation.0, ..DeviceUse::default() };
+                machine.inner().connected.insert(volume.clone(), unused);
                 self.record_connection(node, volume, Connection::Connected, None);
                 break;
             }
@@ -436,8 +462,9 @@ impl World {
             if used.is_some_and(DeviceUse::is_used) {
                 return Err(NodeError::InUse);
             }
-            if machine.inner().connected.remove(volume).is_some() {
-                self.record_connection(node, volume, Connection::Disconnected, None);
+            if let Some(used) = used {
+                machine.inner().connected.remove(volume);
+                self.record_end_of(node, volume, used);
             }
             machine.moment()
         };

@@ -1,0 +1,221 @@
+//! A leader's backend for the simulated Linux server, as in `src/backend/src/linux`: the server's response decides, and
+//! after a lost one the change is sent again with a higher number.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use backend::{
+    Backend, BackendError, Capabilities, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId, ExportSpec,
+    ExportStatus, FenceIssuer, FenceNumber, Inventory, IsUnneeded, PoolIdentity, Presence, SnapshotSpec,
+};
+use state_machine::{AppliancePath, Image, NodeId, Nqn, SnapshotContent, VolumeId};
+
+use super::machine::Caller;
+use super::{Change, Reply, export_id};
+use crate::appliance::copies::CopyScript;
+use crate::appliance::{Contents, TOTAL_BYTES, unavailable};
+use crate::network::Endpoint;
+use crate::runtime::sleep_ms;
+use crate::world::{World, lock};
+
+/// Maximum number of attempts for a change.
+const CHANGE_ATTEMPTS: u32 = 3;
+/// Pause before a change is sent again, in ms.
+const RETRY_PAUSE_MS: u64 = 50;
+
+pub(crate) struct SimLinuxServer {
+    world: Arc<World>,
+    from: Endpoint,
+    claimant: Mutex<Option<Claimant>>,
+    fence: FenceIssuer,
+    /// Locked while a change is sent.
+    changes: tokio::sync::Mutex<()>,
+}
+
+impl SimLinuxServer {
+    pub(crate) fn new(world: Arc<World>, from: Endpoint) -> Self {
+        let (claimant, changes) = Default::default();
+        Self { world, from, claimant, fence: FenceIssuer::default(), changes }
+    }
+
+    fn caller(&self) -> Caller {
+        Caller { from: self.from, claimant: lock(&self.claimant).clone() }
+    }
+
+    /// However late a request is, it ends with its connection when the server stops.
+    async fn ask<T: Send + 'static>(
+        &self,
+        serve: impl Fn(&World) -> Option<Result<T, BackendError>> + Clone + Send + 'static,
+    ) -> Result<T, BackendError> {
+        let starts = self.world.appliance.contents().starts;
+        let serve = move |world: &World| {
+            let is_connected = world.appliance.contents().starts == starts;
+            is_connected.then(|| serve(world)).flatten()
+        };
+        self.world.ask_appliance(self.from, serve).await?
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl Fn(&Contents) -> T + Clone + Send + 'static,
+    ) -> Result<T, BackendError> {
+        self.ask(move |world| Some(Ok(read(&world.appliance.contents())))).await
+    }
+
+    async fn change(&self, change: Change) -> Result<(), BackendError> {
+        self.change_if(change, &|| true).await.map(drop)
+    }
+
+    /// Calls `is_wanted` after each number was drawn.
+    async fn change_if(
+        &self,
+        change: Change,
+        is_wanted: IsUnneeded<'_>,
+    ) -> Result<Option<SnapshotContent>, BackendError> {
+        let term = self.fence.term()?;
+        for _ in 0..CHANGE_ATTEMPTS {
+            let turn = self.changes.lock().await;
+            let number = self.fence.next()?;
+            if number.term() != term {
+                return Err(BackendError::StaleTerm { highest: number.term() });
+            }
+            if !is_wanted() {
+                return Err(BackendError::Conflict {
+                    reason: format!("{} is needed again", change.subject()),
+                });
+            }
+            let (caller, change) = (self.caller(), change.clone());
+            match self.ask(move |world| world.change_pool(&caller, number, &change)).await {
+                Ok(Reply::Done(content)) => return Ok(content),
+                Ok(Reply::Refused(stored)) => self.fence.refused(number, stored)?,
+                Err(BackendError::Unavailable { .. }) => {}
+                Err(error) => return Err(error),
+            }
+            drop(turn);
+            sleep_ms(RETRY_PAUSE_MS).await;
+        }
+        Err(unavailable("the change failed after several attempts"))
+    }
+}
+
+#[async_trait]
+impl Backend for SimLinuxServer {
+    fn for_another_term(&self) -> Arc<dyn Backend> {
+        Arc::new(Self::new(self.world.clone(), self.from))
+    }
+
+    async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
+        let (first, caller) = (self.fence.suspend(term)?, self.caller());
+        let stored = self.ask(move |world| Some(world.raise_fence(&caller, first))).await?;
+        self.fence.begin(term, stored)
+    }
+
+    async fn highest_term(&self) -> Result<u64, BackendError> {
+        self.read(|contents| FenceNumber::from_raw(contents.fence).term()).await
+    }
+
+    async fn identity(&self) -> Result<Option<PoolIdentity>, BackendError> {
+        self.read(|contents| Some(contents.server.records.identity.clone())).await
+    }
+
+    async fn claim(&self, claim: &Claim) -> Result<PoolIdentity, BackendError> {
+        let (from, claim) = (self.from, claim.clone());
+        self.ask(move |world| Some(Ok(world.claim_pool(from, &claim)))).await
+    }
+
+    fn act_for(&self, mut claimant: Claimant) {
+        let mut present = lock(&self.claimant);
+        claimant.pool = claimant.pool.or_else(|| present.take()?.pool);
+        *present = Some(claimant);
+    }
+
+    async fn inventory(&self) -> Result<Option<Inventory>, BackendError> {
+        self.read(|contents| Some(contents.inventory())).await
+    }
+
+    async fn end_export(&self, export: &ExportId) -> Result<(), BackendError> {
+        self.change(Change::EndExport(export.clone())).await
+    }
+
+    async fn confirm_exports(&self, counted: &BTreeSet<ExportId>) -> Result<(), BackendError> {
+        self.change(Change::Confirm(counted.clone())).await
+    }
+
+    async fn presence(&self, volume: &VolumeId, _: &AppliancePath) -> Result<Presence, BackendError> {
+        let volume = volume.clone();
+        self.read(move |contents| contents.find(&volume)).await
+    }
+
+    async fn create(&self, spec: &DiskSpec) -> Result<(), BackendError> {
+        self.change(Change::Create(spec.clone())).await
+    }
+
+    async fn export(&self, spec: &DiskSpec) -> Result<(), BackendError> {
+        self.change(Change::Export(spec.clone())).await
+    }
+
+    async fn resize(&self, spec: &DiskSpec) -> Result<(), BackendError> {
+        self.change(Change::Resize(spec.clone())).await
+    }
+
+    async fn remove_unneeded(
+        &self,
+        volume: &VolumeId,
+        _: &AppliancePath,
+        is_unneeded: IsUnneeded<'_>,
+    ) -> Result<(), BackendError> {
+        self.change_if(Change::Remove(volume.clone()), is_unneeded).await.map(drop)
+    }
+
+    async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
+        self.change(Change::Copy(CopyScript::Clone(spec.clone(), from.clone()))).await
+    }
+
+    async fn take_snapshot(&self, spec: &SnapshotSpec) -> Result<SnapshotContent, BackendError> {
+        let content = self.change_if(Change::Copy(CopyScript::Take(spec.clone())), &|| true).await?;
+        content.ok_or_else(|| unavailable("unexpected answer to a snapshot"))
+    }
+
+    async fn remove_snapshot(&self, spec: &SnapshotSpec) -> Result<(), BackendError> {
+        self.change(Change::Copy(CopyScript::Remove(spec.clone()))).await
+    }
+
+    async fn capabilities(&self) -> Result<Capabilities, BackendError> {
+        self.read(|_| Capabilities { cuts: true, is_thin: true, copies: true }).await
+    }
+
+    async fn attach(&self, spec: &DiskSpec, export: &ExportSpec) -> Result<(), BackendError> {
+        self.change(Change::Attach(spec.clone(), export.clone())).await
+    }
+
+    async fn cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> Result<(), BackendError> {
+        let invalid = || BackendError::Rejected { message: format!("{nqn} is not the NQN of an attachment") };
+        let generation = Nqn::attachment_of(nqn.as_str()).ok_or_else(invalid)?;
+        self.change(Change::Cut(export_id(volume, generation), node.clone())).await
+    }
+
+    async fn exports(&self, volume: Option<&VolumeId>) -> Result<Vec<ExportStatus>, BackendError> {
+        let volume = volume.cloned();
+        self.read(move |contents| contents.server.exports(volume.as_ref())).await
+    }
+
+    async fn files_without_disk(&self, _: &AppliancePath) -> Result<Vec<VolumeId>, BackendError> {
+        Ok(Vec::new())
+    }
+
+    async fn list(&self) -> Result<Vec<Disk>, BackendError> {
+        self.read(|contents| {
+            let disk = |volume: &VolumeId| match contents.find(volume) {
+                Presence::Disk(disk) => Some(disk),
+                Presence::FileOnly | Presence::Absent => None,
+            };
+            contents.disks.keys().filter_map(disk).collect()
+        })
+        .await
+    }
+
+    async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {
+        Ok(Capacity::allocated(TOTAL_BYTES, TOTAL_BYTES))
+    }
+}

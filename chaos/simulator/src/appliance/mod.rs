@@ -1,0 +1,254 @@
+//! The simulated appliance: what RouterOS and a Linux server have in common, and the way of a request to them.
+
+mod copies;
+mod linux;
+mod routeros;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use backend::{Backend, BackendError, Disk, DiskSpec, Presence};
+use clap::ValueEnum;
+use state_machine::{Generation, Nqn, SnapshotId, VolumeId};
+use tokio::sync::oneshot;
+
+use self::linux::Server;
+pub(crate) use self::linux::SimLinuxServer;
+use self::routeros::SimRouterOs;
+use super::network::Endpoint;
+use super::runtime::{WORLD, random, sleep, sleep_ms, spawn_in, timeout};
+use super::world::World;
+
+/// Duration of a request, in ms.
+const REQUEST_MS: (u64, u64) = (5, 60);
+/// Time limit for an answer.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// Maximum delay of a late or second execution, in ms.
+const LATE_EXECUTION_MS: u64 = 40_000;
+/// Capacity, in bytes.
+const TOTAL_BYTES: u64 = 1 << 44;
+
+/// What stores the volumes of a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[value(rename_all = "lower")]
+pub enum ApplianceKind {
+    /// One export for each volume.
+    RouterOs,
+    /// One export for each attachment, which the server can cut.
+    Linux,
+}
+
+impl fmt::Display for ApplianceKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::RouterOs => "routeros",
+            Self::Linux => "linux",
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct SimDisk {
+    size_bytes: u64,
+    nqn: Option<Nqn>,
+    port: u16,
+    file_path: String,
+    blocks: Vec<u64>,
+}
+
+impl SimDisk {
+    fn of(spec: &DiskSpec) -> Self {
+        Self {
+            size_bytes: spec.size.bytes(),
+            nqn: Some(spec.nqn.clone()),
+            port: spec.nvme_port,
+            file_path: spec.file_path(),
+            blocks: Vec::new(),
+        }
+    }
+}
+
+/// The active faults of the appliance.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ApplianceFaults {
+    /// Requests neither run nor get an answer. The exports of a Linux server go on working.
+    pub(crate) hangs: bool,
+    /// The appliance is restarting.
+    pub(crate) is_down: bool,
+    /// Requests whose answer is lost, of a thousand.
+    pub(crate) answer_lost_per_mille: u64,
+    /// Changes that stop halfway, of a thousand.
+    pub(crate) half_done_per_mille: u64,
+    /// Requests that run a second time later, of a thousand.
+    pub(crate) twice_per_mille: u64,
+    /// Requests that arrive late, of a thousand.
+    pub(crate) late_per_mille: u64,
+}
+
+#[derive(Debug, Default)]
+struct Contents {
+    /// The highest fence number accepted.
+    fence: u64,
+    disks: BTreeMap<VolumeId, SimDisk>,
+    snapshots: BTreeMap<SnapshotId, BTreeMap<VolumeId, SimDisk>>,
+    faults: ApplianceFaults,
+    /// Number of restarts. Each one loses the running requests.
+    starts: u64,
+    /// Unused on RouterOS.
+    server: Server,
+}
+
+#[derive(Debug)]
+pub(crate) struct Appliance {
+    kind: ApplianceKind,
+    contents: Mutex<Contents>,
+}
+
+impl Appliance {
+    pub(crate) fn new(kind: ApplianceKind) -> Self {
+        Self { kind, contents: Mutex::default() }
+    }
+
+    pub(crate) fn is_linux(&self) -> bool {
+        self.kind == ApplianceKind::Linux
+    }
+
+    fn contents(&self) -> MutexGuard<'_, Contents> {
+        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes whenever the appliance loses its connections.
+    pub(crate) fn starts(&self) -> u64 {
+        self.contents().starts
+    }
+
+    pub(crate) fn set_faults(&self, change: impl FnOnce(&mut ApplianceFaults)) {
+        change(&mut self.contents().faults);
+    }
+
+    /// Whether the node of this attachment can connect now.
+    pub(crate) fn exports(&self, volume: &VolumeId, generation: Generation) -> bool {
+        let contents = self.contents();
+        if self.is_linux() {
+            return contents.server.offers(volume, generation);
+        }
+        let is_up = !contents.faults.hangs && !contents.faults.is_down;
+        is_up && contents.disks.get(volume).is_some_and(|disk| disk.nqn.is_some())
+    }
+
+    /// Each volume's size, and whether it is exported.
+    pub(crate) fn volumes(&self) -> BTreeMap<String, (u64, bool)> {
+        let contents = self.contents();
+        let volumes = contents.disks.iter();
+        volumes.map(|(id, disk)| (id.to_string(), (disk.size_bytes, disk.nqn.is_some()))).collect()
+    }
+}
+
+impl Contents {
+    fn presence(&self, volume: &VolumeId) -> Presence {
+        match self.disks.get(volume) {
+            None => Presence::Absent,
+            Some(disk) => Presence::Disk(Disk {
+                volume: volume.clone(),
+                file_path: disk.file_path.clone(),
+                size_bytes: disk.size_bytes,
+                exported: disk.nqn.is_some(),
+                nqn: disk.nqn.clone(),
+                nvme_port: Some(disk.port),
+                mounted_by_appliance: false,
+                allowed_hosts: String::new(),
+            }),
+        }
+    }
+}
+
+fn unavailable(reason: &str) -> BackendError {
+    BackendError::Unavailable { reason: reason.to_owned() }
+}
+
+impl World {
+    /// A replica's backend, in which no term has begun.
+    pub(crate) fn backend(self: &Arc<Self>, host: usize) -> Arc<dyn Backend> {
+        match self.appliance.kind {
+            ApplianceKind::RouterOs => Arc::new(SimRouterOs::new(self.clone(), host)),
+            ApplianceKind::Linux => Arc::new(SimLinuxServer::new(self.clone(), Endpoint::Replica(host))),
+        }
+    }
+
+    /// Takes the appliance down until it is healed. It loses the running requests, and a Linux server its exports.
+    pub(crate) fn stop_appliance(&self) {
+        {
+            let mut contents = self.appliance.contents();
+            contents.starts += 1;
+            contents.faults.is_down = true;
+        }
+        self.stop_server();
+    }
+
+    /// Ends all faults of the appliance.
+    pub(crate) fn heal_appliance(&self) {
+        let faults = std::mem::take(&mut self.appliance.contents().faults);
+        if faults.is_down && self.appliance.is_linux() {
+            self.boot_server();
+        }
+    }
+
+    /// Has the appliance run `serve`: not at all, once or twice, and possibly late. An error means that there is no
+    /// answer; `serve` gives none if the appliance's program ends during the request.
+    async fn ask_appliance<T: Send + 'static>(
+        self: &Arc<Self>,
+        from: Endpoint,
+        serve: impl Fn(&Self) -> Option<T> + Clone + Send + 'static,
+    ) -> Result<T, BackendError> {
+        let (sender, answer) = oneshot::channel();
+        let world = self.clone();
+        let faults = world.appliance.contents().faults;
+        if random(|rng| rng.per_mille(faults.twice_per_mille)) {
+            let (world, serve) = (world.clone(), serve.clone());
+            spawn_in(WORLD, async move {
+                sleep_ms(random(|rng| rng.below(LATE_EXECUTION_MS))).await;
+                world.deliver(from, serve).await;
+            });
+        }
+        spawn_in(WORLD, async move {
+            if random(|rng| rng.per_mille(faults.late_per_mille)) {
+                sleep_ms(random(|rng| rng.below(LATE_EXECUTION_MS))).await;
+            }
+            let answer = world.deliver(from, serve).await;
+            let lost_per_mille = world.appliance.contents().faults.answer_lost_per_mille;
+            let is_lost = random(|rng| rng.per_mille(lost_per_mille));
+            if let Some(answer) = answer.filter(|_| !is_lost)
+                && world.transmit(Endpoint::Appliance, from).await
+            {
+                let _ = sender.send(answer);
+            } else {
+                sleep(ANSWER_LIMIT).await;
+            }
+        });
+        match timeout(ANSWER_LIMIT, answer).await {
+            Some(Ok(answer)) => Ok(answer),
+            Some(Err(_)) | None => Err(unavailable("the appliance did not answer in time")),
+        }
+    }
+
+    /// Delivers a request to the appliance and runs it; none if it is lost.
+    async fn deliver<T>(&self, from: Endpoint, serve: impl Fn(&Self) -> Option<T>) -> Option<T> {
+        if !self.transmit(from, Endpoint::Appliance).await {
+            return None;
+        }
+        let starts = self.appliance.contents().starts;
+        sleep_ms(random(|rng| rng.between(REQUEST_MS.0, REQUEST_MS.1))).await;
+        while self.appliance.contents().faults.hangs {
+            sleep_ms(REQUEST_MS.1).await;
+        }
+        {
+            let contents = self.appliance.contents();
+            if contents.faults.is_down || contents.starts != starts {
+                return None;
+            }
+        }
+        serve(self)
+    }
+}

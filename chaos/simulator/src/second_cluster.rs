@@ -1,0 +1,52 @@
+//! A second cluster with the same settings. It has no Raft: only a leader with an empty ledger, and a term above all of
+//! the first cluster's, so that the fence would let it in.
+
+use std::sync::Arc;
+
+use backend::{Backend, BackendError};
+use controller::cores::comparison::Member;
+use state_machine::{CLUSTER_VERSION, ClusterId, Command, Entry, PoolId, State};
+
+use super::appliance::SimLinuxServer;
+use super::network::Endpoint;
+use super::rng::SimRng;
+use super::runtime::{now_micros, sleep_ms};
+use super::situations::Situation;
+use super::world::{RunPhase, World};
+
+const TERM: u64 = 1_000_000;
+/// Pause between two attempts to begin its term, in ms.
+const RETRY_MS: u64 = 2_000;
+/// Clusters of release 0.2.0, which do not ask whose pool it is, of a thousand.
+const RELEASED_PER_MILLE: u64 = 300;
+
+impl World {
+    /// Tries to begin a term on the server for `ms`.
+    pub(crate) async fn run_second_cluster(self: &Arc<Self>, ms: u64, rng: &mut SimRng) {
+        let backend = SimLinuxServer::new(self.clone(), Endpoint::SecondCluster);
+        let (is_released, until) = (rng.per_mille(RELEASED_PER_MILLE), now_micros() + ms * 1_000);
+        while now_micros() < until && self.phase() == RunPhase::Chaos {
+            let begun = if is_released { backend.begin_term(TERM).await } else { begin(&backend).await };
+            if matches!(begun, Err(BackendError::Foreign { .. })) {
+                self.count(Situation::SecondClusterRefused);
+            }
+            sleep_ms(RETRY_MS).await;
+        }
+    }
+}
+
+async fn begin(backend: &dyn Backend) -> Result<(), BackendError> {
+    let mut ledger = State::default();
+    for command in
+        [Command::SetClusterVersion { version: CLUSTER_VERSION }, Command::SetApplianceCuts { enabled: true }]
+    {
+        ledger.apply(Entry { at: ledger.clock(), command });
+    }
+    let member = Member {
+        cluster: ClusterId::parse("second-cluster").expect("the ID is valid"),
+        new_pool: PoolId::parse("pool-of-second-cluster").expect("the ID is valid"),
+        term: TERM,
+    };
+    member.establish(backend, &ledger).await?;
+    backend.begin_term(TERM).await
+}

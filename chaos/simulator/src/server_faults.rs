@@ -1,0 +1,87 @@
+//! Faults that need a Linux server: of its pool and its exports, a second cluster, and an operator's cut.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use invariants::history::Installed;
+use state_machine::{Command, CutReason};
+
+use super::faults::{Kind, ServerFault};
+use super::rng::SimRng;
+use super::runtime::{SimInstant, sleep_ms};
+use super::world::{RunPhase, World, in_process};
+
+/// Age of the copy that replaces the pool, in ms.
+const COPY_AGE_MS: (u64, u64) = (200, 60_000);
+/// Time limit of an operator's command.
+const OPERATOR_LIMIT: Duration = Duration::from_secs(10);
+
+impl World {
+    /// Injects the fault, and heals it after `ms`.
+    pub(crate) async fn disturb_server(self: Arc<Self>, what: ServerFault, ms: u64, mut rng: SimRng) {
+        let kind = Kind::Server(what).name();
+        let record = |is_installed: bool| {
+            let installed = if is_installed { Installed::Yes } else { Installed::Skipped };
+            self.record_fault(kind, "the server".to_owned(), installed, None)
+        };
+        let fault = match what {
+            ServerFault::ExportsCleared => record(self.withdraw_all_exports()),
+            ServerFault::RolledBack => {
+                let is_installed = self.roll_back_later(rng.between(COPY_AGE_MS.0, COPY_AGE_MS.1)).await;
+                let fault = record(is_installed);
+                if is_installed {
+                    sleep_ms(ms).await;
+                    self.heal_appliance();
+                }
+                fault
+            }
+            ServerFault::SecondCluster if self.has_claimed_pool() => {
+                let fault = record(true);
+                self.run_second_cluster(ms, &mut rng).await;
+                fault
+            }
+            ServerFault::SecondCluster => record(false),
+            ServerFault::OperatorCut => self.cut_by_operator(kind, &mut rng).await,
+        };
+        self.record_healed(fault);
+    }
+
+    /// Before that, the pool belongs to whichever cluster comes first.
+    fn has_claimed_pool(&self) -> bool {
+        let mut replicas = (0..self.hosts.len()).filter_map(|host| self.replica(host));
+        replicas.any(|replica| replica.read_local(|state| state.pool_id().is_some()))
+    }
+
+    /// Copies the pool, and stops the server after `age_ms` to put the copy in its place. Returns whether it did.
+    async fn roll_back_later(&self, age_ms: u64) -> bool {
+        let Some(copy) = self.has_claimed_pool().then(|| self.copy_pool()).flatten() else { return false };
+        sleep_ms(age_ms).await;
+        let is_possible = self.phase() == RunPhase::Chaos;
+        if is_possible {
+            self.roll_back_pool(copy);
+        }
+        is_possible
+    }
+
+    /// Returns the number of the fault.
+    async fn cut_by_operator(&self, kind: &str, rng: &mut SimRng) -> usize {
+        let node = self.nodes[usize::try_from(rng.below(self.node_count as u64)).unwrap_or(0)].id.clone();
+        let attached: Vec<_> = self.records().attached_to(&node).into_iter().collect();
+        let leader = self.leader().and_then(|host| self.replica(host));
+        let (Some((volume, generation)), Some(leader)) = (rng.pick(&attached).cloned(), leader) else {
+            return self.record_fault(kind, node.to_string(), Installed::Skipped, None);
+        };
+        let fault = self.record_fault(kind, node.to_string(), Installed::Indeterminate, None);
+        let reason = CutReason::Operator { name: "simulator".to_owned() };
+        let command = Command::Cut { volume, node, generation, reason };
+        let decided = in_process(leader.process, async move {
+            leader.propose(command, SimInstant::now() + OPERATOR_LIMIT).await
+        });
+        if let Some(Ok(decided)) = decided.await
+            && matches!(decided.response, state_machine::Response::Revoking { .. })
+        {
+            self.set_installed(fault, Installed::Yes);
+        }
+        fault
+    }
+}

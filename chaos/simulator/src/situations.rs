@@ -1,0 +1,43 @@
+//! What the faults of a run with a Linux server are meant to bring about. The statistics show how often they did.
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Situation {
+    Cut,
+    CutOfWriter,
+    CutForSilence,
+    CutFailed,
+    StaleChangeRefused,
+    WriterResumed,
+    CutConnectionEnded,
+    ExportsRestored,
+    ExportsHeldBack,
+    CutExportInPool,
+    ExportEnded,
+    ExportOfferedAgain,
+    ExportsConfirmed,
+    SecondClusterRefused,
+}
+
+/// All situations, with their names in reports.
+pub(crate) const SITUATIONS: &[(Situation, &str)] = &[
+    (Situation::Cut, "export cut"),
+    (Situation::CutOfWriter, "export cut while a VM wrote through it"),
+    (Situation::CutForSilence, "cut decided because the node did not answer"),
+    (Situation::CutFailed, "cut without confirmation"),
+    (Situation::StaleChangeRefused, "late change refused by the fence"),
+    (Situation::WriterResumed, "VM resumed writing when its export was back"),
+    (Situation::CutConnectionEnded, "node ended a connection that was cut"),
+    (Situation::ExportsRestored, "reboot restored exports"),
+    (Situation::ExportsHeldBack, "reboot held exports back"),
+    (Situation::CutExportInPool, "rollback brought back the record of a cut export"),
+    (Situation::ExportEnded, "comparison ended an export"),
+    (Situation::ExportOfferedAgain, "comparison offered an export again"),
+    (Situation::ExportsConfirmed, "comparison confirmed the exports"),
+    (Situation::SecondClusterRefused, "second cluster refused"),
+];
+
+impl Situation {
+    pub(crate) fn name(self) -> &'static str {
+        SITUATIONS.iter().find(|(situation, _)| *situation == self).map_or("unknown", |(_, name)| name)
+    }
+}
