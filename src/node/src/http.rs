@@ -36,7 +36,12 @@ async fn ready(State(observable): State<Observable>) -> (StatusCode, &'static st
 
 async fn metrics(State(observable): State<Observable>) -> Result<String, (StatusCode, String)> {
     match observable.fabric.connections().await {
-        Ok(connections) => observable.metrics.connections(connections.volumes.len()),
+        Ok(connections) => {
+            observable.metrics.connections(connections.volumes.len());
+            let devices = connections.volumes.iter().filter_map(|connection| connection.device.as_ref());
+            let affected = devices.filter(|device| observable.fabric.zeroes_incompletely(device));
+            observable.metrics.incomplete_zeroing(affected.count());
+        }
         Err(error) => tracing::warn!(%error, "cannot count the connections for this scrape"),
     }
     let expiry = observable.gateway.certificates();

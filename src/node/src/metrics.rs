@@ -20,6 +20,7 @@ pub(crate) struct Metrics {
     connects: IntCounterVec,
     connect_duration: Histogram,
     connections: IntGauge,
+    incomplete_zeroing: IntGauge,
     step_duration: HistogramVec,
     stale_mounts: IntCounter,
     stale_recoveries: IntCounterVec,
@@ -82,6 +83,11 @@ impl Metrics {
             "Volumes connected to this node over the configured fabric, counted at each scrape.",
         )?;
         registry.register(Box::new(connections.clone()))?;
+        let incomplete_zeroing = IntGauge::new(
+            "rds_csi_node_incomplete_zeroing_volumes",
+            "Connected volumes on which a large request to write zeros succeeds but leaves old data.",
+        )?;
+        registry.register(Box::new(incomplete_zeroing.clone()))?;
         let stale_mounts = IntCounter::new(
             "rds_csi_stale_mounts_detected_total",
             "Mounts found whose device is gone, or whose file system has stopped after I/O errors.",
@@ -119,6 +125,7 @@ impl Metrics {
             connects,
             connect_duration,
             connections,
+            incomplete_zeroing,
             step_duration,
             stale_mounts,
             stale_recoveries,
@@ -144,6 +151,10 @@ impl Metrics {
 
     pub(crate) fn connections(&self, count: usize) {
         self.connections.set(i64::try_from(count).unwrap_or(i64::MAX));
+    }
+
+    pub(crate) fn incomplete_zeroing(&self, volumes: usize) {
+        self.incomplete_zeroing.set(i64::try_from(volumes).unwrap_or(i64::MAX));
     }
 
     pub(crate) fn step(&self, step: &str, took: Duration) {

@@ -168,6 +168,11 @@ pub(crate) trait Fabric: Send + Sync + 'static {
     /// Restores device settings that the kernel resets when it reconnects.
     async fn restore_transfer_limits(&self) {}
 
+    /// Whether a large request to write zeros to the device would succeed, but leave old data.
+    fn zeroes_incompletely(&self, _device: &Device) -> bool {
+        false
+    }
+
     /// Disconnects the volume, as [`Fabric::disconnect`] does, unless its device is in use by a process or by
     /// the kernel. Returns the holders, for messages; an empty list means that the volume is disconnected.
     ///

@@ -2,12 +2,14 @@
 //!
 //! The tools are never forced, so they refuse a device that is mounted or in exclusive use. The caller must
 //! have proven that the device is empty: `mkfs.ext4` asks about signatures only on a terminal. Options of the
-//! StorageClass come last and override these two changes to the tools' defaults:
+//! StorageClass come last and override these changes to the tools' defaults:
 //!
 //! - No discard (`-E nodiscard`, `-K`). The device has just been read as zeros, so a discard frees nothing,
 //!   and it would be the largest single command that the appliance ever receives.
 //! - ext4 reserves no space for root (`-m 0`). The default, 5 %, would be lost to every pod that does not run
 //!   as root. Kubernetes' own mounter does the same.
+//! - The log of XFS has at most 256 MiB. `mkfs.xfs` zeroes it with one request, and many kernels complete a
+//!   larger one only in part. The proof that the device is empty does not read all of it.
 
 use std::ffi::OsStr;
 use std::time::Duration;
@@ -20,6 +22,9 @@ use crate::tool;
 
 /// The extended option of `mke2fs` that turns off discards.
 const NO_DISCARD: &str = "nodiscard";
+/// The largest log of XFS, and the size of a volume above which `mkfs.xfs` would choose a larger one.
+const MAX_XFS_LOG: &str = "size=256m";
+const LARGE_XFS_BYTES: u64 = 512 << 30;
 /// Timeout, in ms.
 const FORMAT_LIMIT_MS: u64 = 600_000;
 
@@ -29,7 +34,7 @@ pub(super) async fn format(device: &Device, fs_type: FsType, options: &[String])
         FsType::Ext4 => "mkfs.ext4",
         FsType::Xfs => "mkfs.xfs",
     };
-    let options = all_options(fs_type, options);
+    let options = all_options(fs_type, device.size_bytes, options);
     let mut arguments: Vec<&OsStr> = options.iter().map(OsStr::new).collect();
     arguments.push(device.path.as_os_str());
     tool::succeed(tool, &arguments, Duration::from_millis(FORMAT_LIMIT_MS)).await?;
@@ -37,9 +42,12 @@ pub(super) async fn format(device: &Device, fs_type: FsType, options: &[String])
 }
 
 /// Our defaults, followed by the options of the StorageClass.
-fn all_options(fs_type: FsType, options: &[String]) -> Vec<String> {
+fn all_options(fs_type: FsType, size_bytes: u64, options: &[String]) -> Vec<String> {
+    // mkfs.xfs refuses a second size, and one that does not fit the class's allocation groups or stripes.
+    let has_own_layout = options.iter().any(|option| option == "-l" || option == "-d");
     let defaults: &[&str] = match fs_type {
         FsType::Ext4 => &["-q", "-m", "0", "-E", NO_DISCARD],
+        FsType::Xfs if size_bytes > LARGE_XFS_BYTES && !has_own_layout => &["-q", "-K", "-l", MAX_XFS_LOG],
         FsType::Xfs => &["-q", "-K"],
     };
     let mut all: Vec<String> = defaults.iter().map(|option| (*option).to_owned()).collect();
@@ -55,12 +63,34 @@ fn all_options(fs_type: FsType, options: &[String]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::process::Command;
+
+    /// The size of the log that the real tool would create, with blocks of 4 KiB.
+    fn xfs_log_mib(size_gib: u64, options: &[&str]) -> u64 {
+        let image = tempfile::NamedTempFile::new().unwrap();
+        image.as_file().set_len(size_gib << 30).unwrap();
+        let options: Vec<_> = options.iter().map(|option| (*option).to_owned()).collect();
+        let mut arguments = all_options(FsType::Xfs, size_gib << 30, &options);
+        arguments.retain(|option| option != "-q");
+        let output = Command::new("mkfs.xfs").arg("-N").args(arguments).arg(image.path()).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let printed = String::from_utf8(output.stdout).unwrap();
+        let line = printed.lines().find(|line| line.starts_with("log")).unwrap();
+        let blocks = line.split([' ', ',']).find_map(|word| word.strip_prefix("blocks=")).unwrap();
+        blocks.parse::<u64>().unwrap().div_ceil(256)
+    }
+
+    #[test]
+    fn the_log_of_xfs_can_be_zeroed_with_one_command() {
+        assert_eq!([512, 513, 4096].map(|size_gib| xfs_log_mib(size_gib, &[])), [256; 3]);
+        assert_eq!(xfs_log_mib(4096, &["-l", "size=128m"]), 128);
+    }
 
     #[test]
     fn options_of_the_class_override_single_defaults() {
         let all = |fs_type, options: &[&str]| {
             let options: Vec<_> = options.iter().map(|option| (*option).to_owned()).collect();
-            all_options(fs_type, &options).join(" ")
+            all_options(fs_type, 1 << 30, &options).join(" ")
         };
         assert_eq!(all(FsType::Xfs, &["-i", "size=512"]), "-q -K -i size=512");
         assert_eq!(all(FsType::Ext4, &["-m", "1"]), "-q -m 0 -E nodiscard -m 1");

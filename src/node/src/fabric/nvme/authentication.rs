@@ -8,7 +8,7 @@ use state_machine::{HostKey, VolumeId};
 
 use super::Machine;
 use super::tree::Tree;
-use crate::fabric::ExportConnection;
+use crate::fabric::{Connect, ExportConnection};
 use crate::sysfs::read_if_there;
 
 /// The attribute of an NVMe controller with its key; `none` without one.
@@ -47,7 +47,15 @@ impl Machine {
     }
 
     /// The kernel shows the key to every user, and each pod has sysfs.
-    pub(super) fn hide_key(&self, volume: &VolumeId) -> io::Result<()> {
+    pub(super) fn hide_key(&self, connect: &Connect) {
+        if connect.key.is_some()
+            && let Err(error) = self.restrict_key(&connect.volume)
+        {
+            tracing::warn!(volume = %connect.volume, %error, "cannot restrict the key in sysfs to root");
+        }
+    }
+
+    fn restrict_key(&self, volume: &VolumeId) -> io::Result<()> {
         self.controllers_of(volume)?.iter().try_for_each(|controller| {
             let directory = Tree::open_controller(&self.tree.directory_of(controller), controller)?;
             Ok(chmodat(directory, KEY, Mode::RUSR | Mode::WUSR, AtFlags::empty())?)

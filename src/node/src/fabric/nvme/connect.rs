@@ -124,7 +124,13 @@ impl NvmeFabric {
             // The key is added here, because the other options are logged.
             let key = connect.key.as_ref().map(|key| format!(",dhchap_secret={}", key.secret()));
             let (machine, options) = (self.machine.clone(), options.clone() + &key.unwrap_or_default());
-            move || (machine.kernel.connect(&options), mark)
+            let connect = connect.clone();
+            move || {
+                let answer = machine.kernel.connect(&options);
+                // In this thread, so that it also happens after a timeout.
+                machine.hide_key(&connect);
+                (answer, mark)
+            }
         };
         let late = {
             let (machine, volume) = (self.machine.clone(), volume.clone());

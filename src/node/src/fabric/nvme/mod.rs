@@ -34,9 +34,11 @@ mod simulated;
 mod tests;
 mod transfer;
 mod tree;
+mod zeroing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -108,6 +110,7 @@ pub(crate) struct NvmeFabric {
     limiting: UnderWay<VolumeId>,
     /// Foreign connections that are already logged.
     logged_foreign: Mutex<BTreeSet<String>>,
+    has_logged_zeroing: AtomicBool,
 }
 
 /// The parts that separate threads need.
@@ -191,6 +194,7 @@ impl NvmeFabric {
             connecting: UnderWay::default(),
             limiting: UnderWay::default(),
             logged_foreign: Mutex::default(),
+            has_logged_zeroing: AtomicBool::new(false),
         }
     }
 
@@ -298,13 +302,11 @@ impl Fabric for NvmeFabric {
     }
 
     async fn connect(&self, connect: &Connect) -> Result<Device, FabricError> {
+        // An earlier plugin may have been killed between its connect and this step.
+        self.machine.hide_key(connect);
         let device = self.connect_volume(connect).await?;
-        if connect.key.is_some()
-            && let Err(error) = self.machine.hide_key(&connect.volume)
-        {
-            tracing::warn!(volume = %connect.volume, %error, "cannot restrict the key in sysfs to root");
-        }
         self.limit_transfers(&connect.volume).await;
+        self.check_zeroing(&device);
         Ok(device)
     }
 
@@ -335,6 +337,7 @@ impl Fabric for NvmeFabric {
             }
             if seen.size_bytes >= at_least_bytes || Instant::now() >= until {
                 self.limit_transfers(volume).await;
+                self.check_zeroing(&seen);
                 return Ok(seen);
             }
             sleep(Duration::from_millis(POLL_MS)).await;
@@ -343,6 +346,10 @@ impl Fabric for NvmeFabric {
 
     async fn restore_transfer_limits(&self) {
         self.limit_all_transfers().await;
+    }
+
+    fn zeroes_incompletely(&self, device: &Device) -> bool {
+        self.check_zeroing(device)
     }
 
     async fn disconnect_if_unused(&self, device: &Device) -> Result<Vec<String>, FabricError> {

@@ -1,3 +1,5 @@
+use std::os::unix::fs::PermissionsExt;
+
 use super::*;
 
 #[tokio::test]
@@ -189,4 +191,20 @@ async fn connect_fails_if_the_host_name_cannot_be_resolved() {
     let error = fixture.fabric.connect(&Connect { address, ..connect() }).await.unwrap_err().to_string();
     assert!(error.contains(&format!("cannot resolve {name}")), "{error}");
     assert_eq!(fixture.connects(), 0);
+}
+
+#[tokio::test]
+async fn the_key_is_hidden_although_the_wait_for_the_device_fails() {
+    for is_connected_before in [false, true] {
+        let fixture = Fixture::new();
+        // Such a connection stays after the failure.
+        fixture.script([Outcome::Namespaces(2)]);
+        if is_connected_before {
+            fixture.fabric.connect(&connect()).await.unwrap_err();
+        }
+        let key = Some(HostKey::parse("DHHC-1:00:test:").unwrap());
+        fixture.fabric.connect(&Connect { key, ..connect() }).await.unwrap_err();
+        let attribute = fs::metadata(fixture.machine.path("sys/class/nvme/nvme0/dhchap_secret")).unwrap();
+        assert_eq!(attribute.permissions().mode() & 0o777, 0o600, "{is_connected_before}");
+    }
 }

@@ -4,6 +4,7 @@ mod connecting;
 mod disconnecting;
 mod finding;
 mod transfer;
+mod zeroing;
 
 use std::fs;
 
