@@ -3,9 +3,11 @@
 //! - Without arguments, it serves requests of the test over TCP ([`tests::vm::protocol`]). The guest's init
 //!   starts it.
 //! - `vm-agent write PATH COUNT` and `vm-agent check PATH COUNT` write and check records in the guest.
+//! - `vm-agent disk IMAGE KIND` simulates a disk for power cuts.
 //! - `vm-agent ask ADDRESS PROGRAM ARGUMENT...`, on the host, runs a program in the guest with this agent
 //!   address.
 
+mod disk;
 mod processes;
 mod records;
 
@@ -30,9 +32,11 @@ fn main() -> ExitCode {
         ["write-in-turn", paths @ ..] => records::write(paths, u64::MAX, std::time::Duration::ZERO),
         ["count", path] => records::count(Path::new(path)),
         ["check", path, count] => with_count(count, |count| records::check(Path::new(path), count)),
+        ["disk", image, kind] => disk::serve(image, kind),
         ["ask", address, argv @ ..] => return ask(address, argv),
         _ => Err(io::Error::other(
-            "usage: vm-agent [write|check PATH COUNT | write-in-turn PATH... | count PATH | ask ADDRESS PROGRAM ...]",
+            "usage: vm-agent [write|check PATH COUNT | write-in-turn PATH... | count PATH | disk IMAGE KIND | \
+             ask ADDRESS PROGRAM ...]",
         )),
     };
     exit_code(outcome.map(|()| 0))

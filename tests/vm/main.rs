@@ -5,11 +5,14 @@
 //! program stopped unexpectedly. At the end it prints the duration of each step of staging and unstaging.
 //!
 //! `cargo test -p tests --test vm -- grow reboot` runs only the cases whose names contain one of these words;
-//! `-- --list` lists all cases, and `-- --skip virtual-machines` runs none.
+//! `-- --list` lists all cases, and `-- --skip virtual-machines` runs none. Cases whose names end with `_long` run only
+//! with `-- --long`.
 
 mod cases;
 mod durations;
 mod holder;
+mod pool_disk;
+mod qemu;
 mod volume;
 mod writer;
 
@@ -46,7 +49,8 @@ async fn main() -> ExitCode {
         LABS.iter().flat_map(|(_, cases)| *cases).for_each(|case| println!("{}: test", case.name));
         return ExitCode::SUCCESS;
     }
-    let run = timeout(Duration::from_secs(RUN_LIMIT_S), run(&words)).await;
+    let with_long = flags.iter().any(|flag| flag == "--long");
+    let run = timeout(Duration::from_secs(RUN_LIMIT_S), run(&words, with_long)).await;
     // tests/all counts the results in the format of cargo's test harness.
     match run.unwrap_or_else(|_| Err(anyhow!("the run exceeded its limit of {RUN_LIMIT_S} s"))) {
         Ok(passed) => {
@@ -62,10 +66,11 @@ async fn main() -> ExitCode {
 
 /// Runs the cases whose names contain one of `words`. Returns their number if all passed and there was no
 /// alarm.
-async fn run(words: &[String]) -> Result<usize> {
+async fn run(words: &[String], with_long: bool) -> Result<usize> {
     let mut results = Vec::new();
     for (appliance, cases) in LABS {
-        results.push(run_lab(appliance, cases, words).await);
+        let cases: Vec<Case> = cases.iter().copied().filter(|case| with_long || !case.is_long()).collect();
+        results.push(run_lab(appliance, &cases, words).await);
     }
     let passed: usize = results.into_iter().sum::<Result<_>>()?;
     ensure!(passed > 0, "no case name contains one of {words:?}; --list shows all names");

@@ -81,6 +81,10 @@ impl Volume {
             .await
     }
 
+    pub(crate) async fn with_size(lab: &VmLab, name: &str, kind: Kind, size_bytes: i64) -> Result<Self> {
+        Self::requested(lab, kind, create(name, size_bytes)).await
+    }
+
     /// Creates a volume of twice the usual size from a snapshot or another volume.
     pub(crate) async fn copy(
         lab: &VmLab,

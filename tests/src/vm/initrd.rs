@@ -33,7 +33,7 @@ const MODULES: &[&str] = &[
 /// The tools, by Debian package.
 const TOOLS: &[(&str, &[&str])] = &[
     ("mount", &["mount", "umount", "losetup"]),
-    ("util-linux", &["blkid", "blockdev", "findmnt", "flock", "setpriv", "wipefs"]),
+    ("util-linux", &["blkdiscard", "blkid", "blockdev", "findmnt", "flock", "setpriv", "wipefs"]),
     ("nftables", &["nft"]),
     ("e2fsprogs", &["mkfs.ext4", "e2fsck", "fsck.ext4", "resize2fs", "dumpe2fs", "tune2fs"]),
     ("xfsprogs", &["mkfs.xfs", "xfs_growfs", "xfs_repair", "xfs_io"]),
@@ -81,15 +81,19 @@ fn system_tools() -> Result<BTreeSet<PathBuf>> {
     let mut files: BTreeSet<PathBuf> = SETTINGS.iter().map(PathBuf::from).collect();
     for (package, names) in TOOLS {
         for name in *names {
-            let tool = TOOL_PATH.iter().map(|directory| Path::new(directory).join(name));
-            let tool = tool.into_iter().find(|path| path.is_file());
-            let tool =
-                tool.with_context(|| format!("{name} is missing: install {package} (tests/all does)"))?;
+            let tool = tool(package, name)?;
             files.extend(libraries(&tool)?);
             files.insert(tool);
         }
     }
     Ok(files)
+}
+
+/// The path of a tool on this machine.
+pub(super) fn tool(package: &str, name: &str) -> Result<PathBuf> {
+    let mut paths = TOOL_PATH.iter().map(|directory| Path::new(directory).join(name));
+    let found = paths.find(|path| path.is_file());
+    found.with_context(|| format!("{name} is missing: install {package} (tests/all does)"))
 }
 
 /// The program without symbols and debug information, which are most of the file. Guests keep it in memory.
@@ -105,7 +109,7 @@ fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
     libraries_with(program, "")
 }
 
-fn libraries_with(program: &Path, library_path: &str) -> Result<Vec<PathBuf>> {
+pub(super) fn libraries_with(program: &Path, library_path: &str) -> Result<Vec<PathBuf>> {
     let output = Command::new("ldd")
         .arg(program)
         .env("LD_LIBRARY_PATH", library_path)

@@ -20,7 +20,7 @@ use super::directory::LabDirectory;
 use super::guest::Guest;
 use super::machine::initrd_path;
 use super::machines::{Maker, Vm, free_port};
-use super::{initrd, target};
+use super::{extras, initrd, target};
 use crate::Csi;
 use crate::lab::controller_address;
 
@@ -74,7 +74,11 @@ impl VmLab {
         }
         let ssh = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
         let segment_port = UdpSocket::bind("127.0.0.1:0")?.local_addr()?.port();
-        let maker = Maker { artifacts: &artifacts, directory: directory.path(), segment_port };
+        let extras = (appliance == Appliance::Linux).then(|| extras::disk_path(directory.path()));
+        if extras.is_some() {
+            extras::write(&artifacts, directory.path())?;
+        }
+        let maker = Maker { artifacts: &artifacts, directory: directory.path(), segment_port, extras };
         let target = maker.target(appliance, ssh.port())?;
         let mut nodes = vec![
             maker.vm(NODES[0], 11, Kernel::New, NODE_PLUGIN)?,
@@ -128,6 +132,11 @@ impl VmLab {
     /// The machine of a node.
     pub fn guest(&self, name: &str) -> Result<Guest> {
         Ok(self.node(name)?.guest.clone())
+    }
+
+    /// A node's address on the network between the machines.
+    pub fn address(&self, name: &str) -> Result<Ipv4Addr> {
+        Ok(self.node(name)?.address)
     }
 
     fn node(&self, name: &str) -> Result<&Vm> {
@@ -296,6 +305,11 @@ impl VmLab {
     pub async fn start_stopped(&mut self, failed: bool) -> Result<()> {
         if !failed {
             self.check_running().await;
+        }
+        for name in self.cluster.controllers() {
+            if self.cluster.pid(&name).is_none() {
+                self.cluster.start(&name)?;
+            }
         }
         if !self.target.machine.is_on() {
             self.start_target().await?;

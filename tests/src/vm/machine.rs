@@ -48,8 +48,10 @@ pub(super) struct MachineSettings {
     pub(super) segment_port: u16,
     /// Makes the MAC addresses unique.
     pub(super) number: u8,
-    /// Image of the disk `/dev/vda`.
-    pub(super) disk: Option<PathBuf>,
+    /// Images of the disks from `/dev/vda` on.
+    pub(super) disks: Vec<PathBuf>,
+    /// Image of a last, read-only disk that all machines share.
+    pub(super) extras: Option<PathBuf>,
     /// Directory of the machine's files.
     pub(super) directory: PathBuf,
 }
@@ -146,9 +148,13 @@ impl Machine {
         ]);
         add(&["-netdev", &format!("socket,id=others,{segment}")]);
         add(&["-device", &format!("{NETWORK_CARD},netdev=others,mac=52:54:00:00:02:{number:02x}")]);
-        if let Some(disk) = &settings.disk {
-            add(&["-drive", &format!("if=none,id=disk,format=raw,file={}", disk.display())]);
-            add(&["-device", "virtio-blk-pci,drive=disk"]);
+        let disks = settings.disks.iter().map(|disk| (disk, "off"));
+        for (index, (disk, read_only)) in
+            disks.chain(settings.extras.iter().map(|disk| (disk, "on"))).enumerate()
+        {
+            let file = disk.display();
+            add(&["-drive", &format!("if=none,id=disk{index},format=raw,readonly={read_only},file={file}")]);
+            add(&["-device", &format!("virtio-blk-pci,drive=disk{index}")]);
         }
         Ok(arguments)
     }

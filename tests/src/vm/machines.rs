@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::future::Future;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -86,6 +86,8 @@ pub(super) struct Maker<'a> {
     pub(super) artifacts: &'a Artifacts,
     pub(super) directory: &'a Path,
     pub(super) segment_port: u16,
+    /// The disk with extras, if the lab has one.
+    pub(super) extras: Option<PathBuf>,
 }
 
 impl Maker<'_> {
@@ -94,23 +96,26 @@ impl Maker<'_> {
         Ok(self.with(self.settings(name, number, kernel)?, program))
     }
 
-    /// The machine of the appliance, with a disk. `ssh_port` on the host is forwarded to it.
+    /// The machine of the appliance, with its disks. `ssh_port` on the host is forwarded to it.
     pub(super) fn target(&self, appliance: Appliance, ssh_port: u16) -> Result<Vm> {
-        let disk = self.directory.join("target.img");
-        File::create(&disk)?.set_len(target::DISK_BYTES)?;
-        let mkfs = match appliance {
-            Appliance::RouterOs => "mkfs.ext4",
-            Appliance::Linux => "mkfs.xfs",
+        let disks = match appliance {
+            Appliance::RouterOs => vec![self.disk("target.img", target::DISK_BYTES, "mkfs.ext4")?],
+            Appliance::Linux => vec![
+                self.disk("target.img", target::DISK_BYTES, "mkfs.xfs")?,
+                self.disk("state.img", target::STATE_DISK_BYTES, "mkfs.ext4")?,
+            ],
         };
-        let status = Command::new(mkfs).arg("-q").arg(&disk).status();
-        ensure!(
-            status.with_context(|| format!("cannot run {mkfs}"))?.success(),
-            "cannot create the target's disk"
-        );
         let settings = self.settings("target", 1, Kernel::New)?;
-        let settings =
-            MachineSettings { disk: Some(disk), forwards: vec![(ssh_port, target::SSH_PORT)], ..settings };
+        let settings = MachineSettings { disks, forwards: vec![(ssh_port, target::SSH_PORT)], ..settings };
         Ok(self.with(settings, target::PROGRAM))
+    }
+
+    fn disk(&self, name: &str, size_bytes: u64, mkfs: &str) -> Result<PathBuf> {
+        let disk = self.directory.join(name);
+        File::create(&disk)?.set_len(size_bytes)?;
+        let status = Command::new(mkfs).arg("-q").arg(&disk).status();
+        ensure!(status.with_context(|| format!("cannot run {mkfs}"))?.success(), "cannot create {name}");
+        Ok(disk)
     }
 
     fn settings(&self, name: &str, number: u8, kernel: Kernel) -> Result<MachineSettings> {
@@ -121,7 +126,8 @@ impl Maker<'_> {
             forwards: Vec::new(),
             segment_port: self.segment_port,
             number,
-            disk: None,
+            disks: Vec::new(),
+            extras: self.extras.clone(),
             directory: self.directory.to_owned(),
         })
     }

@@ -8,6 +8,7 @@
 //!
 //! - `artifacts`: the prepared files
 //! - `cpio`, `modules`, `initrd`: the initial RAM disks
+//! - `extras`: a disk with programs for single cases
 //! - `directory`: the lab's directory, used by one lab at a time
 //! - `machine`: QEMU
 //! - `machines`: creates the machines of a lab
@@ -20,6 +21,7 @@ mod alarms;
 mod artifacts;
 mod cpio;
 mod directory;
+mod extras;
 mod guest;
 mod initrd;
 mod lab;
@@ -30,6 +32,7 @@ pub mod protocol;
 mod target;
 
 pub use artifacts::{Artifacts, Kernel};
+pub use extras::EXTRAS;
 pub use guest::{Guest, Output, Relay};
 pub use lab::{NODES, NodeOptions, VmLab};
 pub use machines::free_port;

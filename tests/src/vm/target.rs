@@ -12,7 +12,11 @@ pub(super) const PROGRAM: &str = "appliance";
 pub(super) const SSH_PORT: u16 = 22;
 /// Size of the target's disk. The file is sparse.
 pub(super) const DISK_BYTES: u64 = 4 << 30;
-/// Mount point of that disk: the Linux server's pool, or the simulated appliance's root directory.
+/// Size of a Linux server's second disk. It stands in for the root file system, which is lost at each boot here.
+pub(super) const STATE_DISK_BYTES: u64 = 16 << 20;
+/// Mount point of the second disk: what the server stores outside its pool.
+const STATE_DIRECTORY: &str = "/var/lib/rds-csi-server";
+/// Mount point of the first disk: the Linux server's pool, or the simulated appliance's root directory.
 pub const POOL: &str = "/srv/rds-csi";
 pub const SERVER_SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
 
@@ -45,8 +49,9 @@ pub(super) async fn start_simulator(guest: &Guest, client_key: &str) -> Result<(
 pub(super) async fn start_server(guest: &Guest, client_key: &str) -> Result<()> {
     guest.write(SERVER_SETTINGS, "").await?;
     let script = format!(
-        r#"mkdir -p {POOL} /run/sshd /var/lib/rds-csi/.ssh
+        r#"mkdir -p {POOL} {STATE_DIRECTORY} /run/sshd /var/lib/rds-csi/.ssh
         mount /dev/vda {POOL}
+        mount /dev/vdb {STATE_DIRECTORY}
         [ -d {POOL}/.rds-csi ] || rds-csi storage-server init
         /usr/bin/setpriv --bounding-set=-all,+net_admin rds-csi storage-server restore
         ln -s busybox /bin/sh

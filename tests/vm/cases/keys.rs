@@ -11,6 +11,8 @@ use crate::volume::{Kind, Volume, expect_refused};
 use crate::writer::{PROGRESS_MS, Writer};
 
 const KEY_ON_NODE: &str = "/sys/class/nvme/*/dhchap_secret";
+/// Makes the server's kernel log each queue that it has authenticated.
+const LOG_QUEUES: &str = "echo 'func nvmet_auth_reply format authenticated +p' >/proc/dynamic_debug/control";
 const OPEN: &str = "open to any machine that reaches the storage port";
 
 /// Machines of both kernels that know both NQNs are refused. The key is renewed during writes, and works for a reconnect.
@@ -18,7 +20,11 @@ pub(super) async fn nqns_open_nothing(lab: &mut VmLab) -> Result<()> {
     let node = NODES[0];
     let guest = lab.guest(node)?;
     let mut volume = Volume::create(lab, "closed", Kind::Block, &FAST_RECONNECT).await?;
+    lab.target().sh(LOG_QUEUES).await?;
     volume.bring(lab, node).await?;
+    // From Linux 6.16 on, only queue 0 is, and a key then protects no data.
+    let authenticated = lab.target().sh("dmesg | grep 'host authenticated'").await?;
+    ensure!(authenticated.contains("qid 1 "), "the I/O queue is not authenticated:\n{authenticated}");
     let (context, host) = (volume.publish_context(node)?, guest.sh("cat /sys/class/nvme/*/hostnqn").await?);
     let host_id = guest.sh("cat /sys/class/nvme/*/hostid").await?;
     let names = format!("{},hostnqn={host},hostid={host_id}", context["nvme_nqn"]);

@@ -8,20 +8,33 @@ mod keys;
 mod kills;
 mod leftovers;
 mod life_cycle;
+mod migration;
 mod outage;
+mod power_cuts;
 mod refusals;
 mod sanity;
 mod server;
+mod signals;
+mod zeroing;
 
 use anyhow::Result;
 use futures::future::LocalBoxFuture;
 use rds_csi::dev::Appliance;
 use tests::vm::{Kernel, VmLab};
 
+use crate::pool_disk::Cache;
+
 #[derive(Clone, Copy)]
 pub(crate) struct Case {
     pub(crate) name: &'static str,
     pub(crate) run: fn(&mut VmLab) -> LocalBoxFuture<'_, Result<()>>,
+}
+
+impl Case {
+    /// Whether it runs only with `--long`.
+    pub(crate) fn is_long(&self) -> bool {
+        self.name.ends_with("_long")
+    }
 }
 
 macro_rules! case {
@@ -66,6 +79,13 @@ const LINUX: &[Case] = &[
     case!("linux_silent_node_loses_its_volume", cuts::silent_node),
     case!("linux_deposed_leader", cuts::deposed_leader),
     case!("linux_unflushed_write_survives", server::unflushed_write),
+    case!("linux_guest_migrates_there_and_back", migration::there_and_back),
+    case!("linux_large_zeroing", zeroing::large_request),
+    case!("linux_no_sigpipe_at_a_stop", signals::stop_and_restore, 1),
+    case!("linux_no_sigpipe_at_a_stop_long", signals::stop_and_restore, 10),
+    case!("linux_power_cuts_on_xfs", power_cuts::xfs),
+    case!("linux_power_cuts_on_btrfs", power_cuts::btrfs, &[Cache::WithFua]),
+    case!("linux_power_cuts_on_btrfs_long", power_cuts::btrfs, power_cuts::ALL_DISKS),
     case!("linux_server_restarts_with_new_kernel", server::restarts, Kernel::New),
     // Last, because the server keeps this kernel.
     case!("linux_server_restarts_with_old_kernel", server::restarts, Kernel::Old),

@@ -1,0 +1,76 @@
+//! A read-only disk with what only single cases need: QEMU and its guest, and the modules and tool for another pool. In the
+//! initial RAM disk, they would slow down every boot.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+
+use super::artifacts::{Artifacts, Kernel};
+use super::guest::Guest;
+use super::initrd::{libraries_with, tool};
+use super::modules;
+
+/// Where a machine mounts the disk.
+pub const EXTRAS: &str = "/extras";
+/// Size of the disk. The file is sparse.
+const DISK_SIZE: &str = "256M";
+/// Modules for the newer kernel.
+const MODULES: [&str; 2] = ["nbd", "btrfs"];
+const FIRMWARE_SOURCE: &str = include_str!("../../vm/firmware.s");
+
+pub(super) fn disk_path(directory: &Path) -> PathBuf {
+    directory.join("extras.img")
+}
+
+/// Creates the disk in a lab's directory.
+pub(super) fn write(artifacts: &Artifacts, directory: &Path) -> Result<()> {
+    let root = directory.join("extras");
+    fs::create_dir_all(&root)?;
+    for program in [artifacts.qemu(), tool("btrfs-progs", "mkfs.btrfs")?] {
+        for file in libraries_with(&program, &artifacts.libraries())?.iter().chain([&program]) {
+            let name = file.file_name().context("a library has no name")?;
+            fs::copy(file, root.join(name)).with_context(|| format!("cannot copy {}", file.display()))?;
+        }
+    }
+    for wanted in MODULES {
+        let mut order = String::new();
+        for module in modules::in_order(&artifacts.modules(Kernel::New)?, &[wanted], directory)? {
+            fs::write(root.join(format!("{}.ko", module.name)), &module.content)?;
+            order += &format!("{}\n", module.name);
+        }
+        fs::write(root.join(format!("{wanted}.order")), order)?;
+    }
+    fs::write(root.join("firmware.s"), FIRMWARE_SOURCE)?;
+    run(&root, "as", &["--32", "-o", "firmware.o", "firmware.s"])?;
+    run(&root, "objcopy", &["-O", "binary", "-j", ".text", "firmware.o", "firmware.bin"])?;
+    let disk = disk_path(directory).display().to_string();
+    run(&root, "mkfs.ext4", &["-q", "-O", "^has_journal", "-L", "extras", "-d", ".", &disk, DISK_SIZE])?;
+    Ok(fs::remove_dir_all(root)?)
+}
+
+fn run(directory: &Path, program: &str, arguments: &[&str]) -> Result<()> {
+    let output = Command::new(program).args(arguments).current_dir(directory).output();
+    let output = output.with_context(|| format!("cannot run {program}"))?;
+    ensure!(output.status.success(), "{program} failed: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+impl Guest {
+    /// Mounts the disk at [`EXTRAS`], unless it is mounted. Its programs need that directory in `LD_LIBRARY_PATH`.
+    pub async fn mount_extras(&self) -> Result<()> {
+        let script =
+            format!("[ -d {EXTRAS} ] || {{ mkdir {EXTRAS}; /usr/bin/mount -r LABEL=extras {EXTRAS}; }}");
+        self.sh(&script).await.map(drop)
+    }
+
+    /// Loads a module of the disk with its dependencies, unless they are loaded.
+    pub async fn load_extra_module(&self, name: &str) -> Result<()> {
+        self.mount_extras().await?;
+        let script = format!(
+            "for module in $(cat {EXTRAS}/{name}.order); do [ -d /sys/module/$module ] || insmod {EXTRAS}/$module.ko; done"
+        );
+        self.sh(&script).await.map(drop)
+    }
+}

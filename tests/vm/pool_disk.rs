@@ -1,0 +1,120 @@
+//! Moves a Linux server's pool to a simulated disk (`tests/vm-agent/disk.rs`), whose power can be cut without a reboot.
+
+use anyhow::{Result, ensure};
+use tests::vm::{EXTRAS, Guest, POOL, VmLab};
+
+use crate::writer::PROGRESS_MS;
+
+/// Name of the disk's process for the agent.
+const PROCESS: &str = "disk";
+/// Mount point of the pool's usual disk meanwhile. It has the image.
+const USUAL: &str = "/mnt/usual";
+const IMAGE: &str = "/mnt/usual/simulated.img";
+/// Mount point of the simulated disk while the records are copied.
+const SIMULATED: &str = "/mnt/simulated";
+/// Empties the kernel's target at once, as a power cut does. `storage-server stop` would wait for the nodes.
+const FORGET_EXPORTS: &str = r#"cd /sys/kernel/config/nvmet
+    rm -f ports/*/subsystems/* subsystems/*/allowed_hosts/*
+    for group in ports/* subsystems/*/namespaces/* subsystems/* hosts/*; do [ ! -d "$group" ] || rmdir "$group"; done"#;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cache {
+    None,
+    WithFua,
+    WithoutFua,
+}
+
+impl Cache {
+    /// The agent's name for it, and the kernel's description.
+    fn names(self) -> (&'static str, &'static str) {
+        match self {
+            Self::None => ("no-cache", "write through\n0"),
+            Self::WithFua => ("cache-with-fua", "write back\n1"),
+            Self::WithoutFua => ("cache", "write back\n0"),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FileSystem {
+    Xfs,
+    Btrfs,
+}
+
+#[derive(Debug)]
+pub(crate) struct PoolDisk {
+    server: Guest,
+}
+
+impl PoolDisk {
+    /// The pool must have no volumes. It is copied, because `init` accepts only XFS.
+    pub(crate) async fn insert(lab: &VmLab, file_system: FileSystem, cache: Cache) -> Result<Self> {
+        let disk = Self { server: lab.target() };
+        disk.server.load_extra_module("nbd").await?;
+        let mkfs = match file_system {
+            FileSystem::Xfs => "mkfs.xfs -q -s size=4096".to_owned(),
+            FileSystem::Btrfs => {
+                disk.server.load_extra_module("btrfs").await?;
+                format!("LD_LIBRARY_PATH={EXTRAS} {EXTRAS}/mkfs.btrfs -q")
+            }
+        };
+        disk.release_pool().await?;
+        let create = format!(
+            "mkdir -p {USUAL} {SIMULATED}; mount /dev/vda {USUAL}; truncate -s 2G {IMAGE}; {mkfs} {IMAGE}; sync"
+        );
+        disk.server.sh(&create).await?;
+        disk.switch_on(cache).await?;
+        let copy =
+            format!("mount /dev/nbd0 {SIMULATED}; cp -a {USUAL}/.rds-csi {SIMULATED}; umount {SIMULATED}");
+        disk.server.sh(&copy).await?;
+        disk.serve_pool("/dev/nbd0").await?;
+        Ok(disk)
+    }
+
+    /// Restarts the pool from what is durable at this moment, on a disk with the cache `next`. The server's own caches are lost
+    /// too: what the unmount writes does not reach the copy.
+    pub(crate) async fn cut_power(&self, next: Cache) -> Result<()> {
+        self.server
+            .run(&["xfs_io", "-f", "-c", &format!("reflink {IMAGE}"), &format!("{IMAGE}.cut")])
+            .await?;
+        self.release_pool().await?;
+        self.server.kill(PROCESS).await?;
+        self.server.run(&["mv", &format!("{IMAGE}.cut"), IMAGE]).await?;
+        self.switch_on(next).await?;
+        self.serve_pool("/dev/nbd0").await
+    }
+
+    /// Moves the pool back to its usual disk. It must have no volumes.
+    pub(crate) async fn remove(self) -> Result<()> {
+        self.release_pool().await?;
+        let copy = format!(
+            "mount /dev/nbd0 {SIMULATED}; rm -r {USUAL}/.rds-csi; cp -a {SIMULATED}/.rds-csi {USUAL}; umount {SIMULATED}"
+        );
+        self.server.sh(&copy).await?;
+        self.server.kill(PROCESS).await?;
+        self.server.sh(&format!("rm {IMAGE}; umount {USUAL}")).await?;
+        self.serve_pool("/dev/vda").await
+    }
+
+    async fn switch_on(&self, cache: Cache) -> Result<()> {
+        let (kind, description) = cache.names();
+        self.server.spawn(PROCESS, &["/bin/vm-agent", "disk", IMAGE, kind]).await?;
+        let script = "cd /sys/block/nbd0; [ -e pid ]; [ $(cat size) != 0 ]; cat queue/write_cache queue/fua";
+        let found = self
+            .server
+            .eventually("the disk is on", PROGRESS_MS, async || self.server.sh(script).await)
+            .await?;
+        ensure!(found == description, "the kernel takes the disk {kind} for {found:?}");
+        Ok(())
+    }
+
+    async fn release_pool(&self) -> Result<()> {
+        // A controller may be reading the pool, or creating an export again.
+        let release = async || self.server.sh(&format!("{FORGET_EXPORTS}; umount {POOL}")).await;
+        self.server.eventually("the pool is unmounted", PROGRESS_MS, release).await.map(drop)
+    }
+
+    async fn serve_pool(&self, device: &str) -> Result<()> {
+        self.server.sh(&format!("mount {device} {POOL}; rds-csi storage-server restore")).await.map(drop)
+    }
+}
