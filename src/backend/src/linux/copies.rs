@@ -108,3 +108,19 @@ fn stored(message: v1::Snapshot) -> Result<StoredSnapshot, BackendError> {
         path,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use state_machine::VolumeName;
+
+    use super::*;
+
+    /// An older server refuses that change. It would confirm the other one, and free nothing.
+    #[test]
+    fn a_member_is_removed_by_a_change_of_its_own() {
+        let group = SnapshotId::for_group_name(&VolumeName::parse("both").unwrap());
+        let of = |id| removal(&SnapshotSpec { id, volumes: [volume_id("pvc-1").unwrap()].into() });
+        assert!(matches!(of(group.member(0)), Change::RemoveMember(_)));
+        assert!(matches!(of(group), Change::RemoveSnapshot(_)));
+    }
+}

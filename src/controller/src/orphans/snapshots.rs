@@ -85,3 +85,34 @@ fn data_bytes(stored: &StoredSnapshot, id: &SnapshotId) -> u64 {
     let volumes = volumes.filter(|(position, _)| *id == stored.id || *id == stored.id.member(*position));
     volumes.filter_map(|(_, volume)| stored.data_bytes.get(volume).copied()).fold(0, u64::saturating_add)
 }
+
+#[cfg(test)]
+mod tests {
+    use state_machine::{
+        ByteSize, CLUSTER_VERSION, Command, Entry, LedgerTime, SnapshotContent, VolumeId, VolumeName,
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_member_without_a_content_is_an_orphan_by_itself() {
+        let group = SnapshotId::for_group_name(&VolumeName::parse("both").unwrap());
+        let sizes =
+            ["pvc-1", "pvc-2"].map(|id| (VolumeId::parse(id).unwrap(), ByteSize::at_least(1).unwrap()));
+        let content = SnapshotContent { sizes: sizes.into(), taken_at_ms: 1 };
+        let mut state = State::default();
+        for command in [
+            Command::RaiseClusterVersion { version: CLUSTER_VERSION },
+            Command::AdoptSnapshot { id: group.clone(), content },
+        ] {
+            state.apply(Entry { at: LedgerTime(0), command });
+        }
+        let orphans = |named: &[usize]| {
+            let handles = named.iter().map(|position| group.member(*position).into()).collect();
+            orphans_in(group.clone(), &state, Some(&handles))
+        };
+        assert_eq!(orphans(&[0, 1]), []);
+        assert_eq!(orphans(&[0]), [(NO_CONTENT, group.member(1))]);
+        assert_eq!(orphans(&[]), [(NO_CONTENT, group.clone())]);
+    }
+}

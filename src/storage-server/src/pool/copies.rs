@@ -206,7 +206,7 @@ impl Pool {
     )))?
     }
 
-    /// Keeps copies off the files that a change needs, until the result is dropped. Call it before [`Pool::change`].
+    /// Keeps copies off the files that a change needs, until the result is dropped. Call it before [`Pool::change_for`].
     ///
     /// A cut waits for the volume's writes, and those wait for a copy; so do a resize, a removal and the flag of an export. With
     /// the pool's lock and the target's, that would stop all other volumes. So such a change is refused, and is repeated later.

@@ -184,6 +184,15 @@ fn a_damaged_record_stays_with_its_snapshot_which_can_be_deleted() {
 }
 
 #[test]
+fn an_error_while_a_copy_is_named_is_final() {
+    let machine = Machine::new();
+    let pool = machine.open_filled(MIB);
+    let copy = pool.prepare_copy(&[image("pvc-1", None)], None).unwrap();
+    fs::remove_dir_all(machine.root.path().join(".rds-csi/volumes")).unwrap();
+    assert_rejected(make(&pool, &Change::CloneVolume(spec("pvc-2", MIB), Some(copy.handle()))), "pvc-2.json");
+}
+
+#[test]
 fn a_snapshot_needs_no_more_than_the_length_of_its_volume() {
     let machine = Machine::new();
     let pool = machine.open_filled(MIB);
@@ -340,6 +349,7 @@ async fn a_change_does_not_wait_for_a_capture_and_other_volumes_are_cut_meanwhil
         server.cut(&volume, &node, &nqn("1")).await,
         server.resize(&spec("pvc-1", 2 * MIB)).await,
         server.remove(&volume, &directory).await,
+        server.end_export(&backend::ExportId { volume: volume.clone(), generation: Generation(1) }).await,
     ] {
         assert_eq!(
             refused,
