@@ -111,7 +111,10 @@ impl Differences {
             let mut attachments =
                 ledger.volume(&id.volume).into_iter().flat_map(|volume| &volume.attachments);
             let is_counted = attachments.any(|(node, attachment)| {
-                attachment.generation == id.generation && export.node.as_ref().is_none_or(|own| own == node)
+                // The server may have confirmed this cut before it was rolled back, with the result still on its way.
+                let may_be_cut = is_held_back && ledger.is_being_cut(&id.volume, node);
+                let is_own = export.node.as_ref().is_none_or(|own| own == node);
+                attachment.generation == id.generation && is_own && !may_be_cut
             });
             match &export.node {
                 _ if is_counted || is_held_back && planted::is(planted::Bug::CutExportReturns) => {}

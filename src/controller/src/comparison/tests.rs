@@ -109,6 +109,16 @@ fn an_export_that_was_cut_is_ended_before_the_others_are_confirmed() {
 }
 
 #[test]
+fn an_export_that_is_being_cut_is_left_to_the_executor_but_never_restored() {
+    let mut state = ledger();
+    let export = attach(&mut state, "a");
+    apply(&mut state, Command::Unpublish { volume: volume(), node: Some(node("a")), require_proof: true });
+    let inventory = serving(&[(&export, "a")]);
+    expect(&state, &inventory, &[], &[]);
+    expect(&state, &held_back(inventory), &[Repair::EndExport(export), Repair::Confirm([].into())], &[]);
+}
+
+#[test]
 fn an_export_of_a_lost_ledger_is_reported_while_it_is_served_and_never_opened_again() {
     let export = attach(&mut ledger(), "a");
     let mut new = empty();
