@@ -211,3 +211,27 @@ fn the_storage_profile_has_only_supported_modes() {
         );
     }
 }
+
+/// A group snapshot pauses the I/O of all volumes, so the APIs alone do not enable it.
+#[test]
+fn the_class_for_group_snapshots_has_to_be_requested() {
+    let values = values("linux");
+    let file = values.to_str().expect("UTF-8");
+    let apis = "snapshot.storage.k8s.io/v1,groupsnapshot.storage.k8s.io/v1";
+    let fixed = ["template", RELEASE, "deploy/chart", "--kube-version", KUBERNETES, "-a", apis, "-f", file];
+    for (settings, has_class) in [
+        ("snapshots.enabled=auto", false),
+        ("snapshots.enabled=auto,snapshots.groups=null", false),
+        ("snapshots.enabled=auto,snapshots.groups=true", true),
+        ("snapshots.enabled=true", true),
+        ("snapshots.enabled=true,snapshots.groups=false", false),
+    ] {
+        let output = helm(&[&fixed[..], &["--set", settings]].concat());
+        assert!(output.status.success(), "{settings}: {}", stderr(&output));
+        let objects = parse(&String::from_utf8_lossy(&output.stdout));
+        assert!(objects.find("VolumeSnapshotClass", "rds").is_some(), "{settings}");
+        assert_eq!(objects.find("VolumeGroupSnapshotClass", "rds").is_some(), has_class, "{settings}");
+    }
+    let refused = template("minimal", &["snapshots.groups=true"]);
+    assert!(stderr(&refused).contains("snapshots.groups: snapshots are off"), "{}", stderr(&refused));
+}

@@ -22,7 +22,7 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     command.arg("--kubeconfig").arg(cluster.control_plane.administrator());
     let _snapshot_controller = Program::start("snapshot-controller", command, &cluster.logs())?;
     let port = format!("rds.sshPort={SSH_PORT}");
-    cluster.install_example("linux-server", &["rds.sshUser=root", &port])?;
+    cluster.install_example("linux-server", &["rds.sshUser=root", "snapshots.groups=true", &port])?;
 
     cluster.run_page("docs/snapshots.md")?;
     cluster

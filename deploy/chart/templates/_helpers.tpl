@@ -100,6 +100,19 @@ map of labels with none, which the API server returns. If the CSIDriver had stor
 {{- if or (eq $enabled "true") (and (eq $enabled "auto") (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1")) }}{{ include "rds-csi.isLinux" . }}{{ end -}}
 {{- end }}
 
+{{/* Unless snapshots.groups is set, an upgrade does not remove a class that the release has. */}}
+{{- define "rds-csi.hasGroupClass" -}}
+{{- $groups := toString (.Values.snapshots).groups -}}
+{{- $api := "groupsnapshot.storage.k8s.io/v1" -}}
+{{- if eq $groups "true" -}}
+true
+{{- else if and (ne $groups "false") (include "rds-csi.hasSnapshots" .) (.Capabilities.APIVersions.Has $api) -}}
+{{- $class := lookup $api "VolumeGroupSnapshotClass" "" .Values.snapshots.className -}}
+{{- $owner := dig "metadata" "annotations" "meta.helm.sh/release-name" "" $class -}}
+{{- if or (eq (toString .Values.snapshots.enabled) "true") (eq $owner .Release.Name) }}true{{ end -}}
+{{- end -}}
+{{- end }}
+
 {{/* A port of the node plugin on the host's network. */}}
 {{- define "rds-csi.nodePort" -}}
 {{- $defaults := dict "metrics" 9809 "livenessProbe" 19808 "registrar" 19807 -}}
@@ -134,6 +147,7 @@ map of labels with none, which the API server returns. If the CSIDriver had stor
 {{- include "rds-csi.checkAddress" (dict "name" "rds.allowedStorageIPs" "address" . "port" "rds.nvmePort") -}}
 {{- end -}}
 {{- if and (eq (toString (.Values.snapshots).enabled) "true") (not (include "rds-csi.isLinux" .)) }}{{ fail "snapshots.enabled: RouterOS cannot copy a volume's data; snapshots need appliance.kind: linux" }}{{ end -}}
+{{- if and (eq (toString (.Values.snapshots).groups) "true") (not (include "rds-csi.hasSnapshots" .)) }}{{ fail "snapshots.groups: snapshots are off; they need a Linux server, and the snapshot CRDs or snapshots.enabled: true" }}{{ end -}}
 {{- if and (include "rds-csi.hasSnapshots" .) (not .Values.sidecars.snapshotter) }}{{ fail "snapshots.enabled: the reused values lack the new defaults; upgrade with --reset-then-reuse-values" }}{{ end -}}
 {{- if has "admin" (.Values.certificates.operators | default list) }}{{ fail "certificates.operators: remove admin, who always has a certificate" }}{{ end -}}
 {{- if and .Values.certificates.certManager .Values.certificates.authorityNotBefore }}{{ fail "certificates.authorityNotBefore: does not work with cert-manager; docs/security.md says how to replace its authority" }}{{ end -}}

@@ -1,6 +1,6 @@
 {{- if and (include "rds-csi.hasSnapshots" .) (eq (include "rds-csi.hasNodes" .) "true") }}
 {{- range $group, $kind := dict "snapshot" "VolumeSnapshotClass" "groupsnapshot" "VolumeGroupSnapshotClass" }}
-{{- if or (eq $group "snapshot") ($.Capabilities.APIVersions.Has "groupsnapshot.storage.k8s.io/v1") }}
+{{- if or (eq $group "snapshot") (include "rds-csi.hasGroupClass" $) }}
 ---
 apiVersion: {{ $group }}.storage.k8s.io/v1
 kind: {{ $kind }}
