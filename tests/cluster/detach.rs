@@ -53,6 +53,16 @@ async fn a_force_detach_needs_a_confirmation_and_is_recorded() -> Result<()> {
             let printed = String::from_utf8_lossy(&refused.stderr);
             ensure!(refused.status.code() == Some(2) && printed.contains("still runs"), "{refused:?}");
         }
+        for volumes in [id.as_str(), "--all"] {
+            let refused = ctl(lab, &["detach", volumes, "node-typo", "--node-is-off", "--yes"], "").await?;
+            let printed = String::from_utf8_lossy(&refused.stderr);
+            ensure!(
+                refused.status.code() == Some(1) && printed.contains("node-typo is unknown"),
+                "{refused:?}"
+            );
+        }
+        let idle = ctl(lab, &["detach", "--all", "node-b", "--node-is-off", "--yes"], "").await?;
+        ensure!(idle.status.success(), "a node without volumes: {idle:?}");
         ensure!(holders(lab).await? == [NODE], "a refused command detached the volume");
 
         let done = ctl(lab, &["detach", &id, NODE, "--node-is-off"], "node-a\n").await?;

@@ -62,9 +62,12 @@ async fn the_pages_of_the_list_have_each_volume_once() -> Result<()> {
         for name in ["a", "b", "c"] {
             retry("create", || csi.create(create(name, MIB))).await?;
         }
-        let first = operator.list_volumes(ListVolumesRequest { after: None, limit: 2 }).await?.into_inner();
-        let last =
-            operator.list_volumes(ListVolumesRequest { after: first.next, limit: 2 }).await?.into_inner();
+        let first =
+            operator.list_volumes(ListVolumesRequest { limit: 2, ..Default::default() }).await?.into_inner();
+        let last = operator
+            .list_volumes(ListVolumesRequest { after: first.next, limit: 2, known_node_id: None })
+            .await?
+            .into_inner();
         ensure!(first.volumes.len() == 2 && last.next.is_none());
         let paged = first.volumes.into_iter().chain(last.volumes).map(|volume| volume.id);
         ensure!(paged.eq(lab.ledger().await?.into_iter().map(|volume| volume.id)));

@@ -18,11 +18,11 @@ const OBJECTS: [&str; 2] = [
     include_str!("../../src/kube/tests/recorded/nodes.json"),
     include_str!("../../src/kube/tests/recorded/hotplug.json"),
 ];
-const REVIEW: &str = include_str!("../../src/kube/tests/recorded/review-delete.json");
+pub(crate) const REVIEW: &str = include_str!("../../src/kube/tests/recorded/review-delete.json");
 const POD: &str = "hp-volume-4mzxk";
 
 /// The address of the controller's webhook, from its log.
-fn webhook_address(lab: &Lab, name: &str) -> Result<String> {
+pub(crate) fn webhook_address(lab: &Lab, name: &str) -> Result<String> {
     let log = fs::read_to_string(lab.log_path(name))?;
     let line = log
         .lines()

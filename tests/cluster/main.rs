@@ -4,11 +4,13 @@
 //! Each test has its own cluster with the fake fabric. Only `names` needs root.
 //! - `program`: command line, settings and a scenario
 //! - `input`: malformed requests
+//! - `memory`: input that is made to fill the memory
 //! - `appliance`, `quorum`: the appliance or two replicas are unreachable
 //! - `executor`: the leader is killed while it changes the appliance
 //! - `exports`: publishes that take one log entry, and those that must not
 //! - `restarts`: the leader is killed and restarted under load
 //! - `wiped`: a replica loses its data
+//! - `replicas`: an operator removes a member
 //! - `hotplug`: the webhook for KubeVirt's attachment pods; the API server is simulated
 //! - `hand_over`: the leader is terminated or hands over
 //! - `drill`: the command that measures a change of leader; lists in pages
@@ -45,6 +47,7 @@ mod hotplug;
 mod input;
 mod kubernetes;
 mod linux;
+mod memory;
 mod metrics;
 mod migrations;
 mod names;
@@ -55,6 +58,7 @@ mod pool;
 mod program;
 mod quorum;
 mod recover;
+mod replicas;
 mod restarts;
 mod roles;
 mod rotation;

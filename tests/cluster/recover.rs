@@ -79,6 +79,8 @@ async fn a_backup_restores_the_ledger_and_the_attachments() -> Result<()> {
 
         let live = ctl(lab, &["restore", text(&file)?]).await?;
         ensure!(!live.success && live.stderr.contains("in use"), "a ledger in use: {}", live.stderr);
+        let verified = ctl_ok(lab, &["restore", text(&file)?, "--dry-run"]).await?;
+        ensure!(verified.contains(&volume.id) && verified.contains("would be refused"), "{verified}");
 
         lose_everything(lab).await?;
         let mut damaged = fs::read(&file)?;
@@ -90,6 +92,7 @@ async fn a_backup_restores_the_ledger_and_the_attachments() -> Result<()> {
         ensure!(!refused.success && refused.stderr.contains("checksum"), "{}", refused.stderr);
         let shown = ctl_ok(lab, &["restore", text(&file)?, "--dry-run"]).await?;
         ensure!(shown.contains("Nothing was changed") && shown.contains(&volume.id), "{shown}");
+        ensure!(!shown.contains("would be refused"), "{shown}");
         ensure!(lab.ledger().await?.is_empty(), "a dry run restored something");
         println!("{}", ctl_eventually_ok(lab, &["restore", text(&file)?]).await?);
 

@@ -61,6 +61,7 @@ const TABLE: &[Row] = &[
             "observer",
             "proto",
             "planted",
+            "text",
             "tls",
             "bounded-http",
         ],

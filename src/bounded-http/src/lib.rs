@@ -1,11 +1,14 @@
 //! An HTTP/1.1 server for unauthenticated clients: Prometheus, kubelet's probes, API servers that call a
 //! webhook.
 //!
-//! The number of connections is limited. If a client connects at the limit, the connection that has been idle
-//! longest is closed, so that idle connections cannot lock out others.
+//! The number of connections is limited. If a client connects at the limit, the address with the most connections
+//! loses the one that has been idle longest, so that neither idle connections nor unfinished requests lock out others.
 
+use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -19,7 +22,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
@@ -29,15 +32,23 @@ use tower::ServiceExt;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(100);
 /// Pause after a connection could not be accepted, for example because there were no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The read buffer of a connection, and so the largest head of a request.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// The address of a connection's client, if it is known. Each request has it as an extension.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct ClientAddress(pub Option<IpAddr>);
 
 /// Serves `router` on `listener` until `stop`, then completes the requests in progress.
 pub async fn serve(listener: TcpListener, router: Router, limit: usize, stop: CancellationToken) {
-    serve_incoming(TcpListenerStream::new(listener), router, limit, stop).await;
+    let address_of = |stream: &TcpStream| stream.peer_addr().ok().map(|address| address.ip());
+    serve_incoming(TcpListenerStream::new(listener), address_of, router, limit, stop).await;
 }
 
 /// As [`serve`], for connections that are already accepted, for example with TLS.
 pub async fn serve_incoming<Connection>(
     incoming: impl Stream<Item = io::Result<Connection>>,
+    address_of: fn(&Connection) -> Option<IpAddr>,
     router: Router,
     limit: usize,
     stop: CancellationToken,
@@ -51,7 +62,8 @@ pub async fn serve_incoming<Connection>(
         while connections.try_join_next().is_some() {}
         match accepted {
             Ok(stream) => {
-                connections.spawn(serve_one(stream, router.clone(), open.register(), stop.clone()));
+                let state = open.register(ClientAddress(address_of(&stream)));
+                connections.spawn(serve_one(stream, router.clone(), state, stop.clone()));
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
@@ -70,7 +82,8 @@ async fn serve_one<Connection>(
 ) where
     Connection: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let answer = |request: hyper::Request<Incoming>| {
+    let answer = |mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(state.address);
         let (router, active_request) = (router.clone(), state.request());
         async move {
             let answer = router.oneshot(request).await;
@@ -79,7 +92,7 @@ async fn serve_one<Connection>(
         }
     };
     let mut builder = auto::Builder::new(TokioExecutor::new()).http1_only();
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(BUFFER_BYTES);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service_fn(answer)));
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
@@ -103,26 +116,35 @@ struct OpenConnections {
 
 /// The state of an open connection. It is dropped when the connection ends.
 struct ConnectionState {
+    address: ClientAddress,
     requests: AtomicUsize,
     used_at: Mutex<Instant>,
     closed: CancellationToken,
 }
 
 impl OpenConnections {
-    /// Registers a new connection. At the limit, closes the connection that has been idle longest.
-    fn register(&mut self) -> Arc<ConnectionState> {
+    fn close_one(&mut self) {
+        let open = || {
+            self.connections.iter().enumerate().filter_map(|(index, state)| Some((index, state.upgrade()?)))
+        };
+        let mut by_address: HashMap<ClientAddress, usize> = HashMap::new();
+        open().for_each(|(_, state)| *by_address.entry(state.address).or_default() += 1);
+        let first =
+            open().min_by_key(|(_, state)| (Reverse(by_address.get(&state.address)), state.idle_order()));
+        if let Some((index, state)) = first {
+            self.connections.swap_remove(index);
+            state.closed.cancel();
+        }
+    }
+
+    /// Registers a new connection. At the limit, closes another one.
+    fn register(&mut self, address: ClientAddress) -> Arc<ConnectionState> {
         self.connections.retain(|state| state.strong_count() > 0);
         if self.connections.len() >= self.limit {
-            let candidates = self.connections.iter().enumerate();
-            let candidates =
-                candidates.filter_map(|(index, state)| Some((state.upgrade()?.idle_order(), index)));
-            if let Some((_, index)) = candidates.min()
-                && let Some(state) = self.connections.swap_remove(index).upgrade()
-            {
-                state.closed.cancel();
-            }
+            self.close_one();
         }
         let state = Arc::new(ConnectionState {
+            address,
             requests: AtomicUsize::new(0),
             used_at: Mutex::new(Instant::now()),
             closed: CancellationToken::new(),
@@ -152,5 +174,20 @@ impl Drop for ActiveRequest {
     fn drop(&mut self) {
         *self.0.used_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         self.0.requests.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_connections_of_one_address_do_not_displace_an_idle_one_of_another() {
+        let address = |last: u8| ClientAddress(Some(IpAddr::from([192, 0, 2, last])));
+        let mut open = OpenConnections { limit: 4, connections: Vec::new() };
+        let idle = open.register(address(1));
+        let busy: Vec<_> = (0..10).map(|_| open.register(address(2)).request()).collect();
+        assert!(!idle.closed.is_cancelled());
+        assert_eq!(busy.iter().filter(|request| !request.0.closed.is_cancelled()).count(), 3);
     }
 }

@@ -84,9 +84,10 @@ impl Operator for OperatorService {
     ) -> Result<Response<v1::RestoreReply>, Status> {
         let who = replica::caller(&request)?;
         let deadline = deadline(&request);
+        let _upload = self.recovery.begin_upload(deadline).await?;
         let reply = self.recovery.restore(request.into_inner(), deadline).await?;
         if reply.applied {
-            let volumes = reply.volumes.len();
+            let volumes = reply.volumes.len() as u64 + reply.unlisted_volumes;
             tracing::warn!(by = %who, backup = reply.sha256, volumes, "restored a backup");
         }
         Ok(Response::new(reply))
@@ -98,6 +99,7 @@ impl Operator for OperatorService {
     ) -> Result<Response<v1::TakeInReply>, Status> {
         let who = replica::caller(&request)?;
         let deadline = deadline(&request);
+        let _upload = self.recovery.begin_upload(deadline).await?;
         let reply = self.recovery.import(request.into_inner(), &who.to_string(), deadline).await?;
         if reply.applied {
             tracing::warn!(by = %who, rows = reply.rows.len(), "imported volumes from the appliance");
@@ -144,11 +146,14 @@ impl Operator for OperatorService {
         &self,
         request: Request<v1::ListVolumesRequest>,
     ) -> Result<Response<v1::ListVolumesReply>, Status> {
-        let v1::ListVolumesRequest { after, limit } = request.get_ref();
+        let v1::ListVolumesRequest { after, limit, known_node_id } = request.get_ref();
         let after = field("after", after.as_deref().map(VolumeId::parse).transpose())?;
         let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
         // A copy, so that writes do not wait for a long list.
         let state = self.read(&request, State::clone).await?;
+        if let Some(node) = known_node_id {
+            detach::check_node(&state, &field("node_id", NodeId::parse(node))?)?;
+        }
         let page = state.volumes().after(after).take(limit);
         let mut volumes: Vec<v1::Volume> = page.map(|volume| volume_message(&state, volume)).collect();
         let next = volumes.get(limit - 1).map(|last| last.id.clone());

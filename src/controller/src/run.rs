@@ -134,6 +134,7 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
         backend: backend.clone(),
         nqn_prefix: config.volumes.nqn_prefix.clone(),
         defaults: class_defaults(&config),
+        upload: Arc::default(),
     };
     let operator =
         OperatorService { replica: replica.clone(), orphans, webhook: webhook.clone(), recovery, csi };
@@ -319,7 +320,7 @@ async fn serve_webhook(
     tracing::info!(address = ?listener.local_addr(), "the hotplug webhook is served");
     let incoming = tls.incoming(listener, ClientCertificates::NotRequested, count(limits.unknown_callers))?;
     Ok(async move {
-        webhook.serve(incoming, count(limits.http_connections), stop).await;
+        webhook.serve(incoming, tls::client_address, count(limits.http_connections), stop).await;
         Ok(())
     })
 }

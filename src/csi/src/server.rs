@@ -20,8 +20,9 @@ use crate::identity::PluginIdentity;
 use crate::requests::{MAX_REQUESTS_IN_FLIGHT, Requests};
 use crate::socket::Socket;
 
-/// The largest request. The specification limits strings to 128 bytes and maps to 4 KiB.
-pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
+/// The largest request. The specification limits strings to 128 bytes and maps to 4 KiB. A list of empty messages
+/// takes about 45 times its size in memory.
+pub const MAX_MESSAGE_BYTES: usize = 256 << 10;
 const MAX_STREAMS_PER_CONNECTION: u32 = 256;
 /// For running requests after the stop. After it they are dropped, and their callers retry.
 const DRAIN_TIMEOUT_MS: u64 = 5_000;

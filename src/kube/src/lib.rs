@@ -12,6 +12,7 @@ mod facts;
 pub mod hotplug;
 mod index;
 mod objects;
+mod permits;
 mod quantity;
 mod secrets;
 mod snapshots;
@@ -37,6 +38,6 @@ pub use tokens::{
 };
 pub use watch::{LIST_PAGE, LIST_TIMEOUT, Observer, Settings, SimulatedKubernetes, WATCH_TIMEOUT_SECONDS};
 pub use webhook::{
-    CREATE_PATH, DELETE_PATH, Hold, MAX_CONCURRENT_REVIEWS, MAX_REVIEW_BYTES, RESPONSE_TIMEOUT, Webhook,
-    WebhookOutcome, WebhookSettings,
+    CREATE_PATH, DELETE_PATH, Hold, MAX_REVIEW_BYTES, RESPONSE_TIMEOUT, Webhook, WebhookOutcome,
+    WebhookSettings,
 };

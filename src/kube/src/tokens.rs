@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus, UserInfo};
@@ -14,8 +14,9 @@ use kube::api::PostParams;
 use kube::{Api, Client};
 use sha2::{Digest, Sha256};
 use state_machine::NodeId;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
+
+use crate::permits::Permits;
 
 pub const MAX_TOKEN_BYTES: usize = 16 * 1024;
 /// More than the number of nodes.
@@ -79,10 +80,7 @@ struct Shared {
     api: Api<TokenReview>,
     audience: String,
     cache: Mutex<HashMap<TokenHash, CachedToken>>,
-    /// Limits all concurrent reviews.
-    reviews: Semaphore,
-    /// Limits the reviews of each address. An entry lives as long as its reviews.
-    reviews_by_address: Mutex<HashMap<IpAddr, Weak<Semaphore>>>,
+    reviews: Permits,
 }
 
 /// Checks tokens. Clones share one cache.
@@ -105,8 +103,7 @@ impl Tokens {
                 api: Api::all(client),
                 audience: audience.to_owned(),
                 cache: Mutex::default(),
-                reviews: Semaphore::new(MAX_REVIEWS_AT_ONCE),
-                reviews_by_address: Mutex::default(),
+                reviews: Permits::new(MAX_REVIEWS_AT_ONCE, MAX_REVIEWS_OF_ONE_ADDRESS),
             }),
         }
     }
@@ -132,12 +129,8 @@ impl Tokens {
     }
 
     async fn review(&self, token: &str, from: Option<IpAddr>) -> Result<TokenReviewStatus, String> {
-        let of_address = from.map(|from| self.reviews_of(from));
-        let _permit_of_address = match &of_address {
-            Some(reviews) => Some(reviews.acquire().await.map_err(|error| error.to_string())?),
-            None => None,
-        };
-        let _permit = self.shared.reviews.acquire().await.map_err(|error| error.to_string())?;
+        let _permit =
+            self.shared.reviews.acquire(from).await.ok_or("too many tokens are waiting for a review")?;
         let review = TokenReview {
             spec: TokenReviewSpec {
                 audiences: Some(vec![self.shared.audience.clone()]),
@@ -148,17 +141,6 @@ impl Tokens {
         let answer = self.shared.api.create(&PostParams::default(), &review).await;
         let reviewed = answer.map_err(|error| format!("cannot create a TokenReview: {error}"))?;
         reviewed.status.ok_or_else(|| "the API server returned a TokenReview without a status".to_owned())
-    }
-
-    fn reviews_of(&self, address: IpAddr) -> Arc<Semaphore> {
-        let mut by_address = self.shared.reviews_by_address.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(reviews) = by_address.get(&address).and_then(Weak::upgrade) {
-            return reviews;
-        }
-        by_address.retain(|_, reviews| reviews.strong_count() > 0);
-        let reviews = Arc::new(Semaphore::new(MAX_REVIEWS_OF_ONE_ADDRESS));
-        by_address.insert(address, Arc::downgrade(&reviews));
-        reviews
     }
 
     fn cached(&self, hash: &TokenHash, now: Instant) -> Option<TokenIdentity> {

@@ -18,9 +18,13 @@ impl Table {
         Self { rows: Vec::new() }
     }
 
-    /// Adds a row. An empty cell is shown as `-`.
+    /// Adds a row. An empty cell is shown as `-`, and control characters are escaped.
     pub(crate) fn row<const N: usize>(&mut self, cells: [String; N]) {
-        self.rows.push(cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).to_vec());
+        let shown = |cell: String| match cell.as_str() {
+            "" => "-".to_owned(),
+            cell => text::printable(cell).replace('\n', " "),
+        };
+        self.rows.push(cells.map(shown).to_vec());
     }
 
     /// Lines have no trailing spaces.
@@ -62,6 +66,13 @@ a            Granted  -
 longer-name  x        grüße
 ";
         assert_eq!(table.render(), expected);
+    }
+
+    #[test]
+    fn a_cell_cannot_control_the_terminal_or_add_a_row() {
+        let mut table = Table::without_headers();
+        table.row(["\x1b[2J\x07\nb".to_owned()]);
+        assert_eq!(table.render(), "\\u001b[2J\\u0007 b\n");
     }
 
     #[test]

@@ -336,7 +336,12 @@ impl<P: Platform> Inner<P> {
         }
         let changes = match view.removal(id) {
             Ok(Some(changes)) => changes,
-            Ok(None) => return Attempt::Answered(Ok(id)),
+            Ok(None) => {
+                // A repeated request succeeds, as long as this process remembers the member.
+                let past = self.past_members.lock().unwrap_or_else(PoisonError::into_inner);
+                let refusal = || format!("replica {id} is not a member; nothing was changed");
+                return Attempt::Answered(past.name(id).map(|_| id).ok_or_else(refusal));
+            }
             Err(why) => return Attempt::Answered(Err(why)),
         };
         tracing::info!(replica = id, "removing a replica at an operator's request");

@@ -1,8 +1,8 @@
 //! The names of replicas that have left the membership.
 //!
 //! `ctl replicas replace ID` may be repeated after the new replica has replaced the dead one. The membership does not
-//! have the dead ID any more; the name behind it tells which replica is the successor. Kept in memory: after a restart
-//! the repetition is refused.
+//! have the dead ID any more; the name behind it tells which replica is the successor. `ctl replicas remove ID` may be
+//! repeated too, and must fail for an ID that never was a member. Kept in memory: after a restart a repetition is refused.
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,7 @@
-//! Text from files in the encodings that editors use, from errors with their causes, and for sizes and durations.
+//! Text from files in the encodings that editors use, from errors with their causes, for terminals, and for sizes and
+//! durations.
 
+pub mod json;
 pub mod units;
 
 use std::error::Error;
@@ -7,28 +9,47 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Maximum size of a text file, in bytes. The longest settings have a few thousand.
+/// Maximum size of a text file, in bytes. The longest settings have a few thousand, and a bundle of all public
+/// authorities has a quarter of it.
 const MAX_BYTES: u64 = 1 << 20;
+const UTF8_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 /// Reads a text file in UTF-8, or in UTF-16 as Windows editors save it, with or without a byte order mark.
 pub fn read_text(path: &Path) -> io::Result<String> {
+    decode_text(read(path)?)
+}
+
+/// As [`read_text`], for the content of a file. UTF-8 is not copied.
+pub fn decode_text(bytes: Vec<u8>) -> io::Result<String> {
+    decode(bytes).map_err(|_| io::Error::other("the file is not text in UTF-8 or UTF-16: save it as UTF-8"))
+}
+
+/// Reads a PEM file. Text between its blocks may have any encoding and is returned unchanged.
+pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
+    Ok(decode(read(path)?).map_or_else(|bytes| bytes, String::into_bytes))
+}
+
+fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_BYTES + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_BYTES {
         return Err(io::Error::other(format!("the file has more than {MAX_BYTES} bytes")));
     }
-    decode_text(&bytes)
+    Ok(bytes)
 }
 
-/// As [`read_text`], for the content of a file.
-pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
-    decode(bytes).ok_or_else(|| io::Error::other("the file is not text in UTF-8 or UTF-16: save it as UTF-8"))
-}
-
-/// Reads a PEM file. Text between its blocks may have any encoding and is returned unchanged.
-pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
-    let bytes = std::fs::read(path)?;
-    Ok(decode(&bytes).map_or(bytes, String::into_bytes))
+/// The text with all control characters but line breaks escaped, so that it cannot control a terminal. JSON stays
+/// valid and keeps its meaning.
+pub fn printable(text: &str) -> String {
+    let mut printable = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() && character != '\n' {
+            printable += &format!("\\u{:04x}", u32::from(character));
+        } else {
+            printable.push(character);
+        }
+    }
+    printable
 }
 
 /// Appends the causes of `error` to its description, except those that it mentions already.
@@ -45,22 +66,28 @@ pub fn with_causes(mut description: String, error: &dyn Error) -> String {
     description
 }
 
-fn decode(bytes: &[u8]) -> Option<String> {
-    match bytes {
+/// The error returns the bytes.
+fn decode(mut bytes: Vec<u8>) -> Result<String, Vec<u8>> {
+    let utf16 = match bytes.as_slice() {
         [0xFF, 0xFE, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
         [0xFE, 0xFF, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        [0xEF, 0xBB, 0xBF, rest @ ..] => String::from_utf8(rest.to_vec()).ok(),
         // Without a byte order mark: these files begin with an ASCII character.
-        [1..=0x7F, 0, ..] => decode_utf16(bytes, u16::from_le_bytes),
-        [0, 1..=0x7F, ..] => decode_utf16(bytes, u16::from_be_bytes),
-        _ => String::from_utf8(bytes.to_vec()).ok(),
-    }
+        [1..=0x7F, 0, ..] => decode_utf16(&bytes, u16::from_le_bytes),
+        [0, 1..=0x7F, ..] => decode_utf16(&bytes, u16::from_be_bytes),
+        _ => {
+            if bytes.starts_with(UTF8_MARK) {
+                bytes.drain(..UTF8_MARK.len());
+            }
+            return String::from_utf8(bytes).map_err(|error| error.into_bytes());
+        }
+    };
+    utf16.ok_or(bytes)
 }
 
 fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
     let (pairs, rest) = bytes.as_chunks::<2>();
-    let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-    String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+    let characters = char::decode_utf16(pairs.iter().copied().map(unit));
+    characters.collect::<Result<String, _>>().ok().filter(|_| rest.is_empty())
 }
 
 #[cfg(test)]
@@ -80,10 +107,10 @@ mod tests {
             units(u16::to_be_bytes),
         ];
         for bytes in saved {
-            assert_eq!(decode(&bytes).as_deref(), Some(text), "{bytes:x?}");
+            assert_eq!(decode(bytes).as_deref(), Ok(text));
         }
         for broken in [&b"\xFF\xFEa"[..], b"\xFF\xFE\x00\xD8", b"gr\xF6\xDFer"] {
-            assert_eq!(decode(broken), None, "{broken:x?}");
+            assert_eq!(decode(broken.to_vec()), Err(broken.to_vec()));
         }
     }
 
@@ -114,6 +141,12 @@ mod tests {
         assert!(read_text(&path).unwrap_err().to_string().contains("save it as UTF-8"));
         std::fs::write(&path, vec![b'#'; (1 << 20) + 1]).unwrap();
         assert!(read_text(&path).unwrap_err().to_string().contains("more than 1048576 bytes"));
+        assert!(read_pem(&path).unwrap_err().to_string().contains("more than 1048576 bytes"));
+    }
+
+    #[test]
+    fn control_characters_are_escaped() {
+        assert_eq!(printable("ä\x1b[2J\x07\r\u{9b}\nb"), "ä\\u001b[2J\\u0007\\u000d\\u009b\nb");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tonic::transport::server::Connected;
 
 use crate::connection::{Connection, Handle};
 use crate::files::TlsError;
@@ -21,6 +23,9 @@ use crate::reload::Tls;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after a connection could not be accepted, for example because there were no free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Connections from one address that are not authenticated yet. Each can fill its buffers of TLS and HTTP/2. Loopback
+/// addresses are exempt: a proxy in the pod, or a benchmark, has all its clients there.
+const MAX_UNAUTHENTICATED_OF_ONE_ADDRESS: usize = 512;
 
 /// Whether clients need a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,22 +49,35 @@ struct Acceptor {
 /// Connections of clients that are not authenticated yet, oldest first.
 struct UnauthenticatedConnections {
     limit: usize,
-    connections: VecDeque<Weak<Handle>>,
+    connections: VecDeque<(IpAddr, Weak<Handle>)>,
 }
 
 impl UnauthenticatedConnections {
-    /// Adds a connection. Above the limit, closes the oldest one: clients authenticate at once, so idle
+    /// Adds a connection. Above a limit, closes the oldest one: clients authenticate at once, so idle
     /// connections cannot lock them out.
-    fn add(&mut self, connection: &Arc<Handle>) {
-        if self.connections.len() >= self.limit {
-            self.connections.retain(|open| open.upgrade().is_some_and(|open| !open.is_authenticated()));
+    fn add(&mut self, address: IpAddr, connection: &Arc<Handle>) {
+        if !address.to_canonical().is_loopback() {
+            self.make_room(MAX_UNAUTHENTICATED_OF_ONE_ADDRESS, |from| from == address);
         }
-        if self.connections.len() >= self.limit
-            && let Some(oldest) = self.connections.pop_front().and_then(|oldest| oldest.upgrade())
+        if self.connections.len() >= self.limit {
+            self.make_room(self.limit, |_| true);
+        }
+        self.connections.push_back((address, Arc::downgrade(connection)));
+    }
+
+    /// Closes the oldest of the connections whose address `counts`, if there are `limit` of them.
+    fn make_room(&mut self, limit: usize, counts: impl Fn(IpAddr) -> bool) {
+        let is_full = |all: &Self| all.connections.iter().filter(|(from, _)| counts(*from)).count() >= limit;
+        if !is_full(self) {
+            return;
+        }
+        self.connections.retain(|(_, open)| open.upgrade().is_some_and(|open| !open.is_authenticated()));
+        if is_full(self)
+            && let Some(oldest) = self.connections.iter().position(|(from, _)| counts(*from))
+            && let Some(oldest) = self.connections.remove(oldest).and_then(|(_, oldest)| oldest.upgrade())
         {
             oldest.close();
         }
-        self.connections.push_back(Arc::downgrade(connection));
     }
 }
 
@@ -89,13 +107,18 @@ impl Tls {
     }
 }
 
+/// The address of an accepted connection's client.
+pub fn client_address(stream: &TlsStream<Connection>) -> Option<IpAddr> {
+    stream.get_ref().0.connect_info().address.map(|address| address.ip())
+}
+
 impl Acceptor {
     /// The next connection with a successful handshake.
     async fn next(&mut self) -> TlsStream<Connection> {
         loop {
             tokio::select! {
                 accepted = self.listener.accept() => match accepted {
-                    Ok((stream, _)) => self.start_handshake(stream),
+                    Ok((stream, address)) => self.start_handshake(stream, address.ip()),
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a connection");
                         sleep(ACCEPT_PAUSE).await;
@@ -110,7 +133,7 @@ impl Acceptor {
         }
     }
 
-    fn start_handshake(&mut self, stream: TcpStream) {
+    fn start_handshake(&mut self, stream: TcpStream, address: IpAddr) {
         let configs = self.tls.configs();
         let Some(servers) = &configs.servers else { return };
         let config = match self.callers {
@@ -123,7 +146,7 @@ impl Acceptor {
             (self.tls.clone(), self.callers != ClientCertificates::NotRequested);
         let connection = Connection::new(stream);
         let handle = connection.handle().clone();
-        self.unauthenticated.add(&handle);
+        self.unauthenticated.add(address, &handle);
         self.handshakes.spawn(async move {
             connection.set_socket_options()?;
             let stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(connection)).await??;
@@ -136,5 +159,30 @@ impl Acceptor {
             }
             Ok(stream)
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_at_its_limit_loses_its_own_oldest_connection() {
+        let limit = MAX_UNAUTHENTICATED_OF_ONE_ADDRESS;
+        let mut all = UnauthenticatedConnections { limit: 4 * limit, connections: VecDeque::new() };
+        let mut handles: Vec<Arc<Handle>> = Vec::new();
+        let mut connect = |address: [u8; 4], count: usize| {
+            for _ in 0..count {
+                let handle = Arc::default();
+                all.add(address.into(), &handle);
+                handles.push(handle);
+            }
+            all.connections.len()
+        };
+        assert_eq!(connect([192, 0, 2, 1], 1), 1);
+        assert_eq!(connect([192, 0, 2, 2], limit + 10), 1 + limit);
+        assert_eq!(connect([127, 0, 0, 1], 2 * limit), 1 + 3 * limit);
+        let is_kept = |index: usize| Arc::weak_count(&handles[index]) > 0;
+        assert_eq!([0, 1, 10, 11].map(is_kept), [true, false, false, true]);
     }
 }

@@ -18,5 +18,5 @@ mod reload;
 
 pub use connection::{Caller, Connection, Remote};
 pub use files::{Files, OwnFiles, TlsError};
-pub use incoming::ClientCertificates;
+pub use incoming::{ClientCertificates, client_address};
 pub use reload::{Expiry, REREAD_INTERVAL, Tls};

@@ -57,6 +57,16 @@ impl OperatorService {
     }
 }
 
+/// A misspelt node has no attachments, which must not be taken for a success.
+pub(super) fn check_node(state: &State, node: &NodeId) -> Result<(), Status> {
+    if state.nodes().contains_key(node) {
+        return Ok(());
+    }
+    Err(Status::not_found(format!(
+        "node {node} is unknown: no node has registered with this name; nothing was changed"
+    )))
+}
+
 impl Order<'_> {
     /// The command, and the generation of the attachment that it ends; `None` if there is no such attachment.
     fn command(&self, state: &State) -> Result<Option<(Command, Generation)>, Status> {
@@ -67,6 +77,7 @@ impl Order<'_> {
         let found = state
             .volume(&volume)
             .ok_or_else(|| Status::not_found(format!("volume {volume} does not exist")))?;
+        check_node(state, &node)?;
         let Some((attachment, known)) = found.attachments.get(&node).zip(state.nodes().get(&node)) else {
             return Ok(None);
         };

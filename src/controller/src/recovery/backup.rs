@@ -6,7 +6,7 @@ use futures::stream;
 use proto::operator::v1::FilePart;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use state_machine::{Command, Entry, PoolId, State};
+use state_machine::{Command, Entry, PoolId, State, cut_text};
 use tonic::Status;
 
 use super::{BackupStream, Recovery};
@@ -22,6 +22,8 @@ const CHECKSUM_PREFIX: &str = "sha256 ";
 const PART_BYTES: usize = 64 << 10;
 /// Length of a SHA-256 in hexadecimal, to calculate the size of a log entry.
 const SHA256_HEX_BYTES: usize = 64;
+/// A piece fits into a log entry. As JSON it has names, and up to 6 bytes for each byte of its texts.
+const MAX_LINE_BYTES: usize = 16 * storage::MAX_ENTRY_BYTES as usize;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Header {
@@ -37,9 +39,10 @@ pub(super) struct Header {
 
 /// A backup whose checksum is correct.
 #[derive(Debug)]
-pub(super) struct Backup {
+pub(super) struct Backup<'a> {
     pub(super) header: Header,
-    pub(super) pieces: Vec<State>,
+    /// One on each line. They are parsed when they are used, one at a time.
+    pieces: &'a str,
     /// In hexadecimal. Identifies the backup in the restore commands.
     pub(super) sha256: String,
 }
@@ -58,11 +61,6 @@ impl Recovery {
 }
 
 pub(super) fn encode(state: &State, cluster_id: String) -> Result<String, String> {
-    let fits = |piece: &State| {
-        let (backup, piece) = ("x".repeat(SHA256_HEX_BYTES), Box::new(piece.clone()));
-        let command = Command::Restore { backup, piece, volumes: None };
-        storage::check_entry_size(&Entry { at: state.clock(), command }).is_ok()
-    };
     let pieces = state.pieces(fits);
     if let Some(piece) = pieces.iter().find(|piece| !fits(piece)) {
         return Err(format!(
@@ -89,14 +87,21 @@ pub(super) fn encode(state: &State, cluster_id: String) -> Result<String, String
     Ok(text)
 }
 
+/// Whether the command that restores the piece fits into a log entry.
+fn fits(piece: &State) -> bool {
+    let (at, backup, piece) = (piece.clock(), "x".repeat(SHA256_HEX_BYTES), Box::new(piece.clone()));
+    let command = Command::Restore { backup, piece, volumes: None };
+    storage::check_entry_size(&Entry { at, command }).is_ok()
+}
+
 fn json(value: &impl Serialize) -> Result<String, String> {
     serde_json::to_string(value).map_err(|error| error.to_string())
 }
 
 /// Parses a backup; the error says what is wrong with the file.
-pub(super) fn decode(file: &[u8]) -> Result<Backup, String> {
+pub(super) fn decode(file: &[u8]) -> Result<Backup<'_>, String> {
     let text = std::str::from_utf8(file).map_err(|_| "the file is not a backup of rds-csi".to_owned())?;
-    let Some((FORMAT | FORMAT_WITH_COPIES, body)) = text.split_once('\n') else {
+    let Some((format @ (FORMAT | FORMAT_WITH_COPIES), _)) = text.split_once('\n') else {
         return Err(format!(
             "the first line is not {FORMAT:?} or {FORMAT_WITH_COPIES:?}: the file is not a backup, or was made by a \
              newer version"
@@ -108,36 +113,52 @@ pub(super) fn decode(file: &[u8]) -> Result<Backup, String> {
         .ok_or("the file is truncated: copy it again")?;
     let sha256 =
         last.strip_prefix(CHECKSUM_PREFIX).ok_or("the file is truncated: its last line is not a checksum")?;
-    if hex(&Sha256::digest(format!("{content}\n"))) != sha256 {
+    if hex(&Sha256::new_with_prefix(content).chain_update("\n").finalize()) != sha256 {
         return Err("the file is damaged: its checksum is wrong; use another copy".to_owned());
     }
-    let mut lines = body.lines();
-    let header: Header = line(lines.next().unwrap_or_default(), "header")?;
-    let pieces = lines.filter(|line| !line.starts_with(CHECKSUM_PREFIX)).map(|text| line(text, "piece"));
-    let pieces: Vec<State> = pieces.collect::<Result<_, _>>()?;
-    if pieces.len() as u64 != header.pieces {
-        return Err(format!("the file has {} pieces, but its header says {}", pieces.len(), header.pieces));
+    let body = content.get(format.len() + 1..).unwrap_or_default();
+    let (header, pieces) = body.split_once('\n').unwrap_or((body, ""));
+    let header: Header = line(header, "header")?;
+    let count = pieces.lines().count();
+    if count as u64 != header.pieces {
+        return Err(format!("the file has {count} pieces, but its header says {}", header.pieces));
     }
     Ok(Backup { header, pieces, sha256: sha256.to_owned() })
 }
 
 fn line<'a, T: Deserialize<'a>>(text: &'a str, what: &str) -> Result<T, String> {
-    serde_json::from_str(text).map_err(|error| format!("cannot parse a {what}: {error}"))
+    if text.len() > MAX_LINE_BYTES {
+        return Err(format!("a {what} has {} bytes; the limit is {MAX_LINE_BYTES}", text.len()));
+    }
+    serde_json::from_str(text).map_err(|error| cut_text(format!("cannot parse a {what}: {error}")))
+}
+
+/// Accepts only what [`encode`] writes. Many small objects on one line would take several times its size in memory.
+fn piece(text: &str) -> Result<State, String> {
+    let piece: State = line(text, "piece")?;
+    if piece.nodes().len() + piece.volumes().len() + piece.snapshots().values().count() > 1 {
+        return Err("a piece has more than one node, volume or snapshot".to_owned());
+    }
+    if !fits(&piece) {
+        return Err("a piece is too large for a log entry".to_owned());
+    }
+    Ok(piece)
 }
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-impl Backup {
-    /// The commands that restore the backup, in order.
-    pub(super) fn commands(&self) -> impl Iterator<Item = Command> + '_ {
-        let restore = |piece: &State, volumes| {
-            let (backup, piece) = (self.sha256.clone(), Box::new(piece.clone()));
-            Command::Restore { backup, piece, volumes }
+impl Backup<'_> {
+    /// The commands that restore the backup, in order. None is an error if the rehearsal has succeeded.
+    pub(super) fn commands(&self) -> impl Iterator<Item = Result<Command, String>> {
+        let restore = |piece: State, volumes| Command::Restore {
+            backup: self.sha256.clone(),
+            piece: Box::new(piece),
+            volumes,
         };
-        let end = restore(&State::default(), Some(self.header.volumes));
-        self.pieces.iter().map(move |piece| restore(piece, None)).chain([end])
+        let end = restore(State::default(), Some(self.header.volumes));
+        self.pieces.lines().map(move |text| Ok(restore(piece(text)?, None))).chain([Ok(end)])
     }
 
     /// Restores the backup into a temporary ledger, to check it before the real one is changed.
@@ -149,7 +170,7 @@ impl Backup {
             command: Command::SetClusterVersion { version: state_machine::CLUSTER_VERSION },
         });
         for command in self.commands() {
-            if let state_machine::Response::Refused(refusal) = state.apply(Entry { at, command }) {
+            if let state_machine::Response::Refused(refusal) = state.apply(Entry { at, command: command? }) {
                 return Err(refusal.to_string());
             }
         }
@@ -212,6 +233,25 @@ mod tests {
             assert!(error.contains(why), "{error}, not {why}: {file}");
         }
         assert!(decode(&[0xff, 0xfe]).unwrap_err().contains("not a backup"));
+    }
+
+    #[test]
+    fn pieces_are_counted_before_they_are_parsed_and_each_is_bounded() {
+        let refusal = |count: usize, pieces: &str| {
+            let header = format!(r#"{{"cluster_id":"","ledger_time_ms":0,"pieces":{count},"volumes":0}}"#);
+            let text = format!("{FORMAT}\n{header}\n{pieces}\n");
+            let file = format!("{text}{CHECKSUM_PREFIX}{}\n", hex(&Sha256::digest(&text)));
+            decode(file.as_bytes()).and_then(|backup| backup.rehearse()).unwrap_err()
+        };
+        assert!(refusal(1, "not JSON\nnot JSON").contains("has 2 pieces, but its header says 1"));
+        assert!(refusal(1, &" ".repeat(MAX_LINE_BYTES + 1)).contains("the limit is"));
+        assert!(refusal(1, &json(&ledger()).unwrap()).contains("more than one node"));
+    }
+
+    #[test]
+    fn an_empty_ledger_has_a_backup() {
+        let text = encode(&State::default(), String::new()).unwrap();
+        assert_eq!(decode(text.as_bytes()).unwrap().rehearse().unwrap().volumes().len(), 0);
     }
 
     #[test]

@@ -16,7 +16,7 @@ mod restore;
 mod takeover;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use backend::{Backend, BackendError};
 use csi::parse::ClassDefaults;
@@ -25,6 +25,8 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use proto::operator::v1::FilePart;
 use state_machine::{Command, Nqn, State};
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{timeout, timeout_at};
 use tonic::Status;
 
 use crate::appliance;
@@ -32,6 +34,8 @@ use crate::sessions::LeaderQueries;
 
 /// Largest backup, and largest list of Kubernetes objects.
 const MAX_FILE_BYTES: usize = 256 << 20;
+/// For all parts of a file, so that a caller that stalls does not keep others waiting.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Distance between the terms of the lost cluster and the new one. If a part of the lost cluster still runs,
 /// it would need this many elections to pass the fence.
 const EPOCH_MARGIN: u64 = 1 << 16;
@@ -44,9 +48,19 @@ pub(crate) struct Recovery {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) nqn_prefix: Nqn,
     pub(crate) defaults: ClassDefaults,
+    /// Locked while a file is in memory.
+    pub(crate) upload: Arc<Mutex<()>>,
 }
 
 impl Recovery {
+    /// Waits until no other request has a file in memory. Until then, the caller's file stays unread.
+    pub(crate) async fn begin_upload(&self, deadline: Instant) -> Result<MutexGuard<'_, ()>, Status> {
+        let locked = timeout_at(deadline.into(), self.upload.lock()).await;
+        locked.map_err(|_| {
+            Status::unavailable("another restore or import is running on this replica; try again")
+        })
+    }
+
     async fn state(&self, deadline: Instant) -> Result<State, Status> {
         let read = self.leader.replica.read(deadline, State::clone).await;
         read.map_err(|error| status::no_quorum(&error.to_string()))
@@ -88,15 +102,24 @@ fn unreached(error: &BackendError) -> Status {
 /// Joins the parts of a file, up to [`MAX_FILE_BYTES`].
 async fn collect<P>(
     parts: &mut (impl Stream<Item = Result<P, Status>> + Unpin),
-    mut file: Vec<u8>,
+    first: Vec<u8>,
     data: impl Fn(P) -> Vec<u8>,
 ) -> Result<Vec<u8>, Status> {
-    while let Some(part) = parts.next().await {
-        let part = data(part?);
-        if file.len() + part.len() > MAX_FILE_BYTES {
-            return Err(Status::invalid_argument(format!("the file is larger than {MAX_FILE_BYTES} bytes")));
+    // A growing buffer would be in memory twice. Pages that are never written take none.
+    let mut file = Vec::with_capacity(MAX_FILE_BYTES);
+    file.extend(first);
+    let receiving = async {
+        while let Some(part) = parts.next().await {
+            let part = data(part?);
+            if file.len() + part.len() > MAX_FILE_BYTES {
+                return Err(Status::invalid_argument(format!(
+                    "the file is larger than {MAX_FILE_BYTES} bytes"
+                )));
+            }
+            file.extend(part);
         }
-        file.extend(part);
-    }
-    Ok(file)
+        Ok(file)
+    };
+    let late = |_| Status::deadline_exceeded(format!("the file did not arrive within {UPLOAD_TIMEOUT:?}"));
+    timeout(UPLOAD_TIMEOUT, receiving).await.map_err(late)?
 }

@@ -1,5 +1,7 @@
 //! Pods, from watches and from admission requests.
 
+pub(crate) mod reviewed;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use kube::core::{NotUsed, Object, ObjectMeta};

@@ -9,24 +9,25 @@
 //! count the hold from the same time and can list it ([`Webhook::holds`]).
 
 mod admit;
+mod body;
 mod holds;
 mod namespace_check;
 mod review;
 
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
 use axum::Router;
-use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, FromRequest, Request, State};
+use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use futures::Stream;
 use kube::Client;
+use state_machine::cut_text;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -34,14 +35,12 @@ use tracing::warn;
 use crate::events::Events;
 use crate::hotplug::{AllowedDeletions, Reason, Settings};
 use crate::watch::Observer;
+pub use body::MAX_REVIEW_BYTES;
+use body::{Bodies, Body};
 pub use holds::Hold;
 use holds::RememberedHolds;
 use review::AdmissionResponse;
 
-/// The largest request body: two objects of etcd's largest size, in JSON.
-pub const MAX_REVIEW_BYTES: usize = 3 << 20;
-/// Requests whose bodies are in memory at the same time. Others wait, within [`RESPONSE_TIMEOUT`].
-pub const MAX_CONCURRENT_REVIEWS: usize = 32;
 /// Below the webhook timeout of 2 s, after which the API server continues without an answer.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
@@ -89,7 +88,7 @@ struct Shared {
     remembered_holds: Mutex<RememberedHolds>,
     /// Locked during each decision, because the next one must see its result.
     allowed_deletions: Mutex<AllowedDeletions>,
-    reviews: Semaphore,
+    bodies: Bodies,
     count: Box<Count>,
 }
 
@@ -118,7 +117,7 @@ impl Webhook {
                 kubevirt_user,
                 remembered_holds: Mutex::default(),
                 allowed_deletions: Mutex::default(),
-                reviews: Semaphore::new(MAX_CONCURRENT_REVIEWS),
+                bodies: Bodies::new(),
                 count: Box::new(count),
             }),
         }
@@ -129,6 +128,7 @@ impl Webhook {
     pub async fn serve<Connection>(
         self,
         incoming: impl Stream<Item = io::Result<Connection>>,
+        address_of: fn(&Connection) -> Option<IpAddr>,
         connections: usize,
         stop: CancellationToken,
     ) where
@@ -137,12 +137,11 @@ impl Webhook {
         let router = Router::new()
             .route(DELETE_PATH, post(delete))
             .route(CREATE_PATH, post(create))
-            .layer(DefaultBodyLimit::max(MAX_REVIEW_BYTES))
             .with_state(self.clone());
         let namespace_check =
             namespace_check::run(&self.shared.observer, &self.shared.settings.kubevirt_namespace);
         tokio::select! {
-            () = bounded_http::serve_incoming(incoming, router, connections, stop) => {}
+            () = bounded_http::serve_incoming(incoming, address_of, router, connections, stop) => {}
             never = namespace_check => match never {},
         }
     }
@@ -177,15 +176,16 @@ impl Webhook {
         admit: impl AsyncFnOnce(&Shared, review::Request) -> Result<AdmissionResponse, serde_json::Error>,
     ) -> Response {
         let responding = async {
-            // The semaphore is never closed.
-            let _permit = self.shared.reviews.acquire().await.ok();
-            let body = match Bytes::from_request(request, &()).await {
+            let Body { bytes, permit: _permit } = match self.shared.bodies.read(request).await {
                 Ok(body) => body,
-                Err(rejection) => return rejection.into_response(),
+                Err(refusal) => return refusal.into_response(),
             };
-            let review = match review::Request::parse(&body) {
+            let review = match review::Request::parse(bytes) {
                 Ok(review) => review,
-                Err(error) => return (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
+                Err(error) => {
+                    return (StatusCode::BAD_REQUEST, format!("{}\n", cut_text(error.to_string())))
+                        .into_response();
+                }
             };
             let uid = review.uid.clone();
             let response = admit(&self.shared, review).await.unwrap_or_else(|error| {

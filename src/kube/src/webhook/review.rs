@@ -2,15 +2,19 @@
 
 use k8s_openapi::ByteString;
 use serde::{Deserialize, Serialize};
+use text::json::Limits;
 use thiserror::Error;
 
 use crate::hotplug::PatchOperation;
 use crate::objects::pod::Pod;
+use crate::objects::pod::reviewed::{self, check_name};
 
 const API_VERSION: &str = "admission.k8s.io/v1";
 const KIND: &str = "AdmissionReview";
 /// The status code of a denial: KubeVirt retries the deletion. After "not found" it would not.
 const CONFLICT: u16 = 409;
+/// A pod has about 25 values for each volume, with its managed fields. All its annotations have at most 256 KiB.
+const LIMITS: Limits = Limits { values: 1 << 15, string_bytes: 512 << 10 };
 
 #[derive(Debug, Error)]
 pub(super) enum ReviewError {
@@ -22,6 +26,8 @@ pub(super) enum ReviewError {
     NoRequest,
     #[error("request.uid is empty")]
     NoUid,
+    #[error("{0}")]
+    TooLarge(String),
 }
 
 #[derive(Debug, Deserialize)]
@@ -44,7 +50,9 @@ pub(super) struct Request {
     pub(super) namespace: String,
     pub(super) operation: String,
     pub(super) user_info: UserInfo,
+    #[serde(default, deserialize_with = "reviewed::pod")]
     pub(super) object: Option<Pod>,
+    #[serde(default, deserialize_with = "reviewed::pod")]
     pub(super) old_object: Option<Pod>,
     pub(super) dry_run: Option<bool>,
 }
@@ -62,12 +70,15 @@ pub(super) struct UserInfo {
 }
 
 impl Request {
-    pub(super) fn parse(body: &[u8]) -> Result<Self, ReviewError> {
-        let AdmissionReview { api_version, kind, request } = serde_json::from_slice(body)?;
+    pub(super) fn parse(body: Vec<u8>) -> Result<Self, ReviewError> {
+        LIMITS.check(&body).map_err(|why| ReviewError::TooLarge(format!("the body {why}")))?;
+        let AdmissionReview { api_version, kind, request } = serde_json::from_slice(&body)?;
         if api_version != API_VERSION || kind != KIND {
             return Err(ReviewError::Version { kind, api_version });
         }
         let request = request.ok_or(ReviewError::NoRequest)?;
+        check_name("request.uid", &request.uid).map_err(ReviewError::TooLarge)?;
+        check_name("request.namespace", &request.namespace).map_err(ReviewError::TooLarge)?;
         if request.uid.is_empty() { Err(ReviewError::NoUid) } else { Ok(request) }
     }
 

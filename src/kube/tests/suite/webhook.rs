@@ -97,7 +97,7 @@ impl WebhookFixture {
         let incoming = futures::stream::unfold(listener, |listener| async move {
             Some((listener.accept().await.map(|(stream, _)| stream), listener))
         });
-        let serving = tokio::spawn(webhook.clone().serve(incoming, MAX_CONNECTIONS, stop.clone()));
+        let serving = tokio::spawn(webhook.clone().serve(incoming, |_| None, MAX_CONNECTIONS, stop.clone()));
         Self { server, webhook, address, counted, observer, stop, serving }
     }
 
@@ -399,6 +399,7 @@ async fn a_body_has_a_size_limit_and_may_have_unknown_fields() {
     review["request"]["somethingNew"] = json!({"a": [1, 2, 3]});
     review["request"]["oldObject"]["spec"]["containers"][0]["somethingNew"] = json!(true);
     review["request"]["oldObject"]["metadata"]["annotations"] = json!({"padding": ""});
+    review["request"]["padding"] = json!(vec!["x".repeat(MAX_REVIEW_BYTES / 8); 7]);
     let room = MAX_REVIEW_BYTES - review.to_string().len();
     review["request"]["oldObject"]["metadata"]["annotations"]["padding"] = json!("x".repeat(room));
     assert_eq!(review.to_string().len(), MAX_REVIEW_BYTES);
@@ -406,6 +407,36 @@ async fn a_body_has_a_size_limit_and_may_have_unknown_fields() {
     let too_long = review.to_string() + " ";
     let (status, message) = fixture.send("POST", DELETE_PATH, too_long.as_bytes()).await;
     assert_eq!(status, 413, "{message}");
+}
+
+#[tokio::test]
+async fn long_names_and_lists_are_refused_with_their_field() {
+    let fixture = WebhookFixture::shown(&Cluster::hotplugging(), settings(LONG_HOLD)).await;
+    let long = json!("x".repeat(254));
+    let many = |entry: Value| json!(vec![entry; 1_025]);
+    let map: Value = (0..1_025).map(|number| (number.to_string(), "")).collect();
+    let claim = json!([{"name": "a", "persistentVolumeClaim": {"claimName": long}}]);
+    let mounts = json!([{"volumeMounts": many(json!({"name": "a", "mountPath": "/a"}))}]);
+    for (pointer, value, why) in [
+        ("/uid", long.clone(), "request.uid has 254 bytes"),
+        ("/namespace", long.clone(), "request.namespace has 254 bytes"),
+        ("/oldObject/metadata/name", long.clone(), "metadata.name has 254 bytes"),
+        ("/oldObject/metadata/namespace", long.clone(), "metadata.namespace has 254 bytes"),
+        ("/oldObject/metadata/labels", map, "1025 metadata.labels"),
+        ("/oldObject/spec/volumes", json!([{"name": long}]), "name in spec.volumes has 254 bytes"),
+        ("/oldObject/spec/volumes", claim, "claimName in spec.volumes has 254 bytes"),
+        ("/oldObject/spec/volumes", many(json!({"name": "a"})), "1025 spec.volumes"),
+        ("/oldObject/spec/containers", many(json!({})), "1025 spec.containers"),
+        ("/oldObject/spec/containers", mounts, "1025 volumeMounts"),
+        ("/oldObject/spec/containers", json!(vec![json!({}); 20_000]), "more than 32768 values"),
+        ("/operation", json!("x".repeat(1 << 20)), "a string of more than 524288 bytes"),
+        ("/oldObject/spec/containers", json!("x".repeat(10_000)), "invalid type"),
+    ] {
+        let mut review = delete_review();
+        *review["request"].pointer_mut(pointer).unwrap() = value;
+        let (status, message) = fixture.send("POST", DELETE_PATH, review.to_string().as_bytes()).await;
+        assert!(status == 400 && message.contains(why) && message.len() < 1_000, "{why}: {status} {message}");
+    }
 }
 
 #[tokio::test]

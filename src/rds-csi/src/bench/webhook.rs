@@ -136,7 +136,7 @@ impl Server {
                 ClientCertificates::NotRequested,
                 MAX_CONNECTIONS,
             )?;
-            webhook.serve(incoming, MAX_CONNECTIONS, stopped).await;
+            webhook.serve(incoming, tls::client_address, MAX_CONNECTIONS, stopped).await;
             Ok(())
         };
         let thread = std::thread::spawn(move || runtime.block_on(serving));

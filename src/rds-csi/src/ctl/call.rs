@@ -1,5 +1,7 @@
 //! Sends a request to one replica after the other until one answers.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use proto::operator::v1::operator_client::OperatorClient;
@@ -25,8 +27,10 @@ impl Interceptor for RequestTimeout {
     }
 }
 
-/// Limit for a reply: enough for 10,000 volumes.
-const MAX_REPLY_BYTES: usize = 16 << 20;
+/// Limit for a reply: enough for the 40,000 volumes that a restore lists.
+const MAX_REPLY_BYTES: usize = 64 << 20;
+/// Size of the messages in which a file is sent.
+const PART_BYTES: usize = 1 << 20;
 
 /// Time limit for each further replica, once there is a reply but not a preferred one.
 const PREFERRED_REPLY_MS: u64 = 500;
@@ -81,6 +85,65 @@ pub(crate) async fn preferred_replica<T>(
     first.ok_or_else(|| unavailable(&errors))
 }
 
+/// The parts of a file, each copied when it is sent: `ctl` shares the memory limit of a controller's container.
+pub(crate) struct Parts {
+    file: Arc<Vec<u8>>,
+    offset: usize,
+    was_read: Arc<AtomicBool>,
+}
+
+impl Iterator for Parts {
+    type Item = Vec<u8>;
+
+    fn next(&mut self) -> Option<Vec<u8>> {
+        self.was_read.store(true, Ordering::Relaxed);
+        let part = self.file.get(self.offset..)?.chunks(PART_BYTES).next()?;
+        self.offset += part.len();
+        Some(part.to_vec())
+    }
+}
+
+/// As [`any_replica`], for a request with a file. If a replica received the file and did not answer, the file may have
+/// ended it, so no other replica gets it.
+pub(crate) async fn send_file<T>(
+    access: &Access,
+    deadline: Duration,
+    file: Vec<u8>,
+    request: impl AsyncFn(&mut Client, Parts) -> Result<Response<T>, Status>,
+) -> Result<T, Failure> {
+    let (file, end) = (Arc::new(file), Instant::now() + deadline);
+    let mut errors = Vec::new();
+    for (address, channel) in access.channels() {
+        let (left, was_read) = (end.saturating_duration_since(Instant::now()), Arc::<AtomicBool>::default());
+        let parts = Parts { file: file.clone(), offset: 0, was_read: was_read.clone() };
+        // A replica that hangs before it gets the file must leave time for the others.
+        let share = left / u32::try_from(access.channels().len() - errors.len()).unwrap_or(1);
+        let (status, has_answered) = match timeout(share, request(&mut client(channel, share), parts)).await {
+            Ok(Ok(reply)) => return Ok(reply.into_inner()),
+            // Only an error of the connection has a cause.
+            Ok(Err(status)) => {
+                let has_answered = std::error::Error::source(&status).is_none();
+                (status, has_answered)
+            }
+            Err(_) => {
+                (Status::deadline_exceeded(format!("no answer within {} ms", share.as_millis())), false)
+            }
+        };
+        let error = format!("{address}: {}", describe(&status));
+        if !has_answered && was_read.load(Ordering::Relaxed) {
+            return Err(Failure::Unavailable(format!(
+                "{error}\nthe replica did not answer after the file was sent, so it was not sent to another one; check \
+                 `ctl status` and the replica's log, then run the command again"
+            )));
+        }
+        if !can_another_replica_answer(status.code()) {
+            return Err(anyhow::anyhow!(error).into());
+        }
+        errors.push(error);
+    }
+    Err(unavailable(&errors))
+}
+
 fn unavailable(errors: &[String]) -> Failure {
     Failure::Unavailable(format!("no replica could answer\n{}", errors.join("\n")))
 }
@@ -116,7 +179,7 @@ pub(crate) fn describe(status: &Status) -> String {
         description += ": ";
         description += status.message();
     }
-    text::with_causes(description, status)
+    text::printable(&text::with_causes(description, status))
 }
 
 /// The name in the gRPC specification.
@@ -173,6 +236,25 @@ mod tests {
             _ => Ok(Response::new(42)),
         };
         assert_eq!(any_replica(&access, Duration::from_millis(300), request).await.unwrap(), 42);
+    }
+
+    #[tokio::test]
+    async fn a_file_is_not_sent_again_after_a_broken_connection() {
+        let directory = tempfile::tempdir().unwrap();
+        let access = access(directory.path(), &["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3", "127.0.0.1:4"]);
+        let (calls, file) = (AtomicUsize::new(0), vec![7; PART_BYTES + 1]);
+        let broken = || Status::from_error(Box::new(std::io::Error::other("broken pipe")));
+        let request = async |_: &mut Client, parts: Parts| -> Result<Response<()>, Status> {
+            let call = calls.fetch_add(1, Ordering::Relaxed);
+            // The first replica cannot be reached, the second has no quorum, and the third ends.
+            if call > 0 {
+                assert!(parts.collect::<Vec<_>>().concat() == file);
+            }
+            Err(if call == 1 { Status::unavailable("no quorum") } else { broken() })
+        };
+        let failure = send_file(&access, Duration::from_secs(600), file.clone(), request).await.unwrap_err();
+        assert!(failure.to_string().contains("not sent to another one"), "{failure}");
+        assert_eq!((failure.exit_status(), calls.load(Ordering::Relaxed)), (3, 3));
     }
 
     #[tokio::test]

@@ -74,7 +74,8 @@ impl Detach {
             let reply = self.detach(access, deadline, volume).await?;
             return format_as(output, &reply, |reply| self.render(volume, reply));
         }
-        let volumes = volumes_of(self.node(), &super::list_volumes(access, deadline).await?);
+        let all = super::volumes::list_volumes_for(Some(self.node()), access, deadline).await?;
+        let volumes = volumes_of(self.node(), &all);
         if !volumes.is_empty() {
             self.confirm(&format!("{} volumes ({})", volumes.len(), volumes.join(", ")))?;
         }

@@ -11,6 +11,7 @@ mod hotplug;
 mod orphans;
 mod recover;
 mod render;
+mod replicas;
 mod snapshots;
 mod status;
 mod volumes;
@@ -21,8 +22,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use proto::operator::v1::{
     AddReplicaRequest, GetVolumeRequest, ListHotplugHoldsRequest, ListMigrationsReply, ListMigrationsRequest,
-    ListOrphansRequest, ListReplicasReply, ListReplicasRequest, ListSnapshotsRequest, RemoveReplicaRequest,
-    ReplaceReplicaRequest, Volume,
+    ListOrphansRequest, ListSnapshotsRequest, RemoveReplicaRequest, ReplaceReplicaRequest, Volume,
 };
 use serde::Serialize;
 
@@ -144,13 +144,13 @@ enum ReplicaAction {
     },
     /// Remove a member permanently; it cannot be started again with its data directory
     Remove {
-        /// ID of the member, from `replicas list`
-        id: u64,
+        /// ID or name of the member, from `replicas list`
+        member: String,
     },
     /// Remove a member that is lost, so that a new replica can take its place
     Replace {
-        /// ID of the lost member
-        id: u64,
+        /// ID or name of the lost member
+        member: String,
     },
 }
 
@@ -162,7 +162,7 @@ pub async fn run(arguments: CtlArguments) -> Result<(), Failure> {
     let access = arguments.access()?;
     let deadline = Duration::from_secs(arguments.deadline);
     let text = run_action(&access, deadline, arguments.action, arguments.output).await?;
-    Ok(crate::output::print(&text)?)
+    Ok(crate::output::print(&text::printable(&text))?)
 }
 
 impl CtlArguments {
@@ -266,13 +266,7 @@ async fn run_replica_action(
     output: OutputFormat,
 ) -> Result<String, Failure> {
     match action {
-        ReplicaAction::List => {
-            let list = async |client: &mut call::Client| client.list_replicas(ListReplicasRequest {}).await;
-            // Only the leader knows the lag of the others.
-            let by_leader = |reply: &ListReplicasReply| reply.replicas.iter().any(|one| one.lag.is_some());
-            let reply = call::preferred_replica(access, deadline, list, by_leader).await?;
-            format_as(output, &reply, render::replicas)
-        }
+        ReplicaAction::List => format_as(output, &replicas::list(access, deadline).await?, render::replicas),
         ReplicaAction::Add { name, address } => {
             let request = AddReplicaRequest { name, address };
             let add = async |client: &mut call::Client| client.add_replica(request.clone()).await;
@@ -280,14 +274,16 @@ async fn run_replica_action(
                 format!("replica {} was added and may join now\n", reply.replica_id)
             })
         }
-        ReplicaAction::Remove { id } => {
+        ReplicaAction::Remove { member } => {
+            let id = replicas::id_of(&member, access, deadline).await?;
             let request = RemoveReplicaRequest { replica_id: id };
             let remove = async |client: &mut call::Client| client.remove_replica(request).await;
             format_as(output, &call::any_replica(access, deadline, remove).await?, |_| {
                 format!("replica {id} was removed\n")
             })
         }
-        ReplicaAction::Replace { id } => {
+        ReplicaAction::Replace { member } => {
+            let id = replicas::id_of(&member, access, deadline).await?;
             let request = ReplaceReplicaRequest { dead_replica_id: id };
             let replace = async |client: &mut call::Client| client.replace_replica(request).await;
             format_as(output, &call::any_replica(access, deadline, replace).await?, |_| {
@@ -388,7 +384,7 @@ mod tests {
         let arguments = parse(&["replicas", "replace", "7"]);
         assert!(matches!(
             arguments.action,
-            Action::Replicas { action: Some(ReplicaAction::Replace { id: 7 }) }
+            Action::Replicas { action: Some(ReplicaAction::Replace { member }) } if member == "7"
         ));
     }
 }

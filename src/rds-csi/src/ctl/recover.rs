@@ -22,8 +22,6 @@ use text::units;
 const STANDARD: &str = "-";
 /// The limit of the controllers.
 const MAX_FILE_BYTES: u64 = 256 << 20;
-/// Size of the messages in which a file is sent.
-const PART_BYTES: usize = 1 << 20;
 /// Minimum deadline for a restore, an import or a rebuild, because they write thousands of log entries.
 const MIN_DEADLINE: Duration = Duration::from_secs(600);
 
@@ -43,7 +41,7 @@ const OTHER_COMMANDS: [&str; 3] = ["restore", "adopt", "rebuild"];
 pub(super) struct Restore {
     /// Backup file, or - for standard input
     file: String,
-    /// Only show what would be restored
+    /// Only verify the file and show what it contains; this also works on a cluster in use
     #[arg(long)]
     dry_run: bool,
 }
@@ -122,7 +120,8 @@ fn write_durably(path: &Path, file: &[u8]) -> io::Result<()> {
 }
 
 fn read(name: &str) -> Result<Vec<u8>, Failure> {
-    let mut file = Vec::new();
+    // A growing buffer would be in memory twice. Pages that are never written take none.
+    let mut file = Vec::with_capacity(MAX_FILE_BYTES as usize + 1);
     let source: Box<dyn Read> = if name == STANDARD {
         Box::new(io::stdin().lock())
     } else {
@@ -138,7 +137,7 @@ fn read(name: &str) -> Result<Vec<u8>, Failure> {
 /// Reads the output of `kubectl`, also as UTF-16, which shells on Windows write.
 fn read_json(name: &str) -> Result<String, Failure> {
     let text =
-        text::decode_text(&read(name)?).map_err(|error| Failure::Usage(vec![format!("{name}: {error}")]))?;
+        text::decode_text(read(name)?).map_err(|error| Failure::Usage(vec![format!("{name}: {error}")]))?;
     // All other mistakes are reported by the controllers.
     if text.trim().is_empty() {
         return Err(Failure::Usage(vec![format!(
@@ -151,13 +150,11 @@ fn read_json(name: &str) -> Result<String, Failure> {
 impl Restore {
     pub(super) async fn run(&self, access: &Access, deadline: Duration) -> Result<RestoreReply, Failure> {
         let apply = !self.dry_run;
-        let file = read(&self.file)?;
-        let first = RestorePart { apply, data: Vec::new() };
-        let rest = file.chunks(PART_BYTES).map(|data| RestorePart { apply, data: data.to_vec() });
-        let parts: Vec<RestorePart> = [first].into_iter().chain(rest).collect();
-        let request =
-            async |client: &mut call::Client| client.restore(tokio_stream::iter(parts.clone())).await;
-        call::any_replica(access, deadline.max(MIN_DEADLINE), request).await
+        let request = async |client: &mut call::Client, parts: call::Parts| {
+            let parts = [Vec::new()].into_iter().chain(parts).map(move |data| RestorePart { apply, data });
+            client.restore(tokio_stream::iter(parts)).await
+        };
+        call::send_file(access, deadline.max(MIN_DEADLINE), read(&self.file)?, request).await
     }
 }
 
@@ -170,12 +167,12 @@ impl Import {
     ) -> Result<TakeInReply, Failure> {
         let apply = self.apply;
         let file = read_json(&self.from_json)?.into_bytes();
-        let first = TakeInPart { apply, rebuild, data: Vec::new() };
-        let rest = file.chunks(PART_BYTES).map(|data| TakeInPart { apply, rebuild, data: data.to_vec() });
-        let parts: Vec<TakeInPart> = [first].into_iter().chain(rest).collect();
-        let request =
-            async |client: &mut call::Client| client.take_in(tokio_stream::iter(parts.clone())).await;
-        call::any_replica(access, deadline.max(MIN_DEADLINE), request).await
+        let request = async |client: &mut call::Client, parts: call::Parts| {
+            let parts =
+                [Vec::new()].into_iter().chain(parts).map(move |data| TakeInPart { apply, rebuild, data });
+            client.take_in(tokio_stream::iter(parts)).await
+        };
+        call::send_file(access, deadline.max(MIN_DEADLINE), file, request).await
     }
 }
 
@@ -186,10 +183,18 @@ pub(super) fn render_restore(reply: &RestoreReply) -> String {
         0 => String::new(),
         count => format!(", {count} snapshots"),
     };
+    let unlisted = match reply.unlisted_volumes {
+        0 => String::new(),
+        count => format!("{count} more volumes are not listed.\n"),
+    };
+    let refusal = match reply.refusal.as_str() {
+        "" => String::new(),
+        why => format!("\nThe backup is valid, but a restore into this cluster would be refused: {why}.\n"),
+    };
     format!(
         "{result} {} volumes{snapshots} and {} nodes, from cluster {}, taken when its ledger was {} old (sha256 {}).\n\
-         Every attachment is treated as connected until its node reports.\n\n{}",
-        reply.volumes.len(),
+         Every attachment is treated as connected until its node reports.\n\n{}{unlisted}{refusal}",
+        reply.volumes.len() as u64 + reply.unlisted_volumes,
         reply.node_ids.len(),
         reply.cluster_id,
         units::duration(reply.ledger_time_ms),

@@ -128,8 +128,7 @@ async fn a_removal_that_would_lose_the_quorum_is_refused() {
     let healthy = (0..3).find(|i| *i != away && *i != leader).unwrap();
     let why = refusal(remove(&cluster, leader, ids[healthy]).await);
     assert!(why.contains("no quorum"), "{why}");
-    // The removal of a replica that is not a member succeeds.
-    remove(&cluster, leader, 7).await.unwrap();
+    assert!(refusal(remove(&cluster, leader, 7).await).contains("7 is not a member; nothing was changed"));
     assert_eq!(cluster.replica(leader).status().members.len(), 3);
     // The replica that is down can be removed, repeatedly.
     remove(&cluster, healthy, ids[away]).await.unwrap();
