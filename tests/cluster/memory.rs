@@ -17,6 +17,8 @@ use tests::ctl::{ctl, ctl_eventually_ok};
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
 use tests::requests::eventually;
 use tests::{Lab, SERVER_NAME, tls_channel, tools};
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 use tokio::task::JoinSet;
 
@@ -240,6 +242,41 @@ async fn the_largest_files_are_in_memory_once_and_one_at_a_time() -> Result<()> 
             "the chart's limit is too low for ctl beside a controller"
         );
         expect_peak(lab, &name, "two files of 256 MiB", most_bytes)
+    })
+    .await
+}
+
+/// Forwards one connection to `target`, and breaks it after this many bytes from the client. Returns its own address.
+async fn breaking_proxy(target: String, bytes: u64, tasks: &mut JoinSet<Result<()>>) -> Result<String> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?.to_string();
+    tasks.spawn(async move {
+        let (from_client, mut to_client) = listener.accept().await?.0.into_split();
+        let (mut from_target, mut to_target) = TcpStream::connect(target).await?.into_split();
+        let mut from_client = from_client.take(bytes);
+        tokio::select! {
+            copied = tokio::io::copy(&mut from_client, &mut to_target) => copied?,
+            copied = tokio::io::copy(&mut from_target, &mut to_client) => copied?,
+        };
+        Ok(())
+    });
+    Ok(address)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_goes_to_the_next_replica_only_if_the_last_one_did_not_get_it() -> Result<()> {
+    Lab::run(async |lab| {
+        let (address, file) = (lab.address(&lab.follower_name().await?)?, lab.directory().join("zeros"));
+        File::create(&file)?.set_len(8 * MIB as u64)?;
+        let path = file.to_str().context("the path is not UTF-8")?;
+        let mut proxies = JoinSet::new();
+        for (bytes, why) in [(0, "the first line is not"), (MIB as u64, "not sent to another one")] {
+            let endpoints =
+                format!("{},{address}", breaking_proxy(address.clone(), bytes, &mut proxies).await?);
+            let output = ctl(lab, &["restore", path, "--endpoint", &endpoints]).await?;
+            ensure!(!output.success && output.stderr.contains(why), "after {bytes} bytes: {}", output.stderr);
+        }
+        Ok(())
     })
     .await
 }
