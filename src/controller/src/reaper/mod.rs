@@ -405,13 +405,16 @@ fn past_deadline(state: &State) -> impl Iterator<Item = (&VolumeId, &Migration)>
     })
 }
 
-/// The generation of the newest attachment of each of these nodes that has one.
+/// The generation of the newest attachment of each of these nodes that has one. Those that are being cut do not count: their
+/// release would be proposed again and again until the appliance answers.
 fn newest_attachments<'a>(
     state: &State,
     nodes: impl Iterator<Item = &'a NodeId>,
 ) -> BTreeMap<&'a NodeId, Generation> {
     let newest = |node: &'a NodeId| {
-        let attachments = state.volumes().attached_to(node).filter_map(|volume| volume.attachments.get(node));
+        let volumes =
+            state.volumes().attached_to(node).filter(|volume| !state.is_being_cut(&volume.id, node));
+        let attachments = volumes.filter_map(|volume| volume.attachments.get(node));
         Some((node, attachments.map(|attachment| attachment.generation).max()?))
     };
     nodes.filter_map(newest).collect()

@@ -59,7 +59,19 @@ impl Ledger {
     /// Ready volumes and registered nodes, and as many nodes that are never used: Kubernetes has to have some
     /// of the ledger's nodes, or its statements about the others do not count.
     pub(super) fn with(volumes: usize, nodes: &[&str]) -> Self {
+        Self::default().and(volumes, nodes)
+    }
+
+    /// The same with an appliance that cuts.
+    pub(super) fn with_cuts(volumes: usize, nodes: &[&str]) -> Self {
         let mut ledger = Self::default();
+        ledger.commit(Command::SetClusterVersion { version: state_machine::CLUSTER_VERSION });
+        assert_eq!(ledger.commit(Command::SetApplianceCuts { enabled: true }), Response::Done);
+        ledger.and(volumes, nodes)
+    }
+
+    fn and(self, volumes: usize, nodes: &[&str]) -> Self {
+        let mut ledger = self;
         for name in nodes {
             assert_eq!(ledger.register(name, None, 1), Response::Done);
             assert_eq!(ledger.register(&format!("bystander-{name}"), None, 1), Response::Done);

@@ -392,6 +392,17 @@ fn a_tainted_node_is_off_only_after_its_session_expired() {
 }
 
 #[test]
+fn a_node_is_declared_off_once_although_its_cut_is_not_confirmed() {
+    let mut ledger = Ledger::with_cuts(1, &["a"]);
+    assert!(ledger.attach(0, "a"));
+    let mut story = Story::new(ledger);
+    story.set_standing("a", NodeStatus::OutOfService);
+    story.pass(60);
+    assert!(matches!(&story.accepted[..], [Command::NodeIsOff { .. }]), "{:?}", story.accepted);
+    assert!(story.ledger.state.is_being_cut(&volume(0), &node("a")));
+}
+
+#[test]
 fn silence_restarts_when_the_leader_drops_its_sessions() {
     let mut ledger = Ledger::with(1, &["a"]);
     ledger.attach(0, "a");
