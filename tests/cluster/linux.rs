@@ -4,13 +4,13 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use backend::{ApplianceConfig, ApplianceKind};
-use rds_csi::dev::{Appliance, Cluster, ClusterBuilder};
+use rds_csi::dev::{Appliance, Cluster, ClusterBuilder, STORAGE_SERVER};
 use routeros_simulator::generate_client_key;
-use state_machine::HostAddress;
+use state_machine::{AppliancePath, HostAddress};
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_ok};
 use tests::requests::{delete, eventually, publish, retry, unpublish};
-use tests::server::{HungDisk, offered};
+use tests::server::{HungDisk, client, offered};
 use tests::{Lab, tools};
 use tonic::Code;
 
@@ -101,6 +101,23 @@ async fn the_pool_has_metrics_and_orphans() -> Result<()> {
             Ok(())
         })
         .await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_login_follows_the_settings_file() -> Result<()> {
+    Lab::run_on(cluster(), async |lab| {
+        let (server, path) = (client(lab)?, AppliancePath::parse("/csi")?);
+        let (file, mut settings) = (lab.config_path(STORAGE_SERVER), lab.server_config());
+        eventually("the login works", async || Ok(server.capacity(&path).await?)).await?;
+        settings.capacity_bytes = Some(1 << 30);
+        for text in [toml::to_string(&settings)?, "capacity_bytes = 'much'".to_owned()] {
+            fs::write(&file, text)?;
+            let capacity = server.capacity(&path).await?;
+            ensure!(capacity.free_bytes == 1 << 30, "{capacity:?}");
+        }
+        Ok(fs::write(&file, toml::to_string(&lab.server_config())?)?)
     })
     .await
 }
