@@ -39,14 +39,15 @@ fn space(pool: &Pool, has_own_disk: bool) -> Outcome {
 
 fn records(pool: &Pool) -> Outcome {
     let (records, _lock) = (&pool.records, pool.records.lock_for_reading()?);
-    let by_controllers = |error| format!("{error} (the controllers write it again if the ledger has it)");
-    let mut problems: Vec<_> =
-        records.damaged_volumes()?.into_iter().map(|(_, error)| by_controllers(error)).collect();
+    let of_volume =
+        |(_, error)| format!("{error} (the controllers write it again if the ledger has the volume)");
+    let of_export = |(_, error)| format!("{error} (delete the pod, so that the volume is attached again)");
+    let mut problems: Vec<_> = records.damaged_volumes()?.into_iter().map(of_volume).collect();
     let mut hosts = BTreeSet::new();
     for volume in records.exported_volumes()? {
         let (exports, damaged) = records.read_exports(&volume)?;
         hosts.extend(exports.into_iter().map(|export| export.host));
-        problems.extend(damaged.into_iter().map(|(_, error)| by_controllers(error)));
+        problems.extend(damaged.into_iter().map(of_export));
     }
     let damaged = records.damaged_hosts()?.into_iter().map(|(_, error)| error.to_string());
     let missing = hosts.iter().filter(|host| matches!(records.host(host), Ok(None)));

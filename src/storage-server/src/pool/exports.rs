@@ -209,8 +209,8 @@ impl Pool {
         if !self.nvmet.is_offered_to(&export.nqn, &export.host) {
             if let Some((other, error)) = damaged.first() {
                 return Err(conflict(format!(
-                    "another node may use {volume}: {error}; unless `ctl volume {volume}` shows the attachment {other}, \
-                     delete that file and run `rds-csi storage-server restore` on the server"
+                    "another node may use {volume}: {error}; if `ctl volume {volume}` shows the attachment {other}, delete \
+                     its pod; otherwise delete that file and run `rds-csi storage-server restore` on the server"
                 )));
             }
             if let Some(stray) = strays.first() {

@@ -200,12 +200,15 @@ fn a_volume_path_has_to_be_a_plain_directory_of_the_pool() {
 fn a_pool_that_is_read_only_or_unmounted_says_so() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
     let (pool, creation) = (machine.open(), Change::Create(spec("pvc-1", MIB)));
-    shell(machine.root.path(), "mount -o remount,ro,bind pool");
+    // An error is final once the fence has its number.
+    shell(machine.root.path(), "cd pool/.rds-csi; mount -o bind,ro volumes volumes");
     let refused = make(&pool, &creation);
     assert!(
         matches!(&refused, Err(BackendError::Rejected { message }) if message.contains("Read-only")),
         "{refused:?}"
     );
+    shell(machine.root.path(), "mount -o remount,ro,bind pool");
+    assert_refused(&pool, &creation, "Read-only");
     assert_eq!(standing(&pool), ["file system"]);
     shell(machine.root.path(), "umount --lazy pool");
     assert_refused(&pool, &creation, "is not a pool; mount the pool's disk there");
