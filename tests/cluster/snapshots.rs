@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt;
 use anyhow::{Context, Result, ensure};
 use proto::csi::v1::{CreateVolumeRequest, ListSnapshotsRequest, Snapshot, VolumeGroupSnapshot};
 use serde_json::json;
-use tests::copies::{Groups, of_snapshot};
+use tests::copies::{Groups, of_snapshot, of_volume};
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
-use tests::requests::{MIB, create, delete, eventually, retry, volume_id};
+use tests::requests::{MIB, create, delete, eventually, mounted, retry, volume_id};
 use tests::{Csi, Lab, server};
 use tonic::{Code, Status};
 
@@ -135,13 +135,51 @@ async fn members_of_a_group_are_deleted_one_by_one() -> Result<()> {
         let listed = ctl_eventually_ok(lab, &["snapshots"]).await?;
         ensure!(listed.contains(&last.snapshot_id) && !listed.contains(&first.snapshot_id), "{listed}");
         expect_restores(lab, &csi, &last.snapshot_id, &last.source_volume_id).await?;
+        for volume in &volumes {
+            retry("delete", || csi.delete(delete(volume))).await?;
+        }
+
+        let objects = lab.directory().join("objects").display().to_string();
+        fs::write(&objects, r#"{"kind": "List", "items": []}"#)?;
+        lose_everything(lab).await?;
+        ctl_eventually_ok(lab, &["rebuild", "--from-json", &objects, "--apply"]).await?;
+        let request = ListSnapshotsRequest::default();
+        let listed = lab.csi_controller("controller-1")?.list_snapshots(request).await?.into_inner().entries;
+        let listed: Vec<_> =
+            listed.into_iter().filter_map(|entry| Some(entry.snapshot?.snapshot_id)).collect();
+        ensure!(listed == [last.snapshot_id.as_str()], "after a rebuild: {listed:?}");
 
         for member in &group.snapshots {
-            delete_member(member).await?;
-            retry("delete", || csi.delete(delete(&member.source_volume_id))).await?;
+            retry("delete", || csi.delete_snapshot(&member.snapshot_id)).await?;
         }
         server::expect_empty(lab, rds_csi::dev::Appliance::Linux).await?;
         retry("delete a deleted group", || groups.delete(&group)).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_no_pod_could_mount_is_refused() -> Result<()> {
+    Lab::run_on(cluster(), async |lab| {
+        let csi = lab.csi("controller-1")?;
+        let volume = marked(lab, &csi, "source").await?;
+        let empty = retry("snapshot", || csi.snapshot("empty", &volume)).await?.snapshot_id;
+        file(lab, &volume)?.write_all_at(b"XFSB", 0)?;
+        let xfs = retry("snapshot", || csi.snapshot("xfs", &volume)).await?.snapshot_id;
+        let block =
+            |name, source| CreateVolumeRequest { volume_content_source: Some(source), ..create(name, 0) };
+        let ext4 = |name, source| CreateVolumeRequest {
+            volume_capabilities: vec![mounted()],
+            ..block(name, source)
+        };
+        for source in [of_snapshot(&xfs), of_volume(&volume)] {
+            let refused = retry("copy", || csi.create(ext4("refused", source.clone()))).await;
+            ensure!(format!("{refused:?}").contains("has the file system xfs, but ext4"), "{refused:?}");
+        }
+        for request in [block("block", of_snapshot(&xfs)), ext4("unformatted", of_snapshot(&empty))] {
+            retry("copy", || csi.create(request.clone())).await?;
+        }
+        Ok(())
     })
     .await
 }

@@ -115,7 +115,7 @@ fn subject(command: &Command) -> Subject {
         | Command::SnapshotDeleted { id, .. }
         | Command::SnapshotFailed { id, .. }
         | Command::SnapshotAbandoned { id, .. }
-        | Command::AdoptSnapshot { id, .. } => Subject::Snapshot(id.clone()),
+        | Command::AdoptSnapshot { id, .. } => Subject::Snapshot(id.whole()),
         Command::CreateVolume { id: volume, .. }
         | Command::CloneVolume { id: volume, .. }
         | Command::SlotWasFree { volume, .. }

@@ -10,7 +10,8 @@ use state_machine::{
     CLUSTER_VERSION, Command, Connection, CutReason, Entry, Fact, FsType, Generation, HostAddress,
     LedgerTime, MigrationId, MigrationPhase, NodeId, NodeMoment, Nqn, Observed, OffProof, Problem,
     ProblemKind, ReapDecision, Refusal, Response, Snapshot, SnapshotId, SnapshotPhase, SnapshotStep,
-    SnapshotStepKind, Source, State, Step, VmiObservation, VolumeId, VolumeName, VolumeParameters, plan,
+    SnapshotStepKind, Source, State, Step, Subject, VmiObservation, VolumeId, VolumeName, VolumeParameters,
+    plan,
 };
 
 const VOLUMES: [&str; 2] =
@@ -122,7 +123,7 @@ fn drafts() -> impl Strategy<Value = Draft> {
             .prop_map(|(volume, node, by_operator)| Draft::Cut { volume, node, by_operator }),
         1 => (node, prop::option::of(volume), 0..4_u64)
             .prop_map(|(node, volume, back)| Draft::NodeOff { node, volume, back }),
-        4 => (0..VOLUMES.len(), 0..4_usize).prop_map(|(volume, what)| Draft::Copy { volume, what }),
+        7 => (0..VOLUMES.len(), 0..9_usize).prop_map(|(volume, what)| Draft::Copy { volume, what }),
         2 => Just(Draft::Tick),
         1 => (1..=CLUSTER_VERSION).prop_map(|version| Draft::Version { version }),
     ]
@@ -270,10 +271,15 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
 
 fn copy(v: usize, what: usize) -> Command {
     let id = SnapshotId::parse("snapshot-1").unwrap();
+    let group = SnapshotId::for_group_name(&VolumeName::parse("both").unwrap());
     let source = match what {
         0 => return Command::CreateSnapshot { id, volumes: [volume(v)].into() },
         1 => return Command::DeleteSnapshot { id },
         2 => Source::Snapshot(id),
+        3 | 4 => return Command::CreateSnapshot { id: group, volumes: [volume(0), volume(1)].into() },
+        5 => return Command::DeleteSnapshot { id: group.member(v) },
+        6 => return Command::DeleteSnapshot { id: if v == 0 { group } else { group.member(0) } },
+        7 => Source::Snapshot(group.member(1 - v)),
         _ => Source::Volume(volume(1 - v)),
     };
     let name = VolumeName::parse(VOLUMES[v]).unwrap();
@@ -423,12 +429,7 @@ fn check_step(
         }
     }
     check_records(before, after, &old, &new);
-    for ready @ Snapshot { id, .. } in
-        before.snapshots().values().filter(|snapshot| snapshot.phase == SnapshotPhase::Ready)
-    {
-        let is_deleted = *command == Command::DeleteSnapshot { id: id.clone() };
-        assert!(is_deleted || after.snapshots().get(id) == Some(ready), "{command:?} changed {id}");
-    }
+    check_snapshots(before, after, command);
     if matches!(response, Response::Refused(_)) {
         assert_eq!(before.volumes().keys().collect::<Vec<_>>(), after.volumes().keys().collect::<Vec<_>>());
         assert!(old == new || returned, "a refusal attached or detached");
@@ -444,6 +445,28 @@ fn check_step(
             volume.attachments.len() == 1 && volume.migration.is_none() && volume.force_detached.is_empty()
         };
         assert!(!back || spared, "{command:?} took a revocation back");
+    }
+}
+
+/// Only its own deletion, or that of its group, changes what is ready; and nothing that is being deleted comes back.
+fn check_snapshots(before: &State, after: &State, command: &Command) {
+    for old in before.snapshots().values().flat_map(Snapshot::members) {
+        let (id, new) = (&old.id, after.snapshot_member(&old.id));
+        let is_deleted =
+            matches!(command, Command::DeleteSnapshot { id: named } if named == id || *named == id.whole());
+        if old.phase == SnapshotPhase::Ready && !is_deleted {
+            let kept = new.map(|new| (new.phase, new.volume, &new.snapshot.content, new.snapshot.generation));
+            let same = (old.phase, old.volume, &old.snapshot.content, old.snapshot.generation);
+            assert_eq!(kept, Some(same), "{command:?} changed {id}");
+        } else if old.phase == SnapshotPhase::Deleting {
+            assert!(new.is_none_or(|new| new.phase == old.phase), "{command:?} brought {id} back");
+        }
+    }
+    let steps = plan(after);
+    for snapshot in after.snapshots().values() {
+        let is_settled = snapshot.members().all(|member| member.phase == SnapshotPhase::Ready);
+        let has_step = steps.iter().any(|step| step.subject() == Subject::Snapshot(snapshot.id.clone()));
+        assert!(snapshot.members().count() > 0 && is_settled != has_step, "after {command:?}: {snapshot:?}");
     }
 }
 

@@ -8,7 +8,7 @@ use std::fmt;
 
 use backend::{ExportId, ExportReport, Inventory};
 use state_machine::{
-    AttachmentPhase, ByteSize, Fact, Generation, SnapshotPhase, State, Topic, Volume, VolumeId, VolumePhase,
+    AttachmentPhase, ByteSize, Fact, Generation, State, Topic, Volume, VolumeId, VolumePhase,
 };
 
 use super::{Findings, error};
@@ -193,7 +193,7 @@ impl Differences {
     }
 
     fn compare_snapshots(&mut self, before: &State, inventory: &Inventory, after: &State) {
-        for snapshot in after.snapshots().values().filter(|snapshot| snapshot.phase == SnapshotPhase::Ready) {
+        for snapshot in after.snapshots().values().filter(|snapshot| snapshot.has_ready_members()) {
             let id = &snapshot.id;
             let message = match inventory.snapshots.get(id) {
                 _ if before.snapshots().get(id) != Some(snapshot) => continue,

@@ -76,9 +76,10 @@ impl Recovery {
         deadline: Instant,
     ) -> Result<Vec<TakeInRow>, Status> {
         let mut rows = Vec::new();
-        for StoredSnapshot { id, content, .. } in
-            self.backend.snapshots().await.map_err(|error| unreached(&error))?
-        {
+        for stored in self.backend.snapshots().await.map_err(|error| unreached(&error))? {
+            let deleted = stored.deleted_members();
+            let StoredSnapshot { id, content, .. } = stored;
+            let is_same = state.snapshots().get(&id).is_none_or(|known| known.content == content);
             let size_bytes = content.sizes.values().map(|size| size.bytes()).fold(0, u64::saturating_add);
             let verdict = if state.snapshots().contains_key(&id) {
                 "known"
@@ -88,6 +89,10 @@ impl Recovery {
             } else {
                 "adopt"
             };
+            // Also of a known group: its import may have been interrupted, or it is from an older backup.
+            for id in deleted.into_iter().filter(|_| apply && is_same) {
+                self.propose(Command::DeleteSnapshot { id }, deadline).await?;
+            }
             rows.push(TakeInRow {
                 volume_id: id.into(),
                 verdict: verdict.to_owned(),

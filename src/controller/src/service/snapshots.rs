@@ -3,6 +3,8 @@
 use std::ops::Bound;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use backend::BackendError;
+use csi::parse::Access;
 use csi::{parse, status};
 use proto::csi::v1;
 use proto::csi::v1::list_snapshots_response::Entry;
@@ -17,6 +19,7 @@ use super::ControllerService;
 use super::ledger_limit::{MAX_VOLUMES, check_room};
 use super::queries::take_page;
 use super::wait::{accepted, wait_for};
+use crate::problems::problem_of;
 
 pub(super) const CANNOT_COPY: &str =
     "RouterOS cannot copy a volume's data; snapshots and clones need a Linux server as the appliance";
@@ -27,6 +30,35 @@ impl ControllerService {
             Ok(())
         } else {
             Err(Status::unimplemented(format!("not supported: {CANNOT_COPY}")))
+        }
+    }
+
+    /// Refuses a copy that no pod could mount, because the driver never formats a volume with data. The source's data decides:
+    /// its class says nothing about a block volume, or about a volume that was never used.
+    pub(super) async fn check_file_system_of_source(
+        &self,
+        wanted: &parse::CreateVolume,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let is_mounted = wanted.capabilities.iter().all(|capability| capability.access != Access::Block);
+        let Some(source) = wanted.source.as_ref().filter(|_| is_mounted) else { return Ok(()) };
+        // The ledger answers a repeated request, and one whose source does not exist.
+        let image = |state: &State| state.image_of(source).filter(|_| state.volume(&wanted.volume).is_none());
+        let Some(image) = self.read(deadline, image).await? else { return Ok(()) };
+        let found = tokio::time::timeout_at(deadline.into(), self.backend.file_system_of(&image)).await;
+        let found =
+            found.map_err(|_| Status::unavailable(format!("cannot read {source} in time; try again")))?;
+        match found {
+            Ok(Some(found)) if found != wanted.parameters.fs_type => {
+                let (found, wanted) = (found.as_str(), wanted.parameters.fs_type.as_str());
+                Err(Status::invalid_argument(format!(
+                    "volume_content_source: {source} has the file system {found}, but {wanted} was requested; create the \
+                     claim again with a StorageClass whose fsType is {found}"
+                )))
+            }
+            // An older server cannot tell, and the copy itself reports a damaged source.
+            Ok(_) | Err(BackendError::Rejected { .. }) => Ok(()),
+            Err(error) => Err(status::of_problem(&problem_of(&error))),
         }
     }
 

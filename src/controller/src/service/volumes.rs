@@ -39,6 +39,7 @@ impl ControllerService {
         self.topology.check(request.accessibility_requirements.as_ref())?;
         let id = wanted.volume.clone();
         self.replica.read_local(|state| check_room(state, &Subject::Volume(id.clone()), MAX_VOLUMES))?;
+        self.check_file_system_of_source(&wanted, deadline).await?;
         let Decided { response, index, .. } = self.propose_creation(&wanted, deadline).await?;
         if let Response::Pending { generation } = response {
             let ended = self.wait_for_operation(&id, generation, index, deadline).await?;
