@@ -19,8 +19,11 @@ pub(crate) const FORMAT_1: &str = "rds-csi storage format 1\n";
 /// The version from when the identity has a name. Older programs then report an unsupported format and change
 /// nothing, instead of reporting a damaged identity.
 pub(crate) const FORMAT_2: &str = "rds-csi storage format 2\n";
+/// The version from when the ledger has cluster version 7. 0.2.0 then changes nothing, instead of reporting a damaged log or
+/// applying it by its own rules.
+pub(crate) const FORMAT_3: &str = "rds-csi storage format 3\n";
 /// The supported versions, for messages.
-pub(crate) const FORMATS: &str = "rds-csi storage format 1 or 2";
+pub(crate) const FORMATS: &str = "rds-csi storage format 1, 2 or 3";
 
 /// Maximum size of an encoded log entry or another value in the log, in bytes.
 ///

@@ -327,6 +327,26 @@ fn commands_and_state_of_cluster_version_6() {
     );
 }
 
+#[test]
+fn commands_and_state_of_cluster_version_7() {
+    let mut commands = vec![Command::RaiseClusterVersion { version: 7 }];
+    commands.extend(
+        ledger_commands().into_iter().take_while(|command| !matches!(command, Command::Publish { .. })),
+    );
+    let Command::Publish { node, mode, observed, .. } = attach(&node()) else { panic!("not a publish") };
+    let finding =
+        Some(state_machine::Finding { severity: state_machine::Severity::Error, message: "m".to_owned() });
+    let (size, nvme_address) = (ByteSize::at_least(1 << 40), HostAddress::parse("192.0.2.9").ok());
+    commands.extend([
+        Command::RecordPool { pool: state_machine::PoolId::parse("p").unwrap(), replaces: None },
+        Command::SetFinding { topic: state_machine::Topic::Volume(volume()), finding },
+        Command::UpdateVolume { volume: volume(), generation: Generation(2), size, nvme_address },
+        Command::PublishReturning { volume: volume(), node, mode, observed },
+    ]);
+    let state = assert_hashes(commands, "LOG7", "STATE7");
+    assert!(state.pool_id().is_some() && state.findings().count() == 1);
+}
+
 /// Checks the hashes of the encoded log and of the state that it gives, and returns that state.
 fn assert_hashes(log: Vec<Command>, log_hash: &str, state_hash: &str) -> State {
     let mut state = State::default();

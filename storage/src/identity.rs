@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use crate::error::StorageError;
 use crate::files::{self, Kind, SEAL_BYTES};
-use crate::format::{FORMAT_2, FORMAT_FILE, decode_record, encode_record};
+use crate::format::{FORMAT_2, FORMAT_3, FORMAT_FILE, decode_record, encode_record};
 use crate::types::LogId;
 
 /// Exists beside the identity if the directory's content was abandoned; contains the reason.
@@ -117,6 +117,11 @@ impl Identity {
             self.name = Some(name.to_owned());
         }
         Ok(())
+    }
+
+    /// Makes 0.2.0 reject the directory, too. Call it after [`Identity::set_name`].
+    pub fn raise_format(&mut self) -> Result<(), StorageError> {
+        files::write(&self.path.with_file_name(FORMAT_FILE), &[FORMAT_3.as_bytes()])
     }
 
     /// Records that the replica was removed from its cluster.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::error::StorageError;
 use crate::files;
-use crate::format::{FORMAT_1, FORMAT_2, FORMAT_FILE, FORMATS};
+use crate::format::{FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_FILE, FORMATS};
 use crate::identity::{ABANDONED_FILE, Identity, LOST_FILE};
 use crate::log::LogStore;
 use crate::machine::MachineStore;
@@ -123,7 +123,7 @@ fn check_format(dir: &Path) -> Result<(), StorageError> {
         }
         return files::write(&path, &[FORMAT_1.as_bytes()]);
     };
-    if [FORMAT_1, FORMAT_2].map(str::as_bytes).contains(&&*found) {
+    if [FORMAT_1, FORMAT_2, FORMAT_3].map(str::as_bytes).contains(&&*found) {
         return Ok(());
     }
     if found.is_empty() {

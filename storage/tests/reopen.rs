@@ -206,7 +206,7 @@ async fn missing_files_and_unsupported_formats_are_errors() {
     let table: [(&str, Change); 7] = [
         ("no FORMAT file", |dir| fs::remove_file(dir.join("FORMAT")).unwrap()),
         ("start the version that wrote it", |dir| {
-            fs::write(dir.join("FORMAT"), "rds-csi storage format 3\n").unwrap()
+            fs::write(dir.join("FORMAT"), "rds-csi storage format 4\n").unwrap()
         }),
         ("this program reads", |dir| fs::write(dir.join("FORMAT"), [0xff; 100]).unwrap()),
         ("FORMAT is damaged: it is empty", |dir| fs::write(dir.join("FORMAT"), "").unwrap()),

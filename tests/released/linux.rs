@@ -15,7 +15,9 @@ use tests::requests::{MIB, create, delete, eventually, retry, unpublish};
 use tests::{Lab, server, tools};
 
 use crate::files::{self, expect_output, expect_recorded, unpack};
-use crate::upgrade::{CALL_MS, expect_node_works, kill_leaders_until, replace, serve_once};
+use crate::upgrade::{
+    CALL_MS, expect_downgrade_refused, expect_node_works, kill_leaders_until, replace, serve_once,
+};
 
 const COMMIT: &str = "fe73838";
 const RECORDED: &str = "fe73838/linux";
@@ -37,7 +39,7 @@ fn restore_exports(lab: &Lab, program: &Path) -> Result<()> {
 
 fn expect_content(lab: &Lab) -> Result<()> {
     for line in fs::read_to_string(files::path("fe73838/content.txt"))?.lines() {
-        let [name, size, text] = line.splitn(3, ' ').collect::<Vec<_>>()[..] else { bail!("{line}") };
+        let [name, size, text] = line.splitn(3, "  ").collect::<Vec<_>>()[..] else { bail!("{line}") };
         let file = File::open(lab.server_config().directory.join(name))?;
         ensure!(file.metadata()?.len().to_string() == size, "{name} has another size");
         ensure!(BufReader::new(file).lines().next().context("no line")?? == text, "{name} has other data");
@@ -107,10 +109,10 @@ async fn a_new_ledger_gets_the_pool_only_by_a_restore() -> Result<()> {
             &["restore", files::path("fe73838/ledger.backup").to_str().context("not UTF-8")?],
         )
         .await?;
+        expect_owned(lab).await?;
         for list in ["volumes", "snapshots"] {
             expect_output(lab, RECORDED, list).await?;
         }
-        expect_owned(lab).await?;
         retry("create", || csi.create(create("new", MIB))).await?;
         ensure!(server::offered(lab)?.len() == 5);
         expect_content(lab)
@@ -176,6 +178,7 @@ async fn upgrade(is_server_first: bool) -> Result<()> {
             }
         }
         expect_owned(lab).await?;
+        expect_downgrade_refused(lab, &controllers[1], &old, &new).await?;
         expect_node_works(lab, &controllers[0], "node-c").await?;
         replace(lab, "node-c", &new).await?;
         expect_node_works(lab, &controllers[0], "node-c").await?;

@@ -93,11 +93,16 @@ async fn expect_version_stays(lab: &Lab, version: u32) -> Result<()> {
 
 /// Checks that the released program refuses the data directory after the cluster version was raised, and
 /// names the solution.
-async fn expect_downgrade_refused(lab: &mut Lab, name: &str, old: &Path, new: &Path) -> Result<()> {
+pub(crate) async fn expect_downgrade_refused(
+    lab: &mut Lab,
+    name: &str,
+    old: &Path,
+    new: &Path,
+) -> Result<()> {
     let format = lab.state_directory(name).join("FORMAT");
     eventually("the data directory has the new format", async || {
         let found = fs::read_to_string(&format)?;
-        ensure!(found.contains("format 2"), "{found}");
+        ensure!(found.contains("format 3"), "{found}");
         Ok(())
     })
     .await?;

@@ -140,6 +140,10 @@ impl Identity for SimIdentity {
         Ok(())
     }
 
+    fn raise_format(&mut self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     fn mark_removed(&mut self) -> Result<(), StorageError> {
         self.change(|identity| identity.is_removed = true);
         Ok(())

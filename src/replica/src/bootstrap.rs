@@ -283,6 +283,7 @@ pub(crate) async fn maintain<P: Platform>(inner: Arc<Inner<P>>) {
         let stays = is_member || matches!(decision, JoinDecision::Wait(_));
         let problem = if stays && lost.is_some() { lost } else { carry_out(&inner, decision).await };
         inner.record_name(&own).await;
+        inner.raise_format().await;
         let leader_answers = own.leads
             || reports.values().flatten().any(|report| report.leads && report.cluster_id == own.cluster_id);
         let problem = explain(problem, leader_answers, inner.host.certificate_problem());

@@ -245,4 +245,17 @@ impl<P: Platform> Inner<P> {
             Err(error) => tracing::warn!(replica = self.id, %error, "cannot record the replica's name"),
         }
     }
+
+    /// Closes the directory to 0.2.0, once the ledger has a version that it does not know.
+    pub(crate) async fn raise_format(&self) {
+        let is_due = self.machine.read(State::cluster_version) >= state_machine::POOL_VERSION;
+        if !is_due || !self.is_named.load(Ordering::Relaxed) || self.has_raised_format.load(Ordering::Relaxed)
+        {
+            return;
+        }
+        match self.change_identity(|identity| identity.raise_format()).await {
+            Ok(()) => self.has_raised_format.store(true, Ordering::Relaxed),
+            Err(error) => tracing::warn!(replica = self.id, %error, "cannot record the directory's format"),
+        }
+    }
 }

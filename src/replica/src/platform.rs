@@ -87,6 +87,8 @@ pub trait Identity: Send + 'static {
     fn set_cluster_id(&mut self, cluster_id: Uuid) -> Result<(), StorageError>;
     /// Records the replica's name.
     fn set_name(&mut self, name: &str) -> Result<(), StorageError>;
+    /// Closes the directory to programs that do not know cluster version 7.
+    fn raise_format(&mut self) -> Result<(), StorageError>;
     /// Records that the replica was removed.
     fn mark_removed(&mut self) -> Result<(), StorageError>;
     /// Records what the disk lacks.

@@ -105,6 +105,10 @@ impl Identity for storage::Identity {
         Self::set_name(self, name)
     }
 
+    fn raise_format(&mut self) -> Result<(), StorageError> {
+        Self::raise_format(self)
+    }
+
     fn mark_removed(&mut self) -> Result<(), StorageError> {
         Self::mark_removed(self)
     }

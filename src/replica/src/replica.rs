@@ -73,6 +73,7 @@ pub(crate) struct Inner<P: Platform> {
     pub(crate) participation: Mutex<Participation>,
     /// The directory has the replica's name.
     pub(crate) is_named: AtomicBool,
+    pub(crate) has_raised_format: AtomicBool,
     /// Why the former content of the directory was abandoned.
     pub(crate) abandoned: Option<String>,
     identity: Arc<Mutex<P::Identity>>,
@@ -388,6 +389,7 @@ impl<P: Platform> Inner<P> {
             known_promises,
             participation: Mutex::new(participation),
             is_named: AtomicBool::new(directory.identity.has_name()),
+            has_raised_format: AtomicBool::new(false),
             abandoned: directory.abandoned,
             identity: Arc::new(Mutex::new(directory.identity)),
             leader_term: Watched::new(None),

@@ -1,6 +1,6 @@
 //! Compares when a term has begun, after each login to the appliance, and regularly.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::BackendError;
 use replica::Replica;
@@ -18,9 +18,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const OWNER_INTERVAL: Duration = Duration::from_secs(30);
 /// Pause after a failure, and while nothing is exported. A server that has rebooted may be holding its exports back.
 const RETRY: Duration = Duration::from_secs(2);
-/// A pause is at least this many times as long as the comparison before it, which keeps changes of a large pool waiting.
-const PAUSE_FACTOR: u32 = 20;
-const LONGEST_PAUSE: Duration = Duration::from_secs(300);
+/// Changes wait while the server reads its inventory, so a large pool is compared less often.
+const INTERVAL_PER_VOLUME: Duration = Duration::from_millis(2);
 /// Shortest time between two comparisons, in case the connection keeps breaking.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
 
@@ -75,17 +74,24 @@ impl Shell {
         }
     }
 
+    async fn compare(&self, term: &Term) -> Result<Vec<Command>, BackendError> {
+        let (member, ledger) =
+            (Member::of(&self.replica, term.number)?, || self.replica.read_local(State::clone));
+        match &term.result {
+            Ok(()) => compare_and_repair(&term.runner, &member, ledger).await,
+            // A restore or a rebuild may have taken the pool over since the executor's attempt.
+            Err(BackendError::Foreign { .. }) => {
+                member.establish(&*term.runner.backend, &ledger()).await.map(|_| Vec::new())
+            }
+            Err(failure) => Err(failure.clone()),
+        }
+    }
+
     /// Returns the pause before the next round.
     async fn round(&self, term: &Term) -> Duration {
-        let (ledger, begun) = (|| self.replica.read_local(State::clone), Instant::now());
-        let compared = match term.result.clone().and_then(|()| Member::of(&self.replica, term.number)) {
-            Ok(member) => compare_and_repair(&term.runner, &member, ledger).await,
-            Err(failure) => Err(failure),
-        };
-        let interval = if ledger().appliance_cuts() { INTERVAL } else { OWNER_INTERVAL };
-        let (commands, pause) = match compared {
-            Ok(commands) => (commands, (begun.elapsed() * PAUSE_FACTOR).clamp(interval, LONGEST_PAUSE)),
-            Err(failure) => (after_failure(&ledger(), &failure), RETRY),
+        let (commands, has_failed) = match self.compare(term).await {
+            Ok(commands) => (commands, false),
+            Err(failure) => (self.replica.read_local(|ledger| after_failure(ledger, &failure)), true),
         };
         for command in commands {
             if let Command::SetFinding { finding: Some(finding), .. } = &command {
@@ -95,6 +101,15 @@ impl Shell {
                 return RETRY;
             }
         }
-        if ledger().finding(&Topic::Exports).is_some() { RETRY.max(begun.elapsed() * 2) } else { pause }
+        if has_failed { RETRY } else { self.replica.read_local(interval) }
     }
+}
+
+fn interval(ledger: &State) -> Duration {
+    if !ledger.appliance_cuts() {
+        return OWNER_INTERVAL;
+    }
+    let volumes = u32::try_from(ledger.volumes().len()).unwrap_or(u32::MAX);
+    let shortest = if ledger.finding(&Topic::Exports).is_some() { RETRY } else { INTERVAL };
+    shortest.max(INTERVAL_PER_VOLUME * volumes)
 }

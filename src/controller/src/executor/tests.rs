@@ -232,11 +232,21 @@ fn only_final_failures_are_abandoned() {
     assert!(abandoned(proposal(StepKind::InspectSlot, Outcome::SlotTaken("a disk".to_owned()))));
     assert!(abandoned(proposal(StepKind::Expand { to }, Outcome::Failed(BackendError::full("no room")))));
     assert!(abandoned(proposal(StepKind::Expand { to }, rejected())));
-    assert!(retried(proposal(StepKind::Expand { to }, conflict())));
-    assert!(retried(proposal(StepKind::Create, conflict())));
+    assert!(abandoned(proposal(StepKind::Expand { to }, conflict())));
+    assert!(abandoned(proposal(StepKind::Create, conflict())));
+    assert!(abandoned(proposal(StepKind::InspectSlot, rejected())));
+    assert!(retried(proposal(StepKind::Expand { to }, unavailable())));
     assert!(retried(proposal(StepKind::Delete, rejected())));
     assert!(retried(proposal(StepKind::InspectSlot, unavailable())));
     assert!(retried(proposal(StepKind::ConfirmExport { node, hosts: BTreeSet::new() }, conflict())));
+}
+
+#[test]
+fn a_step_that_meets_another_pool_makes_the_term_begin_again() {
+    let (mut executor, step) = (leading(), step(StepKind::Delete, 3));
+    planned(&mut executor, 0, &step);
+    assert_eq!(performed(&mut executor, Outcome::Failed(BackendError::foreign("another pool"))), []);
+    assert_eq!(planned(&mut executor, 1, &step).first(), Some(&Effect::BeginTerm { term: TERM }));
 }
 
 #[test]

@@ -18,6 +18,7 @@ impl State {
             return Err(Refusal::OtherPool { known: known.clone(), found: pool });
         }
         self.pool.id = Some(pool);
+        self.pool.findings.remove_mut(&Topic::Identity);
         Ok(Response::Done)
     }
 
