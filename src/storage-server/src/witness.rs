@@ -12,8 +12,23 @@ use crate::config::ServerConfig;
 use crate::durable::{self, at, if_there};
 
 const DEFAULT_DIRECTORY: &str = "/var/lib/rds-csi-server";
-/// Above every fence number: the pool stays suspect when a leader raises its fence.
-const SUSPECT: u64 = u64::MAX;
+/// Of the same length, so that the file is overwritten in place.
+const CURRENT: &str = "current";
+const SUSPECT: &str = "suspect";
+
+#[derive(Debug, Default)]
+struct LastCut {
+    number: u64,
+    pool: String,
+    /// False from when a pool was found to be older until a leader has confirmed its exports.
+    is_current: bool,
+}
+
+impl LastCut {
+    fn is_of(&self, identity: &PoolIdentity) -> bool {
+        identity.pool.as_ref().is_some_and(|id| id.as_str() == self.pool)
+    }
+}
 
 #[derive(Debug)]
 pub(crate) struct Witness {
@@ -34,40 +49,38 @@ impl Witness {
         self.directory.join(format!("{name}-{}", self.port))
     }
 
-    /// `None` if there is no such file. What cannot be read proves nothing.
-    fn last_cut(&self) -> Option<(u64, String)> {
+    /// `None` if there is no such file. One that cannot be read vouches for no pool.
+    fn last_cut(&self) -> Option<LastCut> {
         let text = if_there(fs::read_to_string(self.path("last-cut"))).unwrap_or(Some(String::new()))?;
-        let (number, pool) = text.trim_end().split_once(' ').unwrap_or_default();
-        Some((number.parse().unwrap_or(SUSPECT), pool.to_owned()))
+        let parse = || {
+            let [number, pool, state] = text.split_whitespace().collect::<Vec<_>>().try_into().ok()?;
+            Some(LastCut {
+                number: number.parse().ok()?,
+                pool: pool.to_owned(),
+                is_current: state == CURRENT,
+            })
+        };
+        Some(parse().unwrap_or_default())
     }
 
     /// Whether the pool is known to have all cuts. One that no cluster has claimed has no history to compare.
     pub(crate) fn vouches_for(&self, identity: &PoolIdentity, fence: FenceNumber) -> bool {
-        match self.last_cut() {
-            None => identity.owner.is_none(),
-            Some((number, pool)) => {
-                identity.pool.as_ref().is_some_and(|id| id.as_str() == pool) && number <= fence.raw()
-            }
-        }
+        self.last_cut().map_or(identity.owner.is_none(), |last| {
+            last.is_current && last.is_of(identity) && last.number <= fence.raw()
+        })
     }
 
-    /// Keeps the evidence against a pool before its fence is raised.
-    pub(crate) fn before_change(&self, pool: &PoolId, fence: FenceNumber) -> io::Result<()> {
-        match self.last_cut() {
-            Some((number, id)) if id == pool.as_str() && fence.raw() < number && number != SUSPECT => {
-                self.store(pool, SUSPECT)
-            }
-            Some(_) | None => Ok(()),
-        }
+    /// The number that the pool's fence has had at least.
+    pub(crate) fn floor(&self, identity: &PoolIdentity) -> FenceNumber {
+        FenceNumber::from_raw(
+            self.last_cut().filter(|last| last.is_of(identity)).map_or(0, |last| last.number),
+        )
     }
 
-    /// From now on, this pool is current, and a copy with a lower number is not.
-    pub(crate) fn vouch(&self, pool: &PoolId, fence: FenceNumber) -> io::Result<()> {
-        self.store(pool, fence.raw())
-    }
-
-    fn store(&self, pool: &PoolId, number: u64) -> io::Result<()> {
-        let (path, text) = (self.path("last-cut"), format!("{number:020} {pool}\n"));
+    /// From now on, a copy of the pool with a lower number is known to be older.
+    pub(crate) fn store(&self, pool: &PoolId, number: FenceNumber, is_current: bool) -> io::Result<()> {
+        let state = if is_current { CURRENT } else { SUSPECT };
+        let (path, text) = (self.path("last-cut"), format!("{:020} {pool} {state}\n", number.raw()));
         // In place if possible, which also works on a full file system.
         if fs::metadata(&path).is_ok_and(|found| found.len() == text.len() as u64) {
             return durable::overwrite(&path, text.as_bytes());

@@ -178,14 +178,14 @@ impl Differences {
                          was cut by hand; delete the pod, so that the volume is attached again, and check its data"
                     ),
                 ),
-                Some(export) if export.is_offered || !inventory.is_serving => {}
                 Some(ExportReport { node: None, .. }) => self.report(
                     id,
                     format!(
-                        "the record of the export of {id} to node {node} is damaged; delete the pod, so that the volume is \
+                        "the record of the export of {id} to node {node} is damaged or missing; delete the pod, so that the volume is \
                          attached again"
                     ),
                 ),
+                Some(export) if export.is_offered || !inventory.is_serving => {}
                 Some(_) if self.repairs.last() == Some(&Repair::Export(id.clone())) => {}
                 Some(_) => self.repairs.push(Repair::Export(id.clone())),
             }

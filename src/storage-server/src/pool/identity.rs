@@ -24,7 +24,7 @@ impl Pool {
         let was_current = self.is_current()?;
         self.records.store_identity(&new)?;
         if was_current {
-            self.vouch(self.records.fence()?);
+            self.remember(self.records.fence()?, true);
         }
         tracing::info!(owner = %claim.cluster, "the pool has a new owner");
         Ok(new)
@@ -34,8 +34,11 @@ impl Pool {
     pub(super) fn admit(&self, claimant: Option<&Claimant>) -> Result<(), BackendError> {
         let identity = self.records.identity()?;
         identity.admit(claimant)?;
-        if let Some(pool) = &identity.pool {
-            warn_of(self.witness.before_change(pool, self.records.fence()?));
+        // An older copy has an older fence, which would let a deposed leader undo the cuts of its successor.
+        let floor = self.witness.floor(&identity);
+        if self.records.fence()? < floor {
+            self.remember(floor, false);
+            self.store_fence(floor)?;
         }
         Ok(())
     }
@@ -47,15 +50,13 @@ impl Pool {
 
     /// Makes copies of the pool from before this cut suspect.
     pub(super) fn after_cut(&self, number: FenceNumber) -> io::Result<()> {
-        if self.is_current()? {
-            self.vouch(number);
-        }
+        self.remember(number, self.is_current()?);
         Ok(())
     }
 
-    fn vouch(&self, number: FenceNumber) {
+    fn remember(&self, number: FenceNumber, is_current: bool) {
         if let Ok(PoolIdentity { pool: Some(pool), owner: Some(_) }) = self.records.identity() {
-            warn_of(self.witness.vouch(&pool, number));
+            warn_of(self.witness.store(&pool, number, is_current));
         }
     }
 
@@ -73,7 +74,7 @@ impl Pool {
                 tracing::warn!(problem, "an export is missing");
             }
         }
-        self.records.identity()?.pool.map_or(Ok(()), |pool| self.witness.vouch(&pool, number))
+        self.records.identity()?.pool.map_or(Ok(()), |pool| self.witness.store(&pool, number, true))
     }
 }
 

@@ -99,7 +99,7 @@ impl Pool {
 
     pub fn fence(&self) -> Result<FenceNumber, BackendError> {
         let _lock = self.records.lock_for_reading()?;
-        Ok(self.records.fence()?)
+        Ok(self.records.fence()?.max(self.witness.floor(&self.records.identity()?)))
     }
 
     /// [`Pool::raise_fence_for`] a caller that names no cluster, which only a pool without an owner admits.
@@ -126,6 +126,13 @@ impl Pool {
         Ok(number)
     }
 
+    /// No error is final before the number is stored: an earlier attempt could still take effect.
+    fn store_fence(&self, number: FenceNumber) -> Result<(), BackendError> {
+        let failed =
+            |error| BackendError::Unavailable { reason: format!("cannot store the fence number: {error}") };
+        self.records.store_fence(number).map_err(failed)
+    }
+
     /// Makes a change if `number` is higher than all before it. Otherwise changes nothing, and returns the stored number.
     pub fn change_for(
         &self,
@@ -139,10 +146,7 @@ impl Pool {
         if number <= stored {
             return Ok(Some(stored));
         }
-        // No error is final before the number is stored: an earlier attempt could still take effect.
-        self.records.store_fence(number).map_err(|error| BackendError::Unavailable {
-            reason: format!("cannot store the fence number: {error}"),
-        })?;
+        self.store_fence(number)?;
         let mut space = self.space_after(stored);
         match change {
             Change::Create(spec) => self.create(spec, &mut space)?,

@@ -7,6 +7,7 @@ mod copies;
 mod damage;
 mod file_systems;
 mod helpers;
+mod identity;
 mod space;
 mod target;
 
@@ -27,20 +28,23 @@ const MIB: u64 = 1 << 20;
 struct Machine {
     root: TempDir,
     configfs: TempDir,
+    state: TempDir,
     config: ServerConfig,
 }
 
 impl Machine {
     fn new() -> Self {
         let (root, configfs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let state = tempfile::tempdir().unwrap();
         let config = ServerConfig {
             directory: root.path().to_owned(),
+            state_directory: Some(state.path().to_owned()),
             simulated_nvmet: Some(configfs.path().to_owned()),
             capacity_bytes: Some(100 * MIB),
             ..ServerConfig::default()
         };
         assert!(Pool::init(&config).unwrap());
-        Self { root, configfs, config }
+        Self { root, configfs, state, config }
     }
 
     /// What one process of the program opens.

@@ -1,0 +1,102 @@
+//! The pool's owner, and older copies of the pool.
+
+use backend::{Claim, Claimant, ExportId};
+use state_machine::{ClusterId, PoolId};
+
+use super::helpers::{Attachment, shell};
+use super::*;
+
+const OLD: Attachment = Attachment("a", 1);
+
+fn claim(pool: &Pool, cluster: &str) -> Claim {
+    let (cluster, new_pool) = (ClusterId::parse(cluster).unwrap(), PoolId::parse("unused").unwrap());
+    Claim { found: pool.identity().unwrap(), cluster, new_pool }
+}
+
+fn own(pool: &Pool) -> Claimant {
+    let claim = claim(pool, "ours");
+    Claimant { pool: pool.claim(&claim).unwrap().pool, cluster: claim.cluster }
+}
+
+fn make_for(pool: &Pool, claimant: &Claimant, number: u64, change: &Change) -> Result<bool, BackendError> {
+    pool.change_for(Some(claimant), FenceNumber::from_raw(number), change).map(|refused| refused.is_none())
+}
+
+fn export_id(attachment: &Attachment) -> ExportId {
+    ExportId { volume: spec("pvc-1", MIB).volume, generation: Generation(attachment.1) }
+}
+
+#[test]
+fn of_two_claims_the_first_wins_and_strangers_cannot_even_raise_the_fence() {
+    let machine = Machine::new();
+    let pool = machine.open();
+    let late = claim(&pool, "theirs");
+    let ours = own(&pool);
+    assert_eq!(ours.pool, late.found.pool, "init gives the pool its ID");
+    assert_eq!(pool.claim(&late).unwrap().owner.as_ref(), Some(&ours.cluster));
+
+    let (theirs, create) =
+        (Claimant { cluster: late.cluster, pool: None }, Change::Create(spec("pvc-1", MIB)));
+    for stranger in [Some(&theirs), None] {
+        let high = FenceNumber::from_raw(1 << 40);
+        assert!(matches!(pool.raise_fence_for(stranger, high), Err(BackendError::Foreign { .. })));
+        assert!(matches!(pool.change_for(stranger, high, &create), Err(BackendError::Foreign { .. })));
+    }
+    assert_eq!(make_for(&pool, &ours, 1, &create), Ok(true));
+}
+
+#[test]
+fn an_older_copy_admits_no_deposed_leader_and_serves_only_what_is_confirmed() {
+    let machine = Machine::new();
+    let (pool, copy) = (OLD.open(&machine), tempfile::tempdir().unwrap());
+    let ours = own(&pool);
+    assert_eq!(machine.reboot().restore().unwrap().exports, 1);
+    shell(machine.root.path(), &format!("cp -a . {}", copy.path().display()));
+    assert_eq!(make_for(&pool, &ours, 200, &OLD.cut()), Ok(true));
+
+    shell(machine.root.path(), &format!("rm -r .rds-csi csi; cp -a {}/. .", copy.path().display()));
+    let pool = machine.reboot();
+    let confirm_old = Change::ConfirmExports([export_id(&OLD)].into());
+    assert_eq!(make_for(&pool, &ours, 100, &confirm_old), Ok(false));
+    pool.raise_fence_for(Some(&ours), FenceNumber::from_raw(300)).unwrap();
+    assert!(pool.restore().unwrap().is_held_back && pool.inventory().unwrap().needs_confirmation);
+    let confirm_none = Change::ConfirmExports([].into());
+    assert!(matches!(make_for(&pool, &ours, 301, &confirm_none), Err(BackendError::Conflict { .. })));
+    assert!(!OLD.subsystem(&machine).exists());
+
+    assert_eq!(make_for(&pool, &ours, 302, &Change::EndExport(export_id(&OLD))), Ok(true));
+    assert!(pool.inventory().unwrap().needs_confirmation);
+    assert_eq!(make_for(&pool, &ours, 303, &confirm_none), Ok(true));
+    let inventory = pool.inventory().unwrap();
+    assert!(inventory.exports.is_empty() && inventory.is_serving && !inventory.needs_confirmation);
+}
+
+#[test]
+fn a_pool_on_a_new_machine_waits_for_a_leader_or_an_operator_and_stays_stopped() {
+    let machine = Machine::new();
+    let ours = own(&OLD.open(&machine));
+    let forget = || shell(machine.state.path(), "rm -f ./*");
+    let confirm = Change::ConfirmExports([export_id(&OLD)].into());
+    forget();
+    let pool = machine.reboot();
+    assert!(pool.restore().unwrap().is_held_back);
+    assert_eq!(make_for(&pool, &ours, 100, &confirm), Ok(true));
+    assert!(OLD.subsystem(&machine).exists());
+
+    forget();
+    pool.stop().unwrap();
+    assert_eq!(make_for(&pool, &ours, 101, &confirm), Ok(true));
+    assert!(!OLD.subsystem(&machine).exists());
+    forget();
+    assert_eq!(pool.restore_unconfirmed().unwrap().exports, 1);
+}
+
+#[test]
+fn ending_an_export_spares_a_later_one_to_the_same_node() {
+    let (machine, new) = (Machine::new(), Attachment("a", 2));
+    let pool = OLD.open(&machine);
+    make(&pool, &new.attach()).unwrap();
+    make(&pool, &Change::EndExport(export_id(&OLD))).unwrap();
+    assert_eq!(Vec::from_iter(pool.inventory().unwrap().exports.into_keys()), [export_id(&new)]);
+    assert!(!OLD.subsystem(&machine).exists() && new.subsystem(&machine).exists());
+}
