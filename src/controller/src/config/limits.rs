@@ -16,8 +16,8 @@ pub struct LimitsConfig {
     /// Most concurrent requests on a connection without a client certificate. Further ones wait at the
     /// caller.
     pub requests_without_certificate: NonZeroU32,
-    /// Most connections to each of `metrics_address` and `hotplug.listen`. Beyond that, the one that has been
-    /// idle longest is closed.
+    /// Most connections to each of `metrics_address` and `hotplug.listen`. Beyond that, the address with the most
+    /// connections loses the one that has been idle longest.
     pub http_connections: NonZeroU32,
 }
 

@@ -124,11 +124,20 @@ impl StepRunner {
         if !matches!(created, Err(BackendError::Conflict { .. })) {
             return created;
         }
-        if self.backend.presence(&step.volume, &step.parameters.volume_path).await? == Presence::FileOnly {
+        if self.has_only_file(step).await? {
             self.remove(step).await?;
         }
         // A conflict ends the creation, so it has to show twice: RouterOS may list a new disk late.
-        create().await
+        let created = create().await;
+        if matches!(created, Err(BackendError::Conflict { .. })) && self.has_only_file(step).await? {
+            // Giving up would leave the file of this attempt behind.
+            return Err(BackendError::Unavailable { reason: "the creation was interrupted".to_owned() });
+        }
+        created
+    }
+
+    async fn has_only_file(&self, step: &VolumeStep) -> Result<bool, BackendError> {
+        Ok(self.backend.presence(&step.volume, &step.parameters.volume_path).await? == Presence::FileOnly)
     }
 
     /// A disk that is larger already, as after a growth by hand, keeps its size.

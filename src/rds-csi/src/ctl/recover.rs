@@ -219,7 +219,7 @@ pub(super) fn render_import(reply: &TakeInReply) -> String {
     let note = if reply.applied {
         ""
     } else {
-        "\nNothing was changed. Use --apply to import the volumes with the verdict `adopt`.\n"
+        "\nNothing was changed. Use --apply to carry out the verdicts `adopt` and `update`.\n"
     };
     format!("{warnings}{}{note}", table.render())
 }
