@@ -4,6 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
+use rds_csi::dev::STORAGE_SERVER;
 use tests::Lab;
 use tests::requests::{MIB, create, publish, retry, volume_id};
 
@@ -38,13 +39,9 @@ async fn the_page_follows_the_ledger_shows_markup_as_text_and_fits_a_phone() -> 
         }
         browser.wait_for_text("node-a to node-b").await?;
 
-        // IDs cannot contain markup, but the server's error quotes a damaged record.
-        let damaged = volume_id(retry("create", || csi.create(create("damaged", MIB))).await?);
-        fs::write(
-            lab.server_config().directory.join(format!(".rds-csi/volumes/{damaged}.json")),
-            format!("{MARKUP:?}"),
-        )?;
-        ensure!(csi.publish(publish(&damaged, "node-a")).await.is_err());
+        // IDs cannot contain markup, but the server's finding quotes a mistake in its settings.
+        let file = lab.config_path(STORAGE_SERVER);
+        fs::write(&file, format!("{MARKUP:?} = 1\n{}", fs::read_to_string(&file)?))?;
         browser.wait_for_text(MARKUP).await?;
         ensure!(browser.evaluate("document.images.length").await? == 0);
         browser.expect_fits("status-desktop", 1200).await?;

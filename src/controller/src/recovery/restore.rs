@@ -32,13 +32,16 @@ impl Recovery {
         // The real ledger needs this memory.
         drop(restored);
         let present = self.state(deadline).await?;
-        let refusal = match refuse_if_in_use(&present) {
+        let allowed = match refuse_if_in_use(&present) {
+            Ok(()) => self.check_pool_of(backup.header.pool_id.as_ref()).await,
+            refused => refused,
+        };
+        let refusal = match allowed {
             Err(status) if apply => return Err(status),
             Err(status) => status.message().to_owned(),
             Ok(()) => String::new(),
         };
         if apply {
-            self.check_pool_of(backup.header.pool_id.as_ref()).await?;
             self.record_capabilities().await?;
             // The epoch has to be raised first, above the generations and terms in the backup.
             let highest = self.foreign_term(&present).await?.unwrap_or(0).max(epoch);
