@@ -343,7 +343,11 @@ fn commands_and_state_of_cluster_version_7() {
         Command::UpdateVolume { volume: volume(), generation: Generation(2), size, nvme_address },
         Command::PublishReturning { volume: volume(), node, mode, observed },
     ]);
-    let state = assert_hashes(commands, "LOG7", "STATE7");
+    let state = assert_hashes(
+        commands,
+        "4b027b5f4ded9b27af2696bdf0c9e998d0a2415b7f3bafa4b5a6f34fc79054f0",
+        "04fa41fdfc120aa0c56ac30629c76903e456ccee25f4abaaef39643672ccb4a8",
+    );
     assert!(state.pool_id().is_some() && state.findings().count() == 1);
 }
 
