@@ -112,6 +112,9 @@ pub(super) async fn deposed_leader(lab: &mut VmLab) -> Result<()> {
     let writer = Writer::start(lab, node, &volume).await?;
     let deposed = server::client(lab.cluster())?;
     let term = deposed.highest_term().await?;
+    let identity = deposed.identity().await?.unwrap_or_default();
+    let cluster = identity.owner.ok_or_else(|| anyhow::anyhow!("the pool has no owner"))?;
+    deposed.act_for(backend::Claimant { cluster, pool: identity.pool });
     deposed.begin_term(term).await?;
 
     let leader = lab.cluster().leader(Duration::from_millis(PATIENCE_MS)).await?.name;
