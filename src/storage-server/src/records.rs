@@ -41,6 +41,8 @@ pub(crate) use snapshots::{SnapshotRecord, snapshot_path};
 const STATE_DIRECTORY: &str = ".rds-csi";
 const FORMAT: &str = "rds-csi pool format 1\n";
 const RECORD_SUFFIX: &str = ".json";
+/// After the name of a record: it was written again.
+const REPAIRED_SUFFIX: &str = ".repaired";
 const CUT_SUFFIX: &str = ".cut";
 /// Number of a volume's last cuts that are kept.
 const CUTS_KEPT: usize = 32;
@@ -225,11 +227,31 @@ impl Records {
         write(&self.volume_path(&record.volume), record)
     }
 
+    fn repair_mark(&self, volume: &VolumeId) -> PathBuf {
+        self.state.join(format!("volumes/{volume}{RECORD_SUFFIX}{REPAIRED_SUFFIX}"))
+    }
+
+    /// A repair must not hide that the file system has lost a record.
+    pub(crate) fn mark_repaired(&self, volume: &VolumeId) -> io::Result<()> {
+        durable::replace(&self.repair_mark(volume), b"")
+    }
+
+    /// The records of volumes that were written again.
+    pub(crate) fn repaired(&self) -> io::Result<Vec<PathBuf>> {
+        let directory = self.state.join("volumes");
+        let names = names(&directory)?;
+        Ok(names
+            .iter()
+            .filter_map(|name| Some(directory.join(name.strip_suffix(REPAIRED_SUFFIX)?)))
+            .collect())
+    }
+
     /// Removes the records of a volume that the kernel does not export.
     pub(crate) fn remove_volume(&self, volume: &VolumeId) -> io::Result<()> {
         let record = self.volume_path(volume);
         durable::remove_tree(&self.exports_path(volume))?;
         durable::sync_parent(&self.exports_path(volume))?;
+        durable::remove_tree(&self.repair_mark(volume))?;
         durable::remove_tree(&record)?;
         durable::sync_parent(&record)
     }

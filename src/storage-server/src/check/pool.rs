@@ -54,7 +54,10 @@ fn records(pool: &Pool) -> Outcome {
     let of_hosts = damaged.chain(missing.map(|host| format!("the record of the host {host} is missing")));
     problems.extend(of_hosts.map(|problem| format!("{problem} (run `rds-csi storage-server restore`)")));
     problems.extend(records.damaged_snapshots()?.into_iter().map(|(_, problem)| problem));
-    list(&problems).map_or_else(|| ok("all are readable"), failed)
+    let repaired = Vec::from_iter(records.repaired()?.iter().map(|path| path.display().to_string()));
+    let note = list(&repaired)
+        .map(|names| format!("; these were lost and written again, so check the disk: {names}"));
+    list(&problems).map_or_else(|| ok(format!("all are readable{}", note.unwrap_or_default())), failed)
 }
 
 fn paths(pool: &Pool) -> Outcome {

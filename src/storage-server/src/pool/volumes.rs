@@ -131,6 +131,7 @@ impl Pool {
 
     fn repair_record(&self, spec: &DiskSpec, file_bytes: u64) -> io::Result<()> {
         let size_bytes = file_bytes.min(spec.size.bytes());
+        self.records.mark_repaired(&spec.volume)?;
         self.records.store_volume(&VolumeRecord { size_bytes, ..record_of(spec) })?;
         tracing::warn!(volume = %spec.volume, "wrote a missing or damaged record again");
         Ok(())

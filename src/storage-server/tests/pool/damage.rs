@@ -40,6 +40,7 @@ fn a_damaged_volume_record_affects_only_its_volume_and_is_written_again() {
             assert_eq!(read(&path), intact);
         }
     }
+    assert_found(&machine, "records", Verdict::Ok, "volumes/pvc-1.json");
     assert!(standing(&pool).is_empty());
 }
 
