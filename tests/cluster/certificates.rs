@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use jiff::Timestamp;
-use rds_csi::dev::Cluster;
+use lab::dev::Cluster;
 use serde_json::{Value, json};
 use tests::kubernetes::SimulatedApiServer;
 use tests::requests::{MIB, create, retry};

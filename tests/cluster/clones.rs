@@ -5,10 +5,10 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use commands::certificates::{Authority, Owner};
+use lab::dev::Cluster;
 use proto::node::v1::RegisterRequest;
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
-use rds_csi::certificates::{Authority, Owner};
-use rds_csi::dev::Cluster;
 use tests::requests::{eventually, unpublish, with_timeout};
 use tests::{Lab, tls_channel};
 use tonic::transport::Channel;

@@ -4,8 +4,8 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use lab::http::Connection;
 use proto::operator::v1::{HotplugHold, ListHotplugHoldsRequest};
-use rds_csi::http::Connection;
 use serde_json::Value;
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
 use tests::requests::eventually;
@@ -15,10 +15,10 @@ use tonic::Code;
 use crate::sessions::wait_for_metric;
 
 const OBJECTS: [&str; 2] = [
-    include_str!("../../src/kube/tests/recorded/nodes.json"),
-    include_str!("../../src/kube/tests/recorded/hotplug.json"),
+    include_str!("../../src/observer/tests/recorded/nodes.json"),
+    include_str!("../../src/observer/tests/recorded/hotplug.json"),
 ];
-pub(crate) const REVIEW: &str = include_str!("../../src/kube/tests/recorded/review-delete.json");
+pub(crate) const REVIEW: &str = include_str!("../../src/observer/tests/recorded/review-delete.json");
 const POD: &str = "hp-volume-4mzxk";
 
 /// The address of the controller's webhook, from its log.

@@ -7,9 +7,9 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lab::dev::requests::unstage;
+use lab::dev::{Cluster, ClusterBuilder};
 use proto::operator::v1::{ListMigrationsRequest, Migration};
-use rds_csi::dev::requests::unstage;
-use rds_csi::dev::{Cluster, ClusterBuilder};
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
 use tests::kubernetes::objects::{

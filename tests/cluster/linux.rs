@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use backend::{ApplianceConfig, ApplianceKind};
-use rds_csi::dev::{Appliance, Cluster, ClusterBuilder, STORAGE_SERVER};
+use lab::dev::{Appliance, Cluster, ClusterBuilder, STORAGE_SERVER};
 use routeros_simulator::generate_client_key;
 use state_machine::{AppliancePath, HostAddress};
 use tests::connected::ConnectedVolume;

@@ -7,11 +7,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use commands::certificates::{Authority, Owner};
 use futures::future::try_join_all;
+use lab::http::Connection;
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
 use proto::node::v1::{NodeReport, VolumeReport};
-use rds_csi::certificates::{Authority, Owner};
-use rds_csi::http::Connection;
 use serde_json::{Value, json};
 use tests::ctl::{ctl, ctl_eventually_ok};
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use rds_csi::dev::{Cluster, ProcessEnvironment};
+use lab::dev::{Cluster, ProcessEnvironment};
 use tests::Lab;
 use tests::requests::eventually;
 

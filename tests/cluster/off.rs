@@ -5,7 +5,7 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use rds_csi::dev::Cluster;
+use lab::dev::Cluster;
 use tests::kubernetes::objects::{bound_claim, migrating_vm, node, node_out_of_service};
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
 use tests::requests::{MIB, create, eventually, eventually_within, publish, retry, unpublish, volume_id};

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use lab::dev::{Cluster, STORAGE_SERVER};
+use lab::http;
 use proto::csi::v1::ListVolumesRequest;
 use proto::operator::v1::Finding;
-use rds_csi::dev::{Cluster, STORAGE_SERVER};
-use rds_csi::http;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, create, delete, eventually, expand, publish, retry, unpublish};

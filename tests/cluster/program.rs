@@ -5,7 +5,7 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use rds_csi::dev::Cluster;
+use lab::dev::Cluster;
 use serde::Deserialize;
 use tests::requests::{MIB, create, eventually, publish, retry, volume_id};
 use tests::{Lab, tools};

@@ -4,10 +4,10 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use commands::certificates::{Authority, Owner};
 use proto::csi::v1::{ControllerGetVolumeRequest, ListVolumesRequest, ProbeRequest};
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
 use proto::node::v1::{AttachmentPhase, DescribeVolumesRequest};
-use rds_csi::certificates::{Authority, Owner};
 use tests::requests::{
     MIB, create, delete, expect_unavailable, publish, retry, unpublish, volume_id, with_timeout,
 };

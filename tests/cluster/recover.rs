@@ -6,8 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use lab::dev::requests::Context as CsiContext;
 use proto::csi::v1::ControllerGetVolumeRequest;
-use rds_csi::dev::requests::Context as CsiContext;
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};

@@ -1,7 +1,7 @@
 //! An operator removes a member with `rds-csi ctl replicas`.
 
 use anyhow::{Result, ensure};
-use rds_csi::dev::Cluster;
+use lab::dev::Cluster;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 
 #[tokio::test(flavor = "multi_thread")]

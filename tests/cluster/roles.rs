@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use axum::body::Body;
+use commands::certificates::{Authority, CertificateFiles, Owner};
 use futures::StreamExt;
 use proto::leader::v1::SightsRequest;
 use proto::leader::v1::leader_client::LeaderClient;
@@ -29,7 +30,6 @@ use proto::peer::v1::{
     AdoptRequest, ChangeMembershipRequest, HandOverRequest, IdentifyRequest, JoinRequest, ProposeRequest,
     RaftMessage, ReadIndexRequest, SnapshotPart,
 };
-use rds_csi::certificates::{Authority, CertificateFiles, Owner};
 use tests::kubernetes::objects::reviewed;
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
 use tests::requests::{eventually, with_timeout};

@@ -5,9 +5,9 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use commands::certificates::{Authority, Owner};
 use proto::operator::v1::StatusRequest;
 use proto::operator::v1::operator_client::OperatorClient;
-use rds_csi::certificates::{Authority, Owner};
 use tests::requests::{MIB, create, eventually, publish, retry, unpublish, volume_id};
 use tests::{Lab, tls_channel};
 

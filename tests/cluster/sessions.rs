@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use commands::certificates::{Authority, Owner};
+use lab::dev::requests::{Context as CsiContext, publish, stage, with_timeout};
 use proto::node::v1::NodeReport;
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
-use rds_csi::certificates::{Authority, Owner};
-use rds_csi::dev::requests::{Context as CsiContext, publish, stage, with_timeout};
 use tests::requests::{MIB, create, delete, eventually, expect_unavailable, retry, unpublish};
 use tests::{Csi, Lab, tls_channel};
 use tokio::sync::mpsc;

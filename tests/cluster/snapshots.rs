@@ -99,7 +99,7 @@ async fn the_next_leader_completes_a_group_whose_members_are_listed_and_restored
         let half = VolumeGroupSnapshot { snapshots: group.snapshots[..1].to_vec(), ..group.clone() };
         expect_refused(groups.delete(&half).await, Code::InvalidArgument, "snapshot_ids")?;
         retry("delete", || groups.delete(&group)).await?;
-        server::expect_empty(lab, rds_csi::dev::Appliance::Linux).await
+        server::expect_empty(lab, lab::dev::Appliance::Linux).await
     })
     .await
 }
@@ -152,7 +152,7 @@ async fn members_of_a_group_are_deleted_one_by_one() -> Result<()> {
         for member in &group.snapshots {
             retry("delete", || csi.delete_snapshot(&member.snapshot_id)).await?;
         }
-        server::expect_empty(lab, rds_csi::dev::Appliance::Linux).await?;
+        server::expect_empty(lab, lab::dev::Appliance::Linux).await?;
         retry("delete a deleted group", || groups.delete(&group)).await
     })
     .await

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
-use rds_csi::dev::STORAGE_SERVER;
+use lab::dev::STORAGE_SERVER;
 use tests::Lab;
 use tests::requests::{MIB, create, publish, retry, volume_id};
 

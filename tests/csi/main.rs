@@ -14,7 +14,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, Result, ensure};
-use rds_csi::dev::{Appliance, Cluster, Fabric};
+use lab::dev::{Appliance, Cluster, Fabric};
 use tests::sanity::{self, Sanity};
 use tests::{Lab, server, tools};
 

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use backend::ApplianceKind;
 use clap::Parser;
+use commands::ctl::AccessFile;
 use controller::ControllerConfig;
 use node::{FabricConfig, NodeConfig};
 use rds_csi::Arguments;
-use rds_csi::ctl::AccessFile;
 use routeros_simulator::generate_client_key;
 use serde_json::Value;
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
-use rds_csi::http::Connection;
+use lab::http::Connection;
 use serde_json::{Value, json};
 
 const JSON: &str = "application/json";

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use rds_csi::dev::{Appliance, Cluster, ClusterBuilder, STORAGE_SERVER};
+use lab::dev::{Appliance, Cluster, ClusterBuilder, STORAGE_SERVER};
 use tests::callers::Callers;
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, create, delete, eventually, retry, unpublish};

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
-use rds_csi::dev::Cluster;
+use lab::dev::Cluster;
 use tests::connected::ConnectedVolume;
 use tests::ctl::ctl_eventually_ok;
 use tests::requests::{delete, eventually, expand, publish, retry, unpublish};

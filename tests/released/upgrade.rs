@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use rds_csi::dev::Cluster;
+use lab::dev::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use state_machine::CLUSTER_VERSION;
 use tests::callers::Callers;

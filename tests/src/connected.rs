@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use rds_csi::dev::requests::{Context, stage, with_timeout};
+use lab::dev::requests::{Context, stage, with_timeout};
 
 use crate::requests::{MIB, create, publish, retry};
 use crate::{Csi, Lab};

@@ -1,13 +1,13 @@
 //! Requests for group snapshots, and for volumes with a source.
 
 use anyhow::Result;
+use lab::dev::Cluster;
 use proto::csi::v1::group_controller_client::GroupControllerClient;
 use proto::csi::v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
 use proto::csi::v1::{
     CreateVolumeGroupSnapshotRequest, DeleteVolumeGroupSnapshotRequest, VolumeContentSource,
     VolumeGroupSnapshot,
 };
-use rds_csi::dev::Cluster;
 use tonic::Status;
 use tonic::transport::Channel;
 

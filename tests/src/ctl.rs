@@ -1,7 +1,7 @@
 //! Runs `rds-csi ctl`.
 
 use anyhow::{Context, Result, ensure};
-use rds_csi::dev::Cluster;
+use lab::dev::Cluster;
 use tokio::process::Command;
 
 use crate::requests::eventually;

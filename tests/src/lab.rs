@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use commands::certificates::CertificateFiles;
+use lab::dev::{Cluster, ClusterBuilder};
+use lab::http;
 use proto::operator::v1::{ListVolumesRequest, Volume};
-use rds_csi::certificates::CertificateFiles;
-use rds_csi::dev::{Cluster, ClusterBuilder};
-use rds_csi::http;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 

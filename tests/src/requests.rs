@@ -5,14 +5,14 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use lab::dev::requests;
+pub use lab::dev::requests::{create, delete, rwx_block, unpublish, with_timeout};
 use proto::csi::v1::volume_capability::access_mode::Mode;
 use proto::csi::v1::volume_capability::{AccessMode, AccessType, MountVolume};
 use proto::csi::v1::{
     CapacityRange, ControllerExpandVolumeRequest, ControllerPublishVolumeRequest, CreateVolumeResponse,
     VolumeCapability,
 };
-use rds_csi::dev::requests;
-pub use rds_csi::dev::requests::{create, delete, rwx_block, unpublish, with_timeout};
 use tonic::{Code, Status};
 
 pub const MIB: i64 = 1 << 20;

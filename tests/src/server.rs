@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use backend::Backend;
-use rds_csi::dev::{Appliance, Cluster, STORAGE_SERVER};
+use lab::dev::{Appliance, Cluster, STORAGE_SERVER};
 use rustix::fs::{CWD, Mode, mkfifoat};
 
 /// Another client of the cluster's appliance, with its own connection.

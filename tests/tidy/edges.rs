@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
@@ -48,7 +48,6 @@ const TABLE: &[Row] = &[
     // It replaces hardware: shared code would hide mistakes in the driver's assumptions.
     row("routeros-simulator", &[]),
     row("csi", &["state-machine", "proto"]),
-    // `src/kube`. The package cannot have the name of its dependency `kube`.
     row("observer", &["state-machine", "bounded-http", "text"]),
     row(
         "controller",
@@ -67,16 +66,13 @@ const TABLE: &[Row] = &[
         ],
     ),
     row("node", &["csi", "proto", "state-machine", "tls", "bounded-http"]),
-    // Beside the two plugins, it contains these commands: `dev` runs the simulated appliance, and checks it
-    // with `backend`. `dev` and `ctl` are clients of the controllers, and need the server name from
-    // `replica`. `certificates` stores Secrets through `observer`. `bench` serves the webhook of `observer`,
-    // with the controllers' `tls`.
+    // `ctl` is a client of the controllers, and needs the server name from `replica`. `certificates` stores
+    // Secrets through `observer`.
     row(
-        "rds-csi",
+        "commands",
         &[
             "controller",
             "node",
-            "routeros-simulator",
             "storage-server",
             "proto",
             "replica",
@@ -87,6 +83,9 @@ const TABLE: &[Row] = &[
             "tls",
         ],
     ),
+    // Only the feature `development` needs `lab`. The tests write the reference of the settings.
+    row_with_tests("rds-csi", &["commands", "lab"], &["controller", "node", "storage-server"]),
+    Row { package: "lab", dependencies: None, dev_dependencies: &[] },
     Row { package: "tests", dependencies: None, dev_dependencies: &[] },
     Row { package: "chaos", dependencies: None, dev_dependencies: &[] },
     // It checks recorded runs independently of the code that produced them.
@@ -125,6 +124,7 @@ struct Metadata {
 #[derive(Deserialize)]
 struct Package {
     name: String,
+    manifest_path: PathBuf,
     dependencies: Vec<Dependency>,
 }
 
@@ -158,8 +158,9 @@ fn wrong_edges(packages: &[Package]) -> Vec<String> {
         let Some(dependencies) = row.dependencies else { continue };
         for dependency in package.dependencies.iter().filter(|dependency| dependency.path.is_some()) {
             let name = dependency.name.as_str();
-            // Always allowed: it is empty in released programs.
+            // `planted` is empty in released programs. A package's tests name the package to enable a feature.
             let allowed = name == "planted"
+                || name == package.name
                 || dependencies.contains(&name)
                 || (dependency.is_for_tests() && row.dev_dependencies.contains(&name));
             if !allowed {
@@ -202,6 +203,14 @@ fn every_package_has_a_row() {
 }
 
 #[test]
+fn a_package_has_the_name_of_its_folder() {
+    let differs =
+        |package: &Package| !package.manifest_path.ends_with(format!("{}/Cargo.toml", package.name));
+    let wrong: Vec<_> = packages(&root()).into_iter().filter(differs).map(|package| package.name).collect();
+    expect_none("packages in a folder of another name", &wrong);
+}
+
+#[test]
 fn packages_have_only_allowed_dependencies() {
     expect_none("dependencies that tests/tidy/edges.rs does not allow", &wrong_edges(&packages(&root())));
 }
@@ -219,7 +228,7 @@ fn openraft_uses_the_replacement_of_its_histograms() {
         lock.split("\n\n").filter(|entry| entry.contains("name = \"base2histogram\"")).collect();
     assert!(
         matches!(entries[..], [entry] if !entry.contains("source = ")),
-        "see storage/no-histograms: {entries:?}"
+        "see storage/base2histogram: {entries:?}"
     );
 }
 

@@ -20,8 +20,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
+use lab::dev::Appliance;
 use node::Step;
-use rds_csi::dev::Appliance;
 use tests::vm::{Artifacts, VmLab};
 use tokio::time::timeout;
 

@@ -5,11 +5,11 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use lab::dev::Cluster;
 use proto::csi::v1::controller_client::ControllerClient;
 use proto::csi::v1::node_client::NodeClient;
 use proto::operator::v1::operator_client::OperatorClient;
 use rand::seq::SliceRandom;
-use rds_csi::dev::Cluster;
 use tonic::transport::Channel;
 
 #[derive(Debug, Clone)]

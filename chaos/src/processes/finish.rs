@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lab::dev::requests::with_timeout;
 use proto::operator::v1::{ListVolumesRequest, Volume};
-use rds_csi::dev::requests::with_timeout;
 use tokio::time::{Instant, sleep};
 
 use super::lab::Lab;

@@ -12,7 +12,7 @@ use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
-use rds_csi::dev::{Appliance as ApplianceKind, Cluster, ProcessEnvironment};
+use lab::dev::{Appliance as ApplianceKind, Cluster, ProcessEnvironment};
 use tempfile::TempDir;
 
 use invariants::history::Connection;

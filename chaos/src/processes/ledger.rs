@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use lab::dev::requests::with_timeout;
 use proto::operator::v1::{GetVolumeRequest, Record, Volume};
-use rds_csi::dev::requests::with_timeout;
 use tokio::time::{sleep, timeout};
 
 use super::lab::Lab;

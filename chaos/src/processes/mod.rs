@@ -32,13 +32,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ::lab::dev::Appliance;
 use anyhow::{Context, Result, bail, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueEnum};
+use commands::termination;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use rds_csi::dev::Appliance;
-use rds_csi::termination;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, timeout};
 use tokio_util::sync::CancellationToken;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use rds_csi::dev::requests::Context;
+use lab::dev::requests::Context;
 
 use super::clock::Epoch;
 use invariants::history::{

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
-use rds_csi::dev::{Appliance, Cluster, Fabric};
+use lab::dev::{Appliance, Cluster, Fabric};
 use tests::sanity::{self, Report, Sanity};
 use tests::tools;
 use tokio::time::{Instant, sleep};

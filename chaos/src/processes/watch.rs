@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use lab::dev::requests::with_timeout;
 use proto::operator::v1::{StatusReply, StatusRequest};
-use rds_csi::dev::requests::with_timeout;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::lab::Lab;

@@ -1,5 +1,5 @@
 //! Storage appliances behind one trait: [`RouterOs`] is a MikroTik ROSE Data Server over SSH, [`LinuxServer`]
-//! a Linux machine, [`Memory`] an in-memory appliance for tests. All pass the suite in `tests/conformance`.
+//! a Linux machine, `Memory` an in-memory appliance for tests. All pass the suite in `tests/conformance`.
 //!
 //! Every backend keeps three rules (`docs/design.md`, Fencing):
 //!
@@ -19,6 +19,7 @@ mod fence;
 mod identity;
 mod inventory;
 mod linux;
+#[cfg(feature = "fake")]
 mod memory;
 mod routeros;
 #[doc(hidden)]
@@ -45,6 +46,7 @@ pub use inventory::{ExportId, ExportReport, Inventory};
 #[doc(hidden)]
 pub use linux::messages;
 pub use linux::{GREETING, LinuxServer, SERVE_COMMAND};
+#[cfg(feature = "fake")]
 pub use memory::{Memory, MemoryAppliance};
 pub use routeros::RouterOs;
 

@@ -122,7 +122,7 @@ impl TlsFiles {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum FabricConfig {
-    /// Simulated: files and directories replace devices and mounts.
+    /// Simulated: files and directories replace devices and mounts. Not in the container image.
     Fake {
         /// Directory of the simulated machine. It is created if it does not exist.
         directory: PathBuf,
@@ -343,6 +343,7 @@ pub(crate) struct Settings {
 #[derive(Debug)]
 pub(crate) enum FabricSettings {
     /// The simulated machine's directory.
+    #[cfg(feature = "fake")]
     Fake(PathBuf),
     /// The directory of backing files.
     Loop {
@@ -355,7 +356,13 @@ pub(crate) enum FabricSettings {
 impl FabricConfig {
     fn check(&self, host_nqn: Option<&Nqn>, mistakes: &mut Mistakes) -> Option<FabricSettings> {
         match self {
+            #[cfg(feature = "fake")]
             Self::Fake { directory } => Some(FabricSettings::Fake(directory.clone())),
+            #[cfg(not(feature = "fake"))]
+            Self::Fake { .. } => {
+                let absent = "this program was built without the fabric \"fake\", as in the container image; use \"nvme\"";
+                mistakes.take("fabric.kind", Err(absent.to_owned()))
+            }
             Self::Loop { backing_directory, exclusive } => {
                 mistakes.take("fabric.backing_directory", is_directory(backing_directory))?;
                 Some(FabricSettings::Loop { directory: backing_directory.clone(), exclusive: *exclusive })

@@ -13,6 +13,7 @@ mod credentials;
 mod expand;
 mod exports;
 mod fabric;
+#[cfg(feature = "fake")]
 mod fake_machine;
 mod gateway;
 mod http;

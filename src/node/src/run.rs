@@ -17,12 +17,11 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{FabricSettings, NodeConfig, Settings};
-use crate::fabric::{Fabric, FakeFabric, LoopFabric, NvmeFabric};
-use crate::fake_machine::FakeMachine;
+use crate::fabric::{Fabric, LoopFabric, NvmeFabric};
 use crate::gateway::{ChannelError, Gateway};
 use crate::http::{Observable, routes};
 use crate::metrics::Metrics;
-use crate::mounts::{FakeMounts, KernelMounts, Mounts};
+use crate::mounts::{KernelMounts, Mounts};
 use crate::operations::Operations;
 use crate::reconcile::Reconciler;
 use crate::required_tools::missing_tools;
@@ -30,6 +29,8 @@ use crate::service::NodeService;
 use crate::session::Session;
 use crate::steps::Steps;
 use crate::volumes::NodeVolumes;
+#[cfg(feature = "fake")]
+use crate::{fabric::FakeFabric, fake_machine::FakeMachine, mounts::FakeMounts};
 
 /// How often the plugin tries to lock while an earlier process has the lock, in ms.
 const PREDECESSOR_POLL_MS: u64 = 100;
@@ -180,13 +181,16 @@ async fn lock(settings: &Settings, stop: &CancellationToken) -> Result<Option<Fi
 /// would repair and report each other's.
 fn has_own_connections(fabric: &FabricSettings) -> bool {
     match fabric {
-        FabricSettings::Fake(_) | FabricSettings::Nvme(_) => true,
+        #[cfg(feature = "fake")]
+        FabricSettings::Fake(_) => true,
+        FabricSettings::Nvme(_) => true,
         FabricSettings::Loop { exclusive, .. } => *exclusive,
     }
 }
 
 async fn fabric_and_mounts(settings: &Settings) -> Result<(Arc<dyn Fabric>, Arc<dyn Mounts>), RunError> {
     match &settings.fabric {
+        #[cfg(feature = "fake")]
         FabricSettings::Fake(directory) => {
             let machine =
                 FakeMachine::boot(directory, &settings.identity.boot).await.map_err(RunError::Fabric)?;

@@ -2,17 +2,17 @@
 
 use clap::{Parser, Subcommand};
 
+use commands::cluster_certificates::CertificatesArguments;
+use commands::ctl::CtlArguments;
+use commands::logging::LoggingArguments;
+use commands::server::ServerArguments;
+use commands::services::{ControllerArguments, NodeArguments, ReplicaArguments};
 #[cfg(feature = "development")]
-use crate::bench::BenchArguments;
-use crate::cluster_certificates::CertificatesArguments;
-use crate::ctl::CtlArguments;
+use lab::bench::BenchArguments;
 #[cfg(feature = "development")]
-use crate::dev::DevArguments;
-use crate::logging::LoggingArguments;
-use crate::server::ServerArguments;
+use lab::dev::DevArguments;
 #[cfg(feature = "development")]
-use crate::services::SimulatorArguments;
-use crate::services::{ControllerArguments, NodeArguments, ReplicaArguments};
+use lab::simulator::SimulatorArguments;
 
 /// A build with planted bugs and failpoints is marked, so that it is not mistaken for a release.
 const VERSION: &str =

@@ -1,10 +1,12 @@
 //! Starts logging and the runtime, then runs the command.
 
-use crate::arguments::{Arguments, Program};
-use crate::failure::Failure;
 #[cfg(feature = "development")]
-use crate::{bench, dev, termination};
-use crate::{cluster_certificates, ctl, logging, server, services};
+use commands::termination;
+use commands::{Failure, cluster_certificates, ctl, logging, server, services};
+#[cfg(feature = "development")]
+use lab::{bench, dev, simulator};
+
+use crate::arguments::{Arguments, Program};
 
 impl Arguments {
     /// Not `async`: an `async` function is compiled again in each crate that awaits it, and this one contains
@@ -38,10 +40,11 @@ impl Arguments {
             Program::Controller(arguments) => services::controller(&arguments).await,
             Program::Node(arguments) => services::node(&arguments).await,
             #[cfg(feature = "development")]
-            Program::Simulator(arguments) => services::simulator(&arguments).await,
+            Program::Simulator(arguments) => simulator::run(&arguments).await,
             #[cfg(feature = "development")]
             Program::Dev(dev) => dev::run(dev, self.logging.log.as_deref(), termination::on_signal()?).await,
-            Program::StorageServer(arguments) => server::run(arguments).await, Program::Ctl(ctl) => ctl::run(ctl).await,
+            Program::StorageServer(arguments) => server::run(arguments).await,
+            Program::Ctl(ctl) => ctl::run(ctl).await,
             Program::HandOver(replica) => services::hand_over(&replica).await,
             Program::Certificates(arguments) => cluster_certificates::run(&arguments).await,
             #[cfg(feature = "development")]

@@ -3,8 +3,8 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use lab::dev::requests;
 use proto::csi::v1::{CreateVolumeRequest, Volume};
-use rds_csi::dev::requests;
 use serde_json::{Value, json};
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::objects::bound_claim;

@@ -6,9 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use commands::certificates::{Authority, Owner};
+use lab::dev::{Appliance, Cluster, ExternalAppliance};
 use proto::csi::v1::node_client::NodeClient;
-use rds_csi::certificates::{Authority, Owner};
-use rds_csi::dev::{Appliance, Cluster, ExternalAppliance};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
-use rds_csi::dev::Appliance;
+use lab::dev::Appliance;
 
 use super::artifacts::{Artifacts, Kernel};
 use super::guest::{Guest, Relay};

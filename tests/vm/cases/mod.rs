@@ -19,7 +19,7 @@ mod zeroing;
 
 use anyhow::Result;
 use futures::future::LocalBoxFuture;
-use rds_csi::dev::Appliance;
+use lab::dev::Appliance;
 use tests::vm::{Kernel, VmLab};
 
 use crate::pool_disk::Cache;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use invariants::history::{ApplianceChange, Connection, ConnectionChange, History};
 use jiff::{SignedDuration, Timestamp};
-use rds_csi::dev::Cluster;
+use lab::dev::Cluster;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use storage_server::Pool;

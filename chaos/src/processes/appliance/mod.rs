@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use invariants::history::{ApplianceChange, History, Micros, Mutation};
-use rds_csi::dev::{Appliance as Kind, Cluster, ClusterBuilder};
+use lab::dev::{Appliance as Kind, Cluster, ClusterBuilder};
 
 use super::clock::Epoch;
 pub(super) use linux::Linux;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use rds_csi::dev::ExternalAppliance;
+use lab::dev::ExternalAppliance;
 use routeros_simulator::{
     Effect, Latencies, LogEntry, Pool, Simulator, SimulatorConfig, generate_client_key,
 };

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lab::dev::requests::{self, Context, with_timeout};
 use proto::csi::v1::controller_client::ControllerClient;
 use proto::csi::v1::volume_capability::access_mode::Mode;
 use proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume};
@@ -14,7 +15,6 @@ use proto::csi::v1::{
 use proto::operator::v1::GetVolumeRequest;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use rds_csi::dev::requests::{self, Context, with_timeout};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;

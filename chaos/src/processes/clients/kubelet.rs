@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use rds_csi::dev::requests::{self, Context, with_timeout};
+use lab::dev::requests::{self, Context, with_timeout};
 use tokio::time::sleep;
 
 use crate::processes::lab::Lab;

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lab::dev::requests::Context;
 use rand::Rng;
 use rand::seq::IndexedRandom;
-use rds_csi::dev::requests::Context;
 use tokio::time::Instant;
 use uuid::Uuid;
 

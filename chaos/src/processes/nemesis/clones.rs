@@ -7,13 +7,13 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use commands::certificates::CertificateFiles;
+use lab::dev::requests::{self, with_timeout};
 use proto::csi::v1::node_client::NodeClient;
 use proto::leader::v1::SightsRequest;
 use proto::leader::v1::leader_client::LeaderClient;
 use proto::leader::v1::node_sight::Sight;
 use rand::Rng;
-use rds_csi::certificates::CertificateFiles;
-use rds_csi::dev::requests::{self, with_timeout};
 use tokio::time::{Instant, sleep, timeout};
 use toml::Value;
 use tonic::transport::Endpoint;

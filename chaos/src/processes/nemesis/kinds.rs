@@ -1,6 +1,6 @@
 //! The kinds of faults.
 
-use rds_csi::dev::Appliance;
+use lab::dev::Appliance;
 
 use crate::processes::lab::Capabilities;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use lab::dev::requests::with_timeout;
 use proto::operator::v1::{ReplaceReplicaRequest, StatusReply};
 use rand::Rng;
-use rds_csi::dev::requests::with_timeout;
 use tokio::time::{Instant, sleep};
 
 use super::{FaultOutcome, Nemesis, POLL};

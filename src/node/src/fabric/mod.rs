@@ -2,8 +2,9 @@
 //!
 //! A volume is identified by its subsystem or backing file, never by its device number. Whether it is
 //! connected has three answers: known, absent, and (as an error) unknown. [`NvmeFabric`] is for production.
-//! [`FakeFabric`] (plain files) and [`LoopFabric`] (loop devices) need no appliance.
+//! `FakeFabric` (plain files) and [`LoopFabric`] (loop devices) need no appliance.
 
+#[cfg(feature = "fake")]
 mod fake;
 mod loop_device;
 mod nvme;
@@ -16,6 +17,7 @@ use async_trait::async_trait;
 use state_machine::{AppliancePath, Generation, HostAddress, HostKey, Nqn, VolumeId};
 use thiserror::Error;
 
+#[cfg(feature = "fake")]
 pub(crate) use fake::FakeFabric;
 pub(crate) use loop_device::LoopFabric;
 pub(crate) use nvme::{DEFAULT_NR_IO_QUEUES, NvmeFabric, NvmeSettings};
@@ -27,10 +29,8 @@ use crate::tool::ToolError;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DeviceId {
     /// Device number, as in `st_rdev` and `/proc/self/mountinfo`.
-    Number {
-        major: u32,
-        minor: u32,
-    },
+    Number { major: u32, minor: u32 },
+    #[cfg(feature = "fake")]
     Fake(VolumeId),
 }
 
@@ -38,6 +38,7 @@ impl fmt::Display for DeviceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Number { major, minor } => write!(f, "{major}:{minor}"),
+            #[cfg(feature = "fake")]
             Self::Fake(volume) => write!(f, "fake:{volume}"),
         }
     }
@@ -230,6 +231,7 @@ async fn holders_by_number(
 ) -> Result<BTreeMap<VolumeId, Vec<String>>, IncompleteCheck> {
     let number = |device: &Device| match device.id {
         DeviceId::Number { major, minor } => Some((major, minor)),
+        #[cfg(feature = "fake")]
         DeviceId::Fake(_) => None,
     };
     let mut held = in_use.holders_by_device(devices.iter().filter_map(number).collect()).await?;

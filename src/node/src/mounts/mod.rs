@@ -1,12 +1,13 @@
 //! Mounts, file systems and block targets of this node.
 //!
 //! The kernel's mount table is the only record; there is no state file. [`KernelMounts`] is for production,
-//! [`FakeMounts`] keeps its table in files on a fake machine.
+//! `FakeMounts` keeps its table in files on a fake machine.
 
 mod blank;
 mod bounded;
 mod check;
 mod content;
+#[cfg(feature = "fake")]
 mod fake;
 mod format;
 mod health;
@@ -23,6 +24,7 @@ use state_machine::FsType;
 use thiserror::Error;
 
 pub(crate) use bounded::with_timeout;
+#[cfg(feature = "fake")]
 pub(crate) use fake::FakeMounts;
 pub(crate) use kernel::KernelMounts;
 

@@ -1,0 +1,109 @@
+//! gRPC clients of the cluster, as sidecars, kubelet and operators use them.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use proto::csi::v1::controller_client::ControllerClient;
+use proto::csi::v1::identity_client::IdentityClient;
+use proto::csi::v1::node_client::NodeClient;
+use proto::operator::v1::operator_client::OperatorClient;
+use proto::operator::v1::{StatusReply, StatusRequest};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Request;
+use tonic::transport::{Channel, Endpoint};
+
+use super::cluster::Cluster;
+use commands::ctl::{Access, AccessFile};
+
+const STATUS_TIMEOUT_MS: u64 = 500;
+const POLL_INTERVAL_MS: u64 = 5;
+
+/// The leading replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Leader {
+    /// The name of the controller.
+    pub name: String,
+    pub id: u64,
+    pub term: u64,
+}
+
+impl Cluster {
+    pub fn csi_channel(&self, name: &str) -> anyhow::Result<Channel> {
+        let endpoint = Endpoint::from_shared(format!("unix://{}", self.csi_socket(name).display()))
+            .with_context(|| format!("{name} has no usable socket"))?;
+        Ok(endpoint.connect_lazy())
+    }
+
+    /// The CSI Controller service of the controller `name`.
+    pub fn csi_controller(&self, name: &str) -> anyhow::Result<ControllerClient<Channel>> {
+        Ok(ControllerClient::new(self.csi_channel(name)?))
+    }
+
+    /// The CSI Identity service of the controller or node `name`.
+    pub fn csi_identity(&self, name: &str) -> anyhow::Result<IdentityClient<Channel>> {
+        Ok(IdentityClient::new(self.csi_channel(name)?))
+    }
+
+    /// The CSI Node service of the node `name`.
+    pub fn csi_node(&self, name: &str) -> anyhow::Result<NodeClient<Channel>> {
+        Ok(NodeClient::new(self.csi_channel(name)?))
+    }
+
+    /// The operator service of the controller `name`.
+    pub fn operator(&self, name: &str) -> anyhow::Result<OperatorClient<Channel>> {
+        let mut file = self.access_file()?;
+        file.endpoints = vec![self.layout().controller(name)?.address().to_string()];
+        let access = Access::load(&file).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
+        let (_, channel) = access.channels().next().context("the access file has no endpoint")?;
+        Ok(OperatorClient::new(channel))
+    }
+
+    pub(crate) fn access_file(&self) -> anyhow::Result<AccessFile> {
+        AccessFile::read(&self.operator_access()).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))
+    }
+
+    /// The status that the controller `name` reports, without asking its peers.
+    pub async fn status(&self, name: &str) -> anyhow::Result<StatusReply> {
+        self.request_status(name, StatusRequest::default()).await
+    }
+
+    /// As [`Cluster::status`], but fast with a ledger of any size.
+    pub async fn status_without_hash(&self, name: &str) -> anyhow::Result<StatusReply> {
+        self.request_status(name, StatusRequest { without_hash: true }).await
+    }
+
+    async fn request_status(&self, name: &str, request: StatusRequest) -> anyhow::Result<StatusReply> {
+        let mut operator = self.operator(name)?;
+        let request = operator.status(Request::new(request));
+        let reply = timeout(Duration::from_millis(STATUS_TIMEOUT_MS), request)
+            .await
+            .with_context(|| format!("{name} did not report its status in time"))?
+            .with_context(|| format!("cannot read the status of {name}"))?;
+        Ok(reply.into_inner())
+    }
+
+    /// Waits until the controller with the newest term reports itself as the leader.
+    pub async fn leader(&self, limit: Duration) -> anyhow::Result<Leader> {
+        let deadline = Instant::now() + limit;
+        loop {
+            let mut newest: Option<(u64, Option<Leader>)> = None;
+            for name in self.controllers() {
+                let Ok(status) = self.status_without_hash(&name).await else { continue };
+                let leads = status.leader_id == Some(status.responder_id);
+                let leader = leads.then_some(Leader { name, id: status.responder_id, term: status.term });
+                if newest.as_ref().is_none_or(|(term, known)| {
+                    status.term > *term || (status.term == *term && known.is_none())
+                }) {
+                    newest = Some((status.term, leader));
+                }
+            }
+            match newest {
+                Some((_, Some(leader))) => return Ok(leader),
+                _ if Instant::now() >= deadline => {
+                    bail!("there is no leader after {} ms", limit.as_millis())
+                }
+                _ => sleep(Duration::from_millis(POLL_INTERVAL_MS)).await,
+            }
+        }
+    }
+}

@@ -1,0 +1,501 @@
+//! A cluster of real processes on this machine: simulated appliance, controllers and nodes.
+//!
+//! [`ClusterBuilder::start`] writes the files, starts the processes and waits until all are ready. Tests can
+//! then kill, suspend and restart processes by name. [`Cluster::stop`] stops them in order; dropping the
+//! cluster kills them.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, File, TryLockError};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use rustix::process::Signal;
+use storage_server::ServerConfig;
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
+
+use super::environment::ProcessEnvironment;
+use super::external_appliance::ExternalAppliance;
+use super::files;
+use super::layout::{Appliance, Fabric, Layout, LayoutOptions, SIMULATOR};
+use super::process::Process;
+use super::readiness::Probe;
+use crate::http;
+use crate::simulator::SimulatedLatencies;
+
+const READY_TIMEOUT_MS: u64 = 30_000;
+const READY_POLL_INTERVAL_MS: u64 = 20;
+/// How long a process may take to exit after SIGTERM.
+const STOP_TIMEOUT_MS: u64 = 10_000;
+/// The program's file name, as cargo builds it.
+const BINARY: &str = "rds-csi";
+/// The directory in which cargo puts test programs.
+const TESTS: &str = "deps";
+
+/// The options of a cluster.
+#[derive(Debug, Clone, Default)]
+pub struct ClusterBuilder {
+    directory: Option<PathBuf>,
+    layout: LayoutOptions,
+    binary: Option<PathBuf>,
+    released: Option<PathBuf>,
+    server_program: Option<PathBuf>,
+    log_filter: Option<String>,
+    settings: files::Settings,
+    environments: BTreeMap<String, ProcessEnvironment>,
+}
+
+impl ClusterBuilder {
+    /// The directory for all files, which is created if it is missing. The default is a temporary directory,
+    /// which is deleted with the cluster.
+    pub fn directory(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.directory = Some(directory.into());
+        self
+    }
+
+    /// The number of controllers, which has to be odd; three by default.
+    pub fn controllers(mut self, count: u32) -> Self {
+        self.layout.controllers = Some(count);
+        self
+    }
+
+    /// The number of nodes, which are called `node-a`, `node-b` and so on; two by default. Use 0 if a test
+    /// starts its own nodes.
+    pub fn nodes(mut self, count: u32) -> Self {
+        self.layout.nodes = Some(count);
+        self
+    }
+
+    pub fn fabric(mut self, fabric: Fabric) -> Self {
+        self.layout.fabric = Some(fabric);
+        self
+    }
+
+    pub fn appliance(mut self, appliance: Appliance) -> Self {
+        self.layout.appliance = Some(appliance);
+        self
+    }
+
+    /// The program that the controllers start as their Linux server, in place of their own.
+    pub fn server_program(mut self, program: impl Into<PathBuf>) -> Self {
+        self.server_program = Some(program.into());
+        self
+    }
+
+    /// The nodes' setting `max_volumes`.
+    pub fn max_volumes(mut self, count: u32) -> Self {
+        self.settings.max_volumes = Some(count);
+        self
+    }
+
+    /// The controllers' setting `cut_after_ms`.
+    pub fn cut_after_ms(mut self, ms: u32) -> Self {
+        self.settings.cut_after_ms = Some(ms);
+        self
+    }
+
+    /// Uses this appliance instead of starting a simulated one.
+    pub fn external_appliance(mut self, appliance: ExternalAppliance) -> Self {
+        self.settings.external_appliance = Some(appliance);
+        self
+    }
+
+    /// The controllers' setting `reap_after_seconds`.
+    pub fn reap_after_seconds(mut self, seconds: u32) -> Self {
+        self.settings.reap_after_seconds = Some(seconds);
+        self
+    }
+
+    /// The controllers' setting `reboot_silence_seconds`. Nodes report three times as often.
+    pub fn reboot_silence_seconds(mut self, seconds: u32) -> Self {
+        self.settings.reboot_silence_seconds = seconds;
+        self
+    }
+
+    /// The addresses on which the controllers listen, in their order, instead of the loopback interface.
+    pub fn controller_addresses(mut self, addresses: Vec<IpAddr>) -> Self {
+        self.layout.controller_addresses = addresses;
+        self
+    }
+
+    /// Starts the process `name` with this launcher and these environment variables.
+    pub fn process_environment(mut self, name: &str, environment: ProcessEnvironment) -> Self {
+        self.environments.insert(name.to_owned(), environment);
+        self
+    }
+
+    pub(crate) fn layout_options(mut self, options: LayoutOptions) -> Self {
+        self.layout = options;
+        self
+    }
+
+    /// The program to run. The default is this program, or in a test the one that cargo built beside it.
+    pub fn binary(mut self, binary: impl Into<PathBuf>) -> Self {
+        self.binary = Some(binary.into());
+        self
+    }
+
+    /// Starts controllers and nodes with the program of another release, and with the settings files that it
+    /// wrote. The simulated appliance is always that of this release, because it represents hardware.
+    pub fn released(mut self, program: impl Into<PathBuf>) -> Self {
+        self.released = Some(program.into());
+        self.settings.keep_existing = true;
+        self
+    }
+
+    /// Scales Raft's three timers.
+    pub(crate) fn election_min_ms(mut self, ms: u32) -> Self {
+        self.settings.election_min_ms = Some(ms);
+        self
+    }
+
+    /// Disables the simulated appliance's latencies, which are as measured on hardware.
+    pub(crate) fn instant_appliance(mut self) -> Self {
+        self.settings.latencies = SimulatedLatencies::None;
+        self
+    }
+
+    /// The log filter of all processes, `info` by default.
+    pub fn log_filter(mut self, filter: &str) -> Self {
+        self.log_filter = Some(filter.to_owned());
+        self
+    }
+
+    /// Starts the cluster and waits until every process is ready.
+    pub async fn start(mut self) -> anyhow::Result<Cluster> {
+        let mistakes = self.layout.mistakes();
+        if !mistakes.is_empty() {
+            bail!(mistakes.join("; "));
+        }
+        let binary = self.binary.map_or_else(find_binary, Ok)?;
+        let (directory, temporary) = match self.directory {
+            Some(directory) => {
+                fs::create_dir_all(&directory)
+                    .with_context(|| format!("cannot create {}", directory.display()))?;
+                (directory, None)
+            }
+            None => {
+                let temporary = tempfile::Builder::new()
+                    .prefix("rds-csi-")
+                    .tempdir()
+                    .context("cannot create a temporary directory")?;
+                (temporary.path().to_owned(), Some(temporary))
+            }
+        };
+        // The lock comes first, because the next steps overwrite the files of a running cluster.
+        let lock = lock(&directory)?;
+        let layout = Layout::open_or_create(&directory, &self.layout)?;
+        files::write_all(&layout, self.settings, self.server_program.as_ref().unwrap_or(&binary))?;
+        let mut processes = processes(&layout, &binary, self.log_filter.as_deref().unwrap_or("info"));
+        if self.settings.external_appliance.is_some() || layout.appliance == Appliance::Linux {
+            processes.retain(|process| process.name() != SIMULATOR);
+        }
+        let processes = processes
+            .into_iter()
+            .map(|mut process| {
+                if let Some(released) = self.released.as_ref().filter(|_| process.name() != SIMULATOR) {
+                    process.set_binary(released);
+                }
+                let environment = self.environments.remove(process.name()).unwrap_or_default();
+                process.with_environment(environment)
+            })
+            .collect();
+        let mut cluster = Cluster { processes, layout, _lock: lock, _temporary: temporary };
+        cluster.start_all().await?;
+        Ok(cluster)
+    }
+}
+
+/// Locks `directory` against other clusters until the returned file is closed, also if this process is
+/// killed.
+fn lock(directory: &Path) -> anyhow::Result<File> {
+    let opened = File::open(directory).with_context(|| format!("cannot open {}", directory.display()))?;
+    match opened.try_lock() {
+        Ok(()) => Ok(opened),
+        Err(TryLockError::WouldBlock) => bail!(
+            "a cluster is already running in {}: stop it first, or use another --data-dir; \
+             to inspect it, run: {}",
+            directory.display(),
+            files::status_command(directory)
+        ),
+        // Some file systems do not support locks.
+        Err(TryLockError::Error(error)) => {
+            tracing::warn!(directory = %directory.display(), %error, "cannot lock the cluster's directory");
+            Ok(opened)
+        }
+    }
+}
+
+/// This program, or in a test the one that cargo built beside it.
+fn find_binary() -> anyhow::Result<PathBuf> {
+    let current = std::env::current_exe().context("cannot find this program's own file")?;
+    // A test is `<target>/<profile>/deps/<test>-<hash>`. Anything else is the program, which may have been
+    // renamed.
+    if current.parent().and_then(Path::file_name).is_none_or(|directory| directory != TESTS) {
+        return Ok(current);
+    }
+    let beside = current.parent().and_then(Path::parent).map(|directory| directory.join(BINARY));
+    match beside {
+        Some(binary) if binary.is_file() => Ok(binary),
+        Some(_) | None => {
+            bail!(
+                "cannot find {BINARY} for {}; build it first: cargo build --package rds-csi",
+                current.display()
+            )
+        }
+    }
+}
+
+fn processes(layout: &Layout, binary: &Path, log_filter: &str) -> Vec<Process> {
+    // The name is passed as a flag, because a variable such as POD_NAME in the environment would override the
+    // file.
+    let process = |role: &str, name: &str, name_flag: &[&str]| {
+        let arguments =
+            ["--log-format", "human", "--log", log_filter, role, "--exit-with-parent", "--config"];
+        let mut arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
+        arguments.push(layout.config_path(name).into());
+        arguments.extend(name_flag.iter().map(Into::into));
+        Process::new(name, binary, arguments, layout.log_path(name))
+    };
+    let controllers =
+        layout.controllers.iter().map(|one| process("controller", &one.name, &["--name", &one.name]));
+    let nodes = layout.nodes.iter().map(|node| process("node", &node.name, &["--node-id", &node.name]));
+    std::iter::once(process("simulator", SIMULATOR, &[])).chain(controllers).chain(nodes).collect()
+}
+
+/// A running cluster.
+#[derive(Debug)]
+pub struct Cluster {
+    // Dropped in this order: the processes have to be killed before the directory is deleted.
+    processes: Vec<Process>,
+    layout: Layout,
+    _lock: File,
+    _temporary: Option<TempDir>,
+}
+
+impl Cluster {
+    pub fn builder() -> ClusterBuilder {
+        ClusterBuilder::default()
+    }
+
+    async fn start_all(&mut self) -> anyhow::Result<()> {
+        for process in &mut self.processes {
+            process.start()?;
+        }
+        for name in self.process_names() {
+            self.wait_until_ready(&name).await?;
+        }
+        Ok(())
+    }
+
+    /// The directory with all files of the cluster.
+    pub fn directory(&self) -> &Path {
+        self.layout.directory()
+    }
+
+    /// The names of all processes that the cluster starts itself.
+    pub fn process_names(&self) -> Vec<String> {
+        self.processes.iter().map(|process| process.name().to_owned()).collect()
+    }
+
+    /// The settings of the Linux server that the controllers start.
+    pub fn server_config(&self) -> ServerConfig {
+        files::server_config(&self.layout)
+    }
+
+    /// The names of the controllers.
+    pub fn controllers(&self) -> Vec<String> {
+        self.layout.controllers.iter().map(|controller| controller.name.clone()).collect()
+    }
+
+    /// The names of the nodes, which are also their node IDs.
+    pub fn nodes(&self) -> Vec<String> {
+        self.layout.nodes.iter().map(|node| node.name.clone()).collect()
+    }
+
+    /// The name of the simulated appliance's process.
+    pub fn simulator(&self) -> &'static str {
+        SIMULATOR
+    }
+
+    pub fn csi_socket(&self, name: &str) -> PathBuf {
+        self.layout.csi_socket(name)
+    }
+
+    pub fn config_path(&self, name: &str) -> PathBuf {
+        self.layout.config_path(name)
+    }
+
+    /// The directory in which `name` stores its state, such as a replica's Raft log.
+    pub fn state_directory(&self, name: &str) -> PathBuf {
+        self.layout.state_directory(name)
+    }
+
+    pub fn log_path(&self, name: &str) -> PathBuf {
+        self.layout.log_path(name)
+    }
+
+    /// The access file of the cluster's operator, for `rds-csi ctl --config`.
+    pub fn operator_access(&self) -> PathBuf {
+        files::operator_access(self.layout.directory())
+    }
+
+    pub(crate) fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    fn process(&mut self, name: &str) -> anyhow::Result<&mut Process> {
+        self.processes
+            .iter_mut()
+            .find(|process| process.name() == name)
+            .with_context(|| format!("there is no process {name}"))
+    }
+
+    /// The process ID of `name`, or `None` if it is not running.
+    pub fn pid(&mut self, name: &str) -> Option<u32> {
+        self.process(name).ok().and_then(Process::pid)
+    }
+
+    /// Starts `name` again after it has exited. Does not wait until it is ready.
+    pub fn start(&mut self, name: &str) -> anyhow::Result<()> {
+        self.process(name)?.start()
+    }
+
+    /// Changes the program of `name`, from its next start on.
+    pub fn set_binary(&mut self, name: &str, binary: &Path) -> anyhow::Result<()> {
+        self.process(name)?.set_binary(binary);
+        Ok(())
+    }
+
+    /// Sends SIGKILL to `name` and waits until it has exited.
+    pub fn kill(&mut self, name: &str) -> anyhow::Result<()> {
+        self.process(name)?.kill()
+    }
+
+    /// Sends SIGTERM to `name` and waits until it has exited.
+    pub async fn terminate(&mut self, name: &str) -> anyhow::Result<ExitStatus> {
+        self.signal(name, Signal::TERM)?;
+        self.wait_for_exit(name).await
+    }
+
+    pub fn signal(&mut self, name: &str, signal: Signal) -> anyhow::Result<()> {
+        self.process(name)?.signal(signal)
+    }
+
+    pub async fn wait_for_exit(&mut self, name: &str) -> anyhow::Result<ExitStatus> {
+        self.process(name)?.wait_for_exit(Duration::from_millis(STOP_TIMEOUT_MS)).await
+    }
+
+    /// Sends SIGSTOP to `name`.
+    pub fn suspend(&mut self, name: &str) -> anyhow::Result<()> {
+        self.process(name)?.signal(Signal::STOP)
+    }
+
+    /// Sends SIGCONT to `name`.
+    pub fn resume(&mut self, name: &str) -> anyhow::Result<()> {
+        self.process(name)?.signal(Signal::CONT)
+    }
+
+    /// Waits until `name` is ready; the error contains the end of its log.
+    pub async fn wait_until_ready(&mut self, name: &str) -> anyhow::Result<()> {
+        let probe = self.probe(name)?;
+        let deadline = Instant::now() + Duration::from_millis(READY_TIMEOUT_MS);
+        let process = self.process(name)?;
+        loop {
+            if let Some(status) = process.exit_status()? {
+                bail!("{name} exited before it was ready ({status}); {}", process.log_tail());
+            }
+            match probe.run().await {
+                Ok(()) => return Ok(()),
+                Err(reason) if Instant::now() >= deadline => {
+                    bail!(
+                        "{name} is not ready after {READY_TIMEOUT_MS} ms: {reason:#}; {}",
+                        process.log_tail()
+                    );
+                }
+                Err(_) => sleep(Duration::from_millis(READY_POLL_INTERVAL_MS)).await,
+            }
+        }
+    }
+
+    fn probe(&self, name: &str) -> anyhow::Result<Probe> {
+        if name == SIMULATOR {
+            return Ok(Probe::Tcp(self.layout.simulator_address()));
+        }
+        let controllers = self.layout.controllers.iter().map(|one| (&one.name, one.metrics_address()));
+        let nodes = self.layout.nodes.iter().map(|node| (&node.name, node.metrics_address()));
+        let mut all = controllers.chain(nodes);
+        let found = all.find(|(one, _)| *one == name).map(|(_, address)| Probe::Http(address));
+        found.with_context(|| format!("there is no process {name}"))
+    }
+
+    /// The value of the controller's metric `name`, which must not have labels.
+    pub(crate) async fn metric(&self, controller: &str, name: &str) -> anyhow::Result<String> {
+        let address = self.layout.controller(controller)?.metrics_address();
+        let page = http::get(&address.to_string(), "/metrics").await?.text();
+        let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.map(str::to_owned).with_context(|| format!("{controller} has no metric {name}"))
+    }
+
+    /// The processes that have exited since their last start.
+    pub fn ended(&mut self) -> Vec<(String, ExitStatus)> {
+        let exited = |process: &mut Process| {
+            let status = process.exit_status().ok().flatten()?;
+            Some((process.name().to_owned(), status))
+        };
+        self.processes.iter_mut().filter_map(exited).collect()
+    }
+
+    /// Stops the nodes, then the controllers, then the simulated appliance, and returns how each exited. A
+    /// process that does not exit in time is killed.
+    pub async fn stop(mut self) -> Vec<(String, anyhow::Result<ExitStatus>)> {
+        let controllers = self.controllers();
+        let (simulator, others): (Vec<_>, Vec<_>) =
+            self.processes.drain(..).partition(|process| process.name() == SIMULATOR);
+        let (controllers, nodes): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|process| controllers.iter().any(|name| name == process.name()));
+        let mut outcomes = Vec::new();
+        for group in [nodes, controllers, simulator] {
+            outcomes.extend(stop_group(group).await);
+        }
+        outcomes
+    }
+}
+
+async fn stop_group(mut group: Vec<Process>) -> Vec<(String, anyhow::Result<ExitStatus>)> {
+    group.retain_mut(|process| process.pid().is_some());
+    // A suspended process does not handle SIGTERM.
+    let end = |process: &mut Process| {
+        process.signal(Signal::CONT)?;
+        process.signal(Signal::TERM)
+    };
+    let signalled: Vec<_> = group.iter_mut().map(end).collect();
+    let mut outcomes = Vec::new();
+    for (process, signalled) in group.iter_mut().zip(signalled) {
+        let outcome = match signalled {
+            Ok(()) => process.wait_for_exit(Duration::from_millis(STOP_TIMEOUT_MS)).await,
+            Err(error) => Err(error),
+        };
+        outcomes.push((process.name().to_owned(), outcome));
+    }
+    outcomes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_locked_against_a_second_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let first = lock(directory.path()).unwrap();
+        let error = lock(directory.path()).unwrap_err().to_string();
+        assert!(error.contains("a cluster is already running in"), "{error}");
+        drop(first);
+        assert!(lock(directory.path()).is_ok());
+    }
+}

@@ -1,0 +1,203 @@
+//! `rds-csi dev`: runs a cluster of real processes on this machine, with a simulated appliance.
+//!
+//! The command runs the cluster until Ctrl-C, or runs a scenario on it and reports whether every check
+//! passed. Tests use [`Cluster`] directly.
+
+mod clients;
+mod cluster;
+mod environment;
+mod external_appliance;
+mod fake_devices;
+mod files;
+mod layout;
+mod overview;
+mod ports;
+mod process;
+mod readiness;
+pub mod requests;
+mod scenario;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::interval;
+use tokio_util::sync::CancellationToken;
+
+pub use clients::Leader;
+pub use cluster::{Cluster, ClusterBuilder};
+pub use environment::ProcessEnvironment;
+pub use external_appliance::ExternalAppliance;
+pub use layout::{Appliance, Fabric, STORAGE_SERVER};
+pub use scenario::Scenario;
+
+use commands::Failure;
+use commands::choice::Choice;
+use commands::output::print_progress;
+use layout::LayoutOptions;
+
+/// How often to check whether a process has exited.
+const WATCH_INTERVAL_MS: u64 = 250;
+
+#[derive(Debug, Args)]
+#[command(after_long_help = "Examples:
+  rds-csi dev                                   run a cluster with two nodes until Ctrl-C
+  rds-csi dev --appliance linux                 the same with a Linux server in place of RouterOS
+  rds-csi dev --data-dir /tmp/rds               keep the cluster; the next start continues with it
+  rds-csi dev --scenario migration-failover     kill the leader during a live migration
+  rds-csi dev --scenario stale-migration        an overdue migration, source unused: it is detached
+  rds-csi dev --scenario slow-migration         an overdue migration, both nodes in use: it is only reported
+  rds-csi dev --scenario migration-failover --json
+
+While the cluster runs, try in another terminal:
+  rds-csi ctl --config DIR/ctl.toml status
+  kill -9 PID                                   kill a controller; the others take over")]
+pub struct DevArguments {
+    /// Directory that keeps the cluster [default: a temporary directory, deleted at the end]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Number of controller replicas, an odd number [default: 3]
+    #[arg(long, value_name = "N")]
+    controllers: Option<u32>,
+    /// Number of nodes [default: 2, or as many as the scenario needs]
+    #[arg(long, value_name = "N")]
+    nodes: Option<u32>,
+    /// What stores the volumes [default: routeros]
+    #[arg(long, value_parser = Choice::<Appliance>::new())]
+    appliance: Option<Appliance>,
+    /// How nodes connect to volumes [default: fake]
+    #[arg(long, value_parser = Choice::<Fabric>::new())]
+    fabric: Option<Fabric>,
+    /// Run a scenario on the cluster, print a timeline, and exit with status 0 if every check passed
+    #[arg(long, value_parser = Choice::<Scenario>::new())]
+    scenario: Option<Scenario>,
+    /// Print the scenario's timeline as one JSON document
+    #[arg(long, requires = "scenario")]
+    json: bool,
+}
+
+/// Runs the cluster until `stop` is cancelled, or the scenario to its end.
+pub async fn run(
+    arguments: DevArguments,
+    log_filter: Option<&str>,
+    stop: CancellationToken,
+) -> Result<(), Failure> {
+    let builder = arguments.builder(log_filter)?;
+    let work = async {
+        match arguments.scenario {
+            Some(scenario) => scenario::run(scenario, builder, arguments.json).await,
+            None => Ok(run_until_stopped(builder, &stop).await?),
+        }
+    };
+    if arguments.scenario.is_none() {
+        return work.await;
+    }
+    tokio::select! {
+        outcome = work => outcome,
+        // Dropping the scenario kills its processes.
+        () = stop.cancelled() => Err(anyhow::anyhow!("interrupted").into()),
+    }
+}
+
+impl DevArguments {
+    fn builder(&self, log_filter: Option<&str>) -> Result<ClusterBuilder, Failure> {
+        let nodes = self.nodes.or_else(|| self.scenario.map(Scenario::nodes));
+        let options = LayoutOptions {
+            controllers: self.controllers,
+            nodes,
+            fabric: self.fabric,
+            appliance: self.appliance,
+            ..LayoutOptions::default()
+        };
+        let mut mistakes = options.mistakes();
+        if let (Some(scenario), Some(count)) = (self.scenario, nodes)
+            && count < scenario.nodes()
+        {
+            mistakes.push(format!("--nodes {count}: the scenario needs {} nodes", scenario.nodes()));
+        }
+        if let (Some(_), Some(1)) = (self.scenario, self.controllers) {
+            mistakes.push("--controllers 1: the scenario kills a controller, so it needs three".to_owned());
+        }
+        if let (Some(Fabric::Loop), Some(Scenario::StaleMigration | Scenario::SlowMigration)) =
+            (self.fabric, self.scenario)
+        {
+            mistakes.push("--fabric loop: the scenario only works with the fake fabric".to_owned());
+        }
+        if !mistakes.is_empty() {
+            return Err(Failure::Usage(mistakes));
+        }
+        let mut builder = Cluster::builder();
+        if let Some(filter) = log_filter {
+            builder = builder.log_filter(filter);
+        }
+        if let Some(directory) = &self.data_dir {
+            builder = builder.directory(directory);
+        }
+        Ok(builder.layout_options(options))
+    }
+}
+
+async fn run_until_stopped(builder: ClusterBuilder, stop: &CancellationToken) -> anyhow::Result<()> {
+    let started = tokio::select! {
+        started = builder.start() => Some(started?),
+        () = stop.cancelled() => None,
+    };
+    let Some(mut cluster) = started else { return Ok(()) };
+    print_progress(&overview::render(&mut cluster));
+    let mut reported = Vec::new();
+    let mut watch = interval(Duration::from_millis(WATCH_INTERVAL_MS));
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => break,
+            _ = watch.tick() => {}
+        }
+        for (name, status) in cluster.ended() {
+            if !reported.contains(&name) {
+                let log = cluster.log_path(&name);
+                print_progress(&format!("{name} exited ({status}); log: {}\n", log.display()));
+                reported.push(name);
+            }
+        }
+    }
+    for (name, outcome) in cluster.stop().await {
+        match outcome {
+            Ok(status) if status.success() => {}
+            Ok(status) => print_progress(&format!("{name} exited ({status})\n")),
+            Err(error) => print_progress(&format!("{name} was killed: {error:#}\n")),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Debug, Parser)]
+    struct CommandLine {
+        #[command(flatten)]
+        dev: DevArguments,
+    }
+
+    fn parse(line: &[&str]) -> DevArguments {
+        CommandLine::try_parse_from(["dev"].iter().chain(line)).unwrap().dev
+    }
+
+    #[test]
+    fn all_invalid_options_are_reported_together() {
+        let arguments = parse(&["--controllers", "2", "--nodes", "40"]);
+        let Err(Failure::Usage(mistakes)) = arguments.builder(None) else { panic!("accepted") };
+        assert_eq!(mistakes.len(), 2, "{mistakes:?}");
+    }
+
+    #[test]
+    fn a_scenario_has_the_nodes_that_it_needs() {
+        assert!(parse(&["--scenario", "migration-failover"]).builder(None).is_ok());
+        let few = parse(&["--scenario", "migration-failover", "--nodes", "2", "--controllers", "1"]);
+        let Err(Failure::Usage(mistakes)) = few.builder(None) else { panic!("accepted") };
+        assert_eq!(mistakes.len(), 2, "{mistakes:?}");
+        assert!(parse(&["--scenario", "stale-migration", "--fabric", "loop"]).builder(None).is_err());
+    }
+}

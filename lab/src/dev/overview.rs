@@ -1,0 +1,65 @@
+//! The overview that `rds-csi dev` prints after its start: processes, addresses and log files.
+
+use super::cluster::Cluster;
+use super::files;
+use super::layout::{Appliance, Fabric, STORAGE_SERVER};
+use commands::table::Table;
+
+pub(crate) fn render(cluster: &mut Cluster) -> String {
+    let mut table = Table::new(["ROLE", "NAME", "PID", "ADDRESS", "METRICS", "CSI SOCKET", "LOG"]);
+    for [role, name, address, metrics, socket] in rows(cluster) {
+        let pid = cluster.pid(&name).map(|pid| pid.to_string()).unwrap_or_default();
+        let log = cluster.log_path(&name).display().to_string();
+        table.row([role, name, pid, address, metrics, socket, log]);
+    }
+    let fabric = match cluster.layout().fabric {
+        Fabric::Fake => "Nodes use the fake fabric: plain files represent devices and mounts.",
+        Fabric::Loop => "Nodes use the loop fabric: loop devices on the simulated appliance's files.",
+    };
+    let appliance = match cluster.layout().appliance {
+        Appliance::RouterOs => "The appliance is simulated. ".to_owned(),
+        Appliance::Linux => format!(
+            "The storage server has its volumes in {}, and its simulated NVMe target in {}.\n",
+            cluster.layout().backing_directory().display(),
+            cluster.state_directory(STORAGE_SERVER).display()
+        ),
+    };
+    format!(
+        "{}\n{appliance}{fabric}\n\nTry, in another terminal:\n  \
+         {}\n\nPress Ctrl-C to stop the cluster.\n",
+        table.render(),
+        files::status_command(cluster.layout().directory()),
+    )
+}
+
+fn rows(cluster: &Cluster) -> Vec<[String; 5]> {
+    let layout = cluster.layout();
+    let socket = |name: &str| layout.csi_socket(name).display().to_string();
+    let simulator = [
+        "simulated appliance".to_owned(),
+        cluster.simulator().to_owned(),
+        format!("ssh {}", layout.simulator_address()),
+        String::new(),
+        String::new(),
+    ];
+    let controllers = layout.controllers.iter().map(|controller| {
+        [
+            "controller".to_owned(),
+            controller.name.clone(),
+            format!("grpc {}", controller.address()),
+            controller.metrics_address().to_string(),
+            socket(&controller.name),
+        ]
+    });
+    let nodes = layout.nodes.iter().map(|node| {
+        [
+            "node".to_owned(),
+            node.name.clone(),
+            String::new(),
+            node.metrics_address().to_string(),
+            socket(&node.name),
+        ]
+    });
+    let simulator = (layout.appliance == Appliance::RouterOs).then_some(simulator);
+    simulator.into_iter().chain(controllers).chain(nodes).collect()
+}

@@ -1,0 +1,232 @@
+//! The clients of a scenario: they act as sidecars, kubelet and an operator, and inspect the appliance.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use backend::Backend;
+use controller::ControllerConfig;
+use proto::operator::v1::{GetVolumeRequest, ListMigrationsRequest, Migration, Volume};
+use state_machine::CLUSTER_VERSION;
+use tonic::{Code, Response, Status};
+
+use super::overdue::{event_timeout, poll_until};
+use super::timeline::Step;
+use crate::dev::cluster::{Cluster, ClusterBuilder};
+use crate::dev::requests::{self, Context, with_timeout};
+use commands::ctl::{code_name, describe};
+
+/// Time limit for one call, which may include an election and the appliance's latencies.
+const CALL_LIMIT_MS: u64 = 20_000;
+/// Time limit for an election.
+pub(crate) const LEADER_LIMIT_MS: u64 = 15_000;
+
+pub(crate) const SOURCE: &str = "node-a";
+pub(crate) const TARGET: &str = "node-b";
+pub(crate) const THIRD: &str = "node-c";
+
+pub(crate) fn call_limit() -> Duration {
+    Duration::from_millis(CALL_LIMIT_MS)
+}
+
+/// The VM's volume.
+#[derive(Debug)]
+pub(crate) struct Disk {
+    pub(crate) volume: String,
+    pub(crate) volume_context: Context,
+    /// The publish context for each node, in order of publishing.
+    pub(crate) published: Vec<(&'static str, Context)>,
+    /// The ID of the migration, once it has started.
+    pub(crate) migration: Option<u64>,
+    /// The number of disks on the appliance before the scenario.
+    pub(crate) disks_before: usize,
+}
+
+pub(crate) struct Actors {
+    pub(crate) cluster: Cluster,
+    pub(crate) appliance: Arc<dyn Backend>,
+    /// The appliance can cut off a single node.
+    pub(crate) can_cut: bool,
+}
+
+impl Actors {
+    /// Starts the cluster and waits for its leader.
+    pub(crate) async fn start(builder: ClusterBuilder, step: &mut Step) -> anyhow::Result<Self> {
+        let cluster = builder.start().await?;
+        let leader = cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
+        let actual = format!("{} in term {}", leader.name, leader.term);
+        step.check("the leader", leader.term > 0, "a controller, in a term after 0".to_owned(), actual);
+        // Until every replica has reported its version, a new cluster refuses the commands for a Linux server.
+        poll_until(event_timeout(), "the cluster version", async || {
+            let version = cluster.status(&leader.name).await?.cluster_version;
+            ensure!(version == CLUSTER_VERSION, "it is {version}, not {CLUSTER_VERSION}");
+            Ok(())
+        })
+        .await?;
+        let first = cluster.controllers().into_iter().next().context("there is no controller")?;
+        let text = fs::read_to_string(cluster.config_path(&first)).context("cannot read a settings file")?;
+        let config =
+            ControllerConfig::parse(&text).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
+        let appliance =
+            backend::open(config.appliance, |_, _| ()).context("cannot connect to the appliance")?;
+        let can_cut =
+            appliance.capabilities().await.context("cannot read the appliance's capabilities")?.cuts;
+        Ok(Self { cluster, appliance, can_cut })
+    }
+
+    /// Logs where the processes' logs are, after a failed scenario.
+    pub(crate) fn log_directory(&self) {
+        tracing::error!(
+            directory = %self.cluster.directory().display(),
+            "scenario failed; use --data-dir to keep the logs"
+        );
+    }
+
+    pub(crate) async fn disks_on_appliance(&self) -> anyhow::Result<usize> {
+        Ok(self.appliance.list().await.context("cannot list the appliance's disks")?.len())
+    }
+
+    /// Calls ControllerPublishVolume on the controller `through`.
+    pub(crate) async fn publish(
+        &self,
+        through: &str,
+        disk: &Disk,
+        node: &str,
+    ) -> anyhow::Result<Answer<Context>> {
+        let request = with_timeout(call_limit(), requests::publish(&disk.volume, node, &disk.volume_context));
+        let answer = self.cluster.csi_controller(through)?.controller_publish_volume(request).await;
+        Ok(Answer(answer.map(|reply| reply.into_inner().publish_context)))
+    }
+
+    /// Calls ControllerUnpublishVolume on the controller `through`.
+    pub(crate) async fn unpublish(
+        &self,
+        through: &str,
+        disk: &Disk,
+        node: &str,
+    ) -> anyhow::Result<Answer<()>> {
+        let request = with_timeout(call_limit(), requests::unpublish(&disk.volume, node));
+        let answer = self.cluster.csi_controller(through)?.controller_unpublish_volume(request).await;
+        Ok(Answer(answer.map(discard)))
+    }
+
+    /// Stages and publishes the volume, as kubelet does for a new pod. Returns the pod's path.
+    pub(crate) async fn bring_to_pod(
+        &self,
+        disk: &Disk,
+        node: &str,
+        context: &Context,
+    ) -> anyhow::Result<PathBuf> {
+        let (staging, target) = (self.staging(disk, node), self.target(disk, node));
+        let pods = target.parent().context("the target has no directory")?;
+        for directory in [staging.as_path(), pods] {
+            fs::create_dir_all(directory)
+                .with_context(|| format!("cannot create {}", directory.display()))?;
+        }
+        let mut kubelet = self.cluster.csi_node(node)?;
+        let request = requests::stage(&disk.volume, &staging, context, &disk.volume_context);
+        Answer(kubelet.node_stage_volume(with_timeout(call_limit(), request)).await).ok("NodeStageVolume")?;
+        let request = requests::node_publish(&disk.volume, &staging, &target, context, &disk.volume_context);
+        Answer(kubelet.node_publish_volume(with_timeout(call_limit(), request)).await)
+            .ok("NodePublishVolume")?;
+        Ok(target)
+    }
+
+    /// Unpublishes and unstages the volume, as kubelet does after the pod has ended. Returns the pod's path.
+    pub(crate) async fn take_from_pod(&self, disk: &Disk, node: &str) -> anyhow::Result<PathBuf> {
+        let (staging, target) = (self.staging(disk, node), self.target(disk, node));
+        let mut kubelet = self.cluster.csi_node(node)?;
+        let request = with_timeout(call_limit(), requests::node_unpublish(&disk.volume, &target));
+        Answer(kubelet.node_unpublish_volume(request).await).ok("NodeUnpublishVolume")?;
+        let request = with_timeout(call_limit(), requests::unstage(&disk.volume, &staging));
+        Answer(kubelet.node_unstage_volume(request).await).ok("NodeUnstageVolume")?;
+        Ok(target)
+    }
+
+    /// Only unpublishes the volume, like a kubelet that crashes before it unstages.
+    pub(crate) async fn leave_staged(&self, disk: &Disk, node: &str) -> anyhow::Result<()> {
+        let request = requests::node_unpublish(&disk.volume, &self.target(disk, node));
+        let answer =
+            self.cluster.csi_node(node)?.node_unpublish_volume(with_timeout(call_limit(), request)).await;
+        Answer(answer).ok("NodeUnpublishVolume").map(discard)
+    }
+
+    fn kubelet_directory(&self, node: &str) -> PathBuf {
+        self.cluster.directory().join("kubelet").join(node)
+    }
+
+    fn staging(&self, disk: &Disk, node: &str) -> PathBuf {
+        self.kubelet_directory(node).join("staging").join(&disk.volume)
+    }
+
+    fn target(&self, disk: &Disk, node: &str) -> PathBuf {
+        self.kubelet_directory(node).join("pods").join(&disk.volume)
+    }
+
+    /// The volume in the ledger, read linearizably through `through`.
+    pub(crate) async fn volume(&self, through: &str, disk: &Disk) -> anyhow::Result<Answer<Volume>> {
+        let request =
+            with_timeout(call_limit(), GetVolumeRequest { id: disk.volume.clone(), ..Default::default() });
+        let answer = self.cluster.operator(through)?.get_volume(request).await;
+        Ok(Answer(answer.map(Response::into_inner)))
+    }
+
+    /// The volume with its history, read linearizably through `through`.
+    pub(crate) async fn history(&self, through: &str, disk: &Disk) -> anyhow::Result<Volume> {
+        let request = GetVolumeRequest { id: disk.volume.clone(), with_history: true, with_usage: false };
+        let answer = self.cluster.operator(through)?.get_volume(with_timeout(call_limit(), request)).await;
+        Answer(answer.map(Response::into_inner)).ok("GetVolume")
+    }
+
+    /// The volume's migrations in the ledger, read linearizably through `through`.
+    pub(crate) async fn migrations(&self, through: &str, disk: &Disk) -> anyhow::Result<Vec<Migration>> {
+        let request = with_timeout(call_limit(), ListMigrationsRequest {});
+        let answer = self.cluster.operator(through)?.list_migrations(request).await;
+        let mut all = Answer(answer).ok("ListMigrations")?.into_inner().migrations;
+        all.retain(|migration| migration.volume_id == disk.volume);
+        Ok(all)
+    }
+}
+
+fn discard<T>(_: Response<T>) {}
+
+/// A gRPC reply or refusal.
+pub(crate) struct Answer<T>(pub(crate) Result<T, Status>);
+
+impl<T> Answer<T> {
+    /// `OK`, or the code and the message of a refusal.
+    pub(crate) fn message(&self) -> String {
+        self.0.as_ref().err().map_or_else(|| code_name(Code::Ok).to_owned(), describe)
+    }
+
+    pub(crate) fn code(&self) -> &'static str {
+        code_name(self.0.as_ref().err().map_or(Code::Ok, Status::code))
+    }
+
+    /// Returns the reply; a refusal becomes an error.
+    pub(crate) fn ok(self, call: &str) -> anyhow::Result<T> {
+        self.0.map_err(|status| anyhow::anyhow!("{call}: {}", describe(&status)))
+    }
+}
+
+/// A volume's attachments in one line, for comparisons.
+pub(crate) fn describe_attachments(volume: &Volume) -> String {
+    let describe = |attachment: &proto::operator::v1::Attachment| {
+        format!("{} {} generation {}", attachment.node_id, attachment.phase, attachment.generation)
+    };
+    let all: Vec<String> = volume.attachments.iter().map(describe).collect();
+    if all.is_empty() { "none".to_owned() } else { all.join(", ") }
+}
+
+/// A volume's migrations in one line, for comparisons.
+pub(crate) fn describe_migrations(migrations: &[Migration]) -> String {
+    let one = |migration: &Migration| {
+        let (source, target) = (&migration.source_node_id, &migration.target_node_id);
+        let state = if migration.outcome.is_empty() { &migration.phase } else { &migration.outcome };
+        format!("{} from {source} to {target}: {state}", migration.id)
+    };
+    let all: Vec<String> = migrations.iter().map(one).collect();
+    if all.is_empty() { "none".to_owned() } else { all.join(", ") }
+}

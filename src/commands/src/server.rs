@@ -1,0 +1,139 @@
+//! `rds-csi storage-server`: the commands on a Linux machine that stores the volumes.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Instant;
+
+use anyhow::{Context, ensure};
+use clap::{Args, Subcommand};
+use state_machine::{NodeId, VolumeId};
+use storage_server::{Pool, Restored, ServerConfig, Verdict};
+use tokio::io::{join, stdin, stdout};
+
+use crate::failure::Failure;
+use crate::output::print;
+use crate::settings;
+use crate::table::Table;
+
+#[derive(Debug, Args)]
+pub struct ServerArguments {
+    /// The server's settings file (TOML)
+    #[arg(long, value_name = "FILE", default_value = "/etc/rds-csi/storage-server.toml", global = true)]
+    config: PathBuf,
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Make the configured directory, which has to be on XFS, a pool; an existing pool is left as it is
+    Init,
+    /// Check this machine, and name everything that is missing
+    Check {
+        /// The file with the controllers' SSH key
+        #[arg(long, value_name = "FILE", default_value = "/var/lib/rds-csi/.ssh/authorized_keys")]
+        authorized_keys: PathBuf,
+    },
+    /// Serve one controller on standard input and output; its SSH login runs this
+    Serve,
+    /// Create all exports again, and remove those without a record; the unit rds-csi-exports runs this at boot
+    Restore {
+        /// Also if the pool may be an older copy. A node that was cut off since could then write again
+        #[arg(long)]
+        unconfirmed: bool,
+    },
+    /// Remove all exports from the kernel until the next restore, which takes 12 s; I/O on the nodes waits meanwhile
+    Stop,
+    /// Remove an export that the ledger does not know; I/O to the volume fails on that node. For others, use `ctl detach --cut`
+    Cut {
+        /// The volume's ID
+        #[arg(value_parser = VolumeId::parse)]
+        volume: VolumeId,
+        /// The node's name
+        #[arg(value_parser = NodeId::parse)]
+        node: NodeId,
+    },
+}
+
+pub async fn run(arguments: ServerArguments) -> Result<(), Failure> {
+    let config = read(&arguments.config).map_err(Failure::Usage)?;
+    Ok(arguments.action.run(config, arguments.config).await?)
+}
+
+fn read(path: &Path) -> Result<ServerConfig, Vec<String>> {
+    settings::read::<ServerConfig, _>(path, "", parse)
+}
+
+fn parse(text: &str) -> Result<ServerConfig, Vec<String>> {
+    let config: ServerConfig = toml::from_str(text).map_err(|error| vec![error.to_string()])?;
+    let mistakes = config.mistakes();
+    if mistakes.is_empty() { Ok(config) } else { Err(mistakes) }
+}
+
+impl Action {
+    async fn run(self, config: ServerConfig, path: PathBuf) -> anyhow::Result<()> {
+        ensure!(
+            config.simulated_nvmet.is_some() || rustix::process::geteuid().is_root(),
+            "only root can use the kernel's NVMe target; use sudo"
+        );
+        match self {
+            Self::Init => {
+                let when = if Pool::init(&config)? { "now" } else { "already" };
+                print(&format!("{} is a pool {when}\n", config.directory.display()))
+            }
+            Self::Check { authorized_keys } => check(&config, &authorized_keys),
+            Self::Serve => {
+                let pool = Arc::new(Pool::open(config)?.following(move || read(&path)));
+                print(&format!("{}\n", backend::GREETING))?;
+                storage_server::serve(pool, join(stdin(), stdout())).await.context("the connection failed")
+            }
+            Self::Restore { unconfirmed } => restore(&Pool::open(config)?, unconfirmed),
+            Self::Stop => Ok(Pool::open(config)?.stop()?),
+            Self::Cut { volume, node } => {
+                ensure!(
+                    Pool::open(config)?.cut_by_operator(&volume, &node)?,
+                    "{volume} has no export to node {node}"
+                );
+                print(&format!("node {node} is cut off from {volume}\n"))
+            }
+        }
+    }
+}
+
+fn restore(pool: &Pool, unconfirmed: bool) -> anyhow::Result<()> {
+    let begun = Instant::now();
+    let Restored { exports, withdrawn, problems, is_held_back } =
+        if unconfirmed { pool.restore_unconfirmed() } else { pool.restore() }?;
+    print(&format!("restored {exports} exports in {} ms\n", begun.elapsed().as_millis()))?;
+    for nqn in withdrawn {
+        eprintln!("warning: removed the export {nqn}, which has no record");
+    }
+    if is_held_back {
+        eprintln!(
+            "warning: the pool may be an older copy, with exports that were cut since; the controllers compare them with the \
+             ledger and restore them within seconds. Without controllers: `rds-csi storage-server restore --unconfirmed`"
+        );
+    }
+    // Not a failure: systemd would not stop the other exports with a unit that has failed.
+    for problem in problems {
+        eprintln!("warning: an export was not restored: {problem}");
+    }
+    Ok(())
+}
+
+fn check(config: &ServerConfig, authorized_keys: &Path) -> anyhow::Result<()> {
+    let findings = storage_server::check(config, authorized_keys);
+    let failed = findings.iter().filter(|finding| finding.verdict == Verdict::Failed).count();
+    let mut table = Table::without_headers();
+    for finding in findings {
+        let verdict = match finding.verdict {
+            Verdict::Ok => "ok",
+            Verdict::Warning => "warning",
+            Verdict::Failed => "FAILED",
+        };
+        table.row([verdict.to_owned(), finding.subject.to_owned(), finding.detail]);
+    }
+    print(&table.render())?;
+    ensure!(failed == 0, "{failed} of the checks failed");
+    Ok(())
+}
