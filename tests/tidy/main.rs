@@ -6,6 +6,7 @@
 //! - `core`: the state machine has no IO, clock or randomness
 //! - `documents`: the paths in ARCHITECTURE.md and docs/design.md exist
 
+mod circles;
 mod core;
 mod documents;
 mod edges;

@@ -16,7 +16,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -30,11 +29,13 @@ use storage::{ReplicaNode, StoredMembership};
 use uuid::{Builder, Uuid};
 
 use crate::config::{PeerAddress, Settings};
+use crate::disk_guard::DiskGuard;
 use crate::error::Failure;
-use crate::membership::check_size;
+use crate::local::{ClusterView, Local};
+use crate::membership::{Members, check_size};
 use crate::platform::{Host, Platform};
-use crate::replica::Inner;
 use crate::report::{IDENTIFY_TIMEOUT, Known, Report, identify, parse_cluster_id};
+use crate::watched::Watched;
 
 /// Pause between two rounds of questions of a replica that is no member yet.
 const JOINING_PAUSE: Duration = Duration::from_millis(200);
@@ -45,15 +46,6 @@ const MEMBER_PAUSE_HEARTBEATS: u32 = 20;
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a peer may take to record its cluster, or to admit this replica.
 const JOIN_TIMEOUT: Duration = Duration::from_millis(6_000);
-
-/// What the last round of questions found.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct ClusterView {
-    /// A leader reports that it has a quorum.
-    pub(crate) leader_answers: bool,
-    /// Why there is no working cluster, and what to do.
-    pub(crate) problem: Option<String>,
-}
 
 /// What a replica does next about its membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -262,45 +254,145 @@ fn form(own: &Report, reports: &BTreeMap<String, Result<Report, String>>) -> Joi
     JoinDecision::Form(members)
 }
 
-/// Keeps the replica a member, until it stops.
-pub(crate) async fn maintain<P: Platform>(inner: Arc<Inner<P>>) {
-    let member_pause = MEMBER_PAUSE.max(inner.settings.timing.heartbeat * MEMBER_PAUSE_HEARTBEATS);
-    let mut reminded: Option<InstantOf<P>> = None;
-    let (mut has_started, mut peer_started) = (true, inner.peer_started.subscribe());
-    loop {
-        // Read before the report: a membership that arrives in between must not look like a removal.
-        let was_member = inner.was_member.load(Ordering::Relaxed);
-        let Some(own) = inner.report().await else { return };
-        let membership = inner.metrics().membership_config;
-        let request = IdentifyRequest { has_started: std::mem::take(&mut has_started) };
-        let reports =
-            ask_all::<P>(&inner.host, &inner.settings, &membership, request, IDENTIFY_TIMEOUT).await;
-        let decision = decide(&own, was_member, &reports);
-        let lost = inner.check_disk(&own, &reports).await;
-        inner.check_followers(&own, &reports);
-        let is_member = matches!(decision, JoinDecision::Member(_) | JoinDecision::Expected);
-        let is_settled = is_member && inner.participates_fully();
-        let stays = is_member || matches!(decision, JoinDecision::Wait(_));
-        let problem = if stays && lost.is_some() { lost } else { carry_out(&inner, decision).await };
-        inner.record_name(&own).await;
-        inner.raise_format().await;
-        let leader_answers = own.leads
-            || reports.values().flatten().any(|report| report.leads && report.cluster_id == own.cluster_id);
-        let problem = explain(problem, leader_answers, inner.host.certificate_problem());
-        let before = inner.set_cluster_view(ClusterView { leader_answers, problem: problem.clone() });
-        if let Some(problem) = &problem
-            && (before.problem.as_ref() != Some(problem)
-                || reminded.is_none_or(|when| when.elapsed() >= REMINDER_INTERVAL))
-        {
-            tracing::warn!(replica = inner.id, name = inner.settings.name, "{problem}");
-            reminded = Some(P::now());
+pub(crate) struct Bootstrap<P: Platform> {
+    pub(crate) local: Arc<Local<P>>,
+    pub(crate) disk: Arc<DiskGuard<P>>,
+    pub(crate) members: Arc<Members<P>>,
+    /// Why the former content of the directory was abandoned.
+    pub(crate) abandoned: Option<String>,
+    /// Set each time that another replica reports its start.
+    pub(crate) peer_started: Watched<P, ()>,
+}
+
+impl<P: Platform> Bootstrap<P> {
+    /// Keeps the replica a member, until it stops.
+    pub(crate) async fn maintain(self: Arc<Self>) {
+        let member_pause = MEMBER_PAUSE.max(self.local.settings.timing.heartbeat * MEMBER_PAUSE_HEARTBEATS);
+        let mut reminded: Option<InstantOf<P>> = None;
+        let (mut has_started, mut peer_started) = (true, self.peer_started.subscribe());
+        loop {
+            // Read before the report: a membership that arrives in between must not look like a removal.
+            let was_member = self.members.was_member();
+            let Some(own) = self.disk.report().await else { return };
+            let membership = self.local.metrics().membership_config;
+            let request = IdentifyRequest { has_started: std::mem::take(&mut has_started) };
+            let reports =
+                ask_all::<P>(&self.local.host, &self.local.settings, &membership, request, IDENTIFY_TIMEOUT)
+                    .await;
+            let decision = decide(&own, was_member, &reports);
+            let lost = self.disk.check_disk(&own, &reports).await;
+            self.disk.check_followers(&own, &reports);
+            let is_member = matches!(decision, JoinDecision::Member(_) | JoinDecision::Expected);
+            let is_settled = is_member && self.disk.participates_fully();
+            let stays = is_member || matches!(decision, JoinDecision::Wait(_));
+            let problem = if stays && lost.is_some() { lost } else { self.carry_out(decision).await };
+            self.disk.record_name(&own).await;
+            self.disk.raise_format().await;
+            let leader_answers = own.leads
+                || reports
+                    .values()
+                    .flatten()
+                    .any(|report| report.leads && report.cluster_id == own.cluster_id);
+            let problem = explain(problem, leader_answers, self.local.host.certificate_problem());
+            let before =
+                self.local.set_cluster_view(ClusterView { leader_answers, problem: problem.clone() });
+            if let Some(problem) = &problem
+                && (before.problem.as_ref() != Some(problem)
+                    || reminded.is_none_or(|when| when.elapsed() >= REMINDER_INTERVAL))
+            {
+                tracing::warn!(replica = self.local.id, name = self.local.settings.name, "{problem}");
+                reminded = Some(P::now());
+            }
+            tokio::select! {
+                biased;
+                () = self.local.stopping.cancelled() => return,
+                _ = peer_started.changed() => {}
+                () = P::sleep(if is_settled { member_pause } else { JOINING_PAUSE }) => {}
+            }
         }
-        tokio::select! {
-            biased;
-            () = inner.stopping.cancelled() => return,
-            _ = peer_started.changed() => {}
-            () = P::sleep(if is_settled { member_pause } else { JOINING_PAUSE }) => {}
+    }
+
+    /// Carries out a decision; returns the problem, if there is one.
+    async fn carry_out(&self, decision: JoinDecision) -> Option<String> {
+        match decision {
+            JoinDecision::Member(problem) => problem,
+            JoinDecision::Expected => None,
+            JoinDecision::Wait(why) => Some(why),
+            JoinDecision::Removed(why) => {
+                self.local.leave(why.clone()).await;
+                Some(why)
+            }
+            JoinDecision::Superseded(why) => {
+                self.disk.abandon(why.clone()).await;
+                Some(why)
+            }
+            JoinDecision::Foreign(why) => {
+                self.local.fail(Failure::Foreign(why.clone()));
+                Some(why)
+            }
+            JoinDecision::Join { ask, problem } => {
+                let refusal = self.ask_to_join(&ask).await.err();
+                problem.or(refusal)
+            }
+            JoinDecision::Form(members) => self.form_cluster(members).await.err(),
         }
+    }
+
+    async fn ask_to_join(&self, ask: &[String]) -> Result<(), String> {
+        let own = self.local.settings.own_address()?.clone();
+        let request = JoinRequest {
+            replica_id: self.local.id,
+            name: own.name,
+            address: own.address,
+            gave_up: self.abandoned.clone().unwrap_or_default(),
+        };
+        let mut problems = Vec::new();
+        for name in ask {
+            let mut client = self.local.client(name, "")?;
+            match P::timeout(JOIN_TIMEOUT, client.join(request.clone())).await {
+                Ok(Ok(reply)) => match reply.into_inner().outcome {
+                    Some(join_reply::Outcome::ClusterId(id)) => {
+                        let id = parse_cluster_id(&id)?
+                            .ok_or_else(|| format!("{name} admitted this replica without a cluster ID"))?;
+                        self.local.set_cluster_id(id).await.map_err(|error| error.to_string())?;
+                        tracing::info!(replica = self.local.id, cluster = %id, by = name, "joined as a learner");
+                        return Ok(());
+                    }
+                    Some(join_reply::Outcome::Refused(why)) => return Err(why),
+                    Some(join_reply::Outcome::NotLeader(not_leader)) => {
+                        problems.push(format!("{name}: {}", not_leader.reason));
+                    }
+                    None => problems.push(format!("{name}: its answer cannot be decoded")),
+                },
+                Ok(Err(status)) => problems.push(format!("{name}: {}", status.message())),
+                Err(_) => problems.push(format!("{name}: no answer")),
+            }
+        }
+        Err(format!("no replica admits this one: {}", problems.join("; ")))
+    }
+
+    async fn form_cluster(&self, members: BTreeMap<u64, PeerAddress>) -> Result<(), String> {
+        let node = |(id, peer): (&u64, &PeerAddress)| {
+            (*id, ReplicaNode { name: peer.name.clone(), address: peer.address.clone() })
+        };
+        let nodes: BTreeMap<u64, ReplicaNode> = members.iter().map(node).collect();
+        check_size(nodes.clone())?;
+        let cluster_id = self.local.cluster_id.get().copied().unwrap_or_else(random_id::<P>);
+        self.local.set_cluster_id(cluster_id).await.map_err(|error| error.to_string())?;
+        for (id, peer) in members.iter().filter(|(id, _)| **id != self.local.id) {
+            let mut client = self.local.client(&peer.name, &peer.address)?;
+            let request = AdoptRequest { cluster_id: cluster_id.as_bytes().to_vec(), to: *id };
+            match P::timeout(JOIN_TIMEOUT, client.adopt(request)).await {
+                Ok(Ok(_)) => {}
+                Ok(Err(status)) => {
+                    return Err(format!("{} refuses the new cluster: {}", peer.name, status.message()));
+                }
+                Err(_) => return Err(format!("{} does not answer", peer.name)),
+            }
+        }
+        tracing::info!(replica = self.local.id, cluster = %cluster_id, members = ?nodes.keys(), "forming a cluster");
+        let formed = self.local.consensus.call(|raft| async move { raft.initialize(nodes).await });
+        formed.await.map_err(|error| format!("the cluster was not formed: {error}"))
     }
 }
 
@@ -334,92 +426,6 @@ pub(crate) async fn ask_all<P: Platform>(
         (name, report)
     };
     join_all(peers.into_iter().map(ask)).await.into_iter().collect()
-}
-
-/// Carries out a decision; returns the problem, if there is one.
-async fn carry_out<P: Platform>(inner: &Inner<P>, decision: JoinDecision) -> Option<String> {
-    match decision {
-        JoinDecision::Member(problem) => problem,
-        JoinDecision::Expected => None,
-        JoinDecision::Wait(why) => Some(why),
-        JoinDecision::Removed(why) => {
-            inner.leave(why.clone()).await;
-            Some(why)
-        }
-        JoinDecision::Superseded(why) => {
-            inner.abandon(why.clone()).await;
-            Some(why)
-        }
-        JoinDecision::Foreign(why) => {
-            inner.fail(Failure::Foreign(why.clone()));
-            Some(why)
-        }
-        JoinDecision::Join { ask, problem } => {
-            let refusal = ask_to_join(inner, &ask).await.err();
-            problem.or(refusal)
-        }
-        JoinDecision::Form(members) => form_cluster(inner, members).await.err(),
-    }
-}
-
-async fn ask_to_join<P: Platform>(inner: &Inner<P>, ask: &[String]) -> Result<(), String> {
-    let own = inner.settings.own_address()?.clone();
-    let request = JoinRequest {
-        replica_id: inner.id,
-        name: own.name,
-        address: own.address,
-        gave_up: inner.abandoned.clone().unwrap_or_default(),
-    };
-    let mut problems = Vec::new();
-    for name in ask {
-        let mut client = inner.client(name, "")?;
-        match P::timeout(JOIN_TIMEOUT, client.join(request.clone())).await {
-            Ok(Ok(reply)) => match reply.into_inner().outcome {
-                Some(join_reply::Outcome::ClusterId(id)) => {
-                    let id = parse_cluster_id(&id)?
-                        .ok_or_else(|| format!("{name} admitted this replica without a cluster ID"))?;
-                    inner.set_cluster_id(id).await.map_err(|error| error.to_string())?;
-                    tracing::info!(replica = inner.id, cluster = %id, by = name, "joined as a learner");
-                    return Ok(());
-                }
-                Some(join_reply::Outcome::Refused(why)) => return Err(why),
-                Some(join_reply::Outcome::NotLeader(not_leader)) => {
-                    problems.push(format!("{name}: {}", not_leader.reason));
-                }
-                None => problems.push(format!("{name}: its answer cannot be decoded")),
-            },
-            Ok(Err(status)) => problems.push(format!("{name}: {}", status.message())),
-            Err(_) => problems.push(format!("{name}: no answer")),
-        }
-    }
-    Err(format!("no replica admits this one: {}", problems.join("; ")))
-}
-
-async fn form_cluster<P: Platform>(
-    inner: &Inner<P>,
-    members: BTreeMap<u64, PeerAddress>,
-) -> Result<(), String> {
-    let node = |(id, peer): (&u64, &PeerAddress)| {
-        (*id, ReplicaNode { name: peer.name.clone(), address: peer.address.clone() })
-    };
-    let nodes: BTreeMap<u64, ReplicaNode> = members.iter().map(node).collect();
-    check_size(nodes.clone())?;
-    let cluster_id = inner.cluster_id.get().copied().unwrap_or_else(random_id::<P>);
-    inner.set_cluster_id(cluster_id).await.map_err(|error| error.to_string())?;
-    for (id, peer) in members.iter().filter(|(id, _)| **id != inner.id) {
-        let mut client = inner.client(&peer.name, &peer.address)?;
-        let request = AdoptRequest { cluster_id: cluster_id.as_bytes().to_vec(), to: *id };
-        match P::timeout(JOIN_TIMEOUT, client.adopt(request)).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(status)) => {
-                return Err(format!("{} refuses the new cluster: {}", peer.name, status.message()));
-            }
-            Err(_) => return Err(format!("{} does not answer", peer.name)),
-        }
-    }
-    tracing::info!(replica = inner.id, cluster = %cluster_id, members = ?nodes.keys(), "forming a cluster");
-    let formed = inner.consensus.call(|raft| async move { raft.initialize(nodes).await });
-    formed.await.map_err(|error| format!("the cluster was not formed: {error}"))
 }
 
 /// A version 4 UUID from the platform's random numbers.

@@ -100,13 +100,13 @@ mod tests {
     #[tokio::test]
     async fn later_calls_return_after_the_first_one_was_cancelled() {
         let dir = tempfile::tempdir().unwrap();
-        let inner = opened(dir.path()).await;
-        let mut first = Box::pin(inner.consensus.shut_down());
+        let parts = opened(dir.path()).await;
+        let mut first = Box::pin(parts.local.consensus.shut_down());
         let begun = poll_fn(|context| Poll::Ready(first.as_mut().poll(context))).await;
         assert!(begun.is_pending(), "it had ended at once: {begun:?}");
         drop(first);
-        inner.wait_for_metrics(|seen| seen.running_state.is_err()).await;
-        assert!(inner.report().await.is_none(), "a report after the end");
-        inner.consensus.shut_down().await.unwrap();
+        parts.local.wait_for_metrics(|seen| seen.running_state.is_err()).await;
+        assert!(parts.disk.report().await.is_none(), "a report after the end");
+        parts.local.consensus.shut_down().await.unwrap();
     }
 }

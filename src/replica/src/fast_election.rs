@@ -13,7 +13,7 @@
 //! alarm costs an election and nothing else.
 
 use std::cmp::Reverse;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{future, io};
 
@@ -25,11 +25,13 @@ use storage::{ReplicaNode, Vote};
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
-use crate::forward::Leader;
+use crate::disk_guard::DiskGuard;
 use crate::heartbeats::Heartbeats;
+use crate::leader::{Leader, Leadership};
+use crate::local::Local;
 use crate::platform::{Log, Platform};
-use crate::replica::Inner;
 use crate::tcp::is_caused_by;
+use crate::watched::Watched;
 
 /// The duration of each call that watches the leader.
 pub(crate) const WATCH_MS: u32 = 10_000;
@@ -49,39 +51,6 @@ enum Finding {
     Silent,
 }
 
-/// Watches each leader in turn, until the replica stops.
-pub(crate) async fn watch_leaders<P: Platform>(inner: Arc<Inner<P>>) {
-    loop {
-        let leader = inner.leader.get();
-        tokio::select! {
-            biased;
-            () = inner.stopping.cancelled() => return,
-            () = inner.wait_for_other_leader(&leader) => {}
-            () = inner.watch_connection(&leader) => {}
-            () = inner.watch_heartbeats(&leader) => {}
-            () = inner.pause_timers_while_following(&leader) => {}
-        }
-    }
-}
-
-/// Campaigns again after each split vote that this replica should win, until the replica stops.
-pub(crate) async fn resolve_split_votes<P: Platform>(inner: Arc<Inner<P>>) {
-    let mut split_term = inner.split_term.subscribe();
-    loop {
-        tokio::select! {
-            biased;
-            () = inner.stopping.cancelled() => return,
-            _ = split_term.changed() => {}
-        }
-        let (term, metrics) = (*split_term.borrow_and_update(), inner.metrics());
-        if metrics.current_term == term && metrics.current_leader.is_none() && inner.participates_fully() {
-            tracing::info!(replica = inner.id, term, "the vote is split; starting another election");
-            // If this fails, the timers elect a leader.
-            let _ = inner.consensus.call(|raft| async move { raft.trigger().elect(false).await }).await;
-        }
-    }
-}
-
 /// Whether `voter` refused a fast election because it campaigns itself, although the sender ranks higher. The repeated
 /// election is an ordinary one, so it is not repeated again.
 pub(crate) fn is_split_vote<P: Platform>(
@@ -95,7 +64,63 @@ pub(crate) fn is_split_vote<P: Platform>(
         && (request.last_log_id, Reverse(candidate.voted_for)) > (answer.last_log_id, Reverse(voter))
 }
 
-impl<P: Platform> Inner<P> {
+pub(crate) struct FastElection<P: Platform> {
+    local: Arc<Local<P>>,
+    leadership: Arc<Leadership<P>>,
+    disk: Arc<DiskGuard<P>>,
+    heartbeats: Mutex<Heartbeats<InstantOf<P>>>,
+    /// The last term in which this replica should campaign again.
+    split_term: Arc<Watched<P, u64>>,
+}
+
+impl<P: Platform> FastElection<P> {
+    pub(crate) fn new(
+        leadership: Arc<Leadership<P>>,
+        disk: Arc<DiskGuard<P>>,
+        split_term: Arc<Watched<P, u64>>,
+    ) -> Self {
+        let local = leadership.local.clone();
+        let heartbeats = Mutex::new(Heartbeats::new(local.settings.timing, P::now()));
+        Self { local, leadership, disk, heartbeats, split_term }
+    }
+
+    /// Watches each leader in turn, until the replica stops.
+    pub(crate) async fn watch_leaders(self: Arc<Self>) {
+        loop {
+            let leader = self.leadership.leader();
+            tokio::select! {
+                biased;
+                () = self.local.stopping.cancelled() => return,
+                () = self.leadership.wait_for_other_leader(&leader) => {}
+                () = self.watch_connection(&leader) => {}
+                () = self.watch_heartbeats(&leader) => {}
+                () = self.pause_timers_while_following(&leader) => {}
+            }
+        }
+    }
+
+    /// Campaigns again after each split vote that this replica should win, until the replica stops.
+    pub(crate) async fn resolve_split_votes(self: Arc<Self>) {
+        let mut split_term = self.split_term.subscribe();
+        loop {
+            tokio::select! {
+                biased;
+                () = self.local.stopping.cancelled() => return,
+                _ = split_term.changed() => {}
+            }
+            let (term, metrics) = (*split_term.borrow_and_update(), self.local.metrics());
+            if metrics.current_term == term
+                && metrics.current_leader.is_none()
+                && self.disk.participates_fully()
+            {
+                tracing::info!(replica = self.local.id, term, "the vote is split; starting another election");
+                // If this fails, the timers elect a leader.
+                let _ =
+                    self.local.consensus.call(|raft| async move { raft.trigger().elect(false).await }).await;
+            }
+        }
+    }
+
     pub(crate) fn heartbeats(&self) -> MutexGuard<'_, Heartbeats<InstantOf<P>>> {
         self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -113,7 +138,7 @@ impl<P: Platform> Inner<P> {
             if !self.is_suspected(*term) {
                 continue;
             }
-            let answer = P::timeout(self.settings.timing.probe_timeout(), self.wait_on(node, 0)).await;
+            let answer = P::timeout(self.local.settings.timing.probe_timeout(), self.wait_on(node, 0)).await;
             if answer.is_err() && self.is_suspected(*term) {
                 self.replace_leader(*id, *term, Finding::Silent).await;
             }
@@ -125,12 +150,12 @@ impl<P: Platform> Inner<P> {
     /// work. None of them expires within `election_min` of the leader's last message.
     async fn pause_timers_while_following(&self, leader: &Leader) {
         let Leader::Other { term, .. } = leader else { return future::pending().await };
-        let election_min = self.settings.timing.election_min;
+        let election_min = self.local.settings.timing.election_min;
         let mut paused = None;
         loop {
             let expiry = self.heartbeats().last_of(*term).map(|last| last + election_min);
             if let Some(expiry) = expiry.filter(|expiry| P::now() < *expiry) {
-                paused.get_or_insert_with(|| self.consensus.pause_timers());
+                paused.get_or_insert_with(|| self.local.consensus.pause_timers());
                 P::sleep_until(expiry).await;
             } else {
                 paused = None;
@@ -165,20 +190,20 @@ impl<P: Platform> Inner<P> {
     }
 
     async fn wait_on(&self, node: &ReplicaNode, duration_ms: u32) -> Result<(), Status> {
-        let mut client = self.client(&node.name, &node.address).map_err(Status::unavailable)?;
-        let limit = Duration::from_millis(duration_ms.into()) + self.settings.timing.election_min;
+        let mut client = self.local.client(&node.name, &node.address).map_err(Status::unavailable)?;
+        let limit = Duration::from_millis(duration_ms.into()) + self.local.settings.timing.election_min;
         let answer = P::timeout(limit, client.wait(WaitRequest { duration_ms })).await;
         answer.map_err(|_| Status::deadline_exceeded("no answer"))?.map(drop)
     }
 
     /// Whether the leader of `term` is silent, refuses connections, or is being replaced.
     pub(crate) async fn check_leader(&self, term: u64) -> CheckLeaderReply {
-        let is_gone = match self.leader.get() {
+        let is_gone = match self.leadership.leader() {
             Leader::Other { term: known, node, .. } if known == term => {
-                self.participates_fully() && (self.is_suspected(term) || self.is_refused_by(&node).await)
+                self.disk.participates_fully() && (self.is_suspected(term) || self.is_refused_by(&node).await)
             }
             // This replica campaigns already, perhaps with a shorter log than the caller's.
-            Leader::Unknown => self.participates_fully() && self.metrics().current_term > term,
+            Leader::Unknown => self.disk.participates_fully() && self.local.metrics().current_term > term,
             Leader::Other { .. } | Leader::ThisReplica { .. } => false,
         };
         let (last_term, last_index) = self.last_entry();
@@ -200,21 +225,23 @@ impl<P: Platform> Inner<P> {
     }
 
     fn last_entry(&self) -> (u64, u64) {
-        self.log.position().1.map_or((0, 0), |last| (last.leader_id.term, last.index))
+        self.local.log.position().1.map_or((0, 0), |last| (last.leader_id.term, last.index))
     }
 
     async fn replace_leader(&self, leader: u64, term: u64, finding: Finding) {
-        let membership = self.metrics().membership_config;
+        let membership = self.local.metrics().membership_config;
         let voters: Vec<u64> = membership.voter_ids().collect();
-        let Some(cluster_id) = self.cluster_id.get().filter(|_| voters.contains(&self.id)) else { return };
+        let Some(cluster_id) = self.local.cluster_id.get().filter(|_| voters.contains(&self.local.id)) else {
+            return;
+        };
         let (sender, mut agreements) = mpsc::channel(voters.len());
         for (&to, node) in membership.nodes() {
             if voters.contains(&to)
-                && ![self.id, leader].contains(&to)
-                && let Ok(mut client) = self.client(&node.name, &node.address)
+                && ![self.local.id, leader].contains(&to)
+                && let Ok(mut client) = self.local.client(&node.name, &node.address)
             {
                 let request = CheckLeaderRequest { cluster_id: cluster_id.as_bytes().to_vec(), to, term };
-                let limit = self.settings.timing.election_min;
+                let limit = self.local.settings.timing.election_min;
                 let sender = sender.clone();
                 drop(P::spawn(async move {
                     let reply =
@@ -234,7 +261,7 @@ impl<P: Platform> Inner<P> {
         while let Ok(Some(rank)) = P::timeout(MINORITY_WAIT, agreements.recv()).await {
             others.push(rank);
         }
-        let Some(delay) = delay_of((self.last_entry(), Reverse(self.id)), &others, voters.len()) else {
+        let Some(delay) = delay_of((self.last_entry(), Reverse(self.local.id)), &others, voters.len()) else {
             return;
         };
         if !delay.is_zero() {
@@ -244,13 +271,21 @@ impl<P: Platform> Inner<P> {
             Finding::Refuses => ("refuses connections", true),
             Finding::Silent => ("is silent", self.is_suspected(term)),
         };
-        if still_holds && self.participates_fully() {
-            tracing::info!(replica = self.id, leader, term, "the leader {finding}; starting an election");
+        if still_holds && self.disk.participates_fully() {
+            tracing::info!(
+                replica = self.local.id,
+                leader,
+                term,
+                "the leader {finding}; starting an election"
+            );
             // openraft ignores this if the replica's vote has changed meanwhile.
-            let request = TransferLeaderRequest::new(Vote::new_committed(term, leader), self.id, None);
+            let request = TransferLeaderRequest::new(Vote::new_committed(term, leader), self.local.id, None);
             // If this fails, the timers elect a leader.
-            let _ =
-                self.consensus.call(|raft| async move { raft.handle_transfer_leader(request).await }).await;
+            let _ = self
+                .local
+                .consensus
+                .call(|raft| async move { raft.handle_transfer_leader(request).await })
+                .await;
         }
     }
 }

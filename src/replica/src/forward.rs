@@ -11,39 +11,25 @@ use openraft::alias::InstantOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::ReadPolicy;
 use openraft::type_config::TypeConfigExt;
-use proto::peer::v1::peer_client::PeerClient;
 use proto::peer::v1::{
     ProposeRequest, ReadIndexRequest, TurnsRequest, propose_reply, read_index_reply, turns_reply,
 };
 use state_machine::{Command, Entry, LedgerTime, State};
-use storage::{ReplicaNode, check_entry_size};
+use storage::check_entry_size;
 use tonic::Status;
 
-use crate::codec::{self, MAX_MESSAGE_BYTES};
-use crate::consensus::Metrics;
+use crate::client::{Channel, Client};
+use crate::codec;
 use crate::error::ProposeError;
-use crate::leader::Applied;
+use crate::leader::{Applied, Attempt, Leader, Leadership, leader};
+use crate::local::Local;
 use crate::platform::{Host, Machine, Platform};
 use crate::recent::Since;
-use crate::replica::Inner;
 
 /// Pause between two attempts, unless the leader changes.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// From this cluster version on every leader reads [`Since::Index`].
 const INDEX_SINCE_VERSION: u32 = 3;
-
-pub(crate) type Channel<P> = <<P as Platform>::Host as Host<P>>::Channel;
-pub(crate) type Client<P> = PeerClient<Channel<P>>;
-
-/// The result of one attempt.
-#[derive(Debug)]
-pub(crate) enum Attempt<T> {
-    Answered(T),
-    /// The attempt failed for this reason; a command may still have been committed.
-    Retry(String),
-    /// This replica has stopped.
-    Stopped,
-}
 
 /// The answer to a request, after one or more attempts.
 #[derive(Debug)]
@@ -58,14 +44,6 @@ pub(crate) struct Answered<T> {
 pub(crate) enum Unanswered {
     Deadline(String),
     Stopped,
-}
-
-/// The leader, as this replica knows it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Leader {
-    Unknown,
-    ThisReplica { term: u64 },
-    Other { term: u64, id: u64, node: ReplicaNode },
 }
 
 /// The leader, for requests of other services than the ledger's.
@@ -92,151 +70,118 @@ pub(crate) trait LeaderRequest<P: Platform>: Sync {
     type Answer: Send;
 
     /// Answers it on this replica, which leads in `term`.
-    fn handle(&self, inner: &Inner<P>, term: u64) -> impl Future<Output = Attempt<Self::Answer>> + Send;
+    fn handle(
+        &self,
+        leadership: &Leadership<P>,
+        term: u64,
+    ) -> impl Future<Output = Attempt<Self::Answer>> + Send;
 
     /// Sends it to the leader.
     fn forward(
         &self,
-        inner: &Inner<P>,
+        leadership: &Leadership<P>,
         leader: Client<P>,
         envelope: Envelope,
     ) -> impl Future<Output = Attempt<Self::Answer>> + Send;
 }
 
-impl<P: Platform> Inner<P> {
-    /// Repeats the request until the leader answers or the deadline passes.
-    pub(crate) async fn ask_leader<R: LeaderRequest<P>>(
-        &self,
-        request: &R,
-        deadline: InstantOf<P>,
-    ) -> Result<Answered<R::Answer>, Unanswered> {
-        let mut retried = false;
-        loop {
-            let leader = self.leader.get();
-            let why = match P::timeout_at(deadline, self.attempt(request, &leader, deadline)).await {
-                Ok(Attempt::Answered(answer)) => return Ok(Answered { answer, retried }),
-                Ok(Attempt::Stopped) => return Err(Unanswered::Stopped),
-                Ok(Attempt::Retry(why)) => why,
-                Err(_) => return Err(Unanswered::Deadline(self.no_answer(&leader))),
-            };
-            if self.is_stopped() {
-                return Err(Unanswered::Stopped);
-            }
-            retried |= leader != Leader::Unknown;
-            let pause_end = deadline.min(P::now() + RETRY_PAUSE);
-            // Either way the next attempt is due.
-            let _ = P::timeout_at(pause_end, self.wait_for_other_leader(&leader)).await;
-            if P::now() >= deadline {
-                return Err(Unanswered::Deadline(why));
-            }
-        }
-    }
-
-    pub(crate) fn leader_location(&self) -> LeaderLocation<Channel<P>> {
-        match leader(&self.consensus.metrics().borrow_watched(), self.id) {
-            Leader::Unknown => LeaderLocation::Unknown,
-            Leader::ThisReplica { .. } => LeaderLocation::ThisReplica,
-            Leader::Other { node, .. } => match self.host.channel(&node.name, &node.address) {
-                Ok(channel) => LeaderLocation::Other(channel),
-                Err(why) => {
-                    tracing::warn!(leader = %node, why, "cannot connect to the leader");
-                    LeaderLocation::Unknown
-                }
-            },
-        }
-    }
-
-    /// A client of the replica `name`, which the membership has at `address`.
-    pub(crate) fn client(&self, name: &str, address: &str) -> Result<Client<P>, String> {
-        client::<P>(&self.host, name, address)
-    }
-
-    async fn attempt<R: LeaderRequest<P>>(
-        &self,
-        request: &R,
-        leader: &Leader,
-        deadline: InstantOf<P>,
-    ) -> Attempt<R::Answer> {
-        let (term, id, node) = match leader {
-            Leader::Unknown => return Attempt::Retry(self.no_answer(leader)),
-            Leader::ThisReplica { term } => {
-                return tokio::select! {
-                    // A decision is reported, even if the leadership ended at the same moment.
-                    biased;
-                    attempt = request.handle(self, *term) => attempt,
-                    () = self.wait_for_other_leader(leader) => {
-                        Attempt::Retry("this replica lost leadership".to_owned())
-                    }
-                };
-            }
-            Leader::Other { term, id, node } => (*term, *id, node),
+/// Repeats the request until the leader answers or the deadline passes.
+pub(crate) async fn ask_leader<P: Platform, R: LeaderRequest<P>>(
+    leadership: &Leadership<P>,
+    request: &R,
+    deadline: InstantOf<P>,
+) -> Result<Answered<R::Answer>, Unanswered> {
+    let local = &leadership.local;
+    let mut retried = false;
+    loop {
+        let leader = leadership.leader();
+        let why = match P::timeout_at(deadline, attempt(leadership, request, &leader, deadline)).await {
+            Ok(Attempt::Answered(answer)) => return Ok(Answered { answer, retried }),
+            Ok(Attempt::Stopped) => return Err(Unanswered::Stopped),
+            Ok(Attempt::Retry(why)) => why,
+            Err(_) => return Err(Unanswered::Deadline(no_answer(local, &leader))),
         };
-        let client = match self.client(&node.name, &node.address) {
-            Ok(client) => client,
-            Err(why) => return Attempt::Retry(why),
-        };
-        let Some(cluster_id) = self.cluster_id.get() else {
-            return Attempt::Retry(self.no_answer(&Leader::Unknown));
-        };
-        let remaining = deadline.saturating_duration_since(P::now());
-        let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
-        let envelope = Envelope { cluster_id: cluster_id.as_bytes().to_vec(), term, timeout_ms };
-        tokio::select! {
-            biased;
-            attempt = request.forward(self, client, envelope) => match attempt {
-                Attempt::Retry(why) => Attempt::Retry(format!("the request to the leader, replica {id} ({node}), failed: {why}")),
-                Attempt::Answered(_) | Attempt::Stopped => attempt,
-            },
-            () = self.wait_for_other_leader(leader) => Attempt::Retry("the leader changed".to_owned()),
+        if local.is_stopped() {
+            return Err(Unanswered::Stopped);
         }
-    }
-
-    pub(crate) async fn wait_for_other_leader(&self, present: &Leader) {
-        // The sender lives as long as `self`, so this cannot fail.
-        let _ = self.leader.subscribe().wait_for(|leader| leader != present).await;
-    }
-
-    pub(crate) fn set_leader(&self, leader: Leader) {
-        self.leader.modify(|known| std::mem::replace(known, leader) != *known);
-    }
-
-    /// Whether this replica leads in `term`.
-    pub(crate) fn leads_in(&self, term: u64) -> bool {
-        leader(&self.consensus.metrics().borrow_watched(), self.id) == Leader::ThisReplica { term }
-    }
-
-    /// Why there is no answer, as far as this replica can tell.
-    fn no_answer(&self, leader: &Leader) -> String {
-        match leader {
-            Leader::Unknown => match self.cluster_view().problem {
-                Some(problem) => format!("there is no leader: {problem}"),
-                None => "there is no leader yet".to_owned(),
-            },
-            Leader::ThisReplica { term } => {
-                format!("this replica leads in term {term}, but no quorum answers it")
-            }
-            Leader::Other { term, id, node } => {
-                format!("replica {id} ({node}), the leader of term {term}, did not answer")
-            }
+        retried |= leader != Leader::Unknown;
+        let pause_end = deadline.min(P::now() + RETRY_PAUSE);
+        // Either way the next attempt is due.
+        let _ = P::timeout_at(pause_end, leadership.wait_for_other_leader(&leader)).await;
+        if P::now() >= deadline {
+            return Err(Unanswered::Deadline(why));
         }
     }
 }
 
-pub(crate) fn client<P: Platform>(host: &P::Host, name: &str, address: &str) -> Result<Client<P>, String> {
-    Ok(PeerClient::new(host.channel(name, address)?)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES))
-}
-
-pub(crate) fn leader<P: Platform>(metrics: &Metrics<P>, own_id: u64) -> Leader {
-    let term = metrics.current_term;
-    match metrics.current_leader {
-        Some(id) if id == own_id => Leader::ThisReplica { term },
-        Some(id) => match metrics.membership_config.get_node(&id) {
-            Some(node) => Leader::Other { term, id, node: node.clone() },
-            None => Leader::Unknown,
+pub(crate) fn leader_location<P: Platform>(local: &Local<P>) -> LeaderLocation<Channel<P>> {
+    match leader(&local.consensus.metrics().borrow_watched(), local.id) {
+        Leader::Unknown => LeaderLocation::Unknown,
+        Leader::ThisReplica { .. } => LeaderLocation::ThisReplica,
+        Leader::Other { node, .. } => match local.host.channel(&node.name, &node.address) {
+            Ok(channel) => LeaderLocation::Other(channel),
+            Err(why) => {
+                tracing::warn!(leader = %node, why, "cannot connect to the leader");
+                LeaderLocation::Unknown
+            }
         },
-        None => Leader::Unknown,
+    }
+}
+
+async fn attempt<P: Platform, R: LeaderRequest<P>>(
+    leadership: &Leadership<P>,
+    request: &R,
+    leader: &Leader,
+    deadline: InstantOf<P>,
+) -> Attempt<R::Answer> {
+    let local = &leadership.local;
+    let (term, id, node) = match leader {
+        Leader::Unknown => return Attempt::Retry(no_answer(local, leader)),
+        Leader::ThisReplica { term } => {
+            return tokio::select! {
+                // A decision is reported, even if the leadership ended at the same moment.
+                biased;
+                attempt = request.handle(leadership, *term) => attempt,
+                () = leadership.wait_for_other_leader(leader) => {
+                    Attempt::Retry("this replica lost leadership".to_owned())
+                }
+            };
+        }
+        Leader::Other { term, id, node } => (*term, *id, node),
+    };
+    let client = match local.client(&node.name, &node.address) {
+        Ok(client) => client,
+        Err(why) => return Attempt::Retry(why),
+    };
+    let Some(cluster_id) = local.cluster_id.get() else {
+        return Attempt::Retry(no_answer(local, &Leader::Unknown));
+    };
+    let remaining = deadline.saturating_duration_since(P::now());
+    let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+    let envelope = Envelope { cluster_id: cluster_id.as_bytes().to_vec(), term, timeout_ms };
+    tokio::select! {
+        biased;
+        attempt = request.forward(leadership, client, envelope) => match attempt {
+            Attempt::Retry(why) => Attempt::Retry(format!("the request to the leader, replica {id} ({node}), failed: {why}")),
+            Attempt::Answered(_) | Attempt::Stopped => attempt,
+        },
+        () = leadership.wait_for_other_leader(leader) => Attempt::Retry("the leader changed".to_owned()),
+    }
+}
+
+/// Why there is no answer, as far as this replica can tell.
+fn no_answer<P: Platform>(local: &Local<P>, leader: &Leader) -> String {
+    match leader {
+        Leader::Unknown => match local.cluster_view().problem {
+            Some(problem) => format!("there is no leader: {problem}"),
+            None => "there is no leader yet".to_owned(),
+        },
+        Leader::ThisReplica { term } => {
+            format!("this replica leads in term {term}, but no quorum answers it")
+        }
+        Leader::Other { term, id, node } => {
+            format!("replica {id} ({node}), the leader of term {term}, did not answer")
+        }
     }
 }
 
@@ -298,18 +243,23 @@ impl Propose {
 impl<P: Platform> LeaderRequest<P> for Propose {
     type Answer = Applied;
 
-    async fn handle(&self, inner: &Inner<P>, term: u64) -> Attempt<Applied> {
-        let Some(leader) = inner.await_writable(term, &self.command).await else {
+    async fn handle(&self, leadership: &Leadership<P>, term: u64) -> Attempt<Applied> {
+        let Some(leader) = leadership.await_writable(term, &self.command).await else {
             return Attempt::Retry(format!("this replica does not lead in term {term}"));
         };
-        inner.write(&leader, self.command.clone(), self.since).await
+        leadership.write(&leader, self.command.clone(), self.since).await
     }
 
-    async fn forward(&self, inner: &Inner<P>, mut leader: Client<P>, envelope: Envelope) -> Attempt<Applied> {
-        let mut since = if inner.machine.read(State::cluster_version) >= INDEX_SINCE_VERSION {
-            Since::Index(inner.machine.applied().map_or(0, |id| id.index))
+    async fn forward(
+        &self,
+        leadership: &Leadership<P>,
+        mut leader: Client<P>,
+        envelope: Envelope,
+    ) -> Attempt<Applied> {
+        let mut since = if leadership.local.machine.read(State::cluster_version) >= INDEX_SINCE_VERSION {
+            Since::Index(leadership.local.machine.applied().map_or(0, |id| id.index))
         } else {
-            match ProposalCount.forward(inner, leader.clone(), envelope.clone()).await {
+            match ProposalCount.forward(leadership, leader.clone(), envelope.clone()).await {
                 Attempt::Answered(count) => Since::Count(count),
                 Attempt::Retry(why) => return Attempt::Retry(why),
                 Attempt::Stopped => return Attempt::Stopped,
@@ -346,11 +296,16 @@ pub(crate) struct ProposalCount;
 impl<P: Platform> LeaderRequest<P> for ProposalCount {
     type Answer = u64;
 
-    async fn handle(&self, inner: &Inner<P>, _term: u64) -> Attempt<u64> {
-        Attempt::Answered(inner.recent().count())
+    async fn handle(&self, leadership: &Leadership<P>, _term: u64) -> Attempt<u64> {
+        Attempt::Answered(leadership.recent().count())
     }
 
-    async fn forward(&self, _inner: &Inner<P>, mut leader: Client<P>, envelope: Envelope) -> Attempt<u64> {
+    async fn forward(
+        &self,
+        _leadership: &Leadership<P>,
+        mut leader: Client<P>,
+        envelope: Envelope,
+    ) -> Attempt<u64> {
         let Envelope { cluster_id, term, timeout_ms } = envelope;
         let request = TurnsRequest { cluster_id, term, timeout_ms };
         match leader.turns(request).await.map(|reply| reply.into_inner().outcome) {
@@ -369,26 +324,33 @@ pub(crate) struct ReadIndex;
 impl<P: Platform> LeaderRequest<P> for ReadIndex {
     type Answer = u64;
 
-    async fn handle(&self, inner: &Inner<P>, term: u64) -> Attempt<u64> {
+    async fn handle(&self, leadership: &Leadership<P>, term: u64) -> Attempt<u64> {
         if planted::is(planted::Bug::NoLeaseCheck) {
-            return Attempt::Answered(inner.machine.applied().map_or(0, |id| id.index));
+            return Attempt::Answered(leadership.local.machine.applied().map_or(0, |id| id.index));
         }
         let not_leader = || format!("this replica does not lead in term {term}");
         // Confirmations of leadership from before the term has begun prove nothing: see `log_search`.
-        if !inner.has_begun(term) && inner.await_term(term).await.is_none() {
+        if !leadership.has_begun(term) && leadership.await_term(term).await.is_none() {
             return Attempt::Retry(not_leader());
         }
         let round = async {
             // Never LeaseRead: it would trust clocks.
-            let confirmed =
-                inner.consensus.call(|raft| async move { raft.get_read_log_id(ReadPolicy::ReadIndex).await });
+            let confirmed = leadership
+                .local
+                .consensus
+                .call(|raft| async move { raft.get_read_log_id(ReadPolicy::ReadIndex).await });
             let (read_at, _) = confirmed.await.map_err(|error| error.to_string())?;
             if read_at.log_id().leader_id.term == term { Ok(read_at.index()) } else { Err(not_leader()) }
         };
-        inner.read_rounds.index(round).await.map_or_else(Attempt::Retry, Attempt::Answered)
+        leadership.read_rounds.index(round).await.map_or_else(Attempt::Retry, Attempt::Answered)
     }
 
-    async fn forward(&self, _inner: &Inner<P>, mut leader: Client<P>, envelope: Envelope) -> Attempt<u64> {
+    async fn forward(
+        &self,
+        _leadership: &Leadership<P>,
+        mut leader: Client<P>,
+        envelope: Envelope,
+    ) -> Attempt<u64> {
         let Envelope { cluster_id, term, timeout_ms } = envelope;
         let request = ReadIndexRequest { cluster_id, term, timeout_ms };
         match leader.read_index(request).await.map(|reply| reply.into_inner().outcome) {
@@ -412,10 +374,10 @@ mod tests {
     #[tokio::test]
     async fn callers_learn_that_openraft_has_ended_before_the_failure_is_noted() {
         let dir = tempfile::tempdir().unwrap();
-        let inner = opened(dir.path()).await;
-        inner.consensus.shut_down().await.unwrap();
+        let parts = opened(dir.path()).await;
+        parts.local.consensus.shut_down().await.unwrap();
         for _ in 0..2 {
-            let answer = inner.ask_leader(&ReadIndex, storage::TypeConfig::now() + LIMIT).await;
+            let answer = ask_leader(&parts.leadership, &ReadIndex, storage::TypeConfig::now() + LIMIT).await;
             assert!(matches!(answer, Err(Unanswered::Stopped)), "{answer:?}");
         }
     }

@@ -14,9 +14,9 @@ use proto::peer::v1::peer_client::PeerClient;
 use tls::Tls;
 
 use crate::consensus::Metrics;
+use crate::local::Local;
 use crate::platform::Platform;
 use crate::production::connect;
-use crate::replica::Inner;
 use crate::status;
 use crate::tls::TlsFiles;
 
@@ -26,45 +26,43 @@ const ANSWER_MARGIN: Duration = Duration::from_millis(500);
 /// Pause between two searches for a voter that answers.
 const SEARCH_PAUSE: Duration = Duration::from_millis(50);
 
-impl<P: Platform> Inner<P> {
-    /// Transfers leadership if this replica has it. An error, after `limit`, if it still has it.
-    pub(crate) async fn hand_over(&self, limit: Duration) -> Result<(), String> {
-        let end = P::now() + limit;
-        loop {
-            let metrics = self.metrics();
-            if !leads(&metrics) {
-                return Ok(());
-            }
-            if metrics.membership_config.voter_ids().eq([self.id]) {
-                return Err("this replica is the only voter: there is no successor".to_owned());
-            }
-            let members = status::members(&metrics, &self.settings.timing);
-            if let Some(successor) = status::successor(self.id, &members) {
-                tracing::info!(replica = self.id, successor, "transferring leadership");
-                let transfer = self
-                    .consensus
-                    .call(move |raft| async move { raft.trigger().transfer_leader(successor).await });
-                transfer.await.map_err(|_| "this replica has stopped".to_owned())?;
-                return self.until_another_leads(end).await;
-            }
-            if P::now() + SEARCH_PAUSE >= end {
-                return Err(format!(
-                    "this replica is the leader, and no other voter answered it within {} ms",
-                    limit.as_millis()
-                ));
-            }
-            P::sleep(SEARCH_PAUSE).await;
+/// Transfers leadership if this replica has it. An error, after `limit`, if it still has it.
+pub(crate) async fn hand_over<P: Platform>(local: &Local<P>, limit: Duration) -> Result<(), String> {
+    let end = P::now() + limit;
+    loop {
+        let metrics = local.metrics();
+        if !leads(&metrics) {
+            return Ok(());
         }
+        if metrics.membership_config.voter_ids().eq([local.id]) {
+            return Err("this replica is the only voter: there is no successor".to_owned());
+        }
+        let members = status::members(&metrics, &local.settings.timing);
+        if let Some(successor) = status::successor(local.id, &members) {
+            tracing::info!(replica = local.id, successor, "transferring leadership");
+            let transfer = self
+                .consensus
+                .call(move |raft| async move { raft.trigger().transfer_leader(successor).await });
+            transfer.await.map_err(|_| "this replica has stopped".to_owned())?;
+            return until_another_leads(local, end).await;
+        }
+        if P::now() + SEARCH_PAUSE >= end {
+            return Err(format!(
+                "this replica is the leader, and no other voter answered it within {} ms",
+                limit.as_millis()
+            ));
+        }
+        P::sleep(SEARCH_PAUSE).await;
     }
+}
 
-    async fn until_another_leads(&self, end: InstantOf<P>) -> Result<(), String> {
-        let elsewhere = |metrics: &Metrics<P>| metrics.current_leader.is_some_and(|leader| leader != self.id);
-        match P::timeout_at(end, self.wait_for_metrics(elsewhere)).await {
-            Ok(_) => Ok(()),
-            // It is not the leader any more: the election does not concern it.
-            Err(_) if !leads(&self.metrics()) => Ok(()),
-            Err(_) => Err("no other replica became leader in time".to_owned()),
-        }
+async fn until_another_leads<P: Platform>(local: &Local<P>, end: InstantOf<P>) -> Result<(), String> {
+    let elsewhere = |metrics: &Metrics<P>| metrics.current_leader.is_some_and(|leader| leader != local.id);
+    match P::timeout_at(end, local.wait_for_metrics(elsewhere)).await {
+        Ok(_) => Ok(()),
+        // It is not the leader any more: the election does not concern it.
+        Err(_) if !leads(&local.metrics()) => Ok(()),
+        Err(_) => Err("no other replica became leader in time".to_owned()),
     }
 }
 

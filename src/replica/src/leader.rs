@@ -5,26 +5,24 @@
 //! the term's first entry. Each write is bound to the term, so that nothing that was stamped in one
 //! term is appended in another.
 
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-
 use openraft::type_config::TypeConfigExt;
 use planted::Bug;
 use state_machine::{Command, Entry, LedgerTime, Refusal, Response, State};
-use storage::Proposal;
+use storage::{Proposal, ReplicaNode};
 
 use crate::clock::{LedgerClock, MonotonicClock};
 use crate::consensus::{Metrics, Write};
-use crate::error::Failure;
-use crate::forward::{self, Attempt, Leader};
+use crate::local::Local;
 use crate::platform::{Machine, Platform};
-use crate::promises::Promise;
+use crate::read_rounds::ReadRounds;
 use crate::recent::{RecentProposals, Since};
-use crate::replica::Inner;
+use crate::watched::{Watched, Watcher};
 
 /// Interval of ticks while a deadline is pending: a leader's maximum delay in noticing it.
 const TICK_INTERVAL: Duration = Duration::from_millis(1_000);
@@ -39,7 +37,7 @@ pub struct LeaderTerm {
 }
 
 impl LeaderTerm {
-    pub(crate) fn ledger_time(&self, clock: &dyn MonotonicClock) -> LedgerTime {
+    fn ledger_time(&self, clock: &dyn MonotonicClock) -> LedgerTime {
         self.clock.now(clock)
     }
 }
@@ -52,82 +50,119 @@ pub(crate) struct Applied {
     pub(crate) index: u64,
 }
 
-/// Follows Raft's state until the replica stops: begins and ends leader terms, and reports a failure of Raft.
-pub(crate) async fn follow_raft<P: Platform>(inner: Arc<Inner<P>>) {
-    let mut metrics = inner.consensus.metrics();
-    loop {
-        let (term, fatal) = {
-            let seen = metrics.borrow_and_update();
-            if seen.committed_membership_config.get_node(&inner.id).is_some() {
-                inner.was_member.store(true, Ordering::Relaxed);
-            }
-            if let Some(promise) = acknowledged_by_leader(&seen) {
-                inner.known_promises.lock().record(inner.id, promise);
-            }
-            let mut past = inner.past_members.lock().unwrap_or_else(PoisonError::into_inner);
-            past.record(&seen.membership_config);
-            inner.set_leader(forward::leader(&seen, inner.id));
-            (led_term(&seen), seen.running_state.clone().err())
-        };
-        match (fatal, term) {
-            (Some(fatal), _) => {
-                inner.set_leader(Leader::Unknown);
-                inner.end_term();
-                if !inner.stopping.is_cancelled() {
-                    inner.fail(Failure::Raft(fatal.to_string()));
-                }
-                return;
-            }
-            (None, Some(term)) => inner.begin_term(term),
-            (None, None) => inner.end_term(),
-        }
-        tokio::select! {
-            biased;
-            () = inner.stopping.cancelled() => break,
-            changed = metrics.changed() => if changed.is_err() { break },
-        }
-    }
-    inner.set_leader(Leader::Unknown);
-    inner.end_term();
-    if !inner.stopping.is_cancelled() {
-        inner.fail(Failure::Raft("openraft ended".to_owned()));
-    }
+/// The result of one attempt.
+#[derive(Debug)]
+pub(crate) enum Attempt<T> {
+    Answered(T),
+    /// The attempt failed for this reason; a command may still have been committed.
+    Retry(String),
+    /// This replica has stopped.
+    Stopped,
 }
 
-/// The leader's own acknowledgement: the part of its log that is on its own disk.
-fn acknowledged_by_leader<P: Platform>(metrics: &Metrics<P>) -> Option<Promise> {
-    let log = *metrics.replication.as_ref()?.get(&metrics.id)?;
-    (metrics.state == ServerState::Leader).then_some(Promise { term: metrics.current_term, log })
+/// The leader, as this replica knows it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Leader {
+    Unknown,
+    ThisReplica { term: u64 },
+    Other { term: u64, id: u64, node: ReplicaNode },
+}
+
+pub(crate) fn leader<P: Platform>(metrics: &Metrics<P>, own_id: u64) -> Leader {
+    let term = metrics.current_term;
+    match metrics.current_leader {
+        Some(id) if id == own_id => Leader::ThisReplica { term },
+        Some(id) => match metrics.membership_config.get_node(&id) {
+            Some(node) => Leader::Other { term, id, node: node.clone() },
+            None => Leader::Unknown,
+        },
+        None => Leader::Unknown,
+    }
 }
 
 /// The term in which the replica leads and has applied an entry.
-fn led_term<P: Platform>(metrics: &Metrics<P>) -> Option<u64> {
+pub(crate) fn led_term<P: Platform>(metrics: &Metrics<P>) -> Option<u64> {
     let applied_term = metrics.last_applied.map(|id| id.leader_id.term);
     let leads = metrics.state == ServerState::Leader && applied_term == Some(metrics.current_term);
     leads.then_some(metrics.current_term)
 }
 
-/// Advances the ledger's time while a deadline is pending, until the replica stops.
-pub(crate) async fn tick<P: Platform>(inner: Arc<Inner<P>>) {
-    loop {
-        tokio::select! {
-            biased;
-            () = inner.stopping.cancelled() => return,
-            () = P::sleep(TICK_INTERVAL) => {}
-        }
-        inner.catch_up_with_ledger();
-        let Some(leader) = inner.leader_term().filter(|_| inner.machine.read(State::is_timed)) else {
-            continue;
-        };
-        // Without a quorum a tick would wait for as long as that lasts; the next one will do.
-        let tick = P::timeout(TICK_INTERVAL, inner.write(&leader, Command::Tick, None)).await;
-        if let Ok(Attempt::Retry(why)) = tick {
-            tracing::debug!(why, "tick not committed");
-        }
-    }
+pub(crate) struct Leadership<P: Platform> {
+    pub(crate) local: Arc<Local<P>>,
+    clock: Arc<dyn MonotonicClock>,
+    /// Derived from Raft's metrics, which change with every entry and would wake every waiting request.
+    leader: Watched<P, Leader>,
+    leader_term: Watched<P, Option<LeaderTerm>>,
+    recent: Mutex<RecentProposals>,
+    confirms_exports: AtomicBool,
+    pub(crate) read_rounds: ReadRounds,
 }
 
-impl<P: Platform> Inner<P> {
+impl<P: Platform> Leadership<P> {
+    pub(crate) fn new(local: Arc<Local<P>>, clock: Arc<dyn MonotonicClock>) -> Self {
+        Self {
+            local,
+            clock,
+            leader: Watched::new(Leader::Unknown),
+            leader_term: Watched::new(None),
+            recent: Mutex::default(),
+            confirms_exports: AtomicBool::new(false),
+            read_rounds: ReadRounds::default(),
+        }
+    }
+
+    pub(crate) fn leader(&self) -> Leader {
+        self.leader.get()
+    }
+
+    pub(crate) async fn wait_for_other_leader(&self, present: &Leader) {
+        // The sender lives as long as `self`, so this cannot fail.
+        let _ = self.leader.subscribe().wait_for(|leader| leader != present).await;
+    }
+
+    pub(crate) fn set_leader(&self, leader: Leader) {
+        self.leader.modify(|known| std::mem::replace(known, leader) != *known);
+    }
+
+    /// Whether this replica leads in `term`.
+    pub(crate) fn leads_in(&self, term: u64) -> bool {
+        leader(&self.local.consensus.metrics().borrow_watched(), self.local.id)
+            == Leader::ThisReplica { term }
+    }
+
+    pub(crate) fn watch_term(&self) -> Watcher<P, Option<LeaderTerm>> {
+        self.leader_term.subscribe()
+    }
+
+    /// The ledger's time by this leader's clock; none if this replica does not lead.
+    pub(crate) fn ledger_time(&self) -> Option<LedgerTime> {
+        self.leader_term().map(|leader| leader.ledger_time(&*self.clock))
+    }
+
+    pub(crate) fn confirm_exports_itself(&self, is_needed: bool) {
+        self.confirms_exports.store(is_needed, Ordering::Relaxed);
+    }
+
+    /// Advances the ledger's time while a deadline is pending, until the replica stops.
+    pub(crate) async fn tick(self: Arc<Self>) {
+        loop {
+            tokio::select! {
+                biased;
+                () = self.local.stopping.cancelled() => return,
+                () = P::sleep(TICK_INTERVAL) => {}
+            }
+            self.catch_up_with_ledger();
+            let Some(leader) = self.leader_term().filter(|_| self.local.machine.read(State::is_timed)) else {
+                continue;
+            };
+            // Without a quorum a tick would wait for as long as that lasts; the next one will do.
+            let tick = P::timeout(TICK_INTERVAL, self.write(&leader, Command::Tick, None)).await;
+            if let Ok(Attempt::Retry(why)) = tick {
+                tracing::debug!(why, "tick not committed");
+            }
+        }
+    }
+
     /// The present term, if this replica leads.
     pub(crate) fn leader_term(&self) -> Option<LeaderTerm> {
         self.leader_term.get()
@@ -141,14 +176,14 @@ impl<P: Platform> Inner<P> {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn begin_term(&self, term: u64) {
+    pub(crate) fn begin_term(&self, term: u64) {
         if self.has_begun(term) {
             return;
         }
         let restarts = planted::is(Bug::ClockRestarts);
-        let base = if restarts { LedgerTime::default() } else { self.machine.read(State::clock) };
+        let base = if restarts { LedgerTime::default() } else { self.local.machine.read(State::clock) };
         let clock = LedgerClock::start(base, &*self.clock);
-        tracing::info!(replica = self.id, term, "became leader");
+        tracing::info!(replica = self.local.id, term, "became leader");
         self.leader_term.set(Some(LeaderTerm { term, clock }));
     }
 
@@ -157,7 +192,7 @@ impl<P: Platform> Inner<P> {
         if planted::is(Bug::ClockRestarts) {
             return;
         }
-        let applied = self.machine.read(State::clock);
+        let applied = self.local.machine.read(State::clock);
         self.leader_term.modify(|leader| {
             if let Some(leader) = leader.as_mut().filter(|leader| leader.ledger_time(&*self.clock) < applied)
             {
@@ -168,9 +203,9 @@ impl<P: Platform> Inner<P> {
         });
     }
 
-    fn end_term(&self) {
+    pub(crate) fn end_term(&self) {
         if let Some(leader) = self.leader_term() {
-            tracing::info!(replica = self.id, term = leader.term, "lost leadership");
+            tracing::info!(replica = self.local.id, term = leader.term, "lost leadership");
             self.leader_term.set(None);
         }
     }
@@ -179,7 +214,7 @@ impl<P: Platform> Inner<P> {
     pub(crate) async fn await_term(&self, term: u64) -> Option<LeaderTerm> {
         let mut leader = self.leader_term.subscribe();
         let begun = leader.wait_for(|leader| leader.is_some_and(|leader| leader.term == term));
-        let over = self.wait_for_metrics(|seen| {
+        let over = self.local.wait_for_metrics(|seen| {
             seen.current_term != term || seen.state != ServerState::Leader || seen.running_state.is_err()
         });
         tokio::select! {
@@ -194,18 +229,18 @@ impl<P: Platform> Inner<P> {
     /// The applied state may still lack entries of earlier leaders. Its time is then too early, which the ledger ignores. Its
     /// cluster version may be too low, so a command that needs a higher one waits until the state is complete.
     pub(crate) async fn await_writable(&self, term: u64, command: &Command) -> Option<LeaderTerm> {
-        if self.has_begun(term) || command.since_version() > self.machine.read(State::cluster_version) {
+        if self.has_begun(term) || command.since_version() > self.local.machine.read(State::cluster_version) {
             return self.await_term(term).await;
         }
         // openraft refuses writes until a quorum has answered the leader.
-        let has_quorum = self.wait_for_metrics(|seen| {
+        let has_quorum = self.local.wait_for_metrics(|seen| {
             seen.current_term == term && seen.state == ServerState::Leader && seen.last_quorum_acked.is_some()
         });
         tokio::select! {
             biased;
             leader = self.await_term(term) => leader,
             true = has_quorum => {
-                Some(LeaderTerm { term, clock: LedgerClock::start(self.machine.read(State::clock), &*self.clock) })
+                Some(LeaderTerm { term, clock: LedgerClock::start(self.local.machine.read(State::clock), &*self.clock) })
             }
         }
     }
@@ -222,19 +257,19 @@ impl<P: Platform> Inner<P> {
         let command =
             if self.confirms_exports.load(Ordering::Relaxed) { command.without_export() } else { command };
         let needed = command.since_version();
-        let current = self.machine.read(State::cluster_version);
+        let current = self.local.machine.read(State::cluster_version);
         if needed > current {
             // A voter that does not know the command could not even decode the entry.
             let response = Response::Refused(Refusal::VersionTooLow { needed, current });
             return Attempt::Answered(Applied {
                 response,
-                index: self.machine.applied().map_or(0, |id| id.index),
+                index: self.local.machine.applied().map_or(0, |id| id.index),
             });
         }
-        let Ok(place) = self.consensus.writes.reserve().await else { return Attempt::Stopped };
+        let Ok(place) = self.local.consensus.writes.reserve().await else { return Attempt::Stopped };
         let entry = Entry { at: leader.ledger_time(&*self.clock), command };
         let guess = planted::is(Bug::AnswerBeforeCommit)
-            .then(|| self.machine.read(State::clone).apply(entry.clone()));
+            .then(|| self.local.machine.read(State::clone).apply(entry.clone()));
         let (responder, answer) = P::responder();
         let term = leader.term;
         let number = {
@@ -276,7 +311,7 @@ mod tests {
     use std::path::Path;
 
     use futures::FutureExt;
-    use storage::{ReplicaNode, TypeConfig};
+    use storage::TypeConfig;
 
     use super::*;
     use crate::forward::{LeaderRequest, ReadIndex};
@@ -286,51 +321,56 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(30);
 
     /// The only voter, and its term. Without `follow_raft`, the term does not begin.
-    async fn elected(dir: &Path) -> (Inner<TypeConfig>, u64) {
-        let inner = opened(dir).await;
+    async fn elected(dir: &Path) -> (Arc<Leadership<TypeConfig>>, u64) {
+        let leadership = opened(dir).await.leadership;
         let node = ReplicaNode { name: "a".to_owned(), address: "127.0.0.1:1".to_owned() };
-        let members = BTreeMap::from([(inner.id, node)]);
-        inner.consensus.call(|raft| async move { raft.initialize(members).await }).await.unwrap();
-        inner.consensus.call(|raft| async move { raft.trigger().elect(false).await }).await.unwrap();
-        assert!(inner.wait_for_metrics(|seen| led_term(seen).is_some()).await);
-        let term = inner.metrics().current_term;
-        (inner, term)
+        let members = BTreeMap::from([(leadership.local.id, node)]);
+        leadership.local.consensus.call(|raft| async move { raft.initialize(members).await }).await.unwrap();
+        leadership
+            .local
+            .consensus
+            .call(|raft| async move { raft.trigger().elect(false).await })
+            .await
+            .unwrap();
+        assert!(leadership.local.wait_for_metrics(|seen| led_term(seen).is_some()).await);
+        let term = leadership.local.metrics().current_term;
+        (leadership, term)
     }
 
     #[tokio::test]
     async fn a_read_is_confirmed_only_in_a_term_that_has_begun() {
         let dir = tempfile::tempdir().unwrap();
-        let (inner, term) = elected(dir.path()).await;
-        let mut read = Box::pin(ReadIndex.handle(&inner, term));
+        let (leadership, term) = elected(dir.path()).await;
+        let mut read = Box::pin(ReadIndex.handle(&leadership, term));
         // Each write gives openraft the time to answer the read.
-        let early = inner.await_writable(term, &Command::Tick).await.unwrap();
+        let early = leadership.await_writable(term, &Command::Tick).await.unwrap();
         for _ in 0..3 {
             assert!((&mut read).now_or_never().is_none(), "answered before the term has begun");
-            inner.write(&early, Command::Tick, None).await;
+            leadership.write(&early, Command::Tick, None).await;
         }
-        inner.begin_term(term);
+        leadership.begin_term(term);
         assert!(matches!(read.await, Attempt::Answered(_)));
 
         // openraft has been elected again, and the replica has not noticed it yet.
-        inner.begin_term(term - 1);
-        assert!(matches!(ReadIndex.handle(&inner, term - 1).await, Attempt::Retry(_)));
+        leadership.begin_term(term - 1);
+        assert!(matches!(ReadIndex.handle(&leadership, term - 1).await, Attempt::Retry(_)));
     }
 
     #[tokio::test]
     async fn a_new_leader_appends_at_once_unless_its_cluster_version_may_be_stale() {
         let dir = tempfile::tempdir().unwrap();
-        let (inner, term) = elected(dir.path()).await;
-        let early = tokio::time::timeout(LIMIT, inner.await_writable(term, &Command::Tick)).await;
-        let written = inner.write(&early.unwrap().unwrap(), Command::Tick, None).await;
+        let (leadership, term) = elected(dir.path()).await;
+        let early = tokio::time::timeout(LIMIT, leadership.await_writable(term, &Command::Tick)).await;
+        let written = leadership.write(&early.unwrap().unwrap(), Command::Tick, None).await;
         assert!(
             matches!(written, Attempt::Answered(Applied { response: Response::Done, .. })),
             "{written:?}"
         );
-        assert_eq!(inner.await_writable(term + 1, &Command::Tick).now_or_never(), Some(None));
+        assert_eq!(leadership.await_writable(term + 1, &Command::Tick).now_or_never(), Some(None));
 
         let newer = Command::SetApplianceCuts { enabled: true };
-        assert_eq!(inner.await_writable(term, &newer).now_or_never(), None);
-        inner.begin_term(term);
-        assert_eq!(inner.await_writable(term, &newer).now_or_never(), Some(inner.leader_term()));
+        assert_eq!(leadership.await_writable(term, &newer).now_or_never(), None);
+        leadership.begin_term(term);
+        assert_eq!(leadership.await_writable(term, &newer).now_or_never(), Some(leadership.leader_term()));
     }
 }

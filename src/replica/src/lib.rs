@@ -8,6 +8,7 @@
 //! | file | subject |
 //! |---|---|
 //! | `replica` | the handle; start and stop |
+//! | `parts`, `local`, `follow` | the parts below put together, what they all build on, and the task that informs them |
 //! | `platform`, `production`, `tcp` | the runtime, disk and connections that a replica runs on |
 //! | `leader` | leader terms, the ledger's clock, writes |
 //! | `forward`, `read_rounds` | requests to the leader, with retries |
@@ -16,29 +17,35 @@
 //! | `hand_over` | transfer of leadership |
 //! | `fast_election` | an election as soon as the leader's process has ended |
 //! | `membership`, `past_members` | changes of the membership, on the leader |
-//! | `opening`, `promises` | checks of the directory: foreign, rolled back |
+//! | `opening`, `disk_guard`, `disk_state`, `promises` | checks of the directory: foreign, rolled back |
 //! | `report`, `status` | what replicas report to each other, and to operators |
-//! | `service`, `network`, `codec` | the peer protocol: server, Raft's clients, encoding |
+//! | `service`, `network`, `client`, `codec` | the peer protocol: server, Raft's clients, encoding |
 //! | `identity`, `tls` | callers and certificates |
 //! | `watched` | values that tasks wait for |
 //! | `serial_work` | blocking work for requests, one piece at a time |
 
 mod bootstrap;
+mod client;
 mod clock;
 mod codec;
 mod config;
 mod consensus;
+mod disk_guard;
+mod disk_state;
 mod error;
 mod fast_election;
+mod follow;
 mod forward;
 mod hand_over;
 mod heartbeats;
 mod identity;
 mod leader;
+mod local;
 mod log_search;
 mod membership;
 mod network;
 mod opening;
+mod parts;
 mod past_members;
 pub mod platform;
 mod production;

@@ -7,7 +7,8 @@
 //! Each change is bound to the term and to the membership that it was decided on.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::alias::InstantOf;
@@ -21,12 +22,14 @@ use proto::peer::v1::{
 use state_machine::{CLUSTER_VERSION, Command, State};
 use storage::{LogId, Membership, ReplicaNode, check_membership_size};
 
+use crate::client::Client;
 use crate::config::PeerAddress;
 use crate::consensus::Metrics;
-use crate::forward::{Attempt, Client, Envelope, LeaderRequest, failed, invalid_answer};
-use crate::leader::LeaderTerm;
+use crate::forward::{Envelope, LeaderRequest, failed, invalid_answer};
+use crate::leader::{Attempt, LeaderTerm, Leadership};
+use crate::local::Local;
+use crate::past_members::PastMembers;
 use crate::platform::{Machine, Platform, leader_of};
-use crate::replica::Inner;
 use crate::report::{IDENTIFY_TIMEOUT, identify};
 use crate::status::{MemberStatus, is_membership_committed, members};
 
@@ -65,14 +68,14 @@ struct View {
 }
 
 impl View {
-    fn new<P: Platform>(inner: &Inner<P>, metrics: &Metrics<P>) -> Self {
+    fn new<P: Platform>(local: &Local<P>, metrics: &Metrics<P>) -> Self {
         let effective = &metrics.membership_config;
         Self {
             at: *effective.log_id(),
             joint: effective.get_joint_config().len() > 1,
             committed: is_membership_committed(metrics),
             last_log_index: metrics.last_log_index.unwrap_or(0),
-            members: members(metrics, &inner.settings.timing),
+            members: members(metrics, &local.settings.timing),
         }
     }
 
@@ -101,7 +104,7 @@ impl View {
         let ids =
             |members: &[&MemberStatus]| members.iter().map(|member| member.id).collect::<BTreeSet<u64>>();
         let line =
-            format!("promoting replica {} ({}), in peer of {:?}", learner.id, learner.name, ids(&voters));
+            format!("promoting replica {} ({}), in place of {:?}", learner.id, learner.name, ids(&voters));
         let changes = vec![
             ChangeMembers::AddVoterIds(BTreeSet::from([learner.id])),
             ChangeMembers::RemoveVoters(ids(&voters)),
@@ -159,50 +162,87 @@ pub(crate) fn check_size(nodes: BTreeMap<u64, ReplicaNode>) -> Result<(), String
     check_membership_size(largest).map_err(|error| format!("there would be too many replicas: {error}"))
 }
 
-/// Promotes learners and completes changes while this replica leads, until it stops.
-pub(crate) async fn maintain<P: Platform>(inner: Arc<Inner<P>>) {
-    let mut checked_versions: Option<InstantOf<P>> = None;
-    loop {
-        tokio::select! {
-            biased;
-            () = inner.stopping.cancelled() => return,
-            () = P::sleep(CHECK_INTERVAL) => {}
-        }
-        let Some(leader) = inner.leader_term() else { continue };
-        let Ok(_changing) = inner.membership_changes.try_lock() else { continue };
-        let view = View::new(&inner, &inner.metrics());
-        let Some((changes, line)) = view.next_change() else {
-            if checked_versions.is_none_or(|at| at.elapsed() >= VERSIONS_INTERVAL) {
-                checked_versions = Some(P::now());
-                inner.raise_cluster_version(&leader, &view).await;
-            }
-            continue;
-        };
-        tracing::info!(replica = inner.id, term = leader.term, "{line}");
-        match P::timeout(CHANGE_TIMEOUT, inner.submit(leader.term, &view, changes)).await {
-            Ok(Attempt::Answered(())) => {}
-            Ok(Attempt::Retry(why)) => tracing::warn!(why, "membership not changed"),
-            Ok(Attempt::Stopped) => return,
-            Err(_) => tracing::warn!("membership not changed in time"),
-        }
-    }
-}
-
 /// The newest cluster version that members of the first release can decode.
 const LAST_VERSION_SET_BY_OLD_ENTRY: u32 = 2;
 
-impl<P: Platform> Inner<P> {
+/// The membership as this replica has seen it, and its changes while this replica leads.
+pub(crate) struct Members<P: Platform> {
+    local: Arc<Local<P>>,
+    leadership: Arc<Leadership<P>>,
+    was_member: AtomicBool,
+    past: Mutex<PastMembers>,
+    /// One change at a time.
+    changing: tokio::sync::Mutex<()>,
+}
+
+impl<P: Platform> Members<P> {
+    pub(crate) fn new(leadership: Arc<Leadership<P>>) -> Self {
+        Self {
+            local: leadership.local.clone(),
+            leadership,
+            was_member: AtomicBool::new(false),
+            past: Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Remembers the members that Raft has now.
+    pub(crate) fn record(&self, seen: &Metrics<P>) {
+        if seen.committed_membership_config.get_node(&self.local.id).is_some() {
+            self.was_member.store(true, Ordering::Relaxed);
+        }
+        self.past().record(&seen.membership_config);
+    }
+
+    /// Whether this process has seen a committed membership with this replica in it.
+    pub(crate) fn was_member(&self) -> bool {
+        self.was_member.load(Ordering::Relaxed)
+    }
+
+    fn past(&self) -> MutexGuard<'_, PastMembers> {
+        self.past.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Promotes learners and completes changes while this replica leads, until it stops.
+    pub(crate) async fn maintain(self: Arc<Self>) {
+        let mut checked_versions: Option<InstantOf<P>> = None;
+        loop {
+            tokio::select! {
+                biased;
+                () = self.local.stopping.cancelled() => return,
+                () = P::sleep(CHECK_INTERVAL) => {}
+            }
+            let Some(leader) = self.leadership.leader_term() else { continue };
+            let Ok(_changing) = self.changing.try_lock() else { continue };
+            let view = View::new(&self.local, &self.local.metrics());
+            let Some((changes, line)) = view.next_change() else {
+                if checked_versions.is_none_or(|at| at.elapsed() >= VERSIONS_INTERVAL) {
+                    checked_versions = Some(P::now());
+                    self.raise_cluster_version(&leader, &view).await;
+                }
+                continue;
+            };
+            tracing::info!(replica = self.local.id, term = leader.term, "{line}");
+            match P::timeout(CHANGE_TIMEOUT, self.submit(leader.term, &view, changes)).await {
+                Ok(Attempt::Answered(())) => {}
+                Ok(Attempt::Retry(why)) => tracing::warn!(why, "membership not changed"),
+                Ok(Attempt::Stopped) => return,
+                Err(_) => tracing::warn!("membership not changed in time"),
+            }
+        }
+    }
+
     /// Raises the cluster version to the newest one that every member's program knows. Learners count, too: they read the
     /// same log.
     async fn raise_cluster_version(&self, leader: &LeaderTerm, view: &View) {
-        let present = self.machine.read(State::cluster_version);
+        let present = self.local.machine.read(State::cluster_version);
         if present >= CLUSTER_VERSION || !view.committed || view.joint {
             return;
         }
         let mut common = CLUSTER_VERSION;
-        for member in view.members.iter().filter(|member| member.id != self.id) {
+        for member in view.members.iter().filter(|member| member.id != self.local.id) {
             let peer = PeerAddress { name: member.name.clone(), address: member.address.clone() };
-            match identify::<P>(&self.host, &peer, IdentifyRequest::default(), IDENTIFY_TIMEOUT).await {
+            match identify::<P>(&self.local.host, &peer, IdentifyRequest::default(), IDENTIFY_TIMEOUT).await {
                 Ok(report) if report.replica_id == member.id => {
                     common = common.min(report.newest_cluster_version);
                 }
@@ -218,7 +258,7 @@ impl<P: Platform> Inner<P> {
         } else {
             Command::SetClusterVersion { version: common }
         };
-        match P::timeout(CHANGE_TIMEOUT, self.write(leader, command, None)).await {
+        match P::timeout(CHANGE_TIMEOUT, self.leadership.write(leader, command, None)).await {
             Ok(Attempt::Answered(_)) => tracing::info!(version = common, "raised the cluster version"),
             Ok(Attempt::Retry(_) | Attempt::Stopped) | Err(_) => {}
         }
@@ -232,6 +272,7 @@ impl<P: Platform> Inner<P> {
         ];
         // Removed voters are not kept as learners.
         let changed = self
+            .local
             .consensus
             .call(move |raft| async move { raft.change_membership_if(changes, false, conditions).await });
         match changed.await {
@@ -241,14 +282,15 @@ impl<P: Platform> Inner<P> {
         }
     }
 
-    /// Adds a replica at its own request: one that has the name of a member and lost its disk. A refusal is for people.
+    /// Adds a replica at its own request: it has the name of a member, and lost its disk. The error is shown
+    /// to operators.
     pub(crate) async fn admit(&self, term: u64, id: u64, peer: PeerAddress) -> Attempt<Result<(), String>> {
-        let _changing = self.membership_changes.lock().await;
-        let metrics = self.metrics();
+        let _changing = self.changing.lock().await;
+        let metrics = self.local.metrics();
         if metrics.state != ServerState::Leader {
             return Attempt::Retry("it is not the leader".to_owned());
         }
-        let view = View::new(self, &metrics);
+        let view = View::new(&self.local, &metrics);
         if let Some(member) = view.member(id) {
             let (name, owner) = (&peer.name, &member.name);
             return Attempt::Answered(if name == owner || planted::is(Bug::ForeignDirectory) {
@@ -278,17 +320,23 @@ impl<P: Platform> Inner<P> {
 
     /// Adds the empty replica at an address, at an operator's request.
     async fn add(&self, term: u64, peer: PeerAddress, dead: Option<u64>) -> Attempt<Result<u64, String>> {
-        let view = View::new(self, &self.metrics());
+        let view = View::new(&self.local, &self.local.metrics());
         if let Err(why) = peer.check() {
             return Attempt::Answered(Err(why));
         }
-        let report =
-            match identify::<P>(&self.host, &peer, IdentifyRequest::default(), IDENTIFY_TIMEOUT).await {
-                Ok(report) => report,
-                Err(why) => return Attempt::Answered(Err(format!("cannot add {}: {why}", peer.name))),
-            };
+        let report = match identify::<P>(
+            &self.local.host,
+            &peer,
+            IdentifyRequest::default(),
+            IDENTIFY_TIMEOUT,
+        )
+        .await
+        {
+            Ok(report) => report,
+            Err(why) => return Attempt::Answered(Err(format!("cannot add {}: {why}", peer.name))),
+        };
         let id = report.replica_id;
-        let Some(cluster_id) = self.cluster_id.get() else {
+        let Some(cluster_id) = self.local.cluster_id.get() else {
             return Attempt::Retry("it belongs to no cluster yet".to_owned());
         };
         if dead == Some(id) {
@@ -308,7 +356,7 @@ impl<P: Platform> Inner<P> {
             Err(why) => return Attempt::Answered(Err(why)),
         };
         let request = AdoptRequest { cluster_id: cluster_id.as_bytes().to_vec(), to: id };
-        let mut client = match self.client(&peer.name, &peer.address) {
+        let mut client = match self.local.client(&peer.name, &peer.address) {
             Ok(client) => client,
             Err(why) => return Attempt::Answered(Err(why)),
         };
@@ -330,7 +378,7 @@ impl<P: Platform> Inner<P> {
     }
 
     async fn remove(&self, term: u64, id: u64) -> Attempt<Result<u64, String>> {
-        let view = View::new(self, &self.metrics());
+        let view = View::new(&self.local, &self.local.metrics());
         if view.joint || !view.committed {
             return Attempt::Retry("another change of the membership is in progress".to_owned());
         }
@@ -338,7 +386,7 @@ impl<P: Platform> Inner<P> {
             Ok(Some(changes)) => changes,
             Ok(None) => {
                 // A repeated request succeeds, as long as this process remembers the member.
-                let past = self.past_members.lock().unwrap_or_else(PoisonError::into_inner);
+                let past = self.past();
                 let refusal = || format!("replica {id} is not a member; nothing was changed");
                 return Attempt::Answered(past.name(id).map(|_| id).ok_or_else(refusal));
             }
@@ -353,10 +401,10 @@ impl<P: Platform> Inner<P> {
     }
 
     async fn replace(&self, term: u64, dead: u64) -> Attempt<Result<u64, String>> {
-        let view = View::new(self, &self.metrics());
+        let view = View::new(&self.local, &self.local.metrics());
         let Some(member) = view.member(dead) else {
             // A repeated request: the successor has replaced it already.
-            let past = self.past_members.lock().unwrap_or_else(PoisonError::into_inner);
+            let past = self.past();
             let successor = view.members.iter().find(|member| past.name(dead) == Some(&member.name));
             let refusal = || format!("replica {dead} is not a member, and its name is not known");
             return Attempt::Answered(successor.map(|member| member.id).ok_or_else(refusal));
@@ -366,33 +414,39 @@ impl<P: Platform> Inner<P> {
     }
 }
 
-impl<P: Platform> LeaderRequest<P> for Change {
+/// A change as a request to the leader.
+pub(crate) struct ChangeRequest<'a, P: Platform> {
+    pub(crate) members: &'a Members<P>,
+    pub(crate) change: Change,
+}
+
+impl<P: Platform> LeaderRequest<P> for ChangeRequest<'_, P> {
     /// The ID that was added or removed, or the refusal.
     type Answer = Result<u64, String>;
 
-    async fn handle(&self, inner: &Inner<P>, term: u64) -> Attempt<Self::Answer> {
-        if inner.await_term(term).await.is_none() {
+    async fn handle(&self, leadership: &Leadership<P>, term: u64) -> Attempt<Self::Answer> {
+        if leadership.await_term(term).await.is_none() {
             return Attempt::Retry(format!("this replica does not lead in term {term}"));
         }
-        let _changing = inner.membership_changes.lock().await;
-        match self {
-            Self::Add(peer) => inner.add(term, peer.clone(), None).await,
-            Self::Remove(id) => inner.remove(term, *id).await,
-            Self::Replace(dead) => inner.replace(term, *dead).await,
+        let _changing = self.members.changing.lock().await;
+        match &self.change {
+            Change::Add(peer) => self.members.add(term, peer.clone(), None).await,
+            Change::Remove(id) => self.members.remove(term, *id).await,
+            Change::Replace(dead) => self.members.replace(term, *dead).await,
         }
     }
 
     async fn forward(
         &self,
-        _inner: &Inner<P>,
+        _leadership: &Leadership<P>,
         mut leader: Client<P>,
         envelope: Envelope,
     ) -> Attempt<Self::Answer> {
         let Envelope { cluster_id, term, timeout_ms } = envelope;
-        let change = Some(match self.clone() {
-            Self::Add(peer) => WireChange::Add(ReplicaAddress { name: peer.name, address: peer.address }),
-            Self::Remove(id) => WireChange::RemoveId(id),
-            Self::Replace(dead) => WireChange::ReplaceId(dead),
+        let change = Some(match self.change.clone() {
+            Change::Add(peer) => WireChange::Add(ReplicaAddress { name: peer.name, address: peer.address }),
+            Change::Remove(id) => WireChange::RemoveId(id),
+            Change::Replace(dead) => WireChange::ReplaceId(dead),
         });
         let request = ChangeMembershipRequest { cluster_id, term, timeout_ms, change };
         match leader.change_membership(request).await.map(|reply| reply.into_inner().outcome) {

@@ -21,9 +21,9 @@ use storage::{LogId, ReplicaNode, SnapshotMeta, Vote};
 use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
+use crate::client::{Client, client};
 use crate::codec::{self, SNAPSHOT_CHUNK_BYTES};
 use crate::fast_election::is_split_vote;
-use crate::forward::{Client, client};
 use crate::log_search::{Search, Step, VoterLogs};
 use crate::platform::{Log, Machine, Platform};
 use crate::promises::{KnownPromises, Promise, promise_in};
@@ -147,8 +147,8 @@ impl<P: Platform> Link<P> {
         self.network.log.entries(id.index, id.index).await.iter().any(|entry| entry.log_id == id)
     }
 
-    /// An entry that both replicas have: the other one's last when it voted, or else one beyond `after` that it acknowledged
-    /// to an earlier leader and confirms now.
+    /// An entry that both replicas have: the follower's last entry at its vote. Otherwise an entry beyond `after` that
+    /// the follower acknowledged to an earlier leader and confirms now.
     async fn common_entry(&self, vote: Vote, after: LogId) -> Result<Option<LogId>, RPCError<P>> {
         let term = vote.leader_id.term;
         if let Some(id) = self.network.voter_logs.take(self.to, term)

@@ -3,19 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use proto::peer::v1::{IdentifyReply, IdentifyRequest, Member, Membership, ReplicaAddress};
 use state_machine::CLUSTER_VERSION;
 use storage::StoredMembership;
 use uuid::Uuid;
 
+use crate::client::client;
 use crate::config::{PeerAddress, Settings};
-use crate::forward::client;
 use crate::platform::{Directory, Identity, Log, Platform};
 use crate::promises::{Promise, Promises};
-use crate::replica::Inner;
-use crate::status;
 
 /// How long a replica may take to answer who it is.
 pub(crate) const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -96,30 +93,6 @@ impl Report {
 
     pub(crate) fn has_member(&self, id: u64) -> bool {
         self.membership.as_ref().is_some_and(|known| known.members.contains_key(&id))
-    }
-}
-
-impl<P: Platform> Inner<P> {
-    /// This replica's report; none once openraft has ended.
-    pub(crate) async fn report(&self) -> Option<Report> {
-        let initialized =
-            self.consensus.call(|raft| async move { raft.is_initialized().await }).await.ok()?;
-        let metrics = self.consensus.metrics();
-        let seen = metrics.borrow_watched();
-        Some(Report {
-            replica_id: self.id,
-            name: self.settings.name.clone(),
-            initialized,
-            cluster_id: self.cluster_id.get().copied(),
-            configured: self.settings.peers.iter().cloned().collect(),
-            membership: known_membership(&seen.committed_membership_config),
-            leads: status::has_quorum(&seen, &self.settings.timing),
-            newest_cluster_version: CLUSTER_VERSION,
-            promises: self.known_promises.lock().clone(),
-            stays_out: !self.participates_fully(),
-            lost: self.lost(),
-            held: Some(self.held()),
-        })
     }
 }
 

@@ -25,16 +25,18 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::codec::{self, MAX_MESSAGE_BYTES};
 use crate::config::PeerAddress;
+use crate::disk_state::Participation;
 use crate::fast_election::WATCH_MS;
-use crate::forward::{Attempt, LeaderRequest, ProposalCount, Propose, ReadIndex};
+use crate::forward::{LeaderRequest, ProposalCount, Propose, ReadIndex};
+use crate::hand_over::hand_over;
 use crate::identity::{RequireRole, Role, RoleKind, caller};
-use crate::leader::STALE_COMMAND;
-use crate::membership::Change;
+use crate::leader::{Attempt, STALE_COMMAND};
+use crate::membership::{Change, ChangeRequest};
 use crate::network::SnapshotHeader;
+use crate::parts::Parts;
 use crate::platform::Platform;
-use crate::promises::{Participation, Promise, Promises};
+use crate::promises::{Promise, Promises};
 use crate::recent::Since;
-use crate::replica::Inner;
 use crate::report::parse_cluster_id;
 
 /// Upper limit of the time that a forwarded request may ask for.
@@ -47,8 +49,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_millis(5_000);
 /// The service for the gRPC server.
 pub type PeerEndpoint = InterceptedService<PeerServer<PeerService<TypeConfig>>, RequireRole>;
 
-pub(crate) fn endpoint(inner: Arc<Inner<TypeConfig>>) -> PeerEndpoint {
-    let server = PeerServer::new(PeerService { inner })
+pub(crate) fn endpoint(parts: Arc<Parts<TypeConfig>>) -> PeerEndpoint {
+    let server = PeerServer::new(PeerService { parts })
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     InterceptedService::new(server, RequireRole(RoleKind::Replica))
@@ -56,7 +58,7 @@ pub(crate) fn endpoint(inner: Arc<Inner<TypeConfig>>) -> PeerEndpoint {
 
 /// Answers the other replicas.
 pub struct PeerService<P: Platform> {
-    inner: Arc<Inner<P>>,
+    parts: Arc<Parts<P>>,
 }
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -66,7 +68,7 @@ trait Message {
     /// The vote of its sender, which is a candidate or a leader.
     fn vote(&self) -> &Vote;
 
-    /// Whether a replica that lost this promise answers with that promise's term, which is later than the message's.
+    /// True if the lost promise forbids following this sender. The replica then answers with the term of the promise.
     fn is_outvoted(&self, _lost: Promise) -> bool {
         false
     }
@@ -129,14 +131,14 @@ fn reply<T: Serialize, E>(answer: Result<T, E>) -> Answer<RaftReply> {
 }
 
 impl<P: Platform> PeerService<P> {
-    pub(crate) fn new(inner: Arc<Inner<P>>) -> Self {
-        Self { inner }
+    pub(crate) fn new(parts: Arc<Parts<P>>) -> Self {
+        Self { parts }
     }
 
     /// Refuses calls for another cluster, and all calls while this replica belongs to none.
     fn check_cluster(&self, claimed: &[u8]) -> Result<(), Status> {
         let claimed = parse_cluster_id(claimed).map_err(invalid)?;
-        match self.inner.cluster_id.get() {
+        match self.parts.local.cluster_id.get() {
             Some(own) if claimed == Some(*own) => Ok(()),
             Some(own) => {
                 tracing::warn!(own = %own, ?claimed, "refused a message from another cluster");
@@ -156,12 +158,12 @@ impl<P: Platform> PeerService<P> {
         self.check_cluster(&message.cluster_id)?;
         self.check_recipient(message.to)?;
         let promises = Promises::from_message(message.promises);
-        self.inner.check_promises(promises).map_err(Status::data_loss)?;
+        self.parts.disk.check_promises(promises).map_err(Status::data_loss)?;
         let content: T = codec::decode(&message.payload).map_err(invalid)?;
         self.check_sender(caller, &message.from_name, content.vote())?;
-        match self.inner.participation() {
+        match self.parts.disk.participation() {
             Participation::Full => Ok(content),
-            Participation::None if self.inner.lost().is_some_and(|lost| content.is_outvoted(lost)) => {
+            Participation::None if self.parts.local.lost().is_some_and(|lost| content.is_outvoted(lost)) => {
                 Ok(content)
             }
             Participation::None => Err(Status::unavailable("this replica is still checking its disk")),
@@ -176,7 +178,7 @@ impl<P: Platform> PeerService<P> {
     /// are distinguished by the name that they send, which the first programs do not.
     fn check_sender(&self, caller: &Role, name: &str, vote: &Vote) -> Result<(), Status> {
         let id = vote.leader_id.voted_for;
-        let Some(member) = self.inner.member_name(id) else { return Ok(()) };
+        let Some(member) = self.parts.local.member_name(id) else { return Ok(()) };
         let is_member = caller.is_replica(&member) && (name.is_empty() || name == member);
         if is_member || planted::is(Bug::ForeignDirectory) {
             return Ok(());
@@ -188,7 +190,7 @@ impl<P: Platform> PeerService<P> {
     }
 
     fn check_recipient(&self, to: u64) -> Result<(), Status> {
-        let own = self.inner.id;
+        let own = self.parts.local.id;
         if to == own {
             return Ok(());
         }
@@ -205,11 +207,11 @@ impl<P: Platform> PeerService<P> {
         timeout_ms: u64,
     ) -> Result<Result<R::Answer, NotLeader>, Status> {
         self.check_cluster(cluster_id)?;
-        if !self.inner.leads_in(term) {
+        if !self.parts.leadership.leads_in(term) {
             return Ok(Err(NotLeader { reason: format!("it is not the leader of term {term}") }));
         }
         let timeout = Duration::from_millis(timeout_ms).min(MAX_REQUEST_TIMEOUT);
-        match P::timeout(timeout, request.handle(&self.inner, term)).await {
+        match P::timeout(timeout, request.handle(&self.parts.leadership, term)).await {
             Ok(Attempt::Answered(answer)) => Ok(Ok(answer)),
             Ok(Attempt::Retry(reason)) => Ok(Err(NotLeader { reason })),
             Ok(Attempt::Stopped) => Err(stopped()),
@@ -259,18 +261,18 @@ impl<P: Platform> PeerService<P> {
         }
         let not_leader =
             |reason: &str| join_reply::Outcome::NotLeader(NotLeader { reason: reason.to_owned() });
-        let (leader, cluster_id) = (self.inner.leader_term(), self.inner.cluster_id.get());
+        let (leader, cluster_id) = (self.parts.leadership.leader_term(), self.parts.local.cluster_id.get());
         let (Some(leader), Some(cluster_id)) = (leader, cluster_id) else {
             return Ok(not_leader("it is not the leader"));
         };
-        if !gave_up.is_empty() && self.inner.known_promises.log_once(replica_id) {
+        if !gave_up.is_empty() && self.parts.disk.known_promises.log_once(replica_id) {
             tracing::warn!(
                 replica = replica_id,
                 name,
                 "a replica abandoned its data and joins as a new one: {gave_up}"
             );
         }
-        let admitted = self.inner.admit(leader.term, replica_id, PeerAddress { name, address });
+        let admitted = self.parts.members.admit(leader.term, replica_id, PeerAddress { name, address });
         match P::timeout(JOIN_TIMEOUT, admitted).await {
             Ok(Attempt::Answered(Ok(()))) => {
                 Ok(join_reply::Outcome::ClusterId(cluster_id.as_bytes().to_vec()))
@@ -287,38 +289,42 @@ impl<P: Platform> PeerService<P> {
 impl<P: Platform> Peer for PeerService<P> {
     async fn append_entries(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {
         let request: AppendEntriesRequest<P> = self.accept(&caller(&request)?, request.into_inner())?;
-        self.inner.heartbeats().record(request.vote.leader_id.term, P::now());
-        if let Some(entry) = self.inner.conflicting_entry(&request.entries).await {
+        self.parts.election.heartbeats().record(request.vote.leader_id.term, P::now());
+        if let Some(entry) = self.parts.disk.conflicting_entry(&request.entries).await {
             let problem =
-                format!("the leader sent another entry {entry} than before: its disk was rolled back");
-            tracing::error!(replica = self.inner.id, "{problem}");
+                format!("entry {entry} differs from the one sent before: the leader's disk was rolled back");
+            tracing::error!(replica = self.parts.local.id, "{problem}");
             return Err(Status::failed_precondition(problem));
         }
-        self.inner.record_sender(&request.vote);
-        reply(self.inner.consensus.call(|raft| async move { raft.append_entries(request).await }).await)
+        self.parts.disk.record_sender(&request.vote);
+        reply(self.parts.local.consensus.call(|raft| async move { raft.append_entries(request).await }).await)
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {
         let request: VoteRequest<P> = self.accept(&caller(&request)?, request.into_inner())?;
-        if let Some(refusal) = self.inner.refuse_vote(&request) {
+        if let Some(refusal) = self.parts.disk.refuse_vote(&request) {
             return reply(Ok::<_, Infallible>(refusal));
         }
-        self.inner.record_sender(&request.vote);
-        reply(self.inner.consensus.call(|raft| async move { raft.vote(request).await }).await)
+        self.parts.disk.record_sender(&request.vote);
+        reply(self.parts.local.consensus.call(|raft| async move { raft.vote(request).await }).await)
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {
         let request: VoteRequest<P> = self.accept(&caller(&request)?, request.into_inner())?;
-        if let Some(refusal) = self.inner.refuse_vote(&request) {
+        if let Some(refusal) = self.parts.disk.refuse_vote(&request) {
             return reply(Ok::<_, Infallible>(refusal));
         }
-        reply(self.inner.consensus.call(|raft| async move { raft.pre_vote(request).await }).await)
+        reply(self.parts.local.consensus.call(|raft| async move { raft.pre_vote(request).await }).await)
     }
 
     async fn transfer_leader(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {
         let request: TransferLeaderRequest<P> = self.accept(&caller(&request)?, request.into_inner())?;
         reply(
-            self.inner.consensus.call(|raft| async move { raft.handle_transfer_leader(request).await }).await,
+            self.parts
+                .local
+                .consensus
+                .call(|raft| async move { raft.handle_transfer_leader(request).await })
+                .await,
         )
     }
 
@@ -326,7 +332,8 @@ impl<P: Platform> Peer for PeerService<P> {
         let (header, body) = self.receive(&caller(&request)?, request.into_inner()).await?;
         let snapshot = SnapshotOf::<P, Vec<u8>> { meta: header.meta, snapshot: body };
         let installed = self
-            .inner
+            .parts
+            .local
             .consensus
             .call(move |raft| async move { raft.install_full_snapshot(header.vote, snapshot).await });
         let installed = installed.await;
@@ -357,8 +364,8 @@ impl<P: Platform> Peer for PeerService<P> {
             }
             Err(not_leader) => {
                 // The count makes the caller retry at once, which is useless during a transfer of leadership.
-                let may_retry = not_leader.reason == STALE_COMMAND && self.inner.leads_in(term);
-                let turns_taken = if may_retry { self.inner.recent().count() } else { 0 };
+                let may_retry = not_leader.reason == STALE_COMMAND && self.parts.leadership.leads_in(term);
+                let turns_taken = if may_retry { self.parts.leadership.recent().count() } else { 0 };
                 let outcome = Some(propose_reply::Outcome::NotLeader(not_leader));
                 ProposeReply { outcome, log_index: 0, turns_taken }
             }
@@ -380,6 +387,7 @@ impl<P: Platform> Peer for PeerService<P> {
     ) -> Answer<ChangeMembershipReply> {
         let ChangeMembershipRequest { cluster_id, term, timeout_ms, change } = request.into_inner();
         let change = Change::from_message(change).ok_or_else(|| invalid("the change is missing"))?;
+        let change = ChangeRequest { members: &self.parts.members, change };
         let outcome = match self.handle(&change, &cluster_id, term, timeout_ms).await? {
             Ok(Ok(id)) => change_membership_reply::Outcome::ReplicaId(id),
             Ok(Err(why)) => change_membership_reply::Outcome::Refused(why),
@@ -390,9 +398,9 @@ impl<P: Platform> Peer for PeerService<P> {
 
     async fn identify(&self, request: Request<IdentifyRequest>) -> Answer<IdentifyReply> {
         if request.into_inner().has_started {
-            self.inner.peer_started.set(());
+            self.parts.bootstrap.peer_started.set(());
         }
-        let report = self.inner.report().await.ok_or_else(stopped)?;
+        let report = self.parts.disk.report().await.ok_or_else(stopped)?;
         Ok(Response::new(report.into_message()))
     }
 
@@ -402,7 +410,7 @@ impl<P: Platform> Peer for PeerService<P> {
         self.check_recipient(to)?;
         let cluster_id = parse_cluster_id(&cluster_id).map_err(invalid)?;
         let cluster_id = cluster_id.ok_or_else(|| invalid("the cluster ID is missing"))?;
-        let adopted = self.inner.set_cluster_id(cluster_id).await;
+        let adopted = self.parts.local.set_cluster_id(cluster_id).await;
         adopted.map_err(|error| Status::failed_precondition(error.to_string()))?;
         tracing::info!(replica = to, cluster = %cluster_id, by = %role, "joined a cluster");
         Ok(Response::new(AdoptReply {}))
@@ -415,14 +423,14 @@ impl<P: Platform> Peer for PeerService<P> {
             return Err(invalid("timeout_ms: must be greater than 0"));
         }
         tracing::info!(by = %role, "asked to transfer leadership");
-        let refused = self.inner.hand_over(limit).await.err().unwrap_or_default();
+        let refused = hand_over(&self.parts.local, limit).await.err().unwrap_or_default();
         Ok(Response::new(HandOverReply { refused }))
     }
 
     async fn wait(&self, request: Request<WaitRequest>) -> Answer<WaitReply> {
         let duration = Duration::from_millis(request.into_inner().duration_ms.min(WATCH_MS).into());
         // The server waits for open calls when it stops.
-        let _ = P::timeout(duration, self.inner.stopping.cancelled()).await;
+        let _ = P::timeout(duration, self.parts.local.stopping.cancelled()).await;
         Ok(Response::new(WaitReply {}))
     }
 
@@ -430,7 +438,7 @@ impl<P: Platform> Peer for PeerService<P> {
         let CheckLeaderRequest { cluster_id, to, term } = request.into_inner();
         self.check_cluster(&cluster_id)?;
         self.check_recipient(to)?;
-        Ok(Response::new(self.inner.check_leader(term).await))
+        Ok(Response::new(self.parts.election.check_leader(term).await))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Answer<JoinReply> {

@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 use crate::config::Timing;
 use crate::consensus::Metrics;
+use crate::local::Local;
 use crate::platform::Platform;
-use crate::replica::Inner;
 
 /// A member counts as answering if it acknowledged something within this many longest election timeouts.
 const ANSWERING_TIMEOUTS: u32 = 3;
@@ -63,9 +63,9 @@ pub struct MemberStatus {
     pub answering: Option<bool>,
 }
 
-pub(crate) fn status<P: Platform>(inner: &Inner<P>) -> ReplicaStatus {
-    let metrics = inner.metrics();
-    let view = inner.cluster_view();
+pub(crate) fn status<P: Platform>(local: &Local<P>) -> ReplicaStatus {
+    let metrics = local.metrics();
+    let view = local.cluster_view();
     let role = match metrics.state {
         ServerState::Leader => ReplicaRole::Leader,
         ServerState::Follower => ReplicaRole::Follower,
@@ -74,14 +74,14 @@ pub(crate) fn status<P: Platform>(inner: &Inner<P>) -> ReplicaStatus {
         ServerState::Shutdown => ReplicaRole::Stopped,
     };
     let quorum_ok = match role {
-        ReplicaRole::Leader => has_quorum(&metrics, &inner.settings.timing),
+        ReplicaRole::Leader => has_quorum(&metrics, &local.settings.timing),
         ReplicaRole::Follower | ReplicaRole::Candidate | ReplicaRole::Learner => view.leader_answers,
         ReplicaRole::Stopped => false,
     };
     ReplicaStatus {
-        id: inner.id,
-        name: inner.settings.name.clone(),
-        cluster_id: inner.cluster_id.get().copied(),
+        id: local.id,
+        name: local.settings.name.clone(),
+        cluster_id: local.cluster_id.get().copied(),
         role,
         term: metrics.current_term,
         leader: metrics.current_leader,
@@ -91,7 +91,7 @@ pub(crate) fn status<P: Platform>(inner: &Inner<P>) -> ReplicaStatus {
         snapshot_index: metrics.snapshot.map(|id| id.index),
         quorum_ok,
         trouble: view.problem,
-        members: members(&metrics, &inner.settings.timing),
+        members: members(&metrics, &local.settings.timing),
         members_committed: is_membership_committed(&metrics),
     }
 }

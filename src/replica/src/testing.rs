@@ -7,8 +7,8 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair,
 
 use storage::TypeConfig;
 
+use crate::parts::Parts;
 use crate::production::Server;
-use crate::replica::Inner;
 use crate::{DEFAULT_SNAPSHOT_EVERY, PeerAddress, ReplicaConfig, SystemClock, Timing, TlsFiles};
 
 fn certificate(dir: &Path) -> TlsFiles {
@@ -27,7 +27,7 @@ fn certificate(dir: &Path) -> TlsFiles {
 }
 
 /// The only configured replica, in `dir`, without its background tasks.
-pub(crate) async fn opened(dir: &Path) -> Inner<TypeConfig> {
+pub(crate) async fn opened(dir: &Path) -> Parts<TypeConfig> {
     let config = ReplicaConfig {
         data_dir: dir.join("data"),
         name: "a".to_owned(),
@@ -37,5 +37,5 @@ pub(crate) async fn opened(dir: &Path) -> Inner<TypeConfig> {
         snapshot_every: DEFAULT_SNAPSHOT_EVERY,
     };
     let host = Arc::new(Server::new(&config).unwrap());
-    Inner::open(host, config.into(), Arc::new(SystemClock::new())).await.unwrap()
+    Parts::open(host, config.into(), Arc::new(SystemClock::new())).await.unwrap()
 }

@@ -333,7 +333,7 @@ async fn a_rolled_back_leader_stops_and_its_entries_are_refused() {
     let mut peer = client(&cluster, follower, &certificate).await.unwrap();
     let refused = peer.append_entries(message(follower, conflicting, Vec::new())).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
-    assert!(refused.message().contains("another entry"), "{refused}");
+    assert!(refused.message().contains("differs from the one sent before"), "{refused}");
     drop(peer);
 
     let promise = Promise { term: status.term, log: Some(LogPosition { term: status.term, index: 1_000 }) };
