@@ -28,15 +28,15 @@ ENV CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
     CC_aarch64_unknown_linux_gnu=aarch64-linux-gnu-gcc \
     CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER=x86_64-linux-gnu-gcc \
     CC_x86_64_unknown_linux_gnu=x86_64-linux-gnu-gcc \
-    CARGO_PROFILE_RELEASE_STRIP=true
+    CARGO_PROFILE_IMAGE_STRIP=true
 COPY . .
 # Without the default feature `development`: no `dev`, `bench` and `simulator`.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target,id=rds-csi-target-${TARGETARCH} <<END
 set -eu
 target=$(cat /target)
-cargo build --release --locked --package rds-csi --no-default-features --target "$target"
-install -D -m 0755 "target/$target/release/rds-csi" /out/rds-csi
+cargo build --profile image --locked --package rds-csi --no-default-features --target "$target"
+install -D -m 0755 "target/$target/image/rds-csi" /out/rds-csi
 END
 
 # The program alone, for the Debian packages of deploy/release.

@@ -6,5 +6,6 @@
 
 pub mod bench;
 pub mod dev;
+pub mod freshness;
 pub mod http;
 pub mod simulator;

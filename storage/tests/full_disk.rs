@@ -45,6 +45,7 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_full_disk_stops_the_log_and_acknowledged_entries_are_kept() {
     let disk = SmallDisk::mount().expect("a small disk");
     let dir = disk.path().join("store");

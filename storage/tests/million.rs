@@ -29,6 +29,7 @@ const LIMIT_BYTES: u64 = 256 * 1024 * 1024;
 const LIMIT_ENTRIES: u64 = 2 * SNAPSHOT_EVERY_BATCHES * BATCH_ENTRIES + KEPT_ENTRIES;
 
 #[tokio::test]
+#[ignore = "slow: tests/all runs it"]
 async fn a_million_entries_stay_under_256_mib() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());

@@ -70,6 +70,7 @@ const NOTHING: &str = "nothing";
 const WRITER_TEST: &str = "nothing_acknowledged_is_lost_in_power_cuts";
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn nothing_acknowledged_is_lost_in_power_cuts() {
     if let Some(dir) = std::env::var_os(DIR_VARIABLE) {
         return run_writer(Path::new(&dir));
@@ -81,6 +82,7 @@ fn nothing_acknowledged_is_lost_in_power_cuts() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn without_fdatasync_the_test_detects_losses() {
     let outcome = cut_power(Sync::Nothing, CUTS_WITHOUT_SYNC).expect("the cuts can be made");
     println!("{outcome:?}");
@@ -89,6 +91,7 @@ fn without_fdatasync_the_test_detects_losses() {
 
 /// An incomplete store has acknowledged nothing, and must not prevent the next start.
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_power_cut_in_the_first_start_leaves_a_directory_that_opens() {
     let outcome = cut_power_in_first_start(CUTS_IN_FIRST_START).expect("the cuts can be made");
     println!("{outcome:?}");
@@ -247,7 +250,7 @@ struct Writer {
 impl Writer {
     fn start(dir: &Path, sync: Sync) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(["--exact", WRITER_TEST, "--nocapture"]);
+        command.args(["--exact", WRITER_TEST, "--nocapture", "--include-ignored"]);
         command.env(DIR_VARIABLE, dir).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         if sync == Sync::Nothing {
             command.env(SYNC_VARIABLE, NOTHING);

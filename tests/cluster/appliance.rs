@@ -1,12 +1,12 @@
 //! The appliance is unreachable: calls fail with UNAVAILABLE, never NOT_FOUND, and within their deadline.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use proto::csi::v1::{GetCapacityRequest, ProbeRequest};
 use tests::Lab;
 use tests::requests::{
-    MIB, create, delete, expand, expect_unavailable, publish, retry, volume_id, with_timeout,
+    MIB, create, delete, expand, expect_unavailable_in_time, publish, retry, volume_id, with_timeout,
 };
 
 /// Deadline of each call.
@@ -24,22 +24,15 @@ async fn calls_are_unavailable_while_the_appliance_is_unreachable() -> Result<()
             let grows = volume_id(retry("create", || csi.create(create(&grows, MIB))).await?);
 
             lab.kill(simulator)?;
-            let begun = Instant::now();
-            let answers = tokio::join!(
-                csi.create(with_timeout(limit, create(&new, MIB))),
-                csi.capacity(with_timeout(limit, GetCapacityRequest::default())),
-                csi.publish(with_timeout(limit, publish(&quiet, "node-a"))),
-                csi.expand(with_timeout(limit, expand(&grows, 2 * MIB))),
-            );
-            expect_unavailable("create", answers.0)?;
-            expect_unavailable("capacity", answers.1)?;
-            expect_unavailable("publish", answers.2)?;
-            expect_unavailable("expand", answers.3)?;
-            ensure!(
-                begun.elapsed() < limit,
-                "the calls were answered after their deadline: {:?}",
-                begun.elapsed()
-            );
+            tokio::try_join!(
+                expect_unavailable_in_time("create", || csi.create(with_timeout(limit, create(&new, MIB)))),
+                expect_unavailable_in_time("capacity", || csi
+                    .capacity(with_timeout(limit, GetCapacityRequest::default()))),
+                expect_unavailable_in_time("publish", || csi
+                    .publish(with_timeout(limit, publish(&quiet, "node-a")))),
+                expect_unavailable_in_time("expand", || csi
+                    .expand(with_timeout(limit, expand(&grows, 2 * MIB)))),
+            )?;
             csi.probe(with_timeout(limit, ProbeRequest {})).await?;
 
             lab.start_again(simulator).await?;
@@ -61,7 +54,7 @@ async fn a_deletion_fails_while_the_appliance_is_unreachable() -> Result<()> {
         let id = volume_id(retry("create", || csi.create(create("doomed", MIB))).await?);
 
         lab.kill(simulator)?;
-        expect_unavailable("delete", csi.delete(with_timeout(limit, delete(&id))).await)?;
+        expect_unavailable_in_time("delete", || csi.delete(with_timeout(limit, delete(&id)))).await?;
         ensure!(!lab.appliance()?.is_empty(), "the disk was removed although the deletion failed");
 
         lab.start_again(simulator).await?;

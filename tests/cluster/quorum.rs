@@ -1,7 +1,7 @@
 //! One replica of three is left: every call fails with UNAVAILABLE within its deadline, and the process keeps
 //! running.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use commands::certificates::{Authority, Owner};
@@ -9,7 +9,7 @@ use proto::csi::v1::{ControllerGetVolumeRequest, ListVolumesRequest, ProbeReques
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
 use proto::node::v1::{AttachmentPhase, DescribeVolumesRequest};
 use tests::requests::{
-    MIB, create, delete, expect_unavailable, publish, retry, unpublish, volume_id, with_timeout,
+    MIB, create, delete, expect_unavailable_in_time, publish, retry, unpublish, volume_id, with_timeout,
 };
 use tests::{Lab, tls_channel};
 
@@ -44,26 +44,22 @@ async fn without_a_quorum_calls_fail_within_their_deadline() -> Result<()> {
         for name in &others {
             lab.kill(name)?;
         }
-        let begun = Instant::now();
         let get = ControllerGetVolumeRequest { volume_id: id.clone() };
-        let answers = tokio::join!(
-            csi.create(with_timeout(limit, create("new", MIB))),
-            csi.delete(with_timeout(limit, delete(&id))),
-            csi.publish(with_timeout(limit, publish(&id, "node-b"))),
-            csi.unpublish(with_timeout(limit, unpublish(&id, "node-a"))),
-            csi.get(with_timeout(limit, get)),
-            csi.list(with_timeout(limit, ListVolumesRequest::default())),
-            gateway.describe_volumes(with_timeout(limit, describe)),
-        );
-        let took = begun.elapsed();
-        expect_unavailable("create", answers.0)?;
-        expect_unavailable("delete", answers.1)?;
-        expect_unavailable("publish", answers.2)?;
-        expect_unavailable("unpublish", answers.3)?;
-        expect_unavailable("get", answers.4)?;
-        expect_unavailable("list", answers.5)?;
-        expect_unavailable("describe", answers.6)?;
-        ensure!(took < limit, "the calls were answered after their deadline: {took:?}");
+        tokio::try_join!(
+            expect_unavailable_in_time("create", || csi.create(with_timeout(limit, create("new", MIB)))),
+            expect_unavailable_in_time("delete", || csi.delete(with_timeout(limit, delete(&id)))),
+            expect_unavailable_in_time("publish", || csi
+                .publish(with_timeout(limit, publish(&id, "node-b")))),
+            expect_unavailable_in_time("unpublish", || csi
+                .unpublish(with_timeout(limit, unpublish(&id, "node-a")))),
+            expect_unavailable_in_time("get", || csi.get(with_timeout(limit, get.clone()))),
+            expect_unavailable_in_time("list", || csi
+                .list(with_timeout(limit, ListVolumesRequest::default()))),
+            expect_unavailable_in_time("describe", || {
+                let (mut gateway, request) = (gateway.clone(), with_timeout(limit, describe.clone()));
+                async move { gateway.describe_volumes(request).await }
+            }),
+        )?;
         csi.probe(with_timeout(limit, ProbeRequest {})).await?;
 
         for name in &others {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use proto::csi::v1::{ListVolumesRequest, ProbeRequest};
-use tests::requests::{MIB, create, eventually, expect_unavailable, retry, with_timeout};
+use tests::requests::{MIB, create, eventually, expect_unavailable_in_time, retry, with_timeout};
 use tests::{Csi, Lab};
 
 /// How long wiped replicas are observed: many election timeouts.
@@ -80,8 +80,8 @@ async fn two_wiped_replicas_of_three_never_form_a_cluster() -> Result<()> {
 
         let after = lab.status(&kept).await?;
         ensure!(after.cluster_id == before.cluster_id && after.volumes == 1, "lost its data: {after:?}");
-        let answer = csi.create(with_timeout(Duration::from_millis(LIMIT_MS), create("new", MIB))).await;
-        expect_unavailable("create through the remaining replica", answer)
+        let call = || csi.create(with_timeout(Duration::from_millis(LIMIT_MS), create("new", MIB)));
+        expect_unavailable_in_time("create through the remaining replica", call).await
     })
     .await
 }
@@ -94,8 +94,9 @@ async fn expect_no_cluster(lab: &Lab, wiped: &[String], cluster_id: &str) -> Res
     let mut responding = BTreeSet::new();
     while Instant::now() < watched_until {
         for name in wiped {
-            let answer = lab.csi(name)?.create(with_timeout(limit, create("new", MIB))).await;
-            expect_unavailable("create through a wiped replica", answer)?;
+            let csi = lab.csi(name)?;
+            let call = || csi.create(with_timeout(limit, create("new", MIB)));
+            expect_unavailable_in_time("create through a wiped replica", call).await?;
             // A replica without a cluster may not serve the operator service.
             if let Ok(status) = lab.status(name).await {
                 ensure!(

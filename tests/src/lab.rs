@@ -20,6 +20,10 @@ use crate::requests::{PATIENCE_MS, eventually, with_timeout};
 /// Number of clusters that run at the same time. Each has six processes that write to the same disk.
 const CLUSTERS_AT_ONCE: usize = 2;
 
+/// Raft's shortest election timeout. It is long, so that a busy machine causes no election that a test does not
+/// expect. A killed leader is still replaced at once. The chaos suite runs with the timers of production.
+const ELECTION_MIN_MS: u32 = 1_000;
+
 /// Timeout of an operator's request.
 const REQUEST_MS: u64 = 5_000;
 
@@ -52,7 +56,7 @@ impl Lab {
         test: impl AsyncFnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
         let slot = CLUSTER_SLOTS.acquire().await.context("the semaphore is closed")?;
-        let mut lab = Self { cluster: builder.start().await?, _slot: slot };
+        let mut lab = Self { cluster: builder.election_min_ms(ELECTION_MIN_MS).start().await?, _slot: slot };
         let result = test(&mut lab).await.and_then(|()| lab.expect_all_running());
         if result.is_err() {
             lab.print_logs();

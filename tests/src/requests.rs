@@ -90,6 +90,22 @@ pub fn expect_unavailable<T: Debug>(what: &str, answer: Result<T, Status>) -> Re
     Ok(())
 }
 
+/// Fails unless the driver answers UNAVAILABLE before the deadline that `call` sets. On a busy machine the caller's
+/// timer can expire before the answer arrives, so such a call is repeated: a driver that ignores deadlines never passes.
+pub async fn expect_unavailable_in_time<T: Debug, F>(what: &str, mut call: impl FnMut() -> F) -> Result<()>
+where
+    F: Future<Output = Result<T, Status>>,
+{
+    let give_up = Instant::now() + Duration::from_millis(PATIENCE_MS);
+    loop {
+        let answer = call().await;
+        let has_expired = answer.as_ref().is_err_and(|status| status.code() == Code::Cancelled);
+        if !has_expired || Instant::now() >= give_up {
+            return expect_unavailable(what, answer);
+        }
+    }
+}
+
 /// Retries `check` until it succeeds. After the time limit, returns its last error.
 pub async fn eventually<T>(what: &str, check: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     eventually_within(PATIENCE_MS, what, check).await

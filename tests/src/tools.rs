@@ -1,9 +1,9 @@
 //! Paths of the programs under test. They are built before the tests, into the tests' own target directory.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use lab::freshness::ensure_current;
 
 /// The solution if a program is missing. Tests never skip it.
 const REMEDY: &str = "run tests/all, which builds it";
@@ -14,7 +14,9 @@ pub fn rds_csi() -> Result<PathBuf> {
 
 /// The program as in the container image: without the feature `development`.
 pub fn rds_csi_of_image() -> Result<PathBuf> {
-    existing(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("image/debug/rds-csi"))
+    current(
+        Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("program-of-image/debug/rds-csi"),
+    )
 }
 
 /// The agent in the guests of the VM tests.
@@ -26,23 +28,7 @@ fn built(name: &str) -> Result<PathBuf> {
     let test = std::env::current_exe().context("cannot find this test's own file")?;
     // Tests are in the subdirectory `deps` of the programs' directory.
     let directory = test.parent().and_then(Path::parent).context("this test is not in a target directory")?;
-    existing(directory.join(name))
-}
-
-/// Fails if a source file is newer than the program. Cargo writes the list of sources in make's format.
-pub fn ensure_current(program: &Path) -> Result<()> {
-    let list = program.with_extension("d");
-    let text = fs::read_to_string(&list).with_context(|| format!("cannot read {}", list.display()))?;
-    let (_, sources) =
-        text.split_once(": ").with_context(|| format!("{} lists no sources", list.display()))?;
-    let built = fs::metadata(program)?.modified()?;
-    // Spaces in names are escaped.
-    for source in sources.replace("\\ ", "\0").split_whitespace() {
-        let source = source.replace('\0', " ");
-        let changed = fs::metadata(&source).with_context(|| format!("cannot read {source}"))?.modified()?;
-        ensure!(changed <= built, "{} is older than {source}: cargo build --workspace", program.display());
-    }
-    Ok(())
+    current(directory.join(name))
 }
 
 /// The released `rds-csi` of `commit`.
@@ -57,6 +43,12 @@ pub fn csi_sanity() -> Result<PathBuf> {
 
 pub fn helm() -> Result<PathBuf> {
     existing(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("tools/helm"))
+}
+
+fn current(program: PathBuf) -> Result<PathBuf> {
+    let program = existing(program)?;
+    ensure_current(&program)?;
+    Ok(program)
 }
 
 fn existing(program: PathBuf) -> Result<PathBuf> {

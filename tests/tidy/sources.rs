@@ -97,6 +97,14 @@ fn no_unfinished_work() {
     expect_none("unfinished work", &wrong_lines(&sources(), is_unfinished));
 }
 
+/// `tests/all` includes ignored tests. Plain `cargo test` has to say so for each of them.
+#[test]
+fn an_ignored_test_says_what_runs_it() {
+    let is_silent =
+        |line: &str| line.trim_start().starts_with("#[ignore") && !line.contains(": tests/all runs it");
+    expect_none("ignored tests without a reason", &wrong_lines(&sources(), is_silent));
+}
+
 #[test]
 fn no_registry_hosts() {
     expect_none("hosts of package registries", &wrong_lines(&sources(), has_registry_host));

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::Args;
 use observer::hotplug::{Settings, WAITING_READY_LIMIT};
-use observer::{CREATE_PATH, DELETE_PATH, Events, Index, Observer, Webhook, WebhookSettings};
+use observer::{CREATE_PATH, DELETE_PATH, Events, Index, Observer, TimeLimits, Webhook, WebhookSettings};
 use replica::TlsFiles;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::Value;
@@ -125,7 +125,8 @@ impl Server {
         let address = listener.local_addr()?.to_string();
         let guard = Settings { strict: false, max_hold: MAX_HOLD, waiting_ready_limit: WAITING_READY_LIMIT };
         let kubevirt_namespace = generated::KUBEVIRT_NAMESPACE.to_owned();
-        let settings = WebhookSettings { guard, kubevirt_namespace, mutate: true };
+        let settings =
+            WebhookSettings { guard, kubevirt_namespace, mutate: true, limits: TimeLimits::default() };
         let webhook = Webhook::new(observer, Events::none(), None, settings, |_| ());
         let (handle, stop) = (runtime.handle().clone(), CancellationToken::new());
         let stopped = stop.clone();

@@ -24,6 +24,7 @@ use super::files;
 use super::layout::{Appliance, Fabric, Layout, LayoutOptions, SIMULATOR};
 use super::process::Process;
 use super::readiness::Probe;
+use crate::freshness::ensure_current;
 use crate::http;
 use crate::simulator::SimulatedLatencies;
 
@@ -148,7 +149,7 @@ impl ClusterBuilder {
     }
 
     /// Scales Raft's three timers.
-    pub(crate) fn election_min_ms(mut self, ms: u32) -> Self {
+    pub fn election_min_ms(mut self, ms: u32) -> Self {
         self.settings.election_min_ms = Some(ms);
         self
     }
@@ -240,12 +241,9 @@ fn find_binary() -> anyhow::Result<PathBuf> {
     }
     let beside = current.parent().and_then(Path::parent).map(|directory| directory.join(BINARY));
     match beside {
-        Some(binary) if binary.is_file() => Ok(binary),
+        Some(binary) if binary.is_file() => ensure_current(&binary).map(|()| binary),
         Some(_) | None => {
-            bail!(
-                "cannot find {BINARY} for {}; build it first: cargo build --package rds-csi",
-                current.display()
-            )
+            bail!("cannot find {BINARY} for {}; build it first: cargo build --workspace", current.display())
         }
     }
 }

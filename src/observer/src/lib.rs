@@ -38,6 +38,6 @@ pub use tokens::{
 };
 pub use watch::{LIST_PAGE, LIST_TIMEOUT, Observer, Settings, SimulatedKubernetes, WATCH_TIMEOUT_SECONDS};
 pub use webhook::{
-    CREATE_PATH, DELETE_PATH, Hold, MAX_REVIEW_BYTES, RESPONSE_TIMEOUT, Webhook, WebhookOutcome,
+    CREATE_PATH, DELETE_PATH, Hold, MAX_REVIEW_BYTES, RESPONSE_TIMEOUT, TimeLimits, Webhook, WebhookOutcome,
     WebhookSettings,
 };

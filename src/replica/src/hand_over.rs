@@ -40,7 +40,7 @@ pub(crate) async fn hand_over<P: Platform>(local: &Local<P>, limit: Duration) ->
         let members = status::members(&metrics, &local.settings.timing);
         if let Some(successor) = status::successor(local.id, &members) {
             tracing::info!(replica = local.id, successor, "transferring leadership");
-            let transfer = self
+            let transfer = local
                 .consensus
                 .call(move |raft| async move { raft.trigger().transfer_leader(successor).await });
             transfer.await.map_err(|_| "this replica has stopped".to_owned())?;

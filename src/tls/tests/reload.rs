@@ -163,10 +163,9 @@ async fn an_idle_client_does_not_delay_others() {
     let certificates = CertificateFiles::new();
     let tls = Tls::follow(certificates.files()).unwrap();
     let address = serve(&tls, ClientCertificates::Optional).await;
-    let _idle = TcpStream::connect(address).await.unwrap();
-    let begun = std::time::Instant::now();
+    let mut idle = TcpStream::connect(address).await.unwrap();
     server_certificate(address, &certificates.files().ca).await;
-    assert!(begun.elapsed() < Duration::from_secs(5));
+    assert!(!is_closed(&mut idle).await, "served only after the idle client's handshake has timed out");
 }
 
 #[tokio::test]
@@ -182,9 +181,9 @@ async fn many_idle_clients_do_not_lock_out_others() {
     for _ in 0..MAX_UNAUTHENTICATED {
         connect(address, &certificates.files().ca, &["h2"], Arc::default()).await.unwrap();
     }
-    let begun = std::time::Instant::now();
+    let mut newest = TcpStream::connect(address).await.unwrap();
     let mut client = own_connection(&certificates, address).await.unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(5));
+    assert!(!is_closed(&mut newest).await, "served only after the idle clients' handshakes have timed out");
     assert!(is_closed(&mut idle.swap_remove(0)).await, "the oldest idle connection is still open");
     for _ in 0..MAX_UNAUTHENTICATED * 4 {
         idle.push(TcpStream::connect(address).await.unwrap());

@@ -59,7 +59,6 @@ pub(super) fn write(artifacts: &Artifacts, kernel: Kernel, path: &Path) -> Resul
     files.insert(artifacts.sshd());
     archive.add("usr/lib/rds-csi/serve", include_bytes!("../../../deploy/server/serve"));
     for (name, program) in [("rds-csi", tools::rds_csi()?), ("vm-agent", tools::vm_agent()?)] {
-        tools::ensure_current(&program)?;
         archive.add(&format!("bin/{name}"), &stripped(&program, &scratch.join(name))?);
         files.extend(libraries(&program)?);
     }

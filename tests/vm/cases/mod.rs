@@ -63,8 +63,8 @@ const ROUTEROS: &[Case] = &[
     case!("detached_without_unstage", leftovers::detached_without_unstage),
     case!("node_plugin_killed_between_steps", kills::between_steps),
     case!("node_rebooted", kills::reboot),
-    case!("csi_sanity_mount", sanity::run, "mount"),
-    case!("csi_sanity_block", sanity::run, "block"),
+    case!("csi_sanity_mount_long", sanity::run, "mount"),
+    case!("csi_sanity_block_long", sanity::run, "block"),
 ];
 
 const LINUX: &[Case] = &[
@@ -88,5 +88,5 @@ const LINUX: &[Case] = &[
     case!("linux_power_cuts_on_btrfs_long", power_cuts::btrfs, power_cuts::ALL_DISKS),
     case!("linux_server_restarts_with_new_kernel", server::restarts, Kernel::New),
     // Last, because the server keeps this kernel.
-    case!("linux_server_restarts_with_old_kernel", server::restarts, Kernel::Old),
+    case!("linux_server_restarts_with_old_kernel_long", server::restarts, Kernel::Old),
 ];

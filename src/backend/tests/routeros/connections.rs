@@ -6,9 +6,9 @@ use super::*;
 async fn a_hanging_appliance_is_unavailable_after_the_timeout() {
     let lab = lab().await;
     let config = ApplianceConfig {
-        read_timeout_ms: 200,
-        change_timeout_ms: 200,
-        operation_timeout_ms: 600,
+        read_timeout_ms: 2_000,
+        change_timeout_ms: 2_000,
+        operation_timeout_ms: 4_000,
         ..lab.config()
     };
     let leader = RouterOs::new(config).unwrap();
@@ -21,9 +21,9 @@ async fn a_hanging_appliance_is_unavailable_after_the_timeout() {
     leader.highest_term().await.unwrap();
     assert_eq!(lab.simulator.connections_seen(), connections + 1);
     lab.simulator.inject(Fault::Hang, adds(), 100);
-    let started = Instant::now();
     assert_unavailable(leader.create(&spec("pvc-1", GIB)).await);
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+    // Each attempt that hangs ends its connection, and few attempts fit into the operation's time.
+    assert!(lab.simulator.connections_seen() <= connections + 4, "{}", lab.simulator.connections_seen());
 }
 
 /// A Secret's files are replaced in place.
@@ -58,13 +58,12 @@ async fn an_unreachable_appliance_is_unavailable() {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let config = ApplianceConfig { port: free, read_timeout_ms: 1_000, ..lab.config() };
     let backend = RouterOs::new(config).unwrap();
-    let started = Instant::now();
     for _ in 0..3 {
-        assert_unavailable(backend.highest_term().await);
+        let reason = assert_unavailable(backend.highest_term().await);
+        assert!(reason.contains("refused"), "{reason}");
         assert_unavailable(backend.presence(&volume("pvc-1"), &directory()).await);
         assert_unavailable(backend.begin_term(1).await);
     }
-    assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ mod fence;
 mod support;
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::{ApplianceConfig, Backend, BackendError, DiskSpec, Presence, RouterOs};
 use routeros_simulator::{

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use observer::WebhookSettings;
 use observer::hotplug::{Settings, WAITING_READY_LIMIT};
+use observer::{TimeLimits, WebhookSettings};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -69,6 +69,7 @@ impl HotplugConfig {
 
     pub(crate) fn settings(&self) -> WebhookSettings {
         WebhookSettings {
+            limits: TimeLimits::default(),
             guard: Settings {
                 strict: self.strict,
                 max_hold: Duration::from_secs(u64::from(self.max_hold_seconds)),

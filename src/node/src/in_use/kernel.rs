@@ -124,6 +124,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root or file system tools: tests/all runs it"]
     fn a_device_is_claimed_once_and_its_loop_devices_are_found() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 20).unwrap();

@@ -145,6 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root or file system tools: tests/all runs it"]
     async fn file_systems_are_recognised() {
         assert_eq!(content_of(&image(&[])).await, Content::Empty);
         for (tool, fs_type) in [("mkfs.ext4", FsType::Ext4), ("mkfs.xfs", FsType::Xfs)] {
@@ -190,6 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root or file system tools: tests/all runs it"]
     async fn a_file_system_without_superblocks_is_not_empty() {
         for (tool, superblock_bytes) in [("mkfs.ext4", 2048), ("mkfs.xfs", 512)] {
             let image = made_by(tool, &["-q"]);

@@ -81,6 +81,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root or file system tools: tests/all runs it"]
     fn the_log_of_xfs_can_be_zeroed_with_one_command() {
         assert_eq!([512, 513, 4096].map(|size_gib| xfs_log_mib(size_gib, &[])), [256; 3]);
         assert_eq!(xfs_log_mib(4096, &["-l", "size=128m"]), 128);

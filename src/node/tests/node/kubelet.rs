@@ -155,6 +155,7 @@ fn run(tool: &str, arguments: &[&std::ffi::OsStr]) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_file_system_at_kubelets_paths() {
     let mut kubelet = Kubelet::start().await;
     let capability = file_system("xfs", &["noatime"], Mode::SingleNodeMultiWriter);
@@ -178,6 +179,7 @@ async fn a_file_system_at_kubelets_paths() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_block_volume_at_kubelets_paths() {
     let mut kubelet = Kubelet::start().await;
     let capability = block(Mode::MultiNodeMultiWriter);
@@ -225,6 +227,7 @@ async fn a_block_volume_at_kubelets_paths() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_pod_gets_the_hosts_device_node() {
     let mut kubelet = Kubelet::start().await;
     let capability = block(Mode::SingleNodeWriter);
@@ -245,6 +248,7 @@ async fn a_pod_gets_the_hosts_device_node() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn block_targets_of_earlier_releases_are_kept_and_removed() {
     for (read_only, mode) in [(false, "600"), (true, "400")] {
         let mut kubelet = Kubelet::start().await;
@@ -264,6 +268,7 @@ async fn block_targets_of_earlier_releases_are_kept_and_removed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn an_interrupted_block_publish_is_completed_or_removed() {
     let mut kubelet = Kubelet::start().await;
     let capability = block(Mode::MultiNodeMultiWriter);

@@ -138,11 +138,13 @@ fn pattern(length: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn an_ext4_volume_keeps_its_files() {
     keeps_its_files("ext4").await;
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn an_xfs_volume_keeps_its_files() {
     keeps_its_files("xfs").await;
 }
@@ -189,6 +191,7 @@ async fn keeps_its_files(fs_type: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_damaged_file_system_is_not_formatted() {
     for (fs_type, superblock_at) in [("ext4", 1024), ("xfs", 0)] {
         let mut machine = Machine::start().await;
@@ -211,6 +214,7 @@ async fn a_damaged_file_system_is_not_formatted() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn another_file_system_or_a_partition_table_is_not_formatted() {
     let mut machine = Machine::start().await;
     machine.stage(&writer("ext4")).await.unwrap();
@@ -231,6 +235,7 @@ async fn another_file_system_or_a_partition_table_is_not_formatted() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_block_volume_is_a_device_node() {
     let mut machine = Machine::start().await;
     let rwx = block(Mode::MultiNodeMultiWriter);
@@ -268,6 +273,7 @@ async fn a_block_volume_is_a_device_node() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn another_device_at_the_target_is_not_accepted() {
     let mut machine = Machine::start().await;
     let rwx = block(Mode::MultiNodeMultiWriter);
@@ -289,6 +295,7 @@ async fn another_device_at_the_target_is_not_accepted() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_file_system_in_use_stays_staged() {
     let mut machine = Machine::start().await;
     machine.stage(&writer("ext4")).await.unwrap();
@@ -307,6 +314,7 @@ async fn a_file_system_in_use_stays_staged() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_mount_in_another_namespace_keeps_it_connected() {
     let mut machine = Machine::start().await;
     machine.stage(&writer("ext4")).await.unwrap();
@@ -335,6 +343,7 @@ async fn a_mount_in_another_namespace_keeps_it_connected() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn another_loop_device_over_it_keeps_it_connected() {
     let mut machine = Machine::start().await;
     machine.stage(&block(Mode::SingleNodeWriter)).await.unwrap();
@@ -350,6 +359,7 @@ async fn another_loop_device_over_it_keeps_it_connected() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_foreign_mount_is_left_alone() {
     let mut machine = Machine::start().await;
     fs::create_dir(&machine.target).unwrap();
@@ -363,6 +373,7 @@ async fn a_foreign_mount_is_left_alone() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_foreign_mount_at_the_staging_path_is_left_alone() {
     let mut machine = Machine::start().await;
     let mounted = Command::new("mount").args(["-t", "tmpfs", "tmpfs"]).arg(&machine.staging).status();
@@ -382,6 +393,7 @@ async fn a_foreign_mount_at_the_staging_path_is_left_alone() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn file_systems_grow_while_they_are_used() {
     for fs_type in ["ext4", "xfs"] {
         let mut machine = Machine::start().await;
@@ -413,6 +425,7 @@ async fn file_systems_grow_while_they_are_used() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn without_its_backing_file_a_volume_is_unreachable() {
     let mut machine = Machine::start().await;
     fs::remove_file(&machine.image).unwrap();
@@ -433,6 +446,7 @@ async fn without_its_backing_file_a_volume_is_unreachable() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_read_only_publish_that_was_interrupted_is_completed() {
     let mut machine = Machine::start().await;
     machine.stage(&writer("ext4")).await.unwrap();

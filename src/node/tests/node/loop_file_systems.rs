@@ -57,6 +57,7 @@ async fn after_a_crash(fs_type: &str) -> Machine {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_file_system_is_recovered_after_a_crash() {
     for fs_type in ["ext4", "xfs"] {
         let mut machine = after_a_crash(fs_type).await;
@@ -68,6 +69,7 @@ async fn a_file_system_is_recovered_after_a_crash() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_read_only_mount_has_the_recovered_files() {
     for fs_type in ["ext4", "xfs"] {
         let mut machine = after_a_crash(fs_type).await;
@@ -80,6 +82,7 @@ async fn a_read_only_mount_has_the_recovered_files() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn an_ext4_with_logged_errors_is_checked_before_it_is_mounted() {
     let mut machine = Machine::start().await;
     machine.stage(&writer("ext4")).await.unwrap();
@@ -104,6 +107,7 @@ async fn an_ext4_with_logged_errors_is_checked_before_it_is_mounted() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_damaged_xfs_needs_xfs_repair() {
     let mut machine = Machine::start().await;
     machine.stage(&writer("xfs")).await.unwrap();
@@ -117,6 +121,7 @@ async fn a_damaged_xfs_needs_xfs_repair() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_device_claimed_by_a_tool_is_not_inspected() {
     let mut machine = Machine::start().await;
     machine.stage(&block(Mode::SingleNodeWriter)).await.unwrap();
@@ -131,6 +136,7 @@ async fn a_device_claimed_by_a_tool_is_not_inspected() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn staging_again_keeps_a_mount_in_use() {
     let mut machine = Machine::start().await;
     machine.stage(&writer("ext4")).await.unwrap();
@@ -144,6 +150,7 @@ async fn staging_again_keeps_a_mount_in_use() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_read_only_target_keeps_the_flags_of_its_mount() {
     let mut machine = Machine::start().await;
     let capability = file_system("ext4", &["nosuid", "nodev", "noatime"], Mode::SingleNodeWriter);
@@ -183,6 +190,7 @@ fn runs(program: &Path) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_bind_mounted_device_node_is_accepted_or_replaced() {
     let mut machine = Machine::start().await;
     let rwx = block(Mode::MultiNodeMultiWriter);
@@ -213,6 +221,7 @@ async fn a_bind_mounted_device_node_is_accepted_or_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_file_system_on_a_shrunken_device_is_not_changed() {
     let mut machine = Machine::start().await;
     machine.stage(&writer("xfs")).await.unwrap();
@@ -228,6 +237,7 @@ async fn a_file_system_on_a_shrunken_device_is_not_changed() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn an_unknown_mount_option_is_not_reported_as_damage() {
     let mut machine = Machine::start().await;
     // Both are options of ext4. The kernel refuses the combination in the same way as an unknown option.
@@ -256,6 +266,7 @@ fn sector_bytes(machine: &Machine) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn the_smallest_ext4_has_a_journal_with_the_sectors_of_a_linux_server() {
     let request = proto::csi::v1::CreateVolumeRequest {
         name: "small".to_owned(),
@@ -280,6 +291,7 @@ async fn the_smallest_ext4_has_a_journal_with_the_sectors_of_a_linux_server() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_file_system_with_small_sectors_is_still_mounted() {
     for (fs_type, options) in [("ext4", ["-q", "-b", "1024"]), ("xfs", ["-q", "-s", "size=512"])] {
         let mut machine = Machine::start().await;
@@ -291,6 +303,7 @@ async fn a_file_system_with_small_sectors_is_still_mounted() {
 }
 
 #[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_copy_of_an_xfs_is_mounted_beside_its_source_although_its_context_does_not_say_so() {
     let (mut source, mut copy) = (Machine::start().await, Machine::start().await);
     on_image(&source, "mkfs.xfs", &["-q"]);

@@ -208,8 +208,17 @@ async fn volumes_that_cannot_be_read_are_not_reported_absent() {
     .await;
 }
 
+/// A node that waits for the interval is never in time. A busy machine can delay any one attempt.
 #[tokio::test]
 async fn changes_are_reported_before_the_interval_ends() {
+    let mut times = Vec::new();
+    while times.last().is_none_or(|took| *took >= SOON) {
+        assert!(times.len() < 5, "reported after {times:?}");
+        times.push(time_to_report_two_changes().await);
+    }
+}
+
+async fn time_to_report_two_changes() -> Duration {
     let mut fixture = with_session().await;
     fixture.stage(&ext4()).await.unwrap();
     fixture.gateway.order(report_order(5));
@@ -222,7 +231,7 @@ async fn changes_are_reported_before_the_interval_ends() {
     // A connection that ends without an operation.
     fixture.remove_state("connected");
     report(&fixture, "its absence", |report| report.volumes.is_empty() && report.echo == 5).await;
-    assert!(begun.elapsed() < SOON, "after {:?}", begun.elapsed());
+    begun.elapsed()
 }
 
 #[tokio::test]

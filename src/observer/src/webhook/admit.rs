@@ -19,11 +19,6 @@ use crate::facts::{Answer, ClaimRef, HotplugFact};
 use crate::hotplug::{Facts, HoldTimes, NewPod, Reason, Request, Verdict, decide, mutate};
 use crate::objects::pod::{self, HELD_FIRST, HELD_SINCE};
 
-/// For writing the annotations. The response waits for it, because it reports a failure.
-const WRITE_TIMEOUT: Duration = Duration::from_millis(700);
-/// How long a response waits for the watches: until they show the pod as the request does, and before a first
-/// denial. virt-controller's own watch may be ahead, and it reports each denial as a failure.
-const CATCH_UP: Duration = Duration::from_millis(300);
 /// The shortest time between two decisions about the same request.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
 
@@ -39,7 +34,7 @@ impl Shared {
             self.count_decision(review.is_dry_run(), Reason::NotGuarded);
             return AdmissionResponse::allowed(review.uid);
         };
-        let wait_until = tokio::time::Instant::now() + CATCH_UP;
+        let wait_until = tokio::time::Instant::now() + self.settings.limits.catch_up;
         let (hotplug, is_confirmed) = match self.confirm(hotplug, wait_until).await {
             Some(confirmed) => confirmed,
             None => return AdmissionResponse::allowed(review.uid),
@@ -105,7 +100,7 @@ impl Shared {
         }
     }
 
-    /// Decides. Before a first denial it waits up to [`CATCH_UP`] for changes in the watches, and decides
+    /// Decides. Before a first denial it waits for a limited time for changes in the watches, and decides
     /// again.
     async fn decide_caught_up(
         &self,
@@ -231,11 +226,16 @@ impl Shared {
             "annotations": {HELD_SINCE: text(hold.since)?, HELD_FIRST: text(hold.series_since)?},
         }}));
         // Through the status subresource: permission to patch pods would allow to run any image on any node.
-        match timeout(WRITE_TIMEOUT, api.patch_status(&pod.name, &PatchParams::default(), &patch)).await {
+        match timeout(
+            self.settings.limits.write,
+            api.patch_status(&pod.name, &PatchParams::default(), &patch),
+        )
+        .await
+        {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(kube::Error::Api(status))) => Err(status.message.clone()),
             Ok(Err(error)) => Err(with_causes(error.to_string(), &error)),
-            Err(_) => Err(format!("the API server did not answer within {WRITE_TIMEOUT:?}")),
+            Err(_) => Err(format!("the API server did not answer within {:?}", self.settings.limits.write)),
         }
     }
 

@@ -56,6 +56,29 @@ pub struct WebhookSettings {
     pub kubevirt_namespace: String,
     /// Whether new attachment pods are changed to expose all their volumes.
     pub mutate: bool,
+    pub limits: TimeLimits,
+}
+
+/// How long the webhook waits while it answers a review.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimeLimits {
+    /// For the whole response.
+    pub response: Duration,
+    /// For writing the annotations. The response waits for that, because it reports a failure.
+    pub write: Duration,
+    /// For the watches: until they show the pod as the request does, and before a first denial. virt-controller's
+    /// own watch may be ahead, and it reports each denial as a failure.
+    pub catch_up: Duration,
+}
+
+impl Default for TimeLimits {
+    fn default() -> Self {
+        Self {
+            response: RESPONSE_TIMEOUT,
+            write: Duration::from_millis(700),
+            catch_up: Duration::from_millis(300),
+        }
+    }
 }
 
 /// For metrics.
@@ -196,11 +219,12 @@ impl Webhook {
             });
             json(&response)
         };
+        let limit = self.shared.settings.limits.response;
         let late = || {
-            let message = format!("the webhook timed out after {RESPONSE_TIMEOUT:?}\n");
+            let message = format!("the webhook timed out after {limit:?}\n");
             (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         };
-        timeout(RESPONSE_TIMEOUT, responding).await.unwrap_or_else(|_| late())
+        timeout(limit, responding).await.unwrap_or_else(|_| late())
     }
 }
 

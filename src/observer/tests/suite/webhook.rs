@@ -6,8 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use observer::hotplug::{Reason, Settings as GuardSettings, WAITING_READY_LIMIT};
 use observer::{
-    CREATE_PATH, DELETE_PATH, Events, Health, Index, Kind, MAX_REVIEW_BYTES, Observer, Settings, Webhook,
-    WebhookOutcome, WebhookSettings,
+    CREATE_PATH, DELETE_PATH, Events, Health, Index, Kind, MAX_REVIEW_BYTES, Observer, Settings, TimeLimits,
+    Webhook, WebhookOutcome, WebhookSettings,
 };
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -37,6 +37,8 @@ pub(crate) fn settings(max_hold: Duration) -> WebhookSettings {
         guard: GuardSettings { strict: false, max_hold, waiting_ready_limit: WAITING_READY_LIMIT },
         kubevirt_namespace: "kubevirt".to_owned(),
         mutate: true,
+        // A busy machine must not cause timeouts.
+        limits: TimeLimits { response: DEADLINE, write: DEADLINE, ..TimeLimits::default() },
     }
 }
 
@@ -213,7 +215,9 @@ async fn the_last_pod_with_volumes_in_use_may_not_be_deleted() {
 
 #[tokio::test]
 async fn a_first_denial_waits_for_late_watches() {
-    let fixture = WebhookFixture::of(&Cluster::hotplugging(), settings(LONG_HOLD)).await;
+    let mut patient = settings(LONG_HOLD);
+    patient.limits.catch_up = DEADLINE;
+    let fixture = WebhookFixture::of(&Cluster::hotplugging(), patient).await;
     let mounts = json!([{"name": "data", "mountPath": "/data"}, {"name": "logs", "mountPath": "/logs"}]);
     let covered = Cluster::hotplugging().set("Pod", NEW_POD, "/spec/containers/0/volumeMounts", mounts);
     let review = fixture.review_now();
@@ -279,7 +283,7 @@ async fn a_hold_expires_with_a_warning_and_an_event() {
 
 #[tokio::test]
 async fn a_hold_that_cannot_be_written_is_remembered_and_reported() {
-    let fixture = WebhookFixture::of(&Cluster::hotplugging(), settings(Duration::from_secs(1))).await;
+    let fixture = WebhookFixture::of(&Cluster::hotplugging(), settings(LONG_HOLD)).await;
     for code in [403, 409, 500] {
         fixture.server.scene(|scene| scene.refuse_patches = Some(code));
         let answer = fixture.review(DELETE_PATH, &fixture.review_now()).await;
@@ -287,6 +291,10 @@ async fn a_hold_that_cannot_be_written_is_remembered_and_reported() {
         assert!(message.contains("only this replica counts"), "{code}: {message}");
     }
     assert_eq!(fixture.webhook.holds().unwrap().len(), 1, "remembered");
+
+    let fixture = WebhookFixture::of(&Cluster::hotplugging(), settings(Duration::from_secs(1))).await;
+    fixture.server.scene(|scene| scene.refuse_patches = Some(500));
+    assert_eq!(fixture.review(DELETE_PATH, &fixture.review_now()).await["allowed"], false);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let answer = fixture.review(DELETE_PATH, &fixture.review_now()).await;
     assert_eq!(answer["allowed"], true, "counted from the first denial: {answer}");

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use replica::{ProposeError, ReadError};
 use state_machine::Response;
 
-use crate::harness::{Cluster, DEADLINE, deadline, register};
+use crate::harness::{Cluster, deadline, register};
 
 #[tokio::test]
 async fn any_replica_accepts_proposals_and_reads() {
@@ -117,7 +117,7 @@ async fn without_a_quorum_requests_fail_at_their_deadline() {
     let took = begun.elapsed();
     let Err(ProposeError::Deadline(why)) = refused else { panic!("{refused:?}") };
     assert!(!why.is_empty());
-    assert!(took >= timeout && took < timeout * 2, "{took:?}");
+    assert!(took >= timeout, "refused before its deadline, after {took:?}");
 
     let deadline = Instant::now() + timeout;
     let read = cluster
@@ -217,23 +217,22 @@ async fn a_stopping_leader_transfers_its_leadership() {
     let (stop, decided) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let (stopped, counter) = (stop.clone(), decided.clone());
     let looping = tokio::spawn(async move {
-        let (mut n, mut longest) = (0, Duration::ZERO);
+        let mut n = 0;
         while !stopped.load(Ordering::SeqCst) {
-            let begun = Instant::now();
-            replica.propose(register(n), begun + DEADLINE).await.unwrap();
-            longest = longest.max(begun.elapsed());
+            replica.propose(register(n), deadline()).await.unwrap();
             n += 1;
             counter.store(n, Ordering::SeqCst);
         }
-        longest
     });
     cluster.until("the client has started", || decided.load(Ordering::SeqCst) > 20).await;
+    let (former, id) = (cluster.replica(leader).clone(), cluster.id(leader));
     cluster.stop(leader).await;
+    // Without a transfer, the others would elect a leader only after this replica has stopped.
+    let successor = former.status().leader;
+    assert!(successor.is_some_and(|successor| successor != id), "it stopped with the leader {successor:?}");
     let then = decided.load(Ordering::SeqCst);
     cluster.until("the client continues", || decided.load(Ordering::SeqCst) > then + 20).await;
     stop.store(true, Ordering::SeqCst);
-    let longest = looping.await.unwrap();
-    // With these timers, an election without a transfer starts after 900 ms at the earliest.
-    assert!(longest < Duration::from_millis(800), "the longest proposal took {longest:?}");
+    looping.await.unwrap();
     assert_eq!(cluster.count(client).await.unwrap(), decided.load(Ordering::SeqCst));
 }

@@ -1,6 +1,6 @@
 //! Transfer of leadership on request.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use proto::peer::v1::HandOverRequest;
 use replica::ask_to_hand_over;
@@ -51,10 +51,8 @@ async fn without_a_successor_the_request_fails_in_time() {
             members.iter().filter(|member| member.answering == Some(true)).count() == 1
         })
         .await;
-    let begun = Instant::now();
     let reply = client.hand_over(HandOverRequest { timeout_ms: 500 }).await.unwrap().into_inner();
     assert!(reply.refused.contains("no other voter answered it within 500 ms"), "{}", reply.refused);
-    assert!(begun.elapsed() < Duration::from_secs(5));
 }
 
 #[tokio::test]

@@ -34,8 +34,8 @@ const MAX_UNKNOWN_CALLERS: usize = 64;
 /// Slower than the default, so that a busy machine does not cause elections.
 const TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(100),
-    election_min: Duration::from_millis(300),
-    election_max: Duration::from_millis(600),
+    election_min: Duration::from_millis(1_000),
+    election_max: Duration::from_millis(1_500),
 };
 
 /// Three configured replicas and an additional one.

@@ -204,6 +204,7 @@ fn a_snapshot_needs_no_more_than_the_length_of_its_volume() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_member_of_a_group_is_deleted_alone_even_if_the_pool_is_full() {
     let Mounted(machine) = &Mounted::new("xfs");
     let (pool, volumes) = (machine.open_filled(8 * MIB), ["pvc-1", "pvc-2", "pvc-3"]);
@@ -252,6 +253,7 @@ fn a_member_of_a_group_is_deleted_alone_even_if_the_pool_is_full() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn the_file_system_of_an_image_is_read_from_its_data() {
     let Mounted(machine) = &Mounted::new("xfs");
     let pool = machine.open_filled(8 * MIB);
@@ -266,6 +268,7 @@ fn the_file_system_of_an_image_is_read_from_its_data() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_fragmented_volume_is_not_copied_while_its_writes_would_wait_too_long() {
     for (file_system, remedy) in [("xfs", "xfs_fsr"), ("btrfs", "defragment")] {
         let Mounted(machine) = &Mounted::new(file_system);
@@ -293,6 +296,7 @@ fn a_fragmented_volume_is_not_copied_while_its_writes_would_wait_too_long() {
 
 /// XFS flushes the disk for each call that shares blocks of a synchronous file.
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn the_flushes_of_a_copy_do_not_grow_with_the_size_of_its_volume() {
     let Mounted(machine) = &Mounted::new("xfs");
     let pool = Arc::new(
@@ -425,6 +429,7 @@ impl Drop for Mounted {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn shared_blocks_do_not_make_the_pool_look_larger() {
     let Mounted(machine) = &Mounted::new("xfs");
     let pool = machine.open_filled(48 * MIB);
@@ -445,6 +450,7 @@ fn shared_blocks_do_not_make_the_pool_look_larger() {
 
 /// A writer stores rising numbers at places all over the volume, in turn. At any one moment they are consecutive.
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_clone_is_one_moment_of_a_volume_that_is_written_and_shares_its_blocks() {
     const PLACES: u64 = 8;
     const SIZE_BYTES: u64 = 64 * MIB;

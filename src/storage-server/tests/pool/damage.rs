@@ -163,6 +163,7 @@ fn a_snapshot_with_a_damaged_record_is_reported_and_still_counts() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_volume_path_has_to_be_a_plain_directory_of_the_pool() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
     let pool = machine.open_attached();
@@ -198,6 +199,7 @@ fn a_volume_path_has_to_be_a_plain_directory_of_the_pool() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_pool_that_is_read_only_or_unmounted_says_so() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
     let (pool, creation) = (machine.open(), Change::Create(spec("pvc-1", MIB)));

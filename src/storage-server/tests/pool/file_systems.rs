@@ -8,6 +8,7 @@ use super::*;
 const MANUAL: &str = include_str!("../../../../docs/linux-server.md");
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn only_xfs_with_reflink_gets_a_new_pool() {
     let machine = Machine::new();
     for (at, (file_system, refusal)) in [
@@ -27,6 +28,7 @@ fn only_xfs_with_reflink_gets_a_new_pool() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_btrfs_pool_serves_with_buffered_io_and_a_warning() {
     let OnDisk { machine, .. } = &OnDisk::new("btrfs");
     assert!(!Pool::init(&ServerConfig { simulated_nvmet: None, ..machine.config.clone() }).unwrap());
@@ -44,6 +46,7 @@ fn a_btrfs_pool_serves_with_buffered_io_and_a_warning() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn the_commands_of_the_manual_move_a_btrfs_pool_to_xfs() {
     let OnDisk { machine, .. } = &OnDisk::new("btrfs");
     let pool = Arc::new(machine.open_attached());

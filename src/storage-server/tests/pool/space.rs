@@ -24,6 +24,7 @@ fn write_scattered(file: &File) {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_volume_that_stays_open_through_snapshots_keeps_to_its_size() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
     let pool = Arc::new(machine.open());
@@ -47,6 +48,7 @@ fn a_volume_that_stays_open_through_snapshots_keeps_to_its_size() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_volume_is_charged_for_blocks_beyond_its_size() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
     let pool = machine.open();
@@ -56,6 +58,7 @@ fn a_volume_is_charged_for_blocks_beyond_its_size() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn shared_blocks_do_not_hide_other_files() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
     let pool = Arc::new(machine.open());
@@ -108,17 +111,20 @@ fn assert_works_when_full(machine: &Machine) {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_full_xfs_pool_cuts_and_deletes() {
     assert_works_when_full(&OnDisk::new("xfs").machine);
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_full_btrfs_pool_cuts_and_deletes() {
     assert_works_when_full(&OnDisk::new("btrfs").machine);
 }
 
 /// It has no ballast, and its fence has lost `chattr +C`.
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_full_copy_of_an_earlier_btrfs_pool_cuts_and_deletes() {
     let OnDisk { machine, .. } = &OnDisk::new("btrfs");
     shell(&machine.config.directory.join(".rds-csi"), "rm -f ballast; cat fence >copy; mv copy fence");

@@ -1,0 +1,21 @@
+# Runs each part of tests/long every night.
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  long:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [policy, vm, seeds, bugs, soak, fuzz, kubernetes]
+    uses: ./.github/workflows/on-debian.yaml
+    with:
+      command: tests/long ${{ matrix.part }}
+      minutes: 300

@@ -1,0 +1,54 @@
+//! Keeps tests from passing against a stale program: cargo does not rebuild one package's program for the tests of
+//! another package.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+const REMEDY: &str = "run `cargo build --workspace`, or tests/build-program-of-image for the image's program";
+
+/// Fails if a source file is newer than the program. Cargo writes the list of sources in make's format.
+pub fn ensure_current(program: &Path) -> Result<()> {
+    let list = program.with_extension("d");
+    let text =
+        fs::read_to_string(&list).with_context(|| format!("cannot read {}: {REMEDY}", list.display()))?;
+    let (_, sources) =
+        text.split_once(": ").with_context(|| format!("{} lists no sources", list.display()))?;
+    let built = fs::metadata(program)?.modified()?;
+    // Spaces in names are escaped.
+    for source in sources.replace("\\ ", "\0").split_whitespace() {
+        let source = source.replace('\0', " ");
+        let changed =
+            fs::metadata(&source).with_context(|| format!("cannot read {source}: {REMEDY}"))?.modified()?;
+        ensure!(changed <= built, "{} is older than {source}: {REMEDY}", program.display());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+
+    #[test]
+    fn a_program_that_is_older_than_a_source_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let (program, source) = (directory.path().join("program"), directory.path().join("a b.rs"));
+        let list = format!("{}: {}\n", program.display(), source.display().to_string().replace(' ', "\\ "));
+        fs::write(program.with_extension("d"), list).unwrap();
+        let write = |path: &Path, second| {
+            File::create(path)
+                .unwrap()
+                .set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(second))
+                .unwrap();
+        };
+        write(&source, 1);
+        write(&program, 2);
+        ensure_current(&program).unwrap();
+        write(&source, 3);
+        assert!(ensure_current(&program).unwrap_err().to_string().contains("is older than"));
+    }
+}
