@@ -13,12 +13,13 @@ use proto::csi::v1::{
     CapacityRange, ControllerExpandVolumeRequest, ControllerPublishVolumeRequest, CreateVolumeResponse,
     VolumeCapability,
 };
+pub use testkit::{eventually, eventually_within};
 use tonic::{Code, Status};
 
 pub const MIB: i64 = 1 << 20;
 
 /// How long a test retries or waits: several elections on a slow machine.
-pub const PATIENCE_MS: u64 = 30_000;
+pub const PATIENCE_MS: u64 = testkit::PATIENCE.as_secs() * 1_000;
 
 /// Pause between two attempts.
 const RETRY_MS: u64 = 50;
@@ -102,29 +103,6 @@ where
         let has_expired = answer.as_ref().is_err_and(|status| status.code() == Code::Cancelled);
         if !has_expired || Instant::now() >= give_up {
             return expect_unavailable(what, answer);
-        }
-    }
-}
-
-/// Retries `check` until it succeeds. After the time limit, returns its last error.
-pub async fn eventually<T>(what: &str, check: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    eventually_within(PATIENCE_MS, what, check).await
-}
-
-/// Does the same with another time limit.
-pub async fn eventually_within<T>(
-    patience_ms: u64,
-    what: &str,
-    mut check: impl AsyncFnMut() -> Result<T>,
-) -> Result<T> {
-    let give_up = Instant::now() + Duration::from_millis(patience_ms);
-    loop {
-        match check().await {
-            Ok(found) => return Ok(found),
-            Err(error) if Instant::now() >= give_up => {
-                return Err(error.context(format!("not within {patience_ms} ms: {what}")));
-            }
-            Err(_) => tokio::time::sleep(Duration::from_millis(RETRY_MS)).await,
         }
     }
 }

@@ -34,6 +34,8 @@ const TABLE: &[Row] = &[
     row("planted", &[]),
     row("base2histogram", &[]),
     row("proto", &[]),
+    // The tests of every package may use it.
+    row("testkit", &[]),
     row("state-machine", &[]),
     row("storage", &["state-machine", "planted"]),
     row("tls", &["text"]),
@@ -162,7 +164,7 @@ fn wrong_edges(packages: &[Package]) -> Vec<String> {
             let allowed = name == "planted"
                 || name == package.name
                 || dependencies.contains(&name)
-                || (dependency.is_for_tests() && row.dev_dependencies.contains(&name));
+                || (dependency.is_for_tests() && (name == "testkit" || row.dev_dependencies.contains(&name)));
             if !allowed {
                 found.push(format!("{} depends on {name}", package.name));
             }

@@ -3,25 +3,19 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType};
-
 use storage::TypeConfig;
+use testkit::{Authority, Issued};
 
 use crate::parts::Parts;
 use crate::production::Server;
 use crate::{DEFAULT_SNAPSHOT_EVERY, PeerAddress, ReplicaConfig, SystemClock, Timing, TlsFiles};
 
 fn certificate(dir: &Path) -> TlsFiles {
-    let mut params = CertificateParams::default();
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-    let mut params = CertificateParams::default();
-    params.subject_alt_names.push(SanType::URI("spiffe://rds-csi/replica/a".try_into().unwrap()));
-    let key = KeyPair::generate().unwrap();
-    let signed = params.signed_by(&key, &authority).unwrap();
+    let authority = Authority::new().unwrap();
+    let Issued { certificate, key } = authority.issue(&[], Some("spiffe://rds-csi/replica/a")).unwrap();
     let files = TlsFiles { ca: dir.join("ca"), cert: dir.join("cert"), key: dir.join("key") };
     std::fs::write(&files.ca, authority.pem()).unwrap();
-    std::fs::write(&files.cert, signed.pem()).unwrap();
+    std::fs::write(&files.cert, certificate.pem()).unwrap();
     std::fs::write(&files.key, key.serialize_pem()).unwrap();
     files
 }

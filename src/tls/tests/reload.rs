@@ -11,13 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use rcgen::CertificateParams;
 use rustls::client::ResolvesClientCert;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, SignatureScheme};
 use tempfile::TempDir;
+use testkit::{Authority, Issued};
 use tls::{ClientCertificates, Files, OwnFiles, REREAD_INTERVAL, Tls, TlsError};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -32,14 +33,12 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 struct CertificateFiles {
     dir: TempDir,
-    issuer: CertifiedIssuer<'static, KeyPair>,
+    issuer: Authority,
 }
 
 impl CertificateFiles {
     fn new() -> Self {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let issuer = Authority::new().unwrap();
         let certificates = Self { dir: tempfile::tempdir().unwrap(), issuer };
         fs::write(certificates.files().ca, certificates.issuer.pem()).unwrap();
         certificates.reissue();
@@ -54,9 +53,7 @@ impl CertificateFiles {
     /// Replaces the certificate and returns the new one.
     fn reissue(&self) -> CertificateDer<'static> {
         let OwnFiles { cert, key } = self.files().own.unwrap();
-        let new_key = KeyPair::generate().unwrap();
-        let params = CertificateParams::new(vec![NAME.to_owned()]).unwrap();
-        let certificate = params.signed_by(&new_key, &self.issuer).unwrap();
+        let Issued { certificate, key: new_key } = self.issuer.issue(&[NAME], None).unwrap();
         fs::write(cert, certificate.pem()).unwrap();
         fs::write(key, new_key.serialize_pem()).unwrap();
         certificate.der().clone()
@@ -147,9 +144,9 @@ async fn changed_files_are_read_periodically() {
     let before = tls.expiry();
     let mut params = CertificateParams::new(vec![NAME.to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2400, 1, 1);
-    let key = KeyPair::generate().unwrap();
+    let Issued { certificate, key } = certificates.issuer.sign(&params).unwrap();
     let OwnFiles { cert, key: key_file } = certificates.files().own.unwrap();
-    fs::write(cert, params.signed_by(&key, &certificates.issuer).unwrap().pem()).unwrap();
+    fs::write(cert, certificate.pem()).unwrap();
     fs::write(key_file, key.serialize_pem()).unwrap();
     tokio::time::sleep(REREAD_INTERVAL * 2).await;
     let after = tls.expiry();
@@ -214,7 +211,7 @@ async fn own_connection(
 ) -> std::io::Result<TlsStream<TcpStream>> {
     let OwnFiles { cert, key } = certificates.files().own.unwrap();
     let mut roots = RootCertStore::empty();
-    roots.add(certificates.issuer.der().clone()).unwrap();
+    roots.add(certificates.issuer.certificate().der().clone()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();

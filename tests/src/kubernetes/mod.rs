@@ -3,11 +3,9 @@
 //! [`SimulatedApiServer`] supports lists, watches with bookmarks, events and token reviews, and can be made
 //! to fail. [`objects`] creates nodes, claims, pods and virtual machines in the API's format.
 
-mod named;
 pub mod objects;
-mod server;
 
-pub use server::SimulatedApiServer;
+pub use testkit::SimulatedApiServer;
 
 use std::fs::OpenOptions;
 use std::io::Write;

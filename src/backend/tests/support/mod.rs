@@ -3,8 +3,6 @@
 // Each test binary uses only some of this, and a failure here ends the test or the measurement.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
-use std::time::Duration;
-
 use backend::{ApplianceConfig, Backend, Disk, DiskSpec, RouterOs};
 use routeros_simulator::{Simulator, SimulatorConfig, generate_client_key};
 use state_machine::{AppliancePath, ByteSize, HostAddress, Nqn, VolumeId};
@@ -105,11 +103,6 @@ pub fn disk_of(spec: &DiskSpec) -> Disk {
     }
 }
 
-/// Waits until `condition` is true; panics with `what` after 10 seconds.
 pub async fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
-    while !condition() {
-        assert!(tokio::time::Instant::now() < deadline, "timed out: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    testkit::wait_for(what, async || condition()).await;
 }

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Cluster, DRIVER};
-use crate::server::SimulatedApiServer;
+use crate::server::{SimulatedApiServer, client, serve};
 use crate::watching::DEADLINE;
 
 type Outcomes = mpsc::UnboundedReceiver<(EventReason, EventOutcome)>;
@@ -17,7 +17,7 @@ fn start(server: &SimulatedApiServer, stop: CancellationToken) -> (Events, Outco
     let count = move |reason, outcome| {
         let _ = outcomes.send((reason, outcome));
     };
-    (Events::start(server.client(), DRIVER, stop, count), counted)
+    (Events::start(client(server), DRIVER, stop, count), counted)
 }
 
 fn event(key: &str) -> Event {
@@ -41,7 +41,7 @@ async fn next(counted: &mut Outcomes) -> EventOutcome {
 
 #[tokio::test]
 async fn the_same_event_from_two_replicas_is_posted_once() {
-    let server = SimulatedApiServer::start(&Cluster { objects: Vec::new() }).await;
+    let server = serve(&Cluster { objects: Vec::new() }).await;
     let (first, mut counted) = start(&server, CancellationToken::new());
     first.post(event("migration-7"));
     assert_eq!(next(&mut counted).await, EventOutcome::Posted);
@@ -66,7 +66,7 @@ async fn the_same_event_from_two_replicas_is_posted_once() {
 
 #[tokio::test]
 async fn an_event_is_retried_for_minutes_unless_it_was_rejected() {
-    let server = SimulatedApiServer::start(&Cluster { objects: Vec::new() }).await;
+    let server = serve(&Cluster { objects: Vec::new() }).await;
     let (events, mut counted) = start(&server, CancellationToken::new());
     server.scene(|scene| scene.refuse_creations = vec![500, 500]);
     events.post(event("1"));
@@ -93,7 +93,7 @@ async fn an_event_is_retried_for_minutes_unless_it_was_rejected() {
 
 #[tokio::test]
 async fn events_beyond_the_queue_are_counted_and_do_not_block() {
-    let server = SimulatedApiServer::start(&Cluster { objects: Vec::new() }).await;
+    let server = serve(&Cluster { objects: Vec::new() }).await;
     let (events, mut counted) = start(&server, CancellationToken::new());
     // No other task runs before this one awaits, so nothing leaves the queue.
     for number in 0..1_001 {
@@ -105,7 +105,7 @@ async fn events_beyond_the_queue_are_counted_and_do_not_block() {
 
 #[tokio::test]
 async fn after_the_stop_events_are_dropped_and_without_kubernetes_ignored() {
-    let server = SimulatedApiServer::start(&Cluster { objects: Vec::new() }).await;
+    let server = serve(&Cluster { objects: Vec::new() }).await;
     let stop = CancellationToken::new();
     let (events, mut counted) = start(&server, stop.clone());
     stop.cancel();

@@ -9,17 +9,17 @@ use observer::{
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, node};
-use crate::server::SimulatedApiServer;
+use crate::server::{SimulatedApiServer, client, serve};
 use crate::watching::DEADLINE;
 
 const AUDIENCE: &str = "rds-csi-controllers";
 
 async fn server(reviews: &[(&str, Value)]) -> (SimulatedApiServer, Tokens) {
-    let server = SimulatedApiServer::start(&Cluster { objects: Vec::new() }).await;
+    let server = serve(&Cluster { objects: Vec::new() }).await;
     server.scene(|scene| {
         scene.reviews = reviews.iter().map(|(token, status)| ((*token).to_owned(), status.clone())).collect();
     });
-    let tokens = Tokens::new(server.client(), AUDIENCE);
+    let tokens = Tokens::new(client(&server), AUDIENCE);
     (server, tokens)
 }
 

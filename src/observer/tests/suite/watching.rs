@@ -10,7 +10,7 @@ use state_machine::SecondNode;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Cluster, DRIVER, SECOND, VOLUME, node, second_node, volume};
-use crate::server::SimulatedApiServer;
+use crate::server::{SimulatedApiServer, client, serve};
 
 /// After this time a test fails.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
@@ -23,7 +23,7 @@ struct Fixture {
 
 impl Fixture {
     async fn of(cluster: &Cluster, prepare: impl FnOnce(&SimulatedApiServer)) -> Self {
-        let server = SimulatedApiServer::start(cluster).await;
+        let server = serve(cluster).await;
         prepare(&server);
         let settings = Settings {
             first_pause: Duration::from_millis(10),
@@ -31,7 +31,7 @@ impl Fixture {
             ..Settings::of_driver(DRIVER)
         };
         let stop = CancellationToken::new();
-        let observer = Observer::start(&server.client(), &settings, &stop);
+        let observer = Observer::start(&client(&server), &settings, &stop);
         Self { server, observer, stop }
     }
 
@@ -82,13 +82,13 @@ async fn objects_are_listed_and_then_watched() {
         "/spec/taints",
         json!([{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]),
     );
-    fixture.server.put(tainted.find("Node", "worker-b"));
+    fixture.server.put([tainted.find("Node", "worker-b").clone()]);
     fixture
         .until(|index| index.node(&node("worker-b")).known().is_some_and(|node| node.out_of_service))
         .await;
-    fixture.server.delete(tainted.find("Node", "worker-b"));
+    fixture.server.delete(tainted.find("Node", "worker-b").clone());
     fixture.until(|index| index.node(&node("worker-b")) == Answer::Absent).await;
-    fixture.server.delete(tainted.find("PersistentVolume", VOLUME));
+    fixture.server.delete(tainted.find("PersistentVolume", VOLUME).clone());
     fixture.until(|index| index.claim(&volume()) == Answer::Absent).await;
     assert_eq!(fixture.server.lists("/nodes"), 1);
 }
@@ -115,7 +115,7 @@ async fn a_deletion_that_the_watch_missed_is_found_by_a_new_listing() {
     let cluster = Cluster::recorded();
     // The watch does not show a deletion, and then its resource version has expired.
     fixture.server.scene(|scene| scene.mute = Some("/nodes".to_owned()));
-    fixture.server.delete(cluster.find("Node", "worker-c"));
+    fixture.server.delete(cluster.find("Node", "worker-c").clone());
     fixture.server.scene(|scene| {
         scene.expire_versions();
         scene.mute = None;
@@ -153,7 +153,7 @@ async fn an_outage_makes_answers_unknown_and_keeps_the_facts() {
     };
     assert_eq!(since, now, "further failures do not change the time of the first");
 
-    fixture.server.delete(cluster.find("Node", "worker-c"));
+    fixture.server.delete(cluster.find("Node", "worker-c").clone());
     fixture.server.scene(|scene| scene.refused.clear());
     fixture.until(|index| Kind::ALL.iter().all(|kind| is_current(index, *kind))).await;
     let index = fixture.observer.index();
@@ -209,14 +209,14 @@ async fn an_object_that_cannot_be_parsed_breaks_the_watch() {
     let base = Cluster::recorded();
     let invalid =
         base.clone().set("VirtualMachineInstanceMigration", "web-migration-2", "/spec/vmiName", json!(7));
-    fixture.server.put(invalid.find("VirtualMachineInstanceMigration", "web-migration-2"));
+    fixture.server.put([invalid.find("VirtualMachineInstanceMigration", "web-migration-2").clone()]);
     fixture.until(|index| is_broken(index, Kind::Vmim)).await;
     // A later valid event does not repair it.
-    fixture.server.put(base.find("VirtualMachineInstanceMigration", "web-migration-1"));
+    fixture.server.put([base.find("VirtualMachineInstanceMigration", "web-migration-1").clone()]);
     let lists = fixture.server.lists("/virtualmachineinstancemigrations");
     fixture.server.until(|scene| scene.lists("/virtualmachineinstancemigrations") > lists + 1).await;
     assert!(is_broken(&fixture.observer.index(), Kind::Vmim));
-    fixture.server.put(base.find("VirtualMachineInstanceMigration", "web-migration-2"));
+    fixture.server.put([base.find("VirtualMachineInstanceMigration", "web-migration-2").clone()]);
     fixture.until(|index| is_current(index, Kind::Vmim)).await;
 }
 
@@ -228,8 +228,8 @@ async fn a_refresh_shows_what_a_dead_watch_missed() {
         .phase("web-migration-2", "Succeeded")
         .state(SECOND, "worker-a", "worker-b", "completed")
         .runs_on("worker-b");
-    fixture.server.put(ended.find("VirtualMachineInstanceMigration", "web-migration-2"));
-    fixture.server.put(ended.find("VirtualMachineInstance", "web"));
+    fixture.server.put([ended.find("VirtualMachineInstanceMigration", "web-migration-2").clone()]);
+    fixture.server.put([ended.find("VirtualMachineInstance", "web").clone()]);
     let deadline = Instant::now();
     let ask = |index: &Index| index.migration(&volume(), &node("worker-a"), &node("worker-b"), deadline);
     // That the migration is unfinished may come from old facts: the caller then only waits longer.

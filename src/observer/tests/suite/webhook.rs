@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Cluster, DRIVER};
-use crate::server::SimulatedApiServer;
+use crate::server::{SimulatedApiServer, client, serve};
 use crate::watching::DEADLINE;
 
 pub(crate) const OLD_POD: &str = "hp-volume-4mzxk";
@@ -64,7 +64,7 @@ impl WebhookFixture {
 
     /// With a fixed cluster instead of watches.
     pub(crate) async fn shown(cluster: &Cluster, settings: WebhookSettings) -> Self {
-        let server = SimulatedApiServer::start(&Cluster { objects: Vec::new() }).await;
+        let server = serve(&Cluster { objects: Vec::new() }).await;
         let (observer, _) = Observer::simulated(cluster.index(Instant::now()));
         Self::start(server, observer, settings, CancellationToken::new()).await
     }
@@ -75,10 +75,10 @@ impl WebhookFixture {
         settings: WebhookSettings,
         prepare: impl FnOnce(&SimulatedApiServer),
     ) -> Self {
-        let server = SimulatedApiServer::start(cluster).await;
+        let server = serve(cluster).await;
         prepare(&server);
         let stop = CancellationToken::new();
-        let observer = Observer::start(&server.client(), &Settings::of_driver(DRIVER), &stop);
+        let observer = Observer::start(&client(&server), &Settings::of_driver(DRIVER), &stop);
         Self::start(server, observer, settings, stop).await
     }
 
@@ -88,11 +88,11 @@ impl WebhookFixture {
         settings: WebhookSettings,
         stop: CancellationToken,
     ) -> Self {
-        let events = Events::start(server.client(), DRIVER, stop.clone(), |_, _| ());
+        let events = Events::start(client(&server), DRIVER, stop.clone(), |_, _| ());
         let counted: Arc<Mutex<Vec<WebhookOutcome>>> = Arc::default();
         let outcomes = Arc::clone(&counted);
         let count = move |outcome| outcomes.lock().unwrap().push(outcome);
-        let webhook = Webhook::new(observer.clone(), events, Some(server.client()), settings, count);
+        let webhook = Webhook::new(observer.clone(), events, Some(client(&server)), settings, count);
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -198,7 +198,7 @@ async fn the_last_pod_with_volumes_in_use_may_not_be_deleted() {
     // Once the new pod exposes all volumes, the old one may be deleted.
     let mounts = json!([{"name": "data", "mountPath": "/data"}, {"name": "logs", "mountPath": "/logs"}]);
     let covered = Cluster::hotplugging().set("Pod", NEW_POD, "/spec/containers/0/volumeMounts", mounts);
-    fixture.server.put(covered.find("Pod", NEW_POD));
+    fixture.server.put([covered.find("Pod", NEW_POD).clone()]);
     let released = async {
         while !fixture.webhook.holds().unwrap().is_empty() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -223,7 +223,7 @@ async fn a_first_denial_waits_for_late_watches() {
     let review = fixture.review_now();
     let late_change = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        fixture.server.put(covered.find("Pod", NEW_POD));
+        fixture.server.put([covered.find("Pod", NEW_POD).clone()]);
     };
     let (answer, ()) = tokio::join!(fixture.review(DELETE_PATH, &review), late_change);
     assert_eq!(answer["allowed"], true, "{answer}");
@@ -249,7 +249,7 @@ async fn the_first_denial_is_written_to_the_pod_for_all_replicas() {
 
     // Another replica sees the hold and its start.
     let other = WebhookFixture::of(&Cluster::hotplugging(), settings(LONG_HOLD)).await;
-    other.server.put(&review["request"]["oldObject"]);
+    other.server.put([review["request"]["oldObject"].clone()]);
     other.until(|_| !other.webhook.holds().unwrap().is_empty()).await;
     let since = other.webhook.holds().unwrap()[0].since;
     assert_eq!(since, fixture.webhook.holds().unwrap()[0].since);

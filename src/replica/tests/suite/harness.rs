@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType};
 use replica::{
     MonotonicClock, PeerAddress, ProposeError, ReadError, Replica, ReplicaConfig, StartError, SystemClock,
     Timing, TlsFiles,
@@ -54,17 +53,15 @@ impl Drop for Cluster {
     }
 }
 
-/// A certificate authority.
+/// A certificate authority whose certificates are files.
 pub(crate) struct Authority {
     dir: PathBuf,
-    issuer: CertifiedIssuer<'static, KeyPair>,
+    issuer: testkit::Authority,
 }
 
 impl Authority {
     pub(crate) fn new(dir: &Path) -> Self {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let issuer = testkit::Authority::new().unwrap();
         fs::create_dir_all(dir).unwrap();
         fs::write(dir.join("ca.pem"), issuer.pem()).unwrap();
         Self { dir: dir.to_owned(), issuer }
@@ -77,12 +74,9 @@ impl Authority {
 
     /// Issues a certificate for `<role>/<name>`. Only replicas get the server name.
     pub(crate) fn issue(&self, role: &str, name: &str) -> TlsFiles {
-        let names = if role == "replica" { vec!["rds-csi".to_owned()] } else { Vec::new() };
-        let mut params = CertificateParams::new(names).unwrap();
+        let names: &[&str] = if role == "replica" { &["rds-csi"] } else { &[] };
         let uri = format!("spiffe://rds-csi/{role}/{name}");
-        params.subject_alt_names.push(SanType::URI(uri.as_str().try_into().unwrap()));
-        let key = KeyPair::generate().unwrap();
-        let certificate = params.signed_by(&key, &self.issuer).unwrap();
+        let testkit::Issued { certificate, key } = self.issuer.issue(names, Some(&uri)).unwrap();
         let file = |kind: &str| self.dir.join(format!("{role}-{name}.{kind}.pem"));
         fs::write(file("cert"), certificate.pem()).unwrap();
         fs::write(file("key"), key.serialize_pem()).unwrap();

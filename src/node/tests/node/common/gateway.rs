@@ -14,7 +14,6 @@ use proto::node::v1::{
     RefreshKeyRequest, RegisterReply, RegisterRequest, ReportDisconnectedReply, ReportDisconnectedRequest,
     VolumeDescription,
 };
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
@@ -356,16 +355,11 @@ fn description(volume_id: &str, state: LedgerState) -> VolumeDescription {
 
 /// Makes a CA, and certificates for a controller and a node. The node's files are written to `directory`.
 fn certificates(directory: &Path) -> ServerTlsConfig {
-    let mut ca_parameters = CertificateParams::new(Vec::new()).unwrap();
-    ca_parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let key = KeyPair::generate().unwrap();
-    let ca = ca_parameters.self_signed(&key).unwrap().pem();
-    let issuer = Issuer::new(ca_parameters, key);
+    let authority = testkit::Authority::new().unwrap();
+    let ca = authority.pem();
     let signed = |name: &str| {
-        let key = KeyPair::generate().unwrap();
-        let certificate =
-            CertificateParams::new(vec![name.to_owned()]).unwrap().signed_by(&key, &issuer).unwrap();
-        (certificate.pem(), key.serialize_pem())
+        let issued = authority.issue(&[name], None).unwrap();
+        (issued.certificate.pem(), issued.key.serialize_pem())
     };
     let (node, node_key) = signed("node-a");
     for (name, text) in [("ca.pem", &ca), ("node.pem", &node), ("node.key", &node_key)] {

@@ -6,21 +6,18 @@ pub(crate) mod requests;
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use node::{Deadlines, FabricConfig, NodeConfig, RunError};
 use proto::csi::v1::node_client::NodeClient;
 use tempfile::TempDir;
+pub(crate) use testkit::{PATIENCE, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-/// Time limit for each condition that a test waits for.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 /// The default boot ID.
 pub(crate) const BOOT: &str = "boot-1";
 
@@ -115,15 +112,6 @@ pub(crate) async fn get(address: &str, path: &str) -> String {
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();
     answer
-}
-
-/// Waits until `condition` holds, for at most [`PATIENCE`].
-pub(crate) async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
-    while !condition().await {
-        assert!(Instant::now() < until, "timeout while waiting for {what}");
-        sleep(Duration::from_millis(10)).await;
-    }
 }
 
 /// Asserts that the answer is an error with this code, and that its message has all of `words`.

@@ -7,6 +7,7 @@ mod transfer;
 mod zeroing;
 
 use std::fs;
+use testkit::wait_for;
 
 use rustix::io::Errno;
 use state_machine::HostAddress;
@@ -115,12 +116,4 @@ fn device(machine: &SimulatedMachine, name: &str, minor: u32) -> Device {
 
 fn without_device(state: &str) -> Observed {
     Observed::WithoutDevice(state.to_owned())
-}
-
-async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let until = Instant::now() + TEST_TIMEOUT;
-    while !condition().await {
-        assert!(Instant::now() < until, "timed out waiting for {what}");
-        sleep(Duration::from_millis(5)).await;
-    }
 }

@@ -4,7 +4,8 @@ use axum::body::Body;
 use axum::http::{Method, Response};
 use serde_json::{Value, json};
 
-use super::server::{Place, Scene, refusal, reply};
+use super::replies::{refusal, reply};
+use super::scene::{Place, Scene};
 
 /// Parses the path of a Secret or webhook configuration. The name is empty for a collection.
 pub(super) fn place_at(path: &str) -> Option<Place> {

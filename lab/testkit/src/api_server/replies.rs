@@ -1,0 +1,33 @@
+//! The responses of the simulated API server.
+
+use axum::body::Body;
+use axum::http::{HeaderValue, Response, StatusCode};
+use serde_json::{Value, json};
+
+pub(super) fn reply(code: u16, body: &Value) -> Response<Body> {
+    let mut response = Response::new(Body::from(body.to_string()));
+    *response.status_mut() = StatusCode::from_u16(code).unwrap_or_default();
+    response.headers_mut().insert("content-type", HeaderValue::from_static("application/json"));
+    response
+}
+
+pub(super) fn status(code: u16, reason: &str) -> Value {
+    json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
+           "message": "simulated", "reason": reason, "code": code})
+}
+
+pub(super) fn refusal(code: u16, reason: &str) -> Response<Body> {
+    reply(code, &status(code, reason))
+}
+
+/// A refusal with the usual reason for its code.
+pub(super) fn usual_refusal(code: u16) -> Response<Body> {
+    let reason = match code {
+        403 => "Forbidden",
+        404 => "NotFound",
+        409 => "AlreadyExists",
+        503 => "ServiceUnavailable",
+        _ => "InternalError",
+    };
+    refusal(code, reason)
+}
