@@ -90,6 +90,7 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
     }
     outcomes.extend(machine::other_programs(config));
     if let Ok(pool) = Pool::open(config.clone()) {
+        outcomes.push(("identity", pool::identity(&pool)));
         outcomes.extend(pool::standing(&pool, true));
         outcomes.extend([
             ("volumes", pool::volumes(&pool)),

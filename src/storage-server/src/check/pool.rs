@@ -4,9 +4,12 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 
+use backend::PoolIdentity;
+
 use super::{Outcome, failed, list, ok, warning};
 use crate::file_system::{FileSystem, is_written_in_place};
 use crate::pool::{Pool, size};
+use crate::witness::Witness;
 
 /// A pool with less unwritten space is nearly full, as for the alert. So is one that can promise less.
 const NEARLY_FULL_PERCENT: u64 = 10;
@@ -19,6 +22,28 @@ pub(super) fn standing(pool: &Pool, has_own_disk: bool) -> Vec<(&'static str, Ou
         outcomes.push(("btrfs", btrfs(pool)));
     }
     outcomes
+}
+
+/// Not a standing finding: the leader reads the identity itself, and reports why it cannot.
+pub(super) fn identity(pool: &Pool) -> Outcome {
+    let _lock = pool.records.lock_for_reading()?;
+    match pool.records.identity() {
+        Err(damage) => failed(format!("{damage}. Until then, the pool refuses all changes, including cuts")),
+        Ok(PoolIdentity { pool: Some(id), owner: Some(owner) }) => {
+            ok(format!("pool {id}, owned by cluster {owner}"))
+        }
+        Ok(PoolIdentity { pool: Some(id), owner: None }) => {
+            ok(format!("pool {id}, not owned by a cluster yet"))
+        }
+        // The witness vouches for a pool without an ID only if the machine has never served an owned one.
+        Ok(unnamed) if Witness::of(&pool.config).vouches_for(&unnamed, pool.records.fence()?) => {
+            ok("no ID yet; the pool gets one when the controllers are upgraded")
+        }
+        Ok(_) => warning(
+            "the pool has no ID, but this machine has served a pool with one; mount the right disk, restore \
+             .rds-csi/identity.json from a backup, or run `rds-csi ctl rebuild`",
+        ),
+    }
 }
 
 fn space(pool: &Pool, has_own_disk: bool) -> Outcome {

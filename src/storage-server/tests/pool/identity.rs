@@ -3,7 +3,7 @@
 use backend::{Claim, Claimant, ExportId};
 use state_machine::{ClusterId, PoolId};
 
-use super::helpers::{Attachment, shell};
+use super::helpers::{Attachment, assert_found, record, shell};
 use super::*;
 
 const OLD: Attachment = Attachment("a", 1);
@@ -46,6 +46,32 @@ fn of_two_claims_the_first_wins_and_strangers_cannot_even_raise_the_fence() {
 }
 
 #[test]
+fn the_check_shows_the_id_and_the_owner_or_how_to_get_them_back() {
+    let machine = Machine::new();
+    let (pool, path) = (machine.open(), record(&machine, "identity"));
+    let expect = |verdict, part: &str| assert_found(&machine, "identity", verdict, part);
+    expect(Verdict::Ok, &format!("pool {}, not owned", pool.identity().unwrap().pool.unwrap()));
+    // As in a pool of 0.2.0.
+    fs::remove_file(&path).unwrap();
+    expect(Verdict::Ok, "no ID yet");
+    let (ours, create) = (own(&pool), Change::Create(spec("pvc-1", MIB)));
+    let owned = format!("pool {}, owned by cluster ours", ours.pool.as_ref().unwrap());
+    expect(Verdict::Ok, &owned);
+
+    for damaged in ["", "{\"pool\": \"un", "{\"pool\": 1}"] {
+        fs::write(&path, damaged).unwrap();
+        expect(Verdict::Failed, ".rds-csi/identity.json is damaged");
+        expect(Verdict::Failed, "remove it and run `rds-csi ctl rebuild`");
+        make_for(&pool, &ours, 1, &create).unwrap_err();
+    }
+    fs::remove_file(&path).unwrap();
+    expect(Verdict::Warning, "restore .rds-csi/identity.json from a backup");
+    // A rebuild claims the pool.
+    assert_eq!(make_for(&pool, &own(&pool), 1, &create), Ok(true));
+    expect(Verdict::Ok, &owned);
+}
+
+#[test]
 fn an_older_copy_admits_no_deposed_leader_and_serves_only_what_is_confirmed() {
     let machine = Machine::new();
     let (pool, copy) = (OLD.open(&machine), tempfile::tempdir().unwrap());
@@ -56,6 +82,7 @@ fn an_older_copy_admits_no_deposed_leader_and_serves_only_what_is_confirmed() {
 
     shell(machine.root.path(), &format!("rm -r .rds-csi csi; cp -a {}/. .", copy.path().display()));
     let pool = machine.reboot();
+    assert_eq!(pool.fence(), Ok(FenceNumber::from_raw(200)));
     let confirm_old = Change::ConfirmExports([export_id(&OLD)].into());
     assert_eq!(make_for(&pool, &ours, 100, &confirm_old), Ok(false));
     pool.raise_fence_for(Some(&ours), FenceNumber::from_raw(300)).unwrap();
