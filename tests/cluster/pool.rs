@@ -12,6 +12,7 @@ use lab::http;
 use proto::csi::v1::ListVolumesRequest;
 use proto::operator::v1::Finding;
 use tests::connected::ConnectedVolume;
+use tests::copies::Groups;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, create, delete, eventually, expand, publish, retry, unpublish};
 use tests::server::{self, offered};
@@ -273,6 +274,29 @@ async fn a_stopped_server_and_a_lost_file_are_shown_everywhere() -> Result<()> {
         on_server(lab, &["restore"])?;
         retry("unpublish", || csi.unpublish(unpublish(&lost.id, NODE))).await?;
         retry("delete", || csi.delete(delete(&lost.id))).await?;
+        expect_findings(lab, &[]).await.map(drop)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_member_of_a_partly_deleted_group_is_shown() -> Result<()> {
+    Lab::run_on(cluster(), async |lab| {
+        let (csi, groups) = (lab.csi("controller-0")?, Groups::new(lab, "controller-0")?);
+        let mut volumes = Vec::new();
+        for name in ["a", "b"] {
+            volumes.push(
+                retry("create", || csi.create(create(name, MIB))).await?.volume.context("none")?.volume_id,
+            );
+        }
+        let all = [volumes[0].as_str(), volumes[1].as_str()];
+        let group = retry("create", || groups.create("g", &all)).await?;
+        let (id, deleted, lost) = (&group.group_snapshot_id, &group.snapshots[0], &group.snapshots[1]);
+        retry("delete", || csi.delete_snapshot(&deleted.snapshot_id)).await?;
+        let file = format!(".rds-csi/snapshots/{id}/{}.img", lost.source_volume_id);
+        fs::remove_file(lab.server_config().directory.join(&file))?;
+        ensure!(expect_findings(lab, &[&format!("snapshot {id}")]).await?.contains(&file));
+        retry("delete", || csi.delete_snapshot(&lost.snapshot_id)).await?;
         expect_findings(lab, &[]).await.map(drop)
     })
     .await

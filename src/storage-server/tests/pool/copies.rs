@@ -13,7 +13,7 @@ use backend::{Backend, LinuxServer, SnapshotSpec};
 use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags, major, minor, statvfs};
 use state_machine::{FsType, Image, SnapshotId};
 
-use super::helpers::checked;
+use super::helpers::{Mount, checked, record};
 use super::*;
 
 const GROUP: &str = "groupsnapshot-00000000-0000-4000-8000-000000000001";
@@ -193,6 +193,15 @@ fn an_error_while_a_copy_is_named_is_final() {
 }
 
 #[test]
+fn an_error_while_a_snapshot_is_named_is_final() {
+    let machine = Machine::new();
+    let pool = machine.open_filled(MIB);
+    // The error for a mount point, EBUSY, is not final by itself.
+    let _busy = Mount::new(&machine, "xfs", ".rds-csi/snapshots/.incomplete");
+    assert_rejected(take(&pool, "s", "pvc-1"), ".incomplete");
+}
+
+#[test]
 fn a_snapshot_needs_no_more_than_the_length_of_its_volume() {
     let machine = Machine::new();
     let pool = machine.open_filled(MIB);
@@ -222,6 +231,8 @@ fn a_member_of_a_group_is_deleted_alone_even_if_the_pool_is_full() {
         |position, volume| Change::RemoveSnapshot(snapshot(group.id.member(position).as_str(), volume));
 
     // The member shares its blocks with its volume, so its deletion frees none for the marker.
+    // Earlier changes may have used up the ballast.
+    fs::write(machine.config.directory.join(".rds-csi/ballast"), "").unwrap();
     let filler = machine.config.directory.join("filler");
     let file = File::create(&filler).unwrap();
     for bytes in [MIB, BLOCK_BYTES] {
@@ -289,9 +300,45 @@ fn a_fragmented_volume_is_not_copied_while_its_writes_would_wait_too_long() {
                 == fs::read(machine.data("pvc-1")).unwrap()
         );
         within(Some("s"), 5).unwrap();
+        // The node keeps its connection without a readable record.
+        let export = record(machine, "exports/pvc-1/1");
+        let intact = read(&export);
+        fs::write(&export, "").unwrap();
+        assert_rejected(within(None, 5), remedy);
+        fs::write(&export, intact).unwrap();
         make(&pool, &cut("pvc-1", "a", 1)).unwrap();
         within(None, 5).unwrap();
     }
+}
+
+#[test]
+fn a_fragmented_volume_is_free_between_the_pieces_of_its_copy() {
+    let Mounted(machine) = &Mounted::new("xfs");
+    let pool = Arc::new(machine.open());
+    make(&pool, &Change::Create(spec("pvc-1", 80 * MIB))).unwrap();
+    machine.scatter("pvc-1", 10_000, 2 * BLOCK_BYTES);
+    let source = File::open(machine.data("pvc-1")).unwrap();
+    let whole = source.metadata().unwrap();
+    // The copy has no name yet.
+    let is_partly_copied = || {
+        let mut open =
+            fs::read_dir("/proc/self/fd").unwrap().flatten().flat_map(|fd| fs::metadata(fd.path()));
+        open.any(|file| {
+            (file.dev(), file.nlink()) == (whole.dev(), 0)
+                && (1..whole.blocks() * 9 / 10).contains(&file.blocks())
+        })
+    };
+    thread::scope(|scope| {
+        let copy = scope.spawn(|| pool.prepare_copy(&[image("pvc-1", None)], None).unwrap());
+        let mut was_free = false;
+        while !was_free {
+            assert!(!copy.is_finished(), "the volume was locked for the whole copy");
+            thread::sleep(Duration::from_millis(1));
+            source.lock_shared().unwrap();
+            was_free = is_partly_copied();
+            source.unlock().unwrap();
+        }
+    });
 }
 
 /// XFS flushes the disk for each call that shares blocks of a synchronous file.
@@ -364,6 +411,23 @@ async fn a_change_does_not_wait_for_a_capture_and_other_volumes_are_cut_meanwhil
     assert!(machine.subsystem(1).exists() && !machine.subsystem(2).exists());
     capture.unlock().unwrap();
     server.cut(&volume, &node, &nqn("1")).await.unwrap();
+}
+
+#[test]
+fn exports_and_the_removal_of_a_snapshot_do_not_wait_for_a_capture_either() {
+    let machine = Machine::new();
+    let pool = machine.open_filled(MIB);
+    take(&pool, "s", "pvc-1").unwrap();
+    for (file, change) in [
+        (machine.data("pvc-1"), Change::Export(spec("pvc-1", MIB))),
+        (machine.data("pvc-1"), attach("pvc-1", "a", 1)),
+        (machine.in_snapshots("s/pvc-1.img"), Change::RemoveSnapshot(snapshot("s", "pvc-1"))),
+    ] {
+        let capture = File::open(file).unwrap();
+        capture.lock().unwrap();
+        assert!(matches!(pool.hold_off_copies(&change), Err(BackendError::Busy { .. })), "{change:?}");
+        capture.unlock().unwrap();
+    }
 }
 
 #[test]
