@@ -44,7 +44,7 @@ pub(super) async fn format(device: &Device, fs_type: FsType, options: &[String])
 /// Our defaults, followed by the options of the StorageClass.
 fn all_options(fs_type: FsType, size_bytes: u64, options: &[String]) -> Vec<String> {
     // mkfs.xfs refuses a second size, and one that does not fit the class's allocation groups or stripes.
-    let has_own_layout = options.iter().any(|option| option == "-l" || option == "-d");
+    let has_own_layout = options.iter().any(|option| option.starts_with("-l") || option.starts_with("-d"));
     let defaults: &[&str] = match fs_type {
         FsType::Ext4 => &["-q", "-m", "0", "-E", NO_DISCARD],
         FsType::Xfs if size_bytes > LARGE_XFS_BYTES && !has_own_layout => &["-q", "-K", "-l", MAX_XFS_LOG],
@@ -85,6 +85,7 @@ mod tests {
     fn the_log_of_xfs_can_be_zeroed_with_one_command() {
         assert_eq!([512, 513, 4096].map(|size_gib| xfs_log_mib(size_gib, &[])), [256; 3]);
         assert_eq!(xfs_log_mib(4096, &["-l", "size=128m"]), 128);
+        assert_eq!(xfs_log_mib(4096, &["-lsize=128m"]), 128);
     }
 
     #[test]
