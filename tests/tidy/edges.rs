@@ -44,9 +44,15 @@ const TABLE: &[Row] = &[
     row("kubectl-rds", &["text"]),
     row("bounded-http", &[]),
     row("replica", &["state-machine", "storage", "proto", "tls"]),
+    row("appliance", &["state-machine", "text", "proto"]),
     // The tests run the common suite for backends against the simulated appliance and the storage server.
-    row_with_tests("backend", &["state-machine", "text", "proto"], &["routeros-simulator", "storage-server"]),
-    row("storage-server", &["backend", "proto", "state-machine"]),
+    row_with_tests(
+        "backend",
+        &["appliance", "state-machine", "text", "proto"],
+        &["routeros-simulator", "storage-server"],
+    ),
+    // Only its tests use the client.
+    row_with_tests("storage-server", &["appliance", "proto", "state-machine"], &["backend"]),
     // It replaces hardware: shared code would hide mistakes in the driver's assumptions.
     row("routeros-simulator", &[]),
     row("csi", &["state-machine", "proto"]),
@@ -113,6 +119,7 @@ const RESTRICTED: &[(&str, &[&str])] = &[
     // The simulator runs openraft on simulated disks and networks.
     ("openraft", &["storage", "replica", "simulator"]),
     ("sled", &["storage"]),
+    ("russh", &["backend", "routeros-simulator"]),
     ("kube", &["observer"]),
     // The tests parse the rendered chart into the API's types.
     ("k8s-openapi", &["observer", "tests"]),

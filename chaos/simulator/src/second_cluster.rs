@@ -23,10 +23,11 @@ const RELEASED_PER_MILLE: u64 = 300;
 impl World {
     /// Tries to begin a term on the server for `ms`.
     pub(crate) async fn run_second_cluster(self: &Arc<Self>, ms: u64, rng: &mut SimRng) {
-        let backend = SimLinuxServer::new(self.clone(), Endpoint::SecondCluster);
+        let backend = Backend::from(SimLinuxServer::new(self.clone(), Endpoint::SecondCluster));
         let (is_released, until) = (rng.per_mille(RELEASED_PER_MILLE), now_micros() + ms * 1_000);
         while now_micros() < until && self.phase() == RunPhase::Chaos {
-            let begun = if is_released { backend.begin_term(TERM).await } else { begin(&backend).await };
+            let begun =
+                if is_released { backend.fencing.begin_term(TERM).await } else { begin(&backend).await };
             if matches!(begun, Err(BackendError::Foreign { .. })) {
                 self.count(Situation::SecondClusterRefused);
             }
@@ -35,7 +36,7 @@ impl World {
     }
 }
 
-async fn begin(backend: &dyn Backend) -> Result<(), BackendError> {
+async fn begin(backend: &Backend) -> Result<(), BackendError> {
     let mut ledger = State::default();
     for command in
         [Command::SetClusterVersion { version: CLUSTER_VERSION }, Command::SetApplianceCuts { enabled: true }]
@@ -48,5 +49,5 @@ async fn begin(backend: &dyn Backend) -> Result<(), BackendError> {
         term: TERM,
     };
     member.establish(backend, &ledger).await?;
-    backend.begin_term(TERM).await
+    backend.fencing.begin_term(TERM).await
 }

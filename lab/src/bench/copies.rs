@@ -95,7 +95,7 @@ impl Bench {
     fn new(config: ServerConfig, size_bytes: u64) -> anyhow::Result<Self> {
         let volume = VolumeId::parse("pvc-source")?;
         let source = DiskSpec {
-            slot: volume.slot(),
+            has_legacy_name: false,
             volume,
             directory: AppliancePath::parse("/bench")?,
             size: ByteSize::try_from(size_bytes)?,

@@ -8,7 +8,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backend::{ApplianceConfig, Backend, Presence, RouterOs};
+use backend::{ApplianceConfig, Fencing, Presence, RouterOs, Volumes};
 use routeros_simulator::{Latencies, SimulatorConfig};
 use tokio::task::JoinSet;
 

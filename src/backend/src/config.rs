@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use state_machine::HostAddress;
 
-use crate::fence::FenceName;
+use crate::routeros::FenceName;
 use crate::ssh::keys;
 
 /// The highest allowed `max_sessions`; the appliance limits sessions long before that.
@@ -27,13 +27,6 @@ pub enum ApplianceKind {
     #[default]
     RouterOs,
     Linux,
-}
-
-impl ApplianceKind {
-    /// Whether it has snapshots and clones. Sidecars ask that once, at their start, when the appliance may be unreachable.
-    pub fn can_copy(self) -> bool {
-        self == Self::Linux
-    }
 }
 
 /// The connection to the appliance, over SSH.

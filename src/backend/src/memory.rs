@@ -9,11 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use state_machine::{AppliancePath, VolumeId};
 
-use crate::error::BackendError;
-use crate::fence::{FenceIssuer, FenceNumber};
 use crate::rules::{check_create, check_export, check_remove, check_resize};
 use crate::{
-    Backend, Capacity, Disk, DiskSpec, IsUnneeded, Presence, file_in_use_message, file_path, volume_of_file,
+    Backend, BackendError, Capacity, Disk, DiskSpec, FenceIssuer, FenceNumber, Fencing, IsUnneeded, Presence,
+    Volumes, file_path, volume_of_file,
 };
 
 #[derive(Debug)]
@@ -37,7 +36,10 @@ impl Contents {
             return Ok(Presence::Disk(disk.clone()));
         }
         if let Some(other) = self.disks.values().find(|disk| is_file_of(disk, path)) {
-            return Err(BackendError::conflict(file_in_use_message(volume, path, other.volume.as_str())));
+            return Err(BackendError::conflict(format!(
+                "the file {path} is used by the disk of {}",
+                other.volume
+            )));
         }
         Ok(if self.files.contains(path) { Presence::FileOnly } else { Presence::Absent })
     }
@@ -51,8 +53,7 @@ impl Contents {
             exported: true,
             nqn: Some(spec.nqn.clone()),
             nvme_port: Some(spec.nvme_port),
-            mounted_by_appliance: false,
-            allowed_hosts: String::new(),
+            hazard: None,
         };
         self.disks.insert(spec.volume.clone(), disk);
     }
@@ -136,10 +137,16 @@ fn is_file_of(disk: &Disk, path: &str) -> bool {
     disk.file_path.trim_start_matches('/') == path.trim_start_matches('/')
 }
 
+impl From<Memory> for Backend {
+    fn from(client: Memory) -> Self {
+        Self::basic(Arc::new(client))
+    }
+}
+
 #[async_trait]
-impl Backend for Memory {
-    fn for_another_term(&self) -> Arc<dyn Backend> {
-        Arc::new(self.appliance.connect())
+impl Fencing for Memory {
+    fn for_another_term(&self) -> Backend {
+        Backend::from(self.appliance.connect())
     }
 
     async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
@@ -152,7 +159,10 @@ impl Backend for Memory {
     async fn highest_term(&self) -> Result<u64, BackendError> {
         Ok(self.appliance.reachable_contents()?.fence.term())
     }
+}
 
+#[async_trait]
+impl Volumes for Memory {
     async fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError> {
         self.appliance.reachable_contents()?.presence_of(volume, &file_path(directory, volume))
     }

@@ -15,7 +15,8 @@ use repeated::Repeated;
 
 const LEVELS: &str = "error, warn, info, debug, trace and off";
 /// The modules that a filter may name without a level: the program's own, and libraries with useful logs.
-const MODULES: [&str; 30] = [
+const MODULES: [&str; 31] = [
+    "appliance",
     "axum",
     "backend",
     "bounded_http",

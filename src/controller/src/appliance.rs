@@ -1,6 +1,5 @@
 //! The appliance as the controller's services use it. The executor makes the changes that the ledger plans.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backend::{Backend, BackendError, ExportStatus};
@@ -21,15 +20,12 @@ const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const POOL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The executor's backend while this replica leads. Only that one has the fence numbers for changes.
-pub(crate) type LeaderBackend = watch::Receiver<Option<Arc<dyn Backend>>>;
+pub(crate) type LeaderBackend = watch::Receiver<Option<Backend>>;
 
 /// Asks the appliance whether it cuts attachments, and records that in the ledger. This has to succeed before the ledger gets
 /// a volume of the appliance.
-pub(crate) async fn record_capabilities(
-    replica: &Replica,
-    backend: &dyn Backend,
-) -> Result<(), BackendError> {
-    let enabled = backend.capabilities().await?.cuts;
+pub(crate) async fn record_capabilities(replica: &Replica, backend: &Backend) -> Result<(), BackendError> {
+    let enabled = backend.confirm_cuts().await?;
     if replica.read_local(State::appliance_cuts) == enabled {
         return Ok(());
     }
@@ -47,9 +43,17 @@ pub(crate) async fn record_capabilities(
     }
 }
 
-/// The exports of one volume or of all; `None` if they are unknown.
-pub(crate) async fn exports(backend: &dyn Backend, volume: Option<&VolumeId>) -> Option<Vec<ExportStatus>> {
-    if_known(backend.exports(volume)).await
+/// The exports of one volume or of all.
+pub(crate) async fn read_exports(
+    backend: &Backend,
+    volume: Option<&VolumeId>,
+) -> Result<Vec<ExportStatus>, BackendError> {
+    backend.require_attachment_exports()?.exports(volume).await
+}
+
+/// The same; `None` if they are unknown.
+pub(crate) async fn exports(backend: &Backend, volume: Option<&VolumeId>) -> Option<Vec<ExportStatus>> {
+    if_known(read_exports(backend, volume)).await
 }
 
 pub(crate) async fn if_known<T>(read: impl Future<Output = Result<T, BackendError>>) -> Option<T> {
@@ -66,11 +70,10 @@ pub(crate) async fn measure_pool(
         let backend = leader_backend.borrow_and_update().clone();
         let mut capacity = None;
         if let Some(backend) = backend {
-            let measured = match backend.capabilities().await {
-                Ok(capabilities) if !capabilities.is_thin => return,
-                Ok(_) => backend.capacity(&directory).await,
-                Err(error) => Err(error),
-            };
+            if !backend.is_thin {
+                return;
+            }
+            let measured = backend.volumes.capacity(&directory).await;
             metrics.appliance_reached(measured.is_ok());
             capacity = measured.inspect_err(|error| tracing::warn!(%error, "cannot measure the pool")).ok();
         }

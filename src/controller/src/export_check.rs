@@ -25,22 +25,20 @@ pub(crate) struct ExportCheck {
     replica: Replica,
     runner: StepRunner,
     metrics: Metrics,
-    /// Each attachment changes the export, which only the leader can do.
-    restricts_hosts: bool,
     /// The highest term on the appliance; `None` while it is not known to answer.
     fence: watch::Sender<Option<u64>>,
 }
 
 impl ExportCheck {
-    pub(crate) fn new(replica: Replica, runner: StepRunner, metrics: Metrics, restricts_hosts: bool) -> Self {
-        Self { replica, runner, metrics, restricts_hosts, fence: watch::Sender::new(None) }
+    pub(crate) fn new(replica: Replica, runner: StepRunner, metrics: Metrics) -> Self {
+        Self { replica, runner, metrics, fence: watch::Sender::new(None) }
     }
 
     /// Never returns. This also keeps a follower logged in, so that it can start at once when it becomes the leader.
     pub(crate) async fn watch_fence(self) {
         let mut retry = FIRST_RETRY;
         loop {
-            let fence = self.runner.backend.highest_term().await;
+            let fence = self.runner.backend.fencing.highest_term().await;
             self.metrics.appliance_reached(!matches!(fence, Err(BackendError::Unavailable { .. })));
             self.fence.send_replace(fence.ok());
             if self.owns_fence() {
@@ -61,7 +59,8 @@ impl ExportCheck {
 
     /// The generation of the volume whose export was seen during this call.
     pub(crate) async fn exported(&self, id: &VolumeId, deadline: Instant) -> Option<Generation> {
-        if self.restricts_hosts || !self.owns_fence() {
+        // With lists of hosts, each attachment changes the export, which only the leader can do.
+        if self.runner.backend.restricts_hosts() || !self.owns_fence() {
             return None;
         }
         let (generation, disk) = self.replica.read_local(|state| self.runner.disk_to_check(state, id))?;

@@ -1,7 +1,5 @@
 //! The nodes' keys for the appliance. They pass through the controllers, which do not store them.
 
-use std::sync::Arc;
-
 use backend::{Backend, Host, IssuedKey, KeyChange};
 use state_machine::HostKey;
 use tonic::Status;
@@ -10,7 +8,7 @@ use crate::appliance::{LeaderBackend, status_of};
 
 #[derive(Clone)]
 pub(crate) struct NodeKeys {
-    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) backend: Backend,
     pub(crate) leader_backend: LeaderBackend,
 }
 
@@ -31,13 +29,15 @@ impl NodeKeys {
     }
 
     pub(crate) async fn present(&self, host: &Host) -> Result<Option<IssuedKey>, Status> {
-        self.backend.host_key(host).await.map_err(|error| status_of(&error))
+        let keys = self.backend.require_keys().map_err(|error| status_of(&error))?;
+        keys.host_key(host).await.map_err(|error| status_of(&error))
     }
 
     /// Fails with UNAVAILABLE on a follower, and the node asks the next replica.
     pub(crate) async fn change(&self, host: &Host, change: &KeyChange) -> Result<(), Status> {
         let backend = self.leader_backend.borrow().clone();
         let backend = backend.ok_or_else(|| Status::unavailable("only the leader changes keys"))?;
-        backend.change_host_key(host, change).await.map_err(|error| status_of(&error))
+        let keys = backend.require_keys().map_err(|error| status_of(&error))?;
+        keys.change_host_key(host, change).await.map_err(|error| status_of(&error))
     }
 }

@@ -44,7 +44,7 @@ impl OperatorService {
     async fn add_exports(&self, volumes: &mut [v1::Volume], only: Option<&VolumeId>) {
         let are_attached = volumes.iter().any(|volume| !volume.attachments.is_empty());
         if are_attached && self.replica.read_local(State::appliance_cuts) {
-            let exports = appliance::exports(&*self.recovery.backend, only).await;
+            let exports = appliance::exports(&self.recovery.backend, only).await;
             add_exports(volumes, exports.as_deref());
         }
     }

@@ -39,11 +39,13 @@ impl Member {
 
     /// Checks the pool against the ledger, and claims it if it has no owner. From then on, the backend's changes name this
     /// cluster and its pool.
-    pub async fn establish(&self, backend: &dyn Backend, ledger: &State) -> Result<Standing, BackendError> {
+    pub async fn establish(&self, backend: &Backend, ledger: &State) -> Result<Standing, BackendError> {
         let claimant =
             |pool: Option<&PoolId>| Claimant { cluster: self.cluster.clone(), pool: pool.cloned() };
         let known = claimant(ledger.pool_id());
-        backend.act_for(known.clone());
+        if let Some(ownership) = &backend.ownership {
+            ownership.act_for(known.clone());
+        }
         let found = backend.identity().await?;
         found.clone().unwrap_or_default().admit(Some(&known))?;
         let Some(mut found) = found else {
@@ -56,27 +58,27 @@ impl Member {
             if ledger.cluster_version() < POOL_VERSION {
                 return Ok(Standing::Unclaimed("some replicas are not upgraded yet".to_owned()));
             }
-            found = match backend.claim(&self.claim(found)).await {
+            found = match backend.require_ownership()?.claim(&self.claim(found)).await {
                 // A full pool still has to detach and delete.
                 Err(error @ BackendError::Full { .. }) => return Ok(Standing::Unclaimed(error.to_string())),
                 claimed => claimed?,
             };
         }
         let pool = self.owned_pool(found)?;
-        backend.act_for(claimant(Some(&pool)));
+        backend.require_ownership()?.act_for(claimant(Some(&pool)));
         Ok(Standing::Owner(pool))
     }
 
     /// Makes this cluster the owner, whoever it was.
     pub(crate) async fn take_over(
         &self,
-        backend: &dyn Backend,
+        backend: &Backend,
         found: PoolIdentity,
     ) -> Result<PoolId, BackendError> {
         if found.owner.as_ref() == Some(&self.cluster) {
             return self.owned_pool(found);
         }
-        self.owned_pool(backend.claim(&self.claim(found)).await?)
+        self.owned_pool(backend.require_ownership()?.claim(&self.claim(found)).await?)
     }
 
     fn claim(&self, found: PoolIdentity) -> Claim {
@@ -91,13 +93,13 @@ impl Member {
     }
 
     /// A pool without an owner may be in use by a cluster of an earlier release, or stand in for this ledger's own.
-    async fn check_is_ours(&self, backend: &dyn Backend, ledger: &State) -> Result<(), BackendError> {
+    async fn check_is_ours(&self, backend: &Backend, ledger: &State) -> Result<(), BackendError> {
         // Other appliances may have the volumes of several installations.
         if ledger.appliance_cuts() {
-            let volumes = backend.list().await?.into_iter().map(|disk| disk.volume).collect();
+            let volumes = backend.volumes.list().await?.into_iter().map(|disk| disk.volume).collect();
             check_volumes(&self.cluster, ledger, &volumes)?;
         }
-        match backend.highest_term().await? {
+        match backend.fencing.highest_term().await? {
             highest if highest > self.term => Err(BackendError::StaleTerm { highest }),
             _ => Ok(()),
         }

@@ -161,7 +161,7 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
     let service = service(&config, leader, kubernetes, backend, topology.clone(), metrics);
     tasks.run_leader_work(&config, &service, leader_backend);
     tokio::spawn(stop.clone().run_until_cancelled_owned(service.export_check.clone().watch_fence()));
-    let server = CsiServer::with_identity(PluginIdentity::new(&topology, service.can_copy));
+    let server = CsiServer::with_identity(PluginIdentity::new(&topology, service.can_copy()));
     let server = server.controller(service.clone()).group_controller(service);
     tasks.running.spawn(async move { Ok(server.serve(socket, stop).await?) });
     tasks.run_until_shutdown(&replica, &shutdown).await
@@ -209,7 +209,7 @@ impl Tasks {
         &mut self,
         config: &ControllerConfig,
         service: &ControllerService,
-        leader_backend: watch::Sender<Option<Arc<dyn Backend>>>,
+        leader_backend: watch::Sender<Option<Backend>>,
     ) {
         let ControllerService { replica, leader, kubernetes, backend, metrics, nqn_prefix, .. } =
             service.clone();
@@ -217,18 +217,11 @@ impl Tasks {
             measure_pool(leader_backend.subscribe(), config.volumes.volume_path.clone(), metrics.clone());
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(measuring));
         let runner = StepRunner { backend, nqn_prefix };
-        let restricts_hosts = config.appliance.restrict_hosts;
         let term = watch::Sender::new(None);
         let comparison = comparison::Shell { replica: replica.clone(), term: term.subscribe() };
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(comparison.run()));
-        let executor = Shell {
-            term,
-            restricts_hosts,
-            replica: replica.clone(),
-            runner,
-            metrics: metrics.clone(),
-            leader_backend,
-        };
+        let executor =
+            Shell { term, replica: replica.clone(), runner, metrics: metrics.clone(), leader_backend };
         self.run(|stop| executor.run(stop));
         let evidence = Arc::new(LeaderEvidence::new(leader.sessions, kubernetes.observer.clone()));
         let reaper = reaper::Shell { replica: replica.clone(), evidence, reap_after: config.reap_after() };
@@ -329,25 +322,19 @@ fn service(
     config: &ControllerConfig,
     leader: LeaderQueries,
     kubernetes: Kubernetes,
-    backend: Arc<dyn Backend>,
+    backend: Backend,
     topology: Topology,
     metrics: Metrics,
 ) -> ControllerService {
     let runner = StepRunner { backend: backend.clone(), nqn_prefix: config.volumes.nqn_prefix.clone() };
     ControllerService {
         replica: leader.replica.clone(),
-        export_check: ExportCheck::new(
-            leader.replica.clone(),
-            runner,
-            metrics.clone(),
-            config.appliance.restrict_hosts,
-        ),
+        export_check: ExportCheck::new(leader.replica.clone(), runner, metrics.clone()),
         leader,
         kubernetes,
         one_publish_per_vm: config.kubernetes.one_publish_per_vm,
         backend,
         defaults: class_defaults(config),
-        can_copy: config.appliance.kind.can_copy(),
         topology,
         nqn_prefix: config.volumes.nqn_prefix.clone(),
         appliance: config.appliance.address.clone(),

@@ -27,7 +27,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use backend::{ExportId, FenceNumber, PoolIdentity, file_path};
+use appliance::{ExportId, FenceNumber, PoolIdentity, file_path};
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use backend::{
+use appliance::{
     BackendError, Claimant, Disk, DiskSpec, ExportSpec, ExportStatus, FenceNumber, Host, KeyChange, Presence,
     SnapshotSpec, StoredSnapshot, messages,
 };
@@ -118,7 +118,7 @@ impl StorageServer for Service {
     }
 
     async fn get_capacity(&self, _: Request<GetCapacityRequest>) -> Answer<GetCapacityReply> {
-        let backend::Capacity { total_bytes, free_bytes, writable_bytes, snapshot_bytes } =
+        let appliance::Capacity { total_bytes, free_bytes, writable_bytes, snapshot_bytes } =
             self.run(Pool::capacity).await?;
         Ok(Response::new(GetCapacityReply { total_bytes, free_bytes, writable_bytes, snapshot_bytes }))
     }
@@ -253,7 +253,7 @@ fn parse_spec(spec: VolumeSpec) -> Result<DiskSpec, Status> {
     let size = ByteSize::try_from(spec.size_bytes);
     let port = u16::try_from(spec.nvme_port).ok().filter(|port| *port != 0);
     Ok(DiskSpec {
-        slot: volume.slot(),
+        has_legacy_name: false,
         volume,
         directory,
         size: size.map_err(|error| Status::invalid_argument(format!("size_bytes: {error}")))?,

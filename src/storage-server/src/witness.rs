@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use backend::{FenceNumber, PoolIdentity};
+use appliance::{FenceNumber, PoolIdentity};
 use state_machine::PoolId;
 
 use crate::config::ServerConfig;

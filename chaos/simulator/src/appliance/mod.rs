@@ -157,8 +157,7 @@ impl Contents {
                 exported: disk.nqn.is_some(),
                 nqn: disk.nqn.clone(),
                 nvme_port: Some(disk.port),
-                mounted_by_appliance: false,
-                allowed_hosts: String::new(),
+                hazard: None,
             }),
         }
     }
@@ -170,10 +169,10 @@ fn unavailable(reason: &str) -> BackendError {
 
 impl World {
     /// A replica's backend, in which no term has begun.
-    pub(crate) fn backend(self: &Arc<Self>, host: usize) -> Arc<dyn Backend> {
+    pub(crate) fn backend(self: &Arc<Self>, host: usize) -> Backend {
         match self.appliance.kind {
-            ApplianceKind::RouterOs => Arc::new(SimRouterOs::new(self.clone(), host)),
-            ApplianceKind::Linux => Arc::new(SimLinuxServer::new(self.clone(), Endpoint::Replica(host))),
+            ApplianceKind::RouterOs => SimRouterOs::new(self.clone(), host).into(),
+            ApplianceKind::Linux => SimLinuxServer::new(self.clone(), Endpoint::Replica(host)).into(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! RouterOS: its scripts, and the leader's backend for it.
 //!
 //! Each changing script has a fence number. In one step, the appliance rejects it unless the number is
-//! greater than all before, stores the number and makes the change (`src/backend/src/fence.rs`). Like the
+//! greater than all before, stores the number and makes the change (`src/appliance/src/fence.rs`). Like the
 //! shipped backend, [`SimRouterOs`] reads the state before and after each change, and after a failed one
 //! with a barrier, which invalidates the attempts that are still in flight. Unlike the hardware, it can copy.
 
@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use backend::{
-    Backend, BackendError, Capacity, Disk, DiskSpec, FenceIssuer, FenceNumber, IsUnneeded, Presence,
-    SnapshotSpec,
+    Backend, BackendError, Capacity, Copies, Disk, DiskSpec, FenceIssuer, FenceNumber, Fencing, IsUnneeded,
+    Presence, SnapshotSpec, StoredSnapshot, Volumes,
 };
 use invariants::history::ApplianceChange;
-use state_machine::{AppliancePath, Image, SnapshotContent, VolumeId};
+use state_machine::{AppliancePath, FsType, Image, SnapshotContent, VolumeId};
 
 use super::copies::CopyScript;
 use super::{Contents, SimDisk, TOTAL_BYTES, unavailable};
@@ -252,10 +252,17 @@ impl SimRouterOs {
     }
 }
 
+impl From<SimRouterOs> for Backend {
+    fn from(client: SimRouterOs) -> Self {
+        let client = Arc::new(client);
+        Self { copies: Some(client.clone()), ..Self::basic(client) }
+    }
+}
+
 #[async_trait]
-impl Backend for SimRouterOs {
-    fn for_another_term(&self) -> Arc<dyn Backend> {
-        Arc::new(Self::new(self.world.clone(), self.host))
+impl Fencing for SimRouterOs {
+    fn for_another_term(&self) -> Backend {
+        Backend::from(Self::new(self.world.clone(), self.host))
     }
 
     async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
@@ -273,7 +280,10 @@ impl Backend for SimRouterOs {
         };
         Ok(FenceNumber::from_raw(stored).term())
     }
+}
 
+#[async_trait]
+impl Volumes for SimRouterOs {
     async fn presence(&self, volume: &VolumeId, _: &AppliancePath) -> Result<Presence, BackendError> {
         match self.send(Script::Read(volume.clone())).await? {
             Answer::Found(presence) => Ok(presence),
@@ -349,6 +359,21 @@ impl Backend for SimRouterOs {
         self.remove(volume, directory).await
     }
 
+    async fn list(&self) -> Result<Vec<Disk>, BackendError> {
+        Ok(Vec::new())
+    }
+
+    async fn files_without_disk(&self, _: &AppliancePath) -> Result<Vec<VolumeId>, BackendError> {
+        Ok(Vec::new())
+    }
+
+    async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {
+        Ok(Capacity::allocated(TOTAL_BYTES, TOTAL_BYTES))
+    }
+}
+
+#[async_trait]
+impl Copies for SimRouterOs {
     async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
         self.copy(CopyScript::Clone(spec.clone(), from.clone())).await.map(drop)
     }
@@ -363,15 +388,13 @@ impl Backend for SimRouterOs {
         self.copy(CopyScript::Remove(spec.clone())).await.map(drop)
     }
 
-    async fn files_without_disk(&self, _: &AppliancePath) -> Result<Vec<VolumeId>, BackendError> {
-        Ok(Vec::new())
+    /// Simulated volumes have blocks, and no file system.
+    async fn file_system_of(&self, _: &Image) -> Result<Option<FsType>, BackendError> {
+        Ok(None)
     }
 
-    async fn list(&self) -> Result<Vec<Disk>, BackendError> {
+    /// Only imports and the search for orphans list snapshots, and neither is simulated.
+    async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, BackendError> {
         Ok(Vec::new())
-    }
-
-    async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {
-        Ok(Capacity::allocated(TOTAL_BYTES, TOTAL_BYTES))
     }
 }

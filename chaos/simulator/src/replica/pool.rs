@@ -26,7 +26,7 @@ fn unavailable(reason: impl ToString) -> BackendError {
 
 impl Replica {
     pub(super) async fn begin_owned_term(&self, runner: &StepRunner, term: u64) -> Result<(), BackendError> {
-        let enabled = runner.backend.capabilities().await?.cuts;
+        let enabled = runner.backend.confirm_cuts().await?;
         if self.read_local(State::appliance_cuts) != enabled {
             let (command, until) = (Command::SetApplianceCuts { enabled }, SimInstant::now() + VERSION_LIMIT);
             while self.read_local(State::cluster_version) < command.since_version()
@@ -37,7 +37,7 @@ impl Replica {
             self.record(term, command).await?;
         }
         let ledger = self.read_local(State::clone);
-        if let Standing::Owner(pool) = self.member(term)?.establish(&*runner.backend, &ledger).await?
+        if let Standing::Owner(pool) = self.member(term)?.establish(&runner.backend, &ledger).await?
             && ledger.pool_id().is_none()
             && ledger.cluster_version() >= POOL_VERSION
         {

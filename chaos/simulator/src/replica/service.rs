@@ -296,7 +296,9 @@ impl Replica {
         if self.read(until, |state| state.volume(id).is_some_and(has_ended)).await != Ok(true) {
             return false;
         }
-        let exports = self.world.backend(self.host).exports(Some(id)).await;
+        let backend = self.world.backend(self.host);
+        let Ok(exports) = backend.require_attachment_exports() else { return false };
+        let exports = exports.exports(Some(id)).await;
         exports.is_ok_and(|exports| exports.iter().all(|export| export.generation != generation))
     }
 

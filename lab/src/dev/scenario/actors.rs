@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -46,7 +45,7 @@ pub(crate) struct Disk {
 
 pub(crate) struct Actors {
     pub(crate) cluster: Cluster,
-    pub(crate) appliance: Arc<dyn Backend>,
+    pub(crate) appliance: Backend,
     /// The appliance can cut off a single node.
     pub(crate) can_cut: bool,
 }
@@ -71,8 +70,7 @@ impl Actors {
             ControllerConfig::parse(&text).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
         let appliance =
             backend::open(config.appliance, |_, _| ()).context("cannot connect to the appliance")?;
-        let can_cut =
-            appliance.capabilities().await.context("cannot read the appliance's capabilities")?.cuts;
+        let can_cut = appliance.confirm_cuts().await.context("cannot read the appliance's capabilities")?;
         Ok(Self { cluster, appliance, can_cut })
     }
 
@@ -85,7 +83,7 @@ impl Actors {
     }
 
     pub(crate) async fn disks_on_appliance(&self) -> anyhow::Result<usize> {
-        Ok(self.appliance.list().await.context("cannot list the appliance's disks")?.len())
+        Ok(self.appliance.volumes.list().await.context("cannot list the appliance's disks")?.len())
     }
 
     /// Calls ControllerPublishVolume on the controller `through`.

@@ -94,7 +94,8 @@ async fn has_export(actors: &Actors, disk: &Disk, node: &str) -> anyhow::Result<
     let (_, context) =
         disk.published.iter().find(|(name, _)| *name == node).context("it was not published there")?;
     let generation = context.get("generation").context("the publish context has no generation")?;
-    let exports = actors.appliance.exports(Some(&VolumeId::parse(&disk.volume)?)).await;
+    let exports =
+        actors.appliance.require_attachment_exports()?.exports(Some(&VolumeId::parse(&disk.volume)?)).await;
     let exports = exports.context("cannot list the server's exports")?;
     Ok(exports.iter().any(|export| export.generation.to_string() == *generation))
 }

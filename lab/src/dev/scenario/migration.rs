@@ -178,7 +178,7 @@ pub(crate) async fn clean_up(
             step.equal("the volume in the ledger", "NOT_FOUND", answer.code());
             step.equal("disks on the appliance", disk.disks_before, actors.disks_on_appliance().await?);
             let (id, path) = (VolumeId::parse(&disk.volume)?, AppliancePath::parse(path)?);
-            let presence = actors.appliance.presence(&id, &path).await?;
+            let presence = actors.appliance.volumes.presence(&id, &path).await?;
             let is_gone = matches!(presence, Presence::Absent);
             step.check(
                 "disk and file on the appliance",

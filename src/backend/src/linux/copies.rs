@@ -3,19 +3,21 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use proto::storage::v1::change_request::Change;
 use proto::storage::v1::{self, ListSnapshotsRequest, PrepareCopyRequest};
-use state_machine::{ByteSize, Image, SnapshotContent, SnapshotId, VolumeId};
+use state_machine::{ByteSize, FsType, Image, SnapshotContent, SnapshotId, VolumeId};
 use tokio::time::timeout;
 
 use super::{LinuxServer, spec_message, timed_out, volume_id};
-use crate::{Backend, BackendError, DiskSpec, Presence, SnapshotSpec, StoredSnapshot};
+use crate::{BackendError, Copies, DiskSpec, Presence, SnapshotSpec, StoredSnapshot, Volumes};
 
 /// Enough for tens of millions of extents. A dead server is noticed earlier, by its pings.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1_800);
 
-impl LinuxServer {
-    pub(super) async fn copy_to_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
+#[async_trait]
+impl Copies for LinuxServer {
+    async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
         let change =
             |handle| Change::CloneVolume(v1::CloneVolume { volume: Some(spec_message(spec)), handle });
         if self.presence(&spec.volume, &spec.directory).await? != Presence::Absent {
@@ -25,10 +27,7 @@ impl LinuxServer {
         self.copy(PrepareCopyRequest { images, volume_bytes: Some(spec.size.bytes()) }, change).await
     }
 
-    pub(super) async fn copy_to_snapshot(
-        &self,
-        spec: &SnapshotSpec,
-    ) -> Result<SnapshotContent, BackendError> {
+    async fn take_snapshot(&self, spec: &SnapshotSpec) -> Result<SnapshotContent, BackendError> {
         let change = |handle| {
             Change::CreateSnapshot(v1::CreateSnapshot { snapshot: Some(snapshot_message(spec)), handle })
         };
@@ -47,6 +46,21 @@ impl LinuxServer {
         stored.filter(|content| content.is_of(&spec.volumes)).ok_or_else(replaced)
     }
 
+    async fn remove_snapshot(&self, spec: &SnapshotSpec) -> Result<(), BackendError> {
+        self.change(removal(spec)).await
+    }
+
+    async fn file_system_of(&self, image: &Image) -> Result<Option<FsType>, BackendError> {
+        let found = self.ask(self.client.clone().get_file_system(image_message(image))).await?;
+        Ok(found.fs_type.as_deref().and_then(FsType::parse))
+    }
+
+    async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, BackendError> {
+        self.stored_snapshots(None).await
+    }
+}
+
+impl LinuxServer {
     async fn copy(
         &self,
         request: PrepareCopyRequest,
@@ -63,10 +77,7 @@ impl LinuxServer {
         self.change(change(Some(handle))).await
     }
 
-    pub(super) async fn stored_snapshots(
-        &self,
-        only: Option<&SnapshotId>,
-    ) -> Result<Vec<StoredSnapshot>, BackendError> {
+    async fn stored_snapshots(&self, only: Option<&SnapshotId>) -> Result<Vec<StoredSnapshot>, BackendError> {
         let request = ListSnapshotsRequest { snapshot_id: only.map(SnapshotId::to_string) };
         self.ask(self.client.clone().list_snapshots(request))
             .await?
@@ -77,11 +88,11 @@ impl LinuxServer {
     }
 }
 
-pub(super) fn image_message(image: &Image) -> v1::Image {
+fn image_message(image: &Image) -> v1::Image {
     v1::Image { volume_id: image.volume.to_string(), snapshot_id: image.snapshot.clone().map(String::from) }
 }
 
-pub(super) fn removal(spec: &SnapshotSpec) -> Change {
+fn removal(spec: &SnapshotSpec) -> Change {
     let change = if spec.id.is_member() { Change::RemoveMember } else { Change::RemoveSnapshot };
     change(snapshot_message(spec))
 }

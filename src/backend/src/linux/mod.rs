@@ -4,7 +4,6 @@
 //! one, the change is sent again with a higher number.
 
 mod copies;
-pub mod messages;
 mod program;
 
 use std::collections::BTreeSet;
@@ -21,28 +20,23 @@ use proto::storage::v1::{
     self, ChangeRequest, Fence, GetCapabilitiesRequest, GetCapacityRequest, GetFenceRequest,
     ListExportsRequest, ListUnusedFilesRequest, ListVolumesRequest, Volume, VolumeLocation, VolumeSpec,
 };
-use state_machine::{
-    AppliancePath, FsType, Generation, HostKey, Image, NodeId, Nqn, SnapshotContent, VolumeId,
-};
+use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, VolumeId};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint, Uri};
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
+use crate::acting::Acting;
 use crate::config::{ApplianceConfig, ConfigErrors, Settings};
-use crate::error::BackendError;
-use crate::exports::{ExportSpec, ExportStatus, Host, IssuedKey, KeyChange};
-use crate::fence::{FenceIssuer, FenceNumber};
-use crate::identity::{Acting, Claim, Claimant, PoolIdentity};
-use crate::inventory::{ExportId, Inventory};
 use crate::ssh::Session;
 use crate::{
-    Backend, Capabilities, Capacity, Disk, DiskSpec, IsUnneeded, Presence, SnapshotSpec, StoredSnapshot,
+    AttachmentExports, Backend, BackendError, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId,
+    ExportSpec, ExportStatus, Exports, FenceIssuer, FenceNumber, Fencing, Host, HostKeys, Inspection,
+    Inventory, IsUnneeded, IssuedKey, KeyChange, Ownership, PoolIdentity, Presence, Volumes, messages,
     parse_driver_volume, volume_of_file,
 };
 use program::Program;
-pub use program::{GREETING, SERVE_COMMAND};
 
 /// Maximum number of attempts for a change.
 const CHANGE_ATTEMPTS: u32 = 3;
@@ -195,39 +189,6 @@ fn timed_out(limit: Duration) -> BackendError {
     ))
 }
 
-impl From<Status> for BackendError {
-    fn from(status: Status) -> Self {
-        let message =
-            text::with_causes(status.message().to_owned(), &status).replace(": transport error", "");
-        match status.code() {
-            // A server of 0.2.0 sends only the words that this error has itself.
-            Code::ResourceExhausted if message == "the appliance has not enough space" => {
-                Self::full("`rds-csi storage-server check` on the server has the figures")
-            }
-            Code::ResourceExhausted => Self::Full { detail: message },
-            Code::PermissionDenied => Self::Foreign { reason: message },
-            Code::FailedPrecondition => Self::Conflict { reason: message },
-            Code::Aborted => Self::Busy { message },
-            Code::InvalidArgument => Self::Rejected { message },
-            Code::Unimplemented => {
-                Self::rejected("rds-csi on the server is older than the controllers; upgrade it")
-            }
-            // Whether the request took effect is unknown.
-            Code::Ok
-            | Code::Cancelled
-            | Code::Unknown
-            | Code::DeadlineExceeded
-            | Code::NotFound
-            | Code::AlreadyExists
-            | Code::OutOfRange
-            | Code::Internal
-            | Code::Unavailable
-            | Code::DataLoss
-            | Code::Unauthenticated => Self::Unavailable { reason: message },
-        }
-    }
-}
-
 fn location(volume: &VolumeId, directory: &AppliancePath) -> VolumeLocation {
     VolumeLocation { volume_id: volume.to_string(), directory: directory.to_string() }
 }
@@ -257,16 +218,30 @@ fn disk(volume: Volume) -> Result<Disk, BackendError> {
         exported: volume.is_exported,
         nqn: Nqn::parse(&volume.nqn).ok(),
         nvme_port: u16::try_from(volume.nvme_port).ok(),
-        mounted_by_appliance: false,
-        allowed_hosts: String::new(),
+        hazard: None,
     })
 }
 
+impl From<LinuxServer> for Backend {
+    fn from(client: LinuxServer) -> Self {
+        let client = Arc::new(client);
+        Self {
+            exports: Exports::PerAttachment(client.clone()),
+            ownership: Some(client.clone()),
+            copies: Some(client.clone()),
+            keys: Some(client.clone()),
+            inspection: Some(client.clone()),
+            is_thin: true,
+            ..Self::basic(client)
+        }
+    }
+}
+
 #[async_trait]
-impl Backend for LinuxServer {
-    fn for_another_term(&self) -> Arc<dyn Backend> {
+impl Fencing for LinuxServer {
+    fn for_another_term(&self) -> Backend {
         let (client, changes) = (self.client.clone(), self.changes.clone());
-        Arc::new(Self {
+        Backend::from(Self {
             client,
             fence: FenceIssuer::default(),
             acting: Acting::default(),
@@ -289,7 +264,10 @@ impl Backend for LinuxServer {
         let stored = self.ask(self.client.clone().get_fence(GetFenceRequest {})).await?;
         Ok(FenceNumber::from_raw(stored.number).term())
     }
+}
 
+#[async_trait]
+impl Ownership for LinuxServer {
     async fn identity(&self) -> Result<Option<PoolIdentity>, BackendError> {
         let found = self.ask(self.client.clone().get_fence(GetFenceRequest {})).await?;
         found.identity.map(messages::identity).transpose().map_err(BackendError::unavailable)
@@ -303,25 +281,10 @@ impl Backend for LinuxServer {
     fn act_for(&self, claimant: Claimant) {
         self.acting.set(claimant);
     }
+}
 
-    fn logins(&self) -> Option<watch::Receiver<()>> {
-        Some(self.logins.subscribe())
-    }
-
-    async fn inventory(&self) -> Result<Option<Inventory>, BackendError> {
-        let found = self.ask(self.client.clone().get_inventory(v1::GetInventoryRequest {})).await?;
-        messages::inventory(found).map(Some).map_err(BackendError::unavailable)
-    }
-
-    async fn end_export(&self, export: &ExportId) -> Result<(), BackendError> {
-        self.change(Change::EndExport(messages::of_export_id(export))).await
-    }
-
-    async fn confirm_exports(&self, counted: &BTreeSet<ExportId>) -> Result<(), BackendError> {
-        let exports = counted.iter().map(messages::of_export_id).collect();
-        self.change(Change::ConfirmExports(v1::ConfirmExports { exports })).await
-    }
-
+#[async_trait]
+impl Volumes for LinuxServer {
     async fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError> {
         let found = self.ask(self.client.clone().get_volume(location(volume, directory))).await?;
         match found.volume {
@@ -379,10 +342,13 @@ impl Backend for LinuxServer {
             snapshot_bytes: found.snapshot_bytes,
         })
     }
+}
 
-    async fn capabilities(&self) -> Result<Capabilities, BackendError> {
+#[async_trait]
+impl AttachmentExports for LinuxServer {
+    async fn probe(&self) -> Result<(), BackendError> {
         let found = self.ask(self.client.clone().get_capabilities(GetCapabilitiesRequest {})).await?;
-        Ok(Capabilities { cuts: found.cuts, is_thin: found.is_thin, copies: found.copies })
+        found.cuts.then_some(()).ok_or_else(|| BackendError::rejected("it cannot cut attachments"))
     }
 
     async fn attach(&self, spec: &DiskSpec, export: &ExportSpec) -> Result<(), BackendError> {
@@ -414,32 +380,10 @@ impl Backend for LinuxServer {
         };
         listed.exports.into_iter().map(status).collect()
     }
+}
 
-    async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
-        self.copy_to_volume(spec, from).await
-    }
-
-    async fn take_snapshot(&self, spec: &SnapshotSpec) -> Result<SnapshotContent, BackendError> {
-        self.copy_to_snapshot(spec).await
-    }
-
-    async fn remove_snapshot(&self, spec: &SnapshotSpec) -> Result<(), BackendError> {
-        // An older server has refused to take it, and would refuse this, too.
-        if !self.capabilities().await?.copies {
-            return Ok(());
-        }
-        self.change(copies::removal(spec)).await
-    }
-
-    async fn file_system_of(&self, image: &Image) -> Result<Option<FsType>, BackendError> {
-        let found = self.ask(self.client.clone().get_file_system(copies::image_message(image))).await?;
-        Ok(found.fs_type.as_deref().and_then(FsType::parse))
-    }
-
-    async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, BackendError> {
-        if self.capabilities().await?.copies { self.stored_snapshots(None).await } else { Ok(Vec::new()) }
-    }
-
+#[async_trait]
+impl HostKeys for LinuxServer {
     async fn host_key(&self, host: &Host) -> Result<Option<IssuedKey>, BackendError> {
         let found = self.ask(self.client.clone().get_host_key(host_message(host))).await?;
         let key = found.key.as_deref().map(HostKey::parse).transpose();
@@ -457,5 +401,26 @@ impl Backend for LinuxServer {
             KeyChange::Remove => Change::RemoveKey(host),
         };
         self.change(change).await
+    }
+}
+
+#[async_trait]
+impl Inspection for LinuxServer {
+    async fn inventory(&self) -> Result<Inventory, BackendError> {
+        let found = self.ask(self.client.clone().get_inventory(v1::GetInventoryRequest {})).await?;
+        messages::inventory(found).map_err(BackendError::unavailable)
+    }
+
+    fn logins(&self) -> Option<watch::Receiver<()>> {
+        Some(self.logins.subscribe())
+    }
+
+    async fn end_export(&self, export: &ExportId) -> Result<(), BackendError> {
+        self.change(Change::EndExport(messages::of_export_id(export))).await
+    }
+
+    async fn confirm_exports(&self, counted: &BTreeSet<ExportId>) -> Result<(), BackendError> {
+        let exports = counted.iter().map(messages::of_export_id).collect();
+        self.change(Change::ConfirmExports(v1::ConfirmExports { exports })).await
     }
 }

@@ -4,6 +4,7 @@ use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
+use appliance::{GREETING, SERVE_COMMAND};
 use russh::ChannelMsg;
 use tokio::io::{
     AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Join, duplex, join,
@@ -13,11 +14,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::ssh::Session;
-
-/// The first line that the program prints. The number is the version of the protocol.
-pub const GREETING: &str = "rds-csi storage-server 1";
-/// What an SSH login runs on the server. The package installs it.
-pub const SERVE_COMMAND: &str = "sudo -n /usr/lib/rds-csi/serve";
 
 /// Maximum number of bytes between the SSH channel and their reader.
 const PIPE_BYTES: usize = 64 << 10;

@@ -7,10 +7,8 @@
 use state_machine::{ClusterId, PoolId};
 
 use super::script::{DONE, FENCE, FILE_WITHOUT_DISK, OTHER_OWNER, OWNER, STALE};
-use crate::PoolIdentity;
-use crate::error::BackendError;
-use crate::fence::FenceNumber;
 use crate::ssh::Answer;
+use crate::{BackendError, FenceNumber, PoolIdentity};
 
 /// RouterOS gives no figures.
 const FULL_REMEDY: &str = "delete volumes, or request a smaller size";

@@ -9,13 +9,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
 use super::script::Location;
-use crate::Presence;
-use crate::error::BackendError;
+use super::slots::Found;
+use crate::BackendError;
 
 /// Maximum number of volumes in one query: a command of about 5 KiB.
 const MAX_LOCATIONS: usize = 16;
 
-type LookupResult = Result<Presence, BackendError>;
+type LookupResult = Result<Found, BackendError>;
 
 #[derive(Default)]
 pub(super) struct Lookups {

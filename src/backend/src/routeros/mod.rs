@@ -12,18 +12,21 @@
 //! interleave command by command; docs/status.md says what a deposed leader's script can still do.
 //!
 //! - `script`: builds all commands
+//! - `slots`: the names of disks
 //! - `crate::ssh`: the connection
 //! - `lookups`: batches concurrent lookups
 //! - `answer`, `parse`: interpret responses
 //! - `crate::config`: settings
 
 mod answer;
+mod fence_name;
 
 pub mod fuzzing;
 
 mod lookups;
 mod parse;
 mod script;
+mod slots;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -36,16 +39,19 @@ use state_machine::{AppliancePath, Nqn, VolumeId};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
+use crate::acting::Acting;
 use crate::config::{ApplianceConfig, ConfigErrors, Settings};
-use crate::error::BackendError;
-use crate::fence::{FenceIssuer, FenceNumber};
-use crate::identity::{Acting, Claim, Claimant, PoolIdentity};
 use crate::ssh::{Answer, CommandError, Session};
-use crate::{Backend, Capacity, Disk, DiskSpec, IsUnneeded, Presence, missing_disk_message};
+use crate::{
+    Backend, BackendError, Capacity, Claim, Claimant, Disk, DiskSpec, Exports, FenceIssuer, FenceNumber,
+    Fencing, HostLists, IsUnneeded, Ownership, PoolIdentity, Presence, Volumes,
+};
 use answer::ChangeAnswer;
+pub(crate) use fence_name::FenceName;
 use lookups::Lookups;
 use parse::{Lookup, ParseError, Record};
 use script::{Location, Query};
+use slots::{Found, missing_disk_message};
 
 /// Maximum number of attempts for a change.
 const CHANGE_ATTEMPTS: u32 = 8;
@@ -91,7 +97,7 @@ struct Change<'a, S> {
 /// The outcome of sending a change once.
 enum Sent {
     /// The script ran to its end and printed this state, if it could be parsed.
-    Done(Option<Presence>),
+    Done(Option<Found>),
     /// The appliance has a higher fence number.
     Stale,
     Failed(BackendError),
@@ -151,22 +157,22 @@ impl RouterOs {
         script::if_owner(&self.settings.fence, &PoolIdentity { pool, owner: Some(cluster) }, &script)
     }
 
-    async fn look_up(&self, location: &Location) -> Result<Presence, BackendError> {
+    async fn look_up(&self, location: &Location) -> Result<Found, BackendError> {
         let query = |locations: Vec<Location>| async move {
             let [files, disks] = self.read(Query::Locations(&locations)).await?;
             let found = parse::parse_lookups(&files, &disks, &locations).map_err(parse_failure)?;
-            Ok::<Vec<_>, BackendError>(found.into_iter().map(into_presence).collect())
+            Ok::<Vec<_>, BackendError>(found.into_iter().map(into_found).collect())
         };
         self.lookups.look_up(location.clone(), query).await
     }
 
     /// Sends a barrier, and returns the state after it. Any failure leaves the earlier attempts unknown.
-    async fn settle(&self, term: u64, location: &Location) -> Result<Presence, BackendError> {
+    async fn settle(&self, term: u64, location: &Location) -> Result<Found, BackendError> {
         let script = |number| Ok(script::barrier(&self.settings.fence, number, location));
         let mut problem = "it has accepted a later change".to_owned();
         for _ in 0..READ_ATTEMPTS {
             match self.send(term, location, script, || self.settings.read_timeout).await? {
-                Sent::Done(presence) => return self.printed_or_looked_up(presence, location).await,
+                Sent::Done(found) => return self.printed_or_looked_up(found, location).await,
                 Sent::Stale => {}
                 Sent::Failed(BackendError::Unavailable { reason }) => problem = reason,
                 Sent::Failed(error) => problem = error.to_string(),
@@ -177,17 +183,17 @@ impl RouterOs {
 
     async fn printed_or_looked_up(
         &self,
-        printed: Option<Presence>,
+        printed: Option<Found>,
         location: &Location,
-    ) -> Result<Presence, BackendError> {
+    ) -> Result<Found, BackendError> {
         match printed {
-            Some(presence) => Ok(presence),
+            Some(found) => Ok(found),
             None => self.look_up(location).await,
         }
     }
 
     /// The state, when no attempt of an earlier call can change it any more.
-    async fn look_up_settled(&self, location: &Location) -> Result<Presence, BackendError> {
+    async fn look_up_settled(&self, location: &Location) -> Result<Found, BackendError> {
         if self.is_in_doubt.load(Ordering::Relaxed) {
             self.settle(self.fence.term()?, location).await
         } else {
@@ -199,20 +205,20 @@ impl RouterOs {
     async fn change(
         &self,
         change: Change<'_, impl Fn(FenceNumber) -> Result<String, BackendError> + Send + Sync>,
-        judge: impl Fn(&Presence) -> Verdict + Send + Sync,
-    ) -> Result<Presence, BackendError> {
+        judge: impl Fn(&Found) -> Verdict + Send + Sync,
+    ) -> Result<Found, BackendError> {
         let term = self.fence.term()?;
         let mut deadline = None;
         for attempt in 1..=CHANGE_ATTEMPTS {
             let limit = || self.attempt_limit(&mut deadline);
-            let (presence, error) = match self.send(term, change.location, &change.script, limit).await? {
+            let (found, error) = match self.send(term, change.location, &change.script, limit).await? {
                 Sent::Stale => continue,
                 Sent::Done(printed) => (self.printed_or_looked_up(printed, change.location).await?, None),
                 Sent::Failed(error) => (self.settle(term, change.location).await?, Some(error)),
             };
             let deadline = deadline.unwrap_or_else(Instant::now);
-            let error = match (judge(&presence), error) {
-                (Verdict::Done, _) => return Ok(presence),
+            let error = match (judge(&found), error) {
+                (Verdict::Done, _) => return Ok(found),
                 (Verdict::Conflict(reason), _) => return Err(BackendError::Conflict { reason }),
                 (Verdict::NotYet, None) => {
                     let visible = self.wait_until_visible(change.location, deadline, judge).await?;
@@ -262,7 +268,7 @@ impl RouterOs {
     async fn change_if_allowed(
         &self,
         change: Change<'_, impl Fn(FenceNumber) -> Result<String, BackendError> + Send + Sync>,
-        judge: impl Fn(&Presence) -> Verdict + Send + Sync,
+        judge: impl Fn(&Found) -> Verdict + Send + Sync,
     ) -> Result<(), BackendError> {
         match judge(&self.look_up_settled(change.location).await?) {
             Verdict::Conflict(reason) => Err(BackendError::Conflict { reason }),
@@ -275,14 +281,14 @@ impl RouterOs {
         &self,
         location: &Location,
         deadline: Instant,
-        judge: impl Fn(&Presence) -> Verdict + Send + Sync,
-    ) -> Result<Option<Presence>, BackendError> {
+        judge: impl Fn(&Found) -> Verdict + Send + Sync,
+    ) -> Result<Option<Found>, BackendError> {
         let deadline = deadline.min(Instant::now() + Duration::from_millis(VISIBILITY_TIMEOUT_MS));
         while Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(VISIBILITY_POLL_MS)).await;
-            let presence = self.look_up(location).await?;
-            match judge(&presence) {
-                Verdict::Done => return Ok(Some(presence)),
+            let found = self.look_up(location).await?;
+            match judge(&found) {
+                Verdict::Done => return Ok(Some(found)),
                 Verdict::Conflict(reason) => return Err(BackendError::Conflict { reason }),
                 Verdict::NotYet => {}
             }
@@ -322,7 +328,7 @@ impl RouterOs {
                 match answer.change_outcome() {
                     ChangeAnswer::Done => {
                         self.is_in_doubt.store(false, Ordering::Relaxed);
-                        Ok(Sent::Done(presence_after_change(answer.output_before_end(), location)))
+                        Ok(Sent::Done(found_after_change(answer.output_before_end(), location)))
                     }
                     ChangeAnswer::Stale(stored) => {
                         self.fence.refused(number, stored)?;
@@ -355,17 +361,17 @@ impl RouterOs {
 
 /// The state that a successful change printed. `None` if it cannot be parsed or shows a conflict; the caller
 /// then queries it.
-fn presence_after_change(output: &[u8], location: &Location) -> Option<Presence> {
+fn found_after_change(output: &[u8], location: &Location) -> Option<Found> {
     let [files, disks] = parse::lists(output).ok()?;
     match parse::parse_lookups(&files, &disks, std::slice::from_ref(location)).ok()?.pop()?.ok()? {
-        Lookup::Presence(presence) => Some(presence),
+        Lookup::Found(found) => Some(found),
         Lookup::Conflict(_) => None,
     }
 }
 
-fn into_presence(lookup: Result<Lookup, ParseError>) -> Result<Presence, BackendError> {
+fn into_found(lookup: Result<Lookup, ParseError>) -> Result<Found, BackendError> {
     match lookup.map_err(parse_failure)? {
-        Lookup::Presence(presence) => Ok(presence),
+        Lookup::Found(found) => Ok(found),
         Lookup::Conflict(reason) => Err(BackendError::Conflict { reason }),
     }
 }
@@ -374,10 +380,19 @@ fn parse_failure(error: ParseError) -> BackendError {
     BackendError::unavailable(error.to_string())
 }
 
+impl From<RouterOs> for Backend {
+    fn from(client: RouterOs) -> Self {
+        let client = Arc::new(client);
+        let exports =
+            if client.settings.restrict_hosts { Exports::Restricted(client.clone()) } else { Exports::Open };
+        Self { exports, ownership: Some(client.clone()), ..Self::basic(client) }
+    }
+}
+
 #[async_trait]
-impl Backend for RouterOs {
-    fn for_another_term(&self) -> Arc<dyn Backend> {
-        Arc::new(Self {
+impl Fencing for RouterOs {
+    fn for_another_term(&self) -> Backend {
+        Backend::from(Self {
             settings: self.settings.clone(),
             session: self.session.clone(),
             fence: FenceIssuer::default(),
@@ -423,7 +438,10 @@ impl Backend for RouterOs {
         let answer = response.map_err(|error| BackendError::unavailable(error.to_string()))?;
         Ok(answer.fence_number()?.term())
     }
+}
 
+#[async_trait]
+impl Ownership for RouterOs {
     async fn identity(&self) -> Result<Option<PoolIdentity>, BackendError> {
         self.run_idempotent(&script::show_owner(&self.settings.fence)).await?.identity().map(Some)
     }
@@ -435,14 +453,17 @@ impl Backend for RouterOs {
     fn act_for(&self, claimant: Claimant) {
         self.acting.set(claimant);
     }
+}
 
+#[async_trait]
+impl Volumes for RouterOs {
     async fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError> {
-        self.look_up(&Location::new(volume, directory)).await
+        Ok(self.look_up(&Location::new(volume, directory)).await?.presence)
     }
 
     async fn create(&self, spec: &DiskSpec) -> Result<(), BackendError> {
-        let location = spec.location();
-        let judge = |presence: &Presence| match presence {
+        let location = Location::from(spec);
+        let judge = |found: &Found| match &found.presence {
             Presence::Absent | Presence::FileOnly => Verdict::NotYet,
             Presence::Disk(disk) => match disk.conflict_with(spec) {
                 Some(reason) => Verdict::Conflict(reason),
@@ -461,7 +482,7 @@ impl Backend for RouterOs {
             ),
             script: |number| Ok(script::create(&self.settings.fence, number, spec)),
         };
-        match self.change(change, judge).await? {
+        match self.change(change, judge).await?.presence {
             Presence::Disk(disk) if disk.is_served() => Ok(()),
             // Partly created, or changed by somebody else.
             Presence::Disk(_) | Presence::Absent | Presence::FileOnly => self.export(spec).await,
@@ -469,10 +490,10 @@ impl Backend for RouterOs {
     }
 
     async fn export(&self, spec: &DiskSpec) -> Result<(), BackendError> {
-        let location = spec.location();
-        let judge = |presence: &Presence| match presence {
+        let location = Location::from(spec);
+        let judge = |found: &Found| match &found.presence {
             Presence::Absent | Presence::FileOnly => {
-                Verdict::Conflict(missing_disk_message(&spec.volume, &location.path, presence))
+                Verdict::Conflict(missing_disk_message(&spec.volume, &location.path, &found.presence))
             }
             Presence::Disk(disk) => match disk.conflict_with(spec) {
                 Some(reason) => Verdict::Conflict(reason),
@@ -492,36 +513,11 @@ impl Backend for RouterOs {
         self.change_if_allowed(change, judge).await
     }
 
-    async fn allow_hosts(&self, spec: &DiskSpec, hosts: &BTreeSet<Nqn>) -> Result<(), BackendError> {
-        if !self.settings.restrict_hosts {
-            return Ok(());
-        }
-        let hosts = hosts.iter().map(Nqn::as_str).collect::<Vec<_>>().join(",");
-        let location = spec.location();
-        let judge = |presence: &Presence| match presence {
-            Presence::Absent | Presence::FileOnly => {
-                Verdict::Conflict(missing_disk_message(&spec.volume, &location.path, presence))
-            }
-            Presence::Disk(disk) if disk.allowed_hosts == hosts => Verdict::Done,
-            Presence::Disk(_) => Verdict::NotYet,
-        };
-        let change = Change {
-            location: &location,
-            description: format!("access to {} for these hosts only: {hosts}", location.path),
-            script: |number| Ok(script::allow_hosts(&self.settings.fence, number, spec, &hosts)),
-        };
-        match judge(&self.look_up_settled(&location).await?) {
-            Verdict::Done => Ok(()),
-            Verdict::Conflict(reason) => Err(BackendError::Conflict { reason }),
-            Verdict::NotYet => self.change(change, judge).await.map(drop),
-        }
-    }
-
     async fn resize(&self, spec: &DiskSpec) -> Result<(), BackendError> {
-        let location = spec.location();
-        let judge = |presence: &Presence| match presence {
+        let location = Location::from(spec);
+        let judge = |found: &Found| match &found.presence {
             Presence::Absent | Presence::FileOnly => {
-                Verdict::Conflict(missing_disk_message(&spec.volume, &location.path, presence))
+                Verdict::Conflict(missing_disk_message(&spec.volume, &location.path, &found.presence))
             }
             Presence::Disk(disk) => match disk.conflict_with(spec) {
                 Some(reason) => Verdict::Conflict(reason),
@@ -548,7 +544,7 @@ impl Backend for RouterOs {
         is_unneeded: IsUnneeded<'_>,
     ) -> Result<(), BackendError> {
         let location = Location::new(volume, directory);
-        let judge = |presence: &Presence| match presence {
+        let judge = |found: &Found| match &found.presence {
             Presence::Absent => Verdict::Done,
             Presence::FileOnly => Verdict::NotYet,
             Presence::Disk(disk) if disk.file_path == location.path => Verdict::NotYet,
@@ -587,5 +583,30 @@ impl Backend for RouterOs {
         parse::capacity(&records)
             .map_err(parse_failure)?
             .ok_or_else(|| BackendError::rejected(format!("no pool is mounted at {directory}")))
+    }
+}
+
+#[async_trait]
+impl HostLists for RouterOs {
+    async fn allow_hosts(&self, spec: &DiskSpec, hosts: &BTreeSet<Nqn>) -> Result<(), BackendError> {
+        let hosts = hosts.iter().map(Nqn::as_str).collect::<Vec<_>>().join(",");
+        let location = Location::from(spec);
+        let judge = |found: &Found| match &found.presence {
+            Presence::Absent | Presence::FileOnly => {
+                Verdict::Conflict(missing_disk_message(&spec.volume, &location.path, &found.presence))
+            }
+            Presence::Disk(_) if found.allowed_hosts == hosts => Verdict::Done,
+            Presence::Disk(_) => Verdict::NotYet,
+        };
+        let change = Change {
+            location: &location,
+            description: format!("access to {} for these hosts only: {hosts}", location.path),
+            script: |number| Ok(script::allow_hosts(&self.settings.fence, number, spec, &hosts)),
+        };
+        match judge(&self.look_up_settled(&location).await?) {
+            Verdict::Done => Ok(()),
+            Verdict::Conflict(reason) => Err(BackendError::Conflict { reason }),
+            Verdict::NotYet => self.change(change, judge).await.map(drop),
+        }
     }
 }

@@ -11,8 +11,9 @@
 
 use state_machine::{AppliancePath, Slot, VolumeId};
 
-use crate::fence::{FenceName, FenceNumber};
-use crate::{Claim, DiskSpec, PoolIdentity, file_path};
+use super::FenceName;
+use super::slots::slot_for_new_disk;
+use crate::{Claim, DiskSpec, FenceNumber, PoolIdentity, file_path};
 
 /// The end marker: what a successful change prints last.
 pub(super) const DONE: &str = "rds-csi-done";
@@ -71,9 +72,9 @@ impl Location {
     }
 }
 
-impl DiskSpec {
-    pub(super) fn location(&self) -> Location {
-        Location::new(&self.volume, &self.directory)
+impl From<&DiskSpec> for Location {
+    fn from(spec: &DiskSpec) -> Self {
+        Self::new(&spec.volume, &spec.directory)
     }
 }
 
@@ -198,8 +199,8 @@ pub(super) fn if_owner(fence: &FenceName, identity: &PoolIdentity, script: &str)
 
 /// Adds the exported disk if its slots and its file are free. Does not change an existing disk.
 pub(super) fn create(fence: &FenceName, number: FenceNumber, spec: &DiskSpec) -> String {
-    let location = spec.location();
-    let DiskSpec { slot, size, .. } = spec;
+    let location = Location::from(spec);
+    let (slot, size) = (slot_for_new_disk(spec), spec.size);
     fenced(
         fence,
         number,
@@ -219,7 +220,7 @@ pub(super) fn create(fence: &FenceName, number: FenceNumber, spec: &DiskSpec) ->
 
 /// Disables the appliance's own mount of the disk and exports the disk, where necessary. Adds nothing.
 pub(super) fn export(fence: &FenceName, number: FenceNumber, spec: &DiskSpec) -> String {
-    let location = spec.location();
+    let location = Location::from(spec);
     let serve = location.own_disk_filters().map(|own| {
         let set_mount = set(&format!("{own} and mount-filesystem=yes"), "mount-filesystem=no");
         let set_export = set(&format!("{own} and nvme-tcp-export=no"), &export_properties(spec));
@@ -231,7 +232,7 @@ pub(super) fn export(fence: &FenceName, number: FenceNumber, spec: &DiskSpec) ->
 /// Allows only these comma-separated hosts to connect. It is **not proven on hardware** that RouterOS
 /// compares host NQNs and accepts several.
 pub(super) fn allow_hosts(fence: &FenceName, number: FenceNumber, spec: &DiskSpec, hosts: &str) -> String {
-    let location = spec.location();
+    let location = Location::from(spec);
     let allow = location
         .own_disk_filters()
         .map(|own| set(&own, &format!("nvme-tcp-server-allow-host-name=\"{hosts}\"")));
@@ -243,7 +244,7 @@ fn export_properties(DiskSpec { nqn, nvme_port, .. }: &DiskSpec) -> String {
 }
 
 pub(super) fn resize(fence: &FenceName, number: FenceNumber, spec: &DiskSpec) -> String {
-    let location = spec.location();
+    let location = Location::from(spec);
     let grow = location.own_disk_filters().map(|own| set(&own, &format!("file-size={}", spec.size)));
     fenced(fence, number, &location, &grow.join("; "))
 }
@@ -326,7 +327,7 @@ mod tests {
     fn spec() -> DiskSpec {
         let volume = VolumeId::parse(ID).unwrap();
         DiskSpec {
-            slot: volume.slot(),
+            has_legacy_name: false,
             volume,
             directory: AppliancePath::parse("/storage-pool/csi").unwrap(),
             size: ByteSize::exactly(1_649_267_441_664).unwrap(),
@@ -355,7 +356,7 @@ mod tests {
             export(&fence, number, &spec),
             resize(&fence, number, &spec),
             allow_hosts(&fence, number, &spec, "nqn.a,nqn.b"),
-            remove(&fence, number, &spec.location()),
+            remove(&fence, number, &Location::from(&spec)),
         ] {
             let at = |text: &str| script.find(text).unwrap_or_else(|| panic!("{text} in {script}"));
             let compare = at(":if (5 <= $f) do={ :error \"stale fence $f\" }");

@@ -52,7 +52,7 @@ impl Server {
 }
 
 impl Fixture for Server {
-    type Backend = LinuxServer;
+    type Client = LinuxServer;
     const REPAIRS_DISKS: bool = true;
 
     fn connect(&self) -> LinuxServer {

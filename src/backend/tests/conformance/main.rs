@@ -10,18 +10,18 @@ mod support;
 mod linux;
 mod suite;
 
-use backend::{Disk, Memory, MemoryAppliance, RouterOs};
+use backend::{Backend, Disk, Fencing, Memory, MemoryAppliance, RouterOs, Volumes};
 use routeros_simulator::{ErrorStream, SimulatedDisk, SimulatorConfig};
 
 use support::Lab;
 
 /// A kind of appliance under test.
 trait Fixture {
-    type Backend: backend::Backend;
+    type Client: Fencing + Volumes + Into<Backend>;
     /// Whether an export makes a disk of a file that has the volume's path and size.
     const REPAIRS_DISKS: bool = false;
     /// A client of the same appliance for another leader.
-    fn connect(&self) -> Self::Backend;
+    fn connect(&self) -> Self::Client;
     /// Adds a disk without any check, in the slot that earlier releases used.
     fn plant(&self, disk: Disk);
     /// Adds a file without a disk.
@@ -32,7 +32,7 @@ trait Fixture {
 const POOL_BYTES: u64 = 4 << 40;
 
 impl Fixture for MemoryAppliance {
-    type Backend = Memory;
+    type Client = Memory;
 
     fn connect(&self) -> Memory {
         MemoryAppliance::connect(self)
@@ -48,7 +48,7 @@ impl Fixture for MemoryAppliance {
 }
 
 impl Fixture for Lab {
-    type Backend = RouterOs;
+    type Client = RouterOs;
 
     fn connect(&self) -> RouterOs {
         Lab::connect(self)
@@ -59,12 +59,12 @@ impl Fixture for Lab {
             slot: disk.volume.to_string(),
             file_path: disk.file_path,
             size_bytes: disk.size_bytes,
-            mount_filesystem: disk.mounted_by_appliance,
+            mount_filesystem: disk.hazard.is_some(),
             compress: false,
             exported: disk.exported,
             nvme_port: disk.nvme_port.unwrap_or(4420),
             nqn: disk.nqn.map(String::from).unwrap_or_default(),
-            allowed_hosts: disk.allowed_hosts,
+            allowed_hosts: String::new(),
         });
     }
 

@@ -1,12 +1,12 @@
 //! The tests that every backend passes.
 
-use backend::{Backend, BackendError, Disk, ExportSpec, Host, Presence};
+use backend::{Backend, BackendError, Disk, ExportSpec, Fencing, Host, Presence, Volumes};
 use state_machine::{Generation, NodeId, Nqn};
 
 use super::support::{GIB, directory, disk_of, spec, volume};
 use super::{Fixture, POOL_BYTES};
 
-async fn leader<F: Fixture>(fixture: &F, term: u64) -> F::Backend {
+async fn leader<F: Fixture>(fixture: &F, term: u64) -> F::Client {
     let leader = fixture.connect();
     leader.begin_term(term).await.unwrap();
     leader
@@ -56,9 +56,9 @@ pub(super) async fn completes_a_disk_without_its_export(fixture: &impl Fixture) 
 
 pub(super) async fn disables_the_appliances_own_mount(fixture: &impl Fixture) {
     let spec = spec("pvc-1", GIB);
-    fixture.plant(Disk { mounted_by_appliance: true, ..disk_of(&spec) });
+    fixture.plant(Disk { hazard: Some("it is mounted".to_owned()), ..disk_of(&spec) });
     let leader = leader(fixture, 1).await;
-    assert!(leader.list().await.unwrap()[0].mounted_by_appliance);
+    assert!(leader.list().await.unwrap()[0].hazard.is_some());
     leader.create(&spec).await.unwrap();
     assert_eq!(leader.list().await.unwrap(), [disk_of(&spec)]);
 }
@@ -69,7 +69,7 @@ pub(super) async fn export_never_creates_a_disk<F: Fixture>(fixture: &F) {
     let (unexported, larger, smaller) = (spec("pvc-3", GIB), spec("pvc-4", GIB), spec("pvc-5", 2 * GIB));
     fixture.plant_file(&file_only.file_path(), if F::REPAIRS_DISKS { GIB / 2 } else { GIB });
     fixture.plant(Disk { exported: false, nqn: None, nvme_port: None, ..disk_of(&unexported) });
-    fixture.plant(Disk { size_bytes: 2 * GIB, mounted_by_appliance: true, ..disk_of(&larger) });
+    fixture.plant(Disk { size_bytes: 2 * GIB, hazard: Some("it is mounted".to_owned()), ..disk_of(&larger) });
     fixture.plant(Disk { size_bytes: GIB, exported: false, ..disk_of(&smaller) });
     for refused in [&missing, &file_only, &smaller] {
         assert_conflict(leader.export(refused).await);
@@ -90,15 +90,15 @@ pub(super) async fn export_never_creates_a_disk<F: Fixture>(fixture: &F) {
 pub(super) async fn the_client_of_an_earlier_term_is_rejected(fixture: &impl Fixture) {
     let (first, other) = (leader(fixture, 1).await, leader(fixture, 2).await);
     let third = first.for_another_term();
-    third.begin_term(3).await.unwrap();
+    third.fencing.begin_term(3).await.unwrap();
     let spec = spec("pvc-1", GIB);
-    third.create(&spec).await.unwrap();
+    third.volumes.create(&spec).await.unwrap();
     for late in
         [first.remove(&spec.volume, &directory()).await, other.remove(&spec.volume, &directory()).await]
     {
         assert!(matches!(late, Err(BackendError::StaleTerm { highest: 3 })), "{late:?}");
     }
-    assert_eq!(third.list().await.unwrap(), [disk_of(&spec)]);
+    assert_eq!(third.volumes.list().await.unwrap(), [disk_of(&spec)]);
 }
 
 pub(super) async fn never_changes_a_different_disk(fixture: &impl Fixture) {
@@ -311,11 +311,12 @@ pub(super) async fn cuts_exactly_if_it_says_so(fixture: &impl Fixture) {
             nqn: Nqn::parse(&format!("nqn.host:{node}")).unwrap(),
         },
     });
-    if !leader.capabilities().await.unwrap().cuts {
-        leader.attach(&spec, &a).await.unwrap_err();
-        leader.cut(&spec.volume, &a.host.node, &a.nqn).await.unwrap_err();
+    let (deposed, leader): (Backend, Backend) = (deposed.into(), leader.into());
+    if !leader.confirm_cuts().await.unwrap() {
+        assert!(leader.require_attachment_exports().is_err());
         return;
     }
+    let [deposed, leader] = [&deposed, &leader].map(|backend| backend.require_attachment_exports().unwrap());
     for export in [&a, &b, &a] {
         leader.attach(&spec, export).await.unwrap();
     }

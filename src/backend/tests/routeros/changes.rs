@@ -183,30 +183,37 @@ async fn a_volume_needs_one_script_and_concurrent_lookups_share_queries() {
 }
 
 #[tokio::test]
+async fn a_disk_with_a_legacy_name_is_added_in_the_long_slot() {
+    let lab = lab().await;
+    let leader = lab.leader(1).await;
+    let (legacy, current) = (DiskSpec { has_legacy_name: true, ..spec("pvc-1", GIB) }, spec("pvc-2", GIB));
+    leader.create(&legacy).await.unwrap();
+    leader.create(&current).await.unwrap();
+    let slots: BTreeSet<_> = lab.simulator.disks().into_iter().map(|disk| disk.slot).collect();
+    assert_eq!(slots, ["pvc-1".to_owned(), current.volume.slot().to_string()].into());
+}
+
+#[tokio::test]
 async fn restrict_hosts_allows_only_nodes_with_the_volume_attached() {
     let lab = lab().await;
     let spec = spec("pvc-1", GIB);
     let hosts = |names: &[&str]| names.iter().map(|name| Nqn::parse(name).unwrap()).collect::<BTreeSet<_>>();
     let (one, both) = (hosts(&["nqn.2014-08.a"]), hosts(&["nqn.2014-08.a", "nqn.2014-08.b"]));
-    let allowed = async |leader: &RouterOs| leader.list().await.unwrap().remove(0).allowed_hosts;
+    let allowed = || lab.simulator.disks().remove(0).allowed_hosts;
 
-    let leader = lab.leader(1).await;
-    leader.create(&spec).await.unwrap();
-    let seen = lab.simulator.commands_seen();
-    leader.allow_hosts(&spec, &one).await.unwrap();
-    assert_eq!(
-        (lab.simulator.commands_seen(), allowed(&leader).await.as_str()),
-        (seen, ""),
-        "restrict_hosts is off"
-    );
+    let leader = Backend::from(lab.leader(1).await);
+    leader.volumes.create(&spec).await.unwrap();
+    assert!(matches!(leader.exports, Exports::Open), "restrict_hosts is off");
+    assert_eq!(allowed(), "");
 
     let strict = RouterOs::new(ApplianceConfig { restrict_hosts: true, ..lab.config() }).unwrap();
     strict.begin_term(2).await.unwrap();
+    let Exports::Restricted(strict) = Backend::from(strict).exports else { panic!("restrict_hosts is on") };
     for (hosts, expected) in
         [(&one, "nqn.2014-08.a"), (&both, "nqn.2014-08.a,nqn.2014-08.b"), (&one, "nqn.2014-08.a")]
     {
         strict.allow_hosts(&spec, hosts).await.unwrap();
-        assert_eq!(allowed(&strict).await, expected);
+        assert_eq!(allowed(), expected);
     }
     let seen = lab.simulator.commands_seen();
     strict.allow_hosts(&spec, &one).await.unwrap();
@@ -295,7 +302,7 @@ async fn the_error_for_a_missing_disk_says_whether_its_file_exists() {
     for outcome in [leader.export(&spec).await, leader.resize(&spec).await] {
         let existing = outcome.unwrap_err().to_string();
         assert!(existing.contains("still exists: /storage-pool/csi/pvc-1.img"), "{existing}");
-        assert!(existing.contains(&format!("in slot {}", spec.slot)), "{existing}");
+        assert!(existing.contains(&format!("in slot {}", spec.volume.slot())), "{existing}");
     }
 }
 

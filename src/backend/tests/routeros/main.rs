@@ -13,7 +13,10 @@ mod support;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use backend::{ApplianceConfig, Backend, BackendError, DiskSpec, Presence, RouterOs};
+use backend::{
+    ApplianceConfig, Backend, BackendError, DiskSpec, Exports, Fencing, HostLists, Presence, RouterOs,
+    Volumes,
+};
 use routeros_simulator::{
     Effect, Fault, Scope, SimulatedDisk, Simulator, SimulatorConfig, generate_client_key,
 };

@@ -3,7 +3,7 @@
 // Each test binary uses only some of this, and a failure here ends the test or the measurement.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
-use backend::{ApplianceConfig, Backend, Disk, DiskSpec, RouterOs};
+use backend::{ApplianceConfig, Disk, DiskSpec, Fencing, RouterOs};
 use routeros_simulator::{Simulator, SimulatorConfig, generate_client_key};
 use state_machine::{AppliancePath, ByteSize, HostAddress, Nqn, VolumeId};
 use tempfile::TempDir;
@@ -81,7 +81,7 @@ pub fn spec(name: &str, size_bytes: u64) -> DiskSpec {
     let prefix = Nqn::parse("nqn.2000-02.com.mikrotik").unwrap();
     DiskSpec {
         nqn: Nqn::of_volume(&prefix, &volume).unwrap(),
-        slot: volume.slot(),
+        has_legacy_name: false,
         volume,
         directory: directory(),
         size: ByteSize::exactly(size_bytes).unwrap(),
@@ -98,8 +98,7 @@ pub fn disk_of(spec: &DiskSpec) -> Disk {
         exported: true,
         nqn: Some(spec.nqn.clone()),
         nvme_port: Some(spec.nvme_port),
-        mounted_by_appliance: false,
-        allowed_hosts: String::new(),
+        hazard: None,
     }
 }
 

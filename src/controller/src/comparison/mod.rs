@@ -36,7 +36,7 @@ pub async fn compare_and_repair(
 ) -> Result<Vec<Command>, BackendError> {
     let before = ledger();
     let (mut commands, mut findings) = (Vec::new(), Findings::new());
-    match member.establish(&*runner.backend, &before).await? {
+    match member.establish(&runner.backend, &before).await? {
         Standing::Owner(pool) => {
             if before.pool_id().is_none() {
                 commands.push(Command::RecordPool { pool, replaces: None });
@@ -47,13 +47,12 @@ pub async fn compare_and_repair(
             findings.insert(Topic::Identity, Finding { severity: Severity::Warning, message });
         }
     }
-    let inventory = match runner.backend.inventory().await {
-        // A server of 0.2.0 has none, and the finding above says so.
-        Err(BackendError::Rejected { .. }) if !findings.is_empty() => None,
-        read => read?,
-    };
-    if let Some(inventory) = inventory {
-        findings.extend(repair_all(runner, &before, &inventory, &ledger, &mut commands).await?);
+    if let Some(inspection) = &runner.backend.inspection {
+        match inspection.inventory().await {
+            // A server of 0.2.0 has none, and the finding above says so.
+            Err(BackendError::Rejected { .. }) if !findings.is_empty() => {}
+            read => findings.extend(repair_all(runner, &before, &read?, &ledger, &mut commands).await?),
+        }
     }
     commands.extend(record(&ledger(), findings));
     Ok(commands)
@@ -114,13 +113,13 @@ async fn make(runner: &StepRunner, ledger: &State, repair: &Repair) -> Result<Op
         runner.disk_of_volume(ledger.volume(id).ok_or_else(unknown)?)
     };
     match repair {
-        Repair::EndExport(export) => backend.end_export(export).await?,
-        Repair::Confirm(counted) => backend.confirm_exports(counted).await?,
-        Repair::Export(volume) => backend.export(&disk(volume)?).await?,
-        Repair::Grow(volume) => backend.resize(&disk(volume)?).await?,
+        Repair::EndExport(export) => backend.require_inspection()?.end_export(export).await?,
+        Repair::Confirm(counted) => backend.require_inspection()?.confirm_exports(counted).await?,
+        Repair::Export(volume) => backend.volumes.export(&disk(volume)?).await?,
+        Repair::Grow(volume) => backend.volumes.resize(&disk(volume)?).await?,
         Repair::TakeSize { volume, generation, size } => {
             // The kernel and the server's record learn the size first.
-            backend.resize(&DiskSpec { size: *size, ..disk(volume)? }).await?;
+            backend.volumes.resize(&DiskSpec { size: *size, ..disk(volume)? }).await?;
             let (volume, generation) = (volume.clone(), *generation);
             return Ok(Some(Command::UpdateVolume {
                 volume,

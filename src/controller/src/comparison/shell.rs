@@ -62,7 +62,7 @@ impl Shell {
                 return;
             }
         }
-        let mut logins = term.runner.backend.logins();
+        let mut logins = term.runner.backend.inspection.as_ref().and_then(|inspection| inspection.logins());
         loop {
             let pause = self.round(term).await;
             sleep(SHORTEST_PAUSE).await;
@@ -81,7 +81,7 @@ impl Shell {
             Ok(()) => compare_and_repair(&term.runner, &member, ledger).await,
             // A restore or a rebuild may have taken the pool over since the executor's attempt.
             Err(BackendError::Foreign { .. }) => {
-                member.establish(&*term.runner.backend, &ledger()).await.map(|_| Vec::new())
+                member.establish(&term.runner.backend, &ledger()).await.map(|_| Vec::new())
             }
             Err(failure) => Err(failure.clone()),
         }

@@ -1,9 +1,7 @@
 //! The leader crashes at every point of a create, expand and delete: before and after each effect. The next
 //! leader has to complete the operation, and a late effect of the crashed one must change nothing.
 
-use std::sync::Arc;
-
-use backend::{Backend, Disk, MemoryAppliance};
+use backend::{Disk, MemoryAppliance, Volumes};
 use state_machine::{
     AppliancePath, ByteSize, Entry, HostAddress, LedgerTime, Nqn, Response, State, StepKind, VolumeId,
     VolumeName, VolumeParameters, VolumeStep, plan,
@@ -29,7 +27,7 @@ struct World {
 
 fn runner(appliance: &MemoryAppliance) -> StepRunner {
     StepRunner {
-        backend: Arc::new(appliance.connect()),
+        backend: appliance.connect().into(),
         nqn_prefix: Nqn::parse("nqn.2000-02.com.mikrotik").unwrap(),
     }
 }
@@ -207,7 +205,7 @@ async fn a_missing_disk_is_reported_and_not_recreated() {
     world.settle().await;
     world.perform(&world.runner.clone(), Effect::BeginTerm { term: 1 }).await;
     let (runner, volume) = (world.runner.clone(), world.ledger.volumes()[&id()].clone());
-    runner.backend.remove(&id(), &volume.parameters.volume_path).await.unwrap();
+    runner.backend.volumes.remove(&id(), &volume.parameters.volume_path).await.unwrap();
     let confirm = VolumeStep {
         volume: id(),
         slot: id().slot(),

@@ -2,31 +2,30 @@
 //! anything.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use backend::{Backend, BackendError, DiskSpec, ExportSpec, Host, Presence, SnapshotSpec};
+use backend::{Backend, BackendError, DiskSpec, ExportSpec, Exports, Host, Presence, SnapshotSpec};
 use state_machine::{
-    ByteSize, Generation, IdError, Image, NodeId, Nqn, Slot, SnapshotStep, SnapshotStepKind, State, Step,
-    StepKind, Volume, VolumeId, VolumeParameters, VolumeStep,
+    ByteSize, Generation, IdError, Image, NodeId, Nqn, SnapshotStep, SnapshotStepKind, State, Step, StepKind,
+    Volume, VolumeId, VolumeParameters, VolumeStep,
 };
 
 use super::{Action, Outcome};
 
 #[derive(Clone)]
 pub struct StepRunner {
-    pub backend: Arc<dyn Backend>,
+    pub backend: Backend,
     pub nqn_prefix: Nqn,
 }
 
 impl StepRunner {
     /// A runner for another term. Actions that are still running keep their old term.
     pub fn for_another_term(&self) -> Self {
-        Self { backend: self.backend.for_another_term(), nqn_prefix: self.nqn_prefix.clone() }
+        Self { backend: self.backend.fencing.for_another_term(), nqn_prefix: self.nqn_prefix.clone() }
     }
 
     /// Fences off earlier terms: from now on, the appliance refuses their commands.
     pub async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
-        self.backend.begin_term(term).await
+        self.backend.fencing.begin_term(term).await
     }
 
     /// The volume's generation and disk, if a publish can be granted at once when [`Self::is_exported`] says so.
@@ -37,15 +36,13 @@ impl StepRunner {
 
     /// The disk of an existing volume.
     pub(crate) fn disk_of_volume(&self, volume: &Volume) -> Result<DiskSpec, BackendError> {
-        self.disk_of(&volume.id, volume.id.slot(), &volume.parameters, volume.size)
+        self.disk_of(&volume.id, &volume.parameters, volume.size)
     }
 
     /// Whether nodes can use the disk as it is. Needs no term.
     pub async fn is_exported(&self, spec: &DiskSpec) -> Result<bool, BackendError> {
-        Ok(match self.backend.presence(&spec.volume, &spec.directory).await? {
-            Presence::Disk(disk) => {
-                disk.conflict_with(spec).is_none() && disk.size_bytes >= spec.size.bytes() && disk.is_served()
-            }
+        Ok(match self.backend.volumes.presence(&spec.volume, &spec.directory).await? {
+            Presence::Disk(disk) => disk.serves(spec),
             Presence::Absent | Presence::FileOnly => false,
         })
     }
@@ -62,13 +59,17 @@ impl StepRunner {
     }
 
     async fn change_snapshot(&self, step: &SnapshotStep, action: &Action) -> Outcome {
+        let copies = match self.backend.require_copies() {
+            Ok(copies) => copies,
+            Err(error) => return Outcome::Failed(error),
+        };
         let spec = SnapshotSpec { id: step.id.clone(), volumes: step.volumes.clone() };
         match (action, step.kind) {
             (Action::Step, SnapshotStepKind::Take) => {
-                self.backend.take_snapshot(&spec).await.map_or_else(Outcome::Failed, Outcome::Taken)
+                copies.take_snapshot(&spec).await.map_or_else(Outcome::Failed, Outcome::Taken)
             }
             (Action::UndoCreate { .. }, _) | (Action::Step, SnapshotStepKind::Delete) => {
-                self.backend.remove_snapshot(&spec).await.into()
+                copies.remove_snapshot(&spec).await.into()
             }
         }
     }
@@ -93,7 +94,7 @@ impl StepRunner {
     }
 
     async fn inspect(&self, step: &VolumeStep) -> Outcome {
-        match self.backend.presence(&step.volume, &step.parameters.volume_path).await {
+        match self.backend.volumes.presence(&step.volume, &step.parameters.volume_path).await {
             Ok(Presence::Absent) => Outcome::Done,
             Ok(Presence::FileOnly) => {
                 Outcome::SlotTaken(format!("a backing file for {} without a disk", step.volume))
@@ -112,9 +113,11 @@ impl StepRunner {
     /// left by an earlier attempt of this creation, and can be removed.
     async fn create(&self, step: &VolumeStep, from: Option<&Image>) -> Result<(), BackendError> {
         let spec = self.disk(step, step.size)?;
-        let create = || match from {
-            Some(image) => self.backend.clone_volume(&spec, image),
-            None => self.backend.create(&spec),
+        let source =
+            from.map(|image| self.backend.require_copies().map(|copies| (copies, image))).transpose()?;
+        let create = || match source {
+            Some((copies, image)) => copies.clone_volume(&spec, image),
+            None => self.backend.volumes.create(&spec),
         };
         let created = create().await;
         let is_lost = matches!(created, Err(BackendError::Unavailable { .. }));
@@ -137,33 +140,37 @@ impl StepRunner {
     }
 
     async fn has_only_file(&self, step: &VolumeStep) -> Result<bool, BackendError> {
-        Ok(self.backend.presence(&step.volume, &step.parameters.volume_path).await? == Presence::FileOnly)
+        Ok(self.backend.volumes.presence(&step.volume, &step.parameters.volume_path).await?
+            == Presence::FileOnly)
     }
 
     /// A disk that is larger already, as after a growth by hand, keeps its size.
     async fn expand(&self, step: &VolumeStep, to: ByteSize) -> Result<(), BackendError> {
-        let resized = self.backend.resize(&self.disk(step, to)?).await;
+        let resized = self.backend.volumes.resize(&self.disk(step, to)?).await;
         if let Err(BackendError::Conflict { .. }) = resized
             && let Presence::Disk(disk) =
-                self.backend.presence(&step.volume, &step.parameters.volume_path).await?
+                self.backend.volumes.presence(&step.volume, &step.parameters.volume_path).await?
             && let Some(larger) = ByteSize::at_least(disk.size_bytes).filter(|size| *size > to)
         {
-            return self.backend.resize(&self.disk(step, larger)?).await;
+            return self.backend.volumes.resize(&self.disk(step, larger)?).await;
         }
         resized
     }
 
     async fn remove(&self, step: &VolumeStep) -> Result<(), BackendError> {
-        self.backend.remove(&step.volume, &step.parameters.volume_path).await
+        self.backend.volumes.remove(&step.volume, &step.parameters.volume_path).await
     }
 
     /// Completes a partial export. Never creates a missing disk: it would be empty.
     async fn confirm_export(&self, step: &VolumeStep, hosts: &BTreeSet<Nqn>) -> Result<(), BackendError> {
         let spec = self.disk(step, step.size)?;
         if !self.is_exported(&spec).await? {
-            self.backend.export(&spec).await?;
+            self.backend.volumes.export(&spec).await?;
         }
-        self.backend.allow_hosts(&spec, hosts).await
+        match &self.backend.exports {
+            Exports::Restricted(lists) => lists.allow_hosts(&spec, hosts).await,
+            Exports::Open | Exports::PerAttachment(_) => Ok(()),
+        }
     }
 
     async fn attach(
@@ -180,11 +187,11 @@ impl StepRunner {
             host,
             attached: attached.clone(),
         };
-        self.backend.attach(&self.disk(step, step.size)?, &export).await
+        self.backend.require_attachment_exports()?.attach(&self.disk(step, step.size)?, &export).await
     }
 
     async fn cut(&self, step: &VolumeStep, node: &NodeId) -> Result<(), BackendError> {
-        self.backend.cut(&step.volume, node, &self.attachment_nqn(step)?).await
+        self.backend.require_attachment_exports()?.cut(&step.volume, node, &self.attachment_nqn(step)?).await
     }
 
     fn attachment_nqn(&self, step: &VolumeStep) -> Result<Nqn, BackendError> {
@@ -192,19 +199,19 @@ impl StepRunner {
     }
 
     fn disk(&self, step: &VolumeStep, size: ByteSize) -> Result<DiskSpec, BackendError> {
-        self.disk_of(&step.volume, step.slot.clone(), &step.parameters, size)
+        let has_legacy_name = step.slot != step.volume.slot();
+        Ok(DiskSpec { has_legacy_name, ..self.disk_of(&step.volume, &step.parameters, size)? })
     }
 
     fn disk_of(
         &self,
         volume: &VolumeId,
-        slot: Slot,
         parameters: &VolumeParameters,
         size: ByteSize,
     ) -> Result<DiskSpec, BackendError> {
         Ok(DiskSpec {
             volume: volume.clone(),
-            slot,
+            has_legacy_name: false,
             directory: parameters.volume_path.clone(),
             size,
             nqn: Nqn::of_volume(&self.nqn_prefix, volume).map_err(invalid_nqn)?,

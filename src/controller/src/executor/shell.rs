@@ -1,6 +1,5 @@
 //! Async loop of the executor: receives events and runs effects.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backend::{Backend, BackendError};
@@ -24,11 +23,9 @@ pub(crate) struct Shell {
     pub(crate) replica: Replica,
     pub(crate) runner: StepRunner,
     pub(crate) metrics: Metrics,
-    /// Each attachment changes the volume's export.
-    pub(crate) restricts_hosts: bool,
     /// The backend while this replica leads. Other writers to the appliance must use it too, because it
     /// numbers the commands of the term.
-    pub(crate) leader_backend: watch::Sender<Option<Arc<dyn Backend>>>,
+    pub(crate) leader_backend: watch::Sender<Option<Backend>>,
     /// For the comparison, which needs a term that has begun.
     pub(crate) term: watch::Sender<Option<Term>>,
 }
@@ -43,7 +40,8 @@ impl Shell {
         let mut epoch = self.replica.read_local(State::epoch);
         leadership.mark_changed();
         loop {
-            self.replica.confirm_exports_itself(self.restricts_hosts || executor.has_term_failed());
+            self.replica
+                .confirm_exports_itself(self.runner.backend.restricts_hosts() || executor.has_term_failed());
             let now_ms = millis(begun);
             let wait = executor.wake_at_ms().map(|at| Duration::from_millis(at.saturating_sub(now_ms)));
             let event = tokio::select! {
@@ -96,11 +94,11 @@ impl Shell {
     }
 
     async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
-        record_capabilities(&self.replica, &*self.runner.backend).await?;
+        record_capabilities(&self.replica, &self.runner.backend).await?;
         // After a restore or rebuild, the epoch puts this cluster's terms above those of the lost cluster.
         let member = Member::of(&self.replica, term)?;
         let ledger = self.replica.read_local(State::clone);
-        if let Standing::Owner(pool) = member.establish(&*self.runner.backend, &ledger).await?
+        if let Standing::Owner(pool) = member.establish(&self.runner.backend, &ledger).await?
             && ledger.pool_id().is_none()
             && ledger.cluster_version() >= POOL_VERSION
         {
@@ -117,7 +115,7 @@ impl Shell {
     /// Tells the comparison, unless another term has begun since this attempt did.
     fn report_term(&self, number: u64, result: &Result<(), BackendError>) {
         let present = self.leader_backend.borrow();
-        if present.as_ref().is_some_and(|backend| Arc::ptr_eq(backend, &self.runner.backend)) {
+        if present.as_ref().is_some_and(|backend| backend.is_same_client(&self.runner.backend)) {
             self.term.send_replace(Some(Term {
                 number,
                 runner: self.runner.clone(),

@@ -15,7 +15,7 @@
 //! - `shell`: timer, requests, logs and metrics
 //!
 //! Removals use the executor's backend instance, so that one sequence of fence numbers orders both: see
-//! [`backend::Backend::remove_unneeded`].
+//! [`backend::Volumes::remove_unneeded`].
 
 mod decide;
 mod first_seen;

@@ -114,7 +114,7 @@ impl<L: Lookup> Reconciler<L> {
     /// Lists all orphans, oldest first. If any part fails, it returns none and changes nothing.
     pub(crate) async fn find_orphans(
         &mut self,
-        backend: &dyn Backend,
+        backend: &Backend,
         now: Duration,
     ) -> Result<Vec<Orphan>, BackendError> {
         let objects = self.list(backend).await?;
@@ -169,7 +169,7 @@ impl<L: Lookup> Reconciler<L> {
     /// is unreachable or there is a newer leader.
     pub(crate) async fn remove_orphans(
         &self,
-        backend: &dyn Backend,
+        backend: &Backend,
         orphans: &[Orphan],
     ) -> Vec<(ApplianceObject, &'static str, Removal)> {
         let mut removals = Vec::new();
@@ -196,7 +196,7 @@ impl<L: Lookup> Reconciler<L> {
         removals
     }
 
-    async fn remove(&self, backend: &dyn Backend, orphan: &Orphan) -> Removal {
+    async fn remove(&self, backend: &Backend, orphan: &Orphan) -> Removal {
         let Orphan { object, seen_for, .. } = orphan;
         let Some(directory) = &object.directory else {
             let message = FOREIGN_FILE_NAME.to_owned();
@@ -205,7 +205,7 @@ impl<L: Lookup> Reconciler<L> {
         // Checks everything again, except whether the ledger is complete: that needs all objects of the pass.
         let is_unneeded =
             || self.decide(object, self.lookup.references(&object.volume), *seen_for, true).is_removable();
-        match backend.remove_unneeded(&object.volume, directory, &is_unneeded).await {
+        match backend.volumes.remove_unneeded(&object.volume, directory, &is_unneeded).await {
             Ok(()) => Removal::Removed,
             Err(error) => Removal::Failed(error),
         }
@@ -246,13 +246,13 @@ impl<L: Lookup> Reconciler<L> {
     }
 
     /// All disks and files on the appliance that have a volume's name.
-    async fn list(&self, backend: &dyn Backend) -> Result<Vec<ApplianceObject>, BackendError> {
-        let disks = backend.list().await?;
+    async fn list(&self, backend: &Backend) -> Result<Vec<ApplianceObject>, BackendError> {
+        let disks = backend.volumes.list().await?;
         let mut objects: Vec<ApplianceObject> = disks.into_iter().map(ApplianceObject::of_disk).collect();
         let mut directories = self.lookup.directories();
         directories.extend(self.settings.exclusive_volume_paths.iter().cloned());
         for directory in directories.into_iter().take(MAX_DIRECTORIES) {
-            let files = backend.files_without_disk(&directory).await?;
+            let files = backend.volumes.files_without_disk(&directory).await?;
             let files = files.into_iter();
             objects.extend(files.map(|volume| ApplianceObject::of_file(volume, directory.clone())));
         }

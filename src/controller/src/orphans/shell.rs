@@ -1,6 +1,5 @@
 //! Runs passes regularly and on request, with the clock, the log and the metrics.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backend::{Backend, BackendError};
@@ -113,12 +112,12 @@ impl<L: Lookup> Shell<L> {
     }
 
     /// Returns the orphaned volumes and snapshots.
-    async fn find_orphans(&mut self) -> Result<(Arc<dyn Backend>, Vec<Orphan>, Vec<v1::Orphan>), String> {
+    async fn find_orphans(&mut self) -> Result<(Backend, Vec<Orphan>, Vec<v1::Orphan>), String> {
         let backend = self.leader_backend.borrow().clone();
         let backend = backend.ok_or("this replica is not the leader; retry with the leader")?;
         let snapshots =
-            self.snapshots.find(&*backend, self.clock.elapsed()).await.map_err(|error| error.to_string())?;
-        let orphans = self.reconciler.find_orphans(&*backend, self.clock.elapsed()).await;
+            self.snapshots.find(&backend, self.clock.elapsed()).await.map_err(|error| error.to_string())?;
+        let orphans = self.reconciler.find_orphans(&backend, self.clock.elapsed()).await;
         let orphans = orphans.map_err(|error| error.to_string())?;
         let removable = orphans.iter().filter(|orphan| orphan.verdict.is_removable()).count();
         self.metrics.orphans(Some((orphans.len() + snapshots.len() - removable, removable)));
@@ -135,7 +134,7 @@ impl<L: Lookup> Shell<L> {
                 tracing::debug!(volume = %object.volume, file = object.file_path, why, "orphan kept");
             }
         }
-        for (object, because, removal) in self.reconciler.remove_orphans(&*backend, &orphans).await {
+        for (object, because, removal) in self.reconciler.remove_orphans(&backend, &orphans).await {
             self.log(&object, because, &removal);
         }
     }

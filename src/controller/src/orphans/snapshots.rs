@@ -25,7 +25,7 @@ pub(super) struct OrphanedSnapshots {
 impl OrphanedSnapshots {
     pub(super) async fn find(
         &mut self,
-        backend: &dyn Backend,
+        backend: &Backend,
         now: Duration,
     ) -> Result<Vec<v1::Orphan>, BackendError> {
         let stored: BTreeMap<_, _> =

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use backend::{Backend, Disk, Memory, MemoryAppliance};
+use backend::{Backend, Disk, Fencing, MemoryAppliance};
 use state_machine::{AppliancePath, VolumeId};
 
 use super::decide::{NodeConnections, PersistentVolume, Verdict};
@@ -85,15 +85,14 @@ fn disk(name: &str, directory: &str) -> Disk {
         exported: true,
         nqn: None,
         nvme_port: Some(4420),
-        mounted_by_appliance: false,
-        allowed_hosts: String::new(),
+        hazard: None,
     }
 }
 
 /// An appliance, the leader's connection to it, and a reconciler that removes orphans in `OURS` after 100 s.
 struct Story {
     appliance: MemoryAppliance,
-    leader: Memory,
+    leader: Backend,
     lookup: FakeLookup,
     reconciler: Reconciler<FakeLookup>,
 }
@@ -102,8 +101,8 @@ impl Story {
     /// There are eight volumes in the ledger, all in `OURS`.
     async fn new(change: impl FnOnce(&mut OrphansConfig)) -> Self {
         let appliance = MemoryAppliance::new(1 << 40);
-        let leader = appliance.connect();
-        leader.begin_term(1).await.unwrap();
+        let leader = Backend::from(appliance.connect());
+        leader.fencing.begin_term(1).await.unwrap();
         let mut settings = OrphansConfig {
             enabled: true,
             dry_run: false,
@@ -137,9 +136,9 @@ impl Story {
     }
 
     async fn names(&self) -> Vec<String> {
-        let disks = self.leader.list().await.unwrap();
+        let disks = self.leader.volumes.list().await.unwrap();
         let orphans = disks.iter().filter(|disk| !disk.volume.as_str().starts_with("pvc-live"));
-        let files = self.leader.files_without_disk(&path(OURS)).await.unwrap();
+        let files = self.leader.volumes.files_without_disk(&path(OURS)).await.unwrap();
         orphans.map(|disk| disk.volume.to_string()).chain(files.iter().map(ToString::to_string)).collect()
     }
 }

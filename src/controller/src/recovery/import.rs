@@ -34,7 +34,7 @@ impl Recovery {
         let state = self.state(deadline).await?;
         let foreign = self.foreign_term(&state).await?;
         let other_identity = self.other_identity(&state).await?;
-        let disks = self.backend.list().await.map_err(|error| unreached(&error))?;
+        let disks = self.backend.volumes.list().await.map_err(|error| unreached(&error))?;
         let reports = self.node_reports(&objects, &disks, rebuild, deadline).await?;
         let rows = evaluate(&Facts {
             disks: &disks,

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use backend::Disk;
+use backend::{Disk, file_path};
 use csi::context::{VolumeContext, class_parameters};
 use csi::parse::{ClassDefaults, ClassParameters};
 use observer::quantity_bytes;
@@ -207,7 +207,7 @@ impl Facts<'_> {
                 ));
             }
         };
-        require_equal("file", &disk.file_path, &format!("{}/{id}.img", parameters.volume_path));
+        require_equal("file", &disk.file_path, &file_path(&parameters.volume_path, id));
         let nqn = Nqn::of_volume(self.nqn_prefix, id).map(|nqn| nqn.to_string()).unwrap_or_default();
         require_equal("NQN", disk.nqn.as_ref().map_or("none", Nqn::as_str), &nqn);
         if let Some(recorded) = &context.nqn {
@@ -236,13 +236,7 @@ impl Facts<'_> {
                     .to_owned(),
             );
         }
-        if disk.mounted_by_appliance {
-            row.warnings.push(format!(
-                "the appliance may mount the file system in it while a node uses it: run \
-                 /disk set [find file-path=\"{}\"] mount-filesystem=no",
-                disk.file_path
-            ));
-        }
+        row.warnings.extend(disk.hazard.clone());
     }
 
     /// The nodes that have the volume: by age of their VolumeAttachments, oldest first, then those without

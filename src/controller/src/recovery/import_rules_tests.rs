@@ -29,8 +29,7 @@ fn disk() -> Disk {
         exported: true,
         nqn: Some(Nqn::of_volume(&prefix(), &VolumeId::parse(ID).unwrap()).unwrap()),
         nvme_port: Some(4420),
-        mounted_by_appliance: false,
-        allowed_hosts: String::new(),
+        hazard: None,
     }
 }
 

@@ -45,7 +45,7 @@ pub(crate) type BackupStream = BoxStream<'static, Result<FilePart, Status>>;
 #[derive(Clone)]
 pub(crate) struct Recovery {
     pub(crate) leader: LeaderQueries,
-    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) backend: Backend,
     pub(crate) nqn_prefix: Nqn,
     pub(crate) defaults: ClassDefaults,
     /// Locked while a file is in memory.
@@ -75,13 +75,13 @@ impl Recovery {
 
     /// The leader may not have reached the appliance yet, and it cannot do this once the ledger has volumes.
     async fn record_capabilities(&self) -> Result<(), Status> {
-        let recorded = appliance::record_capabilities(&self.leader.replica, &*self.backend).await;
+        let recorded = appliance::record_capabilities(&self.leader.replica, &self.backend).await;
         recorded.map_err(|error| appliance::status_of(&error))
     }
 
     /// The highest term on the appliance, if it belongs to another cluster: it is above this cluster's terms, or the IDs differ.
     async fn foreign_term(&self, state: &State) -> Result<Option<u64>, Status> {
-        let highest = self.backend.highest_term().await.map_err(|error| unreached(&error))?;
+        let highest = self.backend.fencing.highest_term().await.map_err(|error| unreached(&error))?;
         let own = state.epoch().saturating_add(self.leader.replica.term());
         Ok((highest > own || self.other_identity(state).await?.is_some()).then_some(highest))
     }

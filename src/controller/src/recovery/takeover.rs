@@ -50,7 +50,7 @@ impl Recovery {
             };
         }
         let (member, before) = (self.member()?, found.owner.clone());
-        let pool = member.take_over(&*self.backend, found).await.map_err(|error| status_of(&error))?;
+        let pool = member.take_over(&self.backend, found).await.map_err(|error| status_of(&error))?;
         if let Some(before) = before.filter(|before| *before != member.cluster) {
             tracing::warn!(%pool, from = %before, "took the pool over from another cluster");
         }

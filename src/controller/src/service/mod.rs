@@ -15,7 +15,6 @@ mod snapshots;
 mod volumes;
 mod wait;
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backend::Backend;
@@ -47,10 +46,8 @@ pub(crate) struct ControllerService {
     pub(crate) kubernetes: Kubernetes,
     /// Attach the volumes of one VM one after the other.
     pub(crate) one_publish_per_vm: bool,
-    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) backend: Backend,
     pub(crate) export_check: ExportCheck,
-    /// The appliance has snapshots and clones.
-    pub(crate) can_copy: bool,
     pub(crate) defaults: ClassDefaults,
     /// The nodes that can reach the appliance.
     pub(crate) topology: Topology,
@@ -205,7 +202,7 @@ impl Controller for ControllerService {
         let capability = |kind: rpc::Type| v1::ControllerServiceCapability {
             r#type: Some(Type::Rpc(Rpc { r#type: kind.into() })),
         };
-        let of_copies = COPY_CAPABILITIES.into_iter().filter(|_| self.can_copy);
+        let of_copies = COPY_CAPABILITIES.into_iter().filter(|_| self.can_copy());
         let capabilities = CAPABILITIES.into_iter().chain(of_copies).map(capability).collect();
         Ok(Response::new(v1::ControllerGetCapabilitiesResponse { capabilities }))
     }

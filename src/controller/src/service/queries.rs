@@ -96,7 +96,7 @@ impl ControllerService {
             // No node there can use the free space.
             return Ok(v1::GetCapacityResponse::default());
         }
-        let answer = self.backend.capacity(&wanted.volume_path);
+        let answer = self.backend.volumes.capacity(&wanted.volume_path);
         let answer = tokio::time::timeout_at(deadline.into(), answer).await;
         let capacity = answer
             .map_err(|_| Status::unavailable("the appliance did not respond in time; try again"))?

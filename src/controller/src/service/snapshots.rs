@@ -25,8 +25,12 @@ pub(super) const CANNOT_COPY: &str =
     "RouterOS cannot copy a volume's data; snapshots and clones need a Linux server as the appliance";
 
 impl ControllerService {
+    pub(crate) fn can_copy(&self) -> bool {
+        self.backend.copies.is_some()
+    }
+
     pub(super) fn check_can_copy(&self) -> Result<(), Status> {
-        if self.can_copy {
+        if self.can_copy() {
             Ok(())
         } else {
             Err(Status::unimplemented(format!("not supported: {CANNOT_COPY}")))
@@ -42,10 +46,11 @@ impl ControllerService {
     ) -> Result<(), Status> {
         let is_mounted = wanted.capabilities.iter().all(|capability| capability.access != Access::Block);
         let Some(source) = wanted.source.as_ref().filter(|_| is_mounted) else { return Ok(()) };
+        let Some(copies) = &self.backend.copies else { return Ok(()) };
         // The ledger answers a repeated request, and one whose source does not exist.
         let image = |state: &State| state.image_of(source).filter(|_| state.volume(&wanted.volume).is_none());
         let Some(image) = self.read(deadline, image).await? else { return Ok(()) };
-        let found = tokio::time::timeout_at(deadline.into(), self.backend.file_system_of(&image)).await;
+        let found = tokio::time::timeout_at(deadline.into(), copies.file_system_of(&image)).await;
         let found =
             found.map_err(|_| Status::unavailable(format!("cannot read {source} in time; try again")))?;
         match found {

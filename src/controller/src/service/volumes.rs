@@ -30,7 +30,7 @@ impl ControllerService {
         request: v1::CreateVolumeRequest,
         deadline: Instant,
     ) -> Result<v1::CreateVolumeResponse, Status> {
-        if request.volume_content_source.is_some() && !self.can_copy {
+        if request.volume_content_source.is_some() && !self.can_copy() {
             return Err(Status::invalid_argument(format!(
                 "volume_content_source: is not supported: {CANNOT_COPY}"
             )));
@@ -91,7 +91,7 @@ impl ControllerService {
         wanted: &parse::CreateVolume,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let capacity = self.backend.capacity(&wanted.parameters.volume_path);
+        let capacity = self.backend.volumes.capacity(&wanted.parameters.volume_path);
         match tokio::time::timeout_at(deadline.into(), capacity).await {
             Ok(Err(BackendError::Rejected { message })) => {
                 Err(without_pool(&message, wanted.given.volume_path.is_some()))
@@ -130,7 +130,7 @@ impl ControllerService {
         }
         // A node that was cut off may never report again, and without an export it cannot be connected.
         if self.replica.read_local(State::appliance_cuts)
-            && appliance::exports(&*self.backend, Some(id)).await.is_some_and(|exports| exports.is_empty())
+            && appliance::exports(&self.backend, Some(id)).await.is_some_and(|exports| exports.is_empty())
         {
             return Ok(());
         }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use backend::{BackendError, DiskSpec, ExportId, SnapshotSpec, StoredSnapshot};
+use appliance::{BackendError, DiskSpec, ExportId, SnapshotSpec, StoredSnapshot};
 use rustix::fs::{Advice, fadvise};
 use state_machine::{ByteSize, FsType, Image, SnapshotContent, SnapshotId, VolumeId};
 

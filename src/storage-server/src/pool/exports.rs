@@ -7,8 +7,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use backend::rules::check_export;
-use backend::{BackendError, DiskSpec, ExportSpec, ExportStatus};
+use appliance::rules::check_export;
+use appliance::{BackendError, DiskSpec, ExportSpec, ExportStatus};
 use state_machine::{Generation, NodeId, Nqn, VolumeId};
 
 use super::Pool;

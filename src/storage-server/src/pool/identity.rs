@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use backend::{BackendError, Claim, Claimant, ExportId, FenceNumber, PoolIdentity};
+use appliance::{BackendError, Claim, Claimant, ExportId, FenceNumber, PoolIdentity};
 
 use super::Pool;
 use crate::nvmet::conflict;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use backend::{BackendError, ExportId, ExportReport, Inventory};
+use appliance::{BackendError, ExportId, ExportReport, Inventory};
 use state_machine::{Finding, Nqn, Severity, SnapshotId};
 
 use super::Pool;

@@ -6,7 +6,7 @@
 use std::io;
 use std::time::UNIX_EPOCH;
 
-use backend::{BackendError, Host, IssuedKey, KeyChange};
+use appliance::{BackendError, Host, IssuedKey, KeyChange};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use state_machine::{HostKey, Nqn};
 

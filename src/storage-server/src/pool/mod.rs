@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Mutex, Once};
 
-use backend::{
+use appliance::{
     BackendError, Claimant, DiskSpec, ExportId, ExportSpec, FenceNumber, Host, KeyChange, SnapshotSpec,
 };
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
@@ -31,7 +31,7 @@ pub use exports::Restored;
 use space::Space;
 pub(crate) use space::size;
 
-/// The changes of [`backend::Backend`].
+/// What a controller can change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     Create(DiskSpec),

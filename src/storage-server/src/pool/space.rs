@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::sync::PoisonError;
 
-use backend::{BackendError, Capacity, FenceNumber};
+use appliance::{BackendError, Capacity, FenceNumber};
 
 use super::Pool;
 use crate::durable::BLOCK_BYTES;

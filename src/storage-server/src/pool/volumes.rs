@@ -6,8 +6,8 @@ use std::fs::{self, Metadata};
 use std::io;
 use std::path::Path;
 
-use backend::rules::{check_create, check_resize, check_size};
-use backend::{BackendError, Disk, DiskSpec, Presence, file_path};
+use appliance::rules::{check_create, check_resize, check_size};
+use appliance::{BackendError, Disk, DiskSpec, Presence, file_path};
 use state_machine::{AppliancePath, VolumeId};
 
 use super::Pool;
@@ -186,8 +186,7 @@ impl Pool {
             exported: exports.iter().all(|export| self.nvmet.is_offered(&export.nqn)),
             nqn: Some(record.nqn.clone()),
             nvme_port: Some(record.nvme_port),
-            mounted_by_appliance: false,
-            allowed_hosts: String::new(),
+            hazard: None,
         })
     }
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use backend::PoolIdentity;
+use appliance::PoolIdentity;
 
 use super::{Records, read, write};
 

@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use backend::SnapshotSpec;
+use appliance::SnapshotSpec;
 use serde::{Deserialize, Serialize};
 use state_machine::{ByteSize, SnapshotId, VolumeId};
 

@@ -122,7 +122,7 @@ fn nqn(name: &str) -> Nqn {
 fn spec(name: &str, size_bytes: u64) -> DiskSpec {
     let volume = VolumeId::parse(name).unwrap();
     DiskSpec {
-        slot: volume.slot(),
+        has_legacy_name: false,
         volume,
         directory: AppliancePath::parse("/csi").unwrap(),
         size: ByteSize::exactly(size_bytes).unwrap(),

@@ -6,10 +6,12 @@ use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use backend::{
-    Backend, BackendError, Capabilities, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId, ExportSpec,
-    ExportStatus, FenceIssuer, FenceNumber, Inventory, IsUnneeded, PoolIdentity, Presence, SnapshotSpec,
+    AttachmentExports, Backend, BackendError, Capacity, Claim, Claimant, Copies, Disk, DiskSpec, ExportId,
+    ExportSpec, ExportStatus, Exports, FenceIssuer, FenceNumber, Fencing, Inspection, Inventory, IsUnneeded,
+    Ownership, PoolIdentity, Presence, SnapshotSpec, StoredSnapshot, Volumes,
 };
-use state_machine::{AppliancePath, Image, NodeId, Nqn, SnapshotContent, VolumeId};
+use state_machine::{AppliancePath, FsType, Image, NodeId, Nqn, SnapshotContent, VolumeId};
+use tokio::sync::watch;
 
 use super::machine::Caller;
 use super::{Change, Reply, export_id};
@@ -99,10 +101,24 @@ impl SimLinuxServer {
     }
 }
 
+impl From<SimLinuxServer> for Backend {
+    fn from(client: SimLinuxServer) -> Self {
+        let client = Arc::new(client);
+        Self {
+            exports: Exports::PerAttachment(client.clone()),
+            ownership: Some(client.clone()),
+            copies: Some(client.clone()),
+            inspection: Some(client.clone()),
+            is_thin: true,
+            ..Self::basic(client)
+        }
+    }
+}
+
 #[async_trait]
-impl Backend for SimLinuxServer {
-    fn for_another_term(&self) -> Arc<dyn Backend> {
-        Arc::new(Self::new(self.world.clone(), self.from))
+impl Fencing for SimLinuxServer {
+    fn for_another_term(&self) -> Backend {
+        Backend::from(Self::new(self.world.clone(), self.from))
     }
 
     async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
@@ -114,7 +130,10 @@ impl Backend for SimLinuxServer {
     async fn highest_term(&self) -> Result<u64, BackendError> {
         self.read(|contents| FenceNumber::from_raw(contents.fence).term()).await
     }
+}
 
+#[async_trait]
+impl Ownership for SimLinuxServer {
     async fn identity(&self) -> Result<Option<PoolIdentity>, BackendError> {
         self.read(|contents| Some(contents.server.records.identity.clone())).await
     }
@@ -129,19 +148,10 @@ impl Backend for SimLinuxServer {
         claimant.pool = claimant.pool.or_else(|| present.take()?.pool);
         *present = Some(claimant);
     }
+}
 
-    async fn inventory(&self) -> Result<Option<Inventory>, BackendError> {
-        self.read(|contents| Some(contents.inventory())).await
-    }
-
-    async fn end_export(&self, export: &ExportId) -> Result<(), BackendError> {
-        self.change(Change::EndExport(export.clone())).await
-    }
-
-    async fn confirm_exports(&self, counted: &BTreeSet<ExportId>) -> Result<(), BackendError> {
-        self.change(Change::Confirm(counted.clone())).await
-    }
-
+#[async_trait]
+impl Volumes for SimLinuxServer {
     async fn presence(&self, volume: &VolumeId, _: &AppliancePath) -> Result<Presence, BackendError> {
         let volume = volume.clone();
         self.read(move |contents| contents.find(&volume)).await
@@ -168,6 +178,28 @@ impl Backend for SimLinuxServer {
         self.change_if(Change::Remove(volume.clone()), is_unneeded).await.map(drop)
     }
 
+    async fn list(&self) -> Result<Vec<Disk>, BackendError> {
+        self.read(|contents| {
+            let disk = |volume: &VolumeId| match contents.find(volume) {
+                Presence::Disk(disk) => Some(disk),
+                Presence::FileOnly | Presence::Absent => None,
+            };
+            contents.disks.keys().filter_map(disk).collect()
+        })
+        .await
+    }
+
+    async fn files_without_disk(&self, _: &AppliancePath) -> Result<Vec<VolumeId>, BackendError> {
+        Ok(Vec::new())
+    }
+
+    async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {
+        Ok(Capacity::allocated(TOTAL_BYTES, TOTAL_BYTES))
+    }
+}
+
+#[async_trait]
+impl Copies for SimLinuxServer {
     async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
         self.change(Change::Copy(CopyScript::Clone(spec.clone(), from.clone()))).await
     }
@@ -181,8 +213,21 @@ impl Backend for SimLinuxServer {
         self.change(Change::Copy(CopyScript::Remove(spec.clone()))).await
     }
 
-    async fn capabilities(&self) -> Result<Capabilities, BackendError> {
-        self.read(|_| Capabilities { cuts: true, is_thin: true, copies: true }).await
+    /// Simulated volumes have blocks, and no file system.
+    async fn file_system_of(&self, _: &Image) -> Result<Option<FsType>, BackendError> {
+        Ok(None)
+    }
+
+    /// Only imports and the search for orphans list snapshots, and neither is simulated.
+    async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, BackendError> {
+        Ok(Vec::new())
+    }
+}
+
+#[async_trait]
+impl AttachmentExports for SimLinuxServer {
+    async fn probe(&self) -> Result<(), BackendError> {
+        self.read(|_| ()).await
     }
 
     async fn attach(&self, spec: &DiskSpec, export: &ExportSpec) -> Result<(), BackendError> {
@@ -199,23 +244,23 @@ impl Backend for SimLinuxServer {
         let volume = volume.cloned();
         self.read(move |contents| contents.server.exports(volume.as_ref())).await
     }
+}
 
-    async fn files_without_disk(&self, _: &AppliancePath) -> Result<Vec<VolumeId>, BackendError> {
-        Ok(Vec::new())
+#[async_trait]
+impl Inspection for SimLinuxServer {
+    async fn inventory(&self) -> Result<Inventory, BackendError> {
+        self.read(Contents::inventory).await
     }
 
-    async fn list(&self) -> Result<Vec<Disk>, BackendError> {
-        self.read(|contents| {
-            let disk = |volume: &VolumeId| match contents.find(volume) {
-                Presence::Disk(disk) => Some(disk),
-                Presence::FileOnly | Presence::Absent => None,
-            };
-            contents.disks.keys().filter_map(disk).collect()
-        })
-        .await
+    fn logins(&self) -> Option<watch::Receiver<()>> {
+        None
     }
 
-    async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {
-        Ok(Capacity::allocated(TOTAL_BYTES, TOTAL_BYTES))
+    async fn end_export(&self, export: &ExportId) -> Result<(), BackendError> {
+        self.change(Change::EndExport(export.clone())).await
+    }
+
+    async fn confirm_exports(&self, counted: &BTreeSet<ExportId>) -> Result<(), BackendError> {
+        self.change(Change::Confirm(counted.clone())).await
     }
 }

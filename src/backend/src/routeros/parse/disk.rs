@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use state_machine::{AppliancePath, Nqn, VolumeId};
 
 use super::super::script::Location;
+use super::super::slots::{Found, file_in_use_message, volume_of_disk};
 use super::{ParseError, Record};
-use crate::{Capacity, Disk, Presence, file_in_use_message, volume_of_disk, volume_of_file};
+use crate::{Capacity, Disk, Presence, volume_of_file};
 
 /// The type of a file-backed disk.
 const FILE_TYPE: &str = "file";
@@ -14,7 +15,7 @@ const FILE_TYPE: &str = "file";
 /// What exists at a volume's location.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Lookup {
-    Presence(Presence),
+    Found(Found),
     /// Something else uses the volume's slot or file, for this reason.
     Conflict(String),
 }
@@ -77,7 +78,8 @@ fn parse_lookup(
         (None, None) if files.iter().any(|file| is_file_of(file, location)) => Presence::FileOnly,
         (None, None) => Presence::Absent,
     };
-    Ok(Lookup::Presence(presence))
+    let allowed_hosts = own.and_then(|(_, record)| record.text("nvme-tcp-server-allow-host-name"));
+    Ok(Lookup::Found(Found { presence, allowed_hosts: allowed_hosts.unwrap_or_default().to_owned() }))
 }
 
 fn uses_file_of(disk: &Record, location: &Location) -> bool {
@@ -137,19 +139,26 @@ fn disk(record: &Record, volume: VolumeId) -> Result<Disk, ParseError> {
         None | Some("") => None,
         Some(_) => u16::try_from(record.number("nvme-tcp-server-port")?).ok(),
     };
+    // The appliance prints paths with and without the leading slash.
+    let file_path = format!("/{}", file_path.trim_start_matches('/'));
     Ok(Disk {
         volume,
-        // The appliance prints paths with and without the leading slash.
-        file_path: format!("/{}", file_path.trim_start_matches('/')),
         // `size` is exact; `file-size` is printed rounded.
         size_bytes: record.number("size")?,
         exported: record.flag("nvme-tcp-export")?.unwrap_or(false),
         nqn: record.text("nvme-tcp-server-nqn").and_then(|nqn| Nqn::parse(nqn).ok()),
         nvme_port,
         // The appliance mounts by default.
-        mounted_by_appliance: record.flag("mount-filesystem")?.unwrap_or(true),
-        allowed_hosts: record.text("nvme-tcp-server-allow-host-name").unwrap_or_default().to_owned(),
+        hazard: record.flag("mount-filesystem")?.unwrap_or(true).then(|| mount_hazard(&file_path)),
+        file_path,
     })
+}
+
+fn mount_hazard(file_path: &str) -> String {
+    format!(
+        "the appliance may mount the file system in it while a node uses it: run \
+         /disk set [find file-path=\"{file_path}\"] mount-filesystem=no"
+    )
 }
 
 #[cfg(test)]
@@ -179,8 +188,8 @@ mod tests {
         let files = records(if has_file { &own } else { "[]" });
         let found = parse_lookups(&files, &records(&format!("[{}]", disks.join(","))), &[location()]);
         match found.and_then(|mut found| found.remove(0)).map_err(|error| error.to_string())? {
-            Lookup::Presence(Presence::Disk(disk)) => Ok(Some(disk.file_path)),
-            Lookup::Presence(Presence::Absent | Presence::FileOnly) => Ok(None),
+            Lookup::Found(Found { presence: Presence::Disk(disk), .. }) => Ok(Some(disk.file_path)),
+            Lookup::Found(_) => Ok(None),
             Lookup::Conflict(reason) => Err(reason),
         }
     }

@@ -1,11 +1,12 @@
-//! Identities and inventories as messages of `rdscsi.storage.v1`, in both directions. An error names the field.
+//! Identities, inventories and errors as messages of `rdscsi.storage.v1`. A failure to parse one names the field.
 
 use proto::storage::v1;
 use state_machine::{
     ClusterId, Finding, Generation, IdError, NodeId, PoolId, Severity, SnapshotId, VolumeId,
 };
+use tonic::{Code, Status};
 
-use crate::{Claim, Claimant, ExportId, ExportReport, Inventory, PoolIdentity};
+use crate::{BackendError, Claim, Claimant, ExportId, ExportReport, Inventory, PoolIdentity};
 
 type Parser<T> = fn(&str) -> Result<T, IdError>;
 
@@ -116,4 +117,37 @@ pub fn inventory(message: v1::Inventory) -> Result<Inventory, String> {
         is_serving,
         needs_confirmation,
     })
+}
+
+impl From<Status> for BackendError {
+    fn from(status: Status) -> Self {
+        let message =
+            text::with_causes(status.message().to_owned(), &status).replace(": transport error", "");
+        match status.code() {
+            // A server of 0.2.0 sends only the words that this error has itself.
+            Code::ResourceExhausted if message == "the appliance has not enough space" => {
+                Self::full("`rds-csi storage-server check` on the server has the figures")
+            }
+            Code::ResourceExhausted => Self::Full { detail: message },
+            Code::PermissionDenied => Self::Foreign { reason: message },
+            Code::FailedPrecondition => Self::Conflict { reason: message },
+            Code::Aborted => Self::Busy { message },
+            Code::InvalidArgument => Self::Rejected { message },
+            Code::Unimplemented => {
+                Self::rejected("rds-csi on the server is older than the controllers; upgrade it")
+            }
+            // Whether the request took effect is unknown.
+            Code::Ok
+            | Code::Cancelled
+            | Code::Unknown
+            | Code::DeadlineExceeded
+            | Code::NotFound
+            | Code::AlreadyExists
+            | Code::OutOfRange
+            | Code::Internal
+            | Code::Unavailable
+            | Code::DataLoss
+            | Code::Unauthenticated => Self::Unavailable { reason: message },
+        }
+    }
 }

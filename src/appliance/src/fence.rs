@@ -18,7 +18,6 @@
 //! a deposed leader's script is at that point when the next term begins, its change still takes effect, and
 //! it restores the old number until the next change.
 
-use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::error::BackendError;
@@ -27,27 +26,6 @@ use crate::error::BackendError;
 const SEQUENCE_BITS: u32 = 32;
 /// The highest term that fits into a fence number: the appliance's numbers are signed 64-bit integers.
 pub const MAX_TERM: u64 = (1 << (63 - SEQUENCE_BITS)) - 1;
-
-/// Maximum length of a [`FenceName`], in bytes.
-const MAX_FENCE_NAME_BYTES: usize = 64;
-
-/// The name of the script object that stores the fence on RouterOS.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct FenceName(String);
-
-impl FenceName {
-    pub(crate) fn parse(text: &str) -> Option<Self> {
-        let is_safe = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        let fits = !text.is_empty() && text.len() <= MAX_FENCE_NAME_BYTES;
-        (fits && text.chars().all(is_safe)).then(|| Self(text.to_owned()))
-    }
-}
-
-impl fmt::Display for FenceName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// `term << 32 | sequence`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

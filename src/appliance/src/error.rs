@@ -74,15 +74,15 @@ impl BackendError {
         Self::Foreign { reason: reason.into() }
     }
 
-    pub(crate) fn unavailable(reason: impl Into<String>) -> Self {
+    pub fn unavailable(reason: impl Into<String>) -> Self {
         Self::Unavailable { reason: reason.into() }
     }
 
-    pub(crate) fn conflict(reason: impl Into<String>) -> Self {
+    pub fn conflict(reason: impl Into<String>) -> Self {
         Self::Conflict { reason: reason.into() }
     }
 
-    pub(crate) fn rejected(message: impl Into<String>) -> Self {
+    pub fn rejected(message: impl Into<String>) -> Self {
         Self::Rejected { message: message.into() }
     }
 }

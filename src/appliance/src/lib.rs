@@ -1,0 +1,27 @@
+//! The terms in which controllers and appliances deal with each other: volumes, exports, snapshots, the fence and the pool's
+//! identity. `backend` has the clients, `storage-server` a server. There is no IO here.
+
+mod error;
+mod exports;
+mod fence;
+mod identity;
+mod inventory;
+pub mod messages;
+pub mod rules;
+mod snapshots;
+mod volumes;
+
+pub use error::BackendError;
+pub use exports::{ExportSpec, ExportStatus, Host, IssuedKey, KeyChange};
+pub use fence::{FenceIssuer, FenceNumber, MAX_TERM};
+pub use identity::{Claim, Claimant, PoolIdentity};
+pub use inventory::{ExportId, ExportReport, Inventory};
+pub use snapshots::{SnapshotSpec, StoredSnapshot};
+pub use volumes::{
+    Capacity, Disk, DiskSpec, Presence, file_path, parse_driver_volume, volume_of_file, volume_of_file_name,
+};
+
+/// The first line that the storage server prints. The number is the version of the protocol.
+pub const GREETING: &str = "rds-csi storage-server 1";
+/// What an SSH login runs on the storage server. The package installs it.
+pub const SERVE_COMMAND: &str = "sudo -n /usr/lib/rds-csi/serve";

@@ -1,0 +1,173 @@
+//! What an appliance may be able to do, one trait for each ability. A [`Backend`] has those that its appliance has.
+//!
+//! All methods may be called concurrently. If a caller drops the future of a call, the result is unknown, as
+//! after a lost response; a later call resolves it.
+
+use std::collections::BTreeSet;
+
+use async_trait::async_trait;
+use state_machine::{AppliancePath, FsType, Image, NodeId, Nqn, SnapshotContent, VolumeId};
+use tokio::sync::watch;
+
+use crate::{
+    Backend, BackendError, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId, ExportSpec, ExportStatus,
+    Host, Inventory, IssuedKey, KeyChange, PoolIdentity, Presence, SnapshotSpec, StoredSnapshot,
+};
+
+/// Returns whether an orphaned disk or file is still unneeded.
+pub type IsUnneeded<'a> = &'a (dyn Fn() -> bool + Send + Sync);
+
+/// Rejects the changes of deposed leaders.
+#[async_trait]
+pub trait Fencing: Send + Sync {
+    /// Another client of the same appliance, in which no term has begun.
+    ///
+    /// Each leadership uses its own client: requests of an earlier leadership of this process keep the
+    /// earlier term, so the appliance rejects them whenever they arrive.
+    fn for_another_term(&self) -> Backend;
+
+    /// Makes the appliance reject changes of lower terms and lets this client make changes under `term`. A
+    /// new leader calls it first. Idempotent for the same term. Fails with [`BackendError::StaleTerm`] if a
+    /// later term has begun. Until it succeeds, this client cannot change anything.
+    async fn begin_term(&self, term: u64) -> Result<(), BackendError>;
+
+    /// The highest term begun on the appliance by any leader of any cluster; 0 if there was none. Read-only.
+    async fn highest_term(&self) -> Result<u64, BackendError>;
+}
+
+/// Creates, grows and removes volumes.
+#[async_trait]
+pub trait Volumes: Send + Sync {
+    /// What exists for `volume`, whose file belongs in `directory`. Fails with [`BackendError::Conflict`] if
+    /// something other than a file-backed disk has the volume's name, or if a disk of another name uses the file.
+    async fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError>;
+
+    /// Creates the disk and its export exactly as specified, and completes a partly created one. Idempotent.
+    /// Fails with [`BackendError::Conflict`], without a change, if something else uses the name or the file.
+    async fn create(&self, spec: &DiskSpec) -> Result<(), BackendError>;
+
+    /// Exports an existing disk as specified; never creates one. Idempotent. Fails with
+    /// [`BackendError::Conflict`], without a change, if the disk is missing, smaller than `spec.size` or a
+    /// different one.
+    async fn export(&self, spec: &DiskSpec) -> Result<(), BackendError>;
+
+    /// Grows the disk to `spec.size`; never shrinks it. Idempotent. Fails with [`BackendError::Conflict`],
+    /// without a change, if the disk is missing, larger or a different one.
+    async fn resize(&self, spec: &DiskSpec) -> Result<(), BackendError>;
+
+    /// Removes disk and file. Idempotent. Fails with [`BackendError::Conflict`], without a change, if the
+    /// volume's disk uses a different file.
+    async fn remove(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {
+        self.remove_unneeded(volume, directory, &|| true).await
+    }
+
+    /// Removes an orphaned disk and file. Each attempt calls `is_unneeded` after it has drawn its fence
+    /// number and before it is sent. A volume that is created after that check gets a higher number, so the
+    /// removal either takes effect before the creation or is rejected. If the check returns false, fails with
+    /// [`BackendError::Conflict`] and sends nothing more.
+    async fn remove_unneeded(
+        &self,
+        volume: &VolumeId,
+        directory: &AppliancePath,
+        is_unneeded: IsUnneeded<'_>,
+    ) -> Result<(), BackendError>;
+
+    /// All disks with a name that some version of the driver gives, sorted by volume. Only the ledger knows
+    /// which of them belong to this installation.
+    async fn list(&self) -> Result<Vec<Disk>, BackendError>;
+
+    /// Volumes that have a file in `directory`, named as [`Volumes::create`] names it, which no disk of any
+    /// name uses. Sorted.
+    async fn files_without_disk(&self, directory: &AppliancePath) -> Result<Vec<VolumeId>, BackendError>;
+
+    /// Total and free space of the pool that contains `directory`.
+    async fn capacity(&self, directory: &AppliancePath) -> Result<Capacity, BackendError>;
+}
+
+/// Stores the pool's ID and owner, and rejects the changes of other clusters.
+#[async_trait]
+pub trait Ownership: Send + Sync {
+    /// The pool's ID and owner; `None` if the server is of release 0.2.0, which cannot store them. Read-only.
+    async fn identity(&self) -> Result<Option<PoolIdentity>, BackendError>;
+
+    /// Changes the pool's owner, unless its identity is no longer the one that was found. Needs no term. Returns the present
+    /// identity.
+    async fn claim(&self, claim: &Claim) -> Result<PoolIdentity, BackendError>;
+
+    /// From now on, this client's changes fail with [`BackendError::Foreign`] unless the pool admits the claimant.
+    fn act_for(&self, claimant: Claimant);
+}
+
+/// Snapshots and clones.
+#[async_trait]
+pub trait Copies: Send + Sync {
+    /// Like [`Volumes::create`], with the content that `from` has at one moment. An existing disk keeps its content. Fails
+    /// with [`BackendError::Rejected`] if the source is missing, damaged or too large.
+    async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError>;
+
+    /// Takes a snapshot of all its volumes at one moment. Idempotent: an existing one keeps its content. Fails with
+    /// [`BackendError::Conflict`], without a change, if that one is of other volumes.
+    async fn take_snapshot(&self, spec: &SnapshotSpec) -> Result<SnapshotContent, BackendError>;
+
+    /// Removes the snapshot, unless it is of other volumes. Idempotent. With the ID of a group's member and its one volume,
+    /// removes only that member.
+    async fn remove_snapshot(&self, spec: &SnapshotSpec) -> Result<(), BackendError>;
+
+    /// The file system that an image begins with; `None` if it has other data, or none. Fails like [`Copies::clone_volume`].
+    async fn file_system_of(&self, image: &Image) -> Result<Option<FsType>, BackendError>;
+
+    /// All snapshots, sorted.
+    async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, BackendError>;
+}
+
+/// Limits a volume's one export to some hosts.
+#[async_trait]
+pub trait HostLists: Send + Sync {
+    /// Allows only these hosts to connect to the disk. Idempotent.
+    async fn allow_hosts(&self, spec: &DiskSpec, hosts: &BTreeSet<Nqn>) -> Result<(), BackendError>;
+}
+
+/// Gives each attachment its own export, which can be cut.
+#[async_trait]
+pub trait AttachmentExports: Send + Sync {
+    /// Fails unless the appliance responds, and confirms that it has such exports. Read-only.
+    async fn probe(&self) -> Result<(), BackendError>;
+
+    /// Creates an attachment's own export of an existing disk. Idempotent. Fails like [`Volumes::export`], and if this export
+    /// was cut before.
+    async fn attach(&self, spec: &DiskSpec, export: &ExportSpec) -> Result<(), BackendError>;
+
+    /// Removes the export `nqn`, and any other one of the volume to this node. Idempotent. Success proves that no write of the
+    /// node is in flight and that it cannot connect again; an error proves nothing.
+    async fn cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> Result<(), BackendError>;
+
+    /// The exports of one volume, or of all.
+    async fn exports(&self, volume: Option<&VolumeId>) -> Result<Vec<ExportStatus>, BackendError>;
+}
+
+/// Authenticates hosts.
+#[async_trait]
+pub trait HostKeys: Send + Sync {
+    /// The key for all exports to this host; `None` if it has none, or connects without a key.
+    async fn host_key(&self, host: &Host) -> Result<Option<IssuedKey>, BackendError>;
+
+    async fn change_host_key(&self, host: &Host, change: &KeyChange) -> Result<(), BackendError>;
+}
+
+/// Lets the leader compare the appliance with the ledger, and repair its exports.
+#[async_trait]
+pub trait Inspection: Send + Sync {
+    /// Everything that the appliance has, at one moment. Read-only.
+    async fn inventory(&self) -> Result<Inventory, BackendError>;
+
+    /// Changes whenever a connection begins or ends: the appliance may have been rebooted or replaced. `None` if the
+    /// client does not notice that.
+    fn logins(&self) -> Option<watch::Receiver<()>>;
+
+    /// Like [`AttachmentExports::cut`], but spares other exports to the same node, which may belong to a later attachment.
+    async fn end_export(&self, export: &ExportId) -> Result<(), BackendError>;
+
+    /// Answers [`Inventory::needs_confirmation`], and restores the exports that were held back. Fails with
+    /// [`BackendError::Conflict`], without a change, if the pool has an export that is not among these.
+    async fn confirm_exports(&self, counted: &BTreeSet<ExportId>) -> Result<(), BackendError>;
+}
