@@ -5,7 +5,8 @@
 //! deposed leader's change is refused, whenever it arrives.
 //!
 //! - `pool`: the lock and the fence; volumes, copies, exports and keys
-//! - `records`, `durable`, `reflink`: the pool's files, which a power cut leaves whole
+//! - `store`, `reflink`: what holds the data of volumes and snapshots
+//! - `records`, `durable`: the pool's other files, which a power cut leaves whole
 //! - `witness`: what the machine remembers outside the pool, to notice an older copy
 //! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored or a group is copied
 //! - `file_system`, `settings`: what the pool is on; the settings file, which may change at any time
@@ -23,6 +24,7 @@ mod records;
 mod reflink;
 mod service;
 mod settings;
+mod store;
 mod witness;
 
 pub use check::{Finding, Verdict, check, standing_findings};

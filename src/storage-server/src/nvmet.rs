@@ -13,9 +13,9 @@ use state_machine::{HostKey, Nqn};
 use uuid::Uuid;
 
 use crate::config::ServerConfig;
-use crate::durable::{self, at, if_there, names};
-use crate::file_system::{FileSystem, limit_cow};
+use crate::durable::{at, if_there, names};
 use crate::firewall;
+use crate::store::{Store, TargetIo};
 
 const CONFIGFS: &str = "/sys/kernel/config/nvmet";
 const TCP_MODULE: &str = "/sys/module/nvmet_tcp";
@@ -125,12 +125,9 @@ impl Nvmet {
     }
 
     /// Creates a subsystem for one existing host, without a port.
-    pub(crate) fn make(&self, nqn: &Nqn, file: &Path, host: &Nqn) -> io::Result<()> {
+    pub(crate) fn make(&self, nqn: &Nqn, store: &dyn Store, file: &Path, host: &Nqn) -> io::Result<()> {
         self.withdraw(nqn)?;
-        if !self.is_simulated {
-            durable::write_through(file)?;
-        }
-        limit_cow(file)?;
+        let target_io = store.prepare_export(file)?;
         let subsystem = self.subsystem(nqn);
         create_group(&subsystem)?;
         // First, as it marks the subsystem as ours.
@@ -144,8 +141,7 @@ impl Nvmet {
         create_group(&namespace)?;
         write(&namespace.join("device_path"), &file.display().to_string())?;
         write(&namespace.join("device_uuid"), &uuid.to_string())?;
-        if FileSystem::of(file)? == FileSystem::Btrfs {
-            // btrfs completes a direct write before the extent that points to it is on the disk.
+        if target_io == TargetIo::Buffered {
             write(&namespace.join(BUFFERED), "1")?;
         }
         write(&namespace.join("enable"), "1")?;

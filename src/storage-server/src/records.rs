@@ -24,17 +24,17 @@ mod snapshots;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use appliance::{ExportId, FenceNumber, PoolIdentity, file_path};
+use appliance::{ExportId, FenceNumber, PoolIdentity};
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, PoolId, VolumeId};
 
-use crate::durable::{self, BLOCK_BYTES, at, if_there, names};
+use crate::durable::{self, at, if_there, names};
 use crate::file_system::is_written_in_place;
+use crate::store::Store;
 pub(crate) use snapshots::{SnapshotRecord, snapshot_path};
 
 /// [`AppliancePath`] has no hidden components, so no volume is in it.
@@ -199,10 +199,6 @@ impl Records {
         self.root.join(path.trim_start_matches('/'))
     }
 
-    pub(crate) fn file_of(&self, record: &VolumeRecord) -> PathBuf {
-        self.path(&file_path(&record.directory, &record.volume))
-    }
-
     fn volume_path(&self, volume: &VolumeId) -> PathBuf {
         self.state.join(format!("volumes/{volume}{RECORD_SUFFIX}"))
     }
@@ -347,13 +343,17 @@ impl Records {
     }
 
     /// What the files of the snapshots occupy that are not `listed`, as their records are damaged or missing.
-    pub(crate) fn bytes_of_other_snapshots(&self, listed: &[SnapshotRecord]) -> io::Result<u64> {
+    pub(crate) fn bytes_of_other_snapshots(
+        &self,
+        store: &dyn Store,
+        listed: &[SnapshotRecord],
+    ) -> io::Result<u64> {
         let directory = self.state.join("snapshots");
         let listed: BTreeSet<&str> = listed.iter().map(|record| record.id.as_str()).collect();
         let others = names(&directory)?.into_iter().filter(|name| !listed.contains(name.as_str()));
         let files = others.filter_map(|name| fs::read_dir(directory.join(name)).ok());
         let files = files.flat_map(|entries| entries.map_while(Result::ok));
-        Ok(files.filter_map(|file| file.metadata().ok()).map(|found| found.blocks() * BLOCK_BYTES).sum())
+        Ok(files.filter_map(|file| store.find(&file.path()).ok()?).map(|found| found.allocated_bytes).sum())
     }
 }
 

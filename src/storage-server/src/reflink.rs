@@ -21,6 +21,7 @@ use rustix::io::Errno;
 
 use crate::durable::{at, sync_parent};
 use crate::file_system::FileSystem;
+use crate::store::{ImageCopy, Stored, Turn};
 use extents::{Extents, PIECE_EXTENTS, pieces};
 
 /// What one extent adds to the time of a capture, in microseconds, as measured on a busy machine. XFS skips an extent that the
@@ -42,12 +43,14 @@ const HOLD_OFF_POLL: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub(crate) struct FileCopy {
     source: File,
-    pub(crate) file: File,
+    file: File,
+    /// For simulated pools, which may lack reflink.
+    may_copy_bytes: bool,
 }
 
 impl FileCopy {
     /// An empty file in the file system of `directory`.
-    pub(crate) fn begin(source: File, directory: &Path) -> io::Result<Self> {
+    pub(crate) fn begin(source: File, directory: &Path, may_copy_bytes: bool) -> io::Result<Self> {
         let file = File::from(open(
             directory,
             OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC,
@@ -59,21 +62,7 @@ impl FileCopy {
         {
             ioctl_setflags(&file, flags ^ IFlags::NOCOW)?;
         }
-        Ok(Self { source, file })
-    }
-
-    /// Does what can be done while writes go on. Returns why the capture would still take longer than `limit`, if it would.
-    pub(crate) fn prepare(&self, limit: Duration) -> io::Result<Option<String>> {
-        let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
-        match FileSystem::of(Path::new(&by_descriptor(&self.source)))? {
-            FileSystem::Xfs => self.prepare_on_xfs(limit_us),
-            FileSystem::Btrfs => {
-                let remedy = "run `btrfs filesystem defragment` on its file, or move the pool to XFS";
-                Ok(too_fragmented(self.count(limit_us / BTRFS_SHARE_US)?, limit_us / BTRFS_SHARE_US, remedy))
-            }
-            // A simulated pool.
-            FileSystem::Zfs | FileSystem::Ext4 | FileSystem::Other => Ok(None),
-        }
+        Ok(Self { source, file, may_copy_bytes })
     }
 
     fn prepare_on_xfs(&self, limit_us: u64) -> io::Result<Option<String>> {
@@ -119,7 +108,7 @@ impl FileCopy {
         for piece in pieces(&self.source) {
             let piece = piece?;
             if is_first_pass || piece.extents.unshared > 0 {
-                let turn = self.turn()?;
+                let turn = self.lock_source()?;
                 let begun = Instant::now();
                 self.share(piece.bytes)?;
                 drop(turn);
@@ -141,13 +130,12 @@ impl FileCopy {
         Ok(())
     }
 
-    /// Waits until no other copy and no change works on the source.
-    pub(crate) fn turn(&self) -> io::Result<Turn<'_>> {
-        self.source.lock().map(|()| Turn(self))
+    fn lock_source(&self) -> io::Result<SourceLock<'_>> {
+        self.source.lock().map(|()| SourceLock(self))
     }
 
-    /// For simulated pools without reflink. Not consistent if the source is written meanwhile.
-    pub(crate) fn copy_bytes(&self) -> io::Result<()> {
+    /// Not consistent if the source is written meanwhile.
+    fn copy_bytes(&self) -> io::Result<()> {
         let mut position = 0;
         while let Some(start) = self.data_from(position)? {
             position = seek(&self.source, SeekFrom::Hole(start))?;
@@ -165,9 +153,43 @@ impl FileCopy {
             start => Ok(Some(start?)),
         }
     }
+}
 
-    /// Gives the copy a durable name. Fails if that exists.
-    pub(crate) fn persist(&self, path: &Path) -> io::Result<()> {
+impl ImageCopy for FileCopy {
+    fn source(&self) -> io::Result<Stored> {
+        Ok(Stored::from(&self.source.metadata()?))
+    }
+
+    fn prepare(&self, limit: Duration) -> io::Result<Option<String>> {
+        let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
+        match FileSystem::of(Path::new(&by_descriptor(&self.source)))? {
+            FileSystem::Xfs => self.prepare_on_xfs(limit_us),
+            FileSystem::Btrfs => {
+                let remedy = "run `btrfs filesystem defragment` on its file, or move the pool to XFS";
+                Ok(too_fragmented(self.count(limit_us / BTRFS_SHARE_US)?, limit_us / BTRFS_SHARE_US, remedy))
+            }
+            // A simulated pool.
+            FileSystem::Zfs | FileSystem::Ext4 | FileSystem::Other => Ok(None),
+        }
+    }
+
+    fn turn(&self) -> io::Result<Box<dyn Turn + '_>> {
+        Ok(Box::new(self.lock_source()?))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+
+    fn stored(&self) -> io::Result<Stored> {
+        Ok(Stored::from(&self.file.metadata()?))
+    }
+
+    fn grow(&self, size_bytes: u64) -> io::Result<()> {
+        self.file.set_len(size_bytes)
+    }
+
+    fn persist(&self, path: &Path) -> io::Result<()> {
         let own = by_descriptor(&self.file);
         let linked = linkat(CWD, own, CWD, path, AtFlags::SYMLINK_FOLLOW).map_err(io::Error::from);
         linked.and_then(|()| self.file.sync_all()).map_err(at(path))?;
@@ -175,17 +197,20 @@ impl FileCopy {
     }
 }
 
-/// The right to lock the source of a copy, until this is dropped.
-pub(crate) struct Turn<'a>(&'a FileCopy);
+/// Has the `flock` of a copy's source, until this is dropped.
+struct SourceLock<'a>(&'a FileCopy);
 
-impl Turn<'_> {
-    /// Makes the copy equal to the source at one moment: the kernel holds back writes meanwhile.
-    pub(crate) fn capture(self) -> io::Result<()> {
-        Ok(ioctl_ficlone(&self.0.file, &self.0.source)?)
+impl Turn for SourceLock<'_> {
+    /// The kernel holds back writes meanwhile.
+    fn capture(self: Box<Self>) -> io::Result<()> {
+        let copy = self.0;
+        let cloned = ioctl_ficlone(&copy.file, &copy.source);
+        drop(self);
+        cloned.or_else(|error| if copy.may_copy_bytes { copy.copy_bytes() } else { Err(error.into()) })
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for SourceLock<'_> {
     fn drop(&mut self) {
         // Closing the file releases the lock, too.
         let _ = self.0.source.unlock();

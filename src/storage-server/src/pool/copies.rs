@@ -2,7 +2,7 @@
 //! interrupted copy leaves nothing, and a snapshot or volume that exists is whole.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -15,11 +15,11 @@ use state_machine::{ByteSize, FsType, Image, SnapshotContent, SnapshotId, Volume
 
 use super::space::Space;
 use super::{Change, Pool};
-use crate::durable::{at, if_there};
+use crate::durable::at;
 use crate::firewall;
 use crate::nvmet::conflict;
 use crate::records::{SnapshotRecord, snapshot_path};
-use crate::reflink::{FileCopy, Turn, hold_off_copies};
+use crate::store::{ImageCopy, Turn};
 
 /// The longest estimated time for which a copy may hold back an attached volume's writes. Nodes give up on a command after 30 s.
 const MAX_STALL: Duration = Duration::from_secs(10);
@@ -29,9 +29,11 @@ const MAGIC_NUMBERS: [(FsType, usize, &[u8]); 2] =
     [(FsType::Xfs, 0, b"XFSB"), (FsType::Ext4, 1080, &[0x53, 0xef])];
 const MAGIC_BYTES: usize = 2048;
 
+type Copies = BTreeMap<VolumeId, Box<dyn ImageCopy>>;
+
 #[derive(Debug)]
 pub(super) struct Prepared {
-    files: BTreeMap<VolumeId, FileCopy>,
+    files: Copies,
     taken_at_ms: u64,
 }
 
@@ -83,7 +85,7 @@ impl Pool {
             || too_slow.iter().try_for_each(|(volume, why)| self.check_detached(volume, why, max_stall));
         self.capture(&files, check).map_err(as_final)?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        files.values().try_for_each(|copy| copy.file.sync_all()).map_err(as_final)?;
+        files.values().try_for_each(|copy| copy.sync()).map_err(as_final)?;
         // Random, because a change may reach another process after a reconnect.
         let handle = rand::random();
         self.prepared()
@@ -91,17 +93,13 @@ impl Pool {
         Ok(PreparedCopy { pool: self.clone(), handle })
     }
 
-    fn begin_copies(
-        &self,
-        images: &[Image],
-        volume_bytes: Option<u64>,
-    ) -> Result<BTreeMap<VolumeId, FileCopy>, BackendError> {
+    fn begin_copies(&self, images: &[Image], volume_bytes: Option<u64>) -> Result<Copies, BackendError> {
         let _lock = self.records.lock_for_reading()?;
         let (mut files, mut data_bytes) = (BTreeMap::new(), 0);
         for image in images {
-            let source = self.open_image(image).map_err(as_final)?;
-            data_bytes += SnapshotRecord::data_bytes_of(&source.metadata().map_err(as_final)?);
-            let copy = FileCopy::begin(source, &self.config.directory).map_err(as_final)?;
+            let source = self.path_of_image(image).map_err(as_final)?;
+            let copy = self.store.begin_copy(&source).map_err(as_final)?;
+            data_bytes += copy.source().map_err(as_final)?.data_bytes();
             files.insert(image.volume.clone(), copy);
         }
         // The change decides. This only spares the source a pause at each retry while the pool is full.
@@ -110,15 +108,15 @@ impl Pool {
         Ok(files)
     }
 
-    fn open_image(&self, Image { volume, snapshot }: &Image) -> io::Result<File> {
-        let path = match snapshot {
+    fn path_of_image(&self, Image { volume, snapshot }: &Image) -> io::Result<PathBuf> {
+        Ok(match snapshot {
             None => {
                 let record = self
                     .records
                     .volume(volume)?
                     .ok_or_else(|| conflict(format!("it has no volume {volume}")))?;
                 self.intact_file(&record)?;
-                self.records.file_of(&record)
+                self.file_of(&record)
             }
             Some(id) => {
                 let record =
@@ -128,13 +126,13 @@ impl Pool {
                 self.check_snapshot_file(id, volume, size)?;
                 self.records.snapshot_file(id, volume)
             }
-        };
-        File::open(&path).map_err(at(&path))
+        })
     }
 
     /// The file system that an image begins with. Without the pool's lock, because a read may wait for a copy.
     pub fn file_system_of(&self, image: &Image) -> Result<Option<FsType>, BackendError> {
-        let read = |file: File| {
+        let read = |path: PathBuf| {
+            let file = File::open(&path).map_err(at(&path))?;
             let mut start = [0; MAGIC_BYTES];
             // The target's direct writes bypass the cache, so nothing stays there.
             fadvise(&file, 0, None, Advice::Random)?;
@@ -142,7 +140,7 @@ impl Pool {
             fadvise(&file, 0, None, Advice::DontNeed)?;
             Ok(start)
         };
-        let start = self.open_image(image).and_then(read).map_err(as_final)?;
+        let start = self.path_of_image(image).and_then(read).map_err(as_final)?;
         let found = MAGIC_NUMBERS.iter().find(|(_, offset, magic)| start[*offset..].starts_with(magic));
         Ok(found.map(|(fs_type, ..)| *fs_type))
     }
@@ -155,8 +153,8 @@ impl Pool {
         size: ByteSize,
     ) -> io::Result<()> {
         let path = self.records.snapshot_file(id, volume);
-        let found = if_there(fs::symlink_metadata(&path)).map_err(at(&path))?;
-        if found.is_some_and(|found| found.is_file() && found.len() == size.bytes())
+        let found = self.store.find(&path)?;
+        if found.is_some_and(|found| found.is_image && found.size_bytes == size.bytes())
             || self.records.is_member_deleted(id, volume)
         {
             return Ok(());
@@ -178,19 +176,11 @@ impl Pool {
     }
 
     /// `check` runs when no volume can be attached any more.
-    fn capture(
-        &self,
-        files: &BTreeMap<VolumeId, FileCopy>,
-        check: impl Fn() -> io::Result<()>,
-    ) -> io::Result<()> {
+    fn capture(&self, files: &Copies, check: impl Fn() -> io::Result<()>) -> io::Result<()> {
         let _one_group_at_a_time = (files.len() > 1).then(|| self.records.lock_for_pause()).transpose()?;
-        let turns = files.values().map(FileCopy::turn).collect::<io::Result<Vec<_>>>()?;
+        let turns = files.values().map(|copy| copy.turn()).collect::<io::Result<Vec<_>>>()?;
         check()?;
-        if self.config.simulated_nvmet.is_some() {
-            let mut copies = turns.into_iter().zip(files.values());
-            return copies.try_for_each(|(turn, copy)| turn.capture().or_else(|_| copy.copy_bytes()));
-        }
-        if files.len() == 1 {
+        if files.len() == 1 || self.config.simulated_nvmet.is_some() {
             return turns.into_iter().try_for_each(Turn::capture);
         }
         let limit_ms = self.config.max_group_pause_ms;
@@ -215,7 +205,7 @@ impl Pool {
             let busy = |_| BackendError::Busy {
                 message: format!("{volume} is being copied; retry in a few seconds"),
             };
-            hold_off_copies(&path).map_err(busy).transpose()
+            self.store.hold_off_copies(&path).map_err(busy).transpose()
         };
         self.files_needed_by(change).into_iter().filter_map(hold).collect()
     }
@@ -238,7 +228,7 @@ impl Pool {
         };
         // A volume without a readable record cannot be copied.
         let record = self.records.volume(volume).ok().flatten();
-        Vec::from_iter(record.map(|record| (volume, self.records.file_of(&record))))
+        Vec::from_iter(record.map(|record| (volume, self.file_of(&record))))
     }
 
     fn prepared(&self) -> MutexGuard<'_, BTreeMap<u64, Prepared>> {
@@ -264,11 +254,11 @@ impl Pool {
             let Ok([(source, copy)]) = <[_; 1]>::try_from(Vec::from_iter(files)) else {
                 return rejected("a volume is the copy of one image".to_owned());
             };
-            let source_bytes = copy.file.metadata()?.len();
+            let source_bytes = copy.stored()?.size_bytes;
             if source_bytes > spec.size.bytes() {
                 return rejected(format!("{source} has {source_bytes} bytes; request at least that size"));
             }
-            copy.file.set_len(spec.size.bytes())?;
+            copy.grow(spec.size.bytes())?;
             Ok(copy.persist(path)?)
         });
         if is_gone { created } else { created.map_err(not_retried) }
@@ -305,11 +295,11 @@ impl Pool {
             data_bytes: BTreeMap::new(),
         };
         for (volume, copy) in &files {
-            let found = copy.file.metadata()?;
-            let size = ByteSize::try_from(found.len())
+            let found = copy.stored()?;
+            let size = ByteSize::try_from(found.size_bytes)
                 .map_err(|error| conflict(format!("the size of {volume} {error}")))?;
             record.sizes.insert(volume.clone(), size);
-            record.data_bytes.insert(volume.clone(), SnapshotRecord::data_bytes_of(&found));
+            record.data_bytes.insert(volume.clone(), found.data_bytes());
         }
         if !record.is_of(spec) {
             return Err(BackendError::Rejected {
@@ -318,7 +308,7 @@ impl Pool {
         }
         let space = self.known(space)?;
         space.check(record.total_data_bytes())?;
-        self.records.store_snapshot(&record, &files)?;
+        self.records.store_snapshot(&*self.store, &record, &files)?;
         space.promise(record.total_data_bytes());
         Ok(())
     }
@@ -335,7 +325,7 @@ impl Pool {
                 self.records.volumes_with_files(&spec.id)?.iter().any(|found| !spec.volumes.contains(found))
             }
         };
-        if is_of_others { Ok(()) } else { self.records.remove_snapshot(&spec.id) }
+        if is_of_others { Ok(()) } else { self.records.remove_snapshot(&*self.store, &spec.id) }
     }
 
     fn remove_member(&self, group: &SnapshotId, member: &SnapshotId, volume: &VolumeId) -> io::Result<()> {
@@ -345,7 +335,7 @@ impl Pool {
                 return Ok(());
             }
         }
-        self.records.remove_member(group, volume)
+        self.records.remove_member(&*self.store, group, volume)
     }
 
     /// The snapshots whose records cannot be read, each with a message that names the file.

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use appliance::rules::check_export;
@@ -125,14 +124,15 @@ impl Pool {
     pub(super) fn attach(&self, spec: &DiskSpec, wanted: &ExportSpec) -> Result<(), BackendError> {
         self.check_port_of(spec)?;
         check_export(spec, &self.find_and_repair(spec)?)?;
-        let file = self.records.path(&spec.file_path());
+        let file = self.store.device_path(&spec.directory, &spec.volume);
+        let image = self.store.find(&file)?.ok_or_else(|| at(&file)(io::ErrorKind::NotFound.into()))?;
         let export = ExportRecord {
             volume: spec.volume.clone(),
             generation: wanted.generation,
             nqn: wanted.nqn.clone(),
             node: wanted.host.node.clone(),
             host: wanted.host.nqn.clone(),
-            inode: fs::metadata(&file).map_err(at(&file))?.ino(),
+            inode: image.id,
         };
         let present = self.records.exports_of(&spec.volume)?;
         self.check_attach(&export, &present, &file)?;
@@ -261,16 +261,16 @@ impl Pool {
             self.records.store_export(&ExportRecord { inode, ..export.clone() })?;
         }
         self.load_host(&export.host)?;
-        self.nvmet.make(&export.nqn, &file, &export.host)
+        self.nvmet.make(&export.nqn, &*self.store, &file, &export.host)
     }
 
     /// The path and the inode. Without the volume's record, only the very file that was exported before will do.
     fn file_of_export(&self, export: &ExportRecord) -> io::Result<(PathBuf, u64)> {
         if let Some(record) = self.readable_record(&export.volume)? {
-            return Ok((self.records.file_of(&record), self.intact_file(&record)?.ino()));
+            return Ok((self.file_of(&record), self.intact_file(&record)?.id));
         }
         let mut files = self.survey()?.unrecorded.into_iter();
-        let found = files.find(|file| file.volume == export.volume && file.metadata.ino() == export.inode);
+        let found = files.find(|file| file.volume == export.volume && file.stored.id == export.inode);
         found
             .map(|file| (file.path, export.inode))
             .ok_or_else(|| conflict(format!("the record of {} is missing or damaged", export.volume)))

@@ -7,8 +7,8 @@ use appliance::{BackendError, ExportId, ExportReport, Inventory};
 use state_machine::{Finding, Nqn, Severity, SnapshotId};
 
 use super::Pool;
-use super::files::volume_of_file;
 use crate::check::{self, Verdict};
+use crate::store::volume_of_file;
 
 impl Pool {
     pub fn inventory(&self) -> Result<Inventory, BackendError> {
@@ -19,7 +19,8 @@ impl Pool {
         let findings = check::standing_findings(self).into_iter().map(finding).collect();
         let _lock = self.records.lock_for_reading()?;
         let volumes = self.records.volumes()?.into_iter().map(|record| {
-            let file = self.intact_file(&record).map(|file| file.len()).map_err(|error| error.to_string());
+            let file =
+                self.intact_file(&record).map(|file| file.size_bytes).map_err(|error| error.to_string());
             (record.volume, file)
         });
         Ok(Inventory {

@@ -2,7 +2,6 @@
 
 mod copies;
 mod exports;
-mod files;
 mod identity;
 mod inventory;
 mod keys;
@@ -24,6 +23,7 @@ use crate::file_system;
 use crate::nvmet::Nvmet;
 use crate::records::Records;
 use crate::settings::Settings;
+use crate::store::{Files, Store};
 use crate::witness::Witness;
 use copies::Prepared;
 pub use copies::PreparedCopy;
@@ -54,6 +54,7 @@ pub struct Pool {
     pub(crate) config: Settings,
     pub(crate) records: Records,
     pub(crate) nvmet: Nvmet,
+    store: Box<dyn Store>,
     witness: Witness,
     /// Done when this process has looked at the files that were attached before it started.
     provided: Once,
@@ -75,12 +76,13 @@ impl Pool {
 
     pub fn open(config: ServerConfig) -> io::Result<Self> {
         let (records, nvmet) = (Records::open(&config.directory)?, Nvmet::open(&config)?);
-        let witness = Witness::of(&config);
+        let (store, witness) = (Box::new(Files::of(&config)), Witness::of(&config));
         let (config, provided) = (Settings::new(config), Once::new());
         Ok(Self {
             config,
             records,
             nvmet,
+            store,
             witness,
             provided,
             space: Mutex::default(),

@@ -1,29 +1,16 @@
 //! The pool's space. Files are sparse, so free space is what is not promised to a volume or a snapshot yet.
 
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::sync::PoisonError;
 
 use appliance::{BackendError, Capacity, FenceNumber};
 
 use super::Pool;
-use crate::durable::BLOCK_BYTES;
-use crate::file_system::limit_cow;
 use crate::records::SnapshotRecord;
+use crate::store::{Usage, VolumeImage};
 
 /// The part of the file system that is never promised: records and the extent maps of fragmented files need it.
 const RESERVE_PERCENT: u64 = 2;
-/// What an empty XFS shows as used: this part for its trees, and an emergency reserve.
-const STRUCTURES_PERCENT: u64 = 2;
-const EMERGENCY_PERCENT: u64 = 5;
-const MAX_EMERGENCY_BYTES: u64 = 32 << 20;
-
-/// The file system as `df` shows it.
-#[derive(Debug, Clone, Copy)]
-struct Usage {
-    size_bytes: u64,
-    writable_bytes: u64,
-}
 
 impl Usage {
     fn reserve_bytes(self) -> u64 {
@@ -41,9 +28,7 @@ impl Usage {
             return 0;
         }
         // A shared block was counted for each of its files, which hides whatever else takes space.
-        let percent = self.size_bytes / 100;
-        let own_bytes = percent * STRUCTURES_PERCENT + (percent * EMERGENCY_PERCENT).min(MAX_EMERGENCY_BYTES);
-        let most_bytes = (self.size_bytes - own_bytes).saturating_sub(other_bytes);
+        let most_bytes = (self.size_bytes - self.own_bytes).saturating_sub(other_bytes);
         self.writable_bytes.saturating_add(written_bytes).min(most_bytes).saturating_sub(self.reserve_bytes())
     }
 
@@ -142,7 +127,7 @@ impl Pool {
         let is_current = number == last_change
             && space.overcommit_percent == self.config.overcommit_percent
             && space.capacity_bytes == self.config.capacity_bytes
-            && self.usage().is_ok_and(|usage| usage.is_close_to(space.usage));
+            && self.store.usage().is_ok_and(|usage| usage.is_close_to(space.usage));
         is_current.then_some(space)
     }
 
@@ -158,30 +143,20 @@ impl Pool {
         })
     }
 
-    fn usage(&self) -> io::Result<Usage> {
-        let found = rustix::fs::statvfs(&self.config.directory)?;
-        Ok(Usage {
-            size_bytes: found.f_blocks * found.f_frsize,
-            writable_bytes: found.f_bavail * found.f_frsize,
-        })
-    }
-
     pub(crate) fn measure(&self) -> io::Result<Space> {
         let snapshots = self.records.snapshots()?;
-        let unlisted_bytes = self.records.bytes_of_other_snapshots(&snapshots)?;
+        let unlisted_bytes = self.records.bytes_of_other_snapshots(&*self.store, &snapshots)?;
         let snapshot_bytes =
             snapshots.iter().map(SnapshotRecord::total_data_bytes).fold(unlisted_bytes, u64::saturating_add);
-        let (survey, device) = (self.survey()?, self.device()?);
+        let survey = self.survey()?;
         let (mut promised_bytes, mut written_bytes) = (snapshot_bytes, snapshot_bytes);
-        for found in survey.recorded.iter().chain(&survey.unrecorded).map(|file| &file.metadata) {
-            // More than the length if the file has a large extent map, or blocks that XFS has reserved for it.
-            let allocated_bytes = found.blocks() * BLOCK_BYTES;
-            promised_bytes = promised_bytes.saturating_add(found.len().max(allocated_bytes));
-            if found.dev() == device {
-                written_bytes = written_bytes.saturating_add(allocated_bytes);
+        for VolumeImage { stored, is_inside, .. } in survey.recorded.iter().chain(&survey.unrecorded) {
+            promised_bytes = promised_bytes.saturating_add(stored.size_bytes.max(stored.allocated_bytes));
+            if *is_inside {
+                written_bytes = written_bytes.saturating_add(stored.allocated_bytes);
             }
         }
-        let usage = self.usage()?;
+        let usage = self.store.usage()?;
         let (overcommit_percent, capacity_bytes) =
             (self.config.overcommit_percent, self.config.capacity_bytes);
         let space_bytes =
@@ -199,7 +174,7 @@ impl Pool {
             for export in self.records.all_exports().unwrap_or_default() {
                 if let Ok(Some(record)) = self.records.volume(&export.volume)
                     && self.intact_file(&record).is_ok()
-                    && let Err(error) = limit_cow(&self.records.file_of(&record))
+                    && let Err(error) = self.store.limit_space(&self.file_of(&record))
                 {
                     tracing::warn!(%error, "cannot limit the space for copy-on-write");
                 }

@@ -7,9 +7,9 @@ use std::io;
 use state_machine::{NodeId, Nqn, VolumeId};
 
 use super::Pool;
-use super::files::volume_of_file;
 use crate::nvmet::Subsystem;
 use crate::records::ExportRecord;
+use crate::store::volume_of_file;
 
 impl Pool {
     /// The subsystems with this program's model and a file in this pool, but without a record. The subsystem of a damaged

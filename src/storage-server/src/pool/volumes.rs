@@ -2,9 +2,8 @@
 //! volume, which the controllers remove.
 
 use std::collections::BTreeSet;
-use std::fs::{self, Metadata};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use appliance::rules::{check_create, check_resize, check_size};
 use appliance::{BackendError, Disk, DiskSpec, Presence, file_path};
@@ -12,10 +11,10 @@ use state_machine::{AppliancePath, VolumeId};
 
 use super::Pool;
 use super::space::Space;
-use crate::durable::{self, at, if_there, names};
-use crate::file_system::limit_cow;
+use crate::durable::{self, names};
 use crate::nvmet::conflict;
 use crate::records::{VolumeRecord, is_damage};
+use crate::store::{Stored, Survey};
 
 /// The free space for the shared rules: [`Space::check`] decides afterwards, as it can explain a refusal.
 const UNLIMITED_BYTES: u64 = u64::MAX;
@@ -36,13 +35,24 @@ impl Pool {
     pub fn unused_files(&self, directory: &AppliancePath) -> Result<Vec<String>, BackendError> {
         let _lock = self.records.lock_for_reading()?;
         let path = self.records.path(directory.as_str());
-        let used: BTreeSet<_> =
-            self.records.volumes()?.iter().map(|record| self.records.file_of(record)).collect();
+        let used: BTreeSet<_> = self.records.volumes()?.iter().map(|record| self.file_of(record)).collect();
         Ok(names(&path)?.into_iter().filter(|name| !used.contains(&path.join(name))).collect())
     }
 
+    pub(crate) fn survey(&self) -> io::Result<Survey> {
+        self.store.survey(&self.records)
+    }
+
+    pub(crate) fn flaw_of(&self, directory: &AppliancePath) -> io::Result<Option<String>> {
+        self.store.flaw_of(directory)
+    }
+
+    pub(super) fn file_of(&self, record: &VolumeRecord) -> PathBuf {
+        self.store.device_path(&record.directory, &record.volume)
+    }
+
     pub(super) fn create(&self, spec: &DiskSpec, space: &mut Option<Space>) -> Result<(), BackendError> {
-        self.create_with(spec, space, |path| Ok(durable::create_sparse(path, spec.size.bytes())?))
+        self.create_with(spec, space, |path| Ok(self.store.create(path, spec.size.bytes())?))
     }
 
     pub(super) fn create_with(
@@ -53,7 +63,7 @@ impl Pool {
     ) -> Result<(), BackendError> {
         self.check_port_of(spec)?;
         let exists = check_create(spec, &self.find(&spec.volume, &spec.directory)?, UNLIMITED_BYTES)?;
-        let file = self.records.path(&spec.file_path());
+        let file = self.store.device_path(&spec.directory, &spec.volume);
         if !exists {
             if let Some(flaw) = self.flaw_of(&spec.directory)? {
                 let message =
@@ -66,7 +76,7 @@ impl Pool {
             make_file(&file)?;
             space.promise_volume(spec.size.bytes());
         }
-        limit_cow(&file)?;
+        self.store.limit_space(&file)?;
         self.records.store_volume(&record_of(spec))?;
         self.export_again(spec)
     }
@@ -82,7 +92,7 @@ impl Pool {
         if let Presence::Disk(disk) = found {
             self.measure()?.check(spec.size.bytes().saturating_sub(disk.size_bytes))?;
         }
-        durable::grow(&self.records.path(&spec.file_path()), spec.size.bytes())?;
+        self.store.grow(&self.store.device_path(&spec.directory, &spec.volume), spec.size.bytes())?;
         self.records.store_volume(&record_of(spec))?;
         for export in self.records.exports_of(&spec.volume)? {
             if self.nvmet.is_offered(&export.nqn) {
@@ -101,7 +111,7 @@ impl Pool {
         self.end_exports(volume, &exports)?;
         self.records.with_room(|| {
             self.records.remove_volume(volume)?;
-            durable::remove(&self.records.path(&file_path(directory, volume)))
+            self.store.remove(&self.store.device_path(directory, volume))
         })
     }
 
@@ -124,9 +134,11 @@ impl Pool {
         if self.readable_record(&spec.volume)?.is_some() {
             return Ok(None);
         }
-        Ok(metadata(&self.records.path(&spec.file_path()))?
-            .filter(Metadata::is_file)
-            .map(|found| found.len()))
+        Ok(self
+            .store
+            .find(&self.store.device_path(&spec.directory, &spec.volume))?
+            .filter(|found| found.is_image)
+            .map(|found| found.size_bytes))
     }
 
     fn repair_record(&self, spec: &DiskSpec, file_bytes: u64) -> io::Result<()> {
@@ -148,7 +160,7 @@ impl Pool {
 
     pub(super) fn find(&self, volume: &VolumeId, directory: &AppliancePath) -> io::Result<Presence> {
         let has_file =
-            || metadata(&self.records.path(&file_path(directory, volume))).map(|found| found.is_some());
+            || self.store.find(&self.store.device_path(directory, volume)).map(|found| found.is_some());
         let record = match self.records.volume(volume) {
             Ok(Some(record)) => record,
             Ok(None) => return Ok(if has_file()? { Presence::FileOnly } else { Presence::Absent }),
@@ -161,13 +173,13 @@ impl Pool {
     }
 
     /// Fails if the volume's file was changed by hand so that it cannot have the volume's data.
-    pub(super) fn intact_file(&self, record: &VolumeRecord) -> io::Result<Metadata> {
-        let file = self.records.file_of(record);
-        let problem = match metadata(&file)? {
+    pub(super) fn intact_file(&self, record: &VolumeRecord) -> io::Result<Stored> {
+        let file = self.file_of(record);
+        let problem = match self.store.find(&file)? {
             None => "is missing".to_owned(),
-            Some(found) if !found.is_file() => "is not a regular file".to_owned(),
-            Some(found) if found.len() < record.size_bytes => {
-                format!("was truncated from {} to {} bytes", record.size_bytes, found.len())
+            Some(found) if !found.is_image => "is not a regular file".to_owned(),
+            Some(found) if found.size_bytes < record.size_bytes => {
+                format!("was truncated from {} to {} bytes", record.size_bytes, found.size_bytes)
             }
             Some(found) => return Ok(found),
         };
@@ -182,7 +194,12 @@ impl Pool {
         Ok(Disk {
             volume: record.volume.clone(),
             file_path: file_path(&record.directory, &record.volume),
-            size_bytes: fs::symlink_metadata(self.records.file_of(record)).map_or(0, |found| found.len()),
+            size_bytes: self
+                .store
+                .find(&self.file_of(record))
+                .ok()
+                .flatten()
+                .map_or(0, |found| found.size_bytes),
             exported: exports.iter().all(|export| self.nvmet.is_offered(&export.nqn)),
             nqn: Some(record.nqn.clone()),
             nvme_port: Some(record.nvme_port),
@@ -199,9 +216,4 @@ fn record_of(spec: &DiskSpec) -> VolumeRecord {
         nqn: spec.nqn.clone(),
         nvme_port: spec.nvme_port,
     }
-}
-
-/// Does not follow a link.
-fn metadata(file: &Path) -> io::Result<Option<Metadata>> {
-    if_there(fs::symlink_metadata(file)).map_err(at(file))
 }

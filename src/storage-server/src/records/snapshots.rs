@@ -4,9 +4,8 @@
 //! `pvc-1.del`, in place of `pvc-1.img`: that tells it from a lost file.
 
 use std::collections::BTreeMap;
-use std::fs::{self, Metadata};
+use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use appliance::SnapshotSpec;
@@ -14,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use state_machine::{ByteSize, SnapshotId, VolumeId};
 
 use super::{Records, STATE_DIRECTORY, read, write};
-use crate::durable::{self, BLOCK_BYTES, at, if_there, names};
+use crate::durable::{self, at, if_there, names};
 use crate::nvmet::conflict;
-use crate::reflink::FileCopy;
+use crate::store::{ImageCopy, Store};
 
 const DIRECTORY: &str = "snapshots";
 const RECORD: &str = "snapshot.json";
@@ -38,11 +37,6 @@ pub(crate) struct SnapshotRecord {
 }
 
 impl SnapshotRecord {
-    /// What a copy of the file can come to occupy. XFS also counts blocks that it has reserved for later writes to the file.
-    pub(crate) fn data_bytes_of(file: &Metadata) -> u64 {
-        file.blocks().saturating_mul(BLOCK_BYTES).min(file.len())
-    }
-
     pub(crate) fn is_of(&self, spec: &SnapshotSpec) -> bool {
         self.sizes.keys().eq(&spec.volumes)
     }
@@ -116,10 +110,11 @@ impl Records {
 
     pub(crate) fn store_snapshot(
         &self,
+        store: &dyn Store,
         record: &SnapshotRecord,
-        files: &BTreeMap<VolumeId, FileCopy>,
+        files: &BTreeMap<VolumeId, Box<dyn ImageCopy>>,
     ) -> io::Result<()> {
-        let (new, path) = (self.remove_incomplete()?, self.path(&snapshot_path(&record.id)));
+        let (new, path) = (self.remove_incomplete(store)?, self.path(&snapshot_path(&record.id)));
         durable::create_directory(&self.state, &new)?;
         files.iter().try_for_each(|(volume, copy)| copy.persist(&new.join(file_name(volume))))?;
         write(&new.join(RECORD), record)?;
@@ -127,19 +122,24 @@ impl Records {
         self.sync_snapshots()
     }
 
-    pub(crate) fn remove_snapshot(&self, id: &SnapshotId) -> io::Result<()> {
+    pub(crate) fn remove_snapshot(&self, store: &dyn Store, id: &SnapshotId) -> io::Result<()> {
         let path = self.path(&snapshot_path(id));
-        if_there(fs::rename(&path, self.remove_incomplete()?)).map_err(at(&path))?;
+        if_there(fs::rename(&path, self.remove_incomplete(store)?)).map_err(at(&path))?;
         self.sync_snapshots()?;
-        self.remove_incomplete()?;
+        self.remove_incomplete(store)?;
         self.sync_snapshots()
     }
 
     /// Works on a full file system: the marker is a second name of the record, in the place that the file has left. If this is
     /// interrupted, the file counts as lost until the controllers repeat the change.
-    pub(crate) fn remove_member(&self, group: &SnapshotId, volume: &VolumeId) -> io::Result<()> {
+    pub(crate) fn remove_member(
+        &self,
+        store: &dyn Store,
+        group: &SnapshotId,
+        volume: &VolumeId,
+    ) -> io::Result<()> {
         let (directory, marker) = (self.path(&snapshot_path(group)), self.deletion_marker(group, volume));
-        durable::remove(&self.snapshot_file(group, volume))?;
+        store.remove(&self.snapshot_file(group, volume))?;
         if !marker.exists() {
             if_there(fs::hard_link(directory.join(RECORD), &marker)).map_err(at(&marker))?;
         }
@@ -151,9 +151,9 @@ impl Records {
     }
 
     /// Returns the path, which is free now.
-    fn remove_incomplete(&self) -> io::Result<PathBuf> {
+    fn remove_incomplete(&self, store: &dyn Store) -> io::Result<PathBuf> {
         let path = self.state.join(DIRECTORY).join(INCOMPLETE);
-        if_there(fs::remove_dir_all(&path)).map_err(at(&path))?;
+        store.remove_all(&path)?;
         Ok(path)
     }
 }

@@ -1,0 +1,146 @@
+//! What holds the data of volumes and snapshots, each of which is an *image*. The pool decides, locks and keeps the records; a
+//! [`Store`] only handles images.
+//!
+//! Each image has a path below the pool's directory, which the kernel's target can open: a file, or a link to a block device.
+//! A snapshot appears and disappears by a rename of the directory with its images' paths.
+
+mod files;
+mod survey;
+
+use std::fmt::Debug;
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use state_machine::{AppliancePath, VolumeId};
+
+use crate::records::Records;
+pub(crate) use files::Files;
+
+/// A change is durable when its method returns, unless the method says otherwise.
+pub(crate) trait Store: Debug + Send + Sync {
+    /// The path of a volume's image, whether it exists or not. It ends with the name that [`volume_of_file`] reads.
+    fn device_path(&self, directory: &AppliancePath, volume: &VolumeId) -> PathBuf;
+
+    /// Why a `volumePath` cannot have images.
+    fn flaw_of(&self, directory: &AppliancePath) -> io::Result<Option<String>>;
+
+    /// `None` if nothing has this path.
+    fn find(&self, path: &Path) -> io::Result<Option<Stored>>;
+
+    /// Creates an image that reads as zeros, in a directory that exists. Fails if the path exists.
+    fn create(&self, path: &Path, size_bytes: u64) -> io::Result<()>;
+
+    fn grow(&self, path: &Path, size_bytes: u64) -> io::Result<()>;
+
+    /// Removes an image, if it exists.
+    fn remove(&self, path: &Path) -> io::Result<()>;
+
+    /// Removes a directory with its images, if it exists. Does not sync.
+    fn remove_all(&self, directory: &Path) -> io::Result<()>;
+
+    /// Keeps the image within the space that it was promised, also while it shares blocks with a copy.
+    fn limit_space(&self, path: &Path) -> io::Result<()>;
+
+    /// Makes each write to the image durable before it completes, if the target writes as the result says.
+    fn prepare_export(&self, path: &Path) -> io::Result<TargetIo>;
+
+    fn begin_copy(&self, source: &Path) -> io::Result<Box<dyn ImageCopy>>;
+
+    /// Keeps copies, of any process, off an image until the result is dropped. Fails if one holds back its writes for long.
+    fn hold_off_copies(&self, path: &Path) -> Result<Option<File>, TryLockError>;
+
+    /// Cheap enough for each change.
+    fn usage(&self) -> io::Result<Usage>;
+
+    /// The images of all volumes. Leaves out what cannot be read: one damaged image must not stop the pool.
+    fn survey(&self, records: &Records) -> io::Result<Survey>;
+}
+
+/// A copy without a path: it disappears when it is dropped, or the machine crashes.
+pub(crate) trait ImageCopy: Debug + Send + Sync {
+    fn source(&self) -> io::Result<Stored>;
+
+    /// Does what can be done while writes go on. Returns why the capture would still take longer than `limit`, if it would.
+    fn prepare(&self, limit: Duration) -> io::Result<Option<String>>;
+
+    /// Waits until no other copy and no change works on the source.
+    fn turn(&self) -> io::Result<Box<dyn Turn + '_>>;
+
+    /// Makes what was captured durable.
+    fn sync(&self) -> io::Result<()>;
+
+    fn stored(&self) -> io::Result<Stored>;
+
+    /// Durable only after [`ImageCopy::persist`].
+    fn grow(&self, size_bytes: u64) -> io::Result<()>;
+
+    /// Gives the copy a durable path. Fails if that exists.
+    fn persist(&self, path: &Path) -> io::Result<()>;
+}
+
+/// The right to hold back the writes to a copy's source, until this is dropped.
+pub(crate) trait Turn {
+    /// Makes the copy equal to the source at one moment.
+    fn capture(self: Box<Self>) -> io::Result<()>;
+}
+
+/// What a store has at a path.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Stored {
+    /// False for anything else that has the path, such as a directory.
+    pub(crate) is_image: bool,
+    pub(crate) size_bytes: u64,
+    /// May exceed the size: a file has an extent map, and XFS reserves blocks for later writes.
+    pub(crate) allocated_bytes: u64,
+    /// Changes when the image is replaced. A file's inode.
+    pub(crate) id: u64,
+}
+
+impl Stored {
+    /// What a copy of the image can come to occupy.
+    pub(crate) fn data_bytes(self) -> u64 {
+        self.allocated_bytes.min(self.size_bytes)
+    }
+}
+
+/// How the kernel's target has to write to an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TargetIo {
+    Direct,
+    Buffered,
+}
+
+/// The store's space, as `df` shows it for a file system.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Usage {
+    pub(crate) size_bytes: u64,
+    pub(crate) writable_bytes: u64,
+    /// What is in use while the store is empty.
+    pub(crate) own_bytes: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct VolumeImage {
+    pub(crate) volume: VolumeId,
+    pub(crate) path: PathBuf,
+    pub(crate) stored: Stored,
+    /// False if a link leads out of the store, whose space the image then does not take.
+    pub(crate) is_inside: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    /// The images of the volumes with a readable record.
+    pub(crate) recorded: Vec<VolumeImage>,
+    /// Images that are named like a volume's, and have no readable record.
+    pub(crate) unrecorded: Vec<VolumeImage>,
+    /// What everything else occupies, except snapshots and records.
+    pub(crate) other_bytes: u64,
+}
+
+/// The volume whose data an image with this path has.
+pub(crate) fn volume_of_file(path: &Path) -> Option<VolumeId> {
+    VolumeId::parse(path.file_name()?.to_str()?.strip_suffix(".img")?).ok()
+}

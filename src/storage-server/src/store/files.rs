@@ -1,0 +1,132 @@
+//! Images as sparse files on a file system with reflink.
+
+use std::fs::{self, File, Metadata, TryLockError};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use appliance::file_path;
+use state_machine::{AppliancePath, VolumeId};
+
+use super::{ImageCopy, Store, Stored, Survey, TargetIo, Usage};
+use crate::config::ServerConfig;
+use crate::durable::{self, BLOCK_BYTES, at, if_there};
+use crate::file_system::{FileSystem, is_mount_point, limit_cow};
+use crate::records::Records;
+use crate::reflink::{self, FileCopy};
+
+/// What an empty XFS shows as used: this part for its trees, and an emergency reserve.
+const STRUCTURES_PERCENT: u64 = 2;
+const EMERGENCY_PERCENT: u64 = 5;
+const MAX_EMERGENCY_BYTES: u64 = 32 << 20;
+
+#[derive(Debug)]
+pub(crate) struct Files {
+    pub(super) root: PathBuf,
+    /// A simulated pool may be on any file system.
+    is_simulated: bool,
+}
+
+impl Files {
+    pub(crate) fn of(config: &ServerConfig) -> Self {
+        Self { root: config.directory.clone(), is_simulated: config.simulated_nvmet.is_some() }
+    }
+
+    pub(super) fn device(&self) -> io::Result<u64> {
+        Ok(fs::metadata(&self.root).map_err(at(&self.root))?.dev())
+    }
+}
+
+impl From<&Metadata> for Stored {
+    fn from(file: &Metadata) -> Self {
+        Self {
+            is_image: file.is_file(),
+            size_bytes: file.len(),
+            allocated_bytes: file.blocks().saturating_mul(BLOCK_BYTES),
+            id: file.ino(),
+        }
+    }
+}
+
+impl Store for Files {
+    fn device_path(&self, directory: &AppliancePath, volume: &VolumeId) -> PathBuf {
+        self.root.join(file_path(directory, volume).trim_start_matches('/'))
+    }
+
+    /// Only a plain directory of the pool's file system will do. Elsewhere, space is not counted, and no copy can be made.
+    fn flaw_of(&self, directory: &AppliancePath) -> io::Result<Option<String>> {
+        let (mut path, device) = (self.root.clone(), self.device()?);
+        for component in directory.as_str().split('/').filter(|component| !component.is_empty()) {
+            path.push(component);
+            let flaw = match if_there(fs::symlink_metadata(&path)).map_err(at(&path))? {
+                None => break,
+                Some(found) if found.is_symlink() => "is a symbolic link",
+                Some(found) if !found.is_dir() => "is not a directory",
+                Some(found) if found.dev() != device || is_mount_point(&path) => {
+                    "is another file system, mount or subvolume than the pool"
+                }
+                Some(_) => continue,
+            };
+            return Ok(Some(format!("volumePath {directory}: {} {flaw}", path.display())));
+        }
+        Ok(None)
+    }
+
+    /// Does not follow a link.
+    fn find(&self, path: &Path) -> io::Result<Option<Stored>> {
+        Ok(if_there(fs::symlink_metadata(path)).map_err(at(path))?.as_ref().map(Stored::from))
+    }
+
+    fn create(&self, path: &Path, size_bytes: u64) -> io::Result<()> {
+        durable::create_sparse(path, size_bytes)
+    }
+
+    fn grow(&self, path: &Path, size_bytes: u64) -> io::Result<()> {
+        durable::grow(path, size_bytes)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        durable::remove(path)
+    }
+
+    fn remove_all(&self, directory: &Path) -> io::Result<()> {
+        if_there(fs::remove_dir_all(directory)).map(drop).map_err(at(directory))
+    }
+
+    fn limit_space(&self, path: &Path) -> io::Result<()> {
+        limit_cow(path)
+    }
+
+    fn prepare_export(&self, path: &Path) -> io::Result<TargetIo> {
+        if !self.is_simulated {
+            durable::write_through(path)?;
+        }
+        limit_cow(path)?;
+        // btrfs completes a direct write before the extent that points to it is on the disk.
+        Ok(if FileSystem::of(path)? == FileSystem::Btrfs { TargetIo::Buffered } else { TargetIo::Direct })
+    }
+
+    fn begin_copy(&self, source: &Path) -> io::Result<Box<dyn ImageCopy>> {
+        let source = File::open(source).map_err(at(source))?;
+        Ok(Box::new(FileCopy::begin(source, &self.root, self.is_simulated)?))
+    }
+
+    fn hold_off_copies(&self, path: &Path) -> Result<Option<File>, TryLockError> {
+        reflink::hold_off_copies(path)
+    }
+
+    fn usage(&self) -> io::Result<Usage> {
+        let found = rustix::fs::statvfs(&self.root)?;
+        let size_bytes = found.f_blocks * found.f_frsize;
+        let percent = size_bytes / 100;
+        Ok(Usage {
+            size_bytes,
+            writable_bytes: found.f_bavail * found.f_frsize,
+            own_bytes: percent * STRUCTURES_PERCENT + (percent * EMERGENCY_PERCENT).min(MAX_EMERGENCY_BYTES),
+        })
+    }
+
+    fn survey(&self, records: &Records) -> io::Result<Survey> {
+        self.walk(records)
+    }
+}
