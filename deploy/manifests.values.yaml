@@ -1,5 +1,5 @@
 # Values for deploy/manifests. The addresses are placeholders: deploy/README.md says how to render your own manifests.
-rds:
+appliance:
   managementIP: 192.0.2.10
   storageIP: 192.0.2.20
   basePath: /storage-pool/kubernetes

@@ -28,7 +28,7 @@ Parts, in this order unless some are named:
   hotplug      eight volumes hotplugged into a VM at once, and some unplugged (needs KubeVirt and virtctl)
   removal      a claim that is deleted while it is in use
   network      an ordinary pod must not reach the storage address
-  hosts        whether the appliance accepts connections only from the configured hosts (rds.restrictHosts)
+  hosts        whether the appliance accepts connections only from the configured hosts (appliance.restrictHosts)
   leader       the leading controller is killed while volumes are attached
   path-cut     the storage path is cut for 30 s under writes
   reboot       the appliance is rebooted under writes to several volumes
@@ -529,7 +529,7 @@ expect_connection() {
     elif [ "$found" = "$1" ]; then
         pass "$4"
     else
-        fail "not true: $4; keep rds.restrictHosts off"
+        fail "not true: $4; keep appliance.restrictHosts off"
     fi
 }
 

@@ -1,7 +1,6 @@
 # The chart's values for a Linux server: docs/install.md.
 appliance:
   kind: linux
-rds:
   managementIP: 10.0.0.2
   storageIP: 10.0.0.2
   # Classes may use no other address: every node would connect to it and mount its volumes.

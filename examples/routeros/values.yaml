@@ -1,5 +1,5 @@
 # The chart's values for a MikroTik ROSE Data Server: docs/install.md.
-rds:
+appliance:
   managementIP: 10.0.0.2
   storageIP: 10.0.1.2
   # Classes may use no other address: every node would connect to it and mount its volumes.

@@ -27,7 +27,7 @@ fn helm(arguments: &[&str]) -> Output {
     output.unwrap_or_else(|error| panic!("cannot start {}: {error}", program.display()))
 }
 
-fn stderr(output: &Output) -> String {
+pub(crate) fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
@@ -37,11 +37,30 @@ fn template(set: &str, more: &[&str]) -> Output {
 }
 
 fn template_file(values: &Path, more: &[&str]) -> Output {
-    let file = values.to_str().expect("a path in UTF-8");
-    let fixed =
-        ["template", RELEASE, "deploy/chart", "-n", RELEASE, "--kube-version", KUBERNETES, "-f", file];
+    template_chart("deploy/chart", Some(values), more)
+}
+
+/// Renders the chart with nothing but `--set` arguments.
+pub(crate) fn template_with(sets: &[&str]) -> Output {
+    template_chart("deploy/chart", None, sets)
+}
+
+/// Renders the set "minimal" with the defaults of a release in place of the chart's, as `helm upgrade --reuse-values` does.
+pub(crate) fn template_reusing(release: &str, more: &[&str]) -> Output {
+    let directory = tempfile::tempdir().expect("a directory");
+    let chart = directory.path().join("chart");
+    let copied = Command::new("cp").arg("-r").arg(root().join("deploy/chart")).arg(&chart).status();
+    assert!(copied.expect("cp").success());
+    let defaults = root().join(format!("tests/released/{release}/values.yaml"));
+    fs::copy(defaults, chart.join("values.yaml")).expect("a copy");
+    template_chart(chart.to_str().expect("UTF-8"), Some(&values("minimal")), more)
+}
+
+fn template_chart(chart: &str, values: Option<&Path>, more: &[&str]) -> Output {
+    let fixed = ["template", RELEASE, chart, "-n", RELEASE, "--kube-version", KUBERNETES];
+    let file = values.into_iter().flat_map(|file| ["-f", file.to_str().expect("a path in UTF-8")]);
     let sets = more.iter().flat_map(|value| ["--set", value]);
-    helm(&fixed.into_iter().chain(sets).collect::<Vec<_>>())
+    helm(&fixed.into_iter().chain(file).chain(sets).collect::<Vec<_>>())
 }
 
 /// Renders the chart with one of `SETS`.
@@ -143,14 +162,7 @@ fn valid_values_are_accepted() {
 /// new keys.
 #[test]
 fn the_values_of_the_previous_release_are_accepted() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let chart = directory.path().join("chart");
-    let copied = Command::new("cp").arg("-r").arg(root().join("deploy/chart")).arg(&chart).status();
-    assert!(copied.expect("cp").success());
-    fs::copy(root().join("tests/released/bf9d5ca/values.yaml"), chart.join("values.yaml")).expect("a copy");
-    let (chart, values) = (chart.to_str().expect("UTF-8"), values("minimal"));
-    let file = values.to_str().expect("UTF-8");
-    let output = helm(&["template", RELEASE, chart, "-n", RELEASE, "--kube-version", KUBERNETES, "-f", file]);
+    let output = template_reusing("bf9d5ca", &[]);
     assert!(output.status.success(), "{}", stderr(&output));
     let (old, new) = (parse(&String::from_utf8_lossy(&output.stdout)), render("minimal"));
     let names = |objects: &Objects| objects.0.iter().map(crate::objects::name).collect::<Vec<_>>();

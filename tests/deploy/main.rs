@@ -1,6 +1,7 @@
 //! Tests of `deploy/` that need no cluster.
 //!
 //! - `chart`: runs Helm with each set of values in `values/`
+//! - `alias`: the values `appliance.*` under their other name
 //! - `strict`: each object fits its type in the Kubernetes API, without unknown fields; `custom` does this
 //!   for CRDs
 //! - `policy`: rules for the rendered objects; `broken` tests that each rule detects violations
@@ -13,6 +14,7 @@
 //!
 //! deploy/README.md lists what is not tested.
 
+mod alias;
 mod broken;
 mod chart;
 mod custom;

@@ -28,11 +28,11 @@ const LEDGER_CLASS: &str = "local-raft";
 const SECRET: &str = "rds-csi-appliance";
 
 /// The values for this cluster, with the chart's default classes, one for XFS, and one whose free space is
-/// published if there is a topology.
-pub(crate) fn chart_values() -> Value {
+/// published if there is a topology. The values of the appliance are under `section`.
+pub(crate) fn chart_values(section: &str) -> Value {
     let class = |name: &str, mode: &str, parameters: Value| json!({"name": name, "volumeBindingMode": mode, "parameters": parameters});
     json!({
-        "rds": {"managementIP": network::GATEWAY, "storageIP": network::GATEWAY, "sshPort": SSH_PORT,
+        (section): {"managementIP": network::GATEWAY, "storageIP": network::GATEWAY, "sshPort": SSH_PORT,
                 "basePath": VOLUME_PATH},
         "image": {"repository": images::DRIVER, "tag": images::CURRENT},
         "raftData": {"storageClassName": LEDGER_CLASS},
@@ -68,7 +68,12 @@ impl Cluster {
     /// Runs `helm install` or `helm upgrade` with [`chart_values`] and these settings, with loop devices instead
     /// of NVMe/TCP, and waits until all pods of the driver are current and ready.
     pub(crate) fn helm_apply(&self, action: &str, chart: &Path, settings: &[&str]) -> Result<()> {
-        self.apply_chart(self.helm(action)?, chart, settings)
+        self.apply_chart(self.helm(action)?, chart, "appliance", settings)
+    }
+
+    /// The same with the values of the appliance under `rds`, where a released chart has them.
+    pub(crate) fn helm_apply_as_released(&self, action: &str, chart: &Path, settings: &[&str]) -> Result<()> {
+        self.apply_chart(self.helm(action)?, chart, "rds", settings)
     }
 
     /// Installs the chart's archive with the values in `examples/EXAMPLE`, whose addresses are replaced.
@@ -76,17 +81,18 @@ impl Cluster {
         run(Command::new(tools::helm()?).arg("package").arg(chart()).current_dir(&self.directory))?;
         let mut helm = self.helm("install")?;
         helm.arg("--values").arg(tree().join(format!("examples/{example}/values.yaml")));
-        helm.arg(format!("--set=rds.allowedStorageIPs={{{}}}", network::GATEWAY));
+        helm.arg(format!("--set=appliance.allowedStorageIPs={{{}}}", network::GATEWAY));
         self.apply_chart(
             helm,
             &self.directory.join(concat!("rds-csi-", env!("CARGO_PKG_VERSION"), ".tgz")),
+            "appliance",
             settings,
         )
     }
 
-    fn apply_chart(&self, mut helm: Command, chart: &Path, settings: &[&str]) -> Result<()> {
+    fn apply_chart(&self, mut helm: Command, chart: &Path, section: &str, settings: &[&str]) -> Result<()> {
         let values = self.directory.join("values.yaml");
-        fs::write(&values, chart_values().to_string())?;
+        fs::write(&values, chart_values(section).to_string())?;
         let renderer = tree().join("tests/kubernetes/use-loop-devices");
 
         helm.arg(chart).arg("--values").arg(values).arg("--post-renderer").arg(renderer);

@@ -14,7 +14,7 @@ use crate::objects;
 
 const CLAIM: &str = "old-disk";
 const POD: &str = "keeps-running";
-const FENCE: &str = "rds.fenceName=after-the-move";
+const FENCE: &str = "appliance.fenceName=after-the-move";
 const WITHOUT_SIDECARS: &str = "sidecars.enabled=false";
 
 pub(crate) async fn run(cluster: &Cluster) -> Result<()> {

@@ -21,8 +21,8 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     let mut command = Command::new(built("snapshot-controller")?);
     command.arg("--kubeconfig").arg(cluster.control_plane.administrator());
     let _snapshot_controller = Program::start("snapshot-controller", command, &cluster.logs())?;
-    let port = format!("rds.sshPort={SSH_PORT}");
-    cluster.install_example("linux-server", &["rds.sshUser=root", "snapshots.groups=true", &port])?;
+    let port = format!("appliance.sshPort={SSH_PORT}");
+    cluster.install_example("linux-server", &["appliance.sshUser=root", "snapshots.groups=true", &port])?;
 
     cluster.run_page("docs/snapshots.md")?;
     cluster

@@ -27,14 +27,14 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
         Command::new("tar").arg("--extract").arg("--directory").arg(&source).arg("--file").arg(archive),
     )?;
     let image = format!("image.tag={}", images::RELEASED);
-    cluster.helm_apply("install", &source.join("deploy/chart"), &[FENCE, &image])?;
+    cluster.helm_apply_as_released("install", &source.join("deploy/chart"), &[FENCE, &image])?;
     cluster.claim(&objects::claim(CLAIM, "rds-xfs", "ReadWriteOnce", "Filesystem")).await?;
     cluster.start_pod(&pod("upgraded", NODES[0]))?;
     cluster.write_data("upgraded")?;
     cluster.print(&format!("release {} is installed, and a pod uses a volume", images::RELEASED));
 
     let begun = Instant::now();
-    cluster.helm_apply("upgrade", &driver::chart(), &[FENCE])?;
+    cluster.helm_apply_as_released("upgrade", &driver::chart(), &[FENCE])?;
     cluster.print(&format!("upgraded after {}", elapsed_since(begun)));
     cluster.expect_data("upgraded")?;
     cluster.stop_pod("upgraded").await?;

@@ -135,16 +135,9 @@ true
 
 {{/* Checks that a JSON schema cannot express. */}}
 {{- define "rds-csi.check" -}}
-{{- if not .Values.rds.managementIP }}{{ fail "rds.managementIP is required: the address of the appliance for SSH" }}{{ end -}}
-{{- if not .Values.rds.storageIP }}{{ fail "rds.storageIP is required: the address of the appliance for NVMe/TCP" }}{{ end -}}
-{{- if not .Values.rds.basePath }}{{ fail "rds.basePath is required: the appliance's directory for volume files, for example /storage-pool/kubernetes" }}{{ end -}}
-{{- include "rds-csi.checkAddress" (dict "name" "rds.managementIP" "address" .Values.rds.managementIP "port" "rds.sshPort") -}}
-{{- include "rds-csi.checkAddress" (dict "name" "rds.storageIP" "address" .Values.rds.storageIP "port" "rds.nvmePort") -}}
+{{- include "rds-csi.checkAppliance" . -}}
 {{- range .Values.storageClasses -}}
 {{- include "rds-csi.checkAddress" (dict "name" (printf "storageClasses: %s: nvmeAddress" .name) "address" ((.parameters | default dict).nvmeAddress | default "") "port" "nvmePort") -}}
-{{- end -}}
-{{- range .Values.rds.allowedStorageIPs -}}
-{{- include "rds-csi.checkAddress" (dict "name" "rds.allowedStorageIPs" "address" . "port" "rds.nvmePort") -}}
 {{- end -}}
 {{- if and (eq (toString (.Values.snapshots).enabled) "true") (not (include "rds-csi.isLinux" .)) }}{{ fail "snapshots.enabled: RouterOS cannot copy a volume's data; snapshots need appliance.kind: linux" }}{{ end -}}
 {{- if and (eq (toString (.Values.snapshots).groups) "true") (not (include "rds-csi.hasSnapshots" .)) }}{{ fail "snapshots.groups: snapshots are off; they need a Linux server, and the snapshot CRDs or snapshots.enabled: true" }}{{ end -}}

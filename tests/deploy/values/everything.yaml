@@ -1,5 +1,5 @@
 # All optional features, with an image digest, a topology and a second StorageClass.
-rds:
+appliance:
   managementIP: 2001:db8::10
   storageIP: 2001:db8::20
   basePath: /storage-pool/kubernetes

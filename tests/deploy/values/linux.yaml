@@ -1,7 +1,6 @@
 # A Linux server, with snapshots.
 appliance:
   kind: linux
-rds:
   managementIP: 192.0.2.10
   storageIP: 192.0.2.20
   basePath: /kubernetes

@@ -1,4 +1,4 @@
-# Only the required values.
+# Only the required values, under the alias that the releases know.
 rds:
   managementIP: 192.0.2.10
   storageIP: 192.0.2.20

@@ -1,3 +1,4 @@
+{{- $appliance := include "rds-csi.appliance" . | fromJson -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -38,26 +39,25 @@ data:
     {{- if include "rds-csi.isLinux" . }}
     kind = "linux"
     {{- end }}
-    address = {{ .Values.rds.managementIP | quote }}
-    port = {{ .Values.rds.sshPort }}
-    user = {{ .Values.rds.sshUser | quote }}
+    address = {{ $appliance.managementIP | quote }}
+    port = {{ $appliance.sshPort }}
+    user = {{ $appliance.sshUser | quote }}
     private_key_file = "/etc/rds-csi/appliance/rds-private-key"
     host_key_file = "/etc/rds-csi/appliance/rds-host-key"
-    fence_name = {{ .Values.rds.fenceName | quote }}
-    {{- $pause := .Values.rds.changePauseMs }}
-    {{- if and (not (kindIs "invalid" $pause)) (ne (int $pause) 250) }}
-    change_pause_ms = {{ $pause }}
+    fence_name = {{ $appliance.fenceName | quote }}
+    {{- if ne (int $appliance.changePauseMs) 250 }}
+    change_pause_ms = {{ $appliance.changePauseMs }}
     {{- end }}
-    {{- if .Values.rds.restrictHosts }}
+    {{- if $appliance.restrictHosts }}
     restrict_hosts = true
     {{- end }}
 
     [volumes]
-    nvme_address = {{ .Values.rds.storageIP | quote }}
-    nvme_port = {{ .Values.rds.nvmePort }}
-    volume_path = {{ .Values.rds.basePath | quote }}
-    nqn_prefix = {{ .Values.rds.nqnPrefix | quote }}
-    {{- with .Values.rds.allowedStorageIPs }}
+    nvme_address = {{ $appliance.storageIP | quote }}
+    nvme_port = {{ $appliance.nvmePort }}
+    volume_path = {{ $appliance.basePath | quote }}
+    nqn_prefix = {{ $appliance.nqnPrefix | quote }}
+    {{- with $appliance.allowedStorageIPs }}
     allowed_nvme_addresses = {{ toJson . }}
     {{- end }}
 

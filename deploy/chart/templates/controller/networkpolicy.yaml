@@ -1,3 +1,4 @@
+{{- $appliance := include "rds-csi.appliance" . | fromJson -}}
 {{- if .Values.networkPolicy.enabled }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -56,12 +57,12 @@ spec:
         - {protocol: TCP, port: gateway}
     # The appliance. A policy cannot contain a host name; then only the port is restricted.
     - ports:
-        - {protocol: TCP, port: {{ .Values.rds.sshPort }}}
-      {{- if regexMatch "^[0-9.]+$" .Values.rds.managementIP }}
+        - {protocol: TCP, port: {{ $appliance.sshPort }}}
+      {{- if regexMatch "^[0-9.]+$" $appliance.managementIP }}
       to:
-        - ipBlock: {cidr: {{ .Values.rds.managementIP }}/32}
-      {{- else if contains ":" .Values.rds.managementIP }}
+        - ipBlock: {cidr: {{ $appliance.managementIP }}/32}
+      {{- else if contains ":" $appliance.managementIP }}
       to:
-        - ipBlock: {cidr: "{{ .Values.rds.managementIP }}/128"}
+        - ipBlock: {cidr: "{{ $appliance.managementIP }}/128"}
       {{- end }}
 {{- end }}

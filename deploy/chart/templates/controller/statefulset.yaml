@@ -1,3 +1,4 @@
+{{- $appliance := include "rds-csi.appliance" . | fromJson -}}
 {{- include "rds-csi.check" . }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -110,7 +111,7 @@ spec:
                     - {key: tls.crt, path: operator/tls.crt}
                     - {key: tls.key, path: operator/tls.key}
               - secret:
-                  name: {{ .Values.rds.secretName }}
+                  name: {{ $appliance.secretName }}
                   items:
                     - {key: rds-private-key, path: appliance/rds-private-key}
                     - {key: rds-host-key, path: appliance/rds-host-key}

@@ -1,3 +1,4 @@
+{{- $appliance := include "rds-csi.appliance" . | fromJson -}}
 {{- if eq (include "rds-csi.hasNodes" .) "true" }}
 apiVersion: v1
 kind: ConfigMap
@@ -25,7 +26,7 @@ data:
     [fabric]
     kind = "nvme"
     # Node plugins of version 0.1.0 need the colon.
-    nqn_prefix = "{{ .Values.rds.nqnPrefix }}:"
+    nqn_prefix = "{{ $appliance.nqnPrefix }}:"
     {{- with include "rds-csi.topologyToml" . }}
     {{ . | nindent 4 }}
     {{- end }}
