@@ -110,11 +110,11 @@ async fn a_running_login_follows_the_settings_file() -> Result<()> {
     Lab::run_on(cluster(), async |lab| {
         let (server, path) = (client(lab)?, AppliancePath::parse("/csi")?);
         let (file, mut settings) = (lab.config_path(STORAGE_SERVER), lab.server_config());
-        eventually("the login works", async || Ok(server.capacity(&path).await?)).await?;
+        eventually("the login works", async || Ok(server.volumes.capacity(&path).await?)).await?;
         settings.capacity_bytes = Some(1 << 30);
         for text in [toml::to_string(&settings)?, "capacity_bytes = 'much'".to_owned()] {
             fs::write(&file, text)?;
-            let capacity = server.capacity(&path).await?;
+            let capacity = server.volumes.capacity(&path).await?;
             ensure!(capacity.free_bytes == 1 << 30, "{capacity:?}");
         }
         Ok(fs::write(&file, toml::to_string(&lab.server_config())?)?)
@@ -137,7 +137,7 @@ async fn the_controllers_learn_why_the_program_on_the_server_does_not_work() -> 
     ] {
         let command = vec!["sh".to_owned(), "-c".to_owned(), script];
         let config = ApplianceConfig { kind: ApplianceKind::Linux, command, ..config.clone() };
-        let refused = backend::open(config, |_, _| ())?.capabilities().await;
+        let refused = backend::open(config, |_, _| ())?.confirm_cuts().await;
         ensure!(format!("{refused:?}").contains(cause), "{refused:?}");
     }
     Ok(())

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use backend::{ApplianceConfig, Backend, DiskSpec, RouterOs};
+use backend::{ApplianceConfig, DiskSpec, Fencing, RouterOs, Volumes};
 use serde_json::Value;
 use state_machine::{AppliancePath, ByteSize, Nqn, VolumeId, VolumeName};
 use tests::kubernetes::objects::bound_claim;
@@ -54,7 +54,7 @@ async fn create_disk(backend: &RouterOs, id: &str, directory: &str) -> Result<()
     let volume = VolumeId::parse(id)?;
     let spec = DiskSpec {
         nqn: Nqn::of_volume(&Nqn::parse("nqn.2000-02.com.mikrotik")?, &volume)?,
-        slot: volume.slot(),
+        has_legacy_name: false,
         volume,
         directory: AppliancePath::parse(directory)?,
         size: ByteSize::exactly(1 << 20).context("invalid size")?,

@@ -118,7 +118,7 @@ async fn second_cluster_needs_a_rebuild(lab: &mut Lab) -> Result<()> {
     let volume = ConnectedVolume::create(lab, &lab.csi("controller-0")?, "first", NODE).await?;
     let (pool, first) = (pool_id(lab).await?, lab.status("controller-0").await?.cluster_id);
     let appliance = server::client(lab)?;
-    let term = appliance.highest_term().await?;
+    let term = appliance.fencing.highest_term().await?;
 
     lose_everything(lab).await?;
     reach_term(lab, term + 1).await?;
@@ -127,7 +127,7 @@ async fn second_cluster_needs_a_rebuild(lab: &mut Lab) -> Result<()> {
     ensure!(expect_findings(lab, &["identity"]).await?.contains(&first));
     ensure!(rebuild(lab, "adopt").await?.contains(&first));
     expect_refused(lab, &[&first]).await?;
-    ensure!(appliance.list().await?.len() == 1);
+    ensure!(appliance.volumes.list().await?.len() == 1);
 
     rebuild(lab, "rebuild").await?;
     let csi = lab.csi("controller-0")?;
@@ -151,7 +151,7 @@ async fn a_second_cluster_gets_a_linux_server_only_by_a_rebuild() -> Result<()> 
         .await?;
         ensure!(offered(lab)?.len() == 1);
         // A controller of 0.2.0 names no cluster.
-        let refused = server::client(lab)?.begin_term(1 << 30).await;
+        let refused = server::client(lab)?.fencing.begin_term(1 << 30).await;
         ensure!(matches!(refused, Err(backend::BackendError::Foreign { .. })), "{refused:?}");
         Ok(())
     })
@@ -183,7 +183,7 @@ async fn an_empty_pool_is_not_accepted_in_place_of_the_real_one() -> Result<()> 
         expect_findings(lab, &["identity"]).await?;
         let shown = ctl_ok(lab, &["volumes"]).await?;
         ensure!(shown.contains(&pool) && !shown.contains("delete the claim"), "{shown}");
-        ensure!(server::client(lab)?.highest_term().await? == 0, "the wrong pool was changed");
+        ensure!(server::client(lab)?.fencing.highest_term().await? == 0, "the wrong pool was changed");
 
         lose_everything(lab).await?;
         let refused = ctl(lab, &["restore", &backup]).await?;

@@ -75,9 +75,9 @@ async fn the_installed_package_serves_the_authorized_key_only() -> Result<()> {
         anyhow::Ok(backend::open(ApplianceConfig { kind: ApplianceKind::Linux, port, ..config }, |_, _| ())?)
     };
     let leader = client("client")?;
-    eventually("the server accepts a term", async || Ok(leader.begin_term(7).await?)).await?;
-    ensure!(client("client")?.highest_term().await? == 7);
-    let refused = client("other")?.highest_term().await;
+    eventually("the server accepts a term", async || Ok(leader.fencing.begin_term(7).await?)).await?;
+    ensure!(client("client")?.fencing.highest_term().await? == 7);
+    let refused = client("other")?.fencing.highest_term().await;
     ensure!(format!("{refused:?}").contains("rejected the SSH key of user rds-csi"), "{refused:?}");
     Ok(())
 }

@@ -2,7 +2,6 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use backend::Backend;
@@ -10,7 +9,7 @@ use lab::dev::{Appliance, Cluster, STORAGE_SERVER};
 use rustix::fs::{CWD, Mode, mkfifoat};
 
 /// Another client of the cluster's appliance, with its own connection.
-pub fn client(cluster: &Cluster) -> Result<Arc<dyn Backend>> {
+pub fn client(cluster: &Cluster) -> Result<Backend> {
     let mut settings: toml::Table = fs::read_to_string(cluster.config_path("controller-0"))?.parse()?;
     let appliance = settings.remove("appliance").context("the settings have no appliance")?;
     Ok(backend::open(appliance.try_into()?, |_, _| ())?)
@@ -25,7 +24,7 @@ pub async fn expect_empty(cluster: &Cluster, appliance: Appliance) -> Result<()>
         ensure!(left.is_empty(), "left on the appliance: {left:?}");
     } else {
         let server = client(cluster)?;
-        let left = (server.list().await?, offered(cluster)?, server.snapshots().await?);
+        let left = (server.volumes.list().await?, offered(cluster)?, server.snapshots().await?);
         ensure!(left == Default::default(), "left on the server: {left:?}");
     }
     Ok(())

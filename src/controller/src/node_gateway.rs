@@ -251,10 +251,7 @@ impl NodeGateway for Gateway {
         };
         let may_be_cut = self.replica.read(crate::deadline::of(&request, ANSWER_TIMEOUT), may_be_cut).await;
         let is_cut = may_be_cut.map_err(|error| status::no_quorum(&error.to_string()))? && {
-            let exports = self
-                .keys
-                .backend
-                .exports(Some(&volume))
+            let exports = appliance::read_exports(&self.keys.backend, Some(&volume))
                 .await
                 .map_err(|error| appliance::status_of(&error))?;
             exports.iter().all(|export| export.generation != generation)

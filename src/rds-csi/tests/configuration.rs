@@ -35,7 +35,11 @@ struct Reference {
 fn chart_value(template: &'static str, section: &str, setting: &str) -> Option<&'static str> {
     let (mut present, mut condition) = ("", None);
     for line in template.lines().map(str::trim) {
-        let value = line.split(".Values.").nth(1).and_then(|rest| rest.split([' ', ')']).next());
+        let value = line
+            .split(".Values.")
+            .nth(1)
+            .or_else(|| line.split('$').find(|rest| rest.starts_with("appliance.")));
+        let value = value.and_then(|rest| rest.split([' ', ')']).next());
         if line.starts_with('[') {
             (present, condition) = (line.trim_matches(['[', ']']), None);
         } else if line.starts_with("{{- end") {

@@ -7,7 +7,7 @@ use std::io;
 use std::net::TcpListener;
 use std::path::Path;
 
-use backend::SERVE_COMMAND;
+use appliance::SERVE_COMMAND;
 
 use crate::config::ServerConfig;
 use crate::durable::at;

@@ -111,29 +111,33 @@ pub(super) async fn deposed_leader(lab: &mut VmLab) -> Result<()> {
     volume.bring(lab, node).await?;
     let writer = Writer::start(lab, node, &volume).await?;
     let deposed = server::client(lab.cluster())?;
-    let term = deposed.highest_term().await?;
+    let term = deposed.fencing.highest_term().await?;
     let identity = deposed.identity().await?.unwrap_or_default();
     let cluster = identity.owner.ok_or_else(|| anyhow::anyhow!("the pool has no owner"))?;
-    deposed.act_for(backend::Claimant { cluster, pool: identity.pool });
-    deposed.begin_term(term).await?;
+    deposed.require_ownership()?.act_for(backend::Claimant { cluster, pool: identity.pool });
+    deposed.fencing.begin_term(term).await?;
 
     let leader = lab.cluster().leader(Duration::from_millis(PATIENCE_MS)).await?.name;
     lab.cluster().kill(&leader)?;
     lab.cluster().start(&leader)?;
     eventually("the server has the new term", async || {
-        ensure!(deposed.highest_term().await? > term);
+        ensure!(deposed.fencing.highest_term().await? > term);
         Ok(())
     })
     .await?;
 
     let (id, nqn) = (VolumeId::parse(&volume.id)?, Nqn::parse(&volume.publish_context(node)?["nvme_nqn"])?);
     let directory = deposed
+        .volumes
         .list()
         .await?
         .iter()
         .find_map(backend::Disk::directory)
         .ok_or_else(|| anyhow::anyhow!("no volume"))?;
-    for late in [deposed.cut(&id, &NodeId::parse(node)?, &nqn).await, deposed.remove(&id, &directory).await] {
+    for late in [
+        deposed.require_attachment_exports()?.cut(&id, &NodeId::parse(node)?, &nqn).await,
+        deposed.volumes.remove(&id, &directory).await,
+    ] {
         ensure!(matches!(late, Err(BackendError::StaleTerm { .. })), "{late:?}");
     }
     writer.expect_progress().await?;

@@ -114,7 +114,7 @@ fn btrfs(pool: &Pool) -> Outcome {
     }
     let mut files = pool.survey()?.recorded;
     files.retain(|file| {
-        file.metadata.is_file() && File::open(&file.path).is_ok_and(|file| !is_written_in_place(&file))
+        file.stored.is_image && File::open(&file.path).is_ok_and(|file| !is_written_in_place(&file))
     });
     if let Some(file) = files.first() {
         problems.push(format!(

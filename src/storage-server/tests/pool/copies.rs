@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use backend::{Backend, LinuxServer, SnapshotSpec};
+use backend::{AttachmentExports, Fencing, Inspection, LinuxServer, SnapshotSpec, Volumes};
 use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags, major, minor, statvfs};
 use state_machine::{FsType, Image, SnapshotId};
 
