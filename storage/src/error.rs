@@ -29,6 +29,9 @@ pub enum StorageError {
         found: String,
         supported: &'static str,
     },
+    /// The data is intact, and this program has no rules for it.
+    #[error("{} has an {problem}", path.display())]
+    UnsupportedLedger { path: PathBuf, problem: String },
     /// The content differs from what was written.
     #[error(
         "{} is damaged: {problem}. If a quorum of the other replicas is healthy, empty this replica's \
@@ -81,6 +84,7 @@ impl From<StorageError> for io::Error {
             StorageError::Locked { .. }
             | StorageError::OtherReplica { .. }
             | StorageError::UnknownFormat { .. }
+            | StorageError::UnsupportedLedger { .. }
             | StorageError::Encoding { .. }
             | StorageError::OtherCluster { .. } => Self::other(error),
         }

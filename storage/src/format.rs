@@ -2,13 +2,15 @@
 //!
 //! The `FORMAT` file has the version of the directory's layout. Each record has its own version: the variant
 //! of [`Record`]. A variant never changes; a new version is appended as a new variant, and old ones stay
-//! readable. Tests pin the bytes of each version.
+//! readable. Tests pin the bytes of each version. The ledger chooses the layout of its commands and its state
+//! itself: `src/state-machine/src/format`.
 
 use std::path::Path;
 
 use bincode::Options;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use state_machine::UnsupportedVersion;
 
 use crate::error::StorageError;
 
@@ -90,7 +92,12 @@ pub(crate) fn decode_record<T: DeserializeOwned>(
     path: &Path,
 ) -> Result<T, StorageError> {
     let decoded = options(limit_bytes).deserialize(bytes);
-    decoded.map_err(|error| StorageError::damaged(path, format!("{what} cannot be decoded: {error}")))
+    decoded.map_err(|error| match error.to_string() {
+        problem if problem.starts_with(UnsupportedVersion::PREFIX) => {
+            StorageError::UnsupportedLedger { path: path.to_owned(), problem }
+        }
+        problem => StorageError::damaged(path, format!("{what} cannot be decoded: {problem}")),
+    })
 }
 
 #[cfg(test)]

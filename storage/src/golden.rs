@@ -238,10 +238,9 @@ fn commands_and_state_version_1() {
 }
 
 /// One cut is confirmed, and one is pending.
-#[test]
-fn commands_and_state_of_cluster_version_4() {
+fn cut_commands(version: u32) -> Vec<Command> {
     let mut commands =
-        vec![Command::RaiseClusterVersion { version: 4 }, Command::SetApplianceCuts { enabled: true }];
+        vec![Command::RaiseClusterVersion { version }, Command::SetApplianceCuts { enabled: true }];
     commands.extend(
         ledger_commands()
             .into_iter()
@@ -261,18 +260,22 @@ fn commands_and_state_of_cluster_version_4() {
         Command::Cut { volume: volume(), node: second(), generation: Generation(5), reason },
         Command::CutFailed { volume: volume(), node: second(), generation: Generation(5), problem },
     ]);
+    commands
+}
+
+#[test]
+fn cuts_of_cluster_version_6() {
     let state = assert_hashes(
-        commands,
-        "a6a98ad288a66c31418d0b1f0aa1b90857f810eee20311865bc8760f4c26aff2",
-        "a16bce58fc8f29e5baac87fb839132417321fc3d659e7b159472336db01c81ed",
+        cut_commands(6),
+        "6246b6ae08dba1ddfff7b0d53869a7a20a49124265a225d40095b2d547239ec1",
+        "425d5bac9950dbddf0ea0c0e2fead22ee4f685a946beb8755a6593821c0e871a",
     );
-    assert!(state.is_being_cut(&volume(), &second()));
+    assert!(state.is_being_cut(&volume(), &NodeId::parse("n2").unwrap()));
 }
 
 /// A snapshot in each phase, an abandoned one, and a volume of each kind of source.
-#[test]
-fn commands_and_state_of_cluster_version_5() {
-    let mut commands = vec![Command::RaiseClusterVersion { version: 5 }];
+fn copy_commands(version: u32) -> Vec<Command> {
+    let mut commands = vec![Command::RaiseClusterVersion { version }];
     commands.extend(
         ledger_commands().into_iter().take_while(|command| !matches!(command, Command::ExpandVolume { .. })),
     );
@@ -300,10 +303,15 @@ fn commands_and_state_of_cluster_version_5() {
         clone("pvc-2", Source::Snapshot(id(2))),
         clone("pvc-3", Source::Volume(volume())),
     ]);
+    commands
+}
+
+#[test]
+fn copies_of_cluster_version_6() {
     let state = assert_hashes(
-        commands,
-        "32bf4fae4ce30ba71359e845a1dfcc5cc3b5bb645eac11d103ba6581c0f20cb2",
-        "d3fd3afc0f85ed7f88133982ea078fe92e94b28262deecfb6d1f4e361bcb3ddd",
+        copy_commands(6),
+        "6bdda1b9977ddedca67f6b65c5ca065ed9f9d7c891e6bc51eeeb609fc68e5710",
+        "b0b57131454910ff6e9250b5ebd4f3dcc14f84cedb92b551711c09e8f2b2749f",
     );
     assert_eq!((state.snapshots().len(), state.volumes().len()), (3, 3));
 }
@@ -345,10 +353,29 @@ fn commands_and_state_of_cluster_version_7() {
     ]);
     let state = assert_hashes(
         commands,
-        "4b027b5f4ded9b27af2696bdf0c9e998d0a2415b7f3bafa4b5a6f34fc79054f0",
-        "04fa41fdfc120aa0c56ac30629c76903e456ccee25f4abaaef39643672ccb4a8",
+        "a0cda298578afa98f5fa08597472aa674664283c492a6031741831b28902966b",
+        "22ff09e2b990f640df5feb42271c63e5152d948a6555cec1bf1e3454fa04a77c",
     );
     assert!(state.pool_id().is_some() && state.findings().count() == 1);
+}
+
+/// A renamed field or variant changes these hashes.
+#[test]
+fn cuts_of_cluster_version_7() {
+    assert_hashes(
+        cut_commands(7),
+        "4d2f2d5b67766496047c428915a0e30ae57d009f96493ef9d1bdc016544931a7",
+        "e6e87e59f9165858b7135cc5b49f50d58d93851bc8582ff71878707b99aef712",
+    );
+}
+
+#[test]
+fn copies_of_cluster_version_7() {
+    assert_hashes(
+        copy_commands(7),
+        "72a67a479d3a730318d331e7ad0f1fe1717fde43212b16ed463c1a3ff0e81ce6",
+        "6c8040208c9c369b240dec31959e084f83d775bd955a12f69296d749fb84ae9e",
+    );
 }
 
 /// Checks the hashes of the encoded log and of the state that it gives, and returns that state.
@@ -381,10 +408,10 @@ fn commands_of_cluster_version_2() {
 }
 
 #[test]
-fn state_of_cluster_version_3() {
+fn duplicate_nodes_of_cluster_version_6() {
     let mut state = State::default();
     let mut apply = |command| state.apply(Entry { at: LedgerTime(0), command });
-    apply(Command::SetClusterVersion { version: 3 });
+    apply(Command::SetClusterVersion { version: 6 });
     let boot = |name: &str| BootId::parse(name).unwrap();
     let register = |name: &str, replaces: Option<&str>| Command::RegisterNode {
         node: node(),
@@ -405,7 +432,7 @@ fn state_of_cluster_version_3() {
     );
     let bytes = encode("a state", &state, MAX_ENTRY_BYTES).unwrap();
     assert_eq!(decode::<State>("a state", &bytes, MAX_ENTRY_BYTES, Path::new("")).unwrap(), state);
-    assert_eq!(hash(&bytes), "b8ba894ca6309ce1da4ffb4e91a7128fb7f8c46d41dea73c1b4313a6ef1ab4ed");
+    assert_eq!(hash(&bytes), "611f5e382878bc1f1d179997ed85a4176ed317e58be88c0300a9113ff444ab2a");
 }
 
 fn hash(bytes: &[u8]) -> String {

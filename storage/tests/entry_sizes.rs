@@ -111,6 +111,12 @@ fn longest_commands() -> Vec<Command> {
         Command::OperationAbandoned { volume: of(), generation, problem: problem.clone() },
         Command::GrantFailed { volume: of(), node: node.clone(), generation, problem },
         Command::publish(of(), node.clone(), mode, observed.clone().bounded(), Some(generation)),
+        Command::PublishReturning {
+            volume: of(),
+            node: node.clone(),
+            mode,
+            observed: observed.clone().bounded(),
+        },
         Command::Publish { volume: of(), node: node.clone(), mode, observed: observed.bounded() },
         Command::Unpublish { volume: of(), node: Some(node.clone()), require_proof: true },
         Command::RegisterNode {

@@ -17,6 +17,7 @@ use common::{
 use openraft::async_runtime::WatchReceiver;
 use openraft::entry::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
+use state_machine::{Command, Entry, LedgerTime};
 use storage::{LogEntry, MAX_ENTRY_BYTES, ReplicaNode, StorageError, Store, check_entry_size};
 use tempfile::tempdir;
 use tokio::time::timeout;
@@ -186,6 +187,26 @@ async fn a_directory_belongs_to_one_store_at_a_time() {
     assert!(matches!(Store::open(dir.path()), Err(StorageError::Locked { .. })));
     drop(machine);
     open(dir.path());
+}
+
+#[tokio::test]
+async fn a_cluster_version_without_a_release_is_refused_and_not_reported_as_damage() {
+    let entry = Entry { at: LedgerTime(0), command: Command::RaiseClusterVersion { version: 5 } };
+    let raise = vec![LogEntry { log_id: log_id(0), payload: EntryPayload::Normal(entry.into()) }];
+    for is_in_snapshot in [false, true] {
+        let dir = tempdir().unwrap();
+        let mut store = open(dir.path());
+        if is_in_snapshot {
+            apply(&mut store.machine, raise.clone()).await;
+            store.machine.build_snapshot().await.unwrap();
+        } else {
+            append_and_wait(&mut store.log, raise.clone()).await.unwrap();
+        }
+        drop(store);
+        let refusal = Store::open(dir.path()).unwrap_err();
+        assert!(matches!(refusal, StorageError::UnsupportedLedger { .. }), "{refusal}");
+        assert!(refusal.to_string().contains("has an unsupported cluster version 5"), "{refusal}");
+    }
 }
 
 /// A directory with all kinds of content.

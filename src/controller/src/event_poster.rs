@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use observer::{Answer, Event, EventReason, Events, Observer};
 use replica::Replica;
-use state_machine::{BY_UNPUBLISH, Fact, LedgerTime, MigrationOutcome, Record, State, VolumeId};
+use state_machine::{DetachCause, Fact, LedgerTime, MigrationOutcome, Record, State, VolumeId};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -141,7 +141,7 @@ impl EventPoster {
                 self.metrics.migration_took(Duration::from_millis(record.at.millis_since(*started_at)));
             }
             Fact::ReapDecided { .. } => self.metrics.reaped(),
-            Fact::Detached { by, .. } if by != BY_UNPUBLISH => self.metrics.stale_cleared(),
+            Fact::Detached { cause: DetachCause::Forced, .. } => self.metrics.stale_cleared(),
             Fact::Created { .. }
             | Fact::Expanded { .. }
             | Fact::Attached { .. }
@@ -195,10 +195,10 @@ fn begin(state: &State, last_old: u64) -> Progress {
 fn event_of(fact: &Fact) -> Option<(EventReason, String)> {
     Some(match fact {
         Fact::Attached { node, .. } => (EventReason::VolumeAttached, format!("attached to {node}")),
-        Fact::Detached { node, by, evidence } if by == BY_UNPUBLISH => {
-            (EventReason::VolumeDetached, format!("detached from {node}: {evidence}"))
-        }
-        Fact::Detached { node, by, evidence } => {
+        Fact::Detached {
+            node, cause: DetachCause::Reported | DetachCause::Unpublished, evidence, ..
+        } => (EventReason::VolumeDetached, format!("detached from {node}: {evidence}")),
+        Fact::Detached { node, cause: DetachCause::Forced, by, evidence } => {
             (EventReason::StaleAttachmentCleared, format!("force-detached from {node} by {by}: {evidence}"))
         }
         Fact::MigrationStarted { id, source, target, timeout_seconds } => (
@@ -273,7 +273,7 @@ mod tests {
     fn only_some_facts_have_an_event() {
         let node = || NodeId::parse("node-a").unwrap();
         let detached =
-            |by: &str| Fact::Detached { node: node(), by: by.to_owned(), evidence: "e".to_owned() };
+            |cause| Fact::Detached { node: node(), cause, by: "x".to_owned(), evidence: "e".to_owned() };
         let ended = |outcome| Fact::MigrationEnded {
             id: MigrationId(7),
             outcome,
@@ -285,9 +285,9 @@ mod tests {
             (Fact::Created { size: ByteSize::at_least(1).unwrap() }, None),
             (Fact::Attached { node: node(), generation: Generation(1) }, Some("VolumeAttached")),
             (Fact::Revoked { node: node(), why: String::new() }, None),
-            (detached(BY_UNPUBLISH), Some("VolumeDetached")),
-            (detached("Kubernetes"), Some("StaleAttachmentCleared")),
-            (detached("operator dev"), Some("StaleAttachmentCleared")),
+            (detached(DetachCause::Reported), Some("VolumeDetached")),
+            (detached(DetachCause::Unpublished), Some("VolumeDetached")),
+            (detached(DetachCause::Forced), Some("StaleAttachmentCleared")),
             (Fact::MigrationOverdue { id: MigrationId(7) }, Some("MigrationOverdue")),
             (ended(MigrationOutcome::Success), Some("MigrationCompleted")),
             (ended(MigrationOutcome::Failed), Some("MigrationFailed")),

@@ -27,7 +27,7 @@ pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
         },
         attachments: volume.attachments.iter().map(attachment_message).collect(),
         migration: volume.migration.as_deref().map(|migration| running_message(&volume.id, migration)),
-        cut_off_nodes: volume.force_detached.iter().map(ToString::to_string).collect(),
+        cut_off_nodes: volume.force_detached.keys().map(ToString::to_string).collect(),
         parameters: csi::context::class_parameters(&volume.parameters).into_iter().collect(),
         ledger_time_ms: state.clock().0,
         source: state.source_of(&volume.id).map(ToString::to_string),
@@ -186,7 +186,9 @@ fn describe(fact: &Fact) -> (&'static str, Option<&NodeId>, Option<MigrationId>,
             ("Attached", Some(node), None, format!("generation {generation}"))
         }
         Fact::Revoked { node, why } => ("Revoked", Some(node), None, why.clone()),
-        Fact::Detached { node, by, evidence } => ("Detached", Some(node), None, format!("{by}: {evidence}")),
+        Fact::Detached { node, by, evidence, .. } => {
+            ("Detached", Some(node), None, format!("{by}: {evidence}"))
+        }
         Fact::MigrationStarted { id, source, target, timeout_seconds } => {
             let detail = format!("from {source} to {target} within {timeout_seconds} s");
             ("MigrationStarted", Some(target), Some(*id), detail)

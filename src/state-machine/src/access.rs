@@ -68,6 +68,7 @@ impl FsType {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum AccessType {
     /// A raw block device.
     Block,
@@ -77,6 +78,7 @@ pub enum AccessType {
 
 /// The properties in which a repeated publish has to be the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct AttachmentMode {
     pub access_mode: AccessMode,
     pub access_type: AccessType,

@@ -6,45 +6,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::AttachmentMode;
 use crate::cut::CutReason;
+use crate::format::has_released_layout;
 use crate::ids::{BootId, ByteSize, HostAddress, NodeId, Nqn, VolumeId, VolumeName};
 use crate::migration::{MigrationId, ReapDecision};
 use crate::observed::{Observed, OffProof};
 use crate::pool::{Finding, PoolId, Topic};
 use crate::snapshot::{SnapshotContent, SnapshotId, Source};
 use crate::state::State;
+use crate::version::{NAMED_VERSION, POOL_VERSION, VERSION_6};
 use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeParameters};
 
-/// The newest cluster version that this program knows. A fresh ledger begins with version 1.
-///
-/// - 2: restore, raised epochs, imported volumes.
-/// - 3: stricter admission of a second node, memory of replaced boots, creations that a later request corrects, and short
-///   slots on the appliance.
-/// - 4: appliances that cut attachments.
-/// - 5: snapshots and clones.
-/// - 6: publishes and unpublishes that need the quorum only once.
-/// - 7: the pool's ID, findings about the appliance, deletion of a group's members, and more ways out of a pending operation.
-pub const CLUSTER_VERSION: u32 = 7;
-
-/// From this cluster version on, the state has the pool's ID and the findings, and the rules of version 7 apply.
-pub const POOL_VERSION: u32 = 7;
-
-/// From this cluster version on, a publish or an unpublish may need the quorum only once.
-pub(crate) const ONE_ROUND_VERSION: u32 = 6;
-
-/// From this cluster version on, the state has snapshots and the sources of volumes.
-pub(crate) const COPY_VERSION: u32 = 5;
-
-/// From this cluster version on, the state has the cuts.
-pub(crate) const CUT_VERSION: u32 = 4;
-
-/// From this cluster version on, `apply` uses the stricter rules. Older entries keep their old meaning, so that replicas
-/// of both versions compute the same state from the same log.
-pub(crate) const VERSION_3_RULES: u32 = 3;
-
-/// From this cluster version on, new disks get short slots, which all members find.
-pub(crate) const SHORT_SLOT_VERSION: u32 = 3;
-
-/// A log entry: a command and the ledger time at which the leader stamped it.
+/// A log entry: a command and the ledger time at which the leader stamped it. Its encoding is positional, so it cannot gain a
+/// field.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The ledger's time from now on, unless it is later already.
@@ -52,8 +25,9 @@ pub struct Entry {
     pub command: Command,
 }
 
-/// A change of the ledger. New variants are appended: their order is the encoding on disk.
+/// A change of the ledger. `format/messages.rs` has its encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub enum Command {
     /// Advances the ledger's time.
     Tick,
@@ -143,6 +117,7 @@ pub enum Command {
         /// The backup's name: pieces of two backups are never mixed.
         backup: String,
         /// See [`State::pieces`].
+        #[serde(with = "crate::format::piece")]
         piece: Box<State>,
         /// With the last piece: the number of volumes that must have been restored.
         volumes: Option<u64>,
@@ -155,7 +130,7 @@ pub enum Command {
         /// The source of the import, for the volume's history.
         from: String,
     },
-    /// Sets a cluster version from 3 on. A program that knows only version 2 cannot decode this entry, so it refuses to start
+    /// Sets a cluster version above 2. A program that knows only version 2 cannot decode this entry, so it refuses to start
     /// on the log: it would apply later entries by other rules.
     RaiseClusterVersion { version: u32 },
     /// Two machines report under one node name: `boot` runs while the recorded boot does, so neither proves that the other
@@ -267,22 +242,24 @@ impl Command {
             | Self::ReportDisconnected { .. }
             | Self::Reap { .. }
             | Self::NodeIsOff { .. } => 1,
-            Self::Restore { piece, .. } => piece.cluster_version.max(2),
-            Self::RaiseEpoch { .. } | Self::AdoptVolume { .. } => 2,
-            Self::RunsBeside { .. } => 3,
-            Self::SetApplianceCuts { .. }
+            Self::Restore { .. } | Self::AdoptVolume { .. } if !has_released_layout(self) => NAMED_VERSION,
+            Self::Restore { piece, .. } if piece.cluster_version > 2 => VERSION_6,
+            Self::Restore { .. } | Self::RaiseEpoch { .. } | Self::AdoptVolume { .. } => 2,
+            Self::RunsBeside { .. }
+            | Self::SetApplianceCuts { .. }
             | Self::Cut { .. }
             | Self::CutConfirmed { .. }
-            | Self::CutFailed { .. } => CUT_VERSION,
-            Self::CloneVolume { .. }
+            | Self::CutFailed { .. }
+            | Self::CloneVolume { .. }
             | Self::CreateSnapshot { .. }
             | Self::SnapshotTaken { .. }
             | Self::DeleteSnapshot { .. }
             | Self::SnapshotDeleted { .. }
             | Self::SnapshotFailed { .. }
             | Self::SnapshotAbandoned { .. }
-            | Self::AdoptSnapshot { .. } => COPY_VERSION,
-            Self::PublishExported { .. } | Self::UnpublishDisconnected { .. } => ONE_ROUND_VERSION,
+            | Self::AdoptSnapshot { .. }
+            | Self::PublishExported { .. }
+            | Self::UnpublishDisconnected { .. } => VERSION_6,
             Self::RecordPool { .. }
             | Self::SetFinding { .. }
             | Self::UpdateVolume { .. }

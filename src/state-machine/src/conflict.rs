@@ -21,6 +21,7 @@ pub(crate) const CONFLICT_BOOTS: usize = 4;
 
 /// A boot that was replaced by a later one of the same node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ReplacedBoot {
     pub boot: BootId,
     /// The attachments that it may have been connected to, as they were then.
@@ -33,14 +34,16 @@ pub type Conflict = BTreeMap<BootId, LedgerTime>;
 /// The boots of one node that ran at the same time as another one: a registration of one of them proves nothing about the
 /// others.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Beside {
     pub(crate) boots: VecDeque<BootId>,
     /// When two of them reported last.
     pub(crate) seen: LedgerTime,
 }
 
-/// Machines that share a node name. Part of the state from cluster version 3 on.
+/// Machines that share a node name. Empty below cluster version 6.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Machines {
     /// Oldest first.
     pub(crate) replaced: BTreeMap<NodeId, VecDeque<ReplacedBoot>>,

@@ -1,24 +1,58 @@
 //! The history of each volume: its last records, numbered over the whole ledger.
 //!
-//! The leader turns them into events, and `ctl` shows them. They are deleted with the volume.
+//! The leader turns them into events, and `ctl` shows them. They are deleted with the volume. No rule of the ledger reads
+//! them. Their texts are part of the state, so a text changes only with the cluster version.
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::POOL_VERSION;
 use crate::ids::{ByteSize, NodeId, VolumeId};
 use crate::migration::{MigrationId, MigrationOutcome};
 use crate::state::State;
-use crate::volume::{Generation, LedgerTime, Volume};
+use crate::volume::{Generation, LedgerTime};
 
 /// Records that are kept of a volume.
 pub const HISTORY_KEPT: usize = 32;
 
 /// `by` of a detachment that Kubernetes requested, also by publishing the volume to another node.
-pub const BY_UNPUBLISH: &str = "unpublish";
+pub(crate) const BY_UNPUBLISH: &str = "unpublish";
 /// The evidence of a detachment that the node itself has reported.
-pub const PROVEN_OFF: &str = "its node is neither connected nor connecting";
+pub(crate) const PROVEN_OFF: &str = "its node is neither connected nor connecting";
+/// The start of the reason for revoking an attachment when the volume moves.
+pub(crate) const MOVED_TO: &str = "the volume is published to";
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DetachCause {
+    /// Kubernetes requested it, and the node's own report freed the attachment.
+    Reported,
+    /// Kubernetes requested it, and a cut freed the attachment, or no proof was required.
+    Unpublished,
+    /// An operator ordered it, or the node was declared off.
+    #[default]
+    Forced,
+}
+
+/// Why an attachment is freed: the content of its [`Fact::Detached`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Detachment {
+    pub cause: DetachCause,
+    pub by: String,
+    pub evidence: String,
+}
+
+impl Detachment {
+    pub(crate) fn new(cause: DetachCause, by: &str, evidence: &str) -> Self {
+        Self { cause, by: by.to_owned(), evidence: evidence.to_owned() }
+    }
+
+    /// The node is proven to be disconnected by its own report.
+    pub(crate) fn reported() -> Self {
+        Self::new(DetachCause::Reported, BY_UNPUBLISH, PROVEN_OFF)
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Record {
     /// Greater than those of all earlier records, of any volume.
     pub number: u64,
@@ -26,8 +60,9 @@ pub struct Record {
     pub fact: Fact,
 }
 
-/// An event in a volume's life. New variants are appended: their order is the encoding on disk.
+/// An event in a volume's life.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Fact {
     /// The volume became ready.
     Created {
@@ -49,7 +84,8 @@ pub enum Fact {
     /// An attachment was freed, because its node was proven to be disconnected.
     Detached {
         node: NodeId,
-        /// [`BY_UNPUBLISH`], or the source of the proof.
+        cause: DetachCause,
+        /// "unpublish", or the source of the proof.
         by: String,
         evidence: String,
     },
@@ -79,7 +115,6 @@ pub enum Fact {
         started_at: LedgerTime,
     },
     /// The volume was imported from the appliance or a backup.
-    #[serde(rename = "TakenIn")]
     Imported {
         from: String,
     },
@@ -89,23 +124,6 @@ pub enum Fact {
         /// Whether the volume was attached to another node meanwhile, so that two machines may write to it.
         reassigned: bool,
     },
-}
-
-impl Volume {
-    /// The record that says why the volume is force-detached from the node, if it is.
-    pub(crate) fn cause_of_force_detach(&self, node: &NodeId) -> Option<&Record> {
-        let marked = self.force_detached.get(node)?;
-        self.history
-            .iter()
-            .rfind(|record| matches!(&record.fact, Fact::Revoked { node, .. } if node == marked))
-    }
-
-    /// The position of the record to drop from a full history. The cause of a force-detach stays: a publish depends on it.
-    fn oldest_dispensable_record(&self) -> usize {
-        let causes = self.force_detached.iter().filter_map(|node| self.cause_of_force_detach(node));
-        let kept: Vec<u64> = causes.map(|record| record.number).collect();
-        self.history.iter().position(|record| !kept.contains(&record.number)).unwrap_or(0)
-    }
 }
 
 impl State {
@@ -127,12 +145,10 @@ impl State {
     }
 
     pub(crate) fn record(&mut self, id: &VolumeId, fact: Fact) {
-        let keeps_causes = self.cluster_version >= POOL_VERSION;
         let Some(volume) = self.volumes.get_mut(id) else { return };
         self.last_record += 1;
         while volume.history.len() >= HISTORY_KEPT {
-            let oldest = if keeps_causes { volume.oldest_dispensable_record() } else { 0 };
-            volume.history.remove(oldest);
+            volume.history.pop_front();
         }
         // Spare capacity would be a large part of the ledger's memory.
         volume.history.reserve_exact(1);

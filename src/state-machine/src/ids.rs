@@ -223,7 +223,7 @@ impl VolumeId {
         Slot(uuid.simple().to_string().into())
     }
 
-    /// The slot of disks that the Go driver created, or this one below cluster version 3: the ID itself.
+    /// The slot of disks that the Go driver created, or this one below cluster version 6: the ID itself.
     pub fn long_slot(&self) -> Slot {
         Slot(self.0.clone())
     }

@@ -32,17 +32,6 @@ impl State {
                 self.deadlines
             ));
         }
-        for (id, nodes) in &self.cuts.pending {
-            for node in nodes.keys() {
-                let attachment = self.volumes.get(id).and_then(|volume| volume.attachments.get(node));
-                if attachment.is_none_or(|attachment| attachment.phase != AttachmentPhase::Revoking) {
-                    found.push(format!("volume {id}: a cut of node {node} without a revoked attachment"));
-                }
-            }
-        }
-        for id in self.copies.sources.keys().filter(|id| self.volume(id).is_none()) {
-            found.push(format!("volume {id} does not exist, but has a source"));
-        }
         for (copy, source) in self.pending_copies().filter(|_| !self.is_restoring()) {
             found.extend(
                 self.size_of_ready(&source).err().map(|why| format!("{copy} is not complete, but {why}")),
@@ -84,9 +73,10 @@ impl State {
             );
             require(self.nodes.contains_key(node), "attached to an unknown node");
             let leaving = attachment.phase == AttachmentPhase::Revoking;
+            require(leaving || attachment.cut.is_none(), "a cut of an attachment that is not revoked");
             let reaped = leaving && attachments.len() == 2;
             require(
-                reaped || self.is_being_cut(&volume.id, node) || !volume.force_detached.contains(node),
+                reaped || attachment.cut.is_some() || !volume.force_detached.contains_key(node),
                 "the last attachment, or one that is not revoked, is force-detached",
             );
         }

@@ -10,6 +10,7 @@ mod apply;
 mod command;
 mod conflict;
 mod cut;
+mod format;
 mod history;
 mod host_key;
 mod ids;
@@ -24,17 +25,18 @@ mod second_node;
 mod snapshot;
 mod snapshots;
 mod state;
-mod state_format;
 #[cfg(test)]
 mod testing;
+mod version;
 mod volume;
 mod volumes;
 
 pub use access::{AccessMode, AccessType, AttachmentMode, FsType};
-pub use command::{CLUSTER_VERSION, Command, Entry, POOL_VERSION};
+pub use command::{Command, Entry};
 pub use conflict::{Conflict, ReplacedBoot};
 pub use cut::CutReason;
-pub use history::{BY_UNPUBLISH, Fact, HISTORY_KEPT, PROVEN_OFF, Record};
+pub use format::{NamedPiece, ReleasedPiece};
+pub use history::{DetachCause, Detachment, Fact, HISTORY_KEPT, Record};
 pub use host_key::HostKey;
 pub use ids::{
     AppliancePath, BootId, ByteSize, HostAddress, IdError, MAX_NODE_ID_BYTES, MAX_NQN_BYTES, MAX_PATH_BYTES,
@@ -56,9 +58,15 @@ pub use snapshot::{
 };
 pub use snapshots::Snapshots;
 pub use state::{FAILURES_KEPT, Failure, Node, OperationStatus, State};
+pub use version::{CLUSTER_VERSION, NAMED_VERSION, POOL_VERSION, UnsupportedVersion, check_version};
 pub use volume::{
     Attachment, AttachmentPhase, Connection, DEFAULT_CTRL_LOSS_TMO_SECONDS, DEFAULT_FAST_IO_FAIL_TMO_SECONDS,
-    DEFAULT_KEEP_ALIVE_TMO_SECONDS, DEFAULT_RECONNECT_DELAY_SECONDS, Generation, LedgerTime, NodeMoment,
-    Problem, ProblemKind, Volume, VolumeParameters, VolumePhase,
+    DEFAULT_KEEP_ALIVE_TMO_SECONDS, DEFAULT_RECONNECT_DELAY_SECONDS, ForceDetachCause, Generation,
+    LedgerTime, NodeMoment, Problem, ProblemKind, Republish, Volume, VolumeParameters, VolumePhase,
 };
 pub use volumes::Volumes;
+
+/// For `skip_serializing_if`.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

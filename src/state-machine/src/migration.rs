@@ -28,6 +28,7 @@ impl fmt::Display for MigrationId {
 
 /// A migration in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Migration {
     pub id: MigrationId,
     pub source: NodeId,
@@ -58,6 +59,7 @@ impl MigrationPhase {
 
 /// The decision to revoke one side of an overdue migration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ReapDecision {
     /// The source or the target.
     pub stale: NodeId,
@@ -87,6 +89,7 @@ impl MigrationOutcome {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct EndedMigration {
     pub id: MigrationId,
     pub volume: VolumeId,

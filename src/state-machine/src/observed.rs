@@ -27,14 +27,14 @@ pub enum VmiObservation {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Observed {
     pub vmi: VmiObservation,
     /// All pods that use the volume's claim, if they are not all of one VM.
     pub other_users: Option<String>,
     /// The VM that the volume is published for.
     pub vm: Option<String>,
-    /// Whether only one volume of a VM is attached at a time. A setting, not an observation, but its place is part of the
-    /// log's format.
+    /// Whether only one volume of a VM is attached at a time. A setting of the proposer.
     pub one_publish_per_vm: bool,
     /// The minimum timeout of the migration: KubeVirt's own limit for the VM.
     pub least_timeout_seconds: Option<u32>,
@@ -49,6 +49,7 @@ impl Observed {
 
 /// Proof that a node is off, other than its own report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum OffProof {
     /// The node has the taint `out-of-service`.
     OutOfService,
@@ -62,8 +63,7 @@ pub enum OffProof {
 }
 
 impl OffProof {
-    /// Who confirmed it, and the evidence, for the volume's history. The ledger stores these texts, and replicas of two
-    /// versions have to store the same: they never change.
+    /// Who confirmed it, and the evidence, for the volume's history.
     pub fn describe(&self) -> (String, String) {
         let kubernetes = |says: &str| ("Kubernetes".to_owned(), format!("the node {says}"));
         match self {

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::command::SHORT_SLOT_VERSION;
 use crate::ids::{ByteSize, NodeId, Nqn, Slot, VolumeId};
 use crate::snapshot::{Image, Snapshot, SnapshotId, SnapshotPhase};
 use crate::state::State;
@@ -173,7 +172,7 @@ fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {
 
 pub(crate) fn volume_steps(state: &State) -> impl Iterator<Item = VolumeStep> {
     // A leader with an older program finds the long form only.
-    let has_short_slots = state.cluster_version() >= SHORT_SLOT_VERSION;
+    let has_short_slots = state.has_version_6_rules();
     state.volumes().unsettled().flat_map(move |volume| steps_of(state, volume, has_short_slots))
 }
 
@@ -190,7 +189,7 @@ fn steps_of(state: &State, volume: &Volume, has_short_slots: bool) -> Vec<Volume
     };
     let operation = match volume.phase {
         VolumePhase::Creating { slot_was_free: false } => Some(StepKind::InspectSlot),
-        VolumePhase::Creating { slot_was_free: true } => match state.source_of(&volume.id) {
+        VolumePhase::Creating { slot_was_free: true } => match &volume.source {
             Some(source) if !planted::is(planted::Bug::RetryForgetsSource) || volume.problem.is_none() => {
                 state.image_of(source).map(|from| StepKind::Clone { from })
             }
@@ -214,9 +213,7 @@ fn steps_of(state: &State, volume: &Volume, has_short_slots: bool) -> Vec<Volume
                 let hosts = nodes.map(|node| node.host_nqn.clone()).collect();
                 StepKind::ConfirmExport { node: node.clone(), hosts }
             }
-            AttachmentPhase::Revoking if state.is_being_cut(&volume.id, node) => {
-                StepKind::Cut { node: node.clone() }
-            }
+            AttachmentPhase::Revoking if attachment.cut.is_some() => StepKind::Cut { node: node.clone() },
             AttachmentPhase::Granted | AttachmentPhase::Revoking => continue,
         };
         steps.push(step(attachment.generation, &attachment.problem, kind));
@@ -236,7 +233,7 @@ mod tests {
         ledger.apply(Command::SetClusterVersion { version: 2 });
         ledger.create(V, 1);
         assert_eq!(ledger.steps()[0].slot, volume(V).long_slot());
-        ledger.apply(Command::SetClusterVersion { version: 3 });
+        ledger.apply(Command::SetClusterVersion { version: 6 });
         assert_eq!(ledger.steps()[0].slot, volume(V).slot());
     }
 }

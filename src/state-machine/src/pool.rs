@@ -24,7 +24,7 @@ string_id!(
     |text| check_name(text, MAX_ID_BYTES)
 );
 
-/// What a finding is about. New variants are appended: their order is the encoding on disk.
+/// What a finding is about.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Topic {
     /// The pool is not the ledger's, or belongs to another cluster. This affects every volume.
@@ -70,6 +70,7 @@ impl Severity {
 
 /// Something wrong on the appliance that the leader cannot repair. No decision depends on it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Finding {
     pub severity: Severity,
     /// What is wrong, and the remedy.
@@ -77,6 +78,7 @@ pub struct Finding {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Pool {
     pub(crate) id: Option<PoolId>,
     pub(crate) findings: RedBlackTreeMapSync<Topic, Finding>,

@@ -8,8 +8,9 @@ use crate::pool::PoolId;
 use crate::snapshot::{SnapshotId, Source};
 use crate::volume::Generation;
 
-/// The response to an [`crate::Entry`].
+/// The response to an [`crate::Entry`]. `format/messages.rs` has its encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub enum Response {
     Done,
     /// The operation is recorded under this generation; [`crate::State::operation`] has its status.
@@ -42,6 +43,7 @@ impl Response {
 /// Why a command was refused, and what to do next. The entry may still record that the node is alive, or that two machines
 /// share its name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Error)]
+#[serde(deny_unknown_fields)]
 pub enum Refusal {
     #[error("volume {volume} does not exist")]
     VolumeNotFound { volume: VolumeId },

@@ -3,11 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 
-use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::command::{COPY_VERSION, POOL_VERSION};
 use crate::ids::{
     ByteSize, IdError, MAX_VOLUME_ID_BYTES, VolumeId, VolumeName, check_name, string_id, uuid_after,
 };
@@ -68,6 +66,7 @@ impl SnapshotId {
 
 /// The content of one volume, or of a group of volumes, at one moment. It is taken as a whole.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Snapshot {
     pub id: SnapshotId,
     pub content: SnapshotContent,
@@ -79,6 +78,7 @@ pub struct Snapshot {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct SnapshotContent {
     /// The volumes with the sizes that they had. They may have been deleted since. A group keeps the entries of its deleted
     /// members, because positions give the IDs: see [`Snapshot::members`].
@@ -94,6 +94,7 @@ impl SnapshotContent {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum SnapshotPhase {
     Creating,
     Ready,
@@ -179,11 +180,6 @@ impl Snapshot {
     pub fn has_ready_members(&self) -> bool {
         self.members().any(|member| member.phase == SnapshotPhase::Ready)
     }
-
-    /// The cluster version from which on a ledger can have it.
-    pub(crate) fn since_version(&self) -> u32 {
-        if matches!(self.phase, SnapshotPhase::Partial { .. }) { POOL_VERSION } else { COPY_VERSION }
-    }
 }
 
 /// What a new volume is a copy of.
@@ -211,12 +207,11 @@ pub struct Image {
     pub snapshot: Option<SnapshotId>,
 }
 
-/// Part of the state from cluster version 5 on.
+/// Empty below cluster version 6.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Copies {
     pub(crate) snapshots: Snapshots,
-    /// Of the volumes that were not created empty.
-    pub(crate) sources: RedBlackTreeMapSync<VolumeId, Source>,
     /// The last abandoned snapshots, for the callers that wait for them.
     pub(crate) failures: VecDeque<(Generation, Problem)>,
 }
@@ -231,7 +226,7 @@ impl State {
     }
 
     pub fn source_of(&self, volume: &VolumeId) -> Option<&Source> {
-        self.copies.sources.get(volume)
+        self.volume(volume)?.source.as_ref()
     }
 
     pub fn snapshot_operation(&self, id: &SnapshotId, generation: Generation) -> OperationStatus {
@@ -270,7 +265,7 @@ impl State {
     pub(crate) fn pending_copies(&self) -> impl Iterator<Item = (&str, Source)> {
         let creating =
             self.volumes.unsettled().filter(|volume| matches!(volume.phase, VolumePhase::Creating { .. }));
-        let clones = creating.filter_map(|volume| self.copies.sources.get_key_value(&volume.id));
+        let clones = creating.filter_map(|volume| Some((&volume.id, volume.source.as_ref()?)));
         let snapshots =
             self.snapshots().unsettled().filter(|snapshot| snapshot.phase == SnapshotPhase::Creating);
         let members = snapshots.flat_map(Snapshot::members);

@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{COPY_VERSION, VERSION_3_RULES};
 use crate::conflict::Machines;
-use crate::cut::Cuts;
 use crate::ids::{BootId, NodeId, Nqn, VolumeId};
 use crate::migration::{ENDED_MIGRATIONS_KEPT, EndedMigration, MigrationId, MigrationOutcome};
 use crate::pool::Pool;
@@ -18,18 +16,19 @@ use crate::volumes::Volumes;
 pub const FAILURES_KEPT: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Node {
     pub boot: BootId,
     pub host_nqn: Nqn,
     /// 0 means no limit.
     pub max_volumes: u32,
     /// Registrations, requests to connect and reports that were received from it.
-    #[serde(rename = "words")]
     pub message_count: u64,
 }
 
 /// An abandoned operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Failure {
     pub volume: VolumeId,
     pub generation: Generation,
@@ -48,13 +47,31 @@ pub enum OperationStatus {
     Gone,
 }
 
-/// The replicated state. The same log gives the same state, byte for byte. `state_format.rs` has its encoding.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The last restore of a backup, by the backup's name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) enum RestoreProgress {
+    #[default]
+    None,
+    /// The ledger has volumes of the backup, and they are not in effect yet.
+    Running {
+        backup: String,
+    },
+    Complete {
+        backup: String,
+    },
+}
+
+/// The replicated state. The same log gives the same state, byte for byte. `format/state.rs` has its encoding.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self", deny_unknown_fields)]
 pub struct State {
     pub(crate) cluster_version: u32,
     pub(crate) clock: LedgerTime,
     pub(crate) last_generation: Generation,
     pub(crate) last_migration: MigrationId,
+    /// Encoded one by one, after the other fields.
+    #[serde(skip)]
     pub(crate) volumes: Volumes,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) ended_migrations: VecDeque<EndedMigration>,
@@ -64,9 +81,11 @@ pub struct State {
     pub(crate) last_record: u64,
     pub(crate) migrations_ended: [u64; 3],
     pub(crate) machines: Machines,
-    pub(crate) cuts: Cuts,
+    /// Whether the appliance has one export for each attachment.
+    pub(crate) has_cuts: bool,
     pub(crate) copies: Copies,
     pub(crate) pool: Pool,
+    pub(crate) restore: RestoreProgress,
 }
 
 impl Default for State {
@@ -84,23 +103,15 @@ impl Default for State {
             last_record: 0,
             migrations_ended: [0; 3],
             machines: Machines::default(),
-            cuts: Cuts::default(),
+            has_cuts: false,
             copies: Copies::default(),
             pool: Pool::default(),
+            restore: RestoreProgress::None,
         }
     }
 }
 
 impl State {
-    pub fn cluster_version(&self) -> u32 {
-        self.cluster_version
-    }
-
-    /// Whether every replica knows the stricter rules, so that they apply.
-    pub(crate) fn has_version_3_rules(&self) -> bool {
-        self.cluster_version >= VERSION_3_RULES
-    }
-
     /// The upper half of the last generation. A restore raises it above the generations of the lost ledger.
     pub fn epoch(&self) -> u64 {
         self.last_generation.0 >> u32::BITS
@@ -111,11 +122,9 @@ impl State {
         self.last_generation
     }
 
-    /// Whether a backup is being restored. Its volumes take effect together, at the end. Derived from them, because a field
-    /// would change the format of snapshots.
+    /// Whether a backup is being restored. Its volumes take effect together, at the end.
     pub fn is_restoring(&self) -> bool {
-        let problem = self.volumes.first().and_then(|first| first.problem.as_ref());
-        problem.is_some_and(|problem| problem.kind == ProblemKind::Restoring)
+        matches!(self.restore, RestoreProgress::Running { .. })
     }
 
     /// Divides the ledger into pieces that are restored one after the other. If a piece does not fit, the
@@ -126,21 +135,20 @@ impl State {
         let node =
             |(id, n): (&NodeId, &Node)| Self { nodes: [(id.clone(), n.clone())].into(), ..bare.clone() };
         let volume = |(id, volume): (&VolumeId, &Volume)| {
-            let mut piece = bare.clone();
-            piece.volumes.insert(id.clone(), self.for_backup(volume));
-            if let Some(source) = self.source_of(id) {
-                piece.cluster_version = COPY_VERSION;
-                piece.copies.sources.insert_mut(id.clone(), source.clone());
+            let mut volume = self.for_backup(volume);
+            loop {
+                let mut piece = bare.clone();
+                piece.volumes.insert(id.clone(), volume.clone());
+                let piece = piece.into_oldest_layout(self.cluster_version);
+                if fits(&piece) || volume.history.pop_front().is_none() {
+                    break piece;
+                }
             }
-            while !fits(&piece) && piece.volumes.get_mut(id).is_some_and(|v| v.history.pop_front().is_some())
-            {
-            }
-            piece
         };
         let snapshot = |snapshot: &Snapshot| {
-            let mut piece = Self { cluster_version: snapshot.since_version(), ..bare.clone() };
+            let mut piece = bare.clone();
             piece.copies.snapshots.insert(Snapshot { problem: None, ..snapshot.clone() });
-            piece
+            piece.into_oldest_layout(self.cluster_version)
         };
         // Snapshots come last: the first volume marks the ledger as being restored.
         let pieces = self.nodes.iter().map(node).chain(self.volumes.iter().map(volume));
@@ -151,8 +159,10 @@ impl State {
     /// machine than the present one may have connected is contested, and one that is being cut is merely revoked.
     fn for_backup(&self, volume: &Volume) -> Volume {
         let mut volume = volume.clone();
-        volume.force_detached.retain(|node| !self.is_being_cut(&volume.id, node));
         for (node, attachment) in &mut volume.attachments {
+            if attachment.cut.take().is_some() {
+                volume.force_detached.remove(node);
+            }
             let boot = self.nodes.get(node).map(|known| &known.boot);
             if attachment.connection == Connection::Permitted
                 && boot.is_some_and(|boot| !attachment.is_only_of_boot(boot))

@@ -1,15 +1,17 @@
-//! Volumes and their attachments. Backups are JSON: a renamed field keeps its name there.
+//! Volumes and their attachments.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::access::{AttachmentMode, FsType};
-use crate::history::Record;
+use crate::history::{Detachment, Record};
 use crate::ids::{AppliancePath, BootId, ByteSize, HostAddress, NodeId, VolumeId, VolumeName};
+use crate::is_default;
 use crate::migration::{DEFAULT_MIGRATION_TIMEOUT_SECONDS, Migration};
 use crate::mkfs::MkfsOptions;
+use crate::snapshot::Source;
 
 /// The default of `ctrlLossTmo`, in seconds: never. A restart of the appliance must not cause I/O errors in every guest, and
 /// a revoked volume is disconnected anyway.
@@ -59,11 +61,12 @@ pub enum ProblemKind {
     Rejected,
     /// A later request replaced the operation.
     Superseded,
-    /// The volume is being restored from a backup, and not in effect yet.
+    /// The volume is being restored from a backup, and not in effect yet. For display: see [`crate::State::is_restoring`].
     Restoring,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Problem {
     pub kind: ProblemKind,
     /// One sentence, without secrets.
@@ -71,31 +74,46 @@ pub struct Problem {
 }
 
 /// The parameters of the StorageClass, with defaults. They do not change once a node has used the volume.
+///
+/// Every volume of a snapshot repeats the encoded names, so they are short.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct VolumeParameters {
     /// Directory of the backing file on the appliance (`volumePath`).
+    #[serde(rename = "path")]
     pub volume_path: AppliancePath,
     /// The appliance's storage address (`nvmeAddress`).
+    #[serde(rename = "addr")]
     pub nvme_address: HostAddress,
     /// Its NVMe/TCP port (`nvmePort`).
+    #[serde(rename = "port")]
     pub nvme_port: u16,
     /// File system for filesystem volumes (`fsType`).
+    #[serde(rename = "fs")]
     pub fs_type: FsType,
     /// Options of `mkfs` beside the driver's own (`mkfsOptions`).
+    #[serde(default, skip_serializing_if = "is_default")]
     pub mkfs_options: Option<MkfsOptions>,
     /// Seconds until the kernel removes a lost NVMe controller; -1 means never (`ctrlLossTmo`).
+    #[serde(rename = "loss")]
     pub ctrl_loss_tmo_seconds: i32,
     /// Seconds until I/O to a lost NVMe controller fails; -1 means never (`fastIoFailTmo`).
+    #[serde(rename = "fail")]
     pub fast_io_fail_tmo_seconds: i32,
     /// Seconds between reconnects (`reconnectDelay`).
+    #[serde(rename = "delay")]
     pub reconnect_delay_seconds: u32,
     /// Seconds of the NVMe keep-alive timer (`keepAliveTmo`).
+    #[serde(rename = "alive")]
     pub keep_alive_tmo_seconds: u32,
     /// I/O queues of a connection (`nrIoQueues`); `None` means the node's default.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub nr_io_queues: Option<u32>,
     /// Seconds until a migration is overdue (`migrationTimeoutSeconds`).
+    #[serde(rename = "timeout")]
     pub migration_timeout_seconds: u32,
     /// Whether a second node is refused if pods of more than one VM use the volume (`sameVmCheck`).
+    #[serde(rename = "same_vm")]
     pub same_vm_check: bool,
 }
 
@@ -119,6 +137,7 @@ impl VolumeParameters {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum VolumePhase {
     Creating {
         /// The slot was empty after the operation was recorded, so the driver owns what is there from now on.
@@ -143,6 +162,7 @@ impl VolumePhase {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Volume {
     pub id: VolumeId,
     /// The name in the `CreateVolume` request.
@@ -154,18 +174,57 @@ pub struct Volume {
     /// The generation of the last creation, expansion or deletion.
     pub generation: Generation,
     /// The last failure of the running operation.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub problem: Option<Problem>,
     /// At most one in single-node modes, and two for RWX block.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub attachments: BTreeMap<NodeId, Attachment>,
     /// Present exactly while there are two attachments. Boxed, as most volumes have none.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub migration: Option<Box<Migration>>,
     /// Nodes from which the volume was detached without a request of Kubernetes (by the reaper, because the
     /// node was off, or because the volume moved), until Kubernetes detaches it there, too.
-    #[serde(rename = "cut_off")]
-    pub force_detached: BTreeSet<NodeId>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub force_detached: BTreeMap<NodeId, ForceDetachCause>,
     pub created_at: LedgerTime,
     /// Oldest first.
     pub history: VecDeque<Record>,
+    /// What it began as a copy of.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub source: Option<Source>,
+    /// This ledger created it, and has never granted it to a node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_pristine: bool,
+}
+
+impl Volume {
+    /// A ready volume without an attachment, a generation or a history.
+    pub fn new(id: VolumeId, name: VolumeName, size: ByteSize, parameters: VolumeParameters) -> Self {
+        Self {
+            id,
+            name,
+            size,
+            parameters,
+            phase: VolumePhase::Ready,
+            generation: Generation::default(),
+            problem: None,
+            attachments: BTreeMap::new(),
+            migration: None,
+            force_detached: BTreeMap::new(),
+            created_at: LedgerTime::default(),
+            history: VecDeque::new(),
+            source: None,
+            is_pristine: false,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ForceDetachCause {
+    /// The node had finished with the volume, and another node got it. A pod may bring it back.
+    Moved,
+    /// The node was off, was the stale side of a migration, or was cut.
+    Fault,
 }
 
 /// An attachment is removed when the node is proven to be disconnected.
@@ -200,19 +259,21 @@ pub enum Connection {
     /// The node may be connected.
     Permitted,
     /// Two machines with the node's name may be connected, so a report of one is no proof: both have to be off. From cluster
-    /// version 3 on.
+    /// version 6 on.
     Contested,
 }
 
 /// The time on a node, by its boot-time clock. It orders the node's reports about a volume, so that a delayed one changes
 /// nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NodeMoment {
     pub boot: BootId,
     pub since_boot_ns: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Attachment {
     pub mode: AttachmentMode,
     /// Part of the publish context.
@@ -220,11 +281,49 @@ pub struct Attachment {
     pub phase: AttachmentPhase,
     pub connection: Connection,
     /// The time of the node's last report about this attachment, in its present boot.
-    #[serde(rename = "heard")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub last_report: Option<NodeMoment>,
     /// The last failure to confirm the export or the cut.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub problem: Option<Problem>,
     pub since: LedgerTime,
     /// The VM that it was published for, if known.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub vm: Option<String>,
+    /// A cut that is decided, and that the appliance has not confirmed yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cut: Option<Box<Detachment>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub republish: Republish,
+}
+
+impl Attachment {
+    /// An attachment that is being granted.
+    pub fn new(mode: AttachmentMode, generation: Generation, since: LedgerTime) -> Self {
+        Self {
+            mode,
+            generation,
+            phase: AttachmentPhase::Granting,
+            connection: Connection::Disconnected,
+            last_report: None,
+            problem: None,
+            since,
+            vm: None,
+            cut: None,
+            republish: Republish::NotNeeded,
+        }
+    }
+}
+
+/// Whether Kubernetes has to publish an imported attachment again, because it has no publish context of this ledger.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum Republish {
+    #[default]
+    NotNeeded,
+    Needed,
+    /// The first publish succeeded at this time. Its response may have been lost.
+    Answered {
+        at: LedgerTime,
+    },
 }

@@ -8,11 +8,9 @@ use std::fmt;
 use std::ops::{Bound, Index};
 
 use rpds::{RedBlackTreeMapSync as Map, RedBlackTreeSetSync as Set};
-use serde::de::{MapAccess, Visitor};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::ids::{NodeId, VolumeId};
-use crate::volume::{AttachmentPhase, Volume, VolumePhase};
+use crate::volume::{Attachment, AttachmentPhase, Volume, VolumePhase};
 
 /// All lists are in the order of the IDs.
 #[derive(Clone, Default)]
@@ -147,6 +145,35 @@ impl Volumes {
         self.all.get_mut(id)
     }
 
+    pub(crate) fn attachment_mut(&mut self, id: &VolumeId, node: &NodeId) -> Option<&mut Attachment> {
+        self.get_mut(id)?.attachments.get_mut(node)
+    }
+
+    /// Calls `update` for each volume that may have changed since the last `reindex`.
+    pub(crate) fn update_changed(&mut self, update: impl Fn(&mut Volume)) {
+        for id in &self.changed {
+            if let Some(volume) = self.all.get_mut(id) {
+                update(volume);
+            }
+        }
+    }
+
+    /// Collects decoded volumes until `next` has no more.
+    pub(crate) fn read<E>(mut next: impl FnMut() -> Result<Option<Volume>, E>) -> Result<Self, E> {
+        let mut volumes = Self::default();
+        while let Some(mut volume) = next()? {
+            if planted::is(planted::Bug::SnapshotWithoutTombstones) {
+                volume.force_detached.clear();
+            }
+            volumes.store(volume.id.clone(), volume);
+        }
+        // In the order of the largest index, whose path to the next entry then stays in the processor's cache.
+        let mut all: Vec<_> = volumes.all.iter().collect();
+        all.sort_by_cached_key(|(_, volume)| volume.last_record());
+        all.into_iter().for_each(|(id, volume)| volumes.indexes.add(id, volume));
+        Ok(volumes)
+    }
+
     pub(crate) fn insert(&mut self, id: VolumeId, volume: Volume) {
         self.mark_changed(&id);
         self.store(id, volume);
@@ -199,7 +226,7 @@ impl Volumes {
                 || self.indexes.by_node.get(node).is_some_and(|ids| ids.contains(&volume.id))
         };
         self.unsettled().count() == self.values().filter(|volume| volume.is_unsettled()).count()
-            && self.attachment_count() == self.values().map(|volume| volume.attachments.len()).sum()
+            && self.attachment_count() == self.values().map(|volume| volume.attachments.len()).sum::<usize>()
             && self.values().all(|volume| volume.attachments.keys().all(|node| is_found(volume, node)))
             && self.with_records_after(0).count()
                 == self.values().filter(|volume| volume.last_record() > 0).count()
@@ -234,42 +261,5 @@ impl<'a> IntoIterator for &'a Volumes {
 
     fn into_iter(self) -> Self::IntoIter {
         self.all.iter()
-    }
-}
-
-impl Serialize for Volumes {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for Volumes {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Entries)
-    }
-}
-
-struct Entries;
-
-impl<'de> Visitor<'de> for Entries {
-    type Value = Volumes;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a map of volumes")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Volumes, A::Error> {
-        let mut volumes = Volumes::default();
-        while let Some((id, mut volume)) = entries.next_entry::<VolumeId, Volume>()? {
-            if planted::is(planted::Bug::SnapshotWithoutTombstones) {
-                volume.force_detached.clear();
-            }
-            volumes.store(id, volume);
-        }
-        // In the order of the largest index, whose path to the next entry then stays in the processor's cache.
-        let mut all: Vec<_> = volumes.all.iter().collect();
-        all.sort_by_cached_key(|(_, volume)| volume.last_record());
-        all.into_iter().for_each(|(id, volume)| volumes.indexes.add(id, volume));
-        Ok(volumes)
     }
 }

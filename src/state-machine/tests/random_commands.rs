@@ -125,7 +125,7 @@ fn drafts() -> impl Strategy<Value = Draft> {
             .prop_map(|(node, volume, back)| Draft::NodeOff { node, volume, back }),
         7 => (0..VOLUMES.len(), 0..9_usize).prop_map(|(volume, what)| Draft::Copy { volume, what }),
         2 => Just(Draft::Tick),
-        1 => (1..=CLUSTER_VERSION).prop_map(|version| Draft::Version { version }),
+        1 => prop::sample::select(vec![1, 2, 6, 6, CLUSTER_VERSION]).prop_map(|version| Draft::Version { version }),
     ]
 }
 
@@ -415,7 +415,7 @@ fn check_step(
         let held = &before.volumes()[&key.0].attachments[&key.1];
         let moved = published_by(command).is_some_and(|(volume, _)| *volume == key.0)
             && held.connection == Connection::Disconnected
-            && before.cluster_version() >= 3;
+            && before.cluster_version() >= 6;
         let was_cut = matches!(command, Command::CutConfirmed { generation, .. } if *generation == old[key])
             && before.is_being_cut(&key.0, &key.1);
         let allowed = if before.appliance_cuts() { was_cut } else { allowed || moved };
@@ -440,7 +440,7 @@ fn check_step(
     for (key, _) in old.iter().filter(|(key, _)| new.contains_key(*key)) {
         let phase = |state: &State| state.volumes()[&key.0].attachments[&key.1].phase;
         let back = phase(before) == AttachmentPhase::Revoking && phase(after) != AttachmentPhase::Revoking;
-        let spared = before.volumes()[&key.0].force_detached.contains(&key.1) && {
+        let spared = before.volumes()[&key.0].force_detached.contains_key(&key.1) && {
             let volume = &after.volumes()[&key.0];
             volume.attachments.len() == 1 && volume.migration.is_none() && volume.force_detached.is_empty()
         };
@@ -527,6 +527,7 @@ proptest! {
     fn every_invariant_after_every_command(
         drafts in prop::collection::vec((drafts(), 0..20_000_u64), 1..120),
         appliance_cuts in any::<bool>(),
+        version_of_cuts in 6..=CLUSTER_VERSION,
     ) {
         let mut state = State::default();
         let (mut log, mut now, mut newest) = (Vec::new(), 0, Generation::default());
@@ -536,7 +537,7 @@ proptest! {
             state.apply(log[name].clone());
         }
         if appliance_cuts {
-            for command in [Command::SetClusterVersion { version: CLUSTER_VERSION }, Command::SetApplianceCuts { enabled: true }] {
+            for command in [Command::SetClusterVersion { version: version_of_cuts }, Command::SetApplianceCuts { enabled: true }] {
                 let entry = Entry { at: LedgerTime(0), command };
                 prop_assert_eq!(state.apply(entry.clone()), Response::Done);
                 log.push(entry);
@@ -555,9 +556,13 @@ proptest! {
         // The same log gives the same bytes, also through a snapshot taken on the way.
         let mut again = State::default();
         for (index, entry) in log.into_iter().enumerate() {
-            again.apply(entry);
+            let read: Entry = bincode::deserialize(&bincode::serialize(&entry).unwrap()).unwrap();
+            prop_assert_eq!(&read, &entry);
+            again.apply(read);
             if index % 17 == 0 {
-                again = bincode::deserialize(&encoded(&again)).unwrap();
+                let read: State = bincode::deserialize(&encoded(&again)).unwrap();
+                prop_assert_eq!(&read, &again, "a snapshot lost a field");
+                again = read;
             }
         }
         prop_assert_eq!(encoded(&again), encoded(&state));

@@ -6,7 +6,7 @@ use futures::stream;
 use proto::operator::v1::FilePart;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use state_machine::{Command, Entry, PoolId, State, cut_text};
+use state_machine::{Command, Entry, NAMED_VERSION, NamedPiece, PoolId, ReleasedPiece, State, cut_text};
 use tonic::Status;
 
 use super::{BackupStream, Recovery};
@@ -16,6 +16,8 @@ const FORMAT: &str = "rds-csi backup 1";
 
 /// With snapshots or clones, which an older program would drop without notice.
 const FORMAT_WITH_COPIES: &str = "rds-csi backup 2";
+/// With named fields, if a piece has something that the releases' layout lacks.
+const FORMAT_WITH_NAMES: &str = "rds-csi backup 3";
 /// The beginning of the last line.
 const CHECKSUM_PREFIX: &str = "sha256 ";
 /// Size of a part in the response.
@@ -43,6 +45,7 @@ pub(super) struct Backup<'a> {
     pub(super) header: Header,
     /// One on each line. They are parsed when they are used, one at a time.
     pieces: &'a str,
+    is_named: bool,
     /// In hexadecimal. Identifies the backup in the restore commands.
     pub(super) sha256: String,
 }
@@ -75,11 +78,18 @@ pub(super) fn encode(state: &State, cluster_id: String) -> Result<String, String
         pieces: pieces.len() as u64,
         volumes: state.volumes().len() as u64,
     };
-    let has_copies = pieces.iter().any(|piece| piece.cluster_version() > 1);
-    let format = if has_copies { FORMAT_WITH_COPIES } else { FORMAT };
+    let format = match pieces.iter().map(State::cluster_version).max() {
+        None | Some(1) => FORMAT,
+        Some(NAMED_VERSION..) => FORMAT_WITH_NAMES,
+        Some(_) => FORMAT_WITH_COPIES,
+    };
     let mut text = format!("{format}\n{}\n", json(&header)?);
-    for piece in &pieces {
-        text += &json(piece)?;
+    for piece in pieces {
+        text += &if format == FORMAT_WITH_NAMES {
+            json(&NamedPiece(piece))
+        } else {
+            json(&ReleasedPiece(piece))
+        }?;
         text.push('\n');
     }
     let sha256 = hex(&Sha256::digest(&text));
@@ -101,10 +111,10 @@ fn json(value: &impl Serialize) -> Result<String, String> {
 /// Parses a backup; the error says what is wrong with the file.
 pub(super) fn decode(file: &[u8]) -> Result<Backup<'_>, String> {
     let text = std::str::from_utf8(file).map_err(|_| "the file is not a backup of rds-csi".to_owned())?;
-    let Some((format @ (FORMAT | FORMAT_WITH_COPIES), _)) = text.split_once('\n') else {
+    let Some((format @ (FORMAT | FORMAT_WITH_COPIES | FORMAT_WITH_NAMES), _)) = text.split_once('\n') else {
         return Err(format!(
-            "the first line is not {FORMAT:?} or {FORMAT_WITH_COPIES:?}: the file is not a backup, or was made by a \
-             newer version"
+            "the first line is not {FORMAT:?}, {FORMAT_WITH_COPIES:?} or {FORMAT_WITH_NAMES:?}: the file is not a \
+             backup, or was made by a newer version"
         ));
     };
     let (content, last) = text
@@ -123,7 +133,7 @@ pub(super) fn decode(file: &[u8]) -> Result<Backup<'_>, String> {
     if count as u64 != header.pieces {
         return Err(format!("the file has {count} pieces, but its header says {}", header.pieces));
     }
-    Ok(Backup { header, pieces, sha256: sha256.to_owned() })
+    Ok(Backup { header, pieces, is_named: format == FORMAT_WITH_NAMES, sha256: sha256.to_owned() })
 }
 
 fn line<'a, T: Deserialize<'a>>(text: &'a str, what: &str) -> Result<T, String> {
@@ -134,8 +144,9 @@ fn line<'a, T: Deserialize<'a>>(text: &'a str, what: &str) -> Result<T, String> 
 }
 
 /// Accepts only what [`encode`] writes. Many small objects on one line would take several times its size in memory.
-fn piece(text: &str) -> Result<State, String> {
-    let piece: State = line(text, "piece")?;
+fn piece(text: &str, is_named: bool) -> Result<State, String> {
+    let piece =
+        if is_named { line::<NamedPiece>(text, "piece")?.0 } else { line::<ReleasedPiece>(text, "piece")?.0 };
     if piece.nodes().len() + piece.volumes().len() + piece.snapshots().values().count() > 1 {
         return Err("a piece has more than one node, volume or snapshot".to_owned());
     }
@@ -158,7 +169,7 @@ impl Backup<'_> {
             volumes,
         };
         let end = restore(State::default(), Some(self.header.volumes));
-        self.pieces.lines().map(move |text| Ok(restore(piece(text)?, None))).chain([Ok(end)])
+        self.pieces.lines().map(move |text| Ok(restore(piece(text, self.is_named)?, None))).chain([Ok(end)])
     }
 
     /// Restores the backup into a temporary ledger, to check it before the real one is changed.
@@ -183,7 +194,10 @@ impl Backup<'_> {
 
 #[cfg(test)]
 mod tests {
-    use state_machine::{BootId, NodeId, Nqn};
+    use state_machine::{
+        AccessMode, AccessType, AppliancePath, Attachment, AttachmentMode, BootId, ByteSize, Generation,
+        HostAddress, LedgerTime, NodeId, Nqn, Volume, VolumeId, VolumeName, VolumeParameters,
+    };
 
     use super::*;
 
@@ -197,7 +211,7 @@ mod tests {
                 host_nqn: Nqn::parse(&format!("nqn.2014-08.{node}")).unwrap(),
                 max_volumes: 0,
             };
-            state.apply(Entry { at: state_machine::LedgerTime(7_000), command });
+            state.apply(Entry { at: LedgerTime(7_000), command });
         }
         state
     }
@@ -215,12 +229,41 @@ mod tests {
     }
 
     #[test]
+    fn a_backup_has_named_fields_only_if_the_released_layout_loses_something() {
+        let mut state = ledger();
+        let at = state.clock();
+        state.apply(Entry { at, command: Command::RaiseClusterVersion { version: NAMED_VERSION } });
+        assert!(encode(&state, String::new()).unwrap().starts_with(FORMAT));
+
+        // The layout has only times to tell that this attachment was imported, and they contradict that.
+        let (access_mode, access_type) = (AccessMode::SingleNodeWriter, AccessType::Block);
+        let mode = AttachmentMode { access_mode, access_type, read_only: false };
+        let attachment = Attachment::new(mode, Generation(0), at.plus_seconds(1));
+        let (path, address) =
+            (AppliancePath::parse("/pool").unwrap(), HostAddress::parse("192.0.2.1").unwrap());
+        let (name, size) = (VolumeName::parse("a").unwrap(), ByteSize::at_least(1).unwrap());
+        let id = VolumeId::for_name(&name);
+        let mut volume =
+            Volume::new(id.clone(), name, size, VolumeParameters::with_defaults(path, address, 4420));
+        volume.attachments.insert(NodeId::parse("a").unwrap(), attachment);
+        state.apply(Entry {
+            at,
+            command: Command::AdoptVolume { volume: Box::new(volume), from: String::new() },
+        });
+
+        let text = encode(&state, String::new()).unwrap();
+        assert!(text.starts_with(FORMAT_WITH_NAMES), "{text}");
+        let restored = decode(text.as_bytes()).unwrap().rehearse().unwrap();
+        assert_eq!(restored.volumes()[&id].attachments, state.volumes()[&id].attachments);
+    }
+
+    #[test]
     fn an_incomplete_or_damaged_backup_is_refused_with_the_reason() {
         let text = encode(&ledger(), String::new()).unwrap();
         let cut = |lines: usize| text.lines().take(lines).map(|line| format!("{line}\n")).collect::<String>();
         let rows = [
             (String::new(), "first line"),
-            ("rds-csi backup 3\n".to_owned(), "first line"),
+            ("rds-csi backup 4\n".to_owned(), "first line"),
             (FORMAT.to_owned(), "first line"),
             (cut(1), "truncated"),
             (cut(3), "truncated"),
@@ -245,7 +288,7 @@ mod tests {
         };
         assert!(refusal(1, "not JSON\nnot JSON").contains("has 2 pieces, but its header says 1"));
         assert!(refusal(1, &" ".repeat(MAX_LINE_BYTES + 1)).contains("the limit is"));
-        assert!(refusal(1, &json(&ledger()).unwrap()).contains("more than one node"));
+        assert!(refusal(1, &json(&ReleasedPiece(ledger())).unwrap()).contains("more than one node"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use state_machine::{
-    AttachmentPhase, BootId, Command, Fact, Generation, NodeId, NodeMoment, PROVEN_OFF, Refusal, State,
+    AttachmentPhase, BootId, Command, DetachCause, Fact, Generation, NodeId, NodeMoment, Refusal, State,
     VolumeId,
 };
 
@@ -286,8 +286,8 @@ impl Sessions {
         if leading_for.is_some_and(|leading_for| leading_for < SESSION_TIMEOUT) {
             let records = state.volume(volume).into_iter().flat_map(|volume| &volume.history);
             let declared_off = records.filter_map(|record| {
-                let Fact::Detached { node, evidence, .. } = &record.fact else { return None };
-                (evidence != PROVEN_OFF).then_some(node)
+                let Fact::Detached { node, cause, .. } = &record.fact else { return None };
+                (*cause != DetachCause::Reported).then_some(node)
             });
             let without_report = declared_off.filter(|node| !self.last_report_at.contains_key(*node));
             nodes.extend(without_report.cloned());

@@ -7,7 +7,7 @@ use crate::history::Fact;
 use crate::ids::{BootId, NodeId, VolumeId};
 use crate::response::{Refusal, Response};
 use crate::state::State;
-use crate::volume::{Attachment, AttachmentPhase, Connection, VolumePhase};
+use crate::volume::{Attachment, AttachmentPhase, Connection, Republish, VolumePhase};
 
 impl State {
     /// Whether another boot of the node replaced `boot`. If `boot` registers again, it has not ended.
@@ -61,13 +61,14 @@ impl State {
 
     /// Remembers the attachments that a replaced boot may have connected, in case it has not ended.
     pub(super) fn remember_boot(&mut self, node: &NodeId, boot: BootId) {
-        if !self.has_version_3_rules() {
+        if !self.has_version_6_rules() {
             return;
         }
         let held = |volume: &crate::Volume| {
             let attachment = volume.attachments.get(node)?;
             let is_its = attachment.connection == Connection::Permitted && attachment.is_only_of_boot(&boot);
-            is_its.then(|| (volume.id.clone(), attachment.clone()))
+            let held = Attachment { cut: None, republish: Republish::NotNeeded, ..attachment.clone() };
+            is_its.then(|| (volume.id.clone(), held))
         };
         let attachments = self.volumes.attached_to(node).filter_map(held).collect();
         let replaced = self.machines.replaced.entry(node.clone()).or_default();
@@ -167,8 +168,8 @@ fn push_bounded<T>(known: &mut VecDeque<T>, new: T) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{CLUSTER_VERSION, Command};
     use crate::testing::*;
+    use crate::{CLUSTER_VERSION, Command};
 
     /// Node a is connected in boot-1, and another machine with its name registers in boot-2.
     fn cloned() -> Ledger {
@@ -316,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn replaced_boots_are_remembered_from_cluster_version_3_on() {
+    fn replaced_boots_are_remembered_from_cluster_version_6_on() {
         let mut ledger = Ledger::default();
         for name in ["a", "b"] {
             ledger.register(name, "boot-1", 0);

@@ -1,11 +1,12 @@
 //! Cuts are recorded before the appliance is asked, and cannot be taken back: the export may be gone already.
 
-use crate::cut::{CutReason, PendingCut};
+use crate::cut::CutReason;
+use crate::history::{DetachCause, Detachment};
 use crate::ids::{NodeId, VolumeId};
 use crate::observed::cut_text;
 use crate::response::{Refusal, Response};
 use crate::state::State;
-use crate::volume::{AttachmentPhase, Generation, Problem, VolumePhase};
+use crate::volume::{AttachmentPhase, ForceDetachCause, Generation, Problem, VolumePhase};
 
 use super::publish::gone;
 
@@ -15,12 +16,12 @@ impl State {
     /// The kind of exports cannot change once the appliance has a volume: a cut would prove nothing about a shared export.
     pub(super) fn set_appliance_cuts(&mut self, enabled: bool) -> Result<Response, Refusal> {
         let untouched = VolumePhase::Creating { slot_was_free: false };
-        if self.cuts.enabled != enabled
+        if self.has_cuts != enabled
             && let Some(volume) = self.volumes.values().find(|volume| volume.phase != untouched)
         {
             return Err(Refusal::OtherAppliance { volume: volume.id.clone() });
         }
-        self.cuts.enabled = enabled;
+        self.has_cuts = enabled;
         Ok(Response::Done)
     }
 
@@ -38,20 +39,21 @@ impl State {
         if *reason == CutReason::NoAnswer && phase != AttachmentPhase::Revoking {
             return Err(gone(id, node, generation, "it is not being revoked"));
         }
-        let PendingCut { by, evidence } = reason.describe();
-        self.force_detach(id, node, evidence.clone());
-        self.release(id, node, &by, &evidence);
+        let detachment = reason.detachment();
+        self.force_detach(id, node, ForceDetachCause::Fault, detachment.evidence.clone());
+        self.release(id, node, detachment);
         Ok(Response::Revoking { nodes: vec![node.clone()] })
     }
 
     /// Frees a revoked attachment, or begins its cut if it has its own export. Returns whether it is free.
-    pub(super) fn release(&mut self, id: &VolumeId, node: &NodeId, by: &str, evidence: &str) -> bool {
+    pub(super) fn release(&mut self, id: &VolumeId, node: &NodeId, detachment: Detachment) -> bool {
         if !self.appliance_cuts() {
-            self.free(id, node, by, evidence);
+            self.free(id, node, detachment);
             return true;
         }
-        let cut = PendingCut { by: by.to_owned(), evidence: evidence.to_owned() };
-        self.cuts.pending.entry(id.clone()).or_default().entry(node.clone()).or_insert(cut);
+        if let Some(attachment) = self.volumes.attachment_mut(id, node) {
+            attachment.cut.get_or_insert(Box::new(detachment));
+        }
         false
     }
 
@@ -61,14 +63,15 @@ impl State {
         node: &NodeId,
         generation: Generation,
     ) -> Result<Response, Refusal> {
-        self.attachment(id, node, generation)?;
-        let cut = self.cuts.take(id, node).ok_or_else(|| gone(id, node, generation, NOT_BEING_CUT))?;
-        self.free(
-            id,
-            node,
-            &cut.by,
-            &cut_text(format!("the appliance cut this attachment: {}", cut.evidence)),
-        );
+        let cut = self.attachment(id, node, generation)?.cut.take();
+        let Detachment { cause, by, evidence } =
+            *cut.ok_or_else(|| gone(id, node, generation, NOT_BEING_CUT))?;
+        let cause = match cause {
+            DetachCause::Reported | DetachCause::Unpublished => DetachCause::Unpublished,
+            DetachCause::Forced => DetachCause::Forced,
+        };
+        let evidence = cut_text(format!("the appliance cut this attachment: {evidence}"));
+        self.free(id, node, Detachment { cause, by, evidence });
         Ok(Response::Done)
     }
 
@@ -92,8 +95,7 @@ impl State {
     /// The node has another host NQN, to which its exports have to be opened.
     pub(super) fn export_again(&mut self, node: &NodeId) {
         for id in self.volumes.ids_attached_to(node) {
-            if let Some(attachment) =
-                self.volumes.get_mut(&id).and_then(|volume| volume.attachments.get_mut(node))
+            if let Some(attachment) = self.volumes.attachment_mut(&id, node)
                 && attachment.phase == AttachmentPhase::Granted
             {
                 attachment.phase = AttachmentPhase::Granting;

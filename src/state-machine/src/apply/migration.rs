@@ -6,7 +6,7 @@ use crate::migration::{MigrationId, MigrationPhase, ReapDecision};
 use crate::observed::cut_text;
 use crate::response::{Refusal, Response};
 use crate::state::State;
-use crate::volume::{Attachment, AttachmentPhase};
+use crate::volume::{Attachment, AttachmentPhase, ForceDetachCause};
 
 impl State {
     pub(super) fn become_overdue(&mut self, id: &VolumeId) {
@@ -54,7 +54,7 @@ impl State {
         };
         running.phase = MigrationPhase::Reaping(ReapDecision { stale: stale.clone(), decided_by, evidence });
         self.record(id, decided);
-        self.force_detach(id, &stale, why);
+        self.force_detach(id, &stale, ForceDetachCause::Fault, why);
         if self.free_if_proven_off(id, &stale) {
             return Ok(Response::Done);
         }

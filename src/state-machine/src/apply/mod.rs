@@ -31,6 +31,7 @@ impl State {
             return Response::Refused(Refusal::Restoring);
         }
         let response = self.dispatch(entry.command).unwrap_or_else(Response::Refused);
+        self.derive_fields();
         self.volumes.reindex();
         response
     }
@@ -148,6 +149,7 @@ impl State {
             }
             if let Some((_, volume)) = self.deadlines.pop_first() {
                 self.become_overdue(&volume);
+                self.derive_fields();
             }
         }
     }
@@ -171,8 +173,8 @@ mod tests {
     #[test]
     fn the_cluster_version_never_goes_back() {
         let mut state = State::default();
-        apply(&mut state, Command::SetClusterVersion { version: 3 });
+        apply(&mut state, Command::SetClusterVersion { version: 6 });
         apply(&mut state, Command::SetClusterVersion { version: 2 });
-        assert_eq!(state.cluster_version(), 3);
+        assert_eq!(state.cluster_version(), 6);
     }
 }

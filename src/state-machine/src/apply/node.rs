@@ -62,8 +62,7 @@ impl State {
     fn end_boot(&mut self, node: &NodeId, boot: &BootId, has_reported: bool) {
         let mut affected = Vec::new();
         for id in self.volumes.ids_attached_to(node) {
-            if let Some(attachment) =
-                self.volumes.get_mut(&id).and_then(|volume| volume.attachments.get_mut(node))
+            if let Some(attachment) = self.volumes.attachment_mut(&id, node)
                 && attachment.is_only_of_boot(boot)
             {
                 attachment.last_report = None;
@@ -109,8 +108,7 @@ impl State {
         moment: NodeMoment,
     ) -> Result<Response, Refusal> {
         self.accept_message(node, &moment)?;
-        let attachment = self.volumes.get_mut(id).and_then(|volume| volume.attachments.get_mut(node));
-        let Some(attachment) = attachment else { return Ok(Response::Done) };
+        let Some(attachment) = self.volumes.attachment_mut(id, node) else { return Ok(Response::Done) };
         attachment.check_machine(id, node, &moment.boot)?;
         if attachment.last_report.as_ref() == Some(&moment)
             && attachment.connection == Connection::Disconnected

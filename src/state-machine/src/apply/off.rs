@@ -1,10 +1,11 @@
 //! Nodes that are proven to be off by another source than their own report.
 
+use crate::history::{DetachCause, Detachment};
 use crate::ids::{NodeId, VolumeId};
 use crate::observed::OffProof;
 use crate::response::{Refusal, Response};
 use crate::state::State;
-use crate::volume::{Generation, Volume};
+use crate::volume::{ForceDetachCause, Generation, Volume};
 
 impl State {
     /// Frees the node's attachments up to a generation, also the last one of a volume. Later attachments are newer than the
@@ -28,19 +29,25 @@ impl State {
         let affected: Vec<VolumeId> = volumes.map(|volume| volume.id.clone()).collect();
         let (by, evidence) = proof.describe();
         for id in affected {
-            self.force_detach(&id, node, evidence.clone());
-            self.release(&id, node, &by, &evidence);
+            self.force_detach(&id, node, ForceDetachCause::Fault, evidence.clone());
+            self.release(&id, node, Detachment::new(DetachCause::Forced, &by, &evidence));
         }
         Ok(Response::Done)
     }
 
     /// Revokes an attachment without a request of Kubernetes, and records that: Kubernetes would attach the volume there again
     /// otherwise. If an unpublish has revoked it before, there is nothing to record.
-    pub(super) fn force_detach(&mut self, id: &VolumeId, node: &NodeId, why: String) {
+    pub(super) fn force_detach(
+        &mut self,
+        id: &VolumeId,
+        node: &NodeId,
+        cause: ForceDetachCause,
+        why: String,
+    ) {
         if self.revoke(id, node, why)
             && let Some(volume) = self.volumes.get_mut(id)
         {
-            volume.force_detached.insert(node.clone());
+            volume.force_detached.insert(node.clone(), cause);
         }
     }
 }

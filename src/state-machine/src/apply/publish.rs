@@ -1,15 +1,16 @@
 //! Publish, by the table in docs/design.md, and the executor's results about the export.
 
 use crate::access::{AccessType, AttachmentMode};
-use crate::command::{ONE_ROUND_VERSION, POOL_VERSION};
-use crate::history::{BY_UNPUBLISH, Fact, PROVEN_OFF, Record};
+use crate::history::{Detachment, Fact, MOVED_TO};
 use crate::ids::{NodeId, VolumeId};
 use crate::migration::{MAX_MIGRATION_TIMEOUT_SECONDS, Migration, MigrationId, MigrationPhase};
 use crate::observed::{Observed, VmiObservation};
 use crate::response::{Refusal, Response};
 use crate::state::State;
+use crate::version::POOL_VERSION;
 use crate::volume::{
-    Attachment, AttachmentPhase, Connection, Generation, LedgerTime, Problem, Volume, VolumePhase,
+    Attachment, AttachmentPhase, Connection, ForceDetachCause, Generation, LedgerTime, Problem, Republish,
+    Volume, VolumePhase,
 };
 
 /// How long a node may take to connect for the first time. Until then it may be disconnected because its pod has not started
@@ -18,8 +19,6 @@ const FIRST_CONNECT_MS: u64 = 60_000;
 /// How long an imported attachment is still reported as unpublished after its first publish. The response may get lost, and
 /// the external-attacher, which compares once a minute, publishes again only if the node is missing.
 const REPEATED_PUBLISH_MS: u64 = 180_000;
-/// The start of the reason in the history when a volume moves. The ledger stores it, so it never changes.
-const MOVED_TO: &str = "the volume is published to";
 
 /// How a node gets a volume, with regard to the other nodes that have it.
 enum Admission {
@@ -33,17 +32,15 @@ enum Admission {
 impl State {
     /// The volume, if seeing its export is enough to grant an attachment: it is not changing, and all nodes share that export.
     pub fn grantable_at_once(&self, id: &VolumeId) -> Option<&Volume> {
-        let is_possible = self.cluster_version >= ONE_ROUND_VERSION && !self.appliance_cuts();
+        let is_possible = self.has_version_6_rules() && !self.appliance_cuts();
         self.volume(id).filter(|volume| is_possible && volume.phase == VolumePhase::Ready)
     }
 
     /// Whether [`Command::PublishReturning`](crate::Command::PublishReturning) makes a difference: the volume is
     /// force-detached from the node only because it has moved. That node was proven to be disconnected.
     pub fn may_return_to(&self, id: &VolumeId, node: &NodeId) -> bool {
-        let cause = self.volume(id).and_then(|volume| volume.cause_of_force_detach(node));
-        let is_move =
-            |record: &Record| matches!(&record.fact, Fact::Revoked { why, .. } if why.starts_with(MOVED_TO));
-        self.cluster_version >= POOL_VERSION && cause.is_some_and(is_move)
+        let cause = self.volume(id).and_then(|volume| volume.force_detached.get(node));
+        self.cluster_version >= POOL_VERSION && cause == Some(&ForceDetachCause::Moved)
     }
 
     pub(super) fn publish(
@@ -88,29 +85,28 @@ impl State {
         let already = volume.published_already(node, mode)?;
         if let Some(generation) = already.filter(|_| !planted::is(planted::Bug::RetryDuplicates)) {
             // A retry: the last failure is cleared, so that the caller waits for the next attempt.
-            let is_first =
-                self.has_version_3_rules() && volume.was_imported_with(node) && !volume.was_granted(node);
-            self.attachment(id, node, generation)?.problem = None;
-            if is_first {
-                self.record(id, Fact::Attached { node: node.clone(), generation });
+            let attachment = self.attachment(id, node, generation)?;
+            attachment.problem = None;
+            if attachment.republish == Republish::Needed && self.has_version_6_rules() {
+                self.record_grant(id, node, generation);
             }
             return Ok(Response::Attached { generation });
         }
-        if volume.force_detached.contains(node) && !returns {
+        if volume.force_detached.contains_key(node) && !returns {
             return Err(Refusal::ForceDetached { volume: id.clone(), node: node.clone() });
         }
         if max_volumes > 0 && self.attachments_of(node) >= max_volumes as usize {
             return Err(Refusal::NodeFull { node: node.clone(), max_volumes });
         }
-        let admission = volume.admit(node, mode, &observed, self.clock, self.has_version_3_rules())?;
+        let admission = volume.admit(node, mode, &observed, self.clock, self.has_version_6_rules())?;
         self.check_vm_is_not_busy(id, &observed)?;
         let source = match admission {
             Admission::Alone => None,
             Admission::MigrationFrom(source) => Some(source),
             Admission::InPlaceOf(left) => {
                 // Kubernetes would attach it there again, until it has detached it.
-                self.force_detach(id, &left, format!("{MOVED_TO} {node}"));
-                if !self.release(id, &left, BY_UNPUBLISH, PROVEN_OFF) {
+                self.force_detach(id, &left, ForceDetachCause::Moved, format!("{MOVED_TO} {node}"));
+                if !self.release(id, &left, Detachment::reported()) {
                     return Ok(Response::Revoking { nodes: vec![left] });
                 }
                 None
@@ -140,16 +136,7 @@ impl State {
         let generation = self.next_generation();
         let clock = self.clock;
         if let Some(volume) = self.volumes.get_mut(id) {
-            let attachment = Attachment {
-                mode,
-                generation,
-                phase: AttachmentPhase::Granting,
-                connection: Connection::Disconnected,
-                last_report: None,
-                problem: None,
-                since: clock,
-                vm: observed.vm,
-            };
+            let attachment = Attachment { vm: observed.vm, ..Attachment::new(mode, generation, clock) };
             volume.attachments.insert(node.clone(), attachment);
             volume.force_detached.remove(node);
             if let Some(source) = source {
@@ -199,12 +186,24 @@ impl State {
             AttachmentPhase::Granting => {
                 attachment.phase = AttachmentPhase::Granted;
                 attachment.problem = None;
-                self.record(id, Fact::Attached { node: node.clone(), generation });
+                self.record_grant(id, node, generation);
                 Ok(Response::Done)
             }
             AttachmentPhase::Granted => Ok(Response::Done),
             AttachmentPhase::Revoking => Err(gone(id, node, generation, "it is being revoked")),
         }
+    }
+
+    /// Records that the node's publish has succeeded.
+    fn record_grant(&mut self, id: &VolumeId, node: &NodeId, generation: Generation) {
+        let Some(volume) = self.volumes.get_mut(id) else { return };
+        volume.is_pristine = false;
+        if let Some(attachment) = volume.attachments.get_mut(node)
+            && attachment.republish == Republish::Needed
+        {
+            attachment.republish = Republish::Answered { at: self.clock };
+        }
+        self.record(id, Fact::Attached { node: node.clone(), generation });
     }
 
     pub(super) fn grant_failed(
@@ -248,29 +247,12 @@ impl Volume {
     /// Whether Kubernetes has to publish the volume to `node` again: the attachment was imported, so the VolumeAttachment has
     /// no publish context of this ledger.
     pub fn needs_publish(&self, node: &NodeId, now: LedgerTime) -> bool {
-        let Some(attachment) = self.attachments.get(node) else { return false };
-        if attachment.phase != AttachmentPhase::Granted || !self.was_imported_with(node) {
-            return false;
-        }
-        let imported = self.history.iter().position(is_import);
-        let granted = self.history.iter().position(|record| record.fact == granted_fact(node, attachment));
-        match granted.and_then(|at| self.history.get(at)) {
-            None => true,
-            // A grant from before the import needs no new publish.
-            Some(record) => imported < granted && now.millis_since(record.at) < REPEATED_PUBLISH_MS,
-        }
-    }
-
-    /// Whether the attachment was imported with the volume.
-    fn was_imported_with(&self, node: &NodeId) -> bool {
-        let imported = self.history.iter().find(|record| is_import(record));
-        let attachment = self.attachments.get(node);
-        imported.zip(attachment).is_some_and(|(record, attachment)| attachment.since <= record.at)
-    }
-
-    fn was_granted(&self, node: &NodeId) -> bool {
-        let Some(attachment) = self.attachments.get(node) else { return false };
-        self.history.iter().any(|record| record.fact == granted_fact(node, attachment))
+        let granted = self.attachments.get(node).filter(|held| held.phase == AttachmentPhase::Granted);
+        granted.is_some_and(|attachment| match attachment.republish {
+            Republish::NotNeeded => false,
+            Republish::Needed => true,
+            Republish::Answered { at } => now.millis_since(at) < REPEATED_PUBLISH_MS,
+        })
     }
 
     /// Whether the decision depends on the volume's VM: another node has the volume, and both modes are shared.
@@ -316,7 +298,7 @@ impl Volume {
         mode: AttachmentMode,
         observed: &Observed,
         now: LedgerTime,
-        has_version_3_rules: bool,
+        has_version_6_rules: bool,
     ) -> Result<Admission, Refusal> {
         let ignored = |a: &Attachment| {
             planted::is(planted::Bug::NoNodeLimit)
@@ -324,7 +306,7 @@ impl Volume {
         };
         let others: Vec<_> = self.attachments.iter().filter(|(n, a)| *n != node && !ignored(a)).collect();
         let Some((other, attachment)) = others.first() else { return Ok(Admission::Alone) };
-        let is_vacated = has_version_3_rules && others.len() == 1 && attachment.is_vacated(now);
+        let is_vacated = has_version_6_rules && others.len() == 1 && attachment.is_vacated(now);
         let single = [attachment.mode, mode].into_iter().find(|mode| mode.access_mode.is_single_node());
         if let Some(single) = single {
             if is_vacated {
@@ -347,7 +329,7 @@ impl Volume {
         let (volume, other) = (self.id.clone(), (*other).clone());
         match observed.vmi {
             // No VM migrates from a node that is losing the volume, whatever Kubernetes shows.
-            _ if has_version_3_rules && attachment.phase == AttachmentPhase::Revoking => {
+            _ if has_version_6_rules && attachment.phase == AttachmentPhase::Revoking => {
                 Err(Refusal::BeingRevoked { volume, node: other })
             }
             VmiObservation::NotMigrating if is_vacated => Ok(Admission::InPlaceOf(other)),
@@ -384,14 +366,6 @@ pub(super) fn gone(volume: &VolumeId, node: &NodeId, generation: Generation, rea
         generation,
         reason: reason.to_owned(),
     }
-}
-
-fn is_import(record: &Record) -> bool {
-    matches!(record.fact, Fact::Imported { .. })
-}
-
-fn granted_fact(node: &NodeId, attachment: &Attachment) -> Fact {
-    Fact::Attached { node: node.clone(), generation: attachment.generation }
 }
 
 #[cfg(test)]
@@ -493,7 +467,7 @@ mod tests {
     fn table() -> Vec<Row> {
         let force_detached = |ledger: &mut Ledger| {
             let volume = ledger.state.volumes.get_mut(&volume(V)).unwrap();
-            volume.force_detached.insert(node("b"));
+            volume.force_detached.insert(node("b"), ForceDetachCause::Fault);
         };
         vec![
             Row::new(
@@ -849,7 +823,7 @@ mod tests {
             assert!(matches!(without_pod.refusal(), Refusal::ForceDetached { .. }));
             assert!(attached(&through_cut(&mut ledger, |ledger| returning(ledger, "a"))));
             assert_eq!(ledger.holders(), ["a"]);
-            assert!(ledger.volume().force_detached.iter().eq([&node("b")]));
+            assert!(ledger.volume().force_detached.keys().eq([&node("b")]));
         }
     }
 
@@ -917,7 +891,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_below_cluster_version_3_keep_their_meaning() {
+    fn entries_below_cluster_version_6_keep_their_meaning() {
         let lenient = || {
             let mut ledger = Ledger::with_volume();
             ledger.state.cluster_version = 2;

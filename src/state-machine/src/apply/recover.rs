@@ -6,8 +6,8 @@ use crate::ids::VolumeId;
 use crate::migration::MigrationPhase;
 use crate::observed::cut_text;
 use crate::response::{Refusal, Response};
-use crate::state::{Node, State};
-use crate::volume::{Connection, Generation, Problem, ProblemKind, Volume};
+use crate::state::{Node, RestoreProgress, State};
+use crate::volume::{AttachmentPhase, Connection, Generation, Problem, ProblemKind, Republish, Volume};
 
 impl State {
     pub(super) fn raise_epoch(&mut self, epoch: u32) -> Response {
@@ -21,14 +21,14 @@ impl State {
         piece: Self,
         end: Option<u64>,
     ) -> Result<Response, Refusal> {
-        let message = cut_text(from);
-        let imported = Fact::Imported { from: message.clone() };
-        let restoring = Problem { kind: ProblemKind::Restoring, message };
-        if let Some(first) = self.volumes.first() {
-            if first.history.iter().any(|record| record.fact == imported) {
+        let backup = cut_text(from);
+        match (self.volumes.first(), &self.restore) {
+            (None, _) => self.restore = RestoreProgress::None,
+            (Some(_), RestoreProgress::Running { backup: running }) if *running == backup => {}
+            (Some(_), RestoreProgress::Complete { backup: complete }) if *complete == backup => {
                 return Ok(Response::Done);
             }
-            if first.problem.as_ref() != Some(&restoring) {
+            (Some(first), _) => {
                 let reason = format!("the ledger is not empty, it has volume {}", first.id);
                 return Err(Refusal::Unsound { reason });
             }
@@ -46,11 +46,13 @@ impl State {
         for (id, volume) in &piece.volumes {
             let (id, mut volume) = (id.clone(), volume.clone());
             self.assume_connected(&mut volume);
-            volume.problem = Some(restoring.clone());
+            // If the piece is repeated, a node's registration may have begun a cut meanwhile.
+            for (node, attachment) in &mut volume.attachments {
+                attachment.cut = self.volume(&id).and_then(|known| known.attachments.get(node)?.cut.clone());
+            }
+            volume.problem = Some(Problem { kind: ProblemKind::Restoring, message: backup.clone() });
             self.volumes.insert(id, volume);
-        }
-        for (id, source) in &piece.copies.sources {
-            self.copies.sources.insert_mut(id.clone(), source.clone());
+            self.restore = RestoreProgress::Running { backup: backup.clone() };
         }
         for snapshot in piece.copies.snapshots.values() {
             if !self.snapshots().contains_key(&snapshot.id) {
@@ -63,16 +65,23 @@ impl State {
             let reason = format!("only {} of {volumes} volumes were restored", all.len());
             return Err(Refusal::Unsound { reason });
         }
-        all.iter().for_each(|id| self.activate(id, &imported));
+        all.iter().for_each(|id| self.activate(id, &backup));
+        self.restore = RestoreProgress::Complete { backup };
         Ok(Response::Done)
     }
 
-    fn activate(&mut self, id: &VolumeId, imported: &Fact) {
+    fn activate(&mut self, id: &VolumeId, backup: &str) {
         let Some(volume) = self.volumes.get_mut(id) else { return };
         volume.problem = None;
+        volume.is_pristine = false;
+        for attachment in
+            volume.attachments.values_mut().filter(|held| held.phase == AttachmentPhase::Granting)
+        {
+            attachment.republish = Republish::Needed;
+        }
         let active = volume.migration.as_deref().filter(|running| running.phase == MigrationPhase::Active);
         self.deadlines.extend(active.map(|running| (running.deadline, id.clone())));
-        self.record(id, imported.clone());
+        self.record(id, Fact::Imported { from: backup.to_owned() });
     }
 
     /// Treats every node with an attachment as connected.
@@ -93,6 +102,10 @@ impl State {
             return known.create_again(&volume.name, size, Some(size.bytes()), &volume.parameters);
         }
         self.assume_connected(&mut volume);
+        (volume.source, volume.is_pristine) = (None, false);
+        for attachment in volume.attachments.values_mut() {
+            (attachment.cut, attachment.republish) = (None, Republish::Needed);
+        }
         let given = volume.attachments.values().map(|attachment| attachment.generation);
         self.last_generation = given.fold(self.last_generation, Generation::max);
         volume.generation = self.next_generation();
@@ -119,7 +132,7 @@ mod tests {
     use crate::migration::{Migration, MigrationId, MigrationPhase};
     use crate::plan::plan;
     use crate::testing::*;
-    use crate::volume::{Attachment, AttachmentPhase, LedgerTime, VolumePhase};
+    use crate::volume::{Attachment, LedgerTime};
     use crate::{AttachmentMode, VolumeName};
 
     const OTHER: &str = "pvc-00000000-0000-4000-8000-000000000002";
@@ -293,16 +306,8 @@ mod tests {
 
     fn found(holders: &[(&str, u64, AttachmentMode)], migration: Option<(&str, &str)>) -> Volume {
         let attachment = |(name, generation, mode): &(&str, u64, AttachmentMode)| {
-            let attachment = Attachment {
-                mode: *mode,
-                generation: Generation(*generation),
-                phase: AttachmentPhase::Granted,
-                connection: Connection::Disconnected,
-                last_report: None,
-                problem: None,
-                since: LedgerTime(0),
-                vm: None,
-            };
+            let new = Attachment::new(*mode, Generation(*generation), LedgerTime(0));
+            let attachment = Attachment { phase: AttachmentPhase::Granted, ..new };
             (node(name), attachment)
         };
         let running = |(source, target)| Migration {
@@ -314,18 +319,9 @@ mod tests {
             phase: MigrationPhase::Active,
         };
         Volume {
-            id: volume(V),
-            name: VolumeName::parse(V).unwrap(),
-            size: size(1),
-            parameters: parameters(),
-            phase: VolumePhase::Ready,
-            generation: Generation(0),
-            problem: None,
             attachments: holders.iter().map(attachment).collect(),
             migration: migration.map(running).map(Box::new),
-            force_detached: Default::default(),
-            created_at: LedgerTime(0),
-            history: Default::default(),
+            ..Volume::new(volume(V), VolumeName::parse(V).unwrap(), size(1), parameters())
         }
     }
 

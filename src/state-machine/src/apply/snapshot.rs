@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::command::POOL_VERSION;
 use crate::ids::{ByteSize, VolumeId, VolumeName};
 use crate::response::{Refusal, Response};
 use crate::snapshot::{
     MAX_GROUP_VOLUMES, Positions, Snapshot, SnapshotContent, SnapshotId, SnapshotPhase, Source,
 };
 use crate::state::{FAILURES_KEPT, State};
+use crate::version::POOL_VERSION;
 use crate::volume::{Generation, Problem, VolumeParameters, VolumePhase};
 
 impl State {
@@ -196,7 +196,9 @@ impl State {
             return Err(Refusal::SourceTooLarge { of: source, size, limit_bytes });
         }
         let response = self.create_volume(id.clone(), name, size, limit_bytes, parameters)?;
-        self.copies.sources.insert_mut(id, source);
+        if let Some(volume) = self.volumes.get_mut(&id) {
+            volume.source = Some(source);
+        }
         Ok(response)
     }
 
@@ -510,14 +512,15 @@ mod tests {
             assert_eq!(ledger.apply(restore), Response::Done);
         }
         assert_eq!(ledger.state.copies, lost.state.copies);
+        assert_eq!(ledger.state.source_of(&volume(CLONE)), Some(&Source::Snapshot(single())));
     }
 
     #[test]
     fn copies_wait_for_the_cluster_version() {
         let mut ledger = Ledger::default().and_volume();
-        ledger.apply(Command::RaiseClusterVersion { version: 4 });
+        ledger.apply(Command::RaiseClusterVersion { version: 2 });
         for copy in [create(&single(), &[V]), clone(Source::Volume(volume(V)), 1, None)] {
-            assert_eq!(ledger.apply(copy).refusal(), Refusal::VersionTooLow { needed: 5, current: 4 });
+            assert_eq!(ledger.apply(copy).refusal(), Refusal::VersionTooLow { needed: 6, current: 2 });
         }
     }
 }

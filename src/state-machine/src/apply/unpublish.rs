@@ -1,7 +1,7 @@
 //! Unpublish: an attachment is revoked first, and freed when its node is proven to be disconnected.
 
-use crate::command::{Command, ONE_ROUND_VERSION};
-use crate::history::{BY_UNPUBLISH, Fact, PROVEN_OFF};
+use crate::command::Command;
+use crate::history::{BY_UNPUBLISH, DetachCause, Detachment, Fact};
 use crate::ids::{NodeId, VolumeId};
 use crate::migration::{EndedMigration, Migration, MigrationOutcome, MigrationPhase};
 use crate::observed::cut_text;
@@ -20,7 +20,7 @@ impl State {
 
     /// An unpublish for which no node has to be asked, if this state, which may be stale, suggests that it succeeds.
     pub fn unpublish_without_asking(&self, id: &VolumeId, node: Option<&NodeId>) -> Option<Command> {
-        (self.cluster_version >= ONE_ROUND_VERSION && self.permitted_nodes(id, node).is_empty())
+        (self.has_version_6_rules() && self.permitted_nodes(id, node).is_empty())
             .then(|| Command::UnpublishDisconnected { volume: id.clone(), node: node.cloned() })
     }
 
@@ -31,7 +31,7 @@ impl State {
         require_proof: bool,
     ) -> Result<Response, Refusal> {
         let Some(volume) = self.volumes.get_mut(id) else { return Ok(Response::Done) };
-        volume.force_detached.retain(|marked| node.is_some_and(|node| node != marked));
+        volume.force_detached.retain(|marked, _| node.is_some_and(|node| node != marked));
         let asked: Vec<NodeId> =
             volume.attachments.keys().filter(|n| node.is_none_or(|node| *n == node)).cloned().collect();
         for node in &asked {
@@ -42,7 +42,8 @@ impl State {
             let freed = if require_proof {
                 self.free_if_proven_off(id, &node)
             } else {
-                self.release(id, &node, BY_UNPUBLISH, "the orchestrator says so, unproven")
+                let evidence = "the orchestrator says so, unproven";
+                self.release(id, &node, Detachment::new(DetachCause::Unpublished, BY_UNPUBLISH, evidence))
             };
             if !freed {
                 nodes.push(node);
@@ -53,8 +54,7 @@ impl State {
 
     /// Revokes an attachment; false if it is revoked already.
     pub(super) fn revoke(&mut self, id: &VolumeId, node: &NodeId, why: String) -> bool {
-        let attachment = self.volumes.get_mut(id).and_then(|volume| volume.attachments.get_mut(node));
-        let Some(attachment) = attachment else { return false };
+        let Some(attachment) = self.volumes.attachment_mut(id, node) else { return false };
         match attachment.phase {
             AttachmentPhase::Granting | AttachmentPhase::Granted => {
                 attachment.phase = AttachmentPhase::Revoking;
@@ -75,20 +75,23 @@ impl State {
         let proven = self.volumes.get(id).and_then(|volume| volume.attachments.get(node)).is_some_and(|a| {
             a.phase == AttachmentPhase::Revoking && a.connection == Connection::Disconnected
         });
-        proven && self.release(id, node, BY_UNPUBLISH, PROVEN_OFF)
+        proven && self.release(id, node, Detachment::reported())
     }
 
     /// Removes the attachment, and ends its migration. If the other side was being reaped, it is the last attachment now, and
     /// is granted again, unless its cut has begun.
-    pub(super) fn free(&mut self, id: &VolumeId, node: &NodeId, by: &str, evidence: &str) {
+    pub(super) fn free(&mut self, id: &VolumeId, node: &NodeId, detachment: Detachment) {
         let Some(volume) = self.volumes.get_mut(id) else { return };
         if volume.attachments.remove(node).is_none() {
             return;
         }
         let is_side = |migration: &mut Box<Migration>| migration.source == *node || migration.target == *node;
         let migration = volume.migration.take_if(is_side);
-        let (node_id, by_whom, proof) = (node.clone(), by.to_owned(), evidence.to_owned());
-        self.record(id, Fact::Detached { node: node_id, by: by_whom, evidence: proof });
+        let Detachment { cause, by, evidence } = detachment;
+        self.record(
+            id,
+            Fact::Detached { node: node.clone(), cause, by: by.clone(), evidence: evidence.clone() },
+        );
         let Some(migration) = migration else { return };
         self.deadlines.remove(&(migration.deadline, id.clone()));
         if let Some(volume) = self.volumes.get_mut(id) {
@@ -96,7 +99,7 @@ impl State {
             let spared = volume
                 .attachments
                 .iter_mut()
-                .filter(|(node, _)| !self.cuts.is_pending(id, node) && marked.remove(*node));
+                .filter(|(node, held)| held.cut.is_none() && marked.remove(*node).is_some());
             // The export has to be confirmed again.
             spared.for_each(|(_, attachment)| attachment.phase = AttachmentPhase::Granting);
         }
@@ -110,7 +113,7 @@ impl State {
                 } else {
                     (MigrationOutcome::Failed, "target")
                 };
-                (outcome, by.to_owned(), cut_text(format!("{side} {node} left: {evidence}")))
+                (outcome, by, cut_text(format!("{side} {node} left: {evidence}")))
             }
         };
         self.record(
@@ -232,7 +235,13 @@ mod tests {
     #[test]
     fn an_unpublish_ends_a_force_detachment() {
         let mut ledger = Ledger::with_volume();
-        ledger.state.volumes.get_mut(&volume(V)).unwrap().force_detached.insert(node("b"));
+        ledger
+            .state
+            .volumes
+            .get_mut(&volume(V))
+            .unwrap()
+            .force_detached
+            .insert(node("b"), crate::ForceDetachCause::Fault);
         assert!(matches!(ledger.publish("b", BLOCK_RWX).refusal(), Refusal::ForceDetached { .. }));
         assert_eq!(ledger.unpublish("b"), Response::Done);
         ledger.grant("b", BLOCK_RWX);

@@ -1,8 +1,6 @@
 //! Creation, expansion and deletion: the requests, and the results that the executor proposes.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-
-use crate::history::{Fact, Record};
+use crate::history::Fact;
 use crate::ids::{ByteSize, VolumeId, VolumeName};
 use crate::pool::Topic;
 use crate::response::{Refusal, Response};
@@ -19,7 +17,7 @@ impl State {
         limit_bytes: Option<u64>,
         parameters: VolumeParameters,
     ) -> Result<Response, Refusal> {
-        let may_replace = self.has_version_3_rules();
+        let may_replace = self.has_version_6_rules();
         if let Some(existing) = self.volumes.get_mut(&id) {
             let is_same = existing.other_name_or_size(&name, required, limit_bytes).is_none();
             if !(may_replace && is_same && existing.parameters != parameters) {
@@ -46,18 +44,11 @@ impl State {
         }
         let generation = self.next_generation();
         let volume = Volume {
-            id: id.clone(),
-            name,
-            size: required,
-            parameters,
             phase: VolumePhase::Creating { slot_was_free: false },
             generation,
-            problem: None,
-            attachments: BTreeMap::new(),
-            migration: None,
-            force_detached: BTreeSet::new(),
             created_at: self.clock,
-            history: VecDeque::new(),
+            is_pristine: true,
+            ..Volume::new(id.clone(), name, required, parameters)
         };
         self.volumes.insert(id, volume);
         Ok(Response::Pending { generation })
@@ -236,7 +227,6 @@ impl State {
     }
 
     fn remove_volume(&mut self, id: &VolumeId) -> Option<Volume> {
-        self.copies.sources.remove_mut(id);
         self.pool.findings.remove_mut(&Topic::Volume(id.clone()));
         self.volumes.remove(id)
     }
@@ -284,20 +274,8 @@ impl Volume {
     fn can_change_to(&self, parameters: &VolumeParameters) -> bool {
         let is_same_disk = self.parameters.volume_path == parameters.volume_path
             && self.parameters.nvme_port == parameters.nvme_port;
-        is_same_disk && self.was_never_attached()
-    }
-
-    /// Whether the volume was created by this ledger and never attached. False if the oldest records are gone.
-    fn was_never_attached(&self) -> bool {
-        let is_made_here = match self.phase {
-            VolumePhase::Creating { .. } => true,
-            VolumePhase::Ready => {
-                self.history.front().is_some_and(|first| matches!(first.fact, Fact::Created { .. }))
-            }
-            VolumePhase::Expanding { .. } | VolumePhase::Deleting => false,
-        };
-        let had_node = |record: &Record| matches!(record.fact, Fact::Attached { .. } | Fact::Imported { .. });
-        is_made_here && self.attachments.is_empty() && !self.history.iter().any(had_node)
+        let is_settled_or_new = matches!(self.phase, VolumePhase::Creating { .. } | VolumePhase::Ready);
+        is_same_disk && is_settled_or_new && self.is_pristine && self.attachments.is_empty()
     }
 
     /// `CreateVolume` for an existing volume.
@@ -429,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_below_cluster_version_3_replace_no_parameters() {
+    fn entries_below_cluster_version_6_replace_no_parameters() {
         let mut ledger = Ledger::default();
         ledger.create(V, 1);
         assert!(matches!(

@@ -1,0 +1,54 @@
+//! Cluster versions. Old entries keep their old meaning, so that replicas of two releases compute the same state.
+//!
+//! | Version | Release | Adds |
+//! |---|---|---|
+//! | 1 | | the version of a fresh ledger |
+//! | 2 | 0.1.0 | restore, raised epochs, imported volumes |
+//! | 6 | 0.2.0 | stricter admission of a second node, memory of replaced boots, creations that a later request corrects, short slots, cuts, snapshots and clones, publishes and unpublishes that need the quorum only once |
+//! | 7 | | named fields, the pool's ID, findings, deletion of a group's members, more ways out of a pending operation |
+
+use thiserror::Error;
+
+use crate::state::State;
+
+/// The newest cluster version that this program knows.
+pub const CLUSTER_VERSION: u32 = 7;
+
+/// From this cluster version on, the state has the pool's ID and the findings, and the rules of version 7 apply.
+pub const POOL_VERSION: u32 = 7;
+
+/// From this cluster version on, the encoding has named fields.
+pub const NAMED_VERSION: u32 = 7;
+
+/// The cluster version of release 0.2.0.
+pub(crate) const VERSION_6: u32 = 6;
+
+/// A cluster version that no release has written, or only a later one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[error("{} {}; {}", Self::PREFIX, .0, Self::REMEDY)]
+pub struct UnsupportedVersion(pub u32);
+
+impl UnsupportedVersion {
+    /// The start of the message, by which it is recognised in an error of serde.
+    pub const PREFIX: &str = "unsupported cluster version";
+    const REMEDY: &str = "this program reads the data of 0.1.0, of 0.2.0 and its own. Start the program that wrote this \
+                          data; if that is a development build, take a backup with it and restore that into a new cluster";
+}
+
+/// Whether this program has the rules and the encoding of `version`.
+pub fn check_version(version: u32) -> Result<(), UnsupportedVersion> {
+    match version {
+        1 | 2 | VERSION_6..=CLUSTER_VERSION => Ok(()),
+        _ => Err(UnsupportedVersion(version)),
+    }
+}
+
+impl State {
+    pub fn cluster_version(&self) -> u32 {
+        self.cluster_version
+    }
+
+    pub(crate) fn has_version_6_rules(&self) -> bool {
+        self.cluster_version >= VERSION_6
+    }
+}
