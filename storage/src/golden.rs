@@ -354,7 +354,7 @@ fn commands_and_state_of_cluster_version_7() {
     let state = assert_hashes(
         commands,
         "a0cda298578afa98f5fa08597472aa674664283c492a6031741831b28902966b",
-        "22ff09e2b990f640df5feb42271c63e5152d948a6555cec1bf1e3454fa04a77c",
+        "7ee29c8aa6bb22266be7a40ac9f084d0e862008d139b234acad14f3286314cbd",
     );
     assert!(state.pool_id().is_some() && state.findings().count() == 1);
 }
@@ -365,7 +365,7 @@ fn cuts_of_cluster_version_7() {
     assert_hashes(
         cut_commands(7),
         "4d2f2d5b67766496047c428915a0e30ae57d009f96493ef9d1bdc016544931a7",
-        "e6e87e59f9165858b7135cc5b49f50d58d93851bc8582ff71878707b99aef712",
+        "70309b9fa228c4ed2cf5c68aabae3d0144de69bb4c9c147812bb5731370b6ef1",
     );
 }
 
@@ -374,7 +374,7 @@ fn copies_of_cluster_version_7() {
     assert_hashes(
         copy_commands(7),
         "72a67a479d3a730318d331e7ad0f1fe1717fde43212b16ed463c1a3ff0e81ce6",
-        "6c8040208c9c369b240dec31959e084f83d775bd955a12f69296d749fb84ae9e",
+        "75043f0fcb594544fc7e5ce9ad1cb72374d4e5effea23772e23f2c687a1098ee",
     );
 }
 

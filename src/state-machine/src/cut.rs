@@ -36,11 +36,6 @@ impl CutReason {
 }
 
 impl State {
-    /// Whether each attachment has its own export. Then only a confirmed cut frees an attachment.
-    pub fn appliance_cuts(&self) -> bool {
-        self.has_cuts
-    }
-
     /// Whether the attachment only waits for the appliance to confirm its cut.
     pub fn is_being_cut(&self, volume: &VolumeId, node: &NodeId) -> bool {
         self.volume(volume)

@@ -56,6 +56,7 @@ impl State {
         let all_shared = attachments
             .values()
             .all(|a| !a.mode.access_mode.is_single_node() && a.mode.access_type == AccessType::Block);
+        require(self.appliances.get(&volume.appliance).is_some(), "on an unknown appliance");
         require(attachments.len() <= 2, "more than two nodes");
         require(attachments.len() <= 1 || all_shared, "two nodes without RWX block");
         require(attachments.len() == 2 || volume.migration.is_none(), "a migration without two nodes");

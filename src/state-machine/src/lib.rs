@@ -6,6 +6,7 @@
 //! the chaos suite.
 
 mod access;
+mod appliance;
 mod apply;
 mod command;
 mod conflict;
@@ -32,6 +33,7 @@ mod volume;
 mod volumes;
 
 pub use access::{AccessMode, AccessType, AttachmentMode, FsType};
+pub use appliance::ApplianceName;
 pub use command::{Command, Entry};
 pub use conflict::{Conflict, ReplacedBoot};
 pub use cut::CutReason;

@@ -203,7 +203,7 @@ fn steps_of(state: &State, volume: &Volume, has_short_slots: bool) -> Vec<Volume
         operation.into_iter().map(|kind| step(volume.generation, &volume.problem, kind)).collect();
     for (node, attachment) in &volume.attachments {
         let kind = match attachment.phase {
-            AttachmentPhase::Granting if state.appliance_cuts() => {
+            AttachmentPhase::Granting if state.is_freed_by_cuts(&volume.id) => {
                 let Some(known) = state.nodes().get(node) else { continue };
                 let attached = volume.attachments.keys().cloned().collect();
                 StepKind::Attach { node: node.clone(), host: known.host_nqn.clone(), attached }

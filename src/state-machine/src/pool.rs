@@ -1,8 +1,7 @@
-//! What the ledger knows about the appliance's pool: its ID, and what the leader found wrong there.
+//! What the ledger knows about the default appliance's pool: its ID, and what the leader found wrong there.
 
 use std::fmt;
 
-use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{IdError, VolumeId, check_name, string_id};
@@ -77,26 +76,19 @@ pub struct Finding {
     pub message: String,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Pool {
-    pub(crate) id: Option<PoolId>,
-    pub(crate) findings: RedBlackTreeMapSync<Topic, Finding>,
-}
-
 impl State {
     /// The pool that has the ledger's volumes; `None` until a leader has claimed one.
     pub fn pool_id(&self) -> Option<&PoolId> {
-        self.pool.id.as_ref()
+        self.default_appliance()?.pool.as_ref()
     }
 
     /// Those about the whole appliance come first.
     pub fn findings(&self) -> impl Iterator<Item = (&Topic, &Finding)> {
-        self.pool.findings.iter()
+        self.default_appliance().into_iter().flat_map(|appliance| &appliance.findings)
     }
 
     pub fn finding(&self, topic: &Topic) -> Option<&Finding> {
-        self.pool.findings.get(topic)
+        self.default_appliance()?.findings.get(topic)
     }
 
     /// The error that affects this volume most.

@@ -6,9 +6,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::appliance::ApplianceName;
 use crate::ids::{
     ByteSize, IdError, MAX_VOLUME_ID_BYTES, VolumeId, VolumeName, check_name, string_id, uuid_after,
 };
+use crate::is_default;
 use crate::snapshots::Snapshots;
 use crate::state::{OperationStatus, State};
 use crate::volume::{Generation, Problem, VolumePhase};
@@ -69,6 +71,8 @@ impl SnapshotId {
 #[serde(deny_unknown_fields)]
 pub struct Snapshot {
     pub id: SnapshotId,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub appliance: ApplianceName,
     pub content: SnapshotContent,
     pub phase: SnapshotPhase,
     /// The generation of its creation or deletion. The deletion of a member, which never comes back, needs no new one.

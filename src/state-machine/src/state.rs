@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
+use crate::appliance::Appliances;
 use crate::conflict::Machines;
 use crate::ids::{BootId, NodeId, Nqn, VolumeId};
 use crate::migration::{ENDED_MIGRATIONS_KEPT, EndedMigration, MigrationId, MigrationOutcome};
-use crate::pool::Pool;
 use crate::snapshot::{Copies, Snapshot};
 use crate::volume::{Connection, Generation, LedgerTime, Problem, ProblemKind, Volume, VolumePhase};
 use crate::volumes::Volumes;
@@ -81,10 +81,8 @@ pub struct State {
     pub(crate) last_record: u64,
     pub(crate) migrations_ended: [u64; 3],
     pub(crate) machines: Machines,
-    /// Whether the appliance has one export for each attachment.
-    pub(crate) has_cuts: bool,
     pub(crate) copies: Copies,
-    pub(crate) pool: Pool,
+    pub(crate) appliances: Appliances,
     pub(crate) restore: RestoreProgress,
 }
 
@@ -103,9 +101,8 @@ impl Default for State {
             last_record: 0,
             migrations_ended: [0; 3],
             machines: Machines::default(),
-            has_cuts: false,
             copies: Copies::default(),
-            pool: Pool::default(),
+            appliances: Appliances::default(),
             restore: RestoreProgress::None,
         }
     }

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{AttachmentMode, FsType};
+use crate::appliance::ApplianceName;
 use crate::history::{Detachment, Record};
 use crate::ids::{AppliancePath, BootId, ByteSize, HostAddress, NodeId, VolumeId, VolumeName};
 use crate::is_default;
@@ -167,6 +168,8 @@ pub struct Volume {
     pub id: VolumeId,
     /// The name in the `CreateVolume` request.
     pub name: VolumeName,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub appliance: ApplianceName,
     /// The size on the appliance; while `Creating`, the requested one.
     pub size: ByteSize,
     pub parameters: VolumeParameters,
@@ -198,11 +201,12 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// A ready volume without an attachment, a generation or a history.
+    /// A ready volume on the default appliance, without an attachment, a generation or a history.
     pub fn new(id: VolumeId, name: VolumeName, size: ByteSize, parameters: VolumeParameters) -> Self {
         Self {
             id,
             name,
+            appliance: ApplianceName::default(),
             size,
             parameters,
             phase: VolumePhase::Ready,

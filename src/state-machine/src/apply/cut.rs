@@ -1,5 +1,6 @@
 //! Cuts are recorded before the appliance is asked, and cannot be taken back: the export may be gone already.
 
+use crate::appliance::ApplianceName;
 use crate::cut::CutReason;
 use crate::history::{DetachCause, Detachment};
 use crate::ids::{NodeId, VolumeId};
@@ -16,12 +17,12 @@ impl State {
     /// The kind of exports cannot change once the appliance has a volume: a cut would prove nothing about a shared export.
     pub(super) fn set_appliance_cuts(&mut self, enabled: bool) -> Result<Response, Refusal> {
         let untouched = VolumePhase::Creating { slot_was_free: false };
-        if self.has_cuts != enabled
+        if self.appliance_cuts() != enabled
             && let Some(volume) = self.volumes.values().find(|volume| volume.phase != untouched)
         {
             return Err(Refusal::OtherAppliance { volume: volume.id.clone() });
         }
-        self.has_cuts = enabled;
+        self.appliances.update(&ApplianceName::default(), |appliance| appliance.has_cuts = enabled);
         Ok(Response::Done)
     }
 
@@ -32,7 +33,7 @@ impl State {
         generation: Generation,
         reason: &CutReason,
     ) -> Result<Response, Refusal> {
-        if !self.appliance_cuts() {
+        if !self.is_freed_by_cuts(id) {
             return Err(Refusal::CannotCut);
         }
         let phase = self.attachment(id, node, generation)?.phase;
@@ -47,7 +48,7 @@ impl State {
 
     /// Frees a revoked attachment, or begins its cut if it has its own export. Returns whether it is free.
     pub(super) fn release(&mut self, id: &VolumeId, node: &NodeId, detachment: Detachment) -> bool {
-        if !self.appliance_cuts() {
+        if !self.is_freed_by_cuts(id) {
             self.free(id, node, detachment);
             return true;
         }
@@ -92,10 +93,11 @@ impl State {
         Ok(Response::Done)
     }
 
-    /// The node has another host NQN, to which its exports have to be opened.
+    /// The node has another host NQN, to which its own exports have to be opened.
     pub(super) fn export_again(&mut self, node: &NodeId) {
         for id in self.volumes.ids_attached_to(node) {
-            if let Some(attachment) = self.volumes.attachment_mut(&id, node)
+            if self.is_freed_by_cuts(&id)
+                && let Some(attachment) = self.volumes.attachment_mut(&id, node)
                 && attachment.phase == AttachmentPhase::Granted
             {
                 attachment.phase = AttachmentPhase::Granting;

@@ -36,7 +36,7 @@ impl State {
             return Err(self.begin_conflict(&id, boot, known.boot));
         }
         self.check_conflict(&id, &boot)?;
-        if self.appliance_cuts() && known.host_nqn != host_nqn {
+        if known.host_nqn != host_nqn {
             self.export_again(&id);
         }
         let has_ended = rebooted && !was_in_conflict && !self.ran_beside(&id, &boot);

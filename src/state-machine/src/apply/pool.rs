@@ -1,5 +1,6 @@
 //! The pool's ID, the findings about the appliance, and corrections of a volume that follow the appliance.
 
+use crate::appliance::ApplianceName;
 use crate::history::Fact;
 use crate::ids::{ByteSize, HostAddress, VolumeId};
 use crate::pool::{Finding, PoolId, Topic};
@@ -17,16 +18,18 @@ impl State {
         if let Some(known) = self.pool_id().filter(|known| **known != pool && Some(*known) != replaces) {
             return Err(Refusal::OtherPool { known: known.clone(), found: pool });
         }
-        self.pool.id = Some(pool);
-        self.pool.findings.remove_mut(&Topic::Identity);
+        self.appliances.update(&ApplianceName::default(), |appliance| {
+            appliance.pool = Some(pool);
+            appliance.findings.remove_mut(&Topic::Identity);
+        });
         Ok(Response::Done)
     }
 
     pub(super) fn set_finding(&mut self, topic: Topic, finding: Option<Finding>) -> Response {
-        match finding {
-            Some(finding) => self.pool.findings.insert_mut(topic, finding),
-            None => drop(self.pool.findings.remove_mut(&topic)),
-        }
+        self.appliances.update(&ApplianceName::default(), |appliance| match finding {
+            Some(finding) => appliance.findings.insert_mut(topic, finding),
+            None => drop(appliance.findings.remove_mut(&topic)),
+        });
         Response::Done
     }
 

@@ -32,7 +32,7 @@ enum Admission {
 impl State {
     /// The volume, if seeing its export is enough to grant an attachment: it is not changing, and all nodes share that export.
     pub fn grantable_at_once(&self, id: &VolumeId) -> Option<&Volume> {
-        let is_possible = self.has_version_6_rules() && !self.appliance_cuts();
+        let is_possible = self.has_version_6_rules() && !self.is_freed_by_cuts(id);
         self.volume(id).filter(|volume| is_possible && volume.phase == VolumePhase::Ready)
     }
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::appliance::ApplianceName;
 use crate::ids::{ByteSize, VolumeId, VolumeName};
 use crate::response::{Refusal, Response};
 use crate::snapshot::{
@@ -52,7 +53,8 @@ impl State {
             return Err(Refusal::Unsound { reason: format!("snapshot {id} cannot have {count} volumes") });
         }
         let generation = self.next_generation();
-        self.copies.snapshots.insert(Snapshot { id, content, phase, generation, problem: None });
+        let appliance = ApplianceName::default();
+        self.copies.snapshots.insert(Snapshot { id, appliance, content, phase, generation, problem: None });
         Ok(generation)
     }
 

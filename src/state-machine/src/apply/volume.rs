@@ -227,8 +227,11 @@ impl State {
     }
 
     fn remove_volume(&mut self, id: &VolumeId) -> Option<Volume> {
-        self.pool.findings.remove_mut(&Topic::Volume(id.clone()));
-        self.volumes.remove(id)
+        let volume = self.volumes.remove(id)?;
+        self.appliances.update(&volume.appliance, |appliance| {
+            _ = appliance.findings.remove_mut(&Topic::Volume(id.clone()))
+        });
+        Some(volume)
     }
 
     /// The volume, if `generation` is that of its last operation.

@@ -60,7 +60,7 @@ impl State {
     pub(super) fn thaw_into(self, state: &mut live::State) {
         let Self { machines, cuts, copies } = self;
         state.machines = machines.thaw();
-        state.has_cuts = cuts.enabled;
+        state.appliances.update(&Default::default(), |appliance| appliance.has_cuts = cuts.enabled);
         for (id, nodes) in cuts.pending {
             for (node, cut) in nodes {
                 if let Some(attachment) = state.volumes.attachment_mut(&id, &node) {
@@ -101,7 +101,7 @@ frozen! {
         phase: SnapshotPhase,
         generation: Generation,
         problem: Option<Problem>,
-    };
+    } added { appliance };
 
     struct SnapshotContent { sizes: BTreeMap<VolumeId, ByteSize>, taken_at_ms: u64 };
 
