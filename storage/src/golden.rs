@@ -422,7 +422,7 @@ fn duplicate_nodes_of_cluster_version_6() {
     };
     apply(register("b1", None));
     apply(register("b2", Some("b1")));
-    let beside = Command::RunsBeside { node: node(), boot: boot("b3") };
+    let beside = Command::DuplicateNodeSeen { node: node(), boot: boot("b3") };
     assert_eq!(apply(beside.clone()), Response::Done);
     let proposal = Entry { at: LedgerTime(1), command: beside }.into();
     assert_golden(

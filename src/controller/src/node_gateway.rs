@@ -57,7 +57,7 @@ impl Gateway {
     /// Records in the ledger that this boot runs at the same time as the registered one, because a new leader
     /// would not know it. If that fails, the machine's next registration, which is refused too, records it.
     async fn record_second_machine<T: Sync>(&self, request: &Request<T>, node: &NodeId, boot: &BootId) {
-        let command = Command::RunsBeside { node: node.clone(), boot: boot.clone() };
+        let command = Command::DuplicateNodeSeen { node: node.clone(), boot: boot.clone() };
         let is_due = |state: &State| {
             state.cluster_version() >= command.since_version()
                 && state.must_record_concurrent_boot(node, boot)

@@ -135,7 +135,7 @@ pub enum Command {
     RaiseClusterVersion { version: u32 },
     /// Two machines report under one node name: `boot` runs while the recorded boot does, so neither proves that the other
     /// one has ended.
-    RunsBeside { node: NodeId, boot: BootId },
+    DuplicateNodeSeen { node: NodeId, boot: BootId },
     /// Records whether the appliance has one export for each attachment.
     SetApplianceCuts { enabled: bool },
     /// Records the intent to cut an attachment whose node may still be connected.
@@ -245,7 +245,7 @@ impl Command {
             Self::Restore { .. } | Self::AdoptVolume { .. } if !has_released_layout(self) => NAMED_VERSION,
             Self::Restore { piece, .. } if piece.cluster_version > 2 => VERSION_6,
             Self::Restore { .. } | Self::RaiseEpoch { .. } | Self::AdoptVolume { .. } => 2,
-            Self::RunsBeside { .. }
+            Self::DuplicateNodeSeen { .. }
             | Self::SetApplianceCuts { .. }
             | Self::Cut { .. }
             | Self::CutConfirmed { .. }

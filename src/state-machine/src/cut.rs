@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::{BY_UNPUBLISH, DetachCause, Detachment};
 use crate::ids::{NodeId, VolumeId};
-use crate::observed::cut_text;
+use crate::observed::truncate;
 use crate::state::State;
 
 /// Why an attachment is cut although its node may still use the volume.
@@ -28,8 +28,8 @@ impl CutReason {
             }
             Self::Operator { name } => Detachment {
                 cause: DetachCause::Forced,
-                by: cut_text(format!("operator {name}")),
-                evidence: cut_text(format!("operator {name} ordered it")),
+                by: truncate(format!("operator {name}")),
+                evidence: truncate(format!("operator {name} ordered it")),
             },
         }
     }

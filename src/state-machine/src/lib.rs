@@ -49,13 +49,13 @@ pub use migration::{
     MIN_MIGRATION_TIMEOUT_SECONDS, Migration, MigrationId, MigrationOutcome, MigrationPhase, ReapDecision,
 };
 pub use mkfs::{MAX_MKFS_OPTIONS_BYTES, MAX_MKFS_WORDS, MkfsOptions};
-pub use observed::{MAX_TEXT_CHARS, Observed, OffProof, VmiObservation, cut_text};
+pub use observed::{MAX_TEXT_CHARS, Observed, OffProof, VmiObservation, truncate};
 pub use plan::{SnapshotStep, SnapshotStepKind, Step, StepKind, Subject, VolumeStep, plan};
 pub use pool::{ClusterId, Finding, PoolId, Severity, Topic};
 pub use response::{Refusal, Response};
 pub use second_node::{SecondNode, VmFacts, VmView, second_node};
 pub use snapshot::{
-    Image, MAX_GROUP_VOLUMES, Positions, Snapshot, SnapshotContent, SnapshotId, SnapshotMember,
+    CopySource, MAX_GROUP_VOLUMES, Positions, Snapshot, SnapshotContent, SnapshotId, SnapshotMember,
     SnapshotPhase, Source,
 };
 pub use snapshots::Snapshots;
@@ -67,6 +67,9 @@ pub use volume::{
     LedgerTime, NodeMoment, Problem, ProblemKind, Republish, Volume, VolumeParameters, VolumePhase,
 };
 pub use volumes::Volumes;
+
+/// The name of [`CopySource`] in the appliance's interface.
+pub type Image = CopySource;
 
 /// For `skip_serializing_if`.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 /// Longest free text in the ledger, in characters.
 pub const MAX_TEXT_CHARS: usize = 256;
 
-/// Truncates `text` to [`MAX_TEXT_CHARS`].
-pub fn cut_text(mut text: String) -> String {
+/// Keeps the first [`MAX_TEXT_CHARS`] characters.
+pub fn truncate(mut text: String) -> String {
     if let Some((end, _)) = text.char_indices().nth(MAX_TEXT_CHARS) {
         text.truncate(end);
     }
@@ -43,7 +43,7 @@ pub struct Observed {
 impl Observed {
     /// Truncates the texts.
     pub fn bounded(self) -> Self {
-        Self { other_users: self.other_users.map(cut_text), vm: self.vm.map(cut_text), ..self }
+        Self { other_users: self.other_users.map(truncate), vm: self.vm.map(truncate), ..self }
     }
 }
 
@@ -70,8 +70,8 @@ impl OffProof {
             Self::OutOfService => kubernetes("is tainted out-of-service"),
             Self::NodeDeleted => kubernetes("was deleted, and nothing was heard from it since"),
             Self::Operator { name } => {
-                let who = cut_text(format!("operator {name}"));
-                let evidence = cut_text(format!("{who} says that the node is off"));
+                let who = truncate(format!("operator {name}"));
+                let evidence = truncate(format!("{who} says that the node is off"));
                 (who, evidence)
             }
         }
@@ -84,9 +84,9 @@ mod tests {
 
     #[test]
     fn long_texts_are_truncated_between_characters() {
-        let cut = cut_text("ü".repeat(MAX_TEXT_CHARS + 1));
+        let cut = truncate("ü".repeat(MAX_TEXT_CHARS + 1));
         assert_eq!((cut.chars().count(), cut.len()), (MAX_TEXT_CHARS, 2 * MAX_TEXT_CHARS));
-        assert_eq!(cut_text("short".to_owned()), "short");
+        assert_eq!(truncate("short".to_owned()), "short");
 
         let long = || Some("x".repeat(5_000));
         let seen = Observed { other_users: long(), vm: long(), ..Observed::default() }.bounded();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::ids::{ByteSize, NodeId, Nqn, Slot, VolumeId};
-use crate::snapshot::{Image, Snapshot, SnapshotId, SnapshotPhase};
+use crate::snapshot::{CopySource, Snapshot, SnapshotId, SnapshotPhase};
 use crate::state::State;
 use crate::volume::{AttachmentPhase, Generation, Problem, Volume, VolumeParameters, VolumePhase};
 
@@ -107,7 +107,7 @@ pub enum StepKind {
     Create,
     /// Create the disk with this content.
     Clone {
-        from: Image,
+        from: CopySource,
     },
     Expand {
         to: ByteSize,

@@ -205,7 +205,7 @@ impl fmt::Display for Source {
 
 /// Where the appliance has the data of a [`Source`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Image {
+pub struct CopySource {
     pub volume: VolumeId,
     /// `None` means the volume as it is now.
     pub snapshot: Option<SnapshotId>,
@@ -256,11 +256,11 @@ impl State {
         }
     }
 
-    pub fn image_of(&self, source: &Source) -> Option<Image> {
+    pub fn image_of(&self, source: &Source) -> Option<CopySource> {
         Some(match source {
-            Source::Volume(id) => Image { volume: id.clone(), snapshot: None },
+            Source::Volume(id) => CopySource { volume: id.clone(), snapshot: None },
             Source::Snapshot(id) => {
-                Image { volume: self.snapshot_member(id)?.volume.clone(), snapshot: Some(id.whole()) }
+                CopySource { volume: self.snapshot_member(id)?.volume.clone(), snapshot: Some(id.whole()) }
             }
         })
     }

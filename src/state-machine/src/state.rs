@@ -152,8 +152,8 @@ impl State {
         pieces.chain(self.snapshots().values().map(snapshot)).collect()
     }
 
-    /// The volume for a ledger that knows neither the nodes' earlier boots nor the pending cuts: an attachment that another
-    /// machine than the present one may have connected is contested, and one that is being cut is merely revoked.
+    /// The volume for a backup, which has neither the nodes' earlier boots nor the pending cuts. An attachment that an earlier
+    /// boot may have connected becomes contested. An attachment that is being cut stays revoked, without the cut.
     fn for_backup(&self, volume: &Volume) -> Volume {
         let mut volume = volume.clone();
         for (node, attachment) in &mut volume.attachments {

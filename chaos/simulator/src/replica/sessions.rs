@@ -254,7 +254,7 @@ impl Replica {
         if let Some(Err(NotReplaced::TwoMachines(_))) = &answer
             && self.read_local(|state| state.must_record_concurrent_boot(node, boot))
         {
-            let beside = Command::RunsBeside { node: node.clone(), boot: boot.clone() };
+            let beside = Command::DuplicateNodeSeen { node: node.clone(), boot: boot.clone() };
             // If this fails, the next registration repeats it.
             drop(self.propose(beside, until).await);
         }

@@ -26,7 +26,7 @@
 
 use std::fmt;
 
-use state_machine::{MAX_TEXT_CHARS, Migration, MigrationPhase, NodeId, ReapDecision, cut_text};
+use state_machine::{MAX_TEXT_CHARS, Migration, MigrationPhase, NodeId, ReapDecision, truncate};
 
 use crate::sessions::{ConnectionState, Usage};
 
@@ -158,7 +158,7 @@ pub(crate) fn decide(facts: &Facts, term: u64) -> Verdict {
             let decision = ReapDecision {
                 stale: facts.node(side).clone(),
                 decided_by: format!("the reaper of term {term}, based on {ground}"),
-                evidence: cut_text(format!("{because} ({})", describe(facts, MAX_FACT_CHARS))),
+                evidence: truncate(format!("{because} ({})", describe(facts, MAX_FACT_CHARS))),
             };
             Verdict::Reap { decision, ground }
         }
@@ -169,7 +169,7 @@ fn by_ledger(facts: &Facts) -> Option<Judgement> {
     match &facts.migration.phase {
         MigrationPhase::Active => Some(Judgement::Wait("the migration is not overdue".to_owned())),
         MigrationPhase::Reaping(decision) => Some(Judgement::Wait(format!(
-            "node {} is being detached; its slot is free once the detachment is proven",
+            "node {} is being detached; the attachment is freed once the detachment is proven",
             decision.stale
         ))),
         MigrationPhase::Overdue => {

@@ -6,7 +6,7 @@ use futures::stream;
 use proto::operator::v1::FilePart;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use state_machine::{Command, Entry, NAMED_VERSION, NamedPiece, PoolId, ReleasedPiece, State, cut_text};
+use state_machine::{Command, Entry, NAMED_VERSION, NamedPiece, PoolId, ReleasedPiece, State, truncate};
 use tonic::Status;
 
 use super::{BackupStream, Recovery};
@@ -140,7 +140,7 @@ fn line<'a, T: Deserialize<'a>>(text: &'a str, what: &str) -> Result<T, String> 
     if text.len() > MAX_LINE_BYTES {
         return Err(format!("a {what} has {} bytes; the limit is {MAX_LINE_BYTES}", text.len()));
     }
-    serde_json::from_str(text).map_err(|error| cut_text(format!("cannot parse a {what}: {error}")))
+    serde_json::from_str(text).map_err(|error| truncate(format!("cannot parse a {what}: {error}")))
 }
 
 /// Accepts only what [`encode`] writes. Many small objects on one line would take several times its size in memory.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use observer::{Answer, Observer, Users};
 use replica::Replica;
-use state_machine::{NodeId, Refusal, SecondNode, VolumeId, cut_text};
+use state_machine::{NodeId, Refusal, SecondNode, VolumeId, truncate};
 use tonic::Status;
 
 use super::observation::describe;
@@ -48,7 +48,7 @@ pub(crate) async fn refusal_beside_holder(
     let index = observer.index();
     if checks_vm && let Answer::Known(Users::NotOneVm { pods }) = index.users_on(volume, Some(&holder), node)
     {
-        let users = cut_text(describe(&pods));
+        let users = truncate(describe(&pods));
         return Ok(Some(Refusal::SeveralVms { volume: volume.clone(), node: holder, users }));
     }
     match index.second_node(volume, Some(&holder), node) {

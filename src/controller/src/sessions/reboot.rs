@@ -30,8 +30,8 @@ pub enum NotReplaced {
     TwoMachines(Refusal),
 }
 
-/// After two machines ran, the one that rebooted may be the refused clone: then silence proves nothing about
-/// the original.
+/// After a duplicate node was detected, the machine that rebooted may be the refused clone. Silence then proves
+/// nothing about the original.
 fn wait_after_clone(
     node: &NodeId,
     boot: &BootId,

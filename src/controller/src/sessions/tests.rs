@@ -573,7 +573,7 @@ fn a_report_of_the_old_boot_while_the_new_one_waits_proves_two_machines() {
 fn after_two_machines_ran_a_new_boot_waits_for_the_longest_reboot() {
     let mut leader = Fixture::new();
     leader.apply(Command::SetClusterVersion { version: state_machine::CLUSTER_VERSION });
-    let beside = Command::RunsBeside { node: node("a"), boot: boot("boot-2") };
+    let beside = Command::DuplicateNodeSeen { node: node("a"), boot: boot("boot-2") };
     assert_eq!(leader.apply(beside), Response::Done);
     assert_eq!(leader.replace_after(15, "boot-2"), Ok(()), "the ledger knows its machine");
     assert_waits(leader.replace_after(0, "boot-3"));

@@ -26,7 +26,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use futures::Stream;
 use kube::Client;
-use state_machine::cut_text;
+use state_machine::truncate;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -206,7 +206,7 @@ impl Webhook {
             let review = match review::Request::parse(bytes) {
                 Ok(review) => review,
                 Err(error) => {
-                    return (StatusCode::BAD_REQUEST, format!("{}\n", cut_text(error.to_string())))
+                    return (StatusCode::BAD_REQUEST, format!("{}\n", truncate(error.to_string())))
                         .into_response();
                 }
             };

@@ -33,7 +33,7 @@ impl State {
     }
 
     /// Records that `boot` runs at the same time as the node's present one: on another machine.
-    pub(super) fn runs_beside(&mut self, node: &NodeId, boot: BootId) -> Result<Response, Refusal> {
+    pub(super) fn duplicate_node_seen(&mut self, node: &NodeId, boot: BootId) -> Result<Response, Refusal> {
         match self.nodes.get(node) {
             None => Err(Refusal::NodeNotFound { node: node.clone() }),
             Some(known) if known.boot == boot => {
@@ -273,7 +273,8 @@ mod tests {
     fn a_boot_that_ran_at_the_same_time_never_proves_the_other_ones_end() {
         let mut ledger = Ledger::with_volume();
         ledger.connect("a", BLOCK_RWX);
-        let beside = |boot: &str| Command::RunsBeside { node: node("a"), boot: BootId::parse(boot).unwrap() };
+        let beside =
+            |boot: &str| Command::DuplicateNodeSeen { node: node("a"), boot: BootId::parse(boot).unwrap() };
         assert_eq!(ledger.apply(beside("boot-2")), Response::Done);
         assert!(matches!(ledger.apply(beside("boot-1")).refusal(), Refusal::OtherBoot { .. }));
         // The original does not report for long, and the clone registers under the name.
@@ -296,7 +297,7 @@ mod tests {
     fn a_returning_original_does_not_prove_that_its_clone_is_off() {
         let mut ledger = Ledger::with_volume();
         let boot = BootId::parse("boot-2").unwrap();
-        ledger.apply(Command::RunsBeside { node: node("a"), boot });
+        ledger.apply(Command::DuplicateNodeSeen { node: node("a"), boot });
         assert_eq!(ledger.reboot("a", "boot-1", "boot-2"), Response::Done, "the original does not report");
         let generation = ledger.grant("a", BLOCK_RWX);
         let moment = ledger.moment("boot-2");

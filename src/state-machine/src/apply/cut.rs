@@ -4,7 +4,7 @@ use crate::appliance::ApplianceName;
 use crate::cut::CutReason;
 use crate::history::{DetachCause, Detachment};
 use crate::ids::{NodeId, VolumeId};
-use crate::observed::cut_text;
+use crate::observed::truncate;
 use crate::response::{Refusal, Response};
 use crate::state::State;
 use crate::volume::{AttachmentPhase, ForceDetachCause, Generation, Problem, VolumePhase};
@@ -71,7 +71,7 @@ impl State {
             DetachCause::Reported | DetachCause::Unpublished => DetachCause::Unpublished,
             DetachCause::Forced => DetachCause::Forced,
         };
-        let evidence = cut_text(format!("the appliance cut this attachment: {evidence}"));
+        let evidence = truncate(format!("the appliance cut this attachment: {evidence}"));
         self.free(id, node, Detachment { cause, by, evidence });
         Ok(Response::Done)
     }

@@ -3,7 +3,7 @@
 use crate::history::Fact;
 use crate::ids::VolumeId;
 use crate::migration::{MigrationId, MigrationPhase, ReapDecision};
-use crate::observed::cut_text;
+use crate::observed::truncate;
 use crate::response::{Refusal, Response};
 use crate::state::State;
 use crate::volume::{Attachment, AttachmentPhase, ForceDetachCause};
@@ -44,8 +44,8 @@ impl State {
                 "the other side is being revoked already, and the last attachment is never reaped",
             ));
         }
-        let (decided_by, evidence) = (cut_text(decision.decided_by), cut_text(decision.evidence));
-        let why = cut_text(format!("migration {migration} is overdue: {evidence}"));
+        let (decided_by, evidence) = (truncate(decision.decided_by), truncate(decision.evidence));
+        let why = truncate(format!("migration {migration} is overdue: {evidence}"));
         let decided = Fact::ReapDecided {
             id: migration,
             stale: stale.clone(),

@@ -5,6 +5,7 @@ mod cut;
 mod migration;
 mod node;
 mod off;
+mod planted_bugs;
 mod pool;
 mod publish;
 mod recover;
@@ -63,13 +64,7 @@ impl State {
             }
             Command::Publish { volume, node, mode, observed } => self.publish(&volume, &node, mode, observed),
             Command::PublishExported { volume, node, mode, observed, exported } => {
-                let response = self.publish(&volume, &node, mode, observed)?;
-                if let Response::Attached { generation } = response
-                    && self.grantable_at_once(&volume).is_some_and(|volume| volume.generation == exported)
-                {
-                    self.export_confirmed(&volume, &node, generation)?;
-                }
-                Ok(response)
+                self.publish_exported(&volume, &node, mode, observed, exported)
             }
             Command::ExportConfirmed { volume, node, generation } => {
                 self.export_confirmed(&volume, &node, generation)
@@ -78,10 +73,7 @@ impl State {
                 self.grant_failed(&volume, &node, generation, problem)
             }
             Command::UnpublishDisconnected { volume, node } => {
-                if !self.permitted_nodes(&volume, node.as_ref()).is_empty() {
-                    return Err(Refusal::MayBeConnected { volume });
-                }
-                self.unpublish(&volume, node.as_ref(), true)
+                self.unpublish_disconnected(&volume, node.as_ref())
             }
             Command::Unpublish { volume, node, require_proof } => {
                 self.unpublish(&volume, node.as_ref(), require_proof)
@@ -102,7 +94,7 @@ impl State {
             Command::Restore { backup, piece, volumes } => self.restore(backup, *piece, volumes),
             Command::RaiseEpoch { epoch } => Ok(self.raise_epoch(epoch)),
             Command::AdoptVolume { volume, from } => self.adopt_volume(*volume, from),
-            Command::RunsBeside { node, boot } => self.runs_beside(&node, boot),
+            Command::DuplicateNodeSeen { node, boot } => self.duplicate_node_seen(&node, boot),
             Command::SetApplianceCuts { enabled } => self.set_appliance_cuts(enabled),
             Command::Cut { volume, node, generation, reason } => {
                 self.cut(&volume, &node, generation, &reason)

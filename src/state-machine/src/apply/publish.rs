@@ -13,6 +13,8 @@ use crate::volume::{
     Volume, VolumePhase,
 };
 
+use super::planted_bugs::seen_by_publish;
+
 /// How long a node may take to connect for the first time. Until then it may be disconnected because its pod has not started
 /// yet.
 const FIRST_CONNECT_MS: u64 = 60_000;
@@ -53,6 +55,24 @@ impl State {
         self.decide_publish(id, node, mode, observed, false)
     }
 
+    /// A publish that is granted at once if the volume still has the generation whose export the proposer saw.
+    pub(super) fn publish_exported(
+        &mut self,
+        id: &VolumeId,
+        node: &NodeId,
+        mode: AttachmentMode,
+        observed: Observed,
+        exported: Generation,
+    ) -> Result<Response, Refusal> {
+        let response = self.publish(id, node, mode, observed)?;
+        if let Response::Attached { generation } = response
+            && self.grantable_at_once(id).is_some_and(|volume| volume.generation == exported)
+        {
+            self.export_confirmed(id, node, generation)?;
+        }
+        Ok(response)
+    }
+
     /// A publish for a pod on the node, not the attacher's repetition for a VolumeAttachment that is left over.
     pub(super) fn publish_returning(
         &mut self,
@@ -74,6 +94,7 @@ impl State {
     ) -> Result<Response, Refusal> {
         let observed = observed.bounded();
         let volume = self.volumes.get(id).ok_or_else(|| Refusal::VolumeNotFound { volume: id.clone() })?;
+        let volume = seen_by_publish(volume, node, mode);
         let known = self.nodes.get(node).ok_or_else(|| Refusal::NodeNotFound { node: node.clone() })?;
         let max_volumes = known.max_volumes;
         if !self.can_attach_in(volume.phase) {
@@ -82,8 +103,7 @@ impl State {
         if !mode.access_mode.is_single_node() && mode.access_type != AccessType::Block {
             return Err(Refusal::FilesystemOnManyNodes { volume: id.clone() });
         }
-        let already = volume.published_already(node, mode)?;
-        if let Some(generation) = already.filter(|_| !planted::is(planted::Bug::RetryDuplicates)) {
+        if let Some(generation) = volume.published_already(node, mode)? {
             // A retry: the last failure is cleared, so that the caller waits for the next attempt.
             let attachment = self.attachment(id, node, generation)?;
             attachment.problem = None;
@@ -98,7 +118,7 @@ impl State {
         if max_volumes > 0 && self.attachments_of(node) >= max_volumes as usize {
             return Err(Refusal::NodeFull { node: node.clone(), max_volumes });
         }
-        let admission = volume.admit(node, mode, &observed, self.clock, self.has_version_6_rules())?;
+        let admission = volume.admit(mode, &observed, self.clock, self.has_version_6_rules())?;
         self.check_vm_is_not_busy(id, &observed)?;
         let source = match admission {
             Admission::Alone => None,
@@ -291,42 +311,39 @@ impl Volume {
         }
     }
 
-    /// The rows of the table about other nodes.
+    /// The rule of two nodes: the rows of the table about a node that does not have the volume. Every attachment counts, also
+    /// one that is being revoked.
     fn admit(
         &self,
-        node: &NodeId,
         mode: AttachmentMode,
         observed: &Observed,
         now: LedgerTime,
         has_version_6_rules: bool,
     ) -> Result<Admission, Refusal> {
-        let ignored = |a: &Attachment| {
-            planted::is(planted::Bug::NoNodeLimit)
-                || a.phase == AttachmentPhase::Revoking && planted::is(planted::Bug::RevokingNotCounted)
+        let Some((other, attachment)) = self.attachments.first_key_value() else {
+            return Ok(Admission::Alone);
         };
-        let others: Vec<_> = self.attachments.iter().filter(|(n, a)| *n != node && !ignored(a)).collect();
-        let Some((other, attachment)) = others.first() else { return Ok(Admission::Alone) };
-        let is_vacated = has_version_6_rules && others.len() == 1 && attachment.is_vacated(now);
+        let (volume, other) = (self.id.clone(), other.clone());
+        let has_two_nodes = self.attachments.len() > 1;
+        let is_vacated = has_version_6_rules && !has_two_nodes && attachment.is_vacated(now);
         let single = [attachment.mode, mode].into_iter().find(|mode| mode.access_mode.is_single_node());
         if let Some(single) = single {
             if is_vacated {
-                return Ok(Admission::InPlaceOf((*other).clone()));
+                return Ok(Admission::InPlaceOf(other));
             }
-            let (volume, node, mode) = (self.id.clone(), (*other).clone(), single.to_string());
-            return Err(Refusal::AttachedElsewhere { volume, node, mode });
+            return Err(Refusal::AttachedElsewhere { volume, node: other, mode: single.to_string() });
         }
-        if others.len() > 1 || self.migration.is_some() {
-            let holders = others.iter().map(|(node, a)| format!("{node} ({})", a.phase.name()));
+        if has_two_nodes || self.migration.is_some() {
+            let holders =
+                self.attachments.iter().map(|(node, held)| format!("{node} ({})", held.phase.name()));
             let holders = holders.collect::<Vec<_>>().join(", ");
             let migration_age_ms = self.migration.as_deref().map_or(0, |m| now.millis_since(m.started_at));
-            return Err(Refusal::TwoNodesAlready { volume: self.id.clone(), holders, migration_age_ms });
+            return Err(Refusal::TwoNodesAlready { volume, holders, migration_age_ms });
         }
         // Checked before the next row, which may change with time: this one needs a correction by a person.
         if let Some(users) = observed.other_users.as_ref().filter(|_| self.parameters.same_vm_check) {
-            let (volume, node, users) = (self.id.clone(), (*other).clone(), users.clone());
-            return Err(Refusal::SeveralVms { volume, node, users });
+            return Err(Refusal::SeveralVms { volume, node: other, users: users.clone() });
         }
-        let (volume, other) = (self.id.clone(), (*other).clone());
         match observed.vmi {
             // No VM migrates from a node that is losing the volume, whatever Kubernetes shows.
             _ if has_version_6_rules && attachment.phase == AttachmentPhase::Revoking => {

@@ -4,7 +4,7 @@
 use crate::history::Fact;
 use crate::ids::VolumeId;
 use crate::migration::MigrationPhase;
-use crate::observed::cut_text;
+use crate::observed::truncate;
 use crate::response::{Refusal, Response};
 use crate::state::{Node, RestoreProgress, State};
 use crate::volume::{AttachmentPhase, Connection, Generation, Problem, ProblemKind, Republish, Volume};
@@ -21,7 +21,7 @@ impl State {
         piece: Self,
         end: Option<u64>,
     ) -> Result<Response, Refusal> {
-        let backup = cut_text(from);
+        let backup = truncate(from);
         match (self.volumes.first(), &self.restore) {
             (None, _) => self.restore = RestoreProgress::None,
             (Some(_), RestoreProgress::Running { backup: running }) if *running == backup => {}
@@ -117,7 +117,7 @@ impl State {
         }
         let (migration, seconds) = (volume.migration.take(), volume.parameters.migration_timeout_seconds);
         self.volumes.insert(id.clone(), volume);
-        self.record(&id, Fact::Imported { from: cut_text(from) });
+        self.record(&id, Fact::Imported { from: truncate(from) });
         if let Some(running) = migration {
             self.start_migration(&id, running.source, running.target, seconds);
         }

@@ -490,7 +490,7 @@ mod tests {
 
         let generation = ledger.apply(clone(Source::Snapshot(member), 1, None)).generation();
         ledger.apply(Command::SlotWasFree { volume: volume(CLONE), generation });
-        let from = Image { volume: volume("pvc-second"), snapshot: Some(group.clone()) };
+        let from = CopySource { volume: volume("pvc-second"), snapshot: Some(group.clone()) };
         assert_eq!(ledger.steps()[0].kind, StepKind::Clone { from });
         ledger.apply(Command::DeleteSnapshot { id: group.member(0) }).generation();
         for id in [group.member(1), group] {

@@ -4,7 +4,7 @@ use crate::command::Command;
 use crate::history::{BY_UNPUBLISH, DetachCause, Detachment, Fact};
 use crate::ids::{NodeId, VolumeId};
 use crate::migration::{EndedMigration, Migration, MigrationOutcome, MigrationPhase};
-use crate::observed::cut_text;
+use crate::observed::truncate;
 use crate::response::{Refusal, Response};
 use crate::state::State;
 use crate::volume::{AttachmentPhase, Connection};
@@ -22,6 +22,17 @@ impl State {
     pub fn unpublish_without_asking(&self, id: &VolumeId, node: Option<&NodeId>) -> Option<Command> {
         (self.has_version_6_rules() && self.permitted_nodes(id, node).is_empty())
             .then(|| Command::UnpublishDisconnected { volume: id.clone(), node: node.cloned() })
+    }
+
+    pub(super) fn unpublish_disconnected(
+        &mut self,
+        id: &VolumeId,
+        node: Option<&NodeId>,
+    ) -> Result<Response, Refusal> {
+        if !self.permitted_nodes(id, node).is_empty() {
+            return Err(Refusal::MayBeConnected { volume: id.clone() });
+        }
+        self.unpublish(id, node, true)
     }
 
     pub(super) fn unpublish(
@@ -113,7 +124,7 @@ impl State {
                 } else {
                     (MigrationOutcome::Failed, "target")
                 };
-                (outcome, by, cut_text(format!("{side} {node} left: {evidence}")))
+                (outcome, by, truncate(format!("{side} {node} left: {evidence}")))
             }
         };
         self.record(

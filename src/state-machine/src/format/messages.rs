@@ -115,7 +115,7 @@ frozen! {
         RaiseEpoch { epoch: u32 },
         AdoptVolume { volume: Box<Adopted>, from: String },
         RaiseClusterVersion { version: u32 },
-        RunsBeside { node: NodeId, boot: BootId },
+        DuplicateNodeSeen { node: NodeId, boot: BootId },
         SetApplianceCuts { enabled: bool },
         Cut { volume: VolumeId, node: NodeId, generation: Generation, reason: CutReason },
         CutConfirmed { volume: VolumeId, node: NodeId, generation: Generation },
