@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use invariants::history::DataEvent;
 use state_machine::{
-    ByteSize, Command, Image, OperationStatus, SnapshotId, Source, Subject, VolumeId, VolumeName,
+    ByteSize, Command, CopySource, OperationStatus, SnapshotId, Source, Subject, VolumeId, VolumeName,
 };
 
 use super::client::{Client, DEADLINE, parameters};
@@ -63,7 +63,7 @@ impl Copier {
     async fn create_volume(&mut self, id: VolumeId, name: VolumeName) {
         let from = self.images().into_iter().map(Some).chain([None]).collect::<Vec<_>>();
         let from = self.client.rng.pick(&from).cloned().flatten();
-        let image = Image { volume: id.clone(), snapshot: None };
+        let image = CopySource { volume: id.clone(), snapshot: None };
         self.record(DataEvent::Requested {
             image: name_of(&image),
             source: from.as_ref().map(|(_, from)| name_of(from)),
@@ -88,7 +88,7 @@ impl Copier {
         let Some(one) = self.client.rng.pick(&live).cloned() else { return };
         let sources = if id.is_group() { live } else { vec![one.clone()] };
         for source in &sources {
-            let image = name_of(&Image { snapshot: Some(id.clone()), ..source.clone() });
+            let image = name_of(&CopySource { snapshot: Some(id.clone()), ..source.clone() });
             self.record(DataEvent::Requested { image, source: Some(name_of(source)) });
         }
         let volumes: BTreeSet<_> = sources.into_iter().map(|source| source.volume).collect();
@@ -139,20 +139,20 @@ impl Copier {
         .ok()
     }
 
-    fn images(&self) -> Vec<(Source, Image)> {
+    fn images(&self) -> Vec<(Source, CopySource)> {
         let members = self.ready.iter().flat_map(|(subject, volumes)| {
             volumes.iter().cloned().enumerate().map(move |member| (subject, member))
         });
         let image = |(subject, (position, volume)): (&Subject, (usize, VolumeId))| match subject {
-            Subject::Volume(id) => (Source::Volume(id.clone()), Image { volume, snapshot: None }),
+            Subject::Volume(id) => (Source::Volume(id.clone()), CopySource { volume, snapshot: None }),
             Subject::Snapshot(id) => {
-                (Source::Snapshot(id.member(position)), Image { volume, snapshot: Some(id.clone()) })
+                (Source::Snapshot(id.member(position)), CopySource { volume, snapshot: Some(id.clone()) })
             }
         };
         members.map(image).collect()
     }
 
-    fn live_images(&self) -> Vec<Image> {
+    fn live_images(&self) -> Vec<CopySource> {
         self.images().into_iter().map(|(_, image)| image).filter(|image| image.snapshot.is_none()).collect()
     }
 
@@ -180,10 +180,10 @@ impl Copier {
     }
 }
 
-fn subject_of(image: &Image) -> Subject {
+fn subject_of(image: &CopySource) -> Subject {
     image.snapshot.clone().map_or_else(|| Subject::Volume(image.volume.clone()), Subject::Snapshot)
 }
 
-fn name_of(Image { volume, snapshot }: &Image) -> String {
+fn name_of(CopySource { volume, snapshot }: &CopySource) -> String {
     snapshot.as_ref().map_or_else(|| volume.to_string(), |snapshot| format!("{volume} in {snapshot}"))
 }

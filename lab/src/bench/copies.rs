@@ -12,7 +12,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use backend::{DiskSpec, FenceNumber, SnapshotSpec};
 use clap::Args;
 use rustix::fs::{IFlags, OFlags, ioctl_getflags, ioctl_setflags};
-use state_machine::{AppliancePath, ByteSize, Image, Nqn, SnapshotId, VolumeId};
+use state_machine::{AppliancePath, ByteSize, CopySource, Nqn, SnapshotId, VolumeId};
 use storage_server::{Change, Pool, ServerConfig};
 
 use super::samples::Samples;
@@ -151,8 +151,8 @@ impl Bench {
         })
     }
 
-    fn image(&self) -> Image {
-        Image { volume: self.source.volume.clone(), snapshot: None }
+    fn image(&self) -> CopySource {
+        CopySource { volume: self.source.volume.clone(), snapshot: None }
     }
 
     fn copy(&self, is_clone: bool) -> anyhow::Result<Duration> {

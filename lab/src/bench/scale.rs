@@ -11,7 +11,6 @@ use proto::peer::v1::peer_client::PeerClient;
 use proto::peer::v1::{ProposeRequest, propose_reply};
 use state_machine::{
     AppliancePath, ByteSize, Command, HostAddress, Volume, VolumeId, VolumeName, VolumeParameters,
-    VolumePhase,
 };
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -218,19 +217,8 @@ fn load(file: &AccessFile) -> anyhow::Result<Access> {
 fn adopt() -> anyhow::Result<Command> {
     let name = format!("pvc-{}", Uuid::new_v4());
     let (path, address) = (AppliancePath::parse("/storage-pool/volumes")?, HostAddress::parse("127.0.0.1")?);
-    let volume = Volume {
-        id: VolumeId::parse(&name)?,
-        name: VolumeName::parse(&name)?,
-        size: ByteSize::at_least(VOLUME_BYTES.unsigned_abs()).context("invalid size")?,
-        parameters: VolumeParameters::with_defaults(path, address, 4420),
-        phase: VolumePhase::Ready,
-        generation: Default::default(),
-        problem: None,
-        attachments: Default::default(),
-        migration: None,
-        force_detached: Default::default(),
-        created_at: Default::default(),
-        history: Default::default(),
-    };
+    let size = ByteSize::at_least(VOLUME_BYTES.unsigned_abs()).context("invalid size")?;
+    let parameters = VolumeParameters::with_defaults(path, address, 4420);
+    let volume = Volume::new(VolumeId::parse(&name)?, VolumeName::parse(&name)?, size, parameters);
     Ok(Command::AdoptVolume { volume: Box::new(volume), from: "bench".to_owned() })
 }

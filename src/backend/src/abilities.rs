@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
-use state_machine::{AppliancePath, FsType, Image, NodeId, Nqn, SnapshotContent, VolumeId};
+use state_machine::{AppliancePath, CopySource, FsType, NodeId, Nqn, SnapshotContent, VolumeId};
 use tokio::sync::watch;
 
 use crate::{
@@ -103,7 +103,7 @@ pub trait Ownership: Send + Sync {
 pub trait Copies: Send + Sync {
     /// Like [`Volumes::create`], with the content that `from` has at one moment. An existing disk keeps its content. Fails
     /// with [`BackendError::Rejected`] if the source is missing, damaged or too large.
-    async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError>;
+    async fn clone_volume(&self, spec: &DiskSpec, from: &CopySource) -> Result<(), BackendError>;
 
     /// Takes a snapshot of all its volumes at one moment. Idempotent: an existing one keeps its content. Fails with
     /// [`BackendError::Conflict`], without a change, if that one is of other volumes.
@@ -114,7 +114,7 @@ pub trait Copies: Send + Sync {
     async fn remove_snapshot(&self, spec: &SnapshotSpec) -> Result<(), BackendError>;
 
     /// The file system that an image begins with; `None` if it has other data, or none. Fails like [`Copies::clone_volume`].
-    async fn file_system_of(&self, image: &Image) -> Result<Option<FsType>, BackendError>;
+    async fn file_system_of(&self, image: &CopySource) -> Result<Option<FsType>, BackendError>;
 
     /// All snapshots, sorted.
     async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, BackendError>;

@@ -23,7 +23,7 @@ use crate::status;
 
 /// From this cluster version on no older program may start on a member's directory, so the name can be recorded in a form
 /// that older ones cannot read.
-const NAMED_SINCE_VERSION: u32 = 3;
+const NAMED_SINCE_VERSION: u32 = 6;
 
 pub(crate) struct DiskGuard<P: Platform> {
     local: Arc<Local<P>>,

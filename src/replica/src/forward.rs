@@ -29,7 +29,7 @@ use crate::recent::Since;
 /// Pause between two attempts, unless the leader changes.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// From this cluster version on every leader reads [`Since::Index`].
-const INDEX_SINCE_VERSION: u32 = 3;
+const INDEX_SINCE_VERSION: u32 = 6;
 
 /// The answer to a request, after one or more attempts.
 #[derive(Debug)]

@@ -250,7 +250,7 @@ impl<P: Platform> Members<P> {
                 Ok(_) | Err(_) => return,
             }
         }
-        if common <= present {
+        if common <= present || state_machine::check_version(common).is_err() {
             return;
         }
         let command = if common > LAST_VERSION_SET_BY_OLD_ENTRY {

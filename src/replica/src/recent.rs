@@ -143,7 +143,7 @@ fn subject(command: &Command) -> Subject {
         | Command::NodeIsOff { volume: Some(volume), .. } => Subject::Volume(volume.clone()),
         Command::AdoptVolume { volume, .. } => Subject::Volume(volume.id.clone()),
         Command::RegisterNode { node, .. }
-        | Command::RunsBeside { node, .. }
+        | Command::DuplicateNodeSeen { node, .. }
         | Command::NodeIsOff { node, volume: None, .. } => Subject::Node(node.clone()),
     }
 }

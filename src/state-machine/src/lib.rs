@@ -68,9 +68,6 @@ pub use volume::{
 };
 pub use volumes::Volumes;
 
-/// The name of [`CopySource`] in the appliance's interface.
-pub type Image = CopySource;
-
 /// For `skip_serializing_if`.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()

@@ -18,8 +18,8 @@ use proto::storage::v1::{
     Volume, VolumeLocation, VolumeSpec,
 };
 use state_machine::{
-    AppliancePath, ByteSize, Generation, HostKey, IdError, Image, MAX_GROUP_VOLUMES, NodeId, Nqn, SnapshotId,
-    VolumeId,
+    AppliancePath, ByteSize, CopySource, Generation, HostKey, IdError, MAX_GROUP_VOLUMES, NodeId, Nqn,
+    SnapshotId, VolumeId,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_stream::StreamExt;
@@ -278,8 +278,8 @@ fn parse_snapshot_id(id: Option<String>) -> Result<Option<SnapshotId>, Status> {
     id.map(|id| parse("snapshot_id", &id, SnapshotId::parse)).transpose()
 }
 
-fn parse_image(image: v1::Image) -> Result<Image, Status> {
-    Ok(Image {
+fn parse_image(image: v1::Image) -> Result<CopySource, Status> {
+    Ok(CopySource {
         volume: parse("volume_id", &image.volume_id, VolumeId::parse)?,
         snapshot: parse_snapshot_id(image.snapshot_id)?,
     })

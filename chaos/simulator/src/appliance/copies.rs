@@ -2,7 +2,7 @@
 
 use backend::{BackendError, DiskSpec, SnapshotSpec};
 use invariants::history::ApplianceChange;
-use state_machine::{ByteSize, Image, SnapshotContent, SnapshotId, VolumeId};
+use state_machine::{ByteSize, CopySource, SnapshotContent, SnapshotId, VolumeId};
 
 use super::{Appliance, Contents, SimDisk};
 use crate::runtime::random;
@@ -12,7 +12,7 @@ const FULL_PER_MILLE: u64 = 100;
 
 #[derive(Debug, Clone)]
 pub(super) enum CopyScript {
-    Clone(DiskSpec, Image),
+    Clone(DiskSpec, CopySource),
     Take(SnapshotSpec),
     Remove(SnapshotSpec),
 }
@@ -32,7 +32,7 @@ impl Appliance {
         self.contents().disks.get_mut(volume).map(|disk| disk.blocks.push(block)).is_some()
     }
 
-    pub(crate) fn read(&self, image: &Image) -> Option<Vec<u64>> {
+    pub(crate) fn read(&self, image: &CopySource) -> Option<Vec<u64>> {
         self.contents().blocks(image)
     }
 
@@ -42,7 +42,7 @@ impl Appliance {
 }
 
 impl Contents {
-    fn blocks(&self, image: &Image) -> Option<Vec<u64>> {
+    fn blocks(&self, image: &CopySource) -> Option<Vec<u64>> {
         let disks = image.snapshot.as_ref().map_or(Some(&self.disks), |id| self.snapshots.get(id))?;
         Some(disks.get(&image.volume)?.blocks.clone())
     }

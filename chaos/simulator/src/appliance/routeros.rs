@@ -13,7 +13,7 @@ use backend::{
     Presence, SnapshotSpec, StoredSnapshot, Volumes,
 };
 use invariants::history::ApplianceChange;
-use state_machine::{AppliancePath, FsType, Image, SnapshotContent, VolumeId};
+use state_machine::{AppliancePath, CopySource, FsType, SnapshotContent, VolumeId};
 
 use super::copies::CopyScript;
 use super::{Contents, SimDisk, TOTAL_BYTES, unavailable};
@@ -374,7 +374,7 @@ impl Volumes for SimRouterOs {
 
 #[async_trait]
 impl Copies for SimRouterOs {
-    async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
+    async fn clone_volume(&self, spec: &DiskSpec, from: &CopySource) -> Result<(), BackendError> {
         self.copy(CopyScript::Clone(spec.clone(), from.clone())).await.map(drop)
     }
 
@@ -389,7 +389,7 @@ impl Copies for SimRouterOs {
     }
 
     /// Simulated volumes have blocks, and no file system.
-    async fn file_system_of(&self, _: &Image) -> Result<Option<FsType>, BackendError> {
+    async fn file_system_of(&self, _: &CopySource) -> Result<Option<FsType>, BackendError> {
         Ok(None)
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use proto::storage::v1::change_request::Change;
 use proto::storage::v1::{self, ListSnapshotsRequest, PrepareCopyRequest};
-use state_machine::{ByteSize, FsType, Image, SnapshotContent, SnapshotId, VolumeId};
+use state_machine::{ByteSize, CopySource, FsType, SnapshotContent, SnapshotId, VolumeId};
 use tokio::time::timeout;
 
 use super::{LinuxServer, spec_message, timed_out, volume_id};
@@ -17,7 +17,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 #[async_trait]
 impl Copies for LinuxServer {
-    async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
+    async fn clone_volume(&self, spec: &DiskSpec, from: &CopySource) -> Result<(), BackendError> {
         let change =
             |handle| Change::CloneVolume(v1::CloneVolume { volume: Some(spec_message(spec)), handle });
         if self.presence(&spec.volume, &spec.directory).await? != Presence::Absent {
@@ -50,7 +50,7 @@ impl Copies for LinuxServer {
         self.change(removal(spec)).await
     }
 
-    async fn file_system_of(&self, image: &Image) -> Result<Option<FsType>, BackendError> {
+    async fn file_system_of(&self, image: &CopySource) -> Result<Option<FsType>, BackendError> {
         let found = self.ask(self.client.clone().get_file_system(image_message(image))).await?;
         Ok(found.fs_type.as_deref().and_then(FsType::parse))
     }
@@ -88,7 +88,7 @@ impl LinuxServer {
     }
 }
 
-fn image_message(image: &Image) -> v1::Image {
+fn image_message(image: &CopySource) -> v1::Image {
     v1::Image { volume_id: image.volume.to_string(), snapshot_id: image.snapshot.clone().map(String::from) }
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use backend::{Backend, BackendError, DiskSpec, ExportSpec, Exports, Host, Presence, SnapshotSpec};
 use state_machine::{
-    ByteSize, Generation, IdError, Image, NodeId, Nqn, SnapshotStep, SnapshotStepKind, State, Step, StepKind,
-    Volume, VolumeId, VolumeParameters, VolumeStep,
+    ByteSize, CopySource, Generation, IdError, NodeId, Nqn, SnapshotStep, SnapshotStepKind, State, Step,
+    StepKind, Volume, VolumeId, VolumeParameters, VolumeStep,
 };
 
 use super::{Action, Outcome};
@@ -111,7 +111,7 @@ impl StepRunner {
 
     /// The slot was free after the creation was recorded in the ledger. So a backing file without a disk was
     /// left by an earlier attempt of this creation, and can be removed.
-    async fn create(&self, step: &VolumeStep, from: Option<&Image>) -> Result<(), BackendError> {
+    async fn create(&self, step: &VolumeStep, from: Option<&CopySource>) -> Result<(), BackendError> {
         let spec = self.disk(step, step.size)?;
         let source =
             from.map(|image| self.backend.require_copies().map(|copies| (copies, image))).transpose()?;

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use backend::StoredSnapshot;
 use proto::operator::v1::{TakeInPart, TakeInReply, TakeInRow};
-use state_machine::{Command, NodeId, State, VolumeId, cut_text};
+use state_machine::{Command, NodeId, State, VolumeId, truncate};
 use tonic::{Code, Status, Streaming};
 
 use super::import_rules::{Facts, NodeReports, Row, Verdict, evaluate};
@@ -52,7 +52,7 @@ impl Recovery {
             self.fence_off_lost_cluster(&state, foreign, deadline).await?;
             self.take_pool(&state, deadline).await?;
         }
-        let from = cut_text(format!("the appliance and Kubernetes, requested by {operator}"));
+        let from = truncate(format!("the appliance and Kubernetes, requested by {operator}"));
         let mut results = Vec::new();
         for row in rows {
             results.push(self.apply(row, apply, &from, deadline).await?);

@@ -15,7 +15,7 @@ use observer::quantity_bytes;
 use state_machine::{
     AccessMode, AccessType, Attachment, AttachmentMode, AttachmentPhase, ByteSize, Connection, FsType,
     Generation, HostAddress, Migration, MigrationId, MigrationPhase, NodeId, Nqn, State, Volume, VolumeId,
-    VolumeName, VolumeParameters, VolumePhase,
+    VolumeName, VolumeParameters,
 };
 
 use super::objects::{CsiSource, Objects, PersistentVolume, VolumeAttachment};
@@ -301,30 +301,17 @@ impl Facts<'_> {
         };
         let attachment = |holder: Holder| {
             let attachment = Attachment {
-                mode,
-                generation: holder.generation,
                 phase: AttachmentPhase::Granted,
                 connection: Connection::Permitted,
-                last_report: None,
-                problem: None,
-                since: now,
-                vm: None,
+                ..Attachment::new(mode, holder.generation, now)
             };
             (holder.node, attachment)
         };
         Volume {
-            id,
-            name,
-            size,
-            parameters,
-            phase: VolumePhase::Ready,
-            generation: Generation::default(),
-            problem: None,
             attachments: holders.into_iter().map(attachment).collect(),
             migration,
-            force_detached: BTreeSet::new(),
             created_at: now,
-            history: Default::default(),
+            ..Volume::new(id, name, size, parameters)
         }
     }
 }

@@ -80,7 +80,7 @@ impl ClassDefaults {
     pub fn describe_unknown_address(&self, address: &HostAddress) -> String {
         format!(
             "nodes connect to {address}, but the controllers' storage address is {}; list all valid addresses in \
-             volumes.allowed_nvme_addresses (rds.allowedStorageIPs in the chart's values), and if {address} is not one \
+             volumes.allowed_nvme_addresses (appliance.allowedStorageIPs in the chart's values), and if {address} is not one \
              of them, run `rds-csi ctl adopt --apply`",
             self.nvme_address
         )
@@ -185,7 +185,7 @@ impl ClassParameters {
         let default = &defaults.nvme_address;
         let problem = format!(
             "{} is not allowed: it is neither {default} nor in the controllers' setting \
-             volumes.allowed_nvme_addresses (rds.allowedStorageIPs in the chart's values)",
+             volumes.allowed_nvme_addresses (appliance.allowedStorageIPs in the chart's values)",
             quoted(address.as_str())
         );
         Err(RequestError::invalid(format!("{field}[{}]", keys::NVME_ADDRESS), problem))

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use appliance::{BackendError, DiskSpec, ExportId, SnapshotSpec, StoredSnapshot};
 use rustix::fs::{Advice, fadvise};
-use state_machine::{ByteSize, FsType, Image, SnapshotContent, SnapshotId, VolumeId};
+use state_machine::{ByteSize, CopySource, FsType, SnapshotContent, SnapshotId, VolumeId};
 
 use super::space::Space;
 use super::{Change, Pool};
@@ -60,7 +60,7 @@ impl Pool {
     /// Copies the images at one moment, for a snapshot or for a volume of `volume_bytes`.
     pub fn prepare_copy(
         self: &Arc<Self>,
-        images: &[Image],
+        images: &[CopySource],
         volume_bytes: Option<u64>,
     ) -> Result<PreparedCopy, BackendError> {
         self.prepare_copy_within(images, volume_bytes, MAX_STALL)
@@ -69,7 +69,7 @@ impl Pool {
     /// The same, with another limit for the time that an attached volume's writes are held back.
     pub fn prepare_copy_within(
         self: &Arc<Self>,
-        images: &[Image],
+        images: &[CopySource],
         volume_bytes: Option<u64>,
         max_stall: Duration,
     ) -> Result<PreparedCopy, BackendError> {
@@ -93,7 +93,7 @@ impl Pool {
         Ok(PreparedCopy { pool: self.clone(), handle })
     }
 
-    fn begin_copies(&self, images: &[Image], volume_bytes: Option<u64>) -> Result<Copies, BackendError> {
+    fn begin_copies(&self, images: &[CopySource], volume_bytes: Option<u64>) -> Result<Copies, BackendError> {
         let _lock = self.records.lock_for_reading()?;
         let (mut files, mut data_bytes) = (BTreeMap::new(), 0);
         for image in images {
@@ -108,7 +108,7 @@ impl Pool {
         Ok(files)
     }
 
-    fn path_of_image(&self, Image { volume, snapshot }: &Image) -> io::Result<PathBuf> {
+    fn path_of_image(&self, CopySource { volume, snapshot }: &CopySource) -> io::Result<PathBuf> {
         Ok(match snapshot {
             None => {
                 let record = self
@@ -130,7 +130,7 @@ impl Pool {
     }
 
     /// The file system that an image begins with. Without the pool's lock, because a read may wait for a copy.
-    pub fn file_system_of(&self, image: &Image) -> Result<Option<FsType>, BackendError> {
+    pub fn file_system_of(&self, image: &CopySource) -> Result<Option<FsType>, BackendError> {
         let read = |path: PathBuf| {
             let file = File::open(&path).map_err(at(&path))?;
             let mut start = [0; MAGIC_BYTES];

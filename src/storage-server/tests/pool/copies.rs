@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use backend::{AttachmentExports, Fencing, Inspection, LinuxServer, SnapshotSpec, Volumes};
 use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags, major, minor, statvfs};
-use state_machine::{FsType, Image, SnapshotId};
+use state_machine::{CopySource, FsType, SnapshotId};
 
 use super::helpers::{Mount, checked, record};
 use super::*;
@@ -24,8 +24,8 @@ fn snapshot(name: &str, volume: &str) -> SnapshotSpec {
     SnapshotSpec { id: SnapshotId::parse(name).unwrap(), volumes: [VolumeId::parse(volume).unwrap()].into() }
 }
 
-fn image(volume: &str, snapshot: Option<&str>) -> Image {
-    Image {
+fn image(volume: &str, snapshot: Option<&str>) -> CopySource {
+    CopySource {
         volume: VolumeId::parse(volume).unwrap(),
         snapshot: snapshot.map(|id| SnapshotId::parse(id).unwrap()),
     }
@@ -36,7 +36,7 @@ fn take(pool: &Arc<Pool>, name: &str, volume: &str) -> Result<(), BackendError> 
     make(pool, &Change::CreateSnapshot(snapshot(name, volume), Some(copy.handle())))
 }
 
-fn clone(pool: &Arc<Pool>, from: Image, to: DiskSpec) -> Result<(), BackendError> {
+fn clone(pool: &Arc<Pool>, from: CopySource, to: DiskSpec) -> Result<(), BackendError> {
     let copy = pool.prepare_copy(&[from], Some(to.size.bytes()))?;
     make(pool, &Change::CloneVolume(to, Some(copy.handle())))
 }

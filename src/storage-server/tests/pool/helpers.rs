@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use backend::SnapshotSpec;
-use state_machine::{Image, SnapshotId};
+use state_machine::{CopySource, SnapshotId};
 use storage_server::Finding;
 
 use super::*;
@@ -83,7 +83,7 @@ pub(crate) fn snapshot_spec(name: &str, volume: &str) -> SnapshotSpec {
 
 pub(crate) fn take_snapshot(pool: &Arc<Pool>, name: &str, volume: &str) -> Result<(), BackendError> {
     let copy =
-        pool.prepare_copy(&[Image { volume: VolumeId::parse(volume).unwrap(), snapshot: None }], None)?;
+        pool.prepare_copy(&[CopySource { volume: VolumeId::parse(volume).unwrap(), snapshot: None }], None)?;
     make(pool, &Change::CreateSnapshot(snapshot_spec(name, volume), Some(copy.handle())))
 }
 

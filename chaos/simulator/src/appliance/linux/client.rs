@@ -10,7 +10,7 @@ use backend::{
     ExportSpec, ExportStatus, Exports, FenceIssuer, FenceNumber, Fencing, Inspection, Inventory, IsUnneeded,
     Ownership, PoolIdentity, Presence, SnapshotSpec, StoredSnapshot, Volumes,
 };
-use state_machine::{AppliancePath, FsType, Image, NodeId, Nqn, SnapshotContent, VolumeId};
+use state_machine::{AppliancePath, CopySource, FsType, NodeId, Nqn, SnapshotContent, VolumeId};
 use tokio::sync::watch;
 
 use super::machine::Caller;
@@ -200,7 +200,7 @@ impl Volumes for SimLinuxServer {
 
 #[async_trait]
 impl Copies for SimLinuxServer {
-    async fn clone_volume(&self, spec: &DiskSpec, from: &Image) -> Result<(), BackendError> {
+    async fn clone_volume(&self, spec: &DiskSpec, from: &CopySource) -> Result<(), BackendError> {
         self.change(Change::Copy(CopyScript::Clone(spec.clone(), from.clone()))).await
     }
 
@@ -214,7 +214,7 @@ impl Copies for SimLinuxServer {
     }
 
     /// Simulated volumes have blocks, and no file system.
-    async fn file_system_of(&self, _: &Image) -> Result<Option<FsType>, BackendError> {
+    async fn file_system_of(&self, _: &CopySource) -> Result<Option<FsType>, BackendError> {
         Ok(None)
     }
 

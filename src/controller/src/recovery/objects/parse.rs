@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use state_machine::cut_text;
+use state_machine::truncate;
 use text::json::Limits;
 
 use super::{
@@ -84,7 +84,7 @@ impl Objects {
                     format!(
                         "the file is not a list of PersistentVolumes and VolumeAttachments in JSON: {}; use the \
                          output of `kubectl get pv,volumeattachments -o json`",
-                        cut_text(error.to_string())
+                        truncate(error.to_string())
                     )
                 }));
             }
@@ -107,7 +107,7 @@ impl Kept<'_> {
     fn add(&mut self, item: Item) -> Result<(), String> {
         let bytes = item.estimated_bytes();
         let Item { kind, metadata, spec, status } = item;
-        let invalid = |why: &str| cut_text(format!("cannot parse {kind:?} {}: {why}", metadata.name));
+        let invalid = |why: &str| truncate(format!("cannot parse {kind:?} {}: {why}", metadata.name));
         let spec = spec.ok_or_else(|| invalid("it has no spec"))?;
         let handle = spec.csi.as_ref().map(|csi| csi.volume_handle.len());
         let has_long_name = metadata.name.len().max(handle.unwrap_or(0)) > MAX_NAME_BYTES;

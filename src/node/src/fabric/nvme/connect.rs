@@ -245,7 +245,7 @@ fn explain(error: &io::Error) -> String {
             "nothing listens on this port; the appliance may be starting, or it exports no volume"
         }
         Some(Errno::TIMEDOUT | Errno::HOSTUNREACH | Errno::NETUNREACH) => {
-            "check that the appliance is up and that this node can reach its storage address (rds.storageIP, \
+            "check that the appliance is up and that this node can reach its storage address (appliance.storageIP, \
              or nvmeAddress of the StorageClass)"
         }
         _ => return error.to_string(),
