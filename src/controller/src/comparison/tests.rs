@@ -194,3 +194,16 @@ fn findings_are_bounded_recorded_once_and_outlast_a_failed_comparison() {
     after_failure(&state, &failure).into_iter().for_each(|command| apply(&mut state, command));
     assert_eq!(Vec::from_iter(state.findings().map(|(topic, _)| topic)), [&Topic::Identity, &Topic::Exports]);
 }
+
+#[test]
+fn a_lost_snapshot_is_reported_unless_it_is_newer_than_the_inventory() {
+    let (before, id) = (ledger(), SnapshotId::parse("snapshot-1").unwrap());
+    let mut after = before.clone();
+    let content =
+        SnapshotContent { sizes: [(volume(), ByteSize::exactly(8 * MIB).unwrap())].into(), taken_at_ms: 1 };
+    apply(&mut after, Command::AdoptSnapshot { id: id.clone(), content });
+    expect(&after, &serving(&[]), &[], &["the server does not have snapshot snapshot-1"]);
+    expect(&after, &Inventory { snapshots: [(id, None)].into(), ..serving(&[]) }, &[], &[]);
+    let found = compare(&before, &serving(&[]), &after);
+    assert!(found.findings.is_empty(), "{found:?}");
+}

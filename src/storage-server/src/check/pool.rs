@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 
-use backend::PoolIdentity;
+use appliance::PoolIdentity;
 
 use super::{Outcome, failed, list, ok, warning};
 use crate::file_system::{FileSystem, is_written_in_place};

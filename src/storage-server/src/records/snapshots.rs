@@ -140,8 +140,11 @@ impl Records {
     ) -> io::Result<()> {
         let (directory, marker) = (self.path(&snapshot_path(group)), self.deletion_marker(group, volume));
         store.remove(&self.snapshot_file(group, volume))?;
-        if !marker.exists() {
-            if_there(fs::hard_link(directory.join(RECORD), &marker)).map_err(at(&marker))?;
+        if !marker.exists()
+            && if_there(fs::hard_link(directory.join(RECORD), &marker)).map_err(at(&marker))?.is_none()
+        {
+            // The record is missing. If it is restored, the member must not count as lost.
+            if_there(fs::File::create(&marker)).map_err(at(&marker))?;
         }
         durable::sync_directory(&directory)
     }

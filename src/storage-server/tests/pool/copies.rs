@@ -259,6 +259,13 @@ fn a_member_of_a_group_is_deleted_alone_even_if_the_pool_is_full() {
     assert_eq!(state(), (1, Verdict::Failed));
     make(&pool, &removal(1, "pvc-2")).unwrap();
     assert_eq!(state(), (2, Verdict::Ok));
+    // A member is deleted while the group's record is missing, which is restored later.
+    let (path, saved) =
+        (machine.in_snapshots(&format!("{GROUP}/snapshot.json")), filler.with_file_name("saved"));
+    fs::rename(&path, &saved).unwrap();
+    make(&pool, &removal(2, "pvc-3")).unwrap();
+    fs::rename(&saved, &path).unwrap();
+    assert_eq!(state(), (3, Verdict::Ok));
     make(&pool, &Change::RemoveSnapshot(group)).unwrap();
     assert!(!machine.in_snapshots(GROUP).exists());
 }
