@@ -18,7 +18,7 @@ use crate::appliance::Appliance;
 use crate::requests::{PATIENCE_MS, eventually, with_timeout};
 
 /// Number of clusters that run at the same time. Each has six processes that write to the same disk.
-const CLUSTERS_AT_ONCE: usize = 2;
+const CLUSTERS_AT_ONCE: usize = 3;
 
 /// Raft's shortest election timeout. It is long, so that a busy machine causes no election that a test does not
 /// expect. A killed leader is still replaced at once. The chaos suite runs with the timers of production.

@@ -31,7 +31,7 @@ use uuid::{Builder, Uuid};
 use crate::config::{PeerAddress, Settings};
 use crate::disk_guard::DiskGuard;
 use crate::error::Failure;
-use crate::local::{ClusterView, Local};
+use crate::local::{ClusterView, LocalReplica};
 use crate::membership::{Members, check_size};
 use crate::platform::{Host, Platform};
 use crate::report::{IDENTIFY_TIMEOUT, Known, Report, identify, parse_cluster_id};
@@ -106,7 +106,9 @@ pub(crate) fn decide(
         return JoinDecision::Expected;
     }
     if own.initialized {
-        return JoinDecision::Wait(not_a_member(&with_data));
+        // Without a quorum this replica's admission cannot be committed, and no directory should be emptied.
+        let problem = newest_membership(&with_data).and_then(|known| no_quorum(own, known, &answers));
+        return JoinDecision::Wait(problem.unwrap_or_else(|| not_a_member(&with_data)));
     }
     if !with_data.is_empty() {
         return join(own, &with_data, &answers);
@@ -159,10 +161,12 @@ fn join(own: &Report, with_data: &[&Report], answers: &[&Report]) -> JoinDecisio
             names.join(", ")
         ));
     }
-    let newest =
-        with_data.iter().filter_map(|report| report.membership.as_ref()).max_by_key(|known| known.index);
-    let problem = newest.and_then(|known| no_quorum(own, known, answers));
+    let problem = newest_membership(with_data).and_then(|known| no_quorum(own, known, answers));
     JoinDecision::Join { ask: with_data.iter().map(|report| report.name.clone()).collect(), problem }
+}
+
+fn newest_membership<'a>(reports: &[&'a Report]) -> Option<&'a Known> {
+    reports.iter().filter_map(|report| report.membership.as_ref()).max_by_key(|known| known.index)
 }
 
 /// The problem if there is no leader and the members that still have their data are no quorum.
@@ -255,7 +259,7 @@ fn form(own: &Report, reports: &BTreeMap<String, Result<Report, String>>) -> Joi
 }
 
 pub(crate) struct Bootstrap<P: Platform> {
-    pub(crate) local: Arc<Local<P>>,
+    pub(crate) local: Arc<LocalReplica<P>>,
     pub(crate) disk: Arc<DiskGuard<P>>,
     pub(crate) members: Arc<Members<P>>,
     /// Why the former content of the directory was abandoned.

@@ -15,7 +15,7 @@ use storage::{LogEntry, LogId, Vote};
 
 use crate::disk_state::{DiskState, Participation, check_disk, needs_new_term};
 use crate::error::Failure;
-use crate::local::Local;
+use crate::local::LocalReplica;
 use crate::platform::{Identity, Log, Machine, Platform};
 use crate::promises::{KnownPromises, Promise, Promises};
 use crate::report::{Report, known_membership};
@@ -26,7 +26,7 @@ use crate::status;
 const NAMED_SINCE_VERSION: u32 = 6;
 
 pub(crate) struct DiskGuard<P: Platform> {
-    local: Arc<Local<P>>,
+    local: Arc<LocalReplica<P>>,
     pub(crate) known_promises: Arc<KnownPromises>,
     participation: Mutex<Participation>,
     /// The directory has the replica's name.
@@ -36,7 +36,7 @@ pub(crate) struct DiskGuard<P: Platform> {
 
 impl<P: Platform> DiskGuard<P> {
     pub(crate) fn new(
-        local: Arc<Local<P>>,
+        local: Arc<LocalReplica<P>>,
         known_promises: Arc<KnownPromises>,
         participation: Participation,
         is_named: bool,

@@ -28,7 +28,7 @@ use tonic::{Code, Status};
 use crate::disk_guard::DiskGuard;
 use crate::heartbeats::Heartbeats;
 use crate::leader::{Leader, Leadership};
-use crate::local::Local;
+use crate::local::LocalReplica;
 use crate::platform::{Log, Platform};
 use crate::tcp::is_caused_by;
 use crate::watched::Watched;
@@ -65,7 +65,7 @@ pub(crate) fn is_split_vote<P: Platform>(
 }
 
 pub(crate) struct FastElection<P: Platform> {
-    local: Arc<Local<P>>,
+    local: Arc<LocalReplica<P>>,
     leadership: Arc<Leadership<P>>,
     disk: Arc<DiskGuard<P>>,
     heartbeats: Mutex<Heartbeats<InstantOf<P>>>,

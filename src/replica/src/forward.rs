@@ -22,7 +22,7 @@ use crate::client::{Channel, Client};
 use crate::codec;
 use crate::error::ProposeError;
 use crate::leader::{Applied, Attempt, Leader, Leadership, leader};
-use crate::local::Local;
+use crate::local::LocalReplica;
 use crate::platform::{Host, Machine, Platform};
 use crate::recent::Since;
 
@@ -114,7 +114,7 @@ pub(crate) async fn ask_leader<P: Platform, R: LeaderRequest<P>>(
     }
 }
 
-pub(crate) fn leader_location<P: Platform>(local: &Local<P>) -> LeaderLocation<Channel<P>> {
+pub(crate) fn leader_location<P: Platform>(local: &LocalReplica<P>) -> LeaderLocation<Channel<P>> {
     match leader(&local.consensus.metrics().borrow_watched(), local.id) {
         Leader::Unknown => LeaderLocation::Unknown,
         Leader::ThisReplica { .. } => LeaderLocation::ThisReplica,
@@ -170,7 +170,7 @@ async fn attempt<P: Platform, R: LeaderRequest<P>>(
 }
 
 /// Why there is no answer, as far as this replica can tell.
-fn no_answer<P: Platform>(local: &Local<P>, leader: &Leader) -> String {
+fn no_answer<P: Platform>(local: &LocalReplica<P>, leader: &Leader) -> String {
     match leader {
         Leader::Unknown => match local.cluster_view().problem {
             Some(problem) => format!("there is no leader: {problem}"),

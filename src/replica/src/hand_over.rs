@@ -14,7 +14,7 @@ use proto::peer::v1::peer_client::PeerClient;
 use tls::Tls;
 
 use crate::consensus::Metrics;
-use crate::local::Local;
+use crate::local::LocalReplica;
 use crate::platform::Platform;
 use crate::production::connect;
 use crate::status;
@@ -27,7 +27,7 @@ const ANSWER_MARGIN: Duration = Duration::from_millis(500);
 const SEARCH_PAUSE: Duration = Duration::from_millis(50);
 
 /// Transfers leadership if this replica has it. An error, after `limit`, if it still has it.
-pub(crate) async fn hand_over<P: Platform>(local: &Local<P>, limit: Duration) -> Result<(), String> {
+pub(crate) async fn hand_over<P: Platform>(local: &LocalReplica<P>, limit: Duration) -> Result<(), String> {
     let end = P::now() + limit;
     loop {
         let metrics = local.metrics();
@@ -56,7 +56,7 @@ pub(crate) async fn hand_over<P: Platform>(local: &Local<P>, limit: Duration) ->
     }
 }
 
-async fn until_another_leads<P: Platform>(local: &Local<P>, end: InstantOf<P>) -> Result<(), String> {
+async fn until_another_leads<P: Platform>(local: &LocalReplica<P>, end: InstantOf<P>) -> Result<(), String> {
     let elsewhere = |metrics: &Metrics<P>| metrics.current_leader.is_some_and(|leader| leader != local.id);
     match P::timeout_at(end, local.wait_for_metrics(elsewhere)).await {
         Ok(_) => Ok(()),

@@ -18,7 +18,7 @@ use storage::{Proposal, ReplicaNode};
 
 use crate::clock::{LedgerClock, MonotonicClock};
 use crate::consensus::{Metrics, Write};
-use crate::local::Local;
+use crate::local::LocalReplica;
 use crate::platform::{Machine, Platform};
 use crate::read_rounds::ReadRounds;
 use crate::recent::{RecentProposals, Since};
@@ -88,7 +88,7 @@ pub(crate) fn led_term<P: Platform>(metrics: &Metrics<P>) -> Option<u64> {
 }
 
 pub(crate) struct Leadership<P: Platform> {
-    pub(crate) local: Arc<Local<P>>,
+    pub(crate) local: Arc<LocalReplica<P>>,
     clock: Arc<dyn MonotonicClock>,
     /// Derived from Raft's metrics, which change with every entry and would wake every waiting request.
     leader: Watched<P, Leader>,
@@ -99,7 +99,7 @@ pub(crate) struct Leadership<P: Platform> {
 }
 
 impl<P: Platform> Leadership<P> {
-    pub(crate) fn new(local: Arc<Local<P>>, clock: Arc<dyn MonotonicClock>) -> Self {
+    pub(crate) fn new(local: Arc<LocalReplica<P>>, clock: Arc<dyn MonotonicClock>) -> Self {
         Self {
             local,
             clock,

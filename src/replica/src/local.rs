@@ -25,7 +25,7 @@ pub(crate) struct ClusterView {
     pub(crate) problem: Option<String>,
 }
 
-pub(crate) struct Local<P: Platform> {
+pub(crate) struct LocalReplica<P: Platform> {
     pub(crate) settings: Settings,
     pub(crate) id: u64,
     pub(crate) consensus: Consensus<P>,
@@ -40,7 +40,7 @@ pub(crate) struct Local<P: Platform> {
     failure: Watched<P, Option<Failure>>,
 }
 
-impl<P: Platform> Local<P> {
+impl<P: Platform> LocalReplica<P> {
     pub(crate) fn new(
         settings: Settings,
         host: Arc<P::Host>,

@@ -27,7 +27,7 @@ use crate::config::PeerAddress;
 use crate::consensus::Metrics;
 use crate::forward::{Envelope, LeaderRequest, failed, invalid_answer};
 use crate::leader::{Attempt, LeaderTerm, Leadership};
-use crate::local::Local;
+use crate::local::LocalReplica;
 use crate::past_members::PastMembers;
 use crate::platform::{Machine, Platform, leader_of};
 use crate::report::{IDENTIFY_TIMEOUT, identify};
@@ -68,7 +68,7 @@ struct View {
 }
 
 impl View {
-    fn new<P: Platform>(local: &Local<P>, metrics: &Metrics<P>) -> Self {
+    fn new<P: Platform>(local: &LocalReplica<P>, metrics: &Metrics<P>) -> Self {
         let effective = &metrics.membership_config;
         Self {
             at: *effective.log_id(),
@@ -167,7 +167,7 @@ const LAST_VERSION_SET_BY_OLD_ENTRY: u32 = 2;
 
 /// The membership as this replica has seen it, and its changes while this replica leads.
 pub(crate) struct Members<P: Platform> {
-    local: Arc<Local<P>>,
+    local: Arc<LocalReplica<P>>,
     leadership: Arc<Leadership<P>>,
     was_member: AtomicBool,
     past: Mutex<PastMembers>,

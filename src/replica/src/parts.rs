@@ -10,7 +10,7 @@ use crate::disk_guard::DiskGuard;
 use crate::error::StartError;
 use crate::fast_election::FastElection;
 use crate::leader::Leadership;
-use crate::local::Local;
+use crate::local::LocalReplica;
 use crate::membership::Members;
 use crate::network::Network;
 use crate::opening::{self, Opened};
@@ -19,7 +19,7 @@ use crate::promises::KnownPromises;
 use crate::watched::Watched;
 
 pub(crate) struct Parts<P: Platform> {
-    pub(crate) local: Arc<Local<P>>,
+    pub(crate) local: Arc<LocalReplica<P>>,
     pub(crate) disk: Arc<DiskGuard<P>>,
     pub(crate) leadership: Arc<Leadership<P>>,
     pub(crate) members: Arc<Members<P>>,
@@ -56,7 +56,7 @@ impl<P: Platform> Parts<P> {
         tracing::info!(replica = id, name = settings.name, cluster = ?known_cluster, "replica started");
 
         let (is_named, abandoned) = (directory.identity.has_name(), directory.abandoned.take());
-        let local = Arc::new(Local::new(settings, host, directory, consensus, cluster_id));
+        let local = Arc::new(LocalReplica::new(settings, host, directory, consensus, cluster_id));
         let disk = Arc::new(DiskGuard::new(local.clone(), known_promises, participation, is_named));
         let leadership = Arc::new(Leadership::new(local.clone(), clock));
         let members = Arc::new(Members::new(leadership.clone()));

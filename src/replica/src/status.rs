@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::config::Timing;
 use crate::consensus::Metrics;
-use crate::local::Local;
+use crate::local::LocalReplica;
 use crate::platform::Platform;
 
 /// A member counts as answering if it acknowledged something within this many longest election timeouts.
@@ -63,7 +63,7 @@ pub struct MemberStatus {
     pub answering: Option<bool>,
 }
 
-pub(crate) fn status<P: Platform>(local: &Local<P>) -> ReplicaStatus {
+pub(crate) fn status<P: Platform>(local: &LocalReplica<P>) -> ReplicaStatus {
     let metrics = local.metrics();
     let view = local.cluster_view();
     let role = match metrics.state {

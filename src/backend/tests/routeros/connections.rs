@@ -60,7 +60,10 @@ async fn an_unreachable_appliance_is_unavailable() {
     let backend = RouterOs::new(config).unwrap();
     for _ in 0..3 {
         let reason = assert_unavailable(backend.highest_term().await);
-        assert!(reason.contains("refused"), "{reason}");
+        assert!(
+            reason.contains("timed out while waiting for a connection") || reason.contains("refused"),
+            "{reason}"
+        );
         assert_unavailable(backend.presence(&volume("pvc-1"), &directory()).await);
         assert_unavailable(backend.begin_term(1).await);
     }

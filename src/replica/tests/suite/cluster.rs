@@ -225,10 +225,9 @@ async fn a_stopping_leader_transfers_its_leadership() {
         }
     });
     cluster.until("the client has started", || decided.load(Ordering::SeqCst) > 20).await;
-    let (former, id) = (cluster.replica(leader).clone(), cluster.id(leader));
-    cluster.stop(leader).await;
+    let id = cluster.id(leader);
     // Without a transfer, the others would elect a leader only after this replica has stopped.
-    let successor = former.status().leader;
+    let successor = cluster.stop_with_last_leader(leader).await;
     assert!(successor.is_some_and(|successor| successor != id), "it stopped with the leader {successor:?}");
     let then = decided.load(Ordering::SeqCst);
     cluster.until("the client continues", || decided.load(Ordering::SeqCst) > then + 20).await;

@@ -257,10 +257,20 @@ impl Cluster {
 
     /// Ends a replica like SIGTERM.
     pub(crate) async fn stop(&mut self, i: usize) {
+        self.stop_with_last_leader(i).await;
+    }
+
+    /// The same; returns the leader that the replica knew at its end.
+    pub(crate) async fn stop_with_last_leader(&mut self, i: usize) -> Option<u64> {
         let Running { replica, runtime, serving } = self.running.remove(&i).unwrap();
-        runtime.spawn(async move { replica.shutdown().await }).await.unwrap();
+        let stopping = runtime.spawn(async move {
+            replica.shutdown().await;
+            replica.status().leader
+        });
+        let leader = stopping.await.unwrap();
         serving.cancel();
         self.shut_down(i, runtime).await;
+        leader
     }
 
     /// Shuts the runtime of replica `i` down, and waits until its directory is unlocked. The end of a process
