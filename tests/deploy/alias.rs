@@ -50,6 +50,15 @@ fn both_names_render_the_same_objects() {
 }
 
 #[test]
+fn null_under_the_alias_is_not_a_value() {
+    let name = all_under("appliance");
+    let expected = rendered(&template_with(&[OTHERS, &name]));
+    for nulls in ["rds=null".to_owned(), VALUES.map(|(name, ..)| format!("rds.{name}=null")).join(",")] {
+        assert_eq!(rendered(&template_with(&[OTHERS, &name, &nulls])), expected, "{nulls}");
+    }
+}
+
+#[test]
 fn different_values_under_both_names_are_refused() {
     for (name, _, other) in VALUES {
         let message =

@@ -6,7 +6,9 @@ use futures::stream;
 use proto::operator::v1::FilePart;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use state_machine::{Command, Entry, NAMED_VERSION, NamedPiece, PoolId, ReleasedPiece, State, truncate};
+use state_machine::{
+    Command, Entry, NAMED_VERSION, NamedPiece, PoolId, Refusal, ReleasedPiece, State, truncate,
+};
 use tonic::Status;
 
 use super::{BackupStream, Recovery};
@@ -172,6 +174,13 @@ impl Backup<'_> {
         self.pieces.lines().map(move |text| Ok(restore(piece(text, self.is_named)?, None))).chain([Ok(end)])
     }
 
+    /// Refuses a ledger that would accept only the first pieces: its version cannot rise during a restore.
+    pub(super) fn check_version(&self, ledger: &State) -> Result<(), Refusal> {
+        let needed = self.commands().flatten().map(|command| command.since_version()).max().unwrap_or(0);
+        let current = ledger.cluster_version();
+        if needed > current { Err(Refusal::VersionTooLow { needed, current }) } else { Ok(()) }
+    }
+
     /// Restores the backup into a temporary ledger, to check it before the real one is changed.
     pub(super) fn rehearse(&self) -> Result<State, String> {
         let mut state = State::default();
@@ -255,6 +264,11 @@ mod tests {
         assert!(text.starts_with(FORMAT_WITH_NAMES), "{text}");
         let restored = decode(text.as_bytes()).unwrap().rehearse().unwrap();
         assert_eq!(restored.volumes()[&id].attachments, state.volumes()[&id].attachments);
+
+        let (backup, mut older) = (decode(text.as_bytes()).unwrap(), State::default());
+        older.apply(Entry { at, command: Command::RaiseClusterVersion { version: 6 } });
+        assert_eq!(backup.check_version(&older), Err(Refusal::VersionTooLow { needed: 7, current: 6 }));
+        assert_eq!(backup.check_version(&state), Ok(()));
     }
 
     #[test]

@@ -42,6 +42,7 @@ impl Recovery {
             Ok(()) => String::new(),
         };
         if apply {
+            backup.check_version(&present).map_err(|refusal| csi::status::of_refusal(&refusal))?;
             self.record_capabilities().await?;
             // The epoch has to be raised first, above the generations and terms in the backup.
             let highest = self.foreign_term(&present).await?.unwrap_or(0).max(epoch);
