@@ -106,8 +106,11 @@ pub(crate) fn decide(
         return JoinDecision::Expected;
     }
     if own.initialized {
-        // Without a quorum this replica's admission cannot be committed, and no directory should be emptied.
-        let problem = newest_membership(&with_data).and_then(|known| no_quorum(own, known, &answers));
+        // If a member has this replica's name, this replica is being admitted in its place, which needs a quorum.
+        let has_namesake = |known: &&Known| known.members.values().any(|member| member.name == own.name);
+        let problem = newest_membership(&with_data)
+            .filter(has_namesake)
+            .and_then(|known| no_quorum(own, known, &answers));
         return JoinDecision::Wait(problem.unwrap_or_else(|| not_a_member(&with_data)));
     }
     if !with_data.is_empty() {
@@ -628,6 +631,13 @@ mod tests {
         // So does one whose log ends before it was added.
         let behind = Report { replica_id: 10, ..member(1, "a", 5, &[(1, "a"), (2, "b"), (3, "c")]) };
         assert_eq!(decided(&behind, &[leader], &["c"]), JoinDecision::Expected);
+    }
+
+    #[test]
+    fn a_replica_whose_admission_lacks_a_quorum_reports_that() {
+        let members = [(1, "a"), (2, "b"), (3, "c")];
+        let own = member(9, "a", 6, &members);
+        waits_because(decided(&own, &[member(2, "b", 6, &members)], &["c"]), "no quorum: 1 of 3");
     }
 
     #[test]
