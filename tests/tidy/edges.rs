@@ -100,17 +100,7 @@ const TABLE: &[Row] = &[
     row("invariants", &[]),
     row(
         "simulator",
-        &[
-            "invariants",
-            "state-machine",
-            "storage",
-            "replica",
-            "backend",
-            "controller",
-            "observer",
-            "csi",
-            "proto",
-        ],
+        &["invariants", "state-machine", "storage", "replica", "backend", "controller", "observer", "proto"],
     ),
 ];
 

@@ -7,28 +7,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use state_machine::{
-    AccessMode, AccessType, AppliancePath, AttachmentMode, ByteSize, FsType, HostAddress, VolumeId,
-    VolumeParameters,
-};
+use state_machine::VolumeId;
+use tonic::Status;
 
 use super::node::NodeError;
-use super::replica::{Failure, Outcome, Published, Replica, unavailable};
+use super::replica::Replica;
 use super::rng::SimRng;
-use super::runtime::{SimInstant, now_micros, random, sleep_ms, timeout};
+use super::runtime::{now_micros, random, sleep_ms, timeout};
+use super::sidecars::{DEADLINE, Published, is_final};
 use super::world::{RunPhase, World, in_process};
 use invariants::history::{Answer, Operation, Request, VolumeRead};
 
 /// Time limit of a call.
 const CALL_LIMIT: Duration = Duration::from_secs(12);
-/// The deadline that a replica gets.
-pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 /// Pause between two attempts, in ms.
 const RETRY_MS: (u64, u64) = (200, 3_000);
 /// Maximum number of attempts for a step that may fail.
 const MAX_ATTEMPTS: u32 = 12;
-/// The shortest migration timeout that is allowed, so that migrations become overdue soon.
-const MIGRATION_TIMEOUT_SECONDS: u32 = 30;
 /// Volumes that are deleted right after their creation, of a thousand.
 const SHORT_LIFE_PER_MILLE: u64 = 250;
 /// Detached volumes that are read afterwards, and successful publishes that are repeated, of a thousand.
@@ -51,6 +46,17 @@ pub(crate) struct Client {
     volumes: u32,
     pub(super) rng: SimRng,
 }
+
+/// Why a call failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// The call had no effect, and a retry cannot succeed.
+    Refused,
+    /// It may have had an effect.
+    Unknown,
+}
+
+type Outcome<T> = Result<T, Failure>;
 
 pub(super) struct Volume {
     pub(super) id: VolumeId,
@@ -301,12 +307,11 @@ impl Client {
         loop {
             let id = id.clone();
             let serve = move |replica: Arc<Replica>| async move {
-                let parameters = parameters().map_err(|error| invalid(error.to_string()))?;
-                replica.create(&id, size(size_bytes)?, &parameters, SimInstant::now() + DEADLINE).await
+                replica.create_volume(id.to_string(), size_bytes, shared, None).await
             };
             match self.call(request.clone(), serve, |()| Answer::Ok).await {
                 Ok(()) => return true,
-                Err(failure) if failure.is_final => return false,
+                Err(Failure::Refused) => return false,
                 Err(_) if self.rng.per_mille(UNDONE_PER_MILLE) => {
                     self.delete(volume).await;
                     return false;
@@ -320,9 +325,7 @@ impl Client {
         let request = Request::Delete { volume: volume.id.to_string() };
         loop {
             let id = volume.id.clone();
-            let serve = move |replica: Arc<Replica>| async move {
-                replica.delete(&id, SimInstant::now() + DEADLINE).await
-            };
+            let serve = move |replica: Arc<Replica>| async move { replica.delete_volume(&id).await };
             match self.call(request.clone(), serve, |()| Answer::Ok).await {
                 Ok(()) => return,
                 Err(_) => self.pause().await,
@@ -335,7 +338,7 @@ impl Client {
             match self.publish_once(volume, node).await {
                 Ok(_) if self.rng.per_mille(REPEATED_PER_MILLE) => {}
                 Ok(published) => return Some(published),
-                Err(failure) if failure.is_final => return None,
+                Err(Failure::Refused) => return None,
                 Err(_) if self.rng.per_mille(UNDONE_PER_MILLE) => return None,
                 Err(_) => self.pause().await,
             }
@@ -346,19 +349,15 @@ impl Client {
     pub(super) async fn unpublish_once(&mut self, volume: &Volume, node: usize) -> Outcome<()> {
         let (id, node_id) = (volume.id.clone(), self.world.nodes[node].id.clone());
         let request = Request::Unpublish { volume: id.to_string(), node: node_id.to_string() };
-        let serve = move |replica: Arc<Replica>| async move {
-            replica.unpublish(&id, &node_id, SimInstant::now() + DEADLINE).await
-        };
+        let serve = move |replica: Arc<Replica>| async move { replica.unpublish(&id, &node_id).await };
         self.call(request, serve, |()| Answer::Ok).await
     }
 
     pub(super) async fn publish_once(&mut self, volume: &Volume, node: usize) -> Outcome<Published> {
         let (id, node_id) = (volume.id.clone(), self.world.nodes[node].id.clone());
         let request = Request::Publish { volume: id.to_string(), node: node_id.to_string() };
-        let mode = mode(volume.shared);
-        let serve = move |replica: Arc<Replica>| async move {
-            replica.publish(&id, &node_id, mode, SimInstant::now() + DEADLINE).await
-        };
+        let shared = volume.shared;
+        let serve = move |replica: Arc<Replica>| async move { replica.publish(&id, &node_id, shared).await };
         self.call(request, serve, |published| Answer::Published(published.context.clone())).await
     }
 
@@ -367,15 +366,13 @@ impl Client {
         let request = Request::Expand { volume: volume.id.to_string(), size_bytes };
         for _ in 0..MAX_ATTEMPTS {
             let id = volume.id.clone();
-            let serve = move |replica: Arc<Replica>| async move {
-                replica.expand(&id, size(size_bytes)?, SimInstant::now() + DEADLINE).await
-            };
+            let serve = move |replica: Arc<Replica>| async move { replica.expand(&id, size_bytes).await };
             match self.call(request.clone(), serve, |()| Answer::Ok).await {
                 Ok(()) => {
                     volume.size_bytes = size_bytes;
                     return;
                 }
-                Err(failure) if failure.is_final => return,
+                Err(Failure::Refused) => return,
                 Err(_) => self.pause().await,
             }
         }
@@ -389,10 +386,7 @@ impl Client {
     pub(super) async fn read_volume(&mut self, id: &VolumeId, deadline: Duration) {
         let request = Request::Read { volume: id.to_string() };
         let id = id.clone();
-        let serve = move |replica: Arc<Replica>| async move {
-            let found = replica.read_volume(&id, SimInstant::now() + deadline).await?;
-            Ok(found.map(|found| read_of(&found)))
-        };
+        let serve = move |replica: Arc<Replica>| async move { replica.get_volume(&id, deadline).await };
         let answer = |read: &Option<VolumeRead>| Answer::Read(read.clone());
         let _ = self.call(request, serve, answer).await;
     }
@@ -412,62 +406,41 @@ impl Client {
     ) -> Outcome<T>
     where
         T: Send + 'static,
-        F: Future<Output = Outcome<T>> + Send + 'static,
+        F: Future<Output = Result<T, Status>> + Send + 'static,
     {
         let Some(replica) = self.any_replica() else {
-            return Err(unavailable("no replica runs"));
+            return Err(Failure::Unknown);
         };
         let started = now_micros();
         let number = self.world.begin_operation(Operation {
             client: self.number,
             started,
             ended: None,
-            request,
+            request: request.clone(),
             answer: Answer::Unknown("not answered".to_owned()),
         });
         let served = in_process(replica.process, serve(replica.clone()));
         drop(replica);
         let result = match timeout(CALL_LIMIT, served).await {
             Some(Some(result)) => result,
-            Some(None) => Err(unavailable("the replica ended during the call")),
-            None => Err(unavailable("the call timed out")),
+            Some(None) => Err(Status::unavailable("the replica ended during the call")),
+            None => Err(Status::unavailable("the call timed out")),
         };
-        let recorded = match &result {
-            Ok(value) => answer(value),
-            Err(failure) if failure.is_final => Answer::Refused(failure.code.clone()),
-            Err(failure) => Answer::Unknown(format!("{}: {}", failure.code, failure.why)),
+        let (recorded, outcome) = match result {
+            Ok(value) => (answer(&value), Ok(value)),
+            Err(status) if is_final(&request, status.code()) => {
+                (Answer::Refused(format!("{:?}", status.code())), Err(Failure::Refused))
+            }
+            Err(status) => {
+                (Answer::Unknown(format!("{:?}: {}", status.code(), status.message())), Err(Failure::Unknown))
+            }
         };
         self.world.end_operation(number, recorded);
-        result
+        outcome
     }
 }
 
 pub(crate) fn read_of(volume: &state_machine::Volume) -> VolumeRead {
     let nodes = volume.attachments.keys().map(ToString::to_string).collect();
     VolumeRead { size_bytes: volume.size.bytes(), nodes }
-}
-
-fn invalid(why: impl Into<String>) -> Failure {
-    Failure { code: "Internal".to_owned(), why: why.into(), is_final: true }
-}
-
-fn size(bytes: u64) -> Outcome<ByteSize> {
-    ByteSize::exactly(bytes).ok_or_else(|| invalid("the size is invalid"))
-}
-
-fn mode(shared: bool) -> AttachmentMode {
-    let (access_mode, access_type) = if shared {
-        (AccessMode::MultiNodeMultiWriter, AccessType::Block)
-    } else {
-        (AccessMode::SingleNodeWriter, AccessType::Mount { fs_type: FsType::Ext4 })
-    };
-    AttachmentMode { access_mode, access_type, read_only: false }
-}
-
-pub(super) fn parameters() -> Result<VolumeParameters, state_machine::IdError> {
-    let path = AppliancePath::parse("/pool/csi")?;
-    let address = HostAddress::parse("192.0.2.1")?;
-    let mut parameters = VolumeParameters::with_defaults(path, address, 4420);
-    parameters.migration_timeout_seconds = MIGRATION_TIMEOUT_SECONDS;
-    Ok(parameters)
 }

@@ -108,8 +108,6 @@ impl SimArguments {
     /// Fails if an invariant is violated, or if the run covers too little.
     pub fn run(&self) -> Result<()> {
         plant(self.bug.as_deref())?;
-        // Without a subscriber, each of openraft's spans is prepared for the `log` crate. An existing one will do, too.
-        let _ = tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::default());
         if self.follow {
             recorder::print_events();
         }

@@ -2,14 +2,15 @@
 //! again, so that a late command would find another object. It writes and reads on the appliance directly.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use invariants::history::DataEvent;
-use state_machine::{
-    ByteSize, Command, CopySource, OperationStatus, SnapshotId, Source, Subject, VolumeId, VolumeName,
-};
+use state_machine::{CopySource, SnapshotId, Source, Subject, VolumeId, VolumeName};
+use tonic::Status;
 
-use super::client::{Client, DEADLINE, parameters};
-use super::runtime::{SimInstant, now_ns, sleep_ms};
+use super::client::Client;
+use super::replica::Replica;
+use super::runtime::{now_ns, sleep_ms};
 use super::world::in_process;
 
 /// Number of names for volumes, and for snapshots.
@@ -56,34 +57,28 @@ impl Copier {
         match subject {
             _ if self.ready.contains_key(&subject) => self.delete(&subject).await,
             Subject::Volume(id) => self.create_volume(id, name).await,
-            Subject::Snapshot(id) => self.create_snapshot(id).await,
+            Subject::Snapshot(id) => self.create_snapshot(id, name).await,
         }
     }
 
     async fn create_volume(&mut self, id: VolumeId, name: VolumeName) {
         let from = self.images().into_iter().map(Some).chain([None]).collect::<Vec<_>>();
         let from = self.client.rng.pick(&from).cloned().flatten();
-        let image = CopySource { volume: id.clone(), snapshot: None };
+        let image = CopySource { volume: id, snapshot: None };
         self.record(DataEvent::Requested {
             image: name_of(&image),
             source: from.as_ref().map(|(_, from)| name_of(from)),
         });
-        let (required, limit_bytes) = (ByteSize::at_least(1).expect("the size is valid"), None);
-        let parameters = parameters().expect("the parameters are valid");
-        let command = match from.clone() {
-            Some((source, _)) => Command::CloneVolume { id, name, required, limit_bytes, parameters, source },
-            None => Command::CreateVolume { id, name, required, limit_bytes, parameters },
+        let source = from.clone().map(|(source, _)| source);
+        let call = move |replica: Arc<Replica>| {
+            let (name, source) = (name.to_string(), source.clone());
+            async move { replica.create_volume(name, 1, true, source).await }
         };
-        self.create(
-            subject_of(&image),
-            [image.volume].into(),
-            command,
-            from.map(|(_, from)| subject_of(&from)),
-        )
-        .await;
+        self.create(subject_of(&image), [image.volume].into(), call, from.map(|(_, from)| subject_of(&from)))
+            .await;
     }
 
-    async fn create_snapshot(&mut self, id: SnapshotId) {
+    async fn create_snapshot(&mut self, id: SnapshotId, name: VolumeName) {
         let live = self.live_images();
         let Some(one) = self.client.rng.pick(&live).cloned() else { return };
         let sources = if id.is_group() { live } else { vec![one.clone()] };
@@ -92,18 +87,29 @@ impl Copier {
             self.record(DataEvent::Requested { image, source: Some(name_of(source)) });
         }
         let volumes: BTreeSet<_> = sources.into_iter().map(|source| source.volume).collect();
-        let command = Command::CreateSnapshot { id: id.clone(), volumes: volumes.clone() };
-        self.create(Subject::Snapshot(id), volumes, command, Some(subject_of(&one))).await;
+        let (is_group, of_one) = (id.is_group(), one.volume.clone());
+        let of_all: Vec<_> = volumes.iter().map(ToString::to_string).collect();
+        let call = move |replica: Arc<Replica>| {
+            let (name, of_one, of_all) = (name.to_string(), of_one.clone(), of_all.clone());
+            async move {
+                if is_group {
+                    replica.create_group(name, of_all).await
+                } else {
+                    replica.create_snapshot(name, &of_one).await
+                }
+            }
+        };
+        self.create(Subject::Snapshot(id), volumes, call, Some(subject_of(&one))).await;
     }
 
-    async fn create(
+    async fn create<F: Future<Output = Result<(), Status>> + Send + 'static>(
         &mut self,
         subject: Subject,
         volumes: BTreeSet<VolumeId>,
-        command: Command,
+        call: impl Fn(Arc<Replica>) -> F,
         mut source: Option<Subject>,
     ) {
-        while self.call(&subject, command.clone()).await != Some(OperationStatus::Succeeded) {
+        while !self.succeeds(&call).await {
             self.write_all();
             if self.client.rng.per_mille(UNDONE_PER_MILLE) || !self.client.faults_active() {
                 return self.delete(&subject).await;
@@ -118,25 +124,27 @@ impl Copier {
 
     async fn delete(&mut self, subject: &Subject) {
         self.ready.remove(subject);
-        let command = match subject.clone() {
-            Subject::Volume(volume) => Command::DeleteVolume { volume },
-            Subject::Snapshot(id) => Command::DeleteSnapshot { id },
+        let call = |replica: Arc<Replica>| {
+            let subject = subject.clone();
+            async move {
+                match subject {
+                    Subject::Volume(id) => replica.delete_volume(&id).await,
+                    Subject::Snapshot(id) => replica.delete_snapshot(&id).await,
+                }
+            }
         };
-        while !matches!(
-            self.call(subject, command.clone()).await,
-            Some(OperationStatus::Succeeded | OperationStatus::Gone)
-        ) {
+        while !self.succeeds(call).await {
             self.client.pause().await;
         }
     }
 
-    async fn call(&mut self, subject: &Subject, command: Command) -> Option<OperationStatus> {
-        let (replica, subject) = (self.client.any_replica()?, subject.clone());
-        in_process(replica.process, async move {
-            replica.operate(subject, command, SimInstant::now() + DEADLINE).await
-        })
-        .await?
-        .ok()
+    /// Makes one call to any running replica.
+    async fn succeeds<F: Future<Output = Result<(), Status>> + Send + 'static>(
+        &mut self,
+        call: impl Fn(Arc<Replica>) -> F,
+    ) -> bool {
+        let Some(replica) = self.client.any_replica() else { return false };
+        matches!(in_process(replica.process, call(replica)).await, Some(Ok(())))
     }
 
     fn images(&self) -> Vec<(Source, CopySource)> {

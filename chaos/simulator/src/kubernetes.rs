@@ -4,14 +4,14 @@
 //! the API, and reads them with the controller's own index.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use observer::{Health, Index, Kind};
+use observer::{Answer, Health, Index, Kind, MigrationSeen};
 use serde_json::{Value, json};
 use state_machine::{NodeId, VolumeId};
 
-use super::runtime::{now_micros, random};
+use super::runtime::{SimInstant, now_micros, random};
 
 /// The driver's name in PersistentVolumes.
 const DRIVER: &str = "rds.csi.example";
@@ -76,10 +76,35 @@ struct Watch {
     listed_at: u64,
 }
 
+impl Watch {
+    /// The watch has the changes up to this time, in microseconds.
+    fn shows_until(self) -> u64 {
+        self.stuck_since.unwrap_or(now_micros()).saturating_sub(self.lag_us)
+    }
+}
+
+#[derive(Debug)]
+struct VmState {
+    number: u64,
+    since_us: u64,
+    /// None if no VM uses the volume.
+    vm: Option<Vm>,
+}
+
+/// What a watch shows of one volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Seen {
+    state_of: Option<u64>,
+    is_broken: bool,
+    is_listed: bool,
+}
+
 #[derive(Debug, Default)]
 struct Inner {
-    /// The states of each volume's VM with their times, the newest last; none if no VM uses the volume.
-    vms: BTreeMap<VolumeId, VecDeque<(u64, Option<Vm>)>>,
+    /// The states of each volume's VM, the newest last.
+    vms: BTreeMap<VolumeId, VecDeque<VmState>>,
+    /// The last index of each host: a controller that waits for a pod looks fifty times a second.
+    indexes: BTreeMap<usize, (VolumeId, [Seen; 3], Arc<Index>)>,
     /// By the replica's host, in the order of [`WATCHED`].
     watches: BTreeMap<usize, [Watch; 3]>,
     last_uid: u64,
@@ -104,11 +129,12 @@ impl Inner {
         if states.len() == KEPT_STATES {
             states.pop_front();
         }
-        states.push_back((now_micros(), vm));
+        let number = states.back().map_or(0, |last| last.number + 1);
+        states.push_back(VmState { number, since_us: now_micros(), vm });
     }
 
     fn present(&self, volume: &VolumeId) -> Option<&Vm> {
-        self.vms.get(volume)?.back()?.1.as_ref()
+        self.vms.get(volume)?.back()?.vm.as_ref()
     }
 
     fn change(&mut self, volume: &VolumeId, change: impl FnOnce(&mut Vm)) {
@@ -117,11 +143,39 @@ impl Inner {
         self.record(volume, Some(vm));
     }
 
-    /// The volume's VM as a watch shows it.
-    fn visible(&self, volume: &VolumeId, watch: Watch) -> Option<&Vm> {
-        let until = watch.stuck_since.unwrap_or(now_micros()).saturating_sub(watch.lag_us);
-        let states = self.vms.get(volume)?;
-        states.iter().rev().find(|(since, _)| *since <= until)?.1.as_ref()
+    /// The volume's VM as a watch shows it, with the number of that state.
+    fn visible(&self, volume: &VolumeId, watch: Watch) -> Option<(u64, &Vm)> {
+        let state = self.vms.get(volume)?.iter().rev().find(|state| state.since_us <= watch.shows_until())?;
+        Some((state.number, state.vm.as_ref()?))
+    }
+
+    fn index(&self, host: usize, volume: &VolumeId) -> Index {
+        let watches = self.watches(host);
+        let mut objects = vec![persistent_volume(volume), claim(volume)];
+        for (kind, watch) in WATCHED.into_iter().zip(watches) {
+            let Some((_, vm)) = self.visible(volume, watch) else { continue };
+            match kind {
+                Kind::Pod => objects.extend(vm.pods.iter().map(|pod| launcher(volume, vm, pod))),
+                Kind::Vmi => objects.push(instance(volume, vm)),
+                Kind::Vmim => objects.extend(vm.migrations.iter().map(|one| migration(volume, one))),
+                Kind::Node | Kind::PersistentVolume | Kind::Claim | Kind::KubeVirt | Kind::Namespace => {}
+            }
+        }
+        let now = SimInstant::now();
+        let mut index = Index::recorded(DRIVER, &objects, now.into()).expect("the objects are valid");
+        for (kind, watch) in WATCHED.into_iter().zip(watches) {
+            let health = if watch.is_broken {
+                Health::Broken { since: now.into(), reason: "connection reset".to_owned() }
+            } else if watch.listed_at > now_micros() {
+                Health::NotListed
+            } else {
+                Health::Current {
+                    as_of: (now - Duration::from_micros(now_micros() - watch.shows_until())).into(),
+                }
+            };
+            index.set_health(kind, health);
+        }
+        index
     }
 
     fn watches(&self, host: usize) -> [Watch; 3] {
@@ -245,30 +299,33 @@ impl Kubernetes {
     }
 
     /// The controller's index of the objects that a replica sees for the volume.
-    pub fn index(&self, host: usize, volume: &VolumeId) -> Index {
-        let inner = self.inner();
-        let watches = inner.watches(host);
-        let mut objects = vec![persistent_volume(volume), claim(volume)];
-        for (kind, watch) in WATCHED.into_iter().zip(watches) {
-            let Some(vm) = inner.visible(volume, watch) else { continue };
-            match kind {
-                Kind::Pod => objects.extend(vm.pods.iter().map(|pod| launcher(volume, vm, pod))),
-                Kind::Vmi => objects.push(instance(volume, vm)),
-                Kind::Vmim => objects.extend(vm.migrations.iter().map(|one| migration(volume, one))),
-                Kind::Node | Kind::PersistentVolume | Kind::Claim | Kind::KubeVirt | Kind::Namespace => {}
-            }
+    pub fn index(&self, host: usize, volume: &VolumeId) -> Arc<Index> {
+        let mut inner = self.inner();
+        let view = inner.watches(host).map(|watch| Seen {
+            state_of: inner.visible(volume, watch).map(|(number, _)| number),
+            is_broken: watch.is_broken,
+            is_listed: watch.listed_at <= now_micros(),
+        });
+        if let Some((_, _, index)) =
+            inner.indexes.get(&host).filter(|(of, seen, _)| (of, seen) == (volume, &view))
+        {
+            return index.clone();
         }
-        // The index uses this clock only for the age of a broken watch, on which no decision depends.
-        let now = Instant::now();
-        let mut index = Index::recorded(DRIVER, &objects, now).expect("the objects are valid");
-        for (kind, watch) in WATCHED.into_iter().zip(watches) {
-            if watch.is_broken {
-                index.set_health(kind, Health::Broken { since: now, reason: "connection reset".to_owned() });
-            } else if watch.listed_at > now_micros() {
-                index.set_health(kind, Health::NotListed);
-            }
-        }
+        let index = Arc::new(inner.index(host, volume));
+        inner.indexes.insert(host, (volume.clone(), view, index.clone()));
         index
+    }
+
+    /// The migration as the replica of the current process sees it.
+    pub(crate) fn migration(
+        &self,
+        host: usize,
+        volume: &VolumeId,
+        migration: &state_machine::Migration,
+        newer_than: Instant,
+    ) -> Answer<MigrationSeen> {
+        // A new index, as the age of the facts counts.
+        self.inner().index(host, volume).migration(volume, &migration.source, &migration.target, newer_than)
     }
 }
 

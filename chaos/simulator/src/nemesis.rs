@@ -5,8 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use controller::cores::reaper::NodeStatus;
-
 use super::faults::{
     ApplianceFault, CrashPoint, KINDS, Kind, MessageFault, NodeFault, Partition, ReplicaFault, WatchFault,
 };
@@ -352,7 +350,7 @@ impl Nemesis {
             }
             NodeFault::Off => {
                 self.world.power_off_node(node);
-                self.world.set_node_status(&machine.id, NodeStatus::OutOfService);
+                self.world.set_out_of_service(&machine.id, true);
                 Some(Undo::ReturnToService(node))
             }
             NodeFault::PluginRestart => machine.plugin().map(|plugin| {
@@ -477,7 +475,7 @@ fn undo_fault(world: &Arc<World>, undo: Undo, fault: Option<usize>) {
         Undo::Appliance => world.heal_appliance(),
         Undo::PowerOn(node) => boot(world, node),
         Undo::ReturnToService(node) => {
-            world.set_node_status(&world.nodes[node].id, NodeStatus::Present);
+            world.set_out_of_service(&world.nodes[node].id, false);
             boot(world, node);
         }
         Undo::ReleaseDevices(node) => release_devices(world, node),
@@ -542,7 +540,7 @@ pub(crate) fn heal_all(world: &Arc<World>) {
     (0..world.hosts.len()).for_each(|host| world.kubernetes.repair_watches(host));
     for node in 0..world.node_count {
         stop_clone(world, node);
-        world.set_node_status(&world.nodes[node].id, NodeStatus::Present);
+        world.set_out_of_service(&world.nodes[node].id, false);
         boot(world, node);
         release_devices(world, node);
     }

@@ -1,4 +1,4 @@
-//! Runs the shipped replica (`src/replica`) on the simulator's runtime, disks and network instead of tokio,
+//! Runs the shipped replica and controller on the simulator's runtime, disks and network instead of tokio,
 //! sled and gRPC over TLS.
 
 use std::error::Error;
@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use http_body_util::{BodyExt, Full};
+use openraft::AsyncRuntime;
 use openraft::alias::{InstantOf, OneshotReceiverOf, WatchReceiverOf, WriteResponderOf};
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
@@ -26,8 +27,9 @@ use super::hosts::{host_name, host_named};
 use super::machine::Machine as SimMachine;
 use super::network::{CallFailure, Endpoint};
 use super::replica::Replica;
-use super::runtime::{SimInstant, spawn};
+use super::runtime::{SimInstant, SimRuntime, random, spawn};
 use super::types::SimTypeConfig;
+use super::watches::SimObserver;
 use super::world::World;
 
 /// How long a call waits if its answer is lost: longer than any caller.
@@ -51,14 +53,33 @@ impl Platform for SimTypeConfig {
     type Machine = SimMachine;
     type Identity = SimIdentity;
     type Host = SimHost;
-    type Deadline = SimInstant;
 
-    fn instant(deadline: SimInstant) -> InstantOf<Self> {
-        deadline
+    fn instant(deadline: Instant) -> InstantOf<Self> {
+        deadline.into()
     }
 
     fn responder() -> (WriteResponderOf<Self>, OneshotReceiverOf<Self, ClientWriteResult<Self>>) {
         ProgressResponder::complete_only()
+    }
+}
+
+impl controller::platform::Platform for SimTypeConfig {
+    type Observer = SimObserver;
+
+    fn now() -> Instant {
+        SimInstant::now().into()
+    }
+
+    fn sleep_until(until: Instant) -> impl Future<Output = ()> + Send + 'static {
+        SimRuntime::sleep_until(until.into())
+    }
+
+    fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+        spawn(task);
+    }
+
+    fn random_id() -> Uuid {
+        Uuid::from_u64_pair(0, random(|rng| rng.below(u64::MAX)))
     }
 }
 
@@ -215,7 +236,7 @@ impl Host<SimTypeConfig> for SimHost {
 pub(crate) struct SimChannel {
     world: Arc<World>,
     from: usize,
-    pub(crate) to: usize,
+    to: usize,
 }
 
 impl fmt::Debug for SimChannel {

@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use controller::cores::sessions::Report;
 use openraft::async_runtime::WatchReceiver;
-use proto::node::v1::{NodeReport, VolumeReport};
+use proto::node::v1::{LeaderOrder, NodeReport, VolumeReport};
+use state_machine::{Generation, VolumeId};
+use tonic::Code;
 
 use super::network::Endpoint;
-use super::node::{LeaderMessage, Order};
-use super::replica::{Replica, StreamId};
+use super::replica::Replica;
 use super::runtime::{SimInstant, random, sleep_ms, spawn, spawn_in, timeout};
+use super::streams::StreamId;
 use super::world::World;
 
 /// Time limit for delivering a report, in ms.
@@ -78,10 +79,12 @@ async fn run_session(world: &Arc<World>, node: usize, host: usize) -> SessionEnd
         let mut is_ordered = false;
         while let Some(message) = machine.next_message() {
             match message {
-                LeaderMessage::Closed { register_again: true } => return SessionEnd::Reregister,
-                LeaderMessage::Closed { register_again: false } if answered => return SessionEnd::Closed,
-                LeaderMessage::Closed { register_again: false } => return SessionEnd::Rejected,
-                LeaderMessage::Order(order) => {
+                Err(status) if matches!(status.code(), Code::NotFound | Code::Aborted) => {
+                    return SessionEnd::Reregister;
+                }
+                Err(_) if answered => return SessionEnd::Closed,
+                Err(_) => return SessionEnd::Rejected,
+                Ok(order) => {
                     session.execute(order);
                     is_ordered = true;
                 }
@@ -111,7 +114,7 @@ impl Session<'_> {
         let connected = machine.connected();
         let mut volumes: BTreeSet<_> = connected.keys().cloned().collect();
         volumes.extend(busy.iter().cloned());
-        let report = |volume: state_machine::VolumeId| {
+        let report = |volume: VolumeId| {
             let used = connected.get(&volume);
             let mut held_by = Vec::new();
             if used.is_some_and(|used| used.vm.is_some()) {
@@ -152,22 +155,20 @@ impl Session<'_> {
         self.last_report = Some(content);
         self.sequence += 1;
         let stream = StreamId { node: self.node, number: self.stream };
-        let (sequence, id) = (self.sequence, machine.id.clone());
+        let sequence = self.sequence;
         let serve = move |replica: Arc<Replica>| {
-            let (message, id) = (message.clone(), id.clone());
-            async move {
-                if let Ok(report) = Report::parse(message) {
-                    replica.receive_report(stream, sequence, id, report);
-                }
-            }
+            let message = message.clone();
+            async move { replica.receive_report(stream, sequence, message) }
         };
         let limit = Duration::from_millis(REPORT_LIMIT_MS);
         self.world.call(Endpoint::Node(self.node), self.host, limit, serve).await.is_ok()
     }
 
-    fn execute(&mut self, order: Order) {
+    fn execute(&mut self, order: LeaderOrder) {
         self.echo = self.echo.max(order.number);
-        for (volume, generation) in order.cuts {
+        for cut in order.cuts {
+            let volume = VolumeId::parse(&cut.volume_id).expect("the leader's order is valid");
+            let generation = Generation(cut.generation);
             let (world, node) = (self.world.clone(), self.node);
             spawn(async move {
                 let result = world.disconnect_revoked(node, &volume, generation).await;
@@ -179,11 +180,10 @@ impl Session<'_> {
     /// Ends the session.
     fn close(&self) {
         let (node, host, number) = (self.node, self.host, self.stream);
-        let id = self.world.nodes[node].id.clone();
         self.world.send(Endpoint::Node(node), Endpoint::Replica(host), move |world| async move {
             if let Some(replica) = world.replica(host) {
                 let stream = StreamId { node, number };
-                spawn_in(replica.process, async move { replica.close_session(stream, id) });
+                spawn_in(replica.process, async move { replica.close_stream(stream) });
             }
         });
     }

@@ -13,6 +13,7 @@ use super::hosts::host_name;
 use super::nemesis::{Nemesis, heal_all};
 use super::recorder::Violation;
 use super::runtime::{SimInstant, Simulation, now_micros, random, sleep_ms, spawn};
+use super::story;
 use super::world::{RunPhase, World, in_process, spawn_world};
 use invariants::history::{FinalRead, History};
 
@@ -82,6 +83,7 @@ pub fn run_seed_with(seed: Seed, flaw: Flaw) -> SeedResult {
     let simulation = Simulation::new(seed.number);
     let nodes = random(|rng| rng.between(NODES.0, NODES.1));
     let world = World::new(usize::try_from(nodes).unwrap_or(1), seed.appliance);
+    story::follow(&world);
     for host in &world.hosts {
         host.disk().flaw = flaw;
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use backend::{Backend, BackendError};
-use controller::cores::comparison::Member;
+use controller::Member;
 use state_machine::{CLUSTER_VERSION, ClusterId, Command, Entry, PoolId, State};
 
 use super::appliance::SimLinuxServer;

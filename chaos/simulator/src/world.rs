@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use backend::FenceNumber;
-use controller::cores::reaper::NodeStatus;
 use state_machine::{Generation, NodeId, Nqn, VolumeId};
 use storage::Vote;
 use tokio::sync::oneshot;
@@ -16,7 +15,7 @@ use super::kubernetes::{Kubernetes, VmNumber};
 use super::network::Network;
 use super::node::Node;
 use super::recorder::Recorder;
-use super::runtime::{ProcessId, WORLD, now_micros, spawn_in};
+use super::runtime::{ProcessId, WORLD, now_micros, random, spawn_in};
 use super::situations::Situation;
 use invariants::history::{
     Answer, ApplianceChange, Connection, ConnectionChange, Export, ExportEvent, FaultRecord, Installed,
@@ -41,12 +40,15 @@ pub(crate) struct World {
     /// Number of nodes without the clones.
     pub(crate) node_count: usize,
     pub(crate) kubernetes: Kubernetes,
+    /// If not, the reaper has only the nodes' reports, as when KubeVirt's objects contradict each other.
+    pub(crate) kubevirt_judges_migrations: bool,
     pub(crate) appliance: Appliance,
     network: Mutex<Network>,
     records: Mutex<Recorder>,
     armed: Mutex<Option<(usize, CrashPoint)>>,
     phase: Mutex<RunPhase>,
-    node_statuses: Mutex<BTreeMap<NodeId, NodeStatus>>,
+    /// Whether a node has the out-of-service taint. The controllers know only the nodes that had a fault.
+    taints: Mutex<BTreeMap<NodeId, bool>>,
     /// Hosts whose disk was rolled back, until their replica participates again or was replaced.
     pub(super) rolled_back: Mutex<BTreeSet<usize>>,
     /// The volume that each client currently uses.
@@ -55,11 +57,6 @@ pub(crate) struct World {
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The prefix of all volumes' NQNs.
-pub(crate) fn nqn_prefix() -> Nqn {
-    Nqn::parse("nqn.2000-02.com.mikrotik").expect("the NQN is valid")
 }
 
 impl World {
@@ -75,12 +72,13 @@ impl World {
             nodes: machines.map(node).collect(),
             node_count: nodes,
             kubernetes: Kubernetes::default(),
+            kubevirt_judges_migrations: random(|rng| rng.per_mille(500)),
             appliance: Appliance::new(appliance),
             network: Mutex::default(),
             records: Mutex::default(),
             armed: Mutex::default(),
             phase: Mutex::new(RunPhase::Chaos),
-            node_statuses: Mutex::default(),
+            taints: Mutex::default(),
             rolled_back: Mutex::default(),
             client_volumes: Mutex::default(),
         })
@@ -130,13 +128,12 @@ impl World {
         lock(&self.client_volumes).insert(client, volume.clone());
     }
 
-    /// The node's status according to Kubernetes.
-    pub(crate) fn node_status(&self, node: &NodeId) -> NodeStatus {
-        lock(&self.node_statuses).get(node).copied().unwrap_or(NodeStatus::Unknown)
+    pub(crate) fn is_out_of_service(&self, node: &NodeId) -> Option<bool> {
+        lock(&self.taints).get(node).copied()
     }
 
-    pub(crate) fn set_node_status(&self, node: &NodeId, status: NodeStatus) {
-        lock(&self.node_statuses).insert(node.clone(), status);
+    pub(crate) fn set_out_of_service(&self, node: &NodeId, is_tainted: bool) {
+        lock(&self.taints).insert(node.clone(), is_tainted);
     }
 
     /// Sets the point at which a replica crashes, in place of the previous one. Returns whether that was
@@ -276,10 +273,6 @@ impl World {
             records.log_event(&format!("replica {replica} votes for {candidate} in term {term}"));
             records.history.votes.push(granted);
         }
-    }
-
-    pub(crate) fn record_leader(&self, host: usize, term: u64) {
-        self.log_event(|| format!("replica {} leads in term {term}", self.id_of(host)));
     }
 }
 

@@ -1,15 +1,16 @@
 //! The appliance as the controller's services use it. The executor makes the changes that the ledger plans.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::{Backend, BackendError, ExportStatus};
 use replica::Replica;
 use state_machine::{AppliancePath, Command, Response, State, VolumeId};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::sleep;
 use tonic::Status;
 
 use crate::metrics::Metrics;
+use crate::platform::{Platform, before};
 use crate::problems::problem_of;
 
 /// How long a new cluster may take to reach the version that knows cuts, and to record them.
@@ -24,17 +25,20 @@ pub(crate) type LeaderBackend = watch::Receiver<Option<Backend>>;
 
 /// Asks the appliance whether it cuts attachments, and records that in the ledger. This has to succeed before the ledger gets
 /// a volume of the appliance.
-pub(crate) async fn record_capabilities(replica: &Replica, backend: &Backend) -> Result<(), BackendError> {
+pub(crate) async fn record_capabilities<P: Platform>(
+    replica: &Replica<P>,
+    backend: &Backend,
+) -> Result<(), BackendError> {
     let enabled = backend.confirm_cuts().await?;
     if replica.read_local(State::appliance_cuts) == enabled {
         return Ok(());
     }
-    let (command, deadline) = (Command::SetApplianceCuts { enabled }, Instant::now() + RECORD_TIMEOUT);
+    let (command, deadline) = (Command::SetApplianceCuts { enabled }, P::now() + RECORD_TIMEOUT);
     let mut applied = replica.watch_applied();
     while replica.read_local(State::cluster_version) < command.since_version()
-        && matches!(timeout_at(deadline.into(), applied.changed()).await, Ok(Ok(())))
+        && matches!(before::<P, _>(deadline, applied.changed()).await, Some(Ok(())))
     {}
-    match replica.propose(command, Instant::now() + RECORD_TIMEOUT).await {
+    match replica.propose(command, P::now() + RECORD_TIMEOUT).await {
         Ok(Response::Refused(refusal)) => Err(BackendError::Conflict { reason: refusal.to_string() }),
         Ok(_) => Ok(()),
         Err(error) => {
@@ -52,12 +56,17 @@ pub(crate) async fn read_exports(
 }
 
 /// The same; `None` if they are unknown.
-pub(crate) async fn exports(backend: &Backend, volume: Option<&VolumeId>) -> Option<Vec<ExportStatus>> {
-    if_known(read_exports(backend, volume)).await
+pub(crate) async fn exports<P: Platform>(
+    backend: &Backend,
+    volume: Option<&VolumeId>,
+) -> Option<Vec<ExportStatus>> {
+    if_known::<P, _>(read_exports(backend, volume)).await
 }
 
-pub(crate) async fn if_known<T>(read: impl Future<Output = Result<T, BackendError>>) -> Option<T> {
-    timeout(OPTIONAL_READ_TIMEOUT, read).await.ok()?.ok()
+pub(crate) async fn if_known<P: Platform, T>(
+    read: impl Future<Output = Result<T, BackendError>>,
+) -> Option<T> {
+    before::<P, _>(P::now() + OPTIONAL_READ_TIMEOUT, read).await?.ok()
 }
 
 /// Keeps the metrics of a thin pool current while this replica leads.

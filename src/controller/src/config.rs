@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use backend::ApplianceConfig;
 use csi::Topology;
-use csi::parse::host_address;
+use csi::parse::{ClassDefaults, host_address};
 use replica::Timing;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -305,7 +305,7 @@ impl ControllerConfig {
 
     /// Like [`Self::parse`], but `name` replaces the name in the document.
     pub fn parse_for(text: &str, name: Option<&str>) -> Result<Self, Vec<String>> {
-        let mut config: Self = toml::from_str(text).map_err(|error| vec![error.to_string()])?;
+        let mut config = Self::parse_unchecked(text).map_err(|error| vec![error])?;
         if let Some(name) = name {
             name.clone_into(&mut config.name);
         }
@@ -313,8 +313,22 @@ impl ControllerConfig {
         if mistakes.is_empty() { Ok(config) } else { Err(mistakes) }
     }
 
+    /// Checks only the names and types of the settings, and opens no file.
+    pub fn parse_unchecked(text: &str) -> Result<Self, String> {
+        toml::from_str(text).map_err(|error| error.to_string())
+    }
+
     pub fn call_timeout(&self) -> Duration {
         Duration::from_secs(u64::from(self.call_timeout_seconds))
+    }
+
+    pub(crate) fn class_defaults(&self) -> ClassDefaults {
+        ClassDefaults {
+            volume_path: self.volumes.volume_path.clone(),
+            nvme_address: self.volumes.nvme_address.clone(),
+            nvme_port: self.volumes.nvme_port,
+            allowed_nvme_addresses: self.volumes.allowed_nvme_addresses.clone(),
+        }
     }
 
     pub(crate) fn reboot_silence(&self) -> Duration {

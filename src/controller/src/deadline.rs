@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use tonic::Request;
+use tonic::metadata::MetadataMap;
+
+use crate::platform::Platform;
 
 /// Subtracted from the caller's timeout, so that our error reaches the caller before it gives up.
 const ANSWER_MARGIN: Duration = Duration::from_millis(100);
 
 /// The caller's own timeout, at most `longest`, minus [`ANSWER_MARGIN`].
-pub(crate) fn of<T>(request: &Request<T>, longest: Duration) -> Instant {
-    let timeout = csi::caller_timeout(request.metadata()).map_or(longest, |timeout| timeout.min(longest));
-    Instant::now() + timeout.saturating_sub(ANSWER_MARGIN)
+pub(crate) fn of<P: Platform>(request: &MetadataMap, longest: Duration) -> Instant {
+    let timeout = csi::caller_timeout(request).map_or(longest, |timeout| timeout.min(longest));
+    P::now() + timeout.saturating_sub(ANSWER_MARGIN)
 }

@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use observer::{Answer, MigrationSeen, Observer, UnknownReason};
+use observer::{Answer, MigrationSeen, UnknownReason};
 use state_machine::{Migration, MigrationId, NodeId, State, VolumeId};
 use tokio::sync::watch;
 
+use crate::platform::{Observe, Platform};
 use crate::reaper::{Evidence, KubeVirt, NodeStatus, Side};
 use crate::sessions::{NodeSessions, Observation};
 
@@ -18,15 +19,15 @@ const MAX_KUBERNETES_AGE: Duration = Duration::from_secs(60);
 /// A migration that has not been looked up for this long is removed from the map.
 const MIGRATION_EXPIRY: Duration = Duration::from_secs(600);
 
-pub(crate) struct LeaderEvidence {
-    sessions: NodeSessions,
-    observer: Observer,
+pub(crate) struct LeaderEvidence<P: Platform> {
+    sessions: NodeSessions<P>,
+    observer: P::Observer,
     /// For each overdue migration: Kubernetes objects count as evidence if they were listed after this time.
     listed_since: Mutex<BTreeMap<MigrationId, Instant>>,
 }
 
-impl LeaderEvidence {
-    pub(crate) fn new(sessions: NodeSessions, observer: Observer) -> Self {
+impl<P: Platform> LeaderEvidence<P> {
+    pub(crate) fn new(sessions: NodeSessions<P>, observer: P::Observer) -> Self {
         Self { sessions, observer, listed_since: Mutex::default() }
     }
 
@@ -34,25 +35,26 @@ impl LeaderEvidence {
     /// lookup of a migration, and after [`MAX_KUBERNETES_AGE`].
     fn listed_since(&self, migration: MigrationId) -> Instant {
         let mut listed = self.listed_since.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = Instant::now();
-        if let Some(since) = listed.get(&migration).filter(|since| since.elapsed() < MAX_KUBERNETES_AGE) {
+        let now = P::now();
+        if let Some(since) =
+            listed.get(&migration).filter(|since| now.duration_since(**since) < MAX_KUBERNETES_AGE)
+        {
             return *since;
         }
-        listed.retain(|_, since| since.elapsed() < MIGRATION_EXPIRY);
+        listed.retain(|_, since| now.duration_since(*since) < MIGRATION_EXPIRY);
         listed.insert(migration, now);
         self.observer.refresh();
         now
     }
 }
 
-impl Evidence for LeaderEvidence {
+impl<P: Platform> Evidence for LeaderEvidence<P> {
     fn connection(&self, state: &State, volume: &VolumeId, node: &NodeId) -> Observation {
         self.sessions.connection_in(state, volume, node)
     }
 
     fn silent_for(&self, node: &NodeId) -> Option<Duration> {
-        let reported = self.sessions.last_report_at(node)?;
-        Some(self.sessions.now().saturating_sub(reported))
+        self.sessions.silent_for(node)
     }
 
     fn listening(&self) -> Option<Duration> {
@@ -62,8 +64,7 @@ impl Evidence for LeaderEvidence {
 
     fn kubevirt(&self, volume: &VolumeId, migration: &Migration) -> KubeVirt {
         let newer_than = self.listed_since(migration.id);
-        let seen = self.observer.index().migration(volume, &migration.source, &migration.target, newer_than);
-        match seen {
+        match self.observer.migration(volume, migration, newer_than) {
             Answer::Absent => KubeVirt::NoVm,
             Answer::Unknown(
                 why @ (UnknownReason::NoKubernetes
@@ -85,7 +86,7 @@ impl Evidence for LeaderEvidence {
     }
 
     fn standing(&self, node: &NodeId) -> NodeStatus {
-        match self.observer.index().node(node) {
+        match self.observer.node(node) {
             Answer::Known(seen) if seen.out_of_service => NodeStatus::OutOfService,
             Answer::Known(_) => NodeStatus::Present,
             Answer::Absent => NodeStatus::Missing,

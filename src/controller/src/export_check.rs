@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use backend::BackendError;
 use replica::Replica;
 use state_machine::{Generation, State, VolumeId};
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::sync::{oneshot, watch};
 
 use crate::executor::StepRunner;
 use crate::metrics::Metrics;
+use crate::platform::{Platform, before};
 
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time between two reads of the fence.
@@ -21,16 +21,16 @@ const FENCE_INTERVAL: Duration = Duration::from_secs(30);
 const FIRST_RETRY: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
-pub(crate) struct ExportCheck {
-    replica: Replica,
+pub(crate) struct ExportCheck<P: Platform> {
+    replica: Replica<P>,
     runner: StepRunner,
     metrics: Metrics,
     /// The highest term on the appliance; `None` while it is not known to answer.
     fence: watch::Sender<Option<u64>>,
 }
 
-impl ExportCheck {
-    pub(crate) fn new(replica: Replica, runner: StepRunner, metrics: Metrics) -> Self {
+impl<P: Platform> ExportCheck<P> {
+    pub(crate) fn new(replica: Replica<P>, runner: StepRunner, metrics: Metrics) -> Self {
         Self { replica, runner, metrics, fence: watch::Sender::new(None) }
     }
 
@@ -43,9 +43,9 @@ impl ExportCheck {
             self.fence.send_replace(fence.ok());
             if self.owns_fence() {
                 retry = FIRST_RETRY;
-                sleep(FENCE_INTERVAL).await;
+                P::sleep(FENCE_INTERVAL).await;
             } else {
-                sleep(retry).await;
+                P::sleep(retry).await;
                 retry = (retry * 2).min(FENCE_INTERVAL);
             }
         }
@@ -64,16 +64,18 @@ impl ExportCheck {
             return None;
         }
         let (generation, disk) = self.replica.read_local(|state| self.runner.disk_to_check(state, id))?;
-        let limit = CHECK_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let limit = CHECK_TIMEOUT.min(P::until(deadline) / 2);
         // The query runs to its end: other callers share it, and it counts against the limit of SSH sessions.
         let runner = self.runner.clone();
-        match timeout(limit, tokio::spawn(async move { runner.is_exported(&disk).await })).await {
-            Ok(Ok(Err(BackendError::Unavailable { .. })) | Err(_)) | Err(_) => {
+        let (sender, answer) = oneshot::channel();
+        P::spawn(async move { drop(sender.send(runner.is_exported(&disk).await)) });
+        match before::<P, _>(P::now() + limit, answer).await {
+            Some(Ok(Err(BackendError::Unavailable { .. })) | Err(_)) | None => {
                 // Later publishes do not wait for an appliance that is slow or down.
                 self.fence.send_replace(None);
                 None
             }
-            Ok(Ok(answer)) => (answer == Ok(true)).then_some(generation),
+            Some(Ok(answer)) => (answer == Ok(true)).then_some(generation),
         }
     }
 }

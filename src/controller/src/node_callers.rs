@@ -40,13 +40,18 @@ impl fmt::Debug for BearerToken {
 
 /// An authenticated node. [`AdmitNodes`] adds it to the extensions of each request.
 #[derive(Debug, Clone)]
-pub(crate) struct AdmittedNode {
+pub struct AdmittedNode {
     pub(crate) node: NodeId,
     /// `None`: the node has a certificate.
     pub(crate) token: Option<BearerToken>,
 }
 
 impl AdmittedNode {
+    /// A node whose certificate was checked.
+    pub fn with_certificate(node: NodeId) -> Self {
+        Self { node, token: None }
+    }
+
     /// The sender of the request.
     pub(crate) fn of<T>(request: &Request<T>) -> Result<&Self, Status> {
         let admitted = request.extensions().get();
@@ -137,7 +142,7 @@ impl NodeCallers {
         let has_certificate = caller.and_then(tls::Caller::peer_certs).is_some_and(|chain| !chain.is_empty());
         if has_certificate || !self.tokens_accepted() {
             return match RequireRole(RoleKind::Node).check(request)? {
-                Role::Node(node) => Ok(AdmittedNode { node, token: None }),
+                Role::Node(node) => Ok(AdmittedNode::with_certificate(node)),
                 role @ (Role::Replica(_) | Role::Operator(_)) => {
                     Err(Status::permission_denied(format!("{role} is not a node")))
                 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use backend::{Host, KeyChange};
 use csi::status;
-use observer::{Event, EventReason, Events, Observer, Subject};
+use observer::{Event, EventReason, Events, Subject};
 use proto::MAX_DESCRIBED_VOLUMES;
 use proto::node::v1;
 use proto::node::v1::node_gateway_server::NodeGateway;
@@ -20,9 +20,11 @@ use state_machine::{
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::appliance;
+use crate::deadline;
 use crate::metrics::Metrics;
 use crate::node_callers::{AdmittedNode, NodeCallers, check_own_node};
 use crate::node_keys::NodeKeys;
+use crate::platform::Platform;
 use crate::service::refusal_beside_holder;
 use crate::sessions::{LeaderQueries, SessionStream};
 
@@ -30,17 +32,17 @@ use crate::sessions::{LeaderQueries, SessionStream};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
-pub(crate) struct Gateway {
-    pub(crate) replica: Replica,
-    pub(crate) leader: LeaderQueries,
+pub struct Gateway<P: Platform> {
+    pub(crate) replica: Replica<P>,
+    pub(crate) leader: LeaderQueries<P>,
     pub(crate) callers: NodeCallers,
     pub(crate) keys: NodeKeys,
     pub(crate) events: Events,
-    pub(crate) observer: Observer,
+    pub(crate) observer: P::Observer,
     pub(crate) metrics: Metrics,
 }
 
-impl Gateway {
+impl<P: Platform> Gateway<P> {
     /// Reports that two machines use the same node name or host NQN: log, metric and event.
     fn report_duplicate(&self, node: &NodeId, boot: &BootId, address: Option<SocketAddr>, problem: &str) {
         let address = address.map_or_else(|| "unknown".to_owned(), |address| address.ip().to_string());
@@ -107,20 +109,22 @@ impl Gateway {
         request: &Request<T>,
         command: Command,
     ) -> Result<Result<(), Refusal>, Status> {
-        let answer = self.replica.propose(command, crate::deadline::of(request, ANSWER_TIMEOUT)).await;
+        let answer =
+            self.replica.propose(command, deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT)).await;
         Ok(answer.map_err(|error| status::no_quorum(&error.to_string()))?.into_result())
     }
 }
 
 #[tonic::async_trait]
-impl NodeGateway for Gateway {
-    type SessionStream = SessionStream;
+impl<P: Platform> NodeGateway for Gateway<P> {
+    type SessionStream = SessionStream<P, Streaming<v1::NodeReport>>;
 
     async fn session(
         &self,
         request: Request<Streaming<v1::NodeReport>>,
-    ) -> Result<Response<SessionStream>, Status> {
-        self.leader.sessions.serve(request, &self.callers).await
+    ) -> Result<Response<Self::SessionStream>, Status> {
+        let caller = AdmittedNode::of(&request)?.clone();
+        self.leader.sessions.serve(caller, request.into_inner(), &self.callers).await.map(Response::new)
     }
 
     async fn register(
@@ -137,7 +141,7 @@ impl NodeGateway for Gateway {
         };
         let max_volumes = message.max_volumes;
         if replaces.as_ref().is_some_and(|replaced| *replaced != boot) {
-            let deadline = crate::deadline::of(&request, ANSWER_TIMEOUT);
+            let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
             if let Err(status) = self.leader.check_reboot(&node, &boot, deadline).await {
                 if status.code() == Code::FailedPrecondition {
                     self.report_duplicate(&node, &boot, address_of(&request), status.message());
@@ -185,7 +189,7 @@ impl NodeGateway for Gateway {
         let volume = field("volume_id", VolumeId::parse(&message.volume_id))?;
         let generation = Generation(message.generation);
         let moment = moment(&message.boot_id, message.since_boot_ns)?;
-        let deadline = crate::deadline::of(&request, ANSWER_TIMEOUT);
+        let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
         let refusal = refusal_beside_holder(&self.replica, &self.observer, &volume, &node, deadline).await?;
         let command =
             Command::PermitConnect { volume: volume.clone(), node: node.clone(), generation, moment };
@@ -223,7 +227,8 @@ impl NodeGateway for Gateway {
     ) -> Result<Response<v1::RefreshKeyReply>, Status> {
         let message = request.get_ref();
         let node = own_node(&request, &message.node_id)?;
-        let host = self.host(&node, &message.boot_id, crate::deadline::of(&request, ANSWER_TIMEOUT)).await?;
+        let host =
+            self.host(&node, &message.boot_id, deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT)).await?;
         if let Some(old) = &message.replaces {
             self.keys.change(&host, &KeyChange::Renew(field("replaces", HostKey::parse(old))?)).await?;
         }
@@ -249,7 +254,8 @@ impl NodeGateway for Gateway {
                 known.attachments.get(&node).is_none_or(|held| held.generation != generation)
             })
         };
-        let may_be_cut = self.replica.read(crate::deadline::of(&request, ANSWER_TIMEOUT), may_be_cut).await;
+        let may_be_cut =
+            self.replica.read(deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT), may_be_cut).await;
         let is_cut = may_be_cut.map_err(|error| status::no_quorum(&error.to_string()))? && {
             let exports = appliance::read_exports(&self.keys.backend, Some(&volume))
                 .await
@@ -281,7 +287,7 @@ impl NodeGateway for Gateway {
         let message = request.get_ref();
         let node = own_node(&request, &message.node_id)?;
         let volumes = described_volumes(&message.volume_ids)?;
-        let deadline = crate::deadline::of(&request, ANSWER_TIMEOUT);
+        let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
         let reply = self.replica.read(deadline, |state| description(state, &node, &volumes));
         let reply = reply.await.map_err(|error| status::no_quorum(&error.to_string()))?;
         Ok(Response::new(reply))

@@ -13,6 +13,7 @@ use proto::operator::v1;
 use proto::operator::v1::operator_server::Operator;
 use replica::{MemberStatus, MembershipError, PeerAddress, Replica, ReplicaRole, ReplicaStatus, Role};
 use state_machine::{IdError, LedgerTime, NodeId, State, VolumeId};
+use storage::TypeConfig;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::appliance;
@@ -44,7 +45,7 @@ impl OperatorService {
     async fn add_exports(&self, volumes: &mut [v1::Volume], only: Option<&VolumeId>) {
         let are_attached = volumes.iter().any(|volume| !volume.attachments.is_empty());
         if are_attached && self.replica.read_local(State::appliance_cuts) {
-            let exports = appliance::exports(&self.recovery.backend, only).await;
+            let exports = appliance::exports::<TypeConfig>(&self.recovery.backend, only).await;
             add_exports(volumes, exports.as_deref());
         }
     }
@@ -201,7 +202,7 @@ impl Operator for OperatorService {
         request: Request<v1::ListSnapshotsRequest>,
     ) -> Result<Response<v1::ListSnapshotsReply>, Status> {
         let all: Vec<_> = self.read(&request, |state| state.snapshots().values().cloned().collect()).await?;
-        let stored = appliance::if_known(self.recovery.backend.snapshots()).await;
+        let stored = appliance::if_known::<TypeConfig, _>(self.recovery.backend.snapshots()).await;
         Ok(Response::new(snapshots::list(&all, stored.as_deref())))
     }
 
@@ -288,7 +289,7 @@ impl Operator for OperatorService {
 }
 
 fn deadline<T>(request: &Request<T>) -> Instant {
-    crate::deadline::of(request, ANSWER_TIMEOUT)
+    crate::deadline::of::<TypeConfig>(request.metadata(), ANSWER_TIMEOUT)
 }
 
 fn field<T>(name: &str, parsed: Result<T, IdError>) -> Result<T, Status> {

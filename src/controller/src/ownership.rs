@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use backend::{Backend, BackendError, Claim, Claimant, PoolIdentity};
 use replica::Replica;
 use state_machine::{ClusterId, POOL_VERSION, PoolId, State, VolumeId, VolumePhase};
-use uuid::Uuid;
+
+use crate::platform::Platform;
 
 /// This cluster, as it presents itself to a pool.
 #[derive(Debug, Clone)]
@@ -27,12 +28,12 @@ pub enum Standing {
 }
 
 impl Member {
-    pub(crate) fn of(replica: &Replica, term: u64) -> Result<Self, BackendError> {
+    pub(crate) fn of<P: Platform>(replica: &Replica<P>, term: u64) -> Result<Self, BackendError> {
         let unknown = || BackendError::Unavailable { reason: "this replica has no cluster yet".to_owned() };
         let cluster = replica.status().cluster_id.and_then(|id| ClusterId::parse(&id.to_string()).ok());
         Ok(Self {
             cluster: cluster.ok_or_else(unknown)?,
-            new_pool: PoolId::parse(&Uuid::new_v4().to_string()).map_err(|_| unknown())?,
+            new_pool: PoolId::parse(&P::random_id().to_string()).map_err(|_| unknown())?,
             term: replica.read_local(State::epoch).saturating_add(term),
         })
     }

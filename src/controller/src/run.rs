@@ -5,43 +5,34 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backend::Backend;
-use csi::parse::ClassDefaults;
 use csi::{CsiServer, PluginIdentity, Socket, SocketPath, Topology};
+use futures::future::BoxFuture;
 use observer::Webhook;
 use proto::leader::v1::leader_server::LeaderServer;
 use proto::node::v1::node_gateway_server::NodeGatewayServer;
 use proto::operator::v1::operator_server::OperatorServer;
 use replica::{DEFAULT_SNAPSHOT_EVERY, PeerAddress, Replica, ReplicaConfig, RequireRole, RoleKind, TlsFiles};
+use storage::TypeConfig;
 use thiserror::Error;
 use tls::{ClientCertificates, Tls};
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::appliance::measure_pool;
-use crate::comparison;
 use crate::config::{ControllerConfig, LimitsConfig, count};
+use crate::core::{Core, Surroundings};
 use crate::event_poster::EventPoster;
-use crate::evidence::LeaderEvidence;
-use crate::executor::{Shell, StepRunner};
-use crate::export_check::ExportCheck;
 use crate::hotplug;
 use crate::http::Http;
 use crate::kubernetes::Kubernetes;
 use crate::metrics::Metrics;
 use crate::node_callers::AdmitNodes;
-use crate::node_gateway::Gateway;
-use crate::node_keys::NodeKeys;
 use crate::operator::{CsiCaller, OperatorService};
 use crate::orphans;
 use crate::port::Port;
-use crate::reaper;
 use crate::recovery::Recovery;
-use crate::service::ControllerService;
-use crate::sessions::{LeaderQueries, LeaderService, NodeSessions};
 use crate::status_page;
 
 /// How long to wait for open connections at shutdown.
@@ -82,7 +73,15 @@ pub enum RunError {
 }
 
 /// Runs a controller until `shutdown` is cancelled or a fatal error occurs.
-pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Result<(), RunError> {
+pub fn run(
+    config: ControllerConfig,
+    shutdown: CancellationToken,
+) -> BoxFuture<'static, Result<(), RunError>> {
+    // Without the box, each package that awaits it would compile the controller again.
+    Box::pin(serve(config, shutdown))
+}
+
+async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<(), RunError> {
     let metrics = Metrics::new(config.appliance.address.as_str())?;
     let counted = metrics.clone();
     let count_connect = move |ok, took| counted.appliance_connect(ok, took);
@@ -100,21 +99,26 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
 
     let mut tasks = Tasks::default();
     let stop = tasks.stop.clone();
-    let sessions =
-        NodeSessions::new(replica.clone(), metrics.clone(), config.reboot_silence(), config.cut_after());
     let kubernetes = Kubernetes::start(&config.kubernetes, metrics.clone(), &stop)?;
-    let callers = kubernetes.node_callers.clone();
-    let leader_backend = watch::Sender::new(None);
+    let surroundings = Surroundings {
+        backend: backend.clone(),
+        observer: kubernetes.observer.clone(),
+        events: kubernetes.events.clone(),
+        callers: kubernetes.node_callers.clone(),
+        topology: topology.clone(),
+        metrics: metrics.clone(),
+    };
+    let core = Core::new(&config, replica.clone(), surroundings);
     let (orphans, orphan_shell) = orphans::Shell::new(
         orphans::LeaderLookup {
             replica: replica.clone(),
-            sessions: sessions.clone(),
+            sessions: core.leader.sessions.clone(),
             observer: kubernetes.observer.clone(),
             volume_path: config.volumes.volume_path.clone(),
         },
         kubernetes.client.clone(),
         config.orphans.clone(),
-        leader_backend.subscribe(),
+        core.leader_backend.subscribe(),
         metrics.clone(),
     );
     let webhook = match &config.hotplug {
@@ -128,28 +132,16 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
         }
         None => None,
     };
-    let leader = LeaderQueries { replica: replica.clone(), sessions: sessions.clone() };
     let recovery = Recovery {
-        leader: leader.clone(),
-        backend: backend.clone(),
+        leader: core.service.leader.clone(),
+        backend,
         nqn_prefix: config.volumes.nqn_prefix.clone(),
-        defaults: class_defaults(&config),
+        defaults: config.class_defaults(),
         upload: Arc::default(),
     };
     let operator =
         OperatorService { replica: replica.clone(), orphans, webhook: webhook.clone(), recovery, csi };
-    let gateway = Gateway {
-        replica: replica.clone(),
-        leader: leader.clone(),
-        callers,
-        keys: NodeKeys { backend: backend.clone(), leader_backend: leader_backend.subscribe() },
-        events: kubernetes.events.clone(),
-        observer: kubernetes.observer.clone(),
-        metrics: metrics.clone(),
-    };
-    let peers = serve_peers(&config, listener, operator, gateway, stop.clone())?;
-    tasks.running.spawn(peers);
-    tasks.run(|stop| sessions.clone().run(stop));
+    tasks.running.spawn(serve_peers(&config, listener, operator, &core, stop.clone())?);
     let http = Http {
         replica: replica.clone(),
         metrics: metrics.clone(),
@@ -158,9 +150,15 @@ pub async fn run(config: ControllerConfig, shutdown: CancellationToken) -> Resul
     };
     tasks.serve_http(&config, http, http_listener).await?;
     tasks.run(|stop| orphan_shell.run(stop));
-    let service = service(&config, leader, kubernetes, backend, topology.clone(), metrics);
-    tasks.run_leader_work(&config, &service, leader_backend);
-    tokio::spawn(stop.clone().run_until_cancelled_owned(service.export_check.clone().watch_fence()));
+    for task in core.tasks(&stop) {
+        tasks.run(|_| task);
+    }
+    let measuring =
+        measure_pool(core.leader_backend.subscribe(), config.volumes.volume_path.clone(), metrics.clone());
+    tokio::spawn(stop.clone().run_until_cancelled_owned(measuring));
+    let Kubernetes { observer, events, .. } = kubernetes;
+    tasks.run(|stop| EventPoster { replica: replica.clone(), observer, events, metrics }.run(stop));
+    let service = core.service;
     let server = CsiServer::with_identity(PluginIdentity::new(&topology, service.can_copy()));
     let server = server.controller(service.clone()).group_controller(service);
     tasks.running.spawn(async move { Ok(server.serve(socket, stop).await?) });
@@ -202,33 +200,6 @@ impl Tasks {
         }
         self.run(|stop| http.serve(listener, connections, stop));
         Ok(())
-    }
-
-    /// Starts the tasks that are idle while another replica leads.
-    fn run_leader_work(
-        &mut self,
-        config: &ControllerConfig,
-        service: &ControllerService,
-        leader_backend: watch::Sender<Option<Backend>>,
-    ) {
-        let ControllerService { replica, leader, kubernetes, backend, metrics, nqn_prefix, .. } =
-            service.clone();
-        let measuring =
-            measure_pool(leader_backend.subscribe(), config.volumes.volume_path.clone(), metrics.clone());
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(measuring));
-        let runner = StepRunner { backend, nqn_prefix };
-        let term = watch::Sender::new(None);
-        let comparison = comparison::Shell { replica: replica.clone(), term: term.subscribe() };
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(comparison.run()));
-        let executor =
-            Shell { term, replica: replica.clone(), runner, metrics: metrics.clone(), leader_backend };
-        self.run(|stop| executor.run(stop));
-        let evidence = Arc::new(LeaderEvidence::new(leader.sessions, kubernetes.observer.clone()));
-        let reaper = reaper::Shell { replica: replica.clone(), evidence, reap_after: config.reap_after() };
-        self.run(|stop| reaper.run(stop));
-        let event_poster =
-            EventPoster { replica, observer: kubernetes.observer, events: kubernetes.events, metrics };
-        self.run(|stop| event_poster.run(stop));
     }
 
     /// Waits for `shutdown`, or until a task ends or the replica fails. Then stops all tasks.
@@ -280,11 +251,11 @@ fn serve_peers(
     config: &ControllerConfig,
     listener: TcpListener,
     operator: OperatorService,
-    gateway: Gateway,
+    core: &Core<TypeConfig>,
     stop: CancellationToken,
 ) -> Result<impl Future<Output = Result<(), RunError>> + use<>, RunError> {
+    let (gateway, leader) = (core.gateway.clone(), core.leader.clone());
     let (callers, replica) = (gateway.callers.clone(), operator.replica.clone());
-    let leader = LeaderService { sessions: gateway.leader.sessions.clone() };
     let port = Port {
         tls: replica.tls().clone(),
         tokens_accepted: callers.tokens_accepted(),
@@ -316,41 +287,6 @@ async fn serve_webhook(
         webhook.serve(incoming, tls::client_address, count(limits.http_connections), stop).await;
         Ok(())
     })
-}
-
-fn service(
-    config: &ControllerConfig,
-    leader: LeaderQueries,
-    kubernetes: Kubernetes,
-    backend: Backend,
-    topology: Topology,
-    metrics: Metrics,
-) -> ControllerService {
-    let runner = StepRunner { backend: backend.clone(), nqn_prefix: config.volumes.nqn_prefix.clone() };
-    ControllerService {
-        replica: leader.replica.clone(),
-        export_check: ExportCheck::new(leader.replica.clone(), runner, metrics.clone()),
-        leader,
-        kubernetes,
-        one_publish_per_vm: config.kubernetes.one_publish_per_vm,
-        backend,
-        defaults: class_defaults(config),
-        topology,
-        nqn_prefix: config.volumes.nqn_prefix.clone(),
-        appliance: config.appliance.address.clone(),
-        require_detach_proof: config.require_detach_proof,
-        call_timeout: config.call_timeout(),
-        metrics,
-    }
-}
-
-fn class_defaults(config: &ControllerConfig) -> ClassDefaults {
-    ClassDefaults {
-        volume_path: config.volumes.volume_path.clone(),
-        nvme_address: config.volumes.nvme_address.clone(),
-        nvme_port: config.volumes.nvme_port,
-        allowed_nvme_addresses: config.volumes.allowed_nvme_addresses.clone(),
-    }
 }
 
 fn metrics_error(config: &ControllerConfig, error: std::io::Error) -> RunError {

@@ -15,6 +15,7 @@ use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tonic::codegen::BoxFuture;
 
 use crate::config::{FabricSettings, NodeConfig, Settings};
 use crate::fabric::{Fabric, LoopFabric, NvmeFabric};
@@ -65,7 +66,12 @@ pub enum RunError {
 }
 
 /// Runs the node plugin until `stop` is cancelled.
-pub async fn run(config: NodeConfig, stop: CancellationToken) -> Result<(), RunError> {
+pub fn run(config: NodeConfig, stop: CancellationToken) -> BoxFuture<(), RunError> {
+    // Without the box, each package that awaits it would compile the plugin again.
+    Box::pin(run_plugin(config, stop))
+}
+
+async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), RunError> {
     let settings = config.check().map_err(RunError::Config)?;
     if matches!(settings.fabric, FabricSettings::Nvme(_)) {
         let missing = missing_tools();

@@ -4,6 +4,7 @@
 //! suite implements the same traits, so that it runs everything else in this crate as it is shipped.
 
 use std::path::PathBuf;
+use std::time::Instant;
 
 use openraft::alias::{CommittedLeaderIdOf, InstantOf, OneshotReceiverOf, WatchReceiverOf, WriteResponderOf};
 use openraft::raft::ClientWriteResult;
@@ -37,11 +38,9 @@ pub trait Platform:
     type Identity: Identity;
     /// The machine with its disk and its network.
     type Host: Host<Self>;
-    /// How callers give a deadline.
-    type Deadline: Copy + Send + Sync;
 
     /// The instant of a deadline by the runtime's clock.
-    fn instant(deadline: Self::Deadline) -> InstantOf<Self>;
+    fn instant(deadline: Instant) -> InstantOf<Self>;
 
     /// A responder for a write, and what receives the result.
     fn responder() -> (WriteResponderOf<Self>, OneshotReceiverOf<Self, ClientWriteResult<Self>>);

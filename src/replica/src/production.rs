@@ -41,7 +41,6 @@ impl Platform for TypeConfig {
     type Machine = MachineStore;
     type Identity = storage::Identity;
     type Host = Server;
-    type Deadline = Instant;
 
     fn instant(deadline: Instant) -> InstantOf<Self> {
         Self::now() + deadline.saturating_duration_since(Instant::now())

@@ -1,7 +1,7 @@
 //! The handle of a replica: start, stop, proposals and reads.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openraft::AsyncRuntime;
 use openraft::alias::{AsyncRuntimeOf, InstantOf};
@@ -137,12 +137,12 @@ impl<P: Platform> Replica<P> {
 
     /// Proposes `command` through the leader. Waits for elections, and repeats an attempt whose outcome is unknown, until
     /// `deadline`.
-    pub async fn propose(&self, command: Command, deadline: P::Deadline) -> Result<Response, ProposeError> {
+    pub async fn propose(&self, command: Command, deadline: Instant) -> Result<Response, ProposeError> {
         Ok(self.decide(command, deadline).await?.response)
     }
 
     /// The same, with the index of the log entry.
-    pub async fn decide(&self, command: Command, deadline: P::Deadline) -> Result<Decided, ProposeError> {
+    pub async fn decide(&self, command: Command, deadline: Instant) -> Result<Decided, ProposeError> {
         let request = Propose::new(command)?;
         match ask_leader(&self.parts.leadership, &request, P::instant(deadline)).await {
             Ok(Answered { answer: Applied { response, index }, retried }) => {
@@ -177,11 +177,7 @@ impl<P: Platform> Replica<P> {
 
     /// A linearizable read: of a state with everything that was decided before the call. `read` must be quick, and not
     /// wait for anything.
-    pub async fn read<T>(
-        &self,
-        deadline: P::Deadline,
-        read: impl FnOnce(&State) -> T,
-    ) -> Result<T, ReadError> {
+    pub async fn read<T>(&self, deadline: Instant, read: impl FnOnce(&State) -> T) -> Result<T, ReadError> {
         let until = P::instant(deadline);
         let index = match ask_leader(&self.parts.leadership, &ReadIndex, until).await {
             Ok(answered) => answered.answer,
@@ -196,7 +192,7 @@ impl<P: Platform> Replica<P> {
     pub async fn read_from<T>(
         &self,
         index: u64,
-        deadline: P::Deadline,
+        deadline: Instant,
         read: impl FnOnce(&State) -> T,
     ) -> Result<T, ReadError> {
         self.await_applied(index, P::instant(deadline)).await?;
@@ -266,25 +262,21 @@ impl<P: Platform> Replica<P> {
     }
 
     /// Adds the empty replica at this address as a learner; the leader promotes it once it has caught up.
-    pub async fn add_replica(
-        &self,
-        replica: PeerAddress,
-        deadline: P::Deadline,
-    ) -> Result<u64, MembershipError> {
+    pub async fn add_replica(&self, replica: PeerAddress, deadline: Instant) -> Result<u64, MembershipError> {
         self.change_membership(Change::Add(replica), deadline).await
     }
 
     /// Removes a replica; succeeds if it is no member.
-    pub async fn remove_replica(&self, id: u64, deadline: P::Deadline) -> Result<(), MembershipError> {
+    pub async fn remove_replica(&self, id: u64, deadline: Instant) -> Result<(), MembershipError> {
         self.change_membership(Change::Remove(id), deadline).await.map(drop)
     }
 
     /// Adds the empty replica at the address of the dead one, whose place it takes when it is promoted.
-    pub async fn replace_replica(&self, dead: u64, deadline: P::Deadline) -> Result<u64, MembershipError> {
+    pub async fn replace_replica(&self, dead: u64, deadline: Instant) -> Result<u64, MembershipError> {
         self.change_membership(Change::Replace(dead), deadline).await
     }
 
-    async fn change_membership(&self, change: Change, deadline: P::Deadline) -> Result<u64, MembershipError> {
+    async fn change_membership(&self, change: Change, deadline: Instant) -> Result<u64, MembershipError> {
         match ask_leader(
             &self.parts.leadership,
             &ChangeRequest { members: &self.parts.members, change },

@@ -12,13 +12,14 @@ use std::time::Duration;
 use backend::{Backend, BackendError, Disk, DiskSpec, Presence};
 use clap::ValueEnum;
 use state_machine::{Generation, Nqn, SnapshotId, VolumeId};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use self::linux::Server;
 pub(crate) use self::linux::SimLinuxServer;
 use self::routeros::SimRouterOs;
+use super::faults::CrashPoint;
 use super::network::Endpoint;
-use super::runtime::{WORLD, random, sleep, sleep_ms, spawn_in, timeout};
+use super::runtime::{WORLD, exit_process, random, sleep, sleep_ms, spawn_in, timeout};
 use super::world::World;
 
 /// Duration of a request, in ms.
@@ -96,6 +97,8 @@ struct Contents {
     faults: ApplianceFaults,
     /// Number of restarts. Each one loses the running requests.
     starts: u64,
+    /// For each client that watches its connection.
+    logins: Vec<watch::Sender<()>>,
     /// Unused on RouterOS.
     server: Server,
 }
@@ -117,11 +120,6 @@ impl Appliance {
 
     fn contents(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Changes whenever the appliance loses its connections.
-    pub(crate) fn starts(&self) -> u64 {
-        self.contents().starts
     }
 
     pub(crate) fn set_faults(&self, change: impl FnOnce(&mut ApplianceFaults)) {
@@ -147,6 +145,11 @@ impl Appliance {
 }
 
 impl Contents {
+    fn end_connections(&mut self) {
+        self.starts += 1;
+        self.logins.retain(|client| client.send(()).is_ok());
+    }
+
     fn presence(&self, volume: &VolumeId) -> Presence {
         match self.disks.get(volume) {
             None => Presence::Absent,
@@ -180,7 +183,7 @@ impl World {
     pub(crate) fn stop_appliance(&self) {
         {
             let mut contents = self.appliance.contents();
-            contents.starts += 1;
+            contents.end_connections();
             contents.faults.is_down = true;
         }
         self.stop_server();
@@ -191,6 +194,13 @@ impl World {
         let faults = std::mem::take(&mut self.appliance.contents().faults);
         if faults.is_down && self.appliance.is_linux() {
             self.boot_server();
+        }
+    }
+
+    /// Ends the replica's process if it has to crash at this point of a change.
+    async fn crash_at(&self, from: Endpoint, point: CrashPoint) {
+        if matches!(from, Endpoint::Replica(host) if self.reaches(host, point)) {
+            exit_process().await;
         }
     }
 

@@ -17,6 +17,7 @@ use state_machine::{AppliancePath, CopySource, FsType, SnapshotContent, VolumeId
 
 use super::copies::CopyScript;
 use super::{Contents, SimDisk, TOTAL_BYTES, unavailable};
+use crate::faults::CrashPoint;
 use crate::network::Endpoint;
 use crate::runtime::{random, sleep_ms};
 use crate::world::World;
@@ -189,7 +190,10 @@ impl SimRouterOs {
         if number.term() != term {
             return Err(BackendError::StaleTerm { highest: number.term() });
         }
+        let from = Endpoint::Replica(self.host);
+        self.world.crash_at(from, CrashPoint::BeforeStep).await;
         let answer = self.send(script(number)).await.ok();
+        self.world.crash_at(from, CrashPoint::AfterStep).await;
         if let Some(Answer::Stale(stored)) = answer {
             self.fence.refused(number, FenceNumber::from_raw(stored))?;
         }

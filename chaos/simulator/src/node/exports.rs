@@ -3,14 +3,12 @@
 //! proven to be cut, as in `src/node/src/exports.rs`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use invariants::history::{Connection, Export};
 use state_machine::{Generation, VolumeId};
 
-use super::{ANSWER_MS, NodeError};
-use crate::replica::Replica;
-use crate::runtime::{SimInstant, sleep_ms};
+use super::NodeError;
+use crate::runtime::sleep_ms;
 use crate::situations::Situation;
 use crate::world::World;
 
@@ -101,12 +99,7 @@ impl World {
     /// Ends the connection, even if it is in use, if a controller confirms its cut. Returns whether one did.
     async fn end_if_cut(self: &Arc<Self>, node: usize, volume: &VolumeId, generation: Generation) -> bool {
         let machine = &self.nodes[node];
-        let (asked, limit) = ((volume.clone(), machine.id.clone()), Duration::from_millis(ANSWER_MS));
-        let serve = move |replica: Arc<Replica>| {
-            let (volume, id) = asked.clone();
-            async move { replica.is_cut(&volume, &id, generation, SimInstant::now() + limit).await }
-        };
-        if self.ask_any_replica(node, limit, serve).await != Some(true) {
+        if !self.is_cut(node, volume, generation).await {
             return false;
         }
         let used = machine.inner().connected.get(volume).copied();

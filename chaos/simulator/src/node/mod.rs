@@ -5,46 +5,33 @@
 //! plugin's process, and end with a reboot. `exports` has what a Linux server adds to that.
 
 mod exports;
+mod gateway;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchSender;
-use state_machine::{
-    AttachmentPhase, BootId, Command, Generation, NodeId, NodeMoment, Nqn, Refusal, Response, VolumeId,
-};
+use proto::node::v1::LeaderOrder;
+use state_machine::{BootId, Generation, NodeId, NodeMoment, Nqn, VolumeId};
+use tonic::Status;
 
+use self::gateway::AttachmentState;
 use super::kubernetes::VmNumber;
 use super::network::Endpoint;
-use super::replica::{Receiver, Replica, Sender, watched};
+use super::replica::{Receiver, Sender, watched};
 use super::runtime::{ProcessId, SimInstant, now_ns, random, sleep_ms};
 use super::world::World;
 use invariants::history::Connection;
 
-/// Time limit for an answer of the controllers, in ms.
-const ANSWER_MS: u64 = 10_000;
 /// Duration of a connect, in ms.
 const CONNECT_MS: (u64, u64) = (10, 250);
 /// How long a connect is retried while the appliance does not respond, and the pause between attempts, in ms.
 const CONNECT_LIMIT_MS: u64 = 5_000;
 const CONNECT_PAUSE_MS: u64 = 500;
-/// Time limit for reading the ledger while the volume is locked, in ms.
-const LEDGER_READ_MS: u64 = 5_000;
 
-/// A message of the leader in a node's session.
-#[derive(Debug, Clone)]
-pub(crate) enum LeaderMessage {
-    Order(Order),
-    Closed { register_again: bool },
-}
-
-/// Requests a new report, and the disconnection of volumes.
-#[derive(Debug, Clone)]
-pub(crate) struct Order {
-    pub(crate) number: u64,
-    pub(crate) cuts: Vec<(VolumeId, Generation)>,
-}
+/// A message of the leader in a node's session. An error ends the session.
+pub(crate) type LeaderMessage = Result<LeaderOrder, Status>;
 
 /// What uses a connected device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -101,15 +88,6 @@ pub(crate) enum NodeError {
     /// The volume must not be connected on this node.
     NotPermitted(String),
     InUse,
-}
-
-/// The state of an attachment in the ledger.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum AttachmentState {
-    Unknown,
-    NotAttached,
-    Attached,
-    Revoking(Generation),
 }
 
 /// Locks a volume for one operation.
@@ -291,105 +269,6 @@ impl World {
         Ok(VolumeLock { world: self.clone(), node, volume: volume.clone() })
     }
 
-    fn any_host(&self) -> usize {
-        usize::try_from(random(|rng| rng.below(self.hosts.len() as u64))).unwrap_or(0)
-    }
-
-    /// Calls any replica once; none without an answer.
-    async fn ask_any_replica<R, F>(
-        self: &Arc<Self>,
-        node: usize,
-        limit: Duration,
-        serve: impl Fn(Arc<Replica>) -> F + Clone + Send + 'static,
-    ) -> Option<R>
-    where
-        R: Send + 'static,
-        F: Future<Output = R> + Send,
-    {
-        let to = self.any_host();
-        self.call(Endpoint::Node(node), to, limit, serve).await.ok()
-    }
-
-    /// Proposes a command, through each replica in turn until one answers.
-    async fn propose_from_node(
-        self: &Arc<Self>,
-        node: usize,
-        command: Command,
-        until: SimInstant,
-    ) -> Result<Response, NodeError> {
-        let first = self.any_host();
-        for attempt in 0.. {
-            let to = first.wrapping_add(attempt) % self.hosts.len();
-            let limit = until.remaining().min(Duration::from_millis(ANSWER_MS / 2));
-            if limit.is_zero() {
-                break;
-            }
-            let command = command.clone();
-            let serve = move |replica: Arc<Replica>| {
-                let command = command.clone();
-                async move { replica.propose(command, SimInstant::now() + limit).await }
-            };
-            match self.call(Endpoint::Node(node), to, limit, serve).await {
-                Ok(Ok(decided)) => return Ok(decided.response),
-                Ok(Err(_)) | Err(_) => sleep_ms(CONNECT_PAUSE_MS / 5).await,
-            }
-        }
-        Err(NodeError::Unavailable("no controller answered".to_owned()))
-    }
-
-    /// Registers the node's current boot.
-    pub(crate) async fn register(self: &Arc<Self>, node: usize) -> bool {
-        let machine = &self.nodes[node];
-        let mut replaces = machine.inner().registered.clone();
-        for _ in 0..3 {
-            if replaces.as_ref().is_some_and(|replaced| *replaced != machine.boot())
-                && !self.may_reboot(node).await
-            {
-                return false;
-            }
-            let command = Command::RegisterNode {
-                node: machine.id.clone(),
-                boot: machine.boot(),
-                replaces: replaces.clone(),
-                host_nqn: machine.host_nqn.clone(),
-                max_volumes: 0,
-            };
-            let until = SimInstant::now() + Duration::from_millis(ANSWER_MS);
-            match self.propose_from_node(node, command, until).await {
-                Ok(Response::Done) => {
-                    machine.inner().registered = Some(machine.boot());
-                    return true;
-                }
-                Ok(Response::Refused(Refusal::OtherBoot { present, .. })) => replaces = Some(present),
-                Ok(_) | Err(_) => return false,
-            }
-        }
-        false
-    }
-
-    /// Whether the node's boot may replace the registered one.
-    async fn may_reboot(self: &Arc<Self>, node: usize) -> bool {
-        let (id, boot) = (self.nodes[node].id.clone(), self.nodes[node].boot());
-        let limit = Duration::from_millis(ANSWER_MS / 2);
-        let serve = move |replica: Arc<Replica>| {
-            let (id, boot) = (id.clone(), boot.clone());
-            async move { replica.may_reboot(&id, &boot, SimInstant::now() + limit).await }
-        };
-        self.ask_any_replica(node, limit, serve).await.unwrap_or(false)
-    }
-
-    /// Whether the node may connect; none if that is not known. If another node has the volume, the VM has to
-    /// be migrating to this one.
-    async fn may_connect(self: &Arc<Self>, node: usize, volume: &VolumeId) -> Option<bool> {
-        let (id, volume) = (self.nodes[node].id.clone(), volume.clone());
-        let limit = Duration::from_millis(ANSWER_MS / 2);
-        let serve = move |replica: Arc<Replica>| {
-            let (id, volume) = (id.clone(), volume.clone());
-            async move { replica.may_connect(&volume, &id, SimInstant::now() + limit).await }
-        };
-        self.ask_any_replica(node, limit, serve).await.flatten()
-    }
-
     /// NodeStageVolume, up to the connection.
     pub(crate) async fn stage(
         self: &Arc<Self>,
@@ -398,34 +277,10 @@ impl World {
         generation: Generation,
     ) -> Result<(), NodeError> {
         let _lock = self.lock_volume(node, volume)?;
-        let machine = &self.nodes[node];
-        let until = SimInstant::now() + Duration::from_millis(ANSWER_MS);
         self.end_earlier_connection(node, volume, generation).await?;
-        match self.may_connect(node, volume).await {
-            Some(true) => {}
-            Some(false) => {
-                self.disconnect(node, volume).await?;
-                return Err(NodeError::NotPermitted("the VM does not migrate to this node".to_owned()));
-            }
-            None => {
-                return Err(NodeError::Unavailable(
-                    "unknown whether the VM migrates to this node".to_owned(),
-                ));
-            }
-        }
-        let command = Command::PermitConnect {
-            volume: volume.clone(),
-            node: machine.id.clone(),
-            generation,
-            moment: machine.moment(),
-        };
-        let response = self.propose_from_node(node, command, until).await?;
-        if let Response::Refused(Refusal::StaleReport { .. } | Refusal::NodeNotFound { .. }) = response {
-            return Err(NodeError::Unavailable("another boot of this node is registered".to_owned()));
-        }
-        if response != Response::Done {
+        if let Err(reason) = self.permit_connect(node, volume, generation).await? {
             self.disconnect(node, volume).await?;
-            return Err(NodeError::NotPermitted(format!("{response:?}")));
+            return Err(NodeError::NotPermitted(reason));
         }
         if self.connect(node, volume, generation).await {
             return Ok(());
@@ -469,15 +324,7 @@ impl World {
             machine.moment()
         };
         machine.notify();
-        let command =
-            Command::ReportDisconnected { volume: volume.clone(), node: machine.id.clone(), moment };
-        let until = SimInstant::now() + Duration::from_millis(ANSWER_MS);
-        let response = self.propose_from_node(node, command, until).await?;
-        if response == Response::Done {
-            Ok(())
-        } else {
-            Err(NodeError::Unavailable(format!("unexpected response: {response:?}")))
-        }
+        self.report_disconnected(node, volume, moment).await
     }
 
     pub(crate) async fn unstage(self: &Arc<Self>, node: usize, volume: &VolumeId) -> Result<(), NodeError> {
@@ -502,32 +349,5 @@ impl World {
             AttachmentState::Attached | AttachmentState::Unknown => false,
         };
         if is_valid { self.disconnect(node, volume).await } else { Ok(()) }
-    }
-
-    async fn attachment_state(
-        self: &Arc<Self>,
-        node: usize,
-        volume: &VolumeId,
-    ) -> Result<AttachmentState, NodeError> {
-        let id = self.nodes[node].id.clone();
-        let (volume, limit) = (volume.clone(), Duration::from_millis(LEDGER_READ_MS));
-        let serve = move |replica: Arc<Replica>| {
-            let (volume, id) = (volume.clone(), id.clone());
-            async move {
-                let attachment = replica.read(SimInstant::now() + limit, |state| {
-                    let Some(volume) = state.volume(&volume) else { return AttachmentState::Unknown };
-                    match volume.attachments.get(&id) {
-                        None => AttachmentState::NotAttached,
-                        Some(held) if held.phase == AttachmentPhase::Revoking => {
-                            AttachmentState::Revoking(held.generation)
-                        }
-                        Some(_) => AttachmentState::Attached,
-                    }
-                });
-                attachment.await.ok()
-            }
-        };
-        let answer = self.ask_any_replica(node, limit, serve).await.flatten();
-        answer.ok_or_else(|| NodeError::Unavailable("no controller answered".to_owned()))
     }
 }

@@ -12,9 +12,9 @@ use std::io;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openraft::{AsyncRuntime, OptionalSend};
 
@@ -199,6 +199,21 @@ impl SimInstant {
     #[must_use]
     pub(crate) fn now() -> Self {
         Self(executor::current().local_now_ns())
+    }
+}
+
+/// What the shipped code takes for the start of a process's clock. Only differences matter.
+static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+impl From<SimInstant> for Instant {
+    fn from(instant: SimInstant) -> Self {
+        *ORIGIN + Duration::from_nanos(instant.0)
+    }
+}
+
+impl From<Instant> for SimInstant {
+    fn from(instant: Instant) -> Self {
+        Self(nanos(instant.saturating_duration_since(*ORIGIN)))
     }
 }
 

@@ -258,25 +258,9 @@ fn capability(shared: bool) -> VolumeCapability {
 /// Decides whether a status is a final refusal.
 fn answer_of(request: &Request, status: &Status, answered: bool) -> Answer {
     let code = format!("{:?}", status.code());
-    let is_final = match status.code() {
-        Code::InvalidArgument
-        | Code::NotFound
-        | Code::AlreadyExists
-        | Code::PermissionDenied
-        | Code::ResourceExhausted
-        | Code::OutOfRange
-        | Code::Unimplemented
-        | Code::Unauthenticated => true,
-        // An unpublish can fail after the revocation was recorded: the node may still lose the volume.
-        Code::FailedPrecondition => !matches!(request, Request::Unpublish { .. }),
-        Code::Ok
-        | Code::Cancelled
-        | Code::Unknown
-        | Code::DeadlineExceeded
-        | Code::Aborted
-        | Code::Internal
-        | Code::Unavailable
-        | Code::DataLoss => false,
-    };
-    if is_final && answered { Answer::Refused(code) } else { Answer::Unknown(code) }
+    if answered && simulator::is_final(request, status.code()) {
+        Answer::Refused(code)
+    } else {
+        Answer::Unknown(code)
+    }
 }

@@ -17,7 +17,7 @@ pub(crate) const NOT_SERVING: &str = "the server exports nothing, so I/O to all 
     rds-csi-exports` there, and `rds-csi storage-server check` if that fails";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Repair {
+pub(crate) enum Repair {
     /// Remove an export that no attachment has.
     EndExport(ExportId),
     /// Let a pool that may be an older copy serve these exports.
@@ -69,15 +69,15 @@ impl fmt::Display for Repair {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Differences {
+pub(crate) struct Differences {
     /// In the order in which they have to be made.
-    pub repairs: Vec<Repair>,
+    pub(crate) repairs: Vec<Repair>,
     /// What cannot be repaired safely.
-    pub findings: Findings,
+    pub(crate) findings: Findings,
 }
 
 /// `before` and `after` are the leader's states before the inventory was requested and after it arrived.
-pub fn compare(before: &State, inventory: &Inventory, after: &State) -> Differences {
+pub(crate) fn compare(before: &State, inventory: &Inventory, after: &State) -> Differences {
     let mut found = Differences::default();
     if before.is_restoring() || after.is_restoring() {
         return found;

@@ -14,7 +14,7 @@ use state_machine::{Command, Finding, Severity, State, Topic, VolumeId};
 use crate::executor::StepRunner;
 use crate::ownership::{Member, Standing};
 pub(crate) use decide::NOT_SERVING;
-pub use decide::{Differences, Repair, compare};
+pub(crate) use decide::{Differences, Repair, compare};
 pub(crate) use shell::{Shell, Term};
 
 /// The most findings in the ledger; a last one counts the rest.
@@ -29,7 +29,7 @@ fn error(message: impl Into<String>) -> Finding {
 
 /// Compares once, with a runner whose term has begun, and makes the repairs. `ledger` returns the leader's present state.
 /// Returns what the ledger has to learn.
-pub async fn compare_and_repair(
+pub(crate) async fn compare_and_repair(
     runner: &StepRunner,
     member: &Member,
     ledger: impl Fn() -> State,
@@ -59,7 +59,7 @@ pub async fn compare_and_repair(
 }
 
 /// What the ledger has to learn when no comparison was possible. Earlier findings about single objects stay.
-pub fn after_failure(ledger: &State, failure: &BackendError) -> Vec<Command> {
+pub(crate) fn after_failure(ledger: &State, failure: &BackendError) -> Vec<Command> {
     let (topic, message) = if matches!(failure, BackendError::Foreign { .. } | BackendError::StaleTerm { .. })
     {
         (Topic::Identity, failure.to_string())

@@ -6,11 +6,11 @@ use backend::BackendError;
 use replica::Replica;
 use state_machine::{Command, POOL_VERSION, State, Topic};
 use tokio::sync::watch;
-use tokio::time::sleep;
 
 use super::{after_failure, compare_and_repair};
 use crate::executor::StepRunner;
 use crate::ownership::Member;
+use crate::platform::Platform;
 
 /// Time between two comparisons with a Linux server.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -31,13 +31,13 @@ pub(crate) struct Term {
     pub(crate) result: Result<(), BackendError>,
 }
 
-pub(crate) struct Shell {
-    pub(crate) replica: Replica,
+pub(crate) struct Shell<P: Platform> {
+    pub(crate) replica: Replica<P>,
     /// `None` while another replica leads.
     pub(crate) term: watch::Receiver<Option<Term>>,
 }
 
-impl Shell {
+impl<P: Platform> Shell<P> {
     pub(crate) async fn run(self) {
         let mut terms = self.term.clone();
         loop {
@@ -45,9 +45,10 @@ impl Shell {
             let changed = match term {
                 None => terms.changed().await,
                 Some(term) => tokio::select! {
-                    changed = terms.changed() => changed,
-                    () = self.lead(&term) => terms.changed().await,
-                },
+                biased;
+                                   changed = terms.changed() => changed,
+                                   () = self.lead(&term) => terms.changed().await,
+                               },
             };
             if changed.is_err() {
                 return;
@@ -65,12 +66,13 @@ impl Shell {
         let mut logins = term.runner.backend.inspection.as_ref().and_then(|inspection| inspection.logins());
         loop {
             let pause = self.round(term).await;
-            sleep(SHORTEST_PAUSE).await;
+            P::sleep(SHORTEST_PAUSE).await;
             let login = async { logins.as_mut()?.changed().await.ok() };
             tokio::select! {
-                () = sleep(pause) => {}
-                Some(()) = login => {}
-            }
+            biased;
+                           () = P::sleep(pause) => {}
+                           Some(()) = login => {}
+                       }
         }
     }
 

@@ -15,7 +15,7 @@ use state_machine::{Command, Generation, Problem, SnapshotContent, Step, Subject
 
 use crate::problems::problem_of;
 use outcomes::{Next, next_after, record_problem};
-pub use runner::StepRunner;
+pub(crate) use runner::StepRunner;
 pub(crate) use shell::Shell;
 
 /// Delay after the first failed attempt. Each further failure doubles it.
@@ -25,10 +25,10 @@ const LONGEST_RETRY_MS: u64 = 30_000;
 const FAILURES_TO_LONGEST: u32 = 6;
 
 /// Identifies a step. Generations are unique; the subject is part of the key for range lookups.
-pub type Key = (Subject, Generation);
+pub(crate) type Key = (Subject, Generation);
 
 #[derive(Debug)]
-pub enum Event {
+pub(crate) enum Event {
     /// This replica leads, in `term`.
     Leading { term: u64 },
     /// This replica lost leadership.
@@ -44,7 +44,7 @@ pub enum Event {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     Done,
     /// The appliance has the snapshot.
     Taken(SnapshotContent),
@@ -68,7 +68,7 @@ impl Outcome {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect {
+pub(crate) enum Effect {
     /// Write the term to the appliance, which then refuses the commands of earlier leaders.
     BeginTerm { term: u64 },
     /// Run the action on the appliance.
@@ -78,7 +78,7 @@ pub enum Effect {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub(crate) enum Action {
     /// The step itself.
     Step,
     /// Remove what an abandoned creation may have left.
@@ -119,7 +119,7 @@ struct TermFailure {
 }
 
 #[derive(Debug, Default)]
-pub struct Executor {
+pub(crate) struct Executor {
     /// `None`: this replica does not lead.
     term: Option<u64>,
     /// The term is written to the appliance.
@@ -130,7 +130,7 @@ pub struct Executor {
 
 impl Executor {
     /// Handles one event and returns the effects to run.
-    pub fn step(&mut self, event: Event) -> Vec<Effect> {
+    pub(crate) fn step(&mut self, event: Event) -> Vec<Effect> {
         match event {
             Event::Leading { term } => {
                 *self = Self { term: Some(term), ..Self::default() };
@@ -155,12 +155,12 @@ impl Executor {
         }
     }
 
-    pub fn is_leading(&self) -> bool {
+    pub(crate) fn is_leading(&self) -> bool {
         self.term.is_some()
     }
 
     /// Whether the appliance has refused this term, or could not be reached.
-    pub fn has_term_failed(&self) -> bool {
+    pub(crate) fn has_term_failed(&self) -> bool {
         self.term_failure.is_some()
     }
 
@@ -169,7 +169,7 @@ impl Executor {
     /// A retry that could not start anyway must not count, or the caller would loop without delay. Before the
     /// term is written to the appliance, only that write can be retried. Later, a step cannot start while
     /// another step of its volume is running, and the end of that one triggers `Planned`.
-    pub fn wake_at_ms(&self) -> Option<u64> {
+    pub(crate) fn wake_at_ms(&self) -> Option<u64> {
         if !self.begun {
             return self.term_failure.as_ref().and_then(|failure| failure.retry_at_ms);
         }
@@ -309,7 +309,7 @@ impl Work {
     }
 }
 
-pub fn key_of(step: &Step) -> Key {
+pub(crate) fn key_of(step: &Step) -> Key {
     (step.subject(), step.generation())
 }
 

@@ -12,24 +12,24 @@ use state_machine::{
 use super::{Action, Outcome};
 
 #[derive(Clone)]
-pub struct StepRunner {
-    pub backend: Backend,
-    pub nqn_prefix: Nqn,
+pub(crate) struct StepRunner {
+    pub(crate) backend: Backend,
+    pub(crate) nqn_prefix: Nqn,
 }
 
 impl StepRunner {
     /// A runner for another term. Actions that are still running keep their old term.
-    pub fn for_another_term(&self) -> Self {
+    pub(crate) fn for_another_term(&self) -> Self {
         Self { backend: self.backend.fencing.for_another_term(), nqn_prefix: self.nqn_prefix.clone() }
     }
 
     /// Fences off earlier terms: from now on, the appliance refuses their commands.
-    pub async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
+    pub(crate) async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
         self.backend.fencing.begin_term(term).await
     }
 
     /// The volume's generation and disk, if a publish can be granted at once when [`Self::is_exported`] says so.
-    pub fn disk_to_check(&self, state: &State, id: &VolumeId) -> Option<(Generation, DiskSpec)> {
+    pub(crate) fn disk_to_check(&self, state: &State, id: &VolumeId) -> Option<(Generation, DiskSpec)> {
         let volume = state.grantable_at_once(id)?;
         Some((volume.generation, self.disk_of_volume(volume).ok()?))
     }
@@ -40,7 +40,7 @@ impl StepRunner {
     }
 
     /// Whether nodes can use the disk as it is. Needs no term.
-    pub async fn is_exported(&self, spec: &DiskSpec) -> Result<bool, BackendError> {
+    pub(crate) async fn is_exported(&self, spec: &DiskSpec) -> Result<bool, BackendError> {
         Ok(match self.backend.volumes.presence(&spec.volume, &spec.directory).await? {
             Presence::Disk(disk) => disk.serves(spec),
             Presence::Absent | Presence::FileOnly => false,
@@ -48,7 +48,7 @@ impl StepRunner {
     }
 
     /// Tries the action once.
-    pub async fn run(&self, step: &Step, action: &Action) -> Outcome {
+    pub(crate) async fn run(&self, step: &Step, action: &Action) -> Outcome {
         planted::point("step-before");
         let outcome = match step {
             Step::Volume(step) => self.change_volume(step, action).await,

@@ -14,13 +14,14 @@ use crate::appliance::record_capabilities;
 use crate::comparison::Term;
 use crate::metrics::Metrics;
 use crate::ownership::{Member, Standing};
+use crate::platform::{Platform, timer};
 
 /// Capacity of the event queue. Each volume has at most one running action, so senders rarely have to wait.
 const EVENT_QUEUE_LENGTH: usize = 1024;
 
 #[derive(Clone)]
-pub(crate) struct Shell {
-    pub(crate) replica: Replica,
+pub(crate) struct Shell<P: Platform> {
+    pub(crate) replica: Replica<P>,
     pub(crate) runner: StepRunner,
     pub(crate) metrics: Metrics,
     /// The backend while this replica leads. Other writers to the appliance must use it too, because it
@@ -30,48 +31,46 @@ pub(crate) struct Shell {
     pub(crate) term: watch::Sender<Option<Term>>,
 }
 
-impl Shell {
+impl<P: Platform> Shell<P> {
     /// Runs until `shutdown`. Idle while another replica leads.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) {
         let (sender, mut events) = mpsc::channel(EVENT_QUEUE_LENGTH);
         let mut leadership = self.replica.watch_leadership();
         let mut applied = self.replica.watch_applied();
-        let (mut executor, begun) = (Executor::default(), Instant::now());
+        let (mut executor, begun) = (Executor::default(), P::now());
         let mut epoch = self.replica.read_local(State::epoch);
         leadership.mark_changed();
         loop {
             self.replica
                 .confirm_exports_itself(self.runner.backend.restricts_hosts() || executor.has_term_failed());
-            let now_ms = millis(begun);
-            let wait = executor.wake_at_ms().map(|at| Duration::from_millis(at.saturating_sub(now_ms)));
+            let wake_at = executor.wake_at_ms().map(|at| begun + Duration::from_millis(at));
             let event = tokio::select! {
-                () = shutdown.cancelled() => return,
-                changed = leadership.changed() => {
-                    if changed.is_err() { return }
-                    match *leadership.borrow_and_update() {
-                        Some(leadership) => self.lead(leadership.term),
-                        None => {
-                            self.leader_backend.send_replace(None);
-                            self.term.send_replace(None);
-                            Event::LostLeadership
-                        }
-                    }
-                }
-                Some(event) = events.recv() => event,
-                changed = applied.changed(), if executor.is_leading() => {
-                    if changed.is_err() { return }
-                    let before = std::mem::replace(&mut epoch, self.replica.read_local(State::epoch));
-                    match *leadership.borrow() {
-                        // The epoch is part of the fence, so the term has to be written to the appliance
-                        // again.
-                        Some(leadership) if epoch != before => self.lead(leadership.term),
-                        Some(_) | None => self.planned(begun),
-                    }
-                }
-                () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)), if wait.is_some() => {
-                    self.planned(begun)
-                }
-            };
+            biased;
+                           () = shutdown.cancelled() => return,
+                           changed = leadership.changed() => {
+                               if changed.is_err() { return }
+                               match *leadership.borrow_and_update() {
+                                   Some(leadership) => self.lead(leadership.term),
+                                   None => {
+                                       self.leader_backend.send_replace(None);
+                                       self.term.send_replace(None);
+                                       Event::LostLeadership
+                                   }
+                               }
+                           }
+                           Some(event) = events.recv() => event,
+                           changed = applied.changed(), if executor.is_leading() => {
+                               if changed.is_err() { return }
+                               let before = std::mem::replace(&mut epoch, self.replica.read_local(State::epoch));
+                               match *leadership.borrow() {
+                                   // The epoch is part of the fence, so the term has to be written to the appliance
+                                   // again.
+                                   Some(leadership) if epoch != before => self.lead(leadership.term),
+                                   Some(_) | None => self.planned(begun),
+                               }
+                           }
+                           () = timer::<P>(wake_at) => self.planned(begun),
+                       };
             let mut needs_plan = !matches!(event, Event::Planned { .. });
             self.handle(&mut executor, event, begun, &sender);
             while let Ok(event) = events.try_recv() {
@@ -126,12 +125,12 @@ impl Shell {
 
     fn handle(&self, executor: &mut Executor, event: Event, begun: Instant, sender: &mpsc::Sender<Event>) {
         for effect in executor.step(event) {
-            tokio::spawn(self.clone().perform(effect, begun, sender.clone()));
+            P::spawn(self.clone().perform(effect, begun, sender.clone()));
         }
     }
 
     fn planned(&self, begun: Instant) -> Event {
-        Event::Planned { now_ms: millis(begun), steps: self.replica.read_local(plan) }
+        Event::Planned { now_ms: millis(P::since(begun)), steps: self.replica.read_local(plan) }
     }
 
     async fn perform(self, effect: Effect, begun: Instant, sender: mpsc::Sender<Event>) {
@@ -146,7 +145,7 @@ impl Shell {
                         tracing::warn!(term, %error, "leading, but cannot write the term to the appliance")
                     }
                 }
-                Event::TermBegun { now_ms: millis(begun), term, result }
+                Event::TermBegun { now_ms: millis(P::since(begun)), term, result }
             }
             Effect::Perform { term, step, action } => {
                 let outcome = self.runner.run(&step, &action).await;
@@ -160,7 +159,7 @@ impl Shell {
                     let ((volume, snapshot), generation) = (log_fields(&key.0), key.1.0);
                     tracing::info!(volume, snapshot, generation, term, %error, "cannot record the outcome of a step");
                 }
-                Event::Proposed { now_ms: millis(begun), term, key, committed: proposed.is_ok() }
+                Event::Proposed { now_ms: millis(P::since(begun)), term, key, committed: proposed.is_ok() }
             }
         };
         // Fails only after the executor has stopped.
@@ -168,8 +167,8 @@ impl Shell {
     }
 }
 
-fn millis(begun: Instant) -> u64 {
-    u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX)
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The fields `volume` and `snapshot`.

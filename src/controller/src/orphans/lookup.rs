@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use observer::{Answer, Observer, UnknownReason};
 use replica::Replica;
 use state_machine::{AppliancePath, NodeId, VolumeId};
+use storage::TypeConfig;
 
 use super::decide::{NodeConnections, PersistentVolume};
 use super::reconciler::{Lookup, References};
@@ -12,7 +13,7 @@ use crate::sessions::{ConnectionState, NodeSessions};
 
 pub(crate) struct LeaderLookup {
     pub(crate) replica: Replica,
-    pub(crate) sessions: NodeSessions,
+    pub(crate) sessions: NodeSessions<TypeConfig>,
     pub(crate) observer: Observer,
     /// The default directory for volumes, if their StorageClass has none.
     pub(crate) volume_path: AppliancePath,

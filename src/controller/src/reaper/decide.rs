@@ -36,7 +36,7 @@ const MAX_FACT_CHARS: usize = 40;
 
 /// A side of a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Side {
+pub(crate) enum Side {
     /// The node that had the volume first.
     Source,
     /// The second node.
@@ -54,7 +54,7 @@ impl fmt::Display for Side {
 
 /// The state of the migration in KubeVirt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum KubeVirt {
+pub(crate) enum KubeVirt {
     /// Not available, and waiting does not help: there is no Kubernetes, or its objects contradict each
     /// other.
     Unknown { why: String },

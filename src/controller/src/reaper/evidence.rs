@@ -11,7 +11,7 @@ use crate::sessions::Observation;
 
 /// A node in Kubernetes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NodeStatus {
+pub(crate) enum NodeStatus {
     /// There is no Kubernetes, the nodes have not all been listed yet, or the watch is lost.
     Unknown,
     /// The node exists, without the out-of-service taint.
@@ -24,7 +24,7 @@ pub enum NodeStatus {
 
 /// The source of evidence. All methods answer at once from memory, while the ledger's lock is held. Outdated
 /// or lost information is unknown, never absent, and nothing is carried over from an earlier leader.
-pub trait Evidence: Send + Sync + 'static {
+pub(crate) trait Evidence: Send + Sync + 'static {
     /// Whether the volume is connected on the node, by the node's session. `state` is the ledger, which the
     /// caller has locked.
     fn connection(&self, state: &State, volume: &VolumeId, node: &NodeId) -> Observation;

@@ -30,9 +30,9 @@ use state_machine::{
 };
 
 use activity::{MessageCounts, NodeActivity};
-pub use decide::{KubeVirt, Side};
+pub(crate) use decide::{KubeVirt, Side};
 use decide::{Verdict, decide};
-pub use evidence::{Evidence, NodeStatus};
+pub(crate) use evidence::{Evidence, NodeStatus};
 use off::OffVerdict;
 use overdue::{OverdueMigration, ReportState};
 pub(crate) use shell::Shell;
@@ -49,7 +49,7 @@ const MAX_MIGRATIONS_PER_REQUEST: usize = 64;
 const MAX_EVENT_GAP: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub enum Event {
+pub(crate) enum Event {
     /// This replica became leader.
     BecameLeader { term: u64 },
     /// This replica lost leadership.
@@ -68,7 +68,7 @@ pub enum Event {
 
 /// The result of a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub(crate) enum Answer {
     /// Committed and applied.
     Accepted,
     /// Committed, and refused by the ledger.
@@ -87,7 +87,7 @@ impl From<Response> for Answer {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect {
+pub(crate) enum Effect {
     /// Request new reports from these nodes, and return the order's number in [`Event::ReportsRequested`].
     RequestReports { nodes: BTreeSet<NodeId> },
     /// Propose a command, in this term only.
@@ -98,18 +98,18 @@ pub enum Effect {
 
 /// A log line about a migration or a node. It is written again only when it changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
-    pub term: u64,
-    pub about: About,
+pub(crate) struct Report {
+    pub(crate) term: u64,
+    pub(crate) about: About,
     /// The decision, its reason and the facts.
-    pub what: String,
+    pub(crate) what: String,
     /// A person has to look at it.
-    pub is_warning: bool,
+    pub(crate) is_warning: bool,
 }
 
 /// The subject of a report or a proposal.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum About {
+pub(crate) enum About {
     /// A migration past its deadline.
     Migration { volume: VolumeId, migration: MigrationId },
     /// A node that may be off.
@@ -118,13 +118,13 @@ pub enum About {
 
 /// The facts that are available to a step.
 #[derive(Clone, Copy)]
-pub struct View<'a> {
-    pub state: &'a State,
-    pub evidence: &'a dyn Evidence,
+pub(crate) struct View<'a> {
+    pub(crate) state: &'a State,
+    pub(crate) evidence: &'a dyn Evidence,
 }
 
 #[derive(Debug)]
-pub struct Reaper {
+pub(crate) struct Reaper {
     reap_after: Duration,
     /// `None` unless this replica is leader.
     leader_term: Option<LeaderTerm>,
@@ -160,12 +160,12 @@ struct PendingProposal {
 
 impl Reaper {
     /// A side that may be about to be unpublished is reaped after it has been stale for `reap_after`.
-    pub fn new(reap_after: Duration) -> Self {
+    pub(crate) fn new(reap_after: Duration) -> Self {
         Self { reap_after, leader_term: None }
     }
 
     /// Handles one event. `now` is from a monotonic clock.
-    pub fn step(&mut self, event: Event, now: Duration, view: View<'_>) -> Vec<Effect> {
+    pub(crate) fn step(&mut self, event: Event, now: Duration, view: View<'_>) -> Vec<Effect> {
         if let Event::BecameLeader { term } = event {
             self.leader_term = Some(LeaderTerm::new(term, self.reap_after, now));
         }
@@ -191,12 +191,12 @@ impl Reaper {
 
     /// Whether [`Event::ReportReceived`] has to be sent. Thousands of nodes report all the time, and their reports
     /// matter only while there is an overdue migration or a suspected node.
-    pub fn needs_reports(&self) -> bool {
+    pub(crate) fn needs_reports(&self) -> bool {
         self.leader_term.as_ref().is_some_and(LeaderTerm::needs_reports)
     }
 
     /// When [`Event::Timer`] has to be sent.
-    pub fn wake_at(&self) -> Option<Duration> {
+    pub(crate) fn wake_at(&self) -> Option<Duration> {
         self.leader_term.as_ref().map(LeaderTerm::wake_at)
     }
 }

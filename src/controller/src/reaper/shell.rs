@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use replica::Replica;
 use state_machine::Command;
@@ -10,49 +10,51 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::{About, Answer, Effect, Event, Evidence, Reaper, Report, View};
+use crate::platform::{Platform, timer};
 
 /// Answers that can wait. There is one running proposal, and perhaps one from an earlier term.
 const ANSWER_QUEUE_SIZE: usize = 16;
 
-pub(crate) struct Shell<E> {
-    pub(crate) replica: Replica,
+pub(crate) struct Shell<P: Platform, E> {
+    pub(crate) replica: Replica<P>,
     pub(crate) evidence: Arc<E>,
     /// How long a side has to be stale before it is reaped.
     pub(crate) reap_after: Duration,
 }
 
-impl<E: Evidence> Shell<E> {
+impl<P: Platform, E: Evidence> Shell<P, E> {
     /// Runs until `stop`. Does nothing while another replica is leader.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let (sender, mut answers) = mpsc::channel(ANSWER_QUEUE_SIZE);
         let mut leadership = self.replica.watch_leadership();
         let mut applied = self.replica.watch_applied();
         let mut reports = self.evidence.watch();
-        let (mut reaper, started) = (Reaper::new(self.reap_after), Instant::now());
+        let (mut reaper, started) = (Reaper::new(self.reap_after), P::now());
         leadership.mark_changed();
         loop {
-            let wait = reaper.wake_at().map(|at| at.saturating_sub(started.elapsed()));
+            let wake_at = reaper.wake_at().map(|at| started + at);
             let event = tokio::select! {
-                () = stop.cancelled() => return,
-                changed = leadership.changed() => {
-                    if changed.is_err() { return }
-                    match *leadership.borrow_and_update() {
-                        Some(leadership) => Event::BecameLeader { term: leadership.term },
-                        None => Event::LostLeadership,
-                    }
-                }
-                Some(event) = answers.recv() => event,
-                changed = applied.changed() => {
-                    if changed.is_err() { return }
-                    Event::Changed
-                }
-                changed = reports.changed(), if reaper.needs_reports() => {
-                    if changed.is_err() { return }
-                    Event::ReportReceived
-                }
-                () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)), if wait.is_some() => Event::Timer,
-            };
-            self.handle(&mut reaper, event, started.elapsed(), &sender);
+            biased;
+                           () = stop.cancelled() => return,
+                           changed = leadership.changed() => {
+                               if changed.is_err() { return }
+                               match *leadership.borrow_and_update() {
+                                   Some(leadership) => Event::BecameLeader { term: leadership.term },
+                                   None => Event::LostLeadership,
+                               }
+                           }
+                           Some(event) = answers.recv() => event,
+                           changed = applied.changed() => {
+                               if changed.is_err() { return }
+                               Event::Changed
+                           }
+                           changed = reports.changed(), if reaper.needs_reports() => {
+                               if changed.is_err() { return }
+                               Event::ReportReceived
+                           }
+                           () = timer::<P>(wake_at) => Event::Timer,
+                       };
+            self.handle(&mut reaper, event, P::since(started), &sender);
         }
     }
 
@@ -70,7 +72,7 @@ impl<E: Evidence> Shell<E> {
                         });
                     }
                     Effect::Propose { term, command } => {
-                        tokio::spawn(propose(self.replica.clone(), term, command, sender.clone()));
+                        P::spawn(propose(self.replica.clone(), term, command, sender.clone()));
                     }
                     Effect::Report(report) => log(&report),
                 }
@@ -79,7 +81,7 @@ impl<E: Evidence> Shell<E> {
     }
 }
 
-async fn propose(replica: Replica, term: u64, command: Command, sender: mpsc::Sender<Event>) {
+async fn propose<P: Platform>(replica: Replica<P>, term: u64, command: Command, sender: mpsc::Sender<Event>) {
     let answer = match replica.propose_as_leader(term, command).await {
         Ok(response) => Answer::from(response),
         Err(error) => {

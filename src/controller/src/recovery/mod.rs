@@ -25,6 +25,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use proto::operator::v1::FilePart;
 use state_machine::{Command, Nqn, State};
+use storage::TypeConfig;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{timeout, timeout_at};
 use tonic::Status;
@@ -44,7 +45,7 @@ pub(crate) type BackupStream = BoxStream<'static, Result<FilePart, Status>>;
 
 #[derive(Clone)]
 pub(crate) struct Recovery {
-    pub(crate) leader: LeaderQueries,
+    pub(crate) leader: LeaderQueries<TypeConfig>,
     pub(crate) backend: Backend,
     pub(crate) nqn_prefix: Nqn,
     pub(crate) defaults: ClassDefaults,

@@ -10,8 +10,9 @@ use state_machine::{Command, HostAddress, VolumeId};
 use tonic::Status;
 
 use super::ControllerService;
+use crate::platform::{Observe, Platform};
 
-impl ControllerService {
+impl<P: Platform> ControllerService<P> {
     /// Gives the volume the address of its PersistentVolume, if the settings name that address.
     pub(super) async fn follow_address(
         &self,
@@ -51,8 +52,8 @@ impl ControllerService {
         }
         let message = format!("volume {volume}: {}", self.defaults.describe_unknown_address(address));
         tracing::warn!("{message}");
-        let Answer::Known(claim) = self.kubernetes.observer.index().claim(volume) else { return };
-        self.kubernetes.events.post(Event {
+        let Answer::Known(claim) = self.observer.index_of(volume).claim(volume) else { return };
+        self.events.post(Event {
             about: claim.into(),
             reason: EventReason::StorageAddressDiffers,
             message,

@@ -15,6 +15,7 @@ use tonic::Status;
 use super::ControllerService;
 use super::second_node::{migration_unknown, wait_for_pod};
 use super::wait::{accepted, wait_for};
+use crate::platform::Platform;
 use crate::sessions::{ConnectionState, Usage};
 
 /// How long an unpublish waits for proof of detachment. After that it fails, and the sidecar retries.
@@ -62,17 +63,17 @@ enum Grant {
     Gone,
 }
 
-impl ControllerService {
+impl<P: Platform> ControllerService<P> {
     pub(super) async fn do_publish(
         &self,
         request: v1::ControllerPublishVolumeRequest,
         deadline: Instant,
     ) -> Result<v1::ControllerPublishVolumeResponse, Status> {
         let wanted = parse::ControllerPublish::parse(&request)?;
-        let begun = Instant::now();
+        let begun = P::now();
         let result = self.attach(&wanted, deadline).await;
         let is_conflict = result.as_ref().is_err_and(|error| error.is_conflict);
-        self.metrics.attach(begun.elapsed(), result.is_ok(), is_conflict);
+        self.metrics.attach(P::since(begun), result.is_ok(), is_conflict);
         if let Err(PublishError { status, .. }) = &result {
             let (volume, node, reason) = (&wanted.volume, &wanted.node, status.message());
             let term = self.replica.term();
@@ -159,7 +160,7 @@ impl ControllerService {
     ) -> Result<(Generation, u64), PublishError> {
         let mut holder = self.other_holder(id, node);
         if holder.is_some() {
-            wait_for_pod(&self.kubernetes.observer, id, node, deadline).await;
+            wait_for_pod::<P>(&self.observer, id, node, deadline).await;
         }
         loop {
             let exported = self.seen_export(id, node, deadline).await;
@@ -195,7 +196,7 @@ impl ControllerService {
                 if holder.as_ref() != Some(found) {
                     // This replica's state was stale. Observe again, now with the node that has the volume.
                     holder = Some(found.clone());
-                    wait_for_pod(&self.kubernetes.observer, id, node, deadline).await;
+                    wait_for_pod::<P>(&self.observer, id, node, deadline).await;
                     continue;
                 }
                 if let SecondNode::Unknown { why } = &second {
@@ -222,9 +223,9 @@ impl ControllerService {
         deadline: Instant,
     ) -> Result<v1::ControllerUnpublishVolumeResponse, Status> {
         let wanted = parse::ControllerUnpublish::parse(&request)?;
-        let begun = Instant::now();
+        let begun = P::now();
         let result = self.detach(&wanted, deadline).await;
-        self.metrics.detach(begun.elapsed(), result.is_ok());
+        self.metrics.detach(P::since(begun), result.is_ok());
         let (volume, node) = (&wanted.volume, wanted.node.as_ref().map_or("all nodes", NodeId::as_str));
         let term = self.replica.term();
         match &result {
@@ -243,7 +244,7 @@ impl ControllerService {
         let Decided { response, index, .. } = accepted(self.propose_unpublish(wanted, deadline).await?)?;
         let Response::Revoking { nodes } = response else {
             // Catch up, or the next publish through this replica looks like a retry and skips the export check.
-            let _ = self.replica.read_from(index, deadline.min(Instant::now() + CATCH_UP_WAIT), |_| ()).await;
+            let _ = self.replica.read_from(index, deadline.min(P::now() + CATCH_UP_WAIT), |_| ()).await;
             return Ok(());
         };
         self.wait_until_free(&wanted.volume, &nodes, index, deadline).await
@@ -276,7 +277,7 @@ impl ControllerService {
         index: u64,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let wait_until = deadline.min(Instant::now() + Duration::from_millis(DETACH_WAIT_MS));
+        let wait_until = deadline.min(P::now() + Duration::from_millis(DETACH_WAIT_MS));
         let detached = |state: &State| still_revoking(state, id, nodes).is_empty().then_some(());
         match wait_for(&self.replica, index, wait_until, detached).await? {
             Some(()) => Ok(()),
@@ -296,7 +297,7 @@ impl ControllerService {
         if nodes.is_empty() {
             return Ok(());
         }
-        let until = deadline.min(Instant::now() + Duration::from_millis(USAGE_TIMEOUT_MS));
+        let until = deadline.min(P::now() + Duration::from_millis(USAGE_TIMEOUT_MS));
         let (in_use, _) = self.usage(id, &nodes, true, until).await;
         if in_use.is_empty() { Ok(()) } else { Err(status::of_holders(id, &in_use)) }
     }
@@ -308,7 +309,7 @@ impl ControllerService {
         if let Some(problem) = self.replica.read_local(cut) {
             return Status::unavailable(problem);
         }
-        let until = deadline.min(Instant::now() + Duration::from_millis(REASON_TIMEOUT_MS));
+        let until = deadline.min(P::now() + Duration::from_millis(REASON_TIMEOUT_MS));
         let (in_use, unknown) = self.usage(id, &nodes, false, until).await;
         if in_use.is_empty() {
             status::of_revoking(id, &nodes, &unknown)

@@ -4,15 +4,16 @@ use observer::{Answer, Event, EventReason};
 use state_machine::{NodeId, State, VolumeId};
 
 use super::ControllerService;
+use crate::platform::{Observe, Platform};
 
-impl ControllerService {
+impl<P: Platform> ControllerService<P> {
     /// Posts the event on the volume's claim. Retries repeat the same event until the attachments change.
     pub(super) fn post_conflict(&self, volume: &VolumeId, node: &NodeId, reason: &str) {
-        let Answer::Known(claim) = self.kubernetes.observer.index().claim(volume) else { return };
+        let Answer::Known(claim) = self.observer.index_of(volume).claim(volume) else { return };
         let generations = self.replica.read_local(|state| attachment_generations(state, volume));
         let message = format!("{volume} is not attached to {node}: {reason}");
         let key = format!("{node} {generations}");
-        self.kubernetes.events.post(Event {
+        self.events.post(Event {
             about: claim.into(),
             reason: EventReason::AttachmentConflict,
             message,

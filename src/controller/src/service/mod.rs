@@ -15,11 +15,12 @@ mod snapshots;
 mod volumes;
 mod wait;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::Backend;
 use csi::Topology;
 use csi::parse::ClassDefaults;
+use observer::Events;
 use proto::csi::v1;
 use proto::csi::v1::controller_server::Controller;
 use proto::csi::v1::controller_service_capability::{Rpc, Type, rpc};
@@ -29,9 +30,10 @@ use replica::Replica;
 use state_machine::{Generation, HostAddress, IdError, Nqn, Source, State, Volume, VolumeId};
 use tonic::{Request, Response, Status};
 
+use crate::deadline;
 use crate::export_check::ExportCheck;
-use crate::kubernetes::Kubernetes;
 use crate::metrics::Metrics;
+use crate::platform::Platform;
 use crate::sessions::LeaderQueries;
 pub(crate) use attachments::unconfirmed_cut;
 pub use ledger_limit::MAX_VOLUMES;
@@ -39,15 +41,16 @@ pub(crate) use second_node::refusal_beside_holder;
 pub(crate) use wait::wait_for;
 
 #[derive(Clone)]
-pub(crate) struct ControllerService {
-    pub(crate) replica: Replica,
+pub struct ControllerService<P: Platform> {
+    pub(crate) replica: Replica<P>,
     /// Reads the leader's node sessions.
-    pub(crate) leader: LeaderQueries,
-    pub(crate) kubernetes: Kubernetes,
+    pub(crate) leader: LeaderQueries<P>,
+    pub(crate) observer: P::Observer,
+    pub(crate) events: Events,
     /// Attach the volumes of one VM one after the other.
     pub(crate) one_publish_per_vm: bool,
     pub(crate) backend: Backend,
-    pub(crate) export_check: ExportCheck,
+    pub(crate) export_check: ExportCheck<P>,
     pub(crate) defaults: ClassDefaults,
     /// The nodes that can reach the appliance.
     pub(crate) topology: Topology,
@@ -59,7 +62,7 @@ pub(crate) struct ControllerService {
     pub(crate) metrics: Metrics,
 }
 
-impl ControllerService {
+impl<P: Platform> ControllerService<P> {
     fn nqn(&self, volume: &VolumeId) -> Result<Nqn, Status> {
         Nqn::of_volume(&self.nqn_prefix, volume).map_err(|error| invalid_nqn(volume, &error))
     }
@@ -122,16 +125,16 @@ const COPY_CAPABILITIES: [rpc::Type; 4] = [
 
 macro_rules! rpc {
     ($service:expr, $operation:literal, $method:ident, $request:expr) => {{
-        let deadline = crate::deadline::of(&$request, $service.call_timeout);
-        let begun = Instant::now();
+        let deadline = deadline::of::<P>($request.metadata(), $service.call_timeout);
+        let begun = P::now();
         let result = $service.$method($request.into_inner(), deadline).await;
-        $service.metrics.operation($operation, begun.elapsed(), result.is_ok());
+        $service.metrics.operation($operation, P::since(begun), result.is_ok());
         result.map(Response::new)
     }};
 }
 
 #[tonic::async_trait]
-impl Controller for ControllerService {
+impl<P: Platform> Controller for ControllerService<P> {
     async fn create_volume(
         &self,
         request: Request<v1::CreateVolumeRequest>,
@@ -248,7 +251,7 @@ impl Controller for ControllerService {
 }
 
 #[tonic::async_trait]
-impl GroupController for ControllerService {
+impl<P: Platform> GroupController for ControllerService<P> {
     async fn group_controller_get_capabilities(
         &self,
         _: Request<v1::GroupControllerGetCapabilitiesRequest>,

@@ -6,8 +6,9 @@ use observer::{Answer, PodSeen, Users};
 use state_machine::{NodeId, Observed, SecondNode, State, VolumeId};
 
 use super::ControllerService;
+use crate::platform::{Observe, Platform};
 
-impl ControllerService {
+impl<P: Platform> ControllerService<P> {
     /// The observation to propose for publishing `volume` to `node` while `holder` has it attached, and
     /// whether the VM migrates from `holder` to `node`.
     pub(super) fn observe(
@@ -16,7 +17,7 @@ impl ControllerService {
         node: &NodeId,
         holder: Option<&NodeId>,
     ) -> (Observed, SecondNode) {
-        let index = self.kubernetes.observer.index();
+        let index = self.observer.index_of(volume);
         let second = index.second_node(volume, holder, node);
         let checks_vm =
             |state: &State| state.volume(volume).is_some_and(|known| known.parameters.same_vm_check);
@@ -46,7 +47,7 @@ impl ControllerService {
     /// VolumeAttachment, so the unpublish that the ledger waits for never comes.
     pub(super) fn is_returning(&self, volume: &VolumeId, node: &NodeId) -> bool {
         self.replica.read_local(|state| state.may_return_to(volume, node))
-            && self.kubernetes.observer.index().is_needed_on(volume, node)
+            && self.observer.index_of(volume).is_needed_on(volume, node)
     }
 
     /// Another node that has the volume attached, according to this replica's state, which may be stale.

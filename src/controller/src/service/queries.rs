@@ -11,11 +11,12 @@ use tonic::Status;
 
 use super::ControllerService;
 use crate::appliance;
+use crate::platform::{Platform, before};
 
 /// The largest page of a list, so that it fits into one message.
 const MAX_LIST_ENTRIES: usize = 1_000;
 
-impl ControllerService {
+impl<P: Platform> ControllerService<P> {
     pub(super) async fn do_validate(
         &self,
         request: v1::ValidateVolumeCapabilitiesRequest,
@@ -97,9 +98,9 @@ impl ControllerService {
             return Ok(v1::GetCapacityResponse::default());
         }
         let answer = self.backend.volumes.capacity(&wanted.volume_path);
-        let answer = tokio::time::timeout_at(deadline.into(), answer).await;
+        let answer = before::<P, _>(deadline, answer).await;
         let capacity = answer
-            .map_err(|_| Status::unavailable("the appliance did not respond in time; try again"))?
+            .ok_or_else(|| Status::unavailable("the appliance did not respond in time; try again"))?
             .map_err(|error| appliance::status_of(&error))?;
         Ok(v1::GetCapacityResponse {
             available_capacity: i64::try_from(capacity.free_bytes).unwrap_or(i64::MAX),

@@ -3,12 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use observer::{Answer, Observer, Users};
+use observer::{Answer, Users};
 use replica::Replica;
 use state_machine::{NodeId, Refusal, SecondNode, VolumeId, truncate};
 use tonic::Status;
 
 use super::observation::describe;
+use crate::platform::{Observe, Platform};
 
 /// How long to wait until this replica's watches show the pod that the volume is published for, and its
 /// migration.
@@ -19,10 +20,15 @@ const POD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// Both exist, because they caused the publish, but this replica's watches may lag behind. Without them, a
 /// migration cannot be told from a restart.
-pub(super) async fn wait_for_pod(observer: &Observer, volume: &VolumeId, node: &NodeId, deadline: Instant) {
-    let until = deadline.min(Instant::now() + POD_TIMEOUT);
-    while observer.index().is_behind(volume, node) && Instant::now() + POD_POLL_INTERVAL < until {
-        tokio::time::sleep(POD_POLL_INTERVAL).await;
+pub(super) async fn wait_for_pod<P: Platform>(
+    observer: &P::Observer,
+    volume: &VolumeId,
+    node: &NodeId,
+    deadline: Instant,
+) {
+    let until = deadline.min(P::now() + POD_TIMEOUT);
+    while observer.index_of(volume).is_behind(volume, node) && P::now() + POD_POLL_INTERVAL < until {
+        P::sleep(POD_POLL_INTERVAL).await;
     }
 }
 
@@ -32,9 +38,9 @@ pub(super) async fn wait_for_pod(observer: &Observer, volume: &VolumeId, node: &
 /// This is checked again after the publish: the migration may have failed since, and the VM may have been
 /// restarted on `node` while it is not proven to have stopped on the other one. Or another pod that uses the claim
 /// was scheduled to one of the two nodes.
-pub(crate) async fn refusal_beside_holder(
-    replica: &Replica,
-    observer: &Observer,
+pub(crate) async fn refusal_beside_holder<P: Platform>(
+    replica: &Replica<P>,
+    observer: &P::Observer,
     volume: &VolumeId,
     node: &NodeId,
     deadline: Instant,
@@ -44,8 +50,8 @@ pub(crate) async fn refusal_beside_holder(
         Some((known.connected_peer(node)?.clone(), known.parameters.same_vm_check))
     });
     let Some((holder, checks_vm)) = beside else { return Ok(None) };
-    wait_for_pod(observer, volume, node, deadline).await;
-    let index = observer.index();
+    wait_for_pod::<P>(observer, volume, node, deadline).await;
+    let index = observer.index_of(volume);
     if checks_vm && let Answer::Known(Users::NotOneVm { pods }) = index.users_on(volume, Some(&holder), node)
     {
         let users = truncate(describe(&pods));

@@ -19,12 +19,13 @@ use super::ControllerService;
 use super::ledger_limit::{MAX_VOLUMES, check_room};
 use super::queries::take_page;
 use super::wait::{accepted, wait_for};
+use crate::platform::{Platform, before};
 use crate::problems::problem_of;
 
 pub(super) const CANNOT_COPY: &str =
     "RouterOS cannot copy a volume's data; snapshots and clones need a Linux server as the appliance";
 
-impl ControllerService {
+impl<P: Platform> ControllerService<P> {
     pub(crate) fn can_copy(&self) -> bool {
         self.backend.copies.is_some()
     }
@@ -50,9 +51,9 @@ impl ControllerService {
         // The ledger answers a repeated request, and one whose source does not exist.
         let image = |state: &State| state.image_of(source).filter(|_| state.volume(&wanted.volume).is_none());
         let Some(image) = self.read(deadline, image).await? else { return Ok(()) };
-        let found = tokio::time::timeout_at(deadline.into(), copies.file_system_of(&image)).await;
+        let found = before::<P, _>(deadline, copies.file_system_of(&image)).await;
         let found =
-            found.map_err(|_| Status::unavailable(format!("cannot read {source} in time; try again")))?;
+            found.ok_or_else(|| Status::unavailable(format!("cannot read {source} in time; try again")))?;
         match found {
             Ok(Some(found)) if found != wanted.parameters.fs_type => {
                 let (found, wanted) = (found.as_str(), wanted.parameters.fs_type.as_str());

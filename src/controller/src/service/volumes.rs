@@ -18,13 +18,14 @@ use super::ledger_limit::{MAX_VOLUMES, check_room};
 use super::snapshots::CANNOT_COPY;
 use super::wait::accepted;
 use crate::appliance;
+use crate::platform::{Platform, before};
 use crate::sessions::ConnectionState;
 
 /// How long a deletion waits until every node that may have the volume connected has reported.
 const REPORTS_TIMEOUT_MS: u64 = 10_000;
 const REPORTS_POLL_MS: u64 = 100;
 
-impl ControllerService {
+impl<P: Platform> ControllerService<P> {
     pub(super) async fn do_create_volume(
         &self,
         request: v1::CreateVolumeRequest,
@@ -92,12 +93,12 @@ impl ControllerService {
         deadline: Instant,
     ) -> Result<(), Status> {
         let capacity = self.backend.volumes.capacity(&wanted.parameters.volume_path);
-        match tokio::time::timeout_at(deadline.into(), capacity).await {
-            Ok(Err(BackendError::Rejected { message })) => {
+        match before::<P, _>(deadline, capacity).await {
+            Some(Err(BackendError::Rejected { message })) => {
                 Err(without_pool(&message, wanted.given.volume_path.is_some()))
             }
             // The caller returns the original error.
-            Ok(Ok(_) | Err(_)) | Err(_) => Ok(()),
+            Some(Ok(_) | Err(_)) | None => Ok(()),
         }
     }
 
@@ -130,11 +131,13 @@ impl ControllerService {
         }
         // A node that was cut off may never report again, and without an export it cannot be connected.
         if self.replica.read_local(State::appliance_cuts)
-            && appliance::exports(&self.backend, Some(id)).await.is_some_and(|exports| exports.is_empty())
+            && appliance::exports::<P>(&self.backend, Some(id))
+                .await
+                .is_some_and(|exports| exports.is_empty())
         {
             return Ok(());
         }
-        let wait_until = deadline.min(Instant::now() + Duration::from_millis(REPORTS_TIMEOUT_MS));
+        let wait_until = deadline.min(P::now() + Duration::from_millis(REPORTS_TIMEOUT_MS));
         loop {
             let reports = self.leader.connection_states(id, &[], true, wait_until).await;
             let mut connected = Vec::new();
@@ -150,13 +153,13 @@ impl ControllerService {
                 return Err(status::of_connected(id, &connected));
             }
             let Some((node, why)) = unknown else { return Ok(()) };
-            if Instant::now() >= wait_until {
+            if P::now() >= wait_until {
                 let problem =
                     format!("volume {id} is not deleted: node {node} may be connected to it; {why}");
                 return Err(Status::unavailable(problem));
             }
             // After a change of leader, the nodes need some time to connect to the new one.
-            tokio::time::sleep(Duration::from_millis(REPORTS_POLL_MS)).await;
+            P::sleep(Duration::from_millis(REPORTS_POLL_MS)).await;
         }
     }
 

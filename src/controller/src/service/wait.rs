@@ -8,8 +8,9 @@ use state_machine::{Command, Generation, OperationStatus, Response, State, Volum
 use tonic::Status;
 
 use super::ControllerService;
+use crate::platform::{Platform, before};
 
-impl ControllerService {
+impl<P: Platform> ControllerService<P> {
     /// Proposes `command`. A refusal is returned as a response; see [`accepted`].
     pub(super) async fn propose(&self, command: Command, deadline: Instant) -> Result<Decided, Status> {
         let decided = self.replica.decide(command, deadline).await;
@@ -45,8 +46,8 @@ impl ControllerService {
 ///
 /// Only states that contain the log entry `index` count, so that a follower sees what the caller has just
 /// proposed.
-pub(crate) async fn wait_for<T>(
-    replica: &Replica,
+pub(crate) async fn wait_for<P: Platform, T>(
+    replica: &Replica<P>,
     index: u64,
     deadline: Instant,
     find: impl Fn(&State) -> Option<T>,
@@ -55,10 +56,10 @@ pub(crate) async fn wait_for<T>(
     let first = replica.read_from(index, deadline, &find).await;
     let mut found = first.map_err(|error| status::no_quorum(&error.to_string()))?;
     while found.is_none() {
-        match tokio::time::timeout_at(deadline.into(), applied.changed()).await {
-            Ok(Ok(())) => found = replica.read_local(&find),
-            Ok(Err(_)) => return Err(Status::unavailable("the replica is shutting down; try again")),
-            Err(_) => return Ok(None),
+        match before::<P, _>(deadline, applied.changed()).await {
+            Some(Ok(())) => found = replica.read_local(&find),
+            Some(Err(_)) => return Err(Status::unavailable("the replica is shutting down; try again")),
+            None => return Ok(None),
         }
     }
     Ok(found)

@@ -6,7 +6,7 @@ use proto::leader::v1::node_sight::Sight as StateMessage;
 
 /// How a connected volume is used on its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Usage {
+pub(crate) enum Usage {
     /// Not in use.
     Idle,
     /// The node plugin is working on it: the volume is connected, or may be about to be. Counts as in use.
@@ -19,7 +19,7 @@ pub enum Usage {
 
 /// Whether a volume is connected on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ConnectionState {
+pub(crate) enum ConnectionState {
     /// It may be connected or not. Never treated as absent.
     Unknown { why: String },
     /// Neither connected nor connecting when the node checked. Permissions to connect that it got later are
@@ -31,21 +31,21 @@ pub enum ConnectionState {
 
 /// A connection state, and how recent it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Observation {
-    pub connection: ConnectionState,
+pub(crate) struct Observation {
+    pub(crate) connection: ConnectionState,
     /// The last order that the node had received before it checked; see
     /// [`Sessions::ask`](super::core::Sessions::ask).
-    pub order: u64,
+    pub(crate) order: u64,
 }
 
 impl Observation {
-    pub fn unknown(why: impl Into<String>) -> Self {
+    pub(crate) fn unknown(why: impl Into<String>) -> Self {
         Self { connection: ConnectionState::Unknown { why: why.into() }, order: 0 }
     }
 
     /// Whether the node checked after it had received this order. An unknown state always counts as an
     /// answer: waiting for a later report would not help.
-    pub fn answers(&self, order: u64) -> bool {
+    pub(crate) fn answers(&self, order: u64) -> bool {
         matches!(self.connection, ConnectionState::Unknown { .. }) || self.order >= order
     }
 }

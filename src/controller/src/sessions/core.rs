@@ -28,10 +28,10 @@ const LAST_REPORT_RETENTION: Duration = Duration::from_secs(600);
 
 /// A session. The replica numbers its sessions in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SessionId(pub u64);
+pub(crate) struct SessionId(pub(crate) u64);
 
 #[derive(Debug)]
-pub enum Event {
+pub(crate) enum Event {
     /// This replica became leader, and has applied every entry of earlier terms.
     BecameLeader { term: u64 },
     /// This replica lost leadership.
@@ -52,7 +52,7 @@ pub enum Event {
 }
 
 #[derive(Debug, PartialEq)]
-pub enum Effect {
+pub(crate) enum Effect {
     /// Order the node to send a new report, and to disconnect volumes.
     Order {
         session: SessionId,
@@ -69,11 +69,11 @@ pub enum Effect {
 }
 
 /// In an order: the node has no attachment. No attachment has this generation.
-pub const NOT_ATTACHED: Generation = Generation(0);
+pub(crate) const NOT_ATTACHED: Generation = Generation(0);
 
 /// A problem for the log, written once while it lasts.
 #[derive(Debug, PartialEq)]
-pub enum Note {
+pub(crate) enum Note {
     /// A revoked volume is in use, and stays connected.
     Held { volume: VolumeId, node: NodeId, by: Vec<String> },
     /// A volume is connected on a node without an attachment: the node was wrongly declared off.
@@ -82,7 +82,7 @@ pub enum Note {
 
 /// Why a session is refused or ended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub(crate) enum Refused {
     #[error("this replica is not the leader; connect to another controller")]
     NotLeader,
     #[error("node {0} is not registered; register, then start a new session")]
@@ -153,7 +153,7 @@ enum Reason {
 
 /// All sessions of this replica.
 #[derive(Default)]
-pub struct Sessions {
+pub(crate) struct Sessions {
     leader_term: Option<LeaderTerm>,
     /// The number of the last order. It never restarts while the process runs, so an old answer is never
     /// taken for a new one.
@@ -175,12 +175,12 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    pub fn cutting_after(silence: Duration) -> Self {
+    pub(crate) fn cutting_after(silence: Duration) -> Self {
         Self { cut_after: Some(silence), ..Self::default() }
     }
 
     /// Handles one event. `now` is from a monotonic clock.
-    pub fn step(&mut self, event: Event, state: &State, now: Duration) -> Vec<Effect> {
+    pub(crate) fn step(&mut self, event: Event, state: &State, now: Duration) -> Vec<Effect> {
         self.receiving_since(now);
         match event {
             Event::BecameLeader { term } => {
@@ -214,7 +214,7 @@ impl Sessions {
 
     /// Requests new reports from these nodes. An [`Observation`] that answers the returned order is newer
     /// than this call.
-    pub fn ask<'a>(
+    pub(crate) fn ask<'a>(
         &mut self,
         nodes: impl IntoIterator<Item = &'a NodeId>,
         now: Duration,
@@ -233,7 +233,13 @@ impl Sessions {
     }
 
     /// Whether the volume is connected on the node.
-    pub fn connection(&self, volume: &VolumeId, node: &NodeId, state: &State, now: Duration) -> Observation {
+    pub(crate) fn connection(
+        &self,
+        volume: &VolumeId,
+        node: &NodeId,
+        state: &State,
+        now: Duration,
+    ) -> Observation {
         let unknown = |why: String| Observation::unknown(why);
         if self.leader_term.is_none() {
             return unknown("this replica is not the leader".to_owned());
@@ -277,7 +283,7 @@ impl Sessions {
     /// The nodes that may have the volume connected: those whose last report says so, even if their session
     /// is lost. For [`SESSION_TIMEOUT`] after this replica became leader, also those that were declared off
     /// without a report of their own, until they report.
-    pub fn nodes_with(&self, volume: &VolumeId, state: &State, now: Duration) -> BTreeSet<NodeId> {
+    pub(crate) fn nodes_with(&self, volume: &VolumeId, state: &State, now: Duration) -> BTreeSet<NodeId> {
         let has = |content: &Content| matches!(content.of(volume), Some(Entry::Connected(_)));
         let reports = self.sessions.iter().map(|(node, session)| (node, &session.content)).chain(&self.ended);
         let mut nodes: BTreeSet<NodeId> =
@@ -296,12 +302,12 @@ impl Sessions {
     }
 
     /// When the node last reported; `None` if not in this term, or longer ago than [`LAST_REPORT_RETENTION`].
-    pub fn last_report_at(&self, node: &NodeId) -> Option<Duration> {
+    pub(crate) fn last_report_at(&self, node: &NodeId) -> Option<Duration> {
         self.last_report_at.get(node).map(|(received_at, _)| *received_at)
     }
 
     /// Since when this replica has been leader.
-    pub fn leader_since(&self) -> Option<Duration> {
+    pub(crate) fn leader_since(&self) -> Option<Duration> {
         self.leader_term.as_ref().map(|term| term.since)
     }
 

@@ -31,7 +31,7 @@
 //! All state is in memory and is dropped when the replica loses leadership.
 
 mod connection;
-pub(crate) mod core;
+mod core;
 mod leader;
 mod reboot;
 mod recheck;
@@ -42,10 +42,9 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-pub use connection::{ConnectionState, Observation, Usage};
+pub(crate) use connection::{ConnectionState, Observation, Usage};
 pub(crate) use core::SESSION_TIMEOUT;
-pub(crate) use leader::{LeaderQueries, LeaderService};
-pub use reboot::NotReplaced;
-pub use report::Report;
+pub(crate) use leader::LeaderQueries;
+pub use leader::LeaderService;
 pub(crate) use shell::NodeSessions;
-pub(crate) use stream::SessionStream;
+pub use stream::{Reports, SessionStream};

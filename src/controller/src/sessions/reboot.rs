@@ -21,7 +21,7 @@ pub(super) type Claims = BTreeMap<NodeId, (BootId, Duration)>;
 
 /// Why a new boot may not replace the registered one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NotReplaced {
+pub(crate) enum NotReplaced {
     /// The old boot may still be running. The node retries.
     #[error("{0}")]
     Wait(String),
@@ -53,7 +53,7 @@ fn wait_after_clone(
 
 impl Sessions {
     /// Whether `boot` may replace the node's registered boot, which it may after `silence` without a report.
-    pub fn may_replace(
+    pub(crate) fn may_replace(
         &mut self,
         node: &NodeId,
         boot: &BootId,

@@ -32,13 +32,13 @@ pub(super) struct Recheck {
 impl Recheck {
     /// For a session that starts now with this token. Sessions with a certificate need no recheck: TLS closes
     /// the connection when the certificate is no longer accepted.
-    pub(super) fn of(token: BearerToken, node: &NodeId, callers: &NodeCallers) -> Self {
+    pub(super) fn of(token: BearerToken, node: &NodeId, callers: &NodeCallers, now: Instant) -> Self {
         let callers = callers.clone();
         let check = move || -> BoxFuture<'static, Result<NodeId, Status>> {
             let (callers, token) = (callers.clone(), token.clone());
             Box::pin(async move { callers.node_of_token(&token).await })
         };
-        Self::new(node.clone(), Arc::new(check), Instant::now())
+        Self::new(node.clone(), Arc::new(check), now)
     }
 
     fn new(node: NodeId, check: Check, now: Instant) -> Self {

@@ -13,21 +13,21 @@ const MAX_HOLDERS: usize = 16;
 const MAX_TEXT_CHARACTERS: usize = 256;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
-    pub boot: BootId,
+pub(crate) struct Report {
+    pub(crate) boot: BootId,
     /// Only in a session's first report.
-    pub host_nqn: Option<Nqn>,
+    pub(crate) host_nqn: Option<Nqn>,
     /// When the node began to check its volumes, by its boot-time clock.
-    pub since_boot_ns: u64,
+    pub(crate) since_boot_ns: u64,
     /// The last order that the node had received by then.
-    pub echo: u64,
+    pub(crate) echo: u64,
     /// `None`: the same as in the previous report.
-    pub content: Option<Content>,
+    pub(crate) content: Option<Content>,
 }
 
 /// The state of a node's volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Content {
+pub(crate) struct Content {
     /// Why the report is incomplete, if it is.
     incomplete: Option<Box<str>>,
     /// Sorted by volume. Volumes that are absent are left out.
@@ -91,7 +91,7 @@ impl Content {
 
 impl Report {
     /// The error goes to the node's log.
-    pub fn parse(message: v1::NodeReport) -> Result<Self, String> {
+    pub(crate) fn parse(message: v1::NodeReport) -> Result<Self, String> {
         let field = |name: &'static str| move |error: IdError| format!("{name} {error}");
         let host_nqn = match message.host_nqn.as_str() {
             "" => None,

@@ -6,10 +6,9 @@ use std::time::{Duration, Instant};
 
 use futures::channel::mpsc;
 use proto::node::v1;
-use replica::{MonotonicClock, ProposeError, Replica, SystemClock};
+use replica::{ProposeError, Replica};
 use state_machine::{BootId, Command, NodeId, Response, State, VolumeId};
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -18,6 +17,7 @@ use super::core::{Effect, Event, Note, Refused, SessionId, Sessions};
 use super::reboot::NotReplaced;
 use super::report::Report;
 use crate::metrics::Metrics;
+use crate::platform::{Platform, before};
 
 /// Orders that can wait for one node. If the queue is full, the order is dropped; disconnects are ordered
 /// again.
@@ -41,13 +41,13 @@ pub(super) type Orders = mpsc::Receiver<Result<v1::LeaderOrder, Status>>;
 
 /// The sessions of this replica. Clones share them.
 #[derive(Clone)]
-pub(crate) struct NodeSessions {
-    shared: Arc<Shared>,
+pub(crate) struct NodeSessions<P: Platform> {
+    shared: Arc<Shared<P>>,
 }
 
-struct Shared {
-    replica: Replica,
-    clock: SystemClock,
+struct Shared<P: Platform> {
+    replica: Replica<P>,
+    started: Instant,
     metrics: Metrics,
     inner: Mutex<Inner>,
     /// Notified at each report, and when a session ends.
@@ -66,16 +66,16 @@ struct Inner {
     last_session: u64,
 }
 
-impl NodeSessions {
+impl<P: Platform> NodeSessions<P> {
     pub(crate) fn new(
-        replica: Replica,
+        replica: Replica<P>,
         metrics: Metrics,
         reboot_silence: Duration,
         cut_after: Duration,
     ) -> Self {
         let shared = Shared {
             replica,
-            clock: SystemClock::new(),
+            started: P::now(),
             metrics,
             inner: Mutex::new(Inner { core: Sessions::cutting_after(cut_after), ..Inner::default() }),
             cut_after,
@@ -92,40 +92,40 @@ impl NodeSessions {
         let mut leadership = self.shared.replica.watch_leadership();
         let mut applied = self.shared.replica.watch_applied();
         leadership.mark_changed();
-        let mut quorum_checks = tokio::time::interval(QUORUM_CHECK_INTERVAL);
-        quorum_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut failed_checks = 0;
+        let (mut next_check, mut failed_checks) = (P::now(), 0);
         loop {
             let event = tokio::select! {
-                () = shutdown.cancelled() => break,
-                changed = leadership.changed() => {
-                    if changed.is_err() { break }
-                    match *leadership.borrow_and_update() {
-                        Some(leadership) => Event::BecameLeader { term: leadership.term },
-                        None => Event::LostLeadership,
-                    }
-                }
-                _ = quorum_checks.tick() => {
-                    let term = leadership.borrow().map(|leadership| leadership.term);
-                    let has_quorum = self.shared.replica.status().quorum_ok;
-                    failed_checks = if has_quorum { 0 } else { failed_checks + 1 };
-                    match (term, self.leader_since()) {
-                        // Another replica may be leader by now. Nodes look for it only after their session
-                        // has ended.
-                        (Some(_), Some(_)) if failed_checks >= MAX_FAILED_QUORUM_CHECKS => Event::LostLeadership,
-                        (Some(term), None) if failed_checks == 0 => Event::BecameLeader { term },
-                        _ => Event::Tick,
-                    }
-                }
-                changed = applied.changed(), if self.leader_since().is_some() => {
-                    if changed.is_err() { break }
-                    Event::LedgerChanged
-                }
-            };
+            biased;
+                           () = shutdown.cancelled() => break,
+                           changed = leadership.changed() => {
+                               if changed.is_err() { break }
+                               match *leadership.borrow_and_update() {
+                                   Some(leadership) => Event::BecameLeader { term: leadership.term },
+                                   None => Event::LostLeadership,
+                               }
+                           }
+                           () = P::sleep_until(next_check) => {
+                               next_check = P::now() + QUORUM_CHECK_INTERVAL;
+                               let term = leadership.borrow().map(|leadership| leadership.term);
+                               let has_quorum = self.shared.replica.status().quorum_ok;
+                               failed_checks = if has_quorum { 0 } else { failed_checks + 1 };
+                               match (term, self.leader_since()) {
+                                   // Another replica may be leader by now. Nodes look for it only after their session
+                                   // has ended.
+                                   (Some(_), Some(_)) if failed_checks >= MAX_FAILED_QUORUM_CHECKS => Event::LostLeadership,
+                                   (Some(term), None) if failed_checks == 0 => Event::BecameLeader { term },
+                                   _ => Event::Tick,
+                               }
+                           }
+                           changed = applied.changed(), if self.leader_since().is_some() => {
+                               if changed.is_err() { break }
+                               Event::LedgerChanged
+                           }
+                       };
             let is_ledger_change = matches!(event, Event::LedgerChanged);
             self.step(event);
             if is_ledger_change {
-                tokio::time::sleep(LEDGER_PASS_PAUSE).await;
+                P::sleep(LEDGER_PASS_PAUSE).await;
             }
         }
         self.step(Event::LostLeadership);
@@ -178,12 +178,12 @@ impl NodeSessions {
     /// taken before the sessions' lock.
     pub(crate) fn connection_in(&self, state: &State, volume: &VolumeId, node: &NodeId) -> Observation {
         let inner = self.lock();
-        inner.core.connection(volume, node, state, self.shared.clock.elapsed())
+        inner.core.connection(volume, node, state, self.now())
     }
 
     /// The nodes that may have the volume connected, or may be about to connect it.
     pub(crate) fn nodes_with(&self, volume: &VolumeId) -> Vec<NodeId> {
-        let now = self.shared.clock.elapsed();
+        let now = self.now();
         let nodes = self.shared.replica.read_local(|state| self.lock().core.nodes_with(volume, state, now));
         nodes.into_iter().collect()
     }
@@ -197,12 +197,12 @@ impl NodeSessions {
         node: &NodeId,
         deadline: Instant,
     ) -> Observation {
-        let silent_at = Instant::now() + self.shared.cut_after;
+        let silent_at = P::now() + self.shared.cut_after;
         loop {
             let changed = self.shared.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            let now = Instant::now();
+            let now = P::now();
             let observation = self.connection(volume, node);
             if observation.answers(order) || now >= deadline {
                 return observation;
@@ -211,7 +211,7 @@ impl NodeSessions {
                 return Observation::unknown(format!("node {node} does not answer"));
             }
             let wake_at = if now < silent_at { silent_at.min(deadline) } else { deadline };
-            let _ = tokio::time::timeout_at(wake_at.into(), changed).await;
+            before::<P, _>(wake_at, changed).await;
         }
     }
 
@@ -227,14 +227,15 @@ impl NodeSessions {
     /// Whether `boot` may replace the node's registered boot.
     pub(super) fn may_replace(&self, node: &NodeId, boot: &BootId) -> Result<(), NotReplaced> {
         let silence = self.shared.reboot_silence;
-        self.shared.replica.read_local(|state| {
-            self.lock().core.may_replace(node, boot, silence, state, self.shared.clock.elapsed())
-        })
+        self.shared
+            .replica
+            .read_local(|state| self.lock().core.may_replace(node, boot, silence, state, self.now()))
     }
 
-    /// When the node last reported, by [`NodeSessions::now`]; `None` if not in this term, or long ago.
-    pub(crate) fn last_report_at(&self, node: &NodeId) -> Option<Duration> {
-        self.lock().core.last_report_at(node)
+    /// Time since the node's last report; `None` if it was not in this term, or long ago.
+    pub(crate) fn silent_for(&self, node: &NodeId) -> Option<Duration> {
+        let reported = self.lock().core.last_report_at(node)?;
+        Some(self.now().saturating_sub(reported))
     }
 
     /// Since when this replica has been leader, by [`NodeSessions::now`].
@@ -244,7 +245,7 @@ impl NodeSessions {
 
     /// The monotonic clock of these times.
     pub(crate) fn now(&self) -> Duration {
-        self.shared.clock.elapsed()
+        P::since(self.shared.started)
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
@@ -255,7 +256,7 @@ impl NodeSessions {
     fn step(&self, event: Event) {
         self.shared.replica.read_local(|state| {
             let mut inner = self.lock();
-            let effects = inner.core.step(event, state, self.shared.clock.elapsed());
+            let effects = inner.core.step(event, state, self.now());
             self.perform(&mut inner, effects);
             self.shared.metrics.sessions_active(inner.core.count());
         });
@@ -303,31 +304,31 @@ impl NodeSessions {
             return;
         };
         let (replica, metrics) = (self.shared.replica.clone(), self.shared.metrics.clone());
-        tokio::spawn(async move {
+        P::spawn(async move {
             let _permit = permit;
             let what = format!("{command:?}");
             let is_cut = matches!(command, Command::Cut { .. });
             let proposed = replica.propose_as_leader(term, command);
-            match tokio::time::timeout(PROPOSAL_TIMEOUT, proposed).await {
-                Ok(Ok(Response::Refused(refusal))) => {
+            match before::<P, _>(P::now() + PROPOSAL_TIMEOUT, proposed).await {
+                Some(Ok(Response::Refused(refusal))) => {
                     tracing::info!(%refusal, "proof of detachment rejected");
                 }
-                Ok(Ok(_)) if is_cut => {
+                Some(Ok(_)) if is_cut => {
                     metrics.session_cut("unanswered");
                     tracing::warn!(cut = what, term, "node does not answer; cutting it off at the appliance");
                 }
-                Ok(Ok(_)) => {
+                Some(Ok(_)) => {
                     metrics.session_cut("proven");
                     tracing::info!(proof = what, term, "proof of detachment accepted");
                 }
-                Ok(Err(ProposeError::NotLeader { .. })) | Err(_) => {
+                Some(Err(ProposeError::NotLeader { .. })) | None => {
                     tracing::debug!(
                         proof = what,
                         term,
                         "proof of detachment not committed; the next report repeats it"
                     );
                 }
-                Ok(Err(error)) => {
+                Some(Err(error)) => {
                     tracing::warn!(proof = what, term, %error, "proof of detachment not committed");
                 }
             }

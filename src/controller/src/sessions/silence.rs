@@ -34,7 +34,7 @@ impl Sessions {
     /// Whether the node would be cut off from a volume that is revoked there.
     ///
     /// With no disconnect pending, the node must report within one session timeout, which it may need to find a new leader.
-    pub fn is_silent(&mut self, node: &NodeId, state: &State, now: Duration) -> bool {
+    pub(crate) fn is_silent(&mut self, node: &NodeId, state: &State, now: Duration) -> bool {
         let (Some(cut_after), Some(receiving_since)) = (self.cut_after, self.receiving_since(now)) else {
             return false;
         };

@@ -5,12 +5,12 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto::node::v1;
 use state_machine::NodeId;
-use tokio_stream::Stream;
-use tonic::{Request, Response, Status, Streaming};
+use tokio_stream::{Stream, StreamExt};
+use tonic::Status;
 
 use super::core::SessionId;
 use super::recheck::Recheck;
@@ -18,6 +18,7 @@ use super::report::Report;
 use super::shell::{NodeSessions, Orders};
 use crate::node_callers::check_own_node;
 use crate::node_callers::{AdmittedNode, NodeCallers};
+use crate::platform::{Platform, before};
 
 /// Limit for the first report of a session.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,11 +26,11 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const REPORTS_PER_POLL: usize = 8;
 
 /// The response stream of a session.
-pub(crate) struct SessionStream {
-    sessions: NodeSessions,
+pub struct SessionStream<P: Platform, R> {
+    sessions: NodeSessions<P>,
     session: SessionId,
     node: NodeId,
-    reports: Streaming<v1::NodeReport>,
+    reports: R,
     orders: Orders,
     /// For a node that authenticated with a token.
     recheck: Option<Recheck>,
@@ -40,22 +41,26 @@ pub(crate) struct SessionStream {
     needs_new_token: bool,
 }
 
-impl NodeSessions {
+/// The request stream of a session.
+pub trait Reports: Stream<Item = Result<v1::NodeReport, Status>> + Unpin {}
+
+impl<T: Stream<Item = Result<v1::NodeReport, Status>> + Unpin> Reports for T {}
+
+impl<P: Platform> NodeSessions<P> {
     /// Starts a session with the node's first report, if this replica is the leader.
-    pub(crate) async fn serve(
+    pub(crate) async fn serve<R: Reports>(
         &self,
-        request: Request<Streaming<v1::NodeReport>>,
+        AdmittedNode { node, token }: AdmittedNode,
+        mut reports: R,
         callers: &NodeCallers,
-    ) -> Result<Response<SessionStream>, Status> {
-        let AdmittedNode { node, token } = AdmittedNode::of(&request)?.clone();
-        let mut reports = request.into_inner();
-        let first = tokio::time::timeout(FIRST_REPORT_TIMEOUT, reports.message());
-        let first = first.await.map_err(|_| Status::deadline_exceeded("no report in time"))??;
+    ) -> Result<SessionStream<P, R>, Status> {
+        let first = before::<P, _>(P::now() + FIRST_REPORT_TIMEOUT, reports.next()).await;
+        let first = first.ok_or_else(|| Status::deadline_exceeded("no report in time"))?;
         let first =
-            first.ok_or_else(|| Status::invalid_argument("the stream ended before its first report"))?;
+            first.ok_or_else(|| Status::invalid_argument("the stream ended before its first report"))??;
         check_own_node(&node, &first.node_id)?;
         let report = Report::parse(first).map_err(Status::invalid_argument)?;
-        let recheck = token.map(|token| Recheck::of(token, &node, callers));
+        let recheck = token.map(|token| Recheck::of(token, &node, callers, P::now()));
         let (session, orders) = self.start_session(&node, report);
         let sessions = self.clone();
         let mut stream = SessionStream {
@@ -73,11 +78,11 @@ impl NodeSessions {
         if let Ok(order) = stream.orders.try_recv() {
             stream.first = Some(order?);
         }
-        Ok(Response::new(stream))
+        Ok(stream)
     }
 }
 
-impl SessionStream {
+impl<P: Platform, R> SessionStream<P, R> {
     fn receive(&mut self, message: v1::NodeReport) -> Result<(), Status> {
         if message.node_id != self.node.as_str() {
             tracing::warn!(node = %self.node, claimed = message.node_id, "report refused: not this node");
@@ -89,7 +94,7 @@ impl SessionStream {
         }
         let report = Report::parse(message).map_err(Status::invalid_argument)?;
         if let Some(recheck) = &mut self.recheck {
-            recheck.report_received(Instant::now());
+            recheck.report_received(P::now());
         }
         self.sessions.receive(self.session, &self.node, report);
         Ok(())
@@ -101,7 +106,7 @@ impl SessionStream {
     }
 }
 
-impl Stream for SessionStream {
+impl<P: Platform, R: Reports> Stream for SessionStream<P, R> {
     type Item = Result<v1::LeaderOrder, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -143,7 +148,7 @@ impl Stream for SessionStream {
     }
 }
 
-impl Drop for SessionStream {
+impl<P: Platform, R> Drop for SessionStream<P, R> {
     fn drop(&mut self) {
         self.sessions.end_session(self.session, &self.node);
         if self.needs_new_token {

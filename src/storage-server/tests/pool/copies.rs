@@ -193,6 +193,7 @@ fn an_error_while_a_copy_is_named_is_final() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn an_error_while_a_snapshot_is_named_is_final() {
     let machine = Machine::new();
     let pool = machine.open_filled(MIB);
@@ -319,6 +320,7 @@ fn a_fragmented_volume_is_not_copied_while_its_writes_would_wait_too_long() {
 }
 
 #[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_fragmented_volume_is_free_between_the_pieces_of_its_copy() {
     let Mounted(machine) = &Mounted::new("xfs");
     let pool = Arc::new(machine.open());

@@ -7,8 +7,9 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use backend::{
     AttachmentExports, Backend, BackendError, Capacity, Claim, Claimant, Copies, Disk, DiskSpec, ExportId,
-    ExportSpec, ExportStatus, Exports, FenceIssuer, FenceNumber, Fencing, Inspection, Inventory, IsUnneeded,
-    Ownership, PoolIdentity, Presence, SnapshotSpec, StoredSnapshot, Volumes,
+    ExportSpec, ExportStatus, Exports, FenceIssuer, FenceNumber, Fencing, Host, HostKeys, Inspection,
+    Inventory, IsUnneeded, IssuedKey, KeyChange, Ownership, PoolIdentity, Presence, SnapshotSpec,
+    StoredSnapshot, Volumes,
 };
 use state_machine::{AppliancePath, CopySource, FsType, NodeId, Nqn, SnapshotContent, VolumeId};
 use tokio::sync::watch;
@@ -17,6 +18,7 @@ use super::machine::Caller;
 use super::{Change, Reply, export_id};
 use crate::appliance::copies::CopyScript;
 use crate::appliance::{Contents, TOTAL_BYTES, unavailable};
+use crate::faults::CrashPoint;
 use crate::network::Endpoint;
 use crate::runtime::sleep_ms;
 use crate::world::{World, lock};
@@ -88,7 +90,10 @@ impl SimLinuxServer {
                 });
             }
             let (caller, change) = (self.caller(), change.clone());
-            match self.ask(move |world| world.change_pool(&caller, number, &change)).await {
+            self.world.crash_at(self.from, CrashPoint::BeforeStep).await;
+            let reply = self.ask(move |world| world.change_pool(&caller, number, &change)).await;
+            self.world.crash_at(self.from, CrashPoint::AfterStep).await;
+            match reply {
                 Ok(Reply::Done(content)) => return Ok(content),
                 Ok(Reply::Refused(stored)) => self.fence.refused(number, stored)?,
                 Err(BackendError::Unavailable { .. }) => {}
@@ -108,6 +113,7 @@ impl From<SimLinuxServer> for Backend {
             exports: Exports::PerAttachment(client.clone()),
             ownership: Some(client.clone()),
             copies: Some(client.clone()),
+            keys: Some(client.clone()),
             inspection: Some(client.clone()),
             is_thin: true,
             ..Self::basic(client)
@@ -246,6 +252,18 @@ impl AttachmentExports for SimLinuxServer {
     }
 }
 
+/// The simulated server lets each host connect without a key.
+#[async_trait]
+impl HostKeys for SimLinuxServer {
+    async fn host_key(&self, _: &Host) -> Result<Option<IssuedKey>, BackendError> {
+        self.read(|_| None).await
+    }
+
+    async fn change_host_key(&self, _: &Host, _: &KeyChange) -> Result<(), BackendError> {
+        Err(BackendError::Rejected { message: "keys are not simulated".to_owned() })
+    }
+}
+
 #[async_trait]
 impl Inspection for SimLinuxServer {
     async fn inventory(&self) -> Result<Inventory, BackendError> {
@@ -253,7 +271,9 @@ impl Inspection for SimLinuxServer {
     }
 
     fn logins(&self) -> Option<watch::Receiver<()>> {
-        None
+        let (sender, logins) = watch::channel(());
+        self.world.appliance.contents().logins.push(sender);
+        Some(logins)
     }
 
     async fn end_export(&self, export: &ExportId) -> Result<(), BackendError> {

@@ -125,8 +125,9 @@ impl World {
     }
 
     pub(in crate::appliance) fn boot_server(&self) {
-        let (situation, _) = self.with_server(|Contents { server, fence, starts, .. }| {
-            *starts += 1;
+        let (situation, _) = self.with_server(|contents| {
+            contents.end_connections();
+            let Contents { server, fence, .. } = contents;
             if !server.witness.vouches_for(*fence) && !server.records.exports.is_empty() {
                 return Some(Situation::ExportsHeldBack);
             }

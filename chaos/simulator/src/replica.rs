@@ -1,40 +1,54 @@
-//! A simulated controller: the shipped replica, and loops around it that follow `src/controller` and use its
-//! cores.
-
-mod leader;
-mod pool;
-mod publish;
-mod service;
-mod sessions;
+//! The process of a controller: the shipped replica, and the shipped core around it.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use controller::{ControllerConfig, Core};
 use http_body_util::{BodyExt, Collected};
 use openraft::AsyncRuntime;
 use openraft::async_runtime::Watch;
+use proto::leader::v1::leader_server::{self, LeaderServer};
 use proto::peer::v1::peer_server::PeerServer;
-use replica::{Decided, LeaderLocation, MemberStatus, ReplicaRole, Settings, StartError, Timing};
-use state_machine::{Command, Response, State};
+use replica::{Decided, MemberStatus, ReplicaRole, Settings, StartError, Timing};
+use state_machine::{Command, NodeId, State};
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Bytes, Service, http};
 
+use super::REAP_AFTER_SECONDS;
 use super::hosts::{address_of, host_name};
 use super::platform::{SimClock, SimHost};
 use super::runtime::{
     ProcessId, SimInstant, SimRuntime, current_process, exit_process, spawn, with_clock_of,
 };
+use super::streams::Streams;
 use super::types::SimTypeConfig;
+use super::watches::SimObserver;
 use super::world::World;
-pub(crate) use service::{Failure, Outcome, Published, unavailable};
-pub(crate) use sessions::{NodeSessions, StreamId};
 
 /// Factor for Raft's timeouts, compared with production. It makes idle time cheaper to simulate.
 const TIMEOUT_FACTOR: u64 = 4;
 /// Number of log entries between two snapshots: small, so that snapshots are frequent.
 const SNAPSHOT_EVERY: u64 = 150;
+
+/// The settings of each controller. What is not here has the default of production; files and addresses are not used.
+pub(crate) static CONFIG: LazyLock<ControllerConfig> = LazyLock::new(|| {
+    let text = format!(
+        r#"
+        data_dir = ""
+        listen = "192.0.2.2:1"
+        csi_socket = ""
+        peers = []
+        tls = {{ ca = "", cert = "", key = "" }}
+        appliance = {{ address = "192.0.2.1", private_key_file = "" }}
+        volumes = {{ nvme_address = "192.0.2.1", volume_path = "/pool/csi" }}
+        reap_after_seconds = {REAP_AFTER_SECONDS}
+        "#
+    );
+    ControllerConfig::parse_unchecked(&text).expect("the settings are valid")
+});
 
 type WatchOf = <SimRuntime as AsyncRuntime>::Watch;
 pub(crate) type Sender<T> = <WatchOf as Watch>::Sender<T>;
@@ -51,10 +65,10 @@ pub(crate) struct Replica {
     pub(crate) host: usize,
     pub(crate) id: u64,
     pub(crate) process: ProcessId,
-    core: replica::Replica<SimTypeConfig>,
-    pub(crate) sessions: NodeSessions,
-    /// Number of reports that nodes sent to this controller.
-    pub(crate) report_count: Sender<u64>,
+    raft: replica::Replica<SimTypeConfig>,
+    pub(crate) core: Core<SimTypeConfig>,
+    pub(crate) observer: SimObserver,
+    pub(crate) streams: Streams,
 }
 
 fn settings(world: &World, host: usize) -> Settings {
@@ -71,23 +85,20 @@ fn settings(world: &World, host: usize) -> Settings {
 pub(crate) async fn start(world: Arc<World>, host: usize) -> Result<Arc<Replica>, StartError> {
     world.kubernetes.start_watches(host);
     let platform_host = Arc::new(SimHost { world: world.clone(), host });
-    let core = replica::Replica::start_on(platform_host, settings(&world, host), Arc::new(SimClock)).await?;
-    let replica = Arc::new(Replica {
-        id: world.id_of(host),
-        world,
-        host,
-        process: current_process(),
-        core,
-        sessions: NodeSessions::new(),
-        report_count: watched(0),
-    });
+    let raft = replica::Replica::start_on(platform_host, settings(&world, host), Arc::new(SimClock)).await?;
+    let observer = SimObserver::new(world.clone(), host);
+    let core = Core::alone(&CONFIG, raft.clone(), world.backend(host), observer.clone());
+    let core = core.expect("the metrics are valid");
+    // A simulated process is only ever killed.
+    core.tasks(&CancellationToken::new()).into_iter().for_each(spawn);
+    let (id, process, streams) = (world.id_of(host), current_process(), Streams::default());
+    let replica = Arc::new(Replica { world, host, id, process, raft, core, observer, streams });
     spawn(exit_on_failure(replica.clone()));
-    spawn(leader::run(replica.clone()));
     Ok(replica)
 }
 
 async fn exit_on_failure(replica: Arc<Replica>) {
-    let failure = replica.core.failed().await;
+    let failure = replica.raft.failed().await;
     replica.world.log_event(|| format!("replica {} exits: {failure}", replica.id));
     if matches!(failure, replica::Failure::Foreign(_)) {
         replica.world.report_foreign_directory(replica.host);
@@ -101,20 +112,19 @@ impl Replica {
         self: Arc<Self>,
         request: http::Request<Body>,
     ) -> Result<http::Response<Collected<Bytes>>, Status> {
-        let mut server = PeerServer::new(self.core.unchecked_peer_service());
-        let response = server.call(request).await.unwrap_or_else(|never: Infallible| match never {});
+        let response = if request.uri().path().contains(leader_server::SERVICE_NAME) {
+            LeaderServer::new(self.core.leader.clone()).call(request).await
+        } else {
+            PeerServer::new(self.raft.unchecked_peer_service()).call(request).await
+        };
+        let response = response.unwrap_or_else(|never: Infallible| match never {});
         let (head, body) = response.into_parts();
         Ok(http::Response::from_parts(head, body.collect().await?))
     }
 
     /// Proposes `command` through the leader.
     pub(crate) async fn propose(&self, command: Command, until: SimInstant) -> Result<Decided, String> {
-        self.core.decide(command, until).await.map_err(|error| error.to_string())
-    }
-
-    /// Proposes `command` if this replica leads in `term`. Has no time limit.
-    pub(crate) async fn propose_as_leader(&self, term: u64, command: Command) -> Option<Response> {
-        self.core.propose_as_leader(term, command).await.ok()
+        self.raft.decide(command, until.into()).await.map_err(|error| error.to_string())
     }
 
     pub(crate) async fn read<T>(
@@ -122,45 +132,41 @@ impl Replica {
         until: SimInstant,
         read: impl FnOnce(&State) -> T + Send,
     ) -> Result<T, String> {
-        self.core.read(until, read).await.map_err(|error| error.to_string())
+        self.raft.read(until.into(), read).await.map_err(|error| error.to_string())
     }
 
     /// Reads the state that this replica has applied.
     pub(crate) fn read_local<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        self.core.read_local(read)
+        self.raft.read_local(read)
     }
 
     pub(crate) fn applied_index(&self) -> u64 {
-        *self.core.watch_applied().borrow()
+        *self.raft.watch_applied().borrow()
     }
 
     /// The term in which this replica leads.
     pub(crate) fn leader_term(&self) -> Option<u64> {
-        self.core.watch_leadership().borrow().map(|leader| leader.term)
+        self.raft.watch_leadership().borrow().map(|leader| leader.term)
     }
 
     /// The replica's role in Raft. Can be called from any process.
     pub(crate) fn role(&self) -> ReplicaRole {
-        with_clock_of(self.process, || self.core.status().role)
+        with_clock_of(self.process, || self.raft.status().role)
     }
 
     /// Whether the replica votes and acknowledges without restrictions.
     pub(crate) fn participates_fully(&self) -> bool {
-        self.core.participates_fully()
+        self.raft.participates_fully()
     }
 
-    /// The leader's host, if it is known.
-    fn leader_host(&self) -> Option<usize> {
-        match self.core.leader_location() {
-            LeaderLocation::Unknown => None,
-            LeaderLocation::ThisReplica => Some(self.host),
-            LeaderLocation::Other(channel) => Some(channel.to),
-        }
+    /// Time since the node's last report by this replica's clock; none without a report. Can be called from any process.
+    pub(crate) fn silence_of(&self, node: &NodeId) -> Option<Duration> {
+        with_clock_of(self.process, || self.core.silent_for(node))
     }
 
     /// Why this leader does not have three running voters, if so. Can be called from any process.
     pub(crate) fn why_incomplete(&self) -> Option<String> {
-        let status = with_clock_of(self.process, || self.core.status());
+        let status = with_clock_of(self.process, || self.raft.status());
         let runs = |member: &MemberStatus| {
             self.world.id_of(World::host_of(member.id)) == member.id && member.answering == Some(true)
         };

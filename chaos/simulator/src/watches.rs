@@ -1,0 +1,86 @@
+//! What the shipped controller sees of the simulated Kubernetes.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use controller::platform::Observe;
+use invariants::history::Installed;
+use observer::{Answer, Index, Kind as ObjectKind, MigrationSeen, NodeSeen, UnknownReason};
+use state_machine::{Migration, NodeId, VolumeId};
+
+use super::faults::{Kind, WatchFault};
+use super::hosts::host_name;
+use super::runtime::{random, sleep_ms};
+use super::world::{World, spawn_world};
+
+/// How long watches are broken that break during a publish, in ms.
+const BROKEN_MS: (u64, u64) = (10, 4_000);
+
+#[derive(Clone)]
+pub(crate) struct SimObserver {
+    world: Arc<World>,
+    host: usize,
+    breaks_after_look: Arc<AtomicBool>,
+}
+
+impl SimObserver {
+    pub(crate) fn new(world: Arc<World>, host: usize) -> Self {
+        Self { world, host, breaks_after_look: Arc::default() }
+    }
+
+    /// A publish beside another node begins. If that fault is set, the watches break once the controller has looked at them.
+    pub(crate) fn publish_begins(&self) {
+        if self.world.kubernetes.break_in_publish(false) {
+            self.breaks_after_look.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn break_watches(&self) {
+        let (world, host) = (self.world.clone(), self.host);
+        world.kubernetes.break_watches(host);
+        // Not from the caller, which may hold the ledger's lock.
+        spawn_world(async move {
+            let kind = Kind::Watches(WatchFault::BrokenInPublish).name();
+            let fault = world.record_fault(kind, host_name(host), Installed::Yes, Some(host));
+            sleep_ms(random(|rng| rng.between(BROKEN_MS.0, BROKEN_MS.1))).await;
+            world.kubernetes.repair_watches(host);
+            world.record_healed(fault);
+        });
+    }
+}
+
+impl Observe for SimObserver {
+    fn index_of(&self, volume: &VolumeId) -> impl Deref<Target = Index> {
+        let index = self.world.kubernetes.index(self.host, volume);
+        if self.breaks_after_look.swap(false, Ordering::Relaxed) {
+            self.break_watches();
+        }
+        index
+    }
+
+    fn node(&self, node: &NodeId) -> Answer<NodeSeen> {
+        match self.world.is_out_of_service(node) {
+            Some(out_of_service) => {
+                Answer::Known(NodeSeen { uid: node.to_string(), out_of_service, deleting: false })
+            }
+            None => Answer::Unknown(UnknownReason::NotListed(ObjectKind::Node)),
+        }
+    }
+
+    fn migration(
+        &self,
+        volume: &VolumeId,
+        migration: &Migration,
+        newer_than: Instant,
+    ) -> Answer<MigrationSeen> {
+        if !self.world.kubevirt_judges_migrations {
+            return Answer::Unknown(UnknownReason::Unclear("this seed leaves it to the nodes".to_owned()));
+        }
+        self.world.kubernetes.migration(self.host, volume, migration, newer_than)
+    }
+
+    /// A simulated watch that works always counts as just listed.
+    fn refresh(&self) {}
+}
