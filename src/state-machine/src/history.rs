@@ -150,6 +150,7 @@ impl State {
         while volume.history.len() >= HISTORY_KEPT {
             volume.history.pop_front();
         }
+        volume.departures.note(&fact);
         // Spare capacity would be a large part of the ledger's memory.
         volume.history.reserve_exact(1);
         volume.history.push_back(Record { number: self.last_record, at: self.clock, fact });

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::{AttachmentMode, FsType};
 use crate::appliance::ApplianceName;
+use crate::departures::Departures;
 use crate::history::{Detachment, Record};
 use crate::ids::{AppliancePath, BootId, ByteSize, HostAddress, NodeId, VolumeId, VolumeName};
 use crate::is_default;
@@ -198,6 +199,8 @@ pub struct Volume {
     /// This ledger created it, and has never granted it to a node.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_pristine: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub departures: Departures,
 }
 
 impl Volume {
@@ -219,6 +222,7 @@ impl Volume {
             history: VecDeque::new(),
             source: None,
             is_pristine: false,
+            departures: Departures::default(),
         }
     }
 }

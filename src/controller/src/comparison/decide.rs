@@ -7,9 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use backend::{ExportId, ExportReport, Inventory};
-use state_machine::{
-    AttachmentPhase, ByteSize, Fact, Generation, State, Topic, Volume, VolumeId, VolumePhase,
-};
+use state_machine::{AttachmentPhase, ByteSize, Generation, State, Topic, Volume, VolumeId, VolumePhase};
 
 use super::{Findings, error};
 
@@ -210,14 +208,8 @@ impl Differences {
 
 /// Whether this ledger cannot know that the export has ended: an earlier ledger made it, and a VM may be running on it.
 fn may_be_of_lost_ledger(id: &ExportId, export: &ExportReport, ledger: &State) -> bool {
-    if id.generation > ledger.last_generation() {
-        return true;
-    }
-    let Some(volume) = ledger.volume(&id.volume) else { return true };
-    // A cut ends all of the volume's exports to its node.
-    let last = volume.history.iter().rev().find(|record| {
-        matches!(record.fact, Fact::Imported { .. })
-            || matches!(&record.fact, Fact::Detached { node, .. } if export.node.as_ref() == Some(node))
-    });
-    last.is_some_and(|record| matches!(record.fact, Fact::Imported { .. }))
+    id.generation > ledger.last_generation()
+        || ledger
+            .volume(&id.volume)
+            .is_none_or(|volume| volume.departures.may_have_earlier_export(export.node.as_ref()))
 }

@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use state_machine::{
-    AttachmentPhase, BootId, Command, DetachCause, Fact, Generation, NodeId, NodeMoment, Refusal, State,
-    VolumeId,
+    AttachmentPhase, BootId, Command, Generation, NodeId, NodeMoment, Refusal, State, VolumeId,
 };
 
 use super::connection::{ConnectionState, Observation, Usage};
@@ -290,11 +289,8 @@ impl Sessions {
             reports.filter(|(_, content)| has(content)).map(|(node, _)| node.clone()).collect();
         let leading_for = self.leader_term.as_ref().map(|term| now.saturating_sub(term.since));
         if leading_for.is_some_and(|leading_for| leading_for < SESSION_TIMEOUT) {
-            let records = state.volume(volume).into_iter().flat_map(|volume| &volume.history);
-            let declared_off = records.filter_map(|record| {
-                let Fact::Detached { node, cause, .. } = &record.fact else { return None };
-                (*cause != DetachCause::Reported).then_some(node)
-            });
+            let declared_off =
+                state.volume(volume).into_iter().flat_map(|volume| volume.departures.unreported());
             let without_report = declared_off.filter(|node| !self.last_report_at.contains_key(*node));
             nodes.extend(without_report.cloned());
         }

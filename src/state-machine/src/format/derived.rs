@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use crate::departures::Departures;
 use crate::history::{BY_UNPUBLISH, DetachCause, Fact, MOVED_TO, PROVEN_OFF, Record};
 use crate::ids::NodeId;
 use crate::state::{RestoreProgress, State};
@@ -34,10 +35,12 @@ impl Volume {
                 cut.cause = detach_cause(&cut.by, &cut.evidence);
             }
         }
+        self.departures = Departures::default();
         for record in &mut self.history {
             if let Fact::Detached { cause, by, evidence, .. } = &mut record.fact {
                 *cause = detach_cause(by, evidence);
             }
+            self.departures.note(&record.fact);
         }
     }
 }

@@ -91,7 +91,7 @@ frozen! {
         force_detached: ForceDetached,
         created_at: LedgerTime,
         history: VecDeque<Record>,
-    } added { appliance } derived { source, is_pristine };
+    } added { appliance } derived { source, is_pristine, departures };
 
     struct VolumeParameters {
         volume_path: AppliancePath,
