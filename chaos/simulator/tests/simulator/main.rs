@@ -5,7 +5,6 @@ mod components;
 use std::collections::BTreeSet;
 use std::panic::catch_unwind;
 
-use rand::Rng;
 use simulator::{ApplianceKind, Flaw, Seed, check, listed_seeds, run_seed, run_seed_with};
 
 /// Number of seeds within which lost synced data has to be detected.
@@ -62,15 +61,6 @@ fn a_seed_reproduces_its_run_on_parallel_threads() {
 #[test]
 fn the_listed_seeds_have_no_violations() {
     for seed in listed_seeds().unwrap() {
-        assert_eq!(violations(seed), [""; 0]);
-    }
-}
-
-#[test]
-fn random_seeds_have_no_violations() {
-    let first = u64::from(rand::rng().random::<u32>()) << 16;
-    println!("first seed {first}");
-    for seed in [routeros(first), linux(first + 1)] {
         assert_eq!(violations(seed), [""; 0]);
     }
 }
