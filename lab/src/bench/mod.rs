@@ -36,21 +36,21 @@ use samples::Samples;
 
 /// Measure publish, unpublish, linearizable reads and failover on a cluster of real processes
 ///
-/// The appliance is simulated, without latencies. Use a release build: cargo run --release -- bench
+/// The appliance is simulated, without latencies. Use an optimized build: cargo run --profile image -- bench
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
     after_long_help = "Examples:
-  cargo run --release -- bench
-  cargo run --release -- bench appliances
-  cargo run --release -- bench reap
-  cargo run --release -- bench --kills 100
-  cargo run --release -- bench scale --volumes 100000
-  cargo run --release -- bench sessions
-  cargo run --release -- bench reconnect
-  cargo run --release -- bench timers
-  cargo run --release -- bench webhook
-  cargo run --release --features etcd -- bench --etcd http://127.0.0.1:2379"
+  cargo run --profile image -- bench
+  cargo run --profile image -- bench appliances
+  cargo run --profile image -- bench reap
+  cargo run --profile image -- bench --kills 100
+  cargo run --profile image -- bench scale --volumes 100000
+  cargo run --profile image -- bench sessions
+  cargo run --profile image -- bench reconnect
+  cargo run --profile image -- bench timers
+  cargo run --profile image -- bench webhook
+  cargo run --profile image --features etcd -- bench --etcd http://127.0.0.1:2379"
 )]
 pub struct BenchArguments {
     /// Duration of each measurement of publishes and reads, in seconds
