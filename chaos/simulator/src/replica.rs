@@ -11,7 +11,7 @@ use openraft::async_runtime::Watch;
 use proto::leader::v1::leader_server::{self, LeaderServer};
 use proto::peer::v1::peer_server::PeerServer;
 use replica::{Decided, MemberStatus, ReplicaRole, Settings, StartError, Timing};
-use state_machine::{Command, NodeId, State};
+use state_machine::{Command, NodeId, State, VolumeId};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
@@ -67,7 +67,7 @@ pub(crate) struct Replica {
     pub(crate) process: ProcessId,
     raft: replica::Replica<SimTypeConfig>,
     pub(crate) core: Core<SimTypeConfig>,
-    pub(crate) observer: SimObserver,
+    observer: SimObserver,
     pub(crate) streams: Streams,
 }
 
@@ -157,6 +157,17 @@ impl Replica {
     /// Whether the replica votes and acknowledges without restrictions.
     pub(crate) fn participates_fully(&self) -> bool {
         self.raft.participates_fully()
+    }
+
+    /// Precedes each request for which the controller asks Kubernetes whether the node may have the volume.
+    pub(crate) fn before_admission(&self, volume: &str, node: &str) {
+        let is_second = |state: &State| {
+            let known = state.volume(&VolumeId::parse(volume).ok()?)?;
+            Some(known.attachments.keys().any(|holder| holder.as_str() != node))
+        };
+        if self.read_local(is_second) == Some(true) {
+            self.observer.second_node_asks();
+        }
     }
 
     /// Time since the node's last report by this replica's clock; none without a report. Can be called from any process.

@@ -123,11 +123,7 @@ impl Replica {
         node: &NodeId,
         shared: bool,
     ) -> Result<Published, Status> {
-        if self
-            .read_local(|state| state.volume(id).is_some_and(|v| v.attachments.keys().any(|at| at != node)))
-        {
-            self.observer.publish_begins();
-        }
+        self.before_admission(id.as_str(), node.as_str());
         let message = v1::ControllerPublishVolumeRequest {
             volume_id: id.to_string(),
             node_id: node.to_string(),

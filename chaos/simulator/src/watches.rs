@@ -30,8 +30,9 @@ impl SimObserver {
         Self { world, host, breaks_after_look: Arc::default() }
     }
 
-    /// A publish beside another node begins. If that fault is set, the watches break once the controller has looked at them.
-    pub(crate) fn publish_begins(&self) {
+    /// A publish or a connect beside another node begins. If that fault is set, the watches break once the controller has looked
+    /// at them.
+    pub(crate) fn second_node_asks(&self) {
         if self.world.kubernetes.break_in_publish(false) {
             self.breaks_after_look.store(true, Ordering::Relaxed);
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use controller::{AdmittedNode, Gateway};
+use controller::AdmittedNode;
 use futures::future::BoxFuture;
 use proto::node::v1;
 use proto::node::v1::node_gateway_server::NodeGateway;
@@ -15,7 +15,6 @@ use crate::network::Endpoint;
 use crate::replica::Replica;
 use crate::runtime::{SimInstant, random, sleep_ms};
 use crate::sidecars::request;
-use crate::types::SimTypeConfig;
 use crate::world::World;
 
 /// Time limit for an answer of the controllers, and for that of one of them.
@@ -35,7 +34,7 @@ pub(super) enum AttachmentState {
     Revoking(Generation),
 }
 
-type Method<Q, A> = fn(&Gateway<SimTypeConfig>, Request<Q>) -> BoxFuture<'_, Result<Response<A>, Status>>;
+type Method<Q, A> = fn(&Replica, Request<Q>) -> BoxFuture<'_, Result<Response<A>, Status>>;
 
 impl World {
     /// Asks each replica in turn until one has an answer.
@@ -54,7 +53,7 @@ impl World {
             let serve = move |replica: Arc<Replica>| {
                 let mut request = request(message.clone(), limit);
                 request.extensions_mut().insert(caller.clone());
-                async move { method(&replica.core.gateway, request).await }
+                async move { method(&replica, request).await }
             };
             match self.call(Endpoint::Node(node), to, limit, serve).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
@@ -80,7 +79,9 @@ impl World {
                 max_volumes: 0,
                 replaces_boot_id: replaces,
             };
-            let Ok(reply) = self.ask_gateway(node, |to, asked| to.register(asked), message).await else {
+            let Ok(reply) =
+                self.ask_gateway(node, |to, asked| to.core.gateway.register(asked), message).await
+            else {
                 return false;
             };
             if reply.present_boot_id == boot.as_str() {
@@ -108,7 +109,11 @@ impl World {
             generation: generation.0,
             can_authenticate: true,
         };
-        let reply = self.ask_gateway(node, |to, asked| to.permit_connect(asked), message).await?;
+        let permit: Method<v1::PermitConnectRequest, _> = |to, asked| {
+            to.before_admission(&asked.get_ref().volume_id, &asked.get_ref().node_id);
+            to.core.gateway.permit_connect(asked)
+        };
+        let reply = self.ask_gateway(node, permit, message).await?;
         Ok(if reply.stands { Ok(()) } else { Err(reply.reason) })
     }
 
@@ -124,7 +129,9 @@ impl World {
             since_boot_ns: moment.since_boot_ns,
             volume_id: volume.to_string(),
         };
-        self.ask_gateway(node, |to, asked| to.report_disconnected(asked), message).await.map(drop)
+        self.ask_gateway(node, |to, asked| to.core.gateway.report_disconnected(asked), message)
+            .await
+            .map(drop)
     }
 
     pub(super) async fn attachment_state(
@@ -134,7 +141,8 @@ impl World {
     ) -> Result<AttachmentState, NodeError> {
         let node_id = self.nodes[node].id.to_string();
         let message = v1::DescribeVolumesRequest { node_id, volume_ids: vec![volume.to_string()] };
-        let reply = self.ask_gateway(node, |to, asked| to.describe_volumes(asked), message).await?;
+        let reply =
+            self.ask_gateway(node, |to, asked| to.core.gateway.describe_volumes(asked), message).await?;
         let Some(known) = reply.volumes.first().filter(|volume| volume.known) else {
             return Ok(AttachmentState::Unknown);
         };
@@ -159,7 +167,7 @@ impl World {
             volume_id: volume.to_string(),
             generation: generation.0,
         };
-        self.ask_gateway(node, |to, asked| to.check_export(asked), message)
+        self.ask_gateway(node, |to, asked| to.core.gateway.check_export(asked), message)
             .await
             .is_ok_and(|reply| reply.is_cut)
     }

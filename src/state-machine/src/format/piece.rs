@@ -5,6 +5,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::frozen::Frozen;
 use super::state::{COPY_PIECE_VERSION, Released, does_not_fit, has_v6_part, unsupported};
 use super::{v2, v6};
+use crate::history::Fact;
 use crate::state::State;
 use crate::version::NAMED_VERSION;
 use crate::volume::Volume;
@@ -26,7 +27,9 @@ impl State {
         let restored = |piece: &Self| {
             let mut restored = Self { restore: Default::default(), ..piece.clone() };
             for (id, volume) in &piece.volumes {
-                restored.volumes.insert(id.clone(), Volume { is_pristine: false, ..volume.clone() });
+                let mut volume = Volume { is_pristine: false, ..volume.clone() };
+                volume.departures.note(&Fact::Imported { from: String::new() });
+                restored.volumes.insert(id.clone(), volume);
             }
             restored
         };
