@@ -43,6 +43,8 @@ pub use hand_over::hand_over;
 pub use node_callers::AdmittedNode;
 pub use node_gateway::Gateway;
 pub use ownership::{Member, Standing};
+#[doc(hidden)]
+pub use recovery::rehearse_backup;
 pub use run::{RunError, run};
 pub use service::{ControllerService, MAX_VOLUMES};
 pub use sessions::{LeaderService, Reports, SessionStream};

@@ -45,5 +45,7 @@ mod volumes;
 pub use channel::connect_lazily;
 pub use config::{Deadlines, FabricConfig, NodeConfig, TlsFiles};
 pub use gateway::ChannelError;
+#[doc(hidden)]
+pub use mounts::count_mounts;
 pub use run::{RunError, run};
 pub use steps::Step;

@@ -37,6 +37,8 @@ pub use tokens::{
     TokenIdentity, Tokens,
 };
 pub use watch::{LIST_PAGE, LIST_TIMEOUT, Observer, Settings, SimulatedKubernetes, WATCH_TIMEOUT_SECONDS};
+#[doc(hidden)]
+pub use webhook::uid_of_review;
 pub use webhook::{
     CREATE_PATH, DELETE_PATH, Hold, MAX_REVIEW_BYTES, RESPONSE_TIMEOUT, TimeLimits, Webhook, WebhookOutcome,
     WebhookSettings,

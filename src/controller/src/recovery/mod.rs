@@ -41,6 +41,11 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// it would need this many elections to pass the fence.
 const EPOCH_MARGIN: u64 = 1 << 16;
 
+/// For tests/fuzz: parses a backup, and restores it into a temporary ledger.
+pub fn rehearse_backup(file: &[u8]) -> Result<state_machine::State, String> {
+    backup::decode(file)?.rehearse()
+}
+
 pub(crate) type BackupStream = BoxStream<'static, Result<FilePart, Status>>;
 
 #[derive(Clone)]

@@ -28,6 +28,11 @@ pub(crate) use bounded::with_timeout;
 pub(crate) use fake::FakeMounts;
 pub(crate) use kernel::KernelMounts;
 
+/// For tests/fuzz: the number of mounts in a table of the kernel.
+pub fn count_mounts(mountinfo: &str) -> Result<usize, String> {
+    mountinfo::parse(mountinfo).map(|mounts| mounts.len())
+}
+
 use crate::fabric::{Device, DeviceId};
 use crate::tool::ToolError;
 

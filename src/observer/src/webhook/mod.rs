@@ -49,6 +49,11 @@ pub const DELETE_PATH: &str = "/hotplug/delete";
 /// For new attachment pods.
 pub const CREATE_PATH: &str = "/hotplug/create";
 
+/// For tests/fuzz: the UID of an AdmissionReview, if the webhook accepts it.
+pub fn uid_of_review(body: Vec<u8>) -> Option<String> {
+    review::Request::parse(body).ok().map(|request| request.uid)
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebhookSettings {
     pub guard: Settings,
