@@ -111,7 +111,7 @@ struct Inner {
     timers: BTreeMap<(u64, u64), Waker>,
     last_timer: u64,
     processes: Vec<Process>,
-    current: Option<(TaskId, ProcessId)>,
+    current: ProcessId,
     rng: SimRng,
     polls: u64,
     is_shuffled: bool,
@@ -151,7 +151,7 @@ impl Executor {
             timers: BTreeMap::new(),
             last_timer: 0,
             processes: Vec::new(),
-            current: None,
+            current: WORLD,
             rng,
             polls: 0,
             is_shuffled,
@@ -183,7 +183,7 @@ impl Executor {
 
     pub(super) fn spawn(&self, process: Option<ProcessId>, future: TaskFuture) {
         let mut inner = self.inner.borrow_mut();
-        let process = process.unwrap_or_else(|| inner.current_process());
+        let process = process.unwrap_or_else(|| inner.current);
         if inner.process(process).has_ended {
             drop(inner);
             drop(future);
@@ -207,24 +207,21 @@ impl Executor {
 
     pub(super) fn local_now_ns(&self) -> u64 {
         let inner = self.inner.borrow();
-        inner.process(inner.current_process()).clock.local(inner.now_ns)
+        inner.process(inner.current).clock.local(inner.now_ns)
     }
 
     pub(super) fn wall_now_ns(&self) -> u64 {
         let inner = self.inner.borrow();
-        let offset = inner.process(inner.current_process()).wall_offset_ns;
+        let offset = inner.process(inner.current).wall_offset_ns;
         u64::try_from((i128::from(inner.now_ns) + offset).max(0)).unwrap_or(u64::MAX)
     }
 
     pub(super) fn current_process(&self) -> ProcessId {
-        self.inner.borrow().current_process()
+        self.inner.borrow().current
     }
 
     pub(super) fn with_clock_of<T>(&self, process: ProcessId, read: impl FnOnce() -> T) -> T {
-        let previous = self.inner.borrow().current;
-        if let Some((_, current)) = &mut self.inner.borrow_mut().current {
-            *current = process;
-        }
+        let previous = std::mem::replace(&mut self.inner.borrow_mut().current, process);
         let value = read();
         self.inner.borrow_mut().current = previous;
         value
@@ -241,7 +238,7 @@ impl Executor {
     /// Wakes the waker when the current process's clock shows `local_ns`.
     pub(super) fn add_timer(&self, local_ns: u64, waker: Waker) -> (u64, u64) {
         let mut inner = self.inner.borrow_mut();
-        let at = inner.process(inner.current_process()).clock.true_at(local_ns).max(inner.now_ns);
+        let at = inner.process(inner.current).clock.true_at(local_ns).max(inner.now_ns);
         inner.last_timer += 1;
         let key = (at, inner.last_timer);
         inner.timers.insert(key, waker);
@@ -311,7 +308,8 @@ impl Executor {
                 }
             }
         }
-        drop(dropped);
+        // What a destructor spawns belongs to the process that has ended, and never runs.
+        self.with_clock_of(process, || drop(dropped));
     }
 
     /// Runs until `is_done`. Fails if no task is ready and no timer is set.
@@ -358,7 +356,7 @@ impl Executor {
             }
             task.waker.is_queued.store(false, Ordering::Relaxed);
             let Some(future) = task.future.take() else { return true };
-            inner.current = Some((id, process));
+            inner.current = process;
             inner.polls += 1;
             (future, Waker::from(task.waker.clone()), process)
         };
@@ -390,7 +388,7 @@ impl Executor {
         drop(inner);
         // Destructors may still ask for the current process.
         drop(ended);
-        self.inner.borrow_mut().current = None;
+        self.inner.borrow_mut().current = WORLD;
     }
 
     fn count_down(&self, process: ProcessId) {
@@ -434,10 +432,6 @@ impl Executor {
 }
 
 impl Inner {
-    fn current_process(&self) -> ProcessId {
-        self.current.map_or(WORLD, |(_, process)| process)
-    }
-
     fn process(&self, process: ProcessId) -> &Process {
         &self.processes[process.0 as usize]
     }

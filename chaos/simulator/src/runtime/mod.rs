@@ -69,7 +69,10 @@ impl Simulation {
 
 impl Drop for Simulation {
     fn drop(&mut self) {
-        if !std::thread::panicking() {
+        if std::thread::panicking() {
+            // The destructors of the tasks could panic again, which would end the program without a report.
+            std::mem::forget(self.executor.clone());
+        } else {
             self.executor.clear();
         }
         Executor::enter(None);
