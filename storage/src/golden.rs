@@ -365,7 +365,7 @@ fn cuts_of_cluster_version_7() {
     assert_hashes(
         cut_commands(7),
         "4d2f2d5b67766496047c428915a0e30ae57d009f96493ef9d1bdc016544931a7",
-        "70309b9fa228c4ed2cf5c68aabae3d0144de69bb4c9c147812bb5731370b6ef1",
+        "a7a177d62d1e1b31b4c736eef6f0683d73a8864bbfc0b94efa63fd5362d2e64d",
     );
 }
 

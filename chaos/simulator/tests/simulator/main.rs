@@ -50,6 +50,7 @@ fn a_seed_reproduces_its_run() {
 }
 
 #[test]
+#[ignore = "slow: tests/all runs it"]
 fn a_seed_reproduces_its_run_on_parallel_threads() {
     let digest = || run_seed(routeros(3)).digest;
     let others: Vec<_> = (0..2).map(|_| std::thread::spawn(digest)).collect();
@@ -71,6 +72,7 @@ fn lost_synced_data_is_detected() {
 }
 
 #[test]
+#[ignore = "slow: tests/all runs it"]
 fn a_wiped_replica_that_reuses_its_id_is_detected() {
     assert!(is_detected(Flaw::ReusesIdAfterWipe, SEEDS_TO_DETECT_REUSED_ID));
 }

@@ -4,7 +4,6 @@ pub(crate) mod fixture;
 pub(crate) mod gateway;
 pub(crate) mod requests;
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use node::{Deadlines, FabricConfig, NodeConfig, RunError};
@@ -12,7 +11,7 @@ use proto::csi::v1::node_client::NodeClient;
 use tempfile::TempDir;
 pub(crate) use testkit::{PATIENCE, wait_for};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
@@ -41,7 +40,12 @@ impl TestNode {
     pub(crate) async fn start(config: NodeConfig) -> Self {
         let started = Self::launch(config);
         let mut client = started.client.clone();
-        wait_for("the node's socket", async || client.node_get_info(requests::info()).await.is_ok()).await;
+        let is_over =
+            async || started.running.is_finished() || client.node_get_info(requests::info()).await.is_ok();
+        wait_for("the node's socket", is_over).await;
+        if started.running.is_finished() {
+            panic!("the node has ended: {:?}", started.running.await);
+        }
         started
     }
 
@@ -92,9 +96,13 @@ pub(crate) fn config(directory: &Path, gateway: &gateway::Gateway) -> NodeConfig
     }
 }
 
-/// An unused address.
+/// An address that refuses connections until a node listens on it. It stays bound, or the kernel could give it to another test.
 pub(crate) fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    let socket = Box::leak(Box::new(TcpSocket::new_v4().unwrap()));
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    // Only now, so that the kernel has chosen a port that nobody shares.
+    socket.set_reuseaddr(true).unwrap();
+    socket.local_addr().unwrap().to_string()
 }
 
 /// A temporary directory, with its path as the kernel prints it.
