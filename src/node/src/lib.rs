@@ -12,6 +12,10 @@ mod config;
 mod credentials;
 mod expand;
 mod exports;
+#[cfg_attr(
+    not(feature = "fake"),
+    allow(irrefutable_let_patterns, reason = "only the fake has devices without a number")
+)]
 mod fabric;
 #[cfg(feature = "fake")]
 mod fake_machine;
