@@ -38,7 +38,7 @@ impl fmt::Debug for BearerToken {
     }
 }
 
-/// An authenticated node. [`AdmitNodes`] adds it to the extensions of each request.
+/// An authenticated node. `AdmitNodes` adds it to the extensions of each request.
 #[derive(Debug, Clone)]
 pub struct AdmittedNode {
     pub(crate) node: NodeId,
