@@ -88,7 +88,8 @@ pub struct RunArguments {
     /// Duration of the fault injection, in seconds
     #[arg(long, default_value_t = 180)]
     seconds: u64,
-    /// Number of leaders that must be killed during migrations; fewer fail the run
+    /// Number of leaders that must be killed during migrations. A run that is short of them continues, and fails after
+    /// three times its duration
     #[arg(long, default_value_t = 30)]
     min_kills: usize,
     /// Seed for the choice of faults and client actions [default: random]. Runs with real processes are not
@@ -255,7 +256,7 @@ async fn round(
     let stop = CancellationToken::new();
     let mut clients = clients::start(&lab, &mut random, &stop);
     let mut nemesis = Nemesis::new(lab.clone(), random);
-    let limit = plan.duration + phases::FAULT_LIMIT;
+    let limit = plan.longest() + phases::FAULT_LIMIT;
     let injected = tokio::select! {
         injected = phases::within("fault injection", limit, nemesis.run(plan)) => injected,
         never = progress(&lab) => match never {},

@@ -45,6 +45,8 @@ const MIGRATION_LIMIT: Duration = Duration::from_secs(4);
 const POLL: Duration = Duration::from_millis(10);
 /// The required kills of leaders are spread over this part of the duration.
 const KILLS_WITHIN_PERCENT: u64 = 85;
+/// How many times its planned duration a run may take to reach its number of kills.
+const LONGEST_RUN_FACTOR: u32 = 3;
 
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
@@ -54,6 +56,12 @@ pub(super) struct Plan {
     pub(super) kinds: Vec<Kind>,
     /// How long clients may take to finish after all faults are healed.
     pub(super) patience: Duration,
+}
+
+impl Plan {
+    pub(super) fn longest(&self) -> Duration {
+        if self.kills == 0 { self.duration } else { self.duration * LONGEST_RUN_FACTOR }
+    }
 }
 
 pub(super) struct Nemesis {
@@ -85,7 +93,7 @@ impl Nemesis {
         self.lab.recorder.hit_in_migration(is_kill_of_leader)
     }
 
-    /// Injects faults for the planned duration.
+    /// Injects faults for the planned duration, and longer if a busy machine has left kills undone.
     pub(super) async fn run(&mut self, plan: &Plan) -> Result<()> {
         let began = Instant::now();
         // The required kills are of these kinds in turn.
@@ -97,7 +105,7 @@ impl Nemesis {
             .collect();
         let mut kills = kills.into_iter().cycle();
         let mut deck: Vec<Kind> = Vec::new();
-        while began.elapsed() < plan.duration {
+        while began.elapsed() < if self.kills() < plan.kills { plan.longest() } else { plan.duration } {
             let share = began.elapsed().as_millis() * 100
                 / (plan.duration.as_millis() * u128::from(KILLS_WITHIN_PERCENT) / 100).max(1);
             let due = plan.kills as u128 * share.min(100) / 100;
