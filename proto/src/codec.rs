@@ -20,8 +20,8 @@ const SEND_AT_BYTES: usize = 8 * 1024;
 /// Fields of a message and of the messages in it. An empty element of a list has 2 bytes, and takes up to 80 in memory.
 /// The largest report, of 4,096 volumes, has room for 32 fields in each.
 const MAX_FIELDS: usize = 1 << 17;
-/// The protocol has messages in messages in messages, and none deeper.
-const MESSAGE_LEVELS: usize = 3;
+/// The protocol's deepest messages are the counters of a volume in the I/O sample of a report.
+const MESSAGE_LEVELS: usize = 4;
 
 /// The codec of the node protocol, in which the leader has a stream for each node.
 #[derive(Debug, Clone)]

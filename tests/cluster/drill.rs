@@ -65,7 +65,7 @@ async fn the_pages_of_the_list_have_each_volume_once() -> Result<()> {
         let first =
             operator.list_volumes(ListVolumesRequest { limit: 2, ..Default::default() }).await?.into_inner();
         let last = operator
-            .list_volumes(ListVolumesRequest { after: first.next, limit: 2, known_node_id: None })
+            .list_volumes(ListVolumesRequest { after: first.next, limit: 2, ..Default::default() })
             .await?
             .into_inner();
         ensure!(first.volumes.len() == 2 && last.next.is_none());

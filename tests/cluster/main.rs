@@ -15,6 +15,7 @@
 //! - `hand_over`: the leader is terminated or hands over
 //! - `drill`: the command that measures a change of leader; lists in pages
 //! - `status_page`: the page in Chromium, which `browser` drives
+//! - `view`: claims and VMs by name, space, nodes and I/O in `ctl` and the metrics; the samples of `dev`
 //! - `package`: the program from the Debian package
 //! - `certificates`: certificates in Secrets, and a cluster that uses them
 //! - `rotation`: certificates and their authority are replaced at run time
@@ -66,4 +67,5 @@ mod sessions;
 mod snapshots;
 mod status_page;
 mod topology;
+mod view;
 mod wiped;

@@ -4,8 +4,10 @@ use std::fs;
 use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
+use futures::{StreamExt, TryStreamExt, stream};
 use lab::dev::STORAGE_SERVER;
 use tests::Lab;
+use tests::kubernetes::{SimulatedApiServer, objects};
 use tests::requests::{MIB, create, publish, retry, volume_id};
 
 use crate::browser::Browser;
@@ -56,4 +58,58 @@ async fn the_page_follows_the_ledger_shows_markup_as_text_and_fits_a_phone() -> 
         browser.wait_for_text(MARKUP).await
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_shows_three_volumes_and_three_thousand_by_name() -> Result<()> {
+    let kubernetes = SimulatedApiServer::start(["node-a", "node-b"].map(objects::node)).await?;
+    // On a disk, the server's syncs would take a minute.
+    let memory = tempfile::Builder::new().prefix("rds-csi-").tempdir_in("/dev/shm")?;
+    let cluster = crate::linux::cluster().controllers(1).directory(memory.path());
+    Lab::run_on(cluster.api_server(kubernetes.address()).status_pages(), async |lab| {
+        let csi = lab.csi(CONTROLLER)?;
+        let claim = async |name: String| {
+            let id = volume_id(retry("create", || csi.create(create(&id_of(&name), 2 * 1024 * MIB))).await?);
+            kubernetes.put(objects::bound_claim(&id, &name));
+            anyhow::Ok(id)
+        };
+        let root = claim("web-root".to_owned()).await?;
+        // The API server refuses such a name; the page must not depend on that.
+        claim(MARKUP.to_owned()).await?;
+        claim("a-claim-with-the-longest-name-that-anybody-has-typed-so-far-0123456789".to_owned()).await?;
+        retry("publish", || csi.publish(publish(&root, "node-a"))).await?;
+        retry("snapshot", || csi.snapshot("night", &root)).await?;
+        kubernetes.put([objects::vmi("<b>web</b>", "node-a", "1Gi", &["web-root"])]);
+
+        let profile = tempfile::tempdir()?;
+        let mut browser = Browser::start(profile.path()).await?;
+        browser.open(&lab.page_url(CONTROLLER).unwrap_or_default()).await?;
+        for text in
+            ["Volumes (3)", MARKUP, "<b>web</b>", "Snapshots (1)", "authenticated", "volumes have 6 GiB"]
+        {
+            browser.wait_for_text(text).await?;
+        }
+        ensure!(browser.evaluate("document.querySelectorAll('img, b').length").await? == 0);
+        browser.expect_fits("3-volumes-desktop", 1200).await?;
+        browser.expect_fits("3-volumes-phone", 360).await?;
+
+        let more = stream::iter(3..3_000).map(|number| claim(format!("disk-{number:04}")));
+        more.buffer_unordered(16).try_collect::<Vec<_>>().await?;
+        for text in ["Volumes (3000)", "volumes have 5.9 TiB", "Show 190 more"] {
+            browser.wait_for_text(text).await?;
+        }
+        browser.expect_fits("3000-volumes-desktop", 1200).await?;
+        browser.expect_fits("3000-volumes-phone", 360).await?;
+        browser.evaluate("document.querySelector('button').click()").await?;
+        browser.wait_for_text("2800 more are not listed").await?;
+        browser.evaluate("search.value = ' VMS/disk-2999'; search.dispatchEvent(new Event('input'))").await?;
+        browser.wait_for_text("Volumes (1)").await?;
+        browser.wait_for_text("vms/disk-2999").await
+    })
+    .await
+}
+
+/// A volume's name, of the characters that CSI allows.
+fn id_of(claim: &str) -> String {
+    claim.replace(|character: char| !character.is_ascii_alphanumeric(), "-")
 }

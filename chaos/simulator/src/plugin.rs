@@ -151,6 +151,7 @@ impl Session<'_> {
             incomplete: String::new(),
             volumes: if unchanged { Vec::new() } else { content.clone() },
             is_receipt: false,
+            io: None,
         };
         self.last_report = Some(content);
         self.sequence += 1;

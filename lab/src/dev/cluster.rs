@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -129,6 +129,18 @@ impl ClusterBuilder {
         self
     }
 
+    /// Lets the controllers watch the simulated Kubernetes at this address.
+    pub fn api_server(mut self, address: SocketAddr) -> Self {
+        self.settings.api_server = Some(address);
+        self
+    }
+
+    /// Each controller serves its status page, at [`Cluster::page_url`].
+    pub fn status_pages(mut self) -> Self {
+        self.layout.has_status_pages = true;
+        self
+    }
+
     pub(crate) fn layout_options(mut self, options: LayoutOptions) -> Self {
         self.layout = options;
         self
@@ -219,9 +231,9 @@ fn lock(directory: &Path) -> anyhow::Result<File> {
         Ok(()) => Ok(opened),
         Err(TryLockError::WouldBlock) => bail!(
             "a cluster is already running in {}: stop it first, or use another --data-dir; \
-             to inspect it, run: {}",
+             to inspect it, run: {} status",
             directory.display(),
-            files::status_command(directory)
+            files::ctl_command(directory)
         ),
         // Some file systems do not support locks.
         Err(TryLockError::Error(error)) => {
@@ -322,6 +334,11 @@ impl Cluster {
 
     pub fn csi_socket(&self, name: &str) -> PathBuf {
         self.layout.csi_socket(name)
+    }
+
+    /// `None` unless the builder has asked for status pages.
+    pub fn page_url(&self, controller: &str) -> Option<String> {
+        Some(format!("http://{}/", self.layout.controller(controller).ok()?.page_address()?))
     }
 
     pub fn config_path(&self, name: &str) -> PathBuf {

@@ -35,6 +35,16 @@ impl Cluster {
         fs::write(&file, HOLDER).with_context(|| format!("cannot write {}", file.display()))
     }
 
+    /// Sets the simulated I/O counters of the volume's device, in the format of a block device's `stat`.
+    pub fn set_stat(&self, node: &str, volume: &str, stat: &str) -> anyhow::Result<()> {
+        let file = self.fake_file(node, "stat", volume);
+        let next = file.with_extension("next");
+        fs::create_dir_all(file.parent().context("the file has no directory")?)?;
+        // The node plugin must not read half of it.
+        let written = fs::write(&next, stat).and_then(|()| fs::rename(&next, &file));
+        written.with_context(|| format!("cannot write {}", file.display()))
+    }
+
     /// Closes the device again, if it was open.
     pub fn close_device(&self, node: &str, volume: &str) -> anyhow::Result<()> {
         let file = self.fake_file(node, "held", volume);

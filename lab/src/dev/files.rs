@@ -1,6 +1,7 @@
 //! Writes the keys, certificates and settings files of a cluster's processes.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -29,6 +30,8 @@ struct ControllerFile {
     csi_socket: String,
     metrics_address: String,
     #[serde(skip_serializing_if = "Option::is_none")]
+    status_page_address: Option<SocketAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     reap_after_seconds: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     cut_after_ms: Option<u32>,
@@ -38,7 +41,15 @@ struct ControllerFile {
     tls: TlsSection,
     appliance: ApplianceSection,
     volumes: VolumesSection,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kubernetes: Option<KubernetesSection>,
     peers: Vec<PeerSection>,
+}
+
+#[derive(Serialize)]
+struct KubernetesSection {
+    enabled: bool,
+    simulated_api_server: String,
 }
 
 #[derive(Serialize)]
@@ -110,11 +121,10 @@ pub(crate) fn operator_access(directory: &Path) -> PathBuf {
     directory.join("ctl.toml")
 }
 
-/// The command that inspects the cluster in `directory`. This program may not be in PATH, for example after
-/// `cargo run`.
-pub(crate) fn status_command(directory: &Path) -> String {
+/// `ctl` for the cluster in `directory`. This program may not be in PATH, for example after `cargo run`.
+pub(crate) fn ctl_command(directory: &Path) -> String {
     let program = std::env::current_exe().unwrap_or_else(|_| "rds-csi".into());
-    format!("{} ctl --config {} status", program.display(), operator_access(directory).display())
+    format!("{} ctl --config {}", program.display(), operator_access(directory).display())
 }
 
 /// After a reboot of this machine, the next start of a cluster waits this long. The default of 40 s protects
@@ -127,6 +137,8 @@ pub(crate) struct Settings {
     pub(crate) latencies: SimulatedLatencies,
     /// Used instead of the simulated appliance.
     pub(crate) external_appliance: Option<ExternalAppliance>,
+    /// Of a simulated Kubernetes.
+    pub(crate) api_server: Option<SocketAddr>,
     pub(crate) reap_after_seconds: Option<u32>,
     pub(crate) cut_after_ms: Option<u32>,
     pub(crate) election_min_ms: Option<u32>,
@@ -141,6 +153,7 @@ impl Default for Settings {
         Self {
             latencies: SimulatedLatencies::default(),
             external_appliance: None,
+            api_server: None,
             reap_after_seconds: None,
             cut_after_ms: None,
             election_min_ms: None,
@@ -149,6 +162,11 @@ impl Default for Settings {
             reboot_silence_seconds: REBOOT_SILENCE_SECONDS,
         }
     }
+}
+
+/// A volume's file in a Linux server's pool.
+pub(crate) fn volume_file(layout: &Layout, volume: &str) -> PathBuf {
+    layout.backing_directory().join(VOLUME_PATH.trim_start_matches('/')).join(format!("{volume}.img"))
 }
 
 pub(crate) fn server_config(layout: &Layout) -> ServerConfig {
@@ -242,6 +260,7 @@ impl<'a> Writer<'a> {
             listen: controller.address().to_string(),
             csi_socket: self.endpoint(&controller.name),
             metrics_address: controller.metrics_address().to_string(),
+            status_page_address: controller.page_address(),
             reap_after_seconds: self.settings.reap_after_seconds,
             cut_after_ms: self.settings.cut_after_ms,
             timing: self.settings.election_min_ms.map(|ms| TimingSection {
@@ -264,6 +283,10 @@ impl<'a> Writer<'a> {
                 nvme_address: appliance.nvme_address.to_string(),
                 volume_path: VOLUME_PATH.to_owned(),
             },
+            kubernetes: self.settings.api_server.map(|address| KubernetesSection {
+                enabled: true,
+                simulated_api_server: format!("http://{address}"),
+            }),
             peers: self.layout.controllers.iter().map(peer).collect(),
         };
         write_toml(&self.layout.config_path(&controller.name), &file)

@@ -66,6 +66,9 @@ pub(crate) struct ControllerLayout {
     ip: Option<IpAddr>,
     port: u16,
     metrics_port: u16,
+    /// Chosen anew at each start, if the options ask for it.
+    #[serde(skip)]
+    page_port: Option<u16>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -83,6 +86,10 @@ impl ControllerLayout {
 
     pub(crate) fn metrics_address(&self) -> SocketAddr {
         SocketAddr::new(self.ip(), self.metrics_port)
+    }
+
+    pub(crate) fn page_address(&self) -> Option<SocketAddr> {
+        self.page_port.map(ports::address)
     }
 
     fn ip(&self) -> IpAddr {
@@ -122,6 +129,7 @@ pub(crate) struct LayoutOptions {
     pub(crate) appliance: Option<Appliance>,
     /// The addresses of the controllers, in their order, instead of the loopback interface.
     pub(crate) controller_addresses: Vec<IpAddr>,
+    pub(crate) has_status_pages: bool,
 }
 
 const DEFAULT_CONTROLLERS: u32 = 3;
@@ -158,6 +166,9 @@ impl Layout {
             Some(layout) => layout.checked_against(options)?,
             None => Self::create(&directory, options),
         };
+        for controller in &mut layout.controllers {
+            controller.page_port = options.has_status_pages.then_some(NOT_CHOSEN);
+        }
         layout.reserve_ports()?;
         layout.save()?;
         Ok(layout)
@@ -218,6 +229,7 @@ impl Layout {
                     ip: options.controller_addresses.get(index as usize).copied(),
                     port: NOT_CHOSEN,
                     metrics_port: NOT_CHOSEN,
+                    page_port: None,
                 })
                 .collect(),
             nodes: ('a'..='z')
@@ -259,7 +271,10 @@ impl Layout {
     }
 
     fn ports(&mut self) -> Vec<&mut u16> {
-        let controllers = self.controllers.iter_mut().flat_map(|one| [&mut one.port, &mut one.metrics_port]);
+        let controllers = self
+            .controllers
+            .iter_mut()
+            .flat_map(|one| [&mut one.port, &mut one.metrics_port].into_iter().chain(&mut one.page_port));
         let nodes = self.nodes.iter_mut().map(|node| &mut node.metrics_port);
         std::iter::once(&mut self.simulator_port).chain(controllers).chain(nodes).collect()
     }

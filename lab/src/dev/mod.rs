@@ -15,6 +15,7 @@ mod ports;
 mod process;
 mod readiness;
 pub mod requests;
+mod samples;
 mod scenario;
 
 use std::path::PathBuf;
@@ -35,14 +36,15 @@ use commands::Failure;
 use commands::choice::Choice;
 use commands::output::print_progress;
 use layout::LayoutOptions;
+use samples::Samples;
 
-/// How often to check whether a process has exited.
-const WATCH_INTERVAL_MS: u64 = 250;
+/// How often to check whether a process has exited, and to count the samples' I/O.
+const WATCH_INTERVAL_MS: u64 = 100;
 
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  rds-csi dev                                   run a cluster with two nodes until Ctrl-C
-  rds-csi dev --appliance linux                 the same with a Linux server in place of RouterOS
+  rds-csi dev                                   run a cluster with sample claims and VMs until Ctrl-C
+  rds-csi dev --empty --appliance linux         an empty cluster with a Linux server
   rds-csi dev --data-dir /tmp/rds               keep the cluster; the next start continues with it
   rds-csi dev --scenario migration-failover     kill the leader during a live migration
   rds-csi dev --scenario stale-migration        an overdue migration, source unused: it is detached
@@ -62,12 +64,15 @@ pub struct DevArguments {
     /// Number of nodes [default: 2, or as many as the scenario needs]
     #[arg(long, value_name = "N")]
     nodes: Option<u32>,
-    /// What stores the volumes [default: routeros]
+    /// What stores the volumes [default: linux with samples, otherwise routeros]
     #[arg(long, value_parser = Choice::<Appliance>::new())]
     appliance: Option<Appliance>,
     /// How nodes connect to volumes [default: fake]
     #[arg(long, value_parser = Choice::<Fabric>::new())]
     fabric: Option<Fabric>,
+    /// Create no samples. There are also none with --data-dir, --scenario, --fabric loop, or fewer than two nodes
+    #[arg(long)]
+    empty: bool,
     /// Run a scenario on the cluster, print a timeline, and exit with status 0 if every check passed
     #[arg(long, value_parser = Choice::<Scenario>::new())]
     scenario: Option<Scenario>,
@@ -86,7 +91,7 @@ pub async fn run(
     let work = async {
         match arguments.scenario {
             Some(scenario) => scenario::run(scenario, builder, arguments.json).await,
-            None => Ok(run_until_stopped(builder, &stop).await?),
+            None => Ok(run_until_stopped(builder.status_pages(), arguments.has_samples(), &stop).await?),
         }
     };
     if arguments.scenario.is_none() {
@@ -100,13 +105,19 @@ pub async fn run(
 }
 
 impl DevArguments {
+    /// The simulated Kubernetes does not outlive this process, so a cluster that is kept has no samples.
+    fn has_samples(&self) -> bool {
+        let is_kept_or_driven = self.empty || self.data_dir.is_some() || self.scenario.is_some();
+        !is_kept_or_driven && self.fabric != Some(Fabric::Loop) && self.nodes.is_none_or(|nodes| nodes >= 2)
+    }
+
     fn builder(&self, log_filter: Option<&str>) -> Result<ClusterBuilder, Failure> {
         let nodes = self.nodes.or_else(|| self.scenario.map(Scenario::nodes));
         let options = LayoutOptions {
             controllers: self.controllers,
             nodes,
             fabric: self.fabric,
-            appliance: self.appliance,
+            appliance: self.appliance.or(self.has_samples().then_some(Appliance::Linux)),
             ..LayoutOptions::default()
         };
         let mut mistakes = options.mistakes();
@@ -137,19 +148,31 @@ impl DevArguments {
     }
 }
 
-async fn run_until_stopped(builder: ClusterBuilder, stop: &CancellationToken) -> anyhow::Result<()> {
-    let started = tokio::select! {
-        started = builder.start() => Some(started?),
-        () = stop.cancelled() => None,
+async fn run_until_stopped(
+    builder: ClusterBuilder,
+    has_samples: bool,
+    stop: &CancellationToken,
+) -> anyhow::Result<()> {
+    let start = async {
+        if has_samples {
+            Samples::start(builder).await.map(|(cluster, samples)| (cluster, Some(samples)))
+        } else {
+            builder.start().await.map(|cluster| (cluster, None))
+        }
     };
-    let Some(mut cluster) = started else { return Ok(()) };
-    print_progress(&overview::render(&mut cluster));
+    let Some(started) = stop.run_until_cancelled(start).await else { return Ok(()) };
+    let (mut cluster, samples) = started?;
+    let leader = cluster.leader(Duration::ZERO).await.ok().map(|leader| leader.name);
+    print_progress(&overview::render(&mut cluster, leader.as_deref(), has_samples));
     let mut reported = Vec::new();
     let mut watch = interval(Duration::from_millis(WATCH_INTERVAL_MS));
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
             _ = watch.tick() => {}
+        }
+        if let Some(samples) = &samples {
+            samples.update_io(&cluster)?;
         }
         for (name, status) in cluster.ended() {
             if !reported.contains(&name) {

@@ -5,7 +5,9 @@ use super::files;
 use super::layout::{Appliance, Fabric, STORAGE_SERVER};
 use commands::table::Table;
 
-pub(crate) fn render(cluster: &mut Cluster) -> String {
+const SAMPLE_COMMANDS: [&str; 5] = ["status", "volumes", "volume web --history", "nodes", "top --watch"];
+
+pub(crate) fn render(cluster: &mut Cluster, leader: Option<&str>, has_samples: bool) -> String {
     let mut table = Table::new(["ROLE", "NAME", "PID", "ADDRESS", "METRICS", "CSI SOCKET", "LOG"]);
     for [role, name, address, metrics, socket] in rows(cluster) {
         let pid = cluster.pid(&name).map(|pid| pid.to_string()).unwrap_or_default();
@@ -24,12 +26,26 @@ pub(crate) fn render(cluster: &mut Cluster) -> String {
             cluster.state_directory(STORAGE_SERVER).display()
         ),
     };
+    let (samples, commands): (_, &[&str]) = if has_samples {
+        ("\nKubernetes with its claims and VMs is simulated, and their I/O is invented.", &SAMPLE_COMMANDS)
+    } else {
+        ("", &["status"])
+    };
+    let ctl = files::ctl_command(cluster.layout().directory());
+    let commands: String = commands.iter().map(|command| format!("  {ctl} {command}\n")).collect();
     format!(
-        "{}\n{appliance}{fabric}\n\nTry, in another terminal:\n  \
-         {}\n\nPress Ctrl-C to stop the cluster.\n",
+        "{}\n{appliance}{fabric}{samples}\n\n{}\nTry, in another terminal:\n{commands}\nPress Ctrl-C to stop the cluster.\n",
         table.render(),
-        files::status_command(cluster.layout().directory()),
+        pages(cluster, leader),
     )
+}
+
+/// The leader's page first, as it shows the most.
+fn pages(cluster: &Cluster, leader: Option<&str>) -> String {
+    let mut controllers = cluster.controllers();
+    controllers.sort_by_key(|name| Some(name.as_str()) != leader);
+    let line = |name: &String| Some(format!("  {}  {name}\n", cluster.page_url(name)?));
+    format!("Open a status page in a browser:\n{}", String::from_iter(controllers.iter().filter_map(line)))
 }
 
 fn rows(cluster: &Cluster) -> Vec<[String; 5]> {

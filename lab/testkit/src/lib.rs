@@ -1,7 +1,8 @@
-//! What the tests of several packages need. It depends on no package of the driver.
+//! What the tests of several packages need, and `dev` for its simulated Kubernetes. It depends on no package of the driver.
 
 mod api_server;
 mod authority;
+pub mod objects;
 mod waiting;
 
 pub use api_server::{Scene, SimulatedApiServer};

@@ -3,7 +3,7 @@
 //! All methods may be called concurrently. If a caller drops the future of a call, the result is unknown, as
 //! after a lost response; a later call resolves it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use state_machine::{AppliancePath, CopySource, FsType, NodeId, Nqn, SnapshotContent, VolumeId};
@@ -82,6 +82,11 @@ pub trait Volumes: Send + Sync {
 
     /// Total and free space of the pool that contains `directory`.
     async fn capacity(&self, directory: &AppliancePath) -> Result<Capacity, BackendError>;
+
+    /// The space that each volume's data takes. Empty if volumes take their space when they are created.
+    async fn written_bytes(&self) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
+        Ok(BTreeMap::new())
+    }
 }
 
 /// Stores the pool's ID and owner, and rejects the changes of other clusters.

@@ -29,6 +29,16 @@ pub enum ApplianceKind {
     Linux,
 }
 
+impl ApplianceKind {
+    /// As in the settings.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::RouterOs => "routeros",
+            Self::Linux => "linux",
+        }
+    }
+}
+
 /// The connection to the appliance, over SSH.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -4,6 +4,7 @@
 //! - `certificates`: the certificates of a deployment ([`cluster_certificates`])
 //! - `storage-server`: a Linux machine as the appliance ([`server`])
 //! - `ctl`: the operator's tool ([`ctl`])
+//! - `validate`: only checks settings ([`validate`])
 
 pub mod certificates;
 pub mod choice;
@@ -18,5 +19,6 @@ pub mod services;
 pub mod settings;
 pub mod table;
 pub mod termination;
+pub mod validate;
 
 pub use failure::Failure;

@@ -15,10 +15,12 @@ use crate::output::print;
 use crate::settings;
 use crate::table::Table;
 
+pub(crate) const DEFAULT_CONFIG: &str = "/etc/rds-csi/storage-server.toml";
+
 #[derive(Debug, Args)]
 pub struct ServerArguments {
     /// The server's settings file (TOML)
-    #[arg(long, value_name = "FILE", default_value = "/etc/rds-csi/storage-server.toml", global = true)]
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG, global = true)]
     config: PathBuf,
     #[command(subcommand)]
     action: Action,
@@ -60,7 +62,7 @@ pub async fn run(arguments: ServerArguments) -> Result<(), Failure> {
     Ok(arguments.action.run(config, arguments.config).await?)
 }
 
-fn read(path: &Path) -> Result<ServerConfig, Vec<String>> {
+pub(crate) fn read(path: &Path) -> Result<ServerConfig, Vec<String>> {
     settings::read::<ServerConfig, _>(path, "", parse)
 }
 

@@ -27,6 +27,11 @@ impl Table {
         self.rows.push(cells.map(shown).to_vec());
     }
 
+    /// The table, or this sentence in place of headers without a row.
+    pub fn render_or(&self, if_empty: &str) -> String {
+        if self.rows.len() > 1 { self.render() } else { format!("{if_empty}\n") }
+    }
+
     /// Lines have no trailing spaces.
     pub fn render(&self) -> String {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);

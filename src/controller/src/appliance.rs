@@ -16,7 +16,7 @@ use crate::problems::problem_of;
 /// How long a new cluster may take to reach the version that knows cuts, and to record them.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request that can do without the appliance's answer waits for it.
-const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two measurements of a thin pool.
 const POOL_INTERVAL: Duration = Duration::from_secs(30);
 

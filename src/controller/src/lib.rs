@@ -34,6 +34,7 @@ mod run;
 mod service;
 mod sessions;
 mod status_page;
+mod view;
 
 pub use crate::core::Core;
 pub use config::{

@@ -24,7 +24,7 @@ use crate::deadline;
 use crate::metrics::Metrics;
 use crate::node_callers::{AdmittedNode, NodeCallers, check_own_node};
 use crate::node_keys::NodeKeys;
-use crate::platform::Platform;
+use crate::platform::{Observe, Platform};
 use crate::service::refusal_beside_holder;
 use crate::sessions::{LeaderQueries, SessionStream};
 
@@ -289,7 +289,13 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         let volumes = described_volumes(&message.volume_ids)?;
         let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
         let reply = self.replica.read(deadline, |state| description(state, &node, &volumes));
-        let reply = reply.await.map_err(|error| status::no_quorum(&error.to_string()))?;
+        let mut reply = reply.await.map_err(|error| status::no_quorum(&error.to_string()))?;
+        // A node learns the claims of its own volumes only.
+        for (id, volume) in volumes.iter().zip(&mut reply.volumes).filter(|(_, one)| one.attachment.is_some())
+        {
+            let claim = self.observer.index_of(id).claim(id).known();
+            volume.claim = claim.map(|claim| v1::Claim { namespace: claim.namespace, name: claim.name });
+        }
         Ok(Response::new(reply))
     }
 }
@@ -323,6 +329,7 @@ fn description(state: &State, node: &NodeId, volumes: &[VolumeId]) -> v1::Descri
                 generation: attachment.generation.0,
                 phase: phase(attachment.phase).into(),
             }),
+            claim: None,
         }
     };
     v1::DescribeVolumesReply { volumes: volumes.iter().map(described).collect() }

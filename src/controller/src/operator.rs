@@ -3,7 +3,7 @@
 mod detach;
 mod drill;
 mod holds;
-mod snapshots;
+pub(crate) mod snapshots;
 
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,7 @@ use crate::appliance;
 use crate::operator_messages::{add_exports, all_migrations, findings, history, usage_text, volume_message};
 use crate::orphans::Orphans;
 use crate::recovery::{BackupStream, Recovery};
+use crate::view::{View, add_written};
 pub(crate) use drill::CsiCaller;
 
 /// The timeout of a request whose caller sets none, and the longest one.
@@ -34,6 +35,7 @@ pub(crate) struct OperatorService {
     pub(crate) webhook: Option<Webhook>,
     pub(crate) recovery: Recovery,
     pub(crate) csi: CsiCaller,
+    pub(crate) view: View,
 }
 
 impl OperatorService {
@@ -48,6 +50,16 @@ impl OperatorService {
             let exports = appliance::exports::<TypeConfig>(&self.recovery.backend, only).await;
             add_exports(volumes, exports.as_deref());
         }
+    }
+
+    /// Adds what Kubernetes and the appliance know of the volumes.
+    async fn complete(&self, volumes: &mut [v1::Volume], only: Option<&VolumeId>, with_space: bool) {
+        let wants_space = with_space && !volumes.is_empty();
+        let written =
+            async { if wants_space { self.view.written_bytes().await } else { Default::default() } };
+        let (written, ()) = tokio::join!(written, self.add_exports(volumes, only));
+        add_written(volumes, &written);
+        self.view.add_names(volumes);
     }
 
     /// Adds what the nodes last reported to the leader.
@@ -147,7 +159,7 @@ impl Operator for OperatorService {
         &self,
         request: Request<v1::ListVolumesRequest>,
     ) -> Result<Response<v1::ListVolumesReply>, Status> {
-        let v1::ListVolumesRequest { after, limit, known_node_id } = request.get_ref();
+        let v1::ListVolumesRequest { after, limit, known_node_id, with_space } = request.get_ref();
         let after = field("after", after.as_deref().map(VolumeId::parse).transpose())?;
         let limit = if *limit == 0 { usize::MAX } else { *limit as usize };
         // A copy, so that writes do not wait for a long list.
@@ -158,7 +170,7 @@ impl Operator for OperatorService {
         let page = state.volumes().after(after).take(limit);
         let mut volumes: Vec<v1::Volume> = page.map(|volume| volume_message(&state, volume)).collect();
         let next = volumes.get(limit - 1).map(|last| last.id.clone());
-        self.add_exports(&mut volumes, None).await;
+        self.complete(&mut volumes, None, *with_space).await;
         Ok(Response::new(v1::ListVolumesReply { volumes, next }))
     }
 
@@ -190,8 +202,9 @@ impl Operator for OperatorService {
         let (mut volume, clock) =
             found.ok_or_else(|| Status::not_found(format!("volume {id} does not exist")))?;
         let (ledger_time_ms, by_leader) = self.time(clock);
-        self.add_exports(std::slice::from_mut(&mut volume), Some(&id)).await;
-        if request.get_ref().with_usage {
+        let with_usage = request.get_ref().with_usage;
+        self.complete(std::slice::from_mut(&mut volume), Some(&id), with_usage).await;
+        if with_usage {
             self.add_usage(&id, &mut volume.attachments).await;
         }
         Ok(Response::new(v1::Volume { ledger_time_ms, by_leader, ..volume }))
@@ -203,7 +216,30 @@ impl Operator for OperatorService {
     ) -> Result<Response<v1::ListSnapshotsReply>, Status> {
         let all: Vec<_> = self.read(&request, |state| state.snapshots().values().cloned().collect()).await?;
         let stored = appliance::if_known::<TypeConfig, _>(self.recovery.backend.snapshots()).await;
-        Ok(Response::new(snapshots::list(&all, stored.as_deref())))
+        let mut reply = snapshots::list(&all, stored.as_deref());
+        self.view.add_names(&mut reply.snapshots);
+        Ok(Response::new(reply))
+    }
+
+    async fn list_nodes(
+        &self,
+        request: Request<v1::ListNodesRequest>,
+    ) -> Result<Response<v1::ListNodesReply>, Status> {
+        let state = self.read(&request, State::clone).await?;
+        let exports = self.view.exports(&state).await;
+        Ok(Response::new(self.view.nodes(&state, exports.as_deref())))
+    }
+
+    async fn get_appliance(
+        &self,
+        _: Request<v1::GetApplianceRequest>,
+    ) -> Result<Response<v1::Appliance>, Status> {
+        Ok(Response::new(self.view.appliance(&self.replica.read_local(State::clone)).await))
+    }
+
+    async fn list_io(&self, _: Request<v1::ListIoRequest>) -> Result<Response<v1::ListIoReply>, Status> {
+        let reply = self.view.io(&self.replica.read_local(State::clone)).await;
+        reply.map(Response::new).ok_or_else(|| Status::unavailable("this replica is not the leader"))
     }
 
     async fn detach_volume(
@@ -222,7 +258,8 @@ impl Operator for OperatorService {
         request: Request<v1::ListMigrationsRequest>,
     ) -> Result<Response<v1::ListMigrationsReply>, Status> {
         let all = |state: &State| (all_migrations(state), state.clock());
-        let (migrations, clock) = self.read(&request, all).await?;
+        let (mut migrations, clock) = self.read(&request, all).await?;
+        self.view.add_names(&mut migrations);
         let (ledger_time_ms, by_leader) = self.time(clock);
         Ok(Response::new(v1::ListMigrationsReply { migrations, ledger_time_ms, by_leader }))
     }

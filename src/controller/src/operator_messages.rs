@@ -140,6 +140,7 @@ fn running_message(volume: &VolumeId, migration: &Migration) -> v1::Migration {
         ended_ms: None,
         decided_by,
         evidence,
+        names: None,
     }
 }
 
@@ -157,6 +158,7 @@ fn ended_message(ended: &EndedMigration) -> v1::Migration {
         ended_ms: Some(ended.ended_at.0),
         decided_by: ended.decided_by.clone(),
         evidence: ended.evidence.clone(),
+        names: None,
     }
 }
 

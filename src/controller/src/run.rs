@@ -34,6 +34,7 @@ use crate::orphans;
 use crate::port::Port;
 use crate::recovery::Recovery;
 use crate::status_page;
+use crate::view::View;
 
 /// How long to wait for open connections at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -132,6 +133,14 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         }
         None => None,
     };
+    let view = View {
+        observer: kubernetes.observer.clone(),
+        sessions: core.leader.sessions.clone(),
+        backend: backend.clone(),
+        kind: config.appliance.kind,
+        address: config.appliance.address.to_string(),
+        volume_path: config.volumes.volume_path.clone(),
+    };
     let recovery = Recovery {
         leader: core.service.leader.clone(),
         backend,
@@ -139,8 +148,14 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         defaults: config.class_defaults(),
         upload: Arc::default(),
     };
-    let operator =
-        OperatorService { replica: replica.clone(), orphans, webhook: webhook.clone(), recovery, csi };
+    let operator = OperatorService {
+        replica: replica.clone(),
+        orphans,
+        webhook: webhook.clone(),
+        recovery,
+        csi,
+        view: view.clone(),
+    };
     tasks.running.spawn(serve_peers(&config, listener, operator, &core, stop.clone())?);
     let http = Http {
         replica: replica.clone(),
@@ -148,7 +163,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         data_dir: config.data_dir.clone(),
         webhook,
     };
-    tasks.serve_http(&config, http, http_listener).await?;
+    tasks.serve_http(&config, http, view, http_listener).await?;
     tasks.run(|stop| orphan_shell.run(stop));
     for task in core.tasks(&stop) {
         tasks.run(|_| task);
@@ -190,12 +205,13 @@ impl Tasks {
         &mut self,
         config: &ControllerConfig,
         http: Http,
+        view: View,
         listener: TcpListener,
     ) -> Result<(), RunError> {
         let connections = count(config.limits.http_connections);
         if let Some(address) = config.status_page_address {
             let listener = TcpListener::bind(address).await.map_err(RunError::StatusPage)?;
-            let page = status_page::router(http.replica.clone(), http.metrics.clone());
+            let page = status_page::router(http.replica.clone(), http.metrics.clone(), view);
             self.run(|stop| bounded_http::serve(listener, page, connections, stop));
         }
         self.run(|stop| http.serve(listener, connections, stop));

@@ -51,6 +51,11 @@ impl FakeMachine {
         self.directory.join("held")
     }
 
+    /// One file per volume with simulated I/O, in the format of a block device's `stat`.
+    pub(crate) fn stats(&self) -> PathBuf {
+        self.directory.join("stat")
+    }
+
     /// The time for the journal.
     pub(crate) fn now_ns() -> u64 {
         let now = clock_gettime(ClockId::Monotonic);

@@ -9,20 +9,22 @@ use axum::routing::get;
 
 use crate::fabric::Fabric;
 use crate::gateway::Gateway;
-use crate::metrics::Metrics;
+use crate::metrics::{self, Metrics};
+use crate::volume_io::{self, Claims, IoByVolume};
 
 #[derive(Clone)]
 pub(crate) struct Observable {
     pub(crate) metrics: Metrics,
     pub(crate) fabric: Arc<dyn Fabric>,
     pub(crate) gateway: Arc<Gateway>,
+    pub(crate) claims: Arc<Claims>,
 }
 
 pub(crate) fn routes(observable: Observable) -> Router {
     Router::new()
         .route("/healthz", get(|| async { "alive\n" }))
         .route("/readyz", get(ready))
-        .route("/metrics", get(metrics))
+        .route("/metrics", get(scrape))
         .with_state(observable)
 }
 
@@ -34,13 +36,15 @@ async fn ready(State(observable): State<Observable>) -> (StatusCode, &'static st
     }
 }
 
-async fn metrics(State(observable): State<Observable>) -> Result<String, (StatusCode, String)> {
+async fn scrape(State(observable): State<Observable>) -> Result<String, (StatusCode, String)> {
+    let mut io = IoByVolume::new();
     match observable.fabric.connections().await {
         Ok(connections) => {
             observable.metrics.connections(connections.volumes.len());
             let devices = connections.volumes.iter().filter_map(|connection| connection.device.as_ref());
             let affected = devices.filter(|device| observable.fabric.zeroes_incompletely(device));
             observable.metrics.incomplete_zeroing(affected.count());
+            io = volume_io::of_connections(&*observable.fabric, &connections);
         }
         Err(error) => tracing::warn!(%error, "cannot count the connections for this scrape"),
     }
@@ -49,5 +53,7 @@ async fn metrics(State(observable): State<Observable>) -> Result<String, (Status
     if let Some(ends) = expiry.own {
         observable.metrics.certificate_ends("node", ends);
     }
-    observable.metrics.render().map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+    let claims = observable.claims.of(io.keys().cloned().collect(), &observable.gateway).await;
+    let text = observable.metrics.render().and_then(|text| Ok(text + &metrics::render_io(&io, &claims)?));
+    text.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }

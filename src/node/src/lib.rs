@@ -43,6 +43,7 @@ mod sysfs;
 mod tool;
 mod under_way;
 mod undo;
+mod volume_io;
 mod volume_limit;
 mod volumes;
 

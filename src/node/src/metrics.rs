@@ -1,11 +1,16 @@
 //! The node plugin's metrics. Names from the Go driver keep their meaning.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prometheus::{
-    Encoder, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
-    Registry, TextEncoder,
+    CounterVec, Encoder, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
+    IntGaugeVec, Opts, Registry, TextEncoder,
 };
+use proto::node::v1::Claim;
+use state_machine::VolumeId;
+
+use crate::volume_io::IoByVolume;
 
 /// Buckets of all durations, in seconds: from reading a table to formatting a large volume.
 const DURATION_BUCKETS_SECONDS: &[f64] =
@@ -184,10 +189,44 @@ impl Metrics {
 
     /// All metrics in the Prometheus text format.
     pub(crate) fn render(&self) -> Result<String, prometheus::Error> {
-        let mut text = Vec::new();
-        TextEncoder::new().encode(&self.registry.gather(), &mut text)?;
-        Ok(String::from_utf8_lossy(&text).into_owned())
+        render(&self.registry)
     }
+}
+
+/// The kernel's counters, in a registry for one scrape: the series of a volume end when it is disconnected.
+pub(crate) fn render_io(
+    volumes: &IoByVolume,
+    claims: &BTreeMap<VolumeId, Claim>,
+) -> Result<String, prometheus::Error> {
+    let registry = Registry::new();
+    let counters = |name: &str, help: &str| -> Result<CounterVec, prometheus::Error> {
+        let metric =
+            CounterVec::new(Opts::new(name, help), &["volume", "claim_namespace", "claim", "direction"])?;
+        registry.register(Box::new(metric.clone()))?;
+        Ok(metric)
+    };
+    let operations = counters("rds_csi_volume_io_operations_total", "Reads and writes of a volume.")?;
+    let bytes = counters("rds_csi_volume_io_bytes_total", "Bytes read from and written to a volume.")?;
+    let seconds =
+        counters("rds_csi_volume_io_seconds_total", "The sum of the durations of reads and writes.")?;
+    for (volume, io) in volumes {
+        let Claim { namespace, name } = claims.get(volume).cloned().unwrap_or_default();
+        for (direction, counted) in [("read", io.read), ("write", io.written)] {
+            let labels = [volume.as_str(), &namespace, &name, direction];
+            operations.with_label_values(&labels).inc_by(counted.operations as f64);
+            bytes.with_label_values(&labels).inc_by(counted.bytes as f64);
+            seconds
+                .with_label_values(&labels)
+                .inc_by(Duration::from_millis(counted.duration_ms).as_secs_f64());
+        }
+    }
+    render(&registry)
+}
+
+fn render(registry: &Registry) -> Result<String, prometheus::Error> {
+    let mut text = Vec::new();
+    TextEncoder::new().encode(&registry.gather(), &mut text)?;
+    Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
 fn status(succeeded: bool) -> &'static str {

@@ -120,7 +120,7 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
 
     // The first task that ends, stops the others.
     let ending = stop.child_token();
-    let observable = Observable { metrics, fabric, gateway: gateway.clone() };
+    let observable = Observable { metrics, fabric, gateway: gateway.clone(), claims: Arc::default() };
     let (registering, serving) = (ending.clone(), ending.clone());
     let register = tokio::spawn(async move {
         let _stop_the_others = registering.clone().drop_guard();

@@ -7,6 +7,7 @@ use commands::ctl::CtlArguments;
 use commands::logging::LoggingArguments;
 use commands::server::ServerArguments;
 use commands::services::{ControllerArguments, NodeArguments, ReplicaArguments};
+use commands::validate::ValidateArguments;
 #[cfg(feature = "development")]
 use lab::bench::BenchArguments;
 #[cfg(feature = "development")]
@@ -111,6 +112,21 @@ pub enum Program {
     /// time. Controllers and nodes load new certificates without a restart. A renewed authority keeps its
     /// key, so the certificates that it signed stay valid.
     Certificates(CertificatesArguments),
+    /// Check a settings file, and start nothing
+    ///
+    /// It names all mistakes at once. Certificates and keys that the file refers to have to exist.
+    Validate(ValidateArguments),
+    /// Print the script that completes commands and flags in a shell
+    ///
+    /// For example: `source <(rds-csi completions bash)`.
+    Completions {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
+    /// Print the man page
+    ///
+    /// To read it: `rds-csi man | man -l -`.
+    Man,
 }
 
 /// Whatever the command would have accepted.

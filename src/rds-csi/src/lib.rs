@@ -2,6 +2,7 @@
 //! for development, which only the feature `development` includes.
 
 mod arguments;
+mod manual;
 mod program;
 
 pub use arguments::{Arguments, Program};

@@ -1,12 +1,14 @@
 //! Starts logging and the runtime, then runs the command.
 
+use commands::output::print;
 #[cfg(feature = "development")]
 use commands::termination;
-use commands::{Failure, cluster_certificates, ctl, logging, server, services};
+use commands::{Failure, cluster_certificates, ctl, logging, server, services, validate};
 #[cfg(feature = "development")]
 use lab::{bench, dev, simulator};
 
 use crate::arguments::{Arguments, Program};
+use crate::manual;
 
 impl Arguments {
     /// Not `async`: an `async` function is compiled again in each crate that awaits it, and this one contains
@@ -19,9 +21,13 @@ impl Arguments {
             Program::Simulator(_) | Program::Bench(_) => false,
             #[cfg(not(feature = "development"))]
             Program::NotIncluded(_) => true,
-            Program::Ctl(_) | Program::HandOver(_) | Program::StorageServer(_) | Program::Certificates(_) => {
-                true
-            }
+            Program::Ctl(_)
+            | Program::HandOver(_)
+            | Program::StorageServer(_)
+            | Program::Certificates(_)
+            | Program::Validate(_)
+            | Program::Completions { .. }
+            | Program::Man => true,
             Program::Controller(_) | Program::Node(_) => false,
         };
         logging::start(&self.logging, if is_interactive { "warn" } else { "info" })
@@ -47,6 +53,9 @@ impl Arguments {
             Program::Ctl(ctl) => ctl::run(ctl).await,
             Program::HandOver(replica) => services::hand_over(&replica).await,
             Program::Certificates(arguments) => cluster_certificates::run(&arguments).await,
+            Program::Validate(arguments) => validate::run(&arguments),
+            Program::Completions { shell } => Ok(print(&manual::completions(shell))?),
+            Program::Man => Ok(print(&manual::man_page().map_err(anyhow::Error::new)?)?),
             #[cfg(feature = "development")]
             Program::Bench(bench) => bench::run(bench, termination::on_signal()?).await,
             #[cfg(not(feature = "development"))]

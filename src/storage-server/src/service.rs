@@ -123,6 +123,12 @@ impl StorageServer for Service {
         Ok(Response::new(GetCapacityReply { total_bytes, free_bytes, writable_bytes, snapshot_bytes }))
     }
 
+    async fn get_written(&self, _: Request<v1::GetWrittenRequest>) -> Answer<v1::GetWrittenReply> {
+        let written = self.run(Pool::written_bytes).await?;
+        let bytes = written.into_iter().map(|(volume, bytes)| (volume.into(), bytes)).collect();
+        Ok(Response::new(v1::GetWrittenReply { bytes }))
+    }
+
     async fn get_capabilities(&self, _: Request<GetCapabilitiesRequest>) -> Answer<Capabilities> {
         Ok(Response::new(Capabilities { cuts: true, is_thin: true, copies: true }))
     }

@@ -16,6 +16,11 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
+/// Formats a measured size, of which nobody expects that it is exact.
+pub fn rounded_size(bytes: u64) -> String {
+    size(bytes).trim_start_matches('~').to_owned()
+}
+
 /// Formats a duration: `640 ms`, `12.3 s`, `5 min 20 s`, `3 h 12 min`.
 pub fn duration(ms: u64) -> String {
     let seconds = ms / 1000;

@@ -38,6 +38,15 @@ pub(super) async fn expect_checksum(lab: &VmLab, node: &str, path: &str, wanted:
     Ok(())
 }
 
+/// Fails unless the node's metrics have exactly one [`write_random`]. The kernels count on different devices.
+async fn expect_counted(lab: &VmLab, node: &str, volume: &str) -> Result<()> {
+    let metrics = lab.metrics(node).await?;
+    let end = format!(r#"direction="write",volume="{volume}"}} {}"#, WRITTEN_MIB << 20);
+    let is_counted = |line: &str| line.starts_with("rds_csi_volume_io_bytes_total") && line.ends_with(&end);
+    ensure!(metrics.lines().any(is_counted), "{node} has not counted its writes: {metrics}");
+    Ok(())
+}
+
 /// A file system is created only once, and its files are available on another node.
 pub(super) async fn filesystem(lab: &mut VmLab) -> Result<()> {
     let [first, second] = NODES;
@@ -88,6 +97,9 @@ pub(super) async fn shared_block(lab: &mut VmLab) -> Result<()> {
     expect_checksum(lab, target_node, &target, &written).await?;
     let written = write_random(lab, target_node, &target).await?;
     expect_checksum(lab, source, &target, &written).await?;
+    for node in NODES {
+        expect_counted(lab, node, &volume.id).await?;
+    }
     volume.take(lab, source).await?;
     expect_checksum(lab, target_node, &target, &written).await?;
     volume.take(lab, target_node).await?;

@@ -57,9 +57,13 @@ impl Actors {
         let leader = cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
         let actual = format!("{} in term {}", leader.name, leader.term);
         step.check("the leader", leader.term > 0, "a controller, in a term after 0".to_owned(), actual);
+        Self::of(cluster, &leader.name).await
+    }
+
+    pub(crate) async fn of(cluster: Cluster, leader: &str) -> anyhow::Result<Self> {
         // Until every replica has reported its version, a new cluster refuses the commands for a Linux server.
         poll_until(event_timeout(), "the cluster version", async || {
-            let version = cluster.status(&leader.name).await?.cluster_version;
+            let version = cluster.status(leader).await?.cluster_version;
             ensure!(version == CLUSTER_VERSION, "it is {version}, not {CLUSTER_VERSION}");
             Ok(())
         })

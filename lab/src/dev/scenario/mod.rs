@@ -8,11 +8,11 @@
 //! - `actors`: clients that act as sidecars, kubelet and operators
 //! - `timeline`: the recorded steps and checks
 
-mod actors;
+pub(super) mod actors;
 mod cut;
 mod failover;
 mod migration;
-mod overdue;
+pub(super) mod overdue;
 mod slow;
 mod stale;
 mod timeline;

@@ -41,6 +41,10 @@ impl SimulatedApiServer {
         Ok(server)
     }
 
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }

@@ -6,7 +6,7 @@
 mod copies;
 mod program;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -331,6 +331,11 @@ impl Volumes for LinuxServer {
         let names = self.ask(self.client.clone().list_unused_files(request)).await?.names;
         let paths = names.iter().map(|name| format!("{directory}/{name}"));
         Ok(paths.filter_map(|path| volume_of_file(&path, directory)).collect())
+    }
+
+    async fn written_bytes(&self) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
+        let reply = self.ask(self.client.clone().get_written(v1::GetWrittenRequest {})).await?;
+        reply.bytes.into_iter().map(|(volume, bytes)| Ok((volume_id(&volume)?, bytes))).collect()
     }
 
     async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {

@@ -7,22 +7,28 @@ use std::io::{self, BufRead, Write};
 use std::time::Duration;
 
 use clap::Args;
-use proto::operator::v1::{DetachVolumeReply, DetachVolumeRequest, ListVolumesReply, Volume};
+use proto::operator::v1::{
+    DetachVolumeReply, DetachVolumeRequest, ListVolumesReply, ListVolumesRequest, Volume,
+};
 use serde::Serialize;
 
 use super::OutputFormat;
 use super::access::Access;
+use super::select::Selection;
 use super::{call, format_as};
 use crate::failure::Failure;
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct Detach {
-    /// ID of the volume, `pvc-...`; with --all, the node
+    /// The volume: its ID, or its claim or VM as NAME or NAMESPACE/NAME; with --all, the node
     #[arg(value_name = "VOLUME")]
     first: String,
     /// Node to detach from
     #[arg(required_unless_present = "all", conflicts_with = "all")]
     node: Option<String>,
+    /// Namespace of the claim or VM
+    #[arg(short, long, conflicts_with = "all")]
+    namespace: Option<String>,
     /// Detach all volumes of the node: `detach --all NODE --node-is-off`
     #[arg(long, requires = "proof")]
     all: bool,
@@ -69,12 +75,17 @@ impl Detach {
         deadline: Duration,
         output: OutputFormat,
     ) -> Result<String, Failure> {
-        if let (_, Some(volume)) = self.target() {
-            self.confirm(&format!("Volume {volume}"))?;
-            let reply = self.detach(access, deadline, volume).await?;
-            return format_as(output, &reply, |reply| self.render(volume, reply));
+        if let (_, Some(name)) = self.target() {
+            let selection = Selection { name: Some(name.to_owned()), namespace: self.namespace.clone() };
+            let volume = selection.choose(access, deadline).await?;
+            self.confirm(&text::printable(&format!("Volume {volume}")))?;
+            let reply = self.detach(access, deadline, &volume.id).await?;
+            return format_as(output, &reply, |reply| self.render(&volume.to_string(), reply));
         }
-        let all = super::volumes::list_volumes_for(Some(self.node()), access, deadline).await?;
+        // The controllers refuse the list if they do not know the node.
+        let request =
+            ListVolumesRequest { known_node_id: Some(self.node().to_owned()), ..Default::default() };
+        let all = super::volumes::list_pages(request, access, deadline).await?;
         let volumes = volumes_of(self.node(), &all);
         if !volumes.is_empty() {
             self.confirm(&format!("{} volumes ({})", volumes.len(), volumes.join(", ")))?;
@@ -197,7 +208,16 @@ mod tests {
 
     fn detach() -> Detach {
         let (first, node) = ("pvc-1".to_owned(), Some("node-a".to_owned()));
-        Detach { first, node, all: false, cut: false, node_is_off: true, every_machine: false, yes: false }
+        Detach {
+            first,
+            node,
+            namespace: None,
+            all: false,
+            cut: false,
+            node_is_off: true,
+            every_machine: false,
+            yes: false,
+        }
     }
 
     #[test]

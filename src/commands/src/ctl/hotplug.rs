@@ -20,7 +20,7 @@ pub(super) fn render(reply: &ListHotplugHoldsReply) -> String {
             message.clone(),
         ]);
     }
-    table.render()
+    table.render_or("No attachment pod is held.")
 }
 
 #[cfg(test)]

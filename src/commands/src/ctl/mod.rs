@@ -8,22 +8,24 @@ mod call;
 mod detach;
 mod drill;
 mod hotplug;
+mod nodes;
 mod orphans;
 mod recover;
 mod render;
 mod replicas;
+mod select;
 mod snapshots;
 mod status;
+mod top;
+mod view;
 mod volumes;
+mod watch;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use proto::operator::v1::{
-    AddReplicaRequest, GetVolumeRequest, ListHotplugHoldsRequest, ListMigrationsReply, ListMigrationsRequest,
-    ListOrphansRequest, ListSnapshotsRequest, RemoveReplicaRequest, ReplaceReplicaRequest, Volume,
-};
+use proto::operator::v1::{AddReplicaRequest, RemoveReplicaRequest, ReplaceReplicaRequest};
 use serde::Serialize;
 
 pub use access::{Access, AccessFile};
@@ -32,6 +34,7 @@ pub use volumes::list_volumes;
 
 use crate::choice::Choice;
 use crate::failure::Failure;
+use view::View;
 
 /// Where the chart mounts the file in a controller's pod.
 const DEFAULT_CONFIG: &str = "/etc/rds-csi/ctl.toml";
@@ -41,7 +44,9 @@ const DEFAULT_CONFIG: &str = "/etc/rds-csi/ctl.toml";
   rds-csi ctl status
   rds-csi ctl volumes -o json
   rds-csi ctl status --endpoint 10.0.0.1:9810          the state of one replica
-  rds-csi ctl volume pvc-... --history
+  rds-csi ctl volumes web -n shop                      the volumes of a VM, or of a claim
+  rds-csi ctl volume shop/web-root --history
+  rds-csi ctl top --watch
   rds-csi ctl detach pvc-... NODE --node-is-off
   rds-csi ctl detach --all NODE --node-is-off          all volumes that are attached to the node
   rds-csi ctl replicas replace 4711
@@ -72,6 +77,9 @@ pub struct CtlArguments {
     #[arg(long, value_name = "SECONDS", default_value_t = 10, global = true,
         value_parser = clap::value_parser!(u64).range(1..=3600))]
     deadline: u64,
+    /// Repeat a command that only shows something, every 2 s until Ctrl-C
+    #[arg(short, long, global = true)]
+    watch: bool,
     #[command(subcommand)]
     action: Action,
 }
@@ -87,20 +95,8 @@ pub enum OutputFormat {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show the replicas, the leader, the replication lag and each replica's state hash
-    Status,
-    /// List all volumes with their attachments and problems
-    Volumes,
-    /// Show one volume with its attachments and their problems
-    Volume {
-        /// ID of the volume, `pvc-...`
-        id: String,
-        /// Also show the volume's latest ledger records
-        #[arg(long)]
-        history: bool,
-    },
-    /// List all snapshots with the space that is set aside for them
-    Snapshots,
+    #[command(flatten)]
+    View(View),
     /// Force-detach one volume, or all, from a node that is off or is to be cut off; recorded with your name
     Detach(detach::Detach),
     /// Write a backup of the ledger to a file
@@ -114,12 +110,6 @@ enum Action {
     /// The new ledger is made from the volumes on the appliance, the objects in Kubernetes and the nodes'
     /// reports.
     Rebuild(recover::Import),
-    /// List running and recent migrations, with their outcome and the evidence for it
-    Migrations,
-    /// List orphaned volumes and snapshots on the appliance, and which of them will be removed
-    Orphans,
-    /// List KubeVirt attachment pods that cannot be deleted yet, because nothing else holds their volumes
-    Hotplug,
     /// Measure a change of leader on this cluster
     #[command(subcommand)]
     Drill(drill::Drill),
@@ -158,13 +148,29 @@ pub async fn run(arguments: CtlArguments) -> Result<(), Failure> {
     if let Action::Backup(backup) = &arguments.action {
         backup.check()?;
     }
+    let watched = arguments.watched()?;
     let access = arguments.access()?;
     let deadline = Duration::from_secs(arguments.deadline);
+    if let Some(view) = watched {
+        return watch::repeat(arguments.output, async || view.run(&access, deadline, arguments.output).await)
+            .await;
+    }
     let text = run_action(&access, deadline, arguments.action, arguments.output).await?;
     Ok(crate::output::print(&text::printable(&text))?)
 }
 
 impl CtlArguments {
+    fn watched(&self) -> Result<Option<&View>, Failure> {
+        if !self.watch {
+            return Ok(None);
+        }
+        let Action::View(view) = &self.action else {
+            let mistake = "--watch is for status, volumes, volume, snapshots, migrations, nodes, top, orphans and hotplug";
+            return Err(Failure::Usage(vec![mistake.to_owned()]));
+        };
+        Ok(Some(view))
+    }
+
     fn access(&self) -> Result<Access, Failure> {
         let file = self.access_file(Path::new(DEFAULT_CONFIG));
         file.and_then(|file| Access::load(&file)).map_err(Failure::Usage)
@@ -208,40 +214,9 @@ async fn run_action(
     output: OutputFormat,
 ) -> Result<String, Failure> {
     match action {
-        Action::Status => format_as(output, &status::fetch(access, deadline).await?, render::status),
-        Action::Volumes => format_as(output, &list_volumes(access, deadline).await?, render::volumes),
+        Action::View(view) => view.run(access, deadline, output).await,
         Action::Drill(drill) => format_as(output, &drill.run(access, deadline).await?, drill::render),
-        Action::Volume { id, history } => {
-            let get = async |client: &mut call::Client| {
-                client
-                    .get_volume(GetVolumeRequest { id: id.clone(), with_history: history, with_usage: true })
-                    .await
-            };
-            let by_leader = |reply: &Volume| reply.by_leader;
-            let reply = call::preferred_replica(access, deadline, get, by_leader).await?;
-            format_as(output, &reply, render::volume)
-        }
-        Action::Snapshots => {
-            let list = async |client: &mut call::Client| client.list_snapshots(ListSnapshotsRequest {}).await;
-            format_as(output, &call::any_replica(access, deadline, list).await?, snapshots::render)
-        }
         Action::Detach(detach) => detach.run(access, deadline, output).await,
-        Action::Migrations => {
-            let list =
-                async |client: &mut call::Client| client.list_migrations(ListMigrationsRequest {}).await;
-            let by_leader = |reply: &ListMigrationsReply| reply.by_leader;
-            let reply = call::preferred_replica(access, deadline, list, by_leader).await?;
-            format_as(output, &reply, render::migrations)
-        }
-        Action::Orphans => {
-            let list = async |client: &mut call::Client| client.list_orphans(ListOrphansRequest {}).await;
-            format_as(output, &call::any_replica(access, deadline, list).await?, orphans::render)
-        }
-        Action::Hotplug => {
-            let list =
-                async |client: &mut call::Client| client.list_hotplug_holds(ListHotplugHoldsRequest {}).await;
-            format_as(output, &call::any_replica(access, deadline, list).await?, hotplug::render)
-        }
         Action::Backup(backup) => backup.run(access, deadline).await,
         Action::Restore(restore) => {
             format_as(output, &restore.run(access, deadline).await?, recover::render_restore)
@@ -356,7 +331,18 @@ mod tests {
         let arguments = parse(&["--endpoint", "a:1,b:2", "volume", "pvc-1", "-o", "json", "--deadline", "3"]);
         assert_eq!(arguments.endpoint, ["a:1", "b:2"]);
         assert_eq!((arguments.output, arguments.deadline), (OutputFormat::Json, 3));
-        assert!(matches!(arguments.action, Action::Volume { id, history: false } if id == "pvc-1"));
+        assert!(
+            matches!(arguments.action, Action::View(View::Volume { id, history: false, .. }) if id == "pvc-1")
+        );
+    }
+
+    #[test]
+    fn a_command_that_changes_something_is_never_repeated() {
+        assert!(parse(&["top", "-w"]).watched().unwrap().is_some());
+        assert!(parse(&["top"]).watched().unwrap().is_none());
+        for line in [&["--watch", "detach", "pvc-1", "node-a"][..], &["replicas", "remove", "1", "-w"]] {
+            assert_eq!(parse(line).watched().unwrap_err().exit_status(), 2, "{line:?}");
+        }
     }
 
     #[test]

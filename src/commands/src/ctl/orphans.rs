@@ -26,7 +26,7 @@ pub(super) fn render(reply: &ListOrphansReply) -> String {
         "dry run" => "Nothing is removed: it is a dry run (orphans.dry_run).",
         _ => "The leader removes the removable ones in its next pass.",
     };
-    format!("{}{removal}\n", table.render())
+    format!("{}{removal}\n", table.render_or("No orphans."))
 }
 
 #[cfg(test)]

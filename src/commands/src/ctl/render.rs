@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use proto::operator::v1::{
-    Attachment, Finding, ListMigrationsReply, ListReplicasReply, ListVolumesReply, Migration, ReplicaStatus,
-    Volume,
+    Appliance, Attachment, Finding, ListMigrationsReply, ListReplicasReply, ListVolumesReply, Migration,
+    ReplicaStatus, Space, Volume,
 };
 
+use super::select;
 use super::status::Report;
 use crate::table::Table;
 use text::units;
@@ -27,7 +28,7 @@ fn name_of(replicas: &[ReplicaStatus], id: u64) -> String {
 }
 
 pub(super) fn status(report: &Report) -> String {
-    let Report { reply, answers } = report;
+    let Report { reply, answers, appliance } = report;
     let leader = match reply.leader_id {
         Some(id) => name_of(&reply.replicas, id),
         None => "none known".to_owned(),
@@ -36,6 +37,10 @@ pub(super) fn status(report: &Report) -> String {
     facts.row(["cluster".to_owned(), reply.cluster_id.clone()]);
     if let Some(pool) = &reply.pool_id {
         facts.row(["pool".to_owned(), pool.clone()]);
+    }
+    if let Some(appliance) = appliance {
+        facts.row(["appliance".to_owned(), health(appliance, &reply.findings)]);
+        appliance.space.iter().flat_map(space_rows).for_each(|row| facts.row(row));
     }
     facts.row(["answered by".to_owned(), name_of(&reply.replicas, reply.responder_id)]);
     facts.row(["leader".to_owned(), leader]);
@@ -58,6 +63,30 @@ pub(super) fn status(report: &Report) -> String {
     let errors: String = errors.collect();
     let end = if errors.is_empty() { "" } else { "\n" };
     format!("{}\n{}{errors}{end}{}", facts.render(), status_table(report), findings(&reply.findings))
+}
+
+fn health(Appliance { kind, address, problem, space }: &Appliance, findings: &[Finding]) -> String {
+    match (space, findings.len()) {
+        (None, _) => format!("{kind} at {address} does NOT answer: {problem}"),
+        (Some(_), 0) => format!("{kind} at {address} answers"),
+        (Some(_), count) => format!("{kind} at {address} answers; problems: {count}, see below"),
+    }
+}
+
+fn space_rows(space: &Space) -> [[String; 2]; 2] {
+    let assigned = u128::from(space.volume_bytes) + u128::from(space.snapshot_bytes);
+    let percent = assigned * 100 / u128::from(space.total_bytes.max(1));
+    let [total, volumes, snapshots, free] =
+        [space.total_bytes, space.volume_bytes, space.snapshot_bytes, space.free_bytes]
+            .map(units::rounded_size);
+    let writable = space.writable_bytes.map(|bytes| format!("; {} on the disk", units::rounded_size(bytes)));
+    [
+        [
+            "space assigned".to_owned(),
+            format!("{percent} % of {total}: {volumes} to volumes, {snapshots} to snapshots"),
+        ],
+        ["space free".to_owned(), format!("{free} for new volumes{}", writable.unwrap_or_default())],
+    ]
 }
 
 fn findings(findings: &[Finding]) -> String {
@@ -128,20 +157,24 @@ fn cells(replica: &ReplicaStatus) -> [String; 7] {
 }
 
 pub(crate) fn volumes(reply: &ListVolumesReply) -> String {
-    let mut table = Table::new(["VOLUME", "SIZE", "PHASE", "ATTACHED", "MIGRATION", "PROBLEM"]);
+    let mut table =
+        Table::new(["VOLUME", "CLAIM", "VM", "SIZE", "USED", "PHASE", "ATTACHED", "MIGRATION", "PROBLEM"]);
     for volume in &reply.volumes {
         let attached = |attachment: &Attachment| format!("{} {}", attachment.node_id, attachment.phase);
         let attached: Vec<String> = volume.attachments.iter().map(attached).collect();
         table.row([
             volume.id.clone(),
+            select::claim(volume.names.as_ref()),
+            select::vms(volume.names.as_ref()),
             units::size(volume.size_bytes),
+            volume.written_bytes.map(units::rounded_size).unwrap_or_default(),
             volume.phase.clone(),
             attached.join(", "),
             volume.migration.as_ref().map(migration_path).unwrap_or_default(),
             volume.problem.clone(),
         ]);
     }
-    table.render() + &open_exports(&reply.volumes)
+    table.render_or("No volumes.") + &open_exports(&reply.volumes)
 }
 
 /// A warning if some of these volumes are exported without authentication.
@@ -169,10 +202,15 @@ pub(crate) fn volume(volume: &Volume) -> String {
     let mut facts = Table::without_headers();
     facts.row(["volume".to_owned(), volume.id.clone()]);
     facts.row(["name".to_owned(), volume.name.clone()]);
+    facts.row(["claim".to_owned(), select::claim(volume.names.as_ref())]);
+    facts.row(["VM".to_owned(), select::vms(volume.names.as_ref())]);
     facts.row([
         "size".to_owned(),
         format!("{} ({} bytes)", units::size(volume.size_bytes), volume.size_bytes),
     ]);
+    if let Some(bytes) = volume.written_bytes {
+        facts.row(["used".to_owned(), units::rounded_size(bytes)]);
+    }
     if let Some(source) = &volume.source {
         facts.row(["copy of".to_owned(), source.clone()]);
     }
@@ -233,6 +271,8 @@ pub(crate) fn migrations(reply: &ListMigrationsReply) -> String {
     let mut table = Table::new([
         "ID",
         "VOLUME",
+        "CLAIM",
+        "VM",
         "SOURCE",
         "TARGET",
         "PHASE",
@@ -248,6 +288,8 @@ pub(crate) fn migrations(reply: &ListMigrationsReply) -> String {
         table.row([
             migration.id.to_string(),
             migration.volume_id.clone(),
+            select::claim(migration.names.as_ref()),
+            select::vms(migration.names.as_ref()),
             migration.source_node_id.clone(),
             migration.target_node_id.clone(),
             migration.phase.clone(),
@@ -259,7 +301,7 @@ pub(crate) fn migrations(reply: &ListMigrationsReply) -> String {
             migration.evidence.clone(),
         ]);
     }
-    table.render()
+    table.render_or("No migrations.")
 }
 
 #[cfg(test)]
@@ -323,7 +365,7 @@ controller-22  22  127.0.0.1:22  unreachable  yes    -        -
         let replicas = vec![replica(1, "leader", Some(0)), replica(2, "follower", Some(0))];
         let reply = StatusReply { leader_id: Some(1), responder_id: 1, replicas, ..Default::default() };
         let answers = vec![answer(Some(1), "127.0.0.1:1", None), answer(Some(2), "127.0.0.1:2", None)];
-        let text = status(&Report { reply, answers });
+        let text = status(&Report { reply, answers, appliance: None });
         assert!(
             text.contains("leader             controller-1 (1)\n") && !text.contains("trouble"),
             "{text}"
@@ -340,7 +382,7 @@ controller-22  22  127.0.0.1:22  unreachable  yes    -        -
             answer(Some(1), "127.0.0.1:1", None),
             answer(None, "127.0.0.1:2", Some("UNAVAILABLE: refused")),
         ];
-        let text = status(&Report { reply, answers });
+        let text = status(&Report { reply, answers, appliance: None });
         for part in [
             "leader             none known\n",
             "trouble            no quorum: 1 of 2 members answer\n",

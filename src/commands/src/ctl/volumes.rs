@@ -10,19 +10,18 @@ use crate::failure::Failure;
 const PAGE_VOLUMES: u32 = 5_000;
 
 pub async fn list_volumes(access: &Access, deadline: Duration) -> Result<ListVolumesReply, Failure> {
-    list_volumes_for(None, access, deadline).await
+    list_pages(ListVolumesRequest::default(), access, deadline).await
 }
 
-/// The same list, but the controllers refuse it if they do not know `node`.
-pub(super) async fn list_volumes_for(
-    node: Option<&str>,
+/// The same list, with the options of `request`.
+pub(super) async fn list_pages(
+    request: ListVolumesRequest,
     access: &Access,
     deadline: Duration,
 ) -> Result<ListVolumesReply, Failure> {
     let (begun, mut all) = (Instant::now(), ListVolumesReply::default());
     loop {
-        let known_node_id = node.map(str::to_owned);
-        let request = ListVolumesRequest { after: all.next.take(), limit: PAGE_VOLUMES, known_node_id };
+        let request = ListVolumesRequest { after: all.next.take(), limit: PAGE_VOLUMES, ..request.clone() };
         let list = async |client: &mut call::Client| client.list_volumes(request.clone()).await;
         let page = call::any_replica(access, deadline.saturating_sub(begun.elapsed()), list).await?;
         all.volumes.extend(page.volumes);

@@ -7,7 +7,7 @@ use proto::operator::v1;
 use state_machine::{Snapshot, SnapshotMember, SnapshotPhase};
 
 /// `stored` is `None` if the appliance does not respond. It has to be newer than `snapshots`.
-pub(super) fn list(snapshots: &[Snapshot], stored: Option<&[StoredSnapshot]>) -> v1::ListSnapshotsReply {
+pub(crate) fn list(snapshots: &[Snapshot], stored: Option<&[StoredSnapshot]>) -> v1::ListSnapshotsReply {
     let by_id: BTreeMap<_, _> = stored.into_iter().flatten().map(|stored| (&stored.id, stored)).collect();
     let message = |SnapshotMember { id, snapshot, volume, size, phase, .. }| {
         let data_bytes = by_id.get(&snapshot.id).and_then(|stored| stored.data_bytes.get(volume)).copied();
@@ -25,6 +25,7 @@ pub(super) fn list(snapshots: &[Snapshot], stored: Option<&[StoredSnapshot]>) ->
                 None if is_missing => "the appliance does not have it".to_owned(),
                 None => String::new(),
             },
+            names: None,
         }
     };
     v1::ListSnapshotsReply { snapshots: snapshots.iter().flat_map(Snapshot::members).map(message).collect() }

@@ -317,6 +317,10 @@ impl Sessions {
         Some(since)
     }
 
+    pub(super) fn session_of(&self, node: &NodeId) -> Option<SessionId> {
+        self.sessions.get(node).map(|session| session.id)
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.sessions.len()
     }

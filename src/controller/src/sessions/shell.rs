@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use futures::channel::mpsc;
+use futures::channel::{mpsc, oneshot};
 use proto::node::v1;
 use replica::{ProposeError, Replica};
 use state_machine::{BootId, Command, NodeId, Response, State, VolumeId};
@@ -63,6 +63,8 @@ struct Shared<P: Platform> {
 struct Inner {
     core: Sessions,
     outgoing: BTreeMap<SessionId, mpsc::Sender<Result<v1::LeaderOrder, Status>>>,
+    /// Who waits for a session's I/O counters.
+    io_wanted: BTreeMap<SessionId, Vec<oneshot::Sender<v1::IoSample>>>,
     last_session: u64,
 }
 
@@ -161,7 +163,37 @@ impl<P: Platform> NodeSessions<P> {
     pub(super) fn end_session(&self, session: SessionId, node: &NodeId) {
         self.step(Event::Ended { session, node: node.clone() });
         self.lock().outgoing.remove(&session);
+        self.lock().io_wanted.remove(&session);
         self.shared.changed.notify_waiters();
+    }
+
+    /// Asks the node for its I/O counters; `None` if it has no session.
+    pub(crate) fn request_io(&self, node: &NodeId) -> Option<oneshot::Receiver<v1::IoSample>> {
+        let mut inner = self.lock();
+        let session = inner.core.session_of(node)?;
+        let Inner { outgoing, io_wanted, .. } = &mut *inner;
+        let waiting = io_wanted.entry(session).or_default();
+        waiting.retain(|sender| !sender.is_canceled());
+        // Callers share a request, so that many of them cannot crowd out the orders to disconnect.
+        if waiting.is_empty() {
+            let request = v1::LeaderOrder { wants_io: true, ..v1::LeaderOrder::default() };
+            outgoing.get_mut(&session)?.try_send(Ok(request)).ok()?;
+        }
+        let (sender, receiver) = oneshot::channel();
+        waiting.push(sender);
+        Some(receiver)
+    }
+
+    pub(super) fn receive_io(&self, session: SessionId, sample: &v1::IoSample) {
+        let waiting = self.lock().io_wanted.remove(&session);
+        for sender in waiting.into_iter().flatten() {
+            // Fails if the caller has stopped waiting.
+            let _ = sender.send(sample.clone());
+        }
+    }
+
+    pub(crate) fn has_session(&self, node: &NodeId) -> bool {
+        self.lock().core.session_of(node).is_some()
     }
 
     /// Changes with each report.
@@ -276,7 +308,7 @@ impl<P: Platform> NodeSessions<P> {
                         generation: generation.0,
                     };
                     let cuts = cuts.into_iter().map(cut).collect();
-                    let order = Ok(v1::LeaderOrder { number, cuts, wants_receipt: true });
+                    let order = Ok(v1::LeaderOrder { number, cuts, wants_receipt: true, wants_io: false });
                     let sent = inner.outgoing.get_mut(&session).map(|sender| sender.try_send(order));
                     if let Some(Err(error)) = sent {
                         // Disconnects are ordered again, requests for a report have a deadline, and the

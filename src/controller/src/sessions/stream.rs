@@ -90,6 +90,9 @@ impl<P: Platform, R> SessionStream<P, R> {
         }
         if message.is_receipt {
             self.sessions.note_alive(&self.node);
+            if let Some(sample) = &message.io {
+                self.sessions.receive_io(self.session, sample);
+            }
             return Ok(());
         }
         let report = Report::parse(message).map_err(Status::invalid_argument)?;

@@ -161,6 +161,7 @@ impl Fixture {
             incomplete: String::new(),
             volumes: volumes.to_vec(),
             is_receipt: false,
+            io: None,
         }
     }
 

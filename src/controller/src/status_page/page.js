@@ -3,6 +3,16 @@
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 5000;
+/** Rows of a list until its button is pressed. */
+const FIRST_ROWS = 10;
+
+const search = /** @type {HTMLInputElement} */ (document.getElementById("search"));
+/** @type {Set<string>} */
+const expanded = new Set();
+/** @type {any} */
+let latest;
+let timer = 0;
+let requests = 0;
 
 /** @type {(tag: string, ...children: (Node | string)[]) => HTMLElement} */
 function element(tag, ...children) {
@@ -22,12 +32,11 @@ function show(id, ...children) {
   if (!next.isEqualNode(present)) present.replaceChildren(...next.childNodes);
 }
 
-/** @type {(rows: object[], columns: Record<string, (row: any) => string>) => HTMLElement} */
+/** @type {(rows: object[], columns: Record<string, (row: any) => string | (Node | string)[]>) => HTMLElement} */
 function table(rows, columns) {
   if (rows.length === 0) return element("p", "None.");
   const cells = (row) => Object.entries(columns).map(([label, text]) => {
-    const cell = element("td");
-    cell.textContent = text(row);
+    const cell = element("td", ...[text(row)].flat().filter((part) => part !== ""));
     cell.dataset.label = label;
     return cell;
   });
@@ -35,8 +44,21 @@ function table(rows, columns) {
   return element("table", element("thead", head), element("tbody", ...rows.map((row) => element("tr", ...cells(row)))));
 }
 
-/** @type {(bytes: number) => string} */
+/** @type {(id: string, title: string, rows: object[], count: number, columns: object) => void} */
+function list(id, title, rows, count, columns) {
+  const shown = expanded.has(id) ? rows : rows.slice(0, FIRST_ROWS);
+  const rest = [];
+  if (shown.length < rows.length) {
+    rest.push(element("button", `Show ${rows.length - shown.length} more`));
+  } else if (shown.length < count) {
+    rest.push(element("p", `${count - shown.length} more are not listed; the search finds them.`));
+  }
+  show(id, element("h2", `${title} (${count})`), table(shown, columns), ...rest);
+}
+
+/** @type {(bytes: number | undefined | null) => string} */
 function size(bytes) {
+  if (bytes === undefined || bytes === null) return "";
   const [unit, power] = bytes >= 2 ** 40 ? ["TiB", 40] : bytes >= 2 ** 30 ? ["GiB", 30] : ["MiB", 20];
   return `${Number((bytes / 2 ** power).toFixed(1))} ${unit}`;
 }
@@ -48,48 +70,106 @@ function verdict(state, headline, ...details) {
   show("verdict", element("strong", headline), ...details);
 }
 
+/** @type {(names: any, id: string) => string} */
+const claim = (names, id) => (names ? `${names.namespace}/${names.claim}` : id);
+/** @type {(row: any) => string} */
+const vms = (row) => row.names?.vms.join(", ") ?? "";
+
 /** @type {(status: any) => void} */
-function render(status) {
-  const { problems, volumes, volume_count: count } = status;
-  show("source", `As seen by ${status.name} in term ${status.term}, at ${new Date().toLocaleTimeString()}`);
-  const leader = status.replicas.find((replica) => replica.role === "leader");
-  const note = leader && !status.leads
-    ? [element("p", `Only the leader's page (${leader.name}) shows a replica or an appliance that does not answer.`)] : [];
+function renderVerdict({ problems, replicas, leads }) {
+  const leader = replicas.find((replica) => replica.role === "leader");
+  const note = leader && !leads
+    ? [element("p", `Only the leader's page (${leader.name}) shows a replica or a node that does not answer.`)] : [];
   if (problems.length === 0) {
     verdict("good", "No problem is known", ...note);
   } else {
     const headline = problems.length === 1 ? "1 problem" : `${problems.length} problems`;
     verdict("bad", headline, element("ul", ...problems.map((problem) => element("li", problem))), ...note);
   }
+}
+
+/** @type {(appliance: any) => void} */
+function renderAppliance({ kind, address, space }) {
+  const title = element("h2", `${kind === "linux" ? "Linux server" : "RouterOS"} ${address}`);
+  if (!space) return show("appliance", title, element("p", "It does not answer."));
+  const assigned = space.volume_bytes + space.snapshot_bytes;
+  const meter = Object.assign(element("meter"), { max: 1, high: 0.85, optimum: 0, value: assigned / (space.total_bytes || 1) });
+  const writable = space.writable_bytes === null ? "" : ` ${size(space.writable_bytes)} of the disk are free.`;
+  show("appliance", title, meter,
+    element("p", `Of ${size(space.total_bytes)}, volumes have ${size(space.volume_bytes)} and snapshots ${size(space.snapshot_bytes)}.`),
+    element("p", `New volumes can get ${size(space.free_bytes)}.${writable}`));
+}
+
+/** @type {(status: any) => void} */
+function renderLists(status) {
+  list("volumes", "Volumes", status.volumes, status.volume_count, {
+    "Claim": (volume) => (volume.names ? [claim(volume.names), element("small", volume.id)] : volume.id),
+    "VM": vms,
+    "Size": (volume) => size(volume.size_bytes),
+    "Used": (volume) => size(volume.written_bytes),
+    "Phase": (volume) => volume.phase,
+    "Attached to": (volume) => volume.attachments
+      .map((one) => (one.phase === "Granted" ? one.node_id : `${one.node_id} (${one.phase})`)).join(", "),
+  });
+  list("migrations", "Migrations", status.migrations, status.migration_count, {
+    "Claim": (migration) => claim(migration.names, migration.volume_id),
+    "VM": vms,
+    "Nodes": (migration) => `${migration.source_node_id} to ${migration.target_node_id}`,
+    "State": (migration) => migration.outcome || migration.phase,
+    "Decided by": ({ outcome, decided_by, evidence }) => (decided_by && outcome !== "success" ? `${decided_by}: ${evidence}` : ""),
+  });
+  list("snapshots", "Snapshots", status.snapshots, status.snapshot_count, {
+    "Of claim": (snapshot) => [claim(snapshot.names, snapshot.volume_id), element("small", snapshot.id)],
+    "VM": vms,
+    "Taken": (snapshot) => (snapshot.taken_unix_ms ? new Date(snapshot.taken_unix_ms).toLocaleString() : ""),
+    "Size": (snapshot) => size(snapshot.size_bytes),
+    "Data": (snapshot) => size(snapshot.data_bytes),
+    "Phase": (snapshot) => [snapshot.phase, snapshot.problem].filter(Boolean).join(": "),
+  });
+  list("nodes", "Nodes", status.nodes, status.node_count, {
+    "Name": (node) => node.id,
+    "Session": (node) => node.session,
+    "Access": (node) => node.authentication,
+    "Volumes": (node) => `${node.volume_ids.length}`,
+  });
+}
+
+/** @type {(status: any) => void} */
+function render(status) {
+  latest = status;
+  show("source", `As seen by ${status.name} in term ${status.term}, at ${new Date().toLocaleTimeString()}`);
+  renderVerdict(status);
+  renderAppliance(status.appliance);
   show("replicas", element("h2", "Replicas"), table(status.replicas, {
     "Name": (replica) => replica.name,
     "Role": (replica) => replica.role,
     "Lag": (replica) => `${replica.lag ?? ""}`,
   }));
-  const shown = volumes.length < count ? `${volumes.length} of ${count}, changing ones first` : count;
-  show("volumes", element("h2", `Volumes (${shown})`), table(volumes, {
-    "ID": (volume) => volume.id,
-    "Size": (volume) => size(volume.size_bytes),
-    "Phase": (volume) => volume.phase,
-    "Attached to": (volume) => volume.attachments.map((one) => `${one.node_id} (${one.phase})`).join(", "),
-  }));
-  show("migrations", element("h2", "Migrations"), table(status.migrations, {
-    "Volume": (migration) => migration.volume_id,
-    "Nodes": (migration) => `${migration.source_node_id} to ${migration.target_node_id}`,
-    "State": (migration) => migration.outcome || migration.phase,
-    "Decided by": (migration) => migration.decided_by && `${migration.decided_by}: ${migration.evidence}`,
-  }));
+  renderLists(status);
 }
 
-/** @type {() => Promise<void>} */
+/**
+ * Only the newest request counts: an older one was for another search.
+ * @type {() => Promise<void>}
+ */
 async function refresh() {
-  try {
-    const response = await fetch("status.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
-    render(await response.json());
-  } catch {
+  clearTimeout(timer);
+  const request = ++requests;
+  const url = `status.json?search=${encodeURI(search.value.trim().toLowerCase()).replaceAll("#", "%23")}`;
+  const status = await fetch(url, { signal: AbortSignal.timeout(TIMEOUT_MS) }).then((reply) => reply.json()).catch(() => null);
+  if (request !== requests) return;
+  timer = setTimeout(refresh, REFRESH_MS);
+  if (status) {
+    render(status);
+  } else {
     verdict("stale", "The controller does not answer", element("p", "The data below is old. Is kubectl port-forward still running?"));
   }
-  setTimeout(refresh, REFRESH_MS);
 }
 
+search.addEventListener("input", refresh);
+document.addEventListener("click", ({ target }) => {
+  if (!(target instanceof HTMLButtonElement)) return;
+  expanded.add(target.parentElement.id);
+  renderLists(latest);
+});
 refresh();

@@ -1,7 +1,8 @@
 //! The fake fabric: each connection is a plain file. It needs no root and stores no data.
 //!
 //! Under the fake machine's directory, the file `connected/<volume>` is the connection. A test or simulator
-//! writes `held/<volume>`, with the name of a process, to mark the device as in use.
+//! writes `held/<volume>`, with the name of a process, to mark the device as in use, and `stat/<volume>` with its
+//! I/O counters.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,6 +16,7 @@ use tokio::fs;
 use super::{Connect, Connections, Device, DeviceId, ExportConnection, Fabric, FabricError, Observed};
 use crate::fake_machine::FakeMachine;
 use crate::in_use::IncompleteCheck;
+use crate::volume_io::{IoByVolume, VolumeIo};
 
 /// Initial size of a fake device, in bytes.
 const FAKE_DEVICE_BYTES: u64 = 1 << 30;
@@ -196,6 +198,14 @@ impl Fabric for FakeFabric {
             }));
         }
         Ok(exports)
+    }
+
+    fn io_counters(&self, devices: &[Device]) -> IoByVolume {
+        let counters = |device: &Device| {
+            let stat = std::fs::read_to_string(self.machine.stats().join(device.volume.as_str()));
+            (device.volume.clone(), stat.ok().and_then(|stat| VolumeIo::parse(&stat)).unwrap_or_default())
+        };
+        devices.iter().map(counters).collect()
     }
 
     async fn connections(&self) -> Result<Connections, FabricError> {

@@ -24,6 +24,7 @@ use super::{
 use crate::in_use::{Claimed, Coverage, InUse, IncompleteCheck, LinuxBlockDevices, Roots};
 use crate::sysfs::{has_device, parse_number, read_if_there};
 use crate::tool;
+use crate::volume_io::{self, IoByVolume};
 
 /// Timeout of `losetup`, in ms.
 const LOSETUP_LIMIT_MS: u64 = 20_000;
@@ -206,6 +207,10 @@ impl Fabric for LoopFabric {
     async fn exists(&self, id: &DeviceId) -> Result<bool, FabricError> {
         let DeviceId::Number { major, minor } = id else { return Ok(false) };
         has_device(&self.sysfs, (*major, *minor)).map_err(FabricError::ListFailed)
+    }
+
+    fn io_counters(&self, devices: &[Device]) -> IoByVolume {
+        volume_io::from_sysfs(&self.sysfs, devices)
     }
 
     async fn connections(&self) -> Result<Connections, FabricError> {

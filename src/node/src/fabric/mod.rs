@@ -24,6 +24,7 @@ pub(crate) use nvme::{DEFAULT_NR_IO_QUEUES, NvmeFabric, NvmeSettings};
 
 use crate::in_use::{Claimed, InUse, IncompleteCheck};
 use crate::tool::ToolError;
+use crate::volume_io::IoByVolume;
 
 /// Identifies a device while it exists.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -193,6 +194,9 @@ pub(crate) trait Fabric: Send + Sync + 'static {
     async fn exists(&self, id: &DeviceId) -> Result<bool, FabricError>;
 
     async fn connections(&self) -> Result<Connections, FabricError>;
+
+    /// The I/O of each device since it was connected. A device whose counters cannot be read is left out.
+    fn io_counters(&self, devices: &[Device]) -> IoByVolume;
 
     /// Whether [`Connect::key`] can be used. Simulated fabrics ignore it.
     fn can_authenticate(&self) -> bool {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::node::v1::{AttachmentPhase, DescribeVolumesReply, VolumeDescription};
+use proto::node::v1::{AttachmentPhase, Claim, DescribeVolumesReply, VolumeDescription};
 use state_machine::{Generation, VolumeId};
 
 /// A volume's state in the ledger, for this node.
@@ -22,6 +22,7 @@ pub(crate) enum InLedger {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Described {
     pub(crate) states: BTreeMap<VolumeId, InLedger>,
+    pub(crate) claims: BTreeMap<VolumeId, Claim>,
 }
 
 impl Described {
@@ -34,8 +35,9 @@ impl Described {
                 requested.len()
             ));
         }
-        for (volume, described) in requested.iter().zip(&reply.volumes) {
-            self.states.insert(volume.clone(), state_of(volume, described)?);
+        for (volume, described) in requested.iter().zip(reply.volumes) {
+            self.states.insert(volume.clone(), state_of(volume, &described)?);
+            self.claims.extend(described.claim.map(|claim| (volume.clone(), claim)));
         }
         Ok(())
     }
@@ -70,7 +72,7 @@ mod tests {
 
     fn described(id: &str, known: bool, phase: Option<i32>) -> VolumeDescription {
         let attachment = phase.map(|phase| NodeAttachment { generation: 7, phase });
-        VolumeDescription { volume_id: id.to_owned(), known, attachment }
+        VolumeDescription { volume_id: id.to_owned(), known, attachment, claim: None }
     }
 
     #[test]

@@ -234,7 +234,7 @@ mod tests {
     }
 
     fn ledger(standing: InLedger) -> Described {
-        Described { states: [(volume(), standing)].into() }
+        Described { states: [(volume(), standing)].into(), ..Described::default() }
     }
 
     /// Connected as device 259:1, or without a device for this time.

@@ -24,6 +24,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::gateway::Client;
 use crate::operations::Operations;
+use crate::volume_io;
 use crate::volumes::NodeVolumes;
 use disconnect::OrderOutcome;
 use observation::{ConnectionStates, Observation, Observer, ReportContent};
@@ -192,6 +193,7 @@ impl Session {
             }
             tokio::select! {
                 order = session.orders.message() => match order {
+                    Ok(Some(order)) if order.wants_io => self.send_io(&session).await,
                     Ok(Some(order)) => {
                         self.carry_out(&mut session, order);
                         wanted = true;
@@ -255,7 +257,19 @@ impl Session {
             incomplete,
             volumes,
             is_receipt: false,
+            io: None,
         }
+    }
+
+    /// Sends nothing if the connections cannot be read or a report is waiting: the caller then shows no figures.
+    async fn send_io(&self, session: &Accepted) {
+        let NodeVolumes { fabric, identity, .. } = &self.observer.volumes;
+        let Ok(connections) = fabric.connections().await else { return };
+        let counters = volume_io::of_connections(&**fabric, &connections);
+        let io = Some(volume_io::to_message(identity.moment().since_boot_ns, counters));
+        let node_id = identity.node.to_string();
+        let _ =
+            session.reports.try_send(NodeReport { node_id, is_receipt: true, io, ..NodeReport::default() });
     }
 
     fn carry_out(&self, session: &mut Accepted, order: LeaderOrder) {

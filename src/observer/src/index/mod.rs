@@ -3,6 +3,7 @@
 mod answers;
 mod hotplug;
 mod migration;
+mod names;
 mod second_node;
 mod table;
 
@@ -10,6 +11,7 @@ pub use answers::{PodSeen, Users};
 pub use migration::{
     DEFAULT_COMPLETION_SECONDS_PER_GIB, MigrationSeen, UNLIMITED_COMPLETION_SECONDS, VmSeen,
 };
+pub use names::Names;
 use table::AnyTable;
 pub(crate) use table::{Change, Table};
 pub use table::{Health, MAX_FACTS_OF_A_KIND};

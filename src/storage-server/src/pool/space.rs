@@ -1,9 +1,11 @@
 //! The pool's space. Files are sparse, so free space is what is not promised to a volume or a snapshot yet.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::PoisonError;
 
 use appliance::{BackendError, Capacity, FenceNumber};
+use state_machine::VolumeId;
 
 use super::Pool;
 use crate::records::SnapshotRecord;
@@ -118,6 +120,13 @@ impl Pool {
         let space = self.measure()?;
         self.remember_space(self.records.fence()?, Some(space));
         Ok(space.capacity())
+    }
+
+    /// The space that each volume's data takes.
+    pub fn written_bytes(&self) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
+        let _lock = self.records.lock_for_reading()?;
+        let written = |image: VolumeImage| (image.volume, image.stored.data_bytes());
+        Ok(self.survey()?.recorded.into_iter().map(written).collect())
     }
 
     /// Reloads the settings. Returns the remembered space, unless they, the file system or another process have changed it.

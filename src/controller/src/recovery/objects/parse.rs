@@ -26,6 +26,8 @@ const MAX_KEPT_BYTES: usize = 192 << 20;
 /// For that estimate: an object with its row in the reply, and a string in a map or list, without their texts.
 const OBJECT_BYTES: usize = 1_024;
 const STRING_BYTES: usize = 64;
+const ONE_OBJECT: &str =
+    "missing field `items`; a single object does not show on which nodes the volume is attached";
 
 #[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(try_from = "String")]
@@ -182,7 +184,7 @@ impl<'de> Visitor<'de> for List<'_, '_> {
                 fields.next_value::<IgnoredAny>()?;
             }
         }
-        has_items.then_some(()).ok_or_else(|| A::Error::missing_field("items"))
+        has_items.then_some(()).ok_or_else(|| A::Error::custom(ONE_OBJECT))
     }
 }
 

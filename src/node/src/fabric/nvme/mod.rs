@@ -58,6 +58,7 @@ use crate::in_use::{BlockDevices, Claimed, Coverage, InUse, IncompleteCheck, Lin
 use crate::own_thread;
 use crate::sysfs::has_device;
 use crate::under_way::UnderWay;
+use crate::volume_io;
 
 pub(crate) use options::DEFAULT_NR_IO_QUEUES;
 
@@ -346,6 +347,10 @@ impl Fabric for NvmeFabric {
 
     async fn restore_transfer_limits(&self) {
         self.limit_all_transfers().await;
+    }
+
+    fn io_counters(&self, devices: &[Device]) -> volume_io::IoByVolume {
+        volume_io::from_sysfs(&self.machine.tree.sysfs, devices)
     }
 
     fn zeroes_incompletely(&self, device: &Device) -> bool {

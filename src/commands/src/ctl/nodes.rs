@@ -1,0 +1,22 @@
+//! `ctl nodes`: the table of nodes.
+
+use proto::operator::v1::ListNodesReply;
+
+use crate::table::Table;
+use text::units;
+
+pub(super) fn render(reply: &ListNodesReply) -> String {
+    let mut table = Table::new(["NODE", "SESSION", "LAST REPORT", "ACCESS", "VOLUMES", "PROBLEM"]);
+    for node in &reply.nodes {
+        let limit = if node.max_volumes > 0 { format!(" of {}", node.max_volumes) } else { String::new() };
+        table.row([
+            node.id.clone(),
+            node.session.clone(),
+            node.last_report_ms.map(|ms| format!("{} ago", units::duration(ms))).unwrap_or_default(),
+            node.authentication.clone(),
+            format!("{}{limit}", node.volume_ids.len()),
+            node.problem.clone(),
+        ]);
+    }
+    table.render_or("No node has registered.")
+}

@@ -1,0 +1,111 @@
+//! The commands of `ctl` that only show something.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use proto::operator::v1::{
+    GetVolumeRequest, ListHotplugHoldsRequest, ListMigrationsReply, ListMigrationsRequest, ListNodesReply,
+    ListNodesRequest, ListOrphansRequest, ListSnapshotsRequest, ListVolumesRequest, Volume,
+};
+
+use super::call::{Client, any_replica, preferred_replica};
+use super::select::Selection;
+use super::{
+    Access, OutputFormat, format_as, hotplug, nodes, orphans, render, snapshots, status, top, volumes,
+};
+use crate::failure::Failure;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum View {
+    /// Show the appliance with its space and problems, and the replicas with their lag and state hashes
+    Status,
+    /// List volumes with their claims, VMs, space, attachments and problems
+    Volumes(Selection),
+    /// Show one volume with its attachments and their problems
+    Volume {
+        /// The volume's ID or its start, or its claim or VM as NAME or NAMESPACE/NAME
+        #[arg(value_name = "VOLUME")]
+        id: String,
+        /// Namespace of the claim or VM
+        #[arg(short, long)]
+        namespace: Option<String>,
+        /// Also show the volume's latest ledger records
+        #[arg(long)]
+        history: bool,
+    },
+    /// List snapshots with the space that is set aside for them
+    Snapshots(Selection),
+    /// List running and recent migrations, with their outcome and the evidence for it
+    Migrations(Selection),
+    /// List the nodes with their sessions, authentication and number of volumes
+    Nodes,
+    /// Measure the I/O of the connected volumes for a second, and list the busiest first
+    Top(Selection),
+    /// List orphaned volumes and snapshots on the appliance, and which of them will be removed
+    Orphans,
+    /// List KubeVirt attachment pods that cannot be deleted yet, because nothing else holds their volumes
+    Hotplug,
+}
+
+impl View {
+    pub(super) async fn run(
+        &self,
+        access: &Access,
+        deadline: Duration,
+        output: OutputFormat,
+    ) -> Result<String, Failure> {
+        match self {
+            Self::Status => {
+                format_as(output, &status::fetch_with_appliance(access, deadline).await?, render::status)
+            }
+            Self::Volumes(selection) => {
+                let request = ListVolumesRequest { with_space: true, ..Default::default() };
+                let mut reply = volumes::list_pages(request, access, deadline).await?;
+                reply.volumes.retain(|volume| selection.has(&volume.id, volume.names.as_ref()));
+                format_as(output, &reply, render::volumes)
+            }
+            Self::Volume { id, namespace, history } => {
+                let selection = Selection { name: Some(id.clone()), namespace: namespace.clone() };
+                let id = selection.choose(access, deadline).await?.id;
+                let request = GetVolumeRequest { id, with_history: *history, with_usage: true };
+                let get = async |client: &mut Client| client.get_volume(request.clone()).await;
+                let by_leader = |reply: &Volume| reply.by_leader;
+                format_as(output, &preferred_replica(access, deadline, get, by_leader).await?, render::volume)
+            }
+            Self::Snapshots(selection) => {
+                let list = async |client: &mut Client| client.list_snapshots(ListSnapshotsRequest {}).await;
+                let mut reply = any_replica(access, deadline, list).await?;
+                reply
+                    .snapshots
+                    .retain(|snapshot| selection.has(&snapshot.volume_id, snapshot.names.as_ref()));
+                format_as(output, &reply, snapshots::render)
+            }
+            Self::Migrations(selection) => {
+                let list = async |client: &mut Client| client.list_migrations(ListMigrationsRequest {}).await;
+                let by_leader = |reply: &ListMigrationsReply| reply.by_leader;
+                let mut reply = preferred_replica(access, deadline, list, by_leader).await?;
+                reply
+                    .migrations
+                    .retain(|migration| selection.has(&migration.volume_id, migration.names.as_ref()));
+                format_as(output, &reply, render::migrations)
+            }
+            Self::Nodes => {
+                let list = async |client: &mut Client| client.list_nodes(ListNodesRequest {}).await;
+                let by_leader = |reply: &ListNodesReply| reply.by_leader;
+                format_as(output, &preferred_replica(access, deadline, list, by_leader).await?, nodes::render)
+            }
+            Self::Top(selection) => {
+                format_as(output, &top::measure(selection, access, deadline).await?, top::render)
+            }
+            Self::Orphans => {
+                let list = async |client: &mut Client| client.list_orphans(ListOrphansRequest {}).await;
+                format_as(output, &any_replica(access, deadline, list).await?, orphans::render)
+            }
+            Self::Hotplug => {
+                let list =
+                    async |client: &mut Client| client.list_hotplug_holds(ListHotplugHoldsRequest {}).await;
+                format_as(output, &any_replica(access, deadline, list).await?, hotplug::render)
+            }
+        }
+    }
+}

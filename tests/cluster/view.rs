@@ -1,0 +1,259 @@
+//! What `ctl` and the metrics show beside the ledger. Kubernetes and the kernel's I/O counters are simulated.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use lab::dev::{Cluster, STORAGE_SERVER};
+use serde_json::{Value, json};
+use tests::connected::ConnectedVolume;
+use tests::ctl::{ctl, ctl_ok};
+use tests::kubernetes::{SimulatedApiServer, objects};
+use tests::requests::{PATIENCE_MS, eventually};
+use tests::{Lab, tools};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::time::timeout;
+
+async fn shown(lab: &Cluster, words: &[&str]) -> Result<Value> {
+    Ok(serde_json::from_str(&ctl_ok(lab, &[words, &["-o", "json"]].concat()).await?)?)
+}
+
+/// Waits until the command prints all these words.
+async fn expect(lab: &Cluster, words: &[&str], wanted: &[&str]) -> Result<()> {
+    eventually(&format!("{words:?} prints {wanted:?}"), async || {
+        let text = ctl_ok(lab, words).await?;
+        ensure!(wanted.iter().all(|part| text.contains(part)), "{text}");
+        Ok(())
+    })
+    .await
+}
+
+/// The VM `db` on node-a with the claims `root` and `data`.
+async fn start_vm(lab: &Lab, kubernetes: &SimulatedApiServer) -> Result<[ConnectedVolume; 2]> {
+    let (csi, claims) = (lab.csi(&lab.leader_name().await?)?, ["root", "data"]);
+    let root = ConnectedVolume::create(lab, &csi, "root", "node-a").await?;
+    let data = ConnectedVolume::create(lab, &csi, "data", "node-a").await?;
+    kubernetes.put([objects::bound_claim(&root.id, "root"), objects::bound_claim(&data.id, "data")].concat());
+    kubernetes.put([
+        objects::vmi("db", "node-a", "1Gi", &claims),
+        objects::launcher("pod", "db", "node-a", &claims),
+    ]);
+    Ok([root, data])
+}
+
+async fn with_kubernetes(test: impl AsyncFnOnce(&mut Lab, &SimulatedApiServer) -> Result<()>) -> Result<()> {
+    let kubernetes = SimulatedApiServer::start(["node-a", "node-b"].map(objects::node)).await?;
+    let cluster = crate::linux::cluster().api_server(kubernetes.address());
+    Lab::run_on(cluster, async |lab| test(lab, &kubernetes).await).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn volumes_are_shown_and_chosen_by_claim_and_vm_with_their_space() -> Result<()> {
+    with_kubernetes(async |lab, kubernetes| {
+        ensure!(ctl_ok(lab, &["volumes"]).await? == "No volumes.\n");
+        let [root, data] = start_vm(lab, kubernetes).await?;
+        let file = lab.server_config().directory.join(format!("storage-pool/rds-csi/{}.img", data.id));
+        fs::File::options().write(true).open(file)?.write_all_at(&[1; 256 << 10], 0)?;
+        lab.csi(&lab.leader_name().await?)?.snapshot("night", &data.id).await?;
+
+        expect(lab, &["volumes", "db"], &["vms/root", "vms/data", " db "]).await?;
+        expect(lab, &["snapshots", "-n", "vms"], &["vms/data"]).await?;
+        expect(lab, &["volume", "data"], &[&data.id, "vms/data"]).await?;
+        expect(lab, &["volume", &root.id[..12]], &["vms/root"]).await?;
+        ensure!(shown(lab, &["volumes", "-n", "other"]).await?["volumes"] == json!([]));
+        ensure!(shown(lab, &["snapshots", "root"]).await?["snapshots"] == json!([]));
+        let written = async |id| anyhow::Ok(shown(lab, &["volume", id]).await?["written_bytes"].as_u64());
+        ensure!(written(&root.id).await? == Some(0));
+        ensure!(written(&data.id).await?.is_some_and(|bytes| (256 << 10..1 << 20).contains(&bytes)));
+        expect(lab, &["status"], &["linux at 127.0.0.1 answers", "of 8 TiB: 2 MiB to volumes"]).await?;
+
+        for (name, cause) in [("db", "matches 2 volumes"), ("other/data", "is not the claim")] {
+            let refused = ctl(lab, &["detach", name, "node-a", "--cut", "--yes"]).await?;
+            ensure!(!refused.success && refused.stderr.contains(cause), "{refused:?}");
+        }
+        ensure!(lab.ledger().await?.iter().all(|volume| volume.attachments.len() == 1));
+        let done = ctl_ok(lab, &["detach", "data", "node-a", "-n", "vms", "--cut", "--yes"]).await?;
+        ensure!(done.contains(&format!("{} (claim vms/data) was force-detached", data.id)), "{done}");
+
+        // The old volume must not pass for that of a new claim with the same name.
+        let [_, mut again] = objects::bound_claim(&root.id, "root");
+        again["metadata"]["uid"] = json!("another");
+        kubernetes.put([again]);
+        eventually("the volume has no claim", async || {
+            ensure!(shown(lab, &["volumes", "root"]).await?["volumes"] == json!([]));
+            Ok(())
+        })
+        .await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_and_their_io_are_shown_and_a_dead_node_is_named() -> Result<()> {
+    with_kubernetes(async |lab, kubernetes| {
+        let [_, data] = start_vm(lab, kubernetes).await?;
+        // The node keeps what it is told for a minute.
+        for name in lab.controllers() {
+            expect(lab, &["volume", "data", "--endpoint", &lab.address(&name)?], &["vms/data"]).await?;
+        }
+        lab.set_stat("node-a", &data.id, "3 0 24 6 5 0 80 1500")?;
+        let labels =
+            format!(r#"{{claim="data",claim_namespace="vms",direction="write",volume="{}"}}"#, data.id);
+        eventually("the node's metrics have the claim", async || {
+            let metrics = lab.metrics("node-a").await?;
+            for (metric, value) in [("operations", "5"), ("bytes", "40960"), ("seconds", "1.5")] {
+                ensure!(
+                    metrics.contains(&format!("rds_csi_volume_io_{metric}_total{labels} {value}\n")),
+                    "{metrics}"
+                );
+            }
+            Ok(())
+        })
+        .await?;
+
+        let write = async {
+            for writes in 10_u64.. {
+                lab.set_stat(
+                    "node-a",
+                    &data.id,
+                    &format!("3 0 24 6 {writes} 0 {} {}", writes * 800, writes * 400),
+                )?;
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            anyhow::Ok(())
+        };
+        let measure = eventually("top has the busy volume first", async || {
+            let top = shown(lab, &["top", "db"]).await?;
+            let (busy, idle) = (&top["volumes"][0], &top["volumes"][1]);
+            ensure!(busy["names"]["claim"] == "data" && busy["written"]["latency_ms"] == 400.0, "{top}");
+            ensure!(
+                busy["read"]["bytes_per_second"] == 0 && idle["written"]["bytes_per_second"] == 0,
+                "{top}"
+            );
+            Ok(())
+        });
+        tokio::select! {
+            result = write => result?,
+            result = measure => result?,
+        }
+
+        let node_a = async |lab: &Lab, session: &str| {
+            let nodes = shown(lab, &["nodes"]).await?;
+            let node = &nodes["nodes"][0];
+            ensure!(node["session"] == session && node["authentication"] == "authenticated", "{nodes}");
+            ensure!(node["volume_ids"].as_array().map(Vec::len) == Some(2), "{nodes}");
+            Ok(())
+        };
+        eventually("node-a is connected", async || node_a(lab, "connected").await).await?;
+        lab.kill("node-a")?;
+        eventually("node-a has no session", async || node_a(lab, "none").await).await?;
+        expect(lab, &["top"], &["no figures from node-a"]).await?;
+        lab.start_again("node-a").await
+    })
+    .await
+}
+
+/// A program whose output is read while it runs.
+struct Running {
+    process: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Running {
+    fn start(arguments: &[&str]) -> Result<Self> {
+        let mut command = Command::new(tools::rds_csi()?);
+        let mut process = command.args(arguments).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+        let lines = BufReader::new(process.stdout.take().context("no pipe")?).lines();
+        Ok(Self { process, lines })
+    }
+
+    /// The next line with this text.
+    async fn line_with(&mut self, text: &str) -> Result<String> {
+        let find = async {
+            loop {
+                let line = self.lines.next_line().await?.context("the program has ended")?;
+                if line.contains(text) {
+                    return Ok(line);
+                }
+            }
+        };
+        timeout(Duration::from_millis(4 * PATIENCE_MS), find)
+            .await
+            .with_context(|| format!("no line has {text:?}"))?
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_outlasts_an_outage_and_ends_with_its_reader() -> Result<()> {
+    Lab::run(async |lab| {
+        let access = lab.operator_access().display().to_string();
+        let mut watch = Running::start(&["ctl", "--config", &access, "status", "--watch"])?;
+        watch.line_with("routeros at 127.0.0.1 answers").await?;
+        let simulator = lab.simulator();
+        lab.kill(simulator)?;
+        watch.line_with("does NOT answer").await?;
+        lab.controllers().iter().try_for_each(|name| lab.kill(name))?;
+        watch.line_with("no replica could answer").await?;
+        lab.controllers().iter().try_for_each(|name| lab.start(name))?;
+        lab.start(simulator)?;
+        watch.line_with("routeros at 127.0.0.1 answers").await?;
+        drop(watch.lines);
+        ensure!(timeout(Duration::from_millis(PATIENCE_MS), watch.process.wait()).await??.success());
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_has_samples_and_prints_the_address_of_its_page() -> Result<()> {
+    let mut dev = Running::start(&["dev"])?;
+    let line = dev.line_with("http://").await?;
+    let address =
+        line.trim().strip_prefix("http://").and_then(|rest| rest.split('/').next()).context("no address")?;
+    eventually("the page has the samples", async || {
+        let page: Value = serde_json::from_str(&lab::http::get(address, "/status.json").await?.text())?;
+        let counts = ["volume_count", "snapshot_count", "migration_count"].map(|count| page[count].as_u64());
+        ensure!(counts == [Some(4), Some(2), Some(3)] && page["problems"] == json!([]), "{page}");
+        ensure!(
+            page["migrations"][0]["phase"] == "Active" && page["migrations"][0]["names"]["vms"][0] == "web",
+            "{page}"
+        );
+        Ok(())
+    })
+    .await?;
+    let offered = dev.line_with("volume web").await?;
+    let words = Vec::from_iter(offered.split_whitespace().skip(1));
+    Running::start(&words)?.line_with("vms/web-root").await?;
+    // It removes its directory only if it can stop in order.
+    let pid = dev.process.id().and_then(|pid| rustix::process::Pid::from_raw(pid.try_into().ok()?));
+    rustix::process::kill_process(pid.context("dev has ended")?, rustix::process::Signal::INT)?;
+    ensure!(dev.process.wait().await?.success());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn validate_judges_settings_and_starts_nothing() -> Result<()> {
+    Lab::run_on(crate::linux::cluster().controllers(1), async |lab| {
+        // These programs are running, so a second one could not start.
+        for (kind, name) in
+            [("controller", "controller-0"), ("node", "node-a"), ("storage-server", STORAGE_SERVER)]
+        {
+            let (valid, wrong) = (lab.config_path(name), lab.directory().join("wrong.toml"));
+            fs::write(&wrong, format!("colour = 1\n{}", fs::read_to_string(&valid)?))?;
+            for (file, status, text) in [(valid, 0, "is valid"), (wrong, 2, "colour")] {
+                let output = Command::new(tools::rds_csi()?)
+                    .args(["validate", kind, "--config"])
+                    .arg(file)
+                    .output()
+                    .await?;
+                let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+                ensure!(output.status.code() == Some(status) && printed.contains(text), "{kind}: {printed}");
+            }
+        }
+        Ok(())
+    })
+    .await
+}
