@@ -218,8 +218,8 @@ data:
     # Node plugins of version 0.1.0 need the colon.
     nqn_prefix = "nqn.2000-02.com.mikrotik:"
 ---
-# Source: rds-csi/templates/storageprofiles.yaml
-# CDI creates an empty StorageProfile for each class itself, so Helm cannot own them. docs/install.md applies these over them.
+# Source: rds-csi/templates/profiles/config.yaml
+# CDI creates an empty StorageProfile for each class itself, so Helm cannot own them. A Job applies these over them.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -237,6 +237,8 @@ data:
     kind: StorageProfile
     metadata:
       name: rds-ext4
+      annotations:
+        cdi.kubevirt.io/useReadWriteOnceForDataImportCron: "true"
     spec:
       cloneStrategy: copy
       claimPropertySets:
@@ -248,6 +250,8 @@ data:
     kind: StorageProfile
     metadata:
       name: rds-vm
+      annotations:
+        cdi.kubevirt.io/useReadWriteOnceForDataImportCron: "true"
     spec:
       cloneStrategy: copy
       claimPropertySets:
@@ -1076,6 +1080,9 @@ metadata:
     app.kubernetes.io/instance: rds-csi
     app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: kustomize
+  annotations:
+    argocd.argoproj.io/hook: Sync
+    argocd.argoproj.io/hook-delete-policy: BeforeHookCreation
 spec:
   backoffLimit: 6
   activeDeadlineSeconds: 600

@@ -34,7 +34,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{ .repository }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ .tag }}{{ end }}
 {{- end }}
 {{- define "rds-csi.image" -}}
-{{- $repository := required "image.repository is required: the repository of the image that deploy/Dockerfile builds" .Values.image.repository -}}
+{{- $repository := required "image.repository is required: the repository of the driver's image. The archive target/install/rds-csi.tgz of deploy/build has it set" .Values.image.repository -}}
 {{ include "rds-csi.imageOf" (dict "repository" $repository "tag" (.Values.image.tag | default .Chart.AppVersion) "digest" .Values.image.digest) }}
 {{- end }}
 
@@ -135,7 +135,9 @@ true
 
 {{/* Checks that a JSON schema cannot express. */}}
 {{- define "rds-csi.check" -}}
+{{- if eq (toString .Values.enabled) "false" }}{{ fail "enabled: false works only as the condition of a dependency; add `condition` to it in your Chart.yaml, or remove the value" }}{{ end -}}
 {{- include "rds-csi.checkAppliance" . -}}
+{{- include "rds-csi.checkKeys" . -}}
 {{- range .Values.storageClasses -}}
 {{- include "rds-csi.checkAddress" (dict "name" (printf "storageClasses: %s: nvmeAddress" .name) "address" ((.parameters | default dict).nvmeAddress | default "") "port" "nvmePort") -}}
 {{- end -}}
@@ -151,16 +153,80 @@ true
 {{- $ports = append $ports (include "rds-csi.nodePort" (dict "root" $ "name" $name)) -}}
 {{- end -}}
 {{- if lt (len (uniq $ports)) 3 }}{{ fail (printf "node.ports: %s: the three ports must be different" (join ", " $ports)) }}{{ end -}}
-{{- if and .Values.raftData.storageClassName .Values.raftData.hostPath }}{{ fail "raftData: storageClassName and hostPath are both set; set only one of them" }}{{ end -}}
-{{- if not (or .Values.raftData.storageClassName .Values.raftData.hostPath) }}{{ fail "raftData.storageClassName is required: a class of local volumes for the replicas' ledgers (docs/install.md shows how to create one). The alternative is raftData.hostPath" }}{{ end -}}
-{{- if and .Values.raftData.hostPath (not .Values.controller.nodeSelector) }}{{ fail "raftData.hostPath: set controller.nodeSelector to exactly as many nodes as there are replicas; a replica that is scheduled to another node loses its data" }}{{ end -}}
-{{- range .Values.storageClasses -}}
-{{- if eq .name $.Values.raftData.storageClassName }}{{ fail (printf "raftData.storageClassName: %s is a class of this driver, whose controllers would wait for their own volumes; use a class of local volumes" .name) }}{{ end -}}
-{{- end -}}
 {{- if eq (mod (int .Values.controller.replicas) 2) 0 }}{{ fail "controller.replicas: must be odd; 3 is recommended" }}{{ end -}}
+{{- include "rds-csi.checkLedger" . -}}
+{{- if and .Values.orphans.enabled (not (include "rds-csi.hasValidGrace" .)) }}{{ fail "orphans.graceSeconds: must be 1 to 604800" }}{{ end -}}
 {{- $election := .Values.sidecarElection -}}
 {{- if not (and (lt (int $election.retryPeriodSeconds) (int $election.renewDeadlineSeconds)) (lt (int $election.renewDeadlineSeconds) (int $election.leaseDurationSeconds))) }}{{ fail "sidecarElection: must be retryPeriodSeconds < renewDeadlineSeconds < leaseDurationSeconds" }}{{ end -}}
 {{- end }}
 
 {{/* How CDI clones a volume: on the appliance, or with pods that copy it. */}}
 {{- define "rds-csi.cloneStrategy" -}}{{ if include "rds-csi.isLinux" . }}csi-clone{{ else }}copy{{ end }}{{- end }}
+
+{{/* Whether a Job applies the StorageProfiles; empty for no. `helm upgrade --reuse-values` from a release has no such values. */}}
+{{- define "rds-csi.appliesProfiles" -}}
+{{- $enabled := toString (.Values.storageProfiles).enabled -}}
+{{- $isWanted := or (eq $enabled "true") (and (eq $enabled "auto") (.Capabilities.APIVersions.Has "cdi.kubevirt.io/v1beta1")) -}}
+{{- if and $isWanted .Values.storageClasses (eq (include "rds-csi.hasNodes" .) "true") }}true{{ end -}}
+{{- end }}
+
+{{/* Whether the driver accepts orphans.graceSeconds; empty for no. The schema allows more, as the releases did. */}}
+{{- define "rds-csi.hasValidGrace" -}}
+{{- if and (ge (int .Values.orphans.graceSeconds) 1) (le (int .Values.orphans.graceSeconds) 604800) }}true{{ end -}}
+{{- end }}
+
+{{/* Annotations of a Job that runs at each upgrade. Argo CD always renders revision 1, so it has to replace the Job, and must
+not miss it after its TTL. Helm and Flux ignore them. */}}
+{{- define "rds-csi.jobAnnotations" -}}
+argocd.argoproj.io/hook: Sync
+argocd.argoproj.io/hook-delete-policy: BeforeHookCreation
+{{- end }}
+
+{{/* The labels and annotations of a class: the user's (`given`), and the chart's, whose labels Helm and the driver's tools need. */}}
+{{- define "rds-csi.classMetadata" -}}
+{{- $labels := include "rds-csi.labels" .root -}}
+labels:
+  {{- $labels | nindent 2 }}
+  {{- range $key, $value := .given.labels }}
+  {{- if hasKey (fromYaml $labels) $key }}{{ fail (printf "%s: the chart sets the label %s itself; remove it" $.name $key) }}{{ end }}
+  {{ $key | quote }}: {{ $value | quote }}
+  {{- end }}
+{{- with mergeOverwrite .annotations (.given.annotations | default dict) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* The specification of a Job on the controllers' nodes, up to its list of containers. */}}
+{{- define "rds-csi.job" -}}
+{{- $component := .component -}}
+{{- with .root -}}
+backoffLimit: 6
+activeDeadlineSeconds: 600
+ttlSecondsAfterFinished: 3600
+template:
+  metadata:
+    labels:
+      {{- include "rds-csi.labels" . | nindent 6 }}
+      app.kubernetes.io/component: {{ $component }}
+  spec:
+    serviceAccountName: {{ include "rds-csi.name" . }}-{{ $component }}
+    enableServiceLinks: false
+    restartPolicy: Never
+    {{- with .Values.imagePullSecrets }}
+    imagePullSecrets:
+      {{- toYaml . | nindent 6 }}
+    {{- end }}
+    securityContext:
+      {{- include "rds-csi.confinedPod" . | nindent 6 }}
+    {{- with .Values.controller.nodeSelector }}
+    nodeSelector:
+      {{- toYaml . | nindent 6 }}
+    {{- end }}
+    {{- with .Values.controller.tolerations }}
+    tolerations:
+      {{- toYaml . | nindent 6 }}
+    {{- end }}
+    containers:
+{{- end }}
+{{- end }}

@@ -6,12 +6,9 @@ apiVersion: {{ $group }}.storage.k8s.io/v1
 kind: {{ $kind }}
 metadata:
   name: {{ $.Values.snapshots.className }}
-  labels:
-    {{- include "rds-csi.labels" $ | nindent 4 }}
-  {{- if $.Values.snapshots.isDefault }}
-  annotations:
-    {{ $group }}.storage.kubernetes.io/is-default-class: "true"
-  {{- end }}
+  {{- $annotations := dict }}
+  {{- if $.Values.snapshots.isDefault }}{{ $_ := set $annotations (print $group ".storage.kubernetes.io/is-default-class") "true" }}{{ end }}
+  {{- include "rds-csi.classMetadata" (dict "root" $ "name" "snapshots.labels" "given" $.Values.snapshots "annotations" $annotations) | nindent 2 }}
 driver: {{ include "rds-csi.driver" $ }}
 deletionPolicy: {{ $.Values.snapshots.deletionPolicy }}
 {{- end }}

@@ -5,13 +5,9 @@ apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
   name: {{ .name }}
-  labels:
-    {{- include "rds-csi.labels" $ | nindent 4 }}
-  annotations:
-    cdi.kubevirt.io/clone-strategy: {{ include "rds-csi.cloneStrategy" $ }}
-  {{- if .isDefault }}
-    storageclass.kubernetes.io/is-default-class: "true"
-  {{- end }}
+  {{- $annotations := dict "cdi.kubevirt.io/clone-strategy" (include "rds-csi.cloneStrategy" $) }}
+  {{- if .isDefault }}{{ $_ := set $annotations "storageclass.kubernetes.io/is-default-class" "true" }}{{ end }}
+  {{- include "rds-csi.classMetadata" (dict "root" $ "name" (print "storageClasses: " .name) "given" . "annotations" $annotations) | nindent 2 }}
 provisioner: {{ include "rds-csi.driver" $ }}
 {{- with .parameters }}
 parameters:

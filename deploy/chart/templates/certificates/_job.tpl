@@ -1,31 +1,5 @@
 {{- define "rds-csi.certificatesJob" -}}
-backoffLimit: 6
-activeDeadlineSeconds: 600
-ttlSecondsAfterFinished: 3600
-template:
-  metadata:
-    labels:
-      {{- include "rds-csi.labels" . | nindent 6 }}
-      app.kubernetes.io/component: certificates
-  spec:
-    serviceAccountName: {{ include "rds-csi.name" . }}-certificates
-    enableServiceLinks: false
-    restartPolicy: Never
-    {{- with .Values.imagePullSecrets }}
-    imagePullSecrets:
-      {{- toYaml . | nindent 6 }}
-    {{- end }}
-    securityContext:
-      {{- include "rds-csi.confinedPod" . | nindent 6 }}
-    {{- with .Values.controller.nodeSelector }}
-    nodeSelector:
-      {{- toYaml . | nindent 6 }}
-    {{- end }}
-    {{- with .Values.controller.tolerations }}
-    tolerations:
-      {{- toYaml . | nindent 6 }}
-    {{- end }}
-    containers:
+{{ include "rds-csi.job" (dict "root" . "component" "certificates") }}
       - name: certificates
         image: {{ include "rds-csi.image" . }}
         imagePullPolicy: {{ .Values.image.pullPolicy }}

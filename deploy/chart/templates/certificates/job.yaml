@@ -77,6 +77,8 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels:
     {{- include "rds-csi.labels" . | nindent 4 }}
+  annotations:
+    {{- include "rds-csi.jobAnnotations" . | nindent 4 }}
 spec:
   {{- include "rds-csi.certificatesJob" . | nindent 2 }}
 ---
@@ -84,7 +86,8 @@ spec:
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ $name }}
+  {{- /* The name of a CronJob has at most 52 characters. */}}
+  name: {{ include "rds-csi.name" . | trunc 39 | trimSuffix "-" }}-certificates
   namespace: {{ .Release.Namespace }}
   labels:
     {{- include "rds-csi.labels" . | nindent 4 }}

@@ -86,6 +86,14 @@ data:
     grace_seconds = {{ .Values.orphans.graceSeconds }}
     exclusive_volume_paths = {{ toJson .Values.orphans.exclusiveVolumePaths }}
     max_per_pass = {{ .Values.orphans.maxPerPass }}
+    {{- else if or (ne (int .Values.orphans.intervalSeconds) 3600) (and (include "rds-csi.hasValidGrace" .) (ne (int .Values.orphans.graceSeconds) 300)) }}
+    {{- /* Orphans are listed also while none is removed. */}}
+
+    [orphans]
+    interval_seconds = {{ int .Values.orphans.intervalSeconds }}
+    {{- if include "rds-csi.hasValidGrace" . }}
+    grace_seconds = {{ int .Values.orphans.graceSeconds }}
+    {{- end }}
     {{- end }}
     {{- if .Values.hotplug.enabled }}
 

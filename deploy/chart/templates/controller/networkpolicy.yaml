@@ -44,6 +44,11 @@ spec:
     - ports:
         - {protocol: UDP, port: 53}
         - {protocol: TCP, port: 53}
+        {{- if .Values.openshift }}
+        # A policy applies after the Service has translated the port to that of its pods.
+        - {protocol: UDP, port: 5353}
+        - {protocol: TCP, port: 5353}
+        {{- end }}
     - ports:
         {{- range .Values.networkPolicy.apiServerPorts }}
         - {protocol: TCP, port: {{ . }}}

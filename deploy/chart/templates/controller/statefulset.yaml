@@ -1,4 +1,5 @@
 {{- $appliance := include "rds-csi.appliance" . | fromJson -}}
+{{- $keys := include "rds-csi.keySources" . | fromJson -}}
 {{- include "rds-csi.check" . }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -17,7 +18,7 @@ spec:
   updateStrategy:
     type: RollingUpdate
   minReadySeconds: 5
-  {{- if .Values.raftData.storageClassName }}
+  {{- if include "rds-csi.ledgerClass" . }}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
     whenScaled: Retain
@@ -34,6 +35,9 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: controller
         rds.csi.srvlab.io/settings: {{ include (print $.Template.BasePath "/controller/config.yaml") . | sha256sum }}
+        {{- if $keys.given }}
+        rds.csi.srvlab.io/keys: {{ include (print $.Template.BasePath "/controller/secret.yaml") . | sha256sum }}
+        {{- end }}
     spec:
       serviceAccountName: {{ include "rds-csi.controller" . }}
       enableServiceLinks: false
@@ -62,13 +66,13 @@ spec:
                 matchLabels:
                   {{- include "rds-csi.selector" . | nindent 18 }}
                   app.kubernetes.io/component: controller
-      {{- if .Values.raftData.hostPath }}
+      {{- if or .Values.raftData.hostPath .Values.raftData.nodes }}
       initContainers:
         # kubelet creates host directories as root, and does not apply fsGroup to them.
         - name: own-directory
           image: {{ include "rds-csi.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          command: [install, -d, -m, "0700", -o, "{{ include "rds-csi.uid" . }}", -g, "{{ include "rds-csi.uid" . }}", /raft/$(POD_NAME)]
+          command: [install, -d, -m, "0700", -o, "{{ include "rds-csi.uid" . }}", -g, "{{ include "rds-csi.uid" . }}", /raft{{ if .Values.raftData.hostPath }}/$(POD_NAME){{ end }}]
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -110,23 +114,28 @@ spec:
                   items:
                     - {key: tls.crt, path: operator/tls.crt}
                     - {key: tls.key, path: operator/tls.key}
+              {{- range $source, $secret := dict "given" (include "rds-csi.keysSecret" .) "own" $appliance.secretName }}
+              {{- with get $keys $source }}
               - secret:
-                  name: {{ $appliance.secretName }}
+                  name: {{ $secret }}
                   items:
-                    - {key: rds-private-key, path: appliance/rds-private-key}
-                    - {key: rds-host-key, path: appliance/rds-host-key}
+                    {{- range . }}
+                    - {key: {{ .entry }}, path: appliance/{{ .entry }}}
+                    {{- end }}
+              {{- end }}
+              {{- end }}
         {{- if .Values.raftData.hostPath }}
         - name: raft
           hostPath: {path: {{ .Values.raftData.hostPath | quote }}, type: DirectoryOrCreate}
         {{- end }}
-  {{- if .Values.raftData.storageClassName }}
+  {{- if include "rds-csi.ledgerClass" . }}
   volumeClaimTemplates:
     - metadata:
         name: raft
       spec:
         accessModes: [ReadWriteOnce]
         volumeMode: Filesystem
-        storageClassName: {{ .Values.raftData.storageClassName | quote }}
+        storageClassName: {{ include "rds-csi.ledgerClass" . | quote }}
         resources:
           requests:
             storage: {{ .Values.raftData.size }}

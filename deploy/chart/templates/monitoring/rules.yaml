@@ -22,6 +22,10 @@ spec:
           annotations:
             summary: {{ .summary | quote }}
             description: {{ .description | quote }}
+            {{- if $.Values.monitoring.runbook }}
             runbook_url: {{ $.Values.monitoring.runbook }}#{{ .alert | lower }}
+            {{- else }}
+            runbook: Section {{ .alert }} of docs/troubleshooting.md in the source of rds-csi
+            {{- end }}
         {{- end }}
 {{- end }}

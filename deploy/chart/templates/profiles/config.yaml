@@ -1,5 +1,5 @@
 {{- if eq (include "rds-csi.hasNodes" .) "true" }}
-# CDI creates an empty StorageProfile for each class itself, so Helm cannot own them. docs/install.md applies these over them.
+# CDI creates an empty StorageProfile for each class itself, so Helm cannot own them. A Job applies these over them.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -15,8 +15,14 @@ data:
     kind: StorageProfile
     metadata:
       name: {{ .name }}
+      {{- $strategy := get (.annotations | default dict) "cdi.kubevirt.io/clone-strategy" | default (include "rds-csi.cloneStrategy" $) }}
+      {{- if eq $strategy "copy" }}
+      {{- /* CDI keeps the pods that read a golden image on one node only if the image is ReadWriteOnce. */}}
+      annotations:
+        cdi.kubevirt.io/useReadWriteOnceForDataImportCron: "true"
+      {{- end }}
     spec:
-      cloneStrategy: {{ include "rds-csi.cloneStrategy" $ }}
+      cloneStrategy: {{ $strategy }}
       {{- if include "rds-csi.hasSnapshots" $ }}
       snapshotClass: {{ $.Values.snapshots.className }}
       {{- end }}

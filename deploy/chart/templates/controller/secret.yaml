@@ -1,0 +1,14 @@
+{{- with (include "rds-csi.keySources" . | fromJson).given }}
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ include "rds-csi.keysSecret" $ }}
+  namespace: {{ $.Release.Namespace }}
+  labels:
+    {{- include "rds-csi.labels" $ | nindent 4 }}
+type: Opaque
+data:
+  {{- range . }}
+  {{ .entry }}: {{ get $.Values.appliance .value | b64enc }}
+  {{- end }}
+{{- end }}
