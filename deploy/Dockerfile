@@ -1,4 +1,4 @@
-# One image for controllers, nodes and the certificates' Job. From the root of the tree:
+# One image for controllers, nodes and the certificates' Job. deploy/build builds it; by hand, from the root of the tree:
 #   docker buildx build --platform linux/amd64,linux/arm64 -f deploy/Dockerfile -t REGISTRY/rds-csi:VERSION --push .
 
 ARG RUST_VERSION=1.95
@@ -6,7 +6,7 @@ ARG RUST_VERSION=1.95
 ARG DEBIAN=bookworm
 
 # Runs on the builder's architecture, and compiles for the image's.
-FROM --platform=$BUILDPLATFORM rust:${RUST_VERSION}-${DEBIAN} AS build
+FROM --platform=$BUILDPLATFORM rust:${RUST_VERSION}-${DEBIAN} AS source
 ARG TARGETARCH
 WORKDIR /source
 RUN <<END
@@ -30,18 +30,49 @@ ENV CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
     CC_x86_64_unknown_linux_gnu=x86_64-linux-gnu-gcc \
     CARGO_PROFILE_IMAGE_STRIP=true
 COPY . .
-# Without the default feature `development`: no `dev`, `bench` and `simulator`.
-RUN --mount=type=cache,target=/usr/local/cargo/registry \
-    --mount=type=cache,target=/source/target,id=rds-csi-target-${TARGETARCH} <<END
+
+# Each architecture has its own caches: they are built at the same time, and Cargo's lock is not in `registry`. Without the default
+# feature `development`: no `dev`, `bench` and `simulator`.
+FROM source AS build
+ARG TARGETARCH
+RUN --mount=type=cache,target=/usr/local/cargo/registry,id=rds-csi-registry-${TARGETARCH},sharing=locked \
+    --mount=type=cache,target=/source/target,id=rds-csi-target-${TARGETARCH},sharing=locked <<END
 set -eu
 target=$(cat /target)
 cargo build --profile image --locked --package rds-csi --no-default-features --target "$target"
 install -D -m 0755 "target/$target/image/rds-csi" /out/rds-csi
 END
 
-# The program alone, for the Debian packages of deploy/release.
+# For a storage server with any C library. The flag applies to the last crate only, so nothing else is compiled again. The image
+# and the package keep the shared C library: it resolves the controllers' names, and gets Debian's updates.
+FROM build AS static
+ARG TARGETARCH
+RUN --mount=type=cache,target=/usr/local/cargo/registry,id=rds-csi-registry-${TARGETARCH},sharing=locked \
+    --mount=type=cache,target=/source/target,id=rds-csi-target-${TARGETARCH},sharing=locked <<END
+set -eu
+target=$(cat /target)
+cargo rustc --profile image --locked --package rds-csi --bin rds-csi --no-default-features --target "$target" -- \
+    -C target-feature=+crt-static
+install -m 0755 "target/$target/image/rds-csi" /out/rds-csi-static
+END
+
+# Static, so that it also starts where the C library is older.
+FROM source AS build-plugin
+ARG TARGETARCH
+RUN --mount=type=cache,target=/usr/local/cargo/registry,id=rds-csi-registry-${TARGETARCH},sharing=locked \
+    --mount=type=cache,target=/source/target,id=rds-csi-target-${TARGETARCH},sharing=locked <<END
+set -eu
+target=$(cat /target)
+cargo rustc --profile image --locked --package kubectl-rds --bin kubectl-rds --target "$target" -- -C target-feature=+crt-static
+install -D -m 0755 "target/$target/image/kubectl-rds" /out/kubectl-rds
+END
+
+# The programs alone, for deploy/build and deploy/release.
 FROM scratch AS program
-COPY --from=build /out/rds-csi /
+COPY --from=static /out/ /
+
+FROM scratch AS plugin
+COPY --from=build-plugin /out/ /
 
 FROM debian:${DEBIAN}-slim AS files
 RUN apt-get update && \

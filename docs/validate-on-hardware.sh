@@ -504,7 +504,7 @@ spec:
   restartPolicy: Never
   containers:
     - {name: main, image: $image, command: [bash, -c, '! timeout 5 bash -c \"exec 3<>/dev/tcp/$storage/4420\"']}"
-    finished storage-test "an ordinary pod cannot reach the storage port (docs/install.md has policies that block it)" || true
+    finished storage-test "an ordinary pod cannot reach the storage port (docs/network-policy.md has policies that block it)" || true
     remove pod storage-test
 }
 

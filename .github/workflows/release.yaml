@@ -24,6 +24,7 @@ jobs:
     environment: release
     env:
       REGISTRY: ${{ vars.REGISTRY }}
+      RUNBOOK_URL: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.ref_name }}/docs/troubleshooting.md
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
@@ -31,7 +32,6 @@ jobs:
       - uses: docker/setup-buildx-action@v3
       - name: Install tools
         run: |
-          rustup update stable
           sudo apt-get update
           sudo apt-get install -y binutils-aarch64-linux-gnu
       - name: Log in

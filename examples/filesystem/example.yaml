@@ -14,7 +14,21 @@ spec:
   containers:
     - name: example
       image: busybox:1.37
-      command: [sleep, infinity]
+      # Each start adds a line. The pod is ready once that line is on the volume.
+      command:
+        - sh
+        - -ec
+        - |
+          date '+started at %F %T' >>/data/starts
+          sync /data/starts
+          cat /data/starts
+          touch /dev/shm/written
+          exec sleep infinity
+      startupProbe:
+        exec: {command: [test, -e, /dev/shm/written]}
+        periodSeconds: 2
+        timeoutSeconds: 10
+        failureThreshold: 60
       volumeMounts: [{name: data, mountPath: /data}]
   volumes:
     - {name: data, persistentVolumeClaim: {claimName: example}}

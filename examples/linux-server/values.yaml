@@ -1,16 +1,13 @@
-# The chart's values for a Linux server: docs/install.md.
+# The chart's values for a Linux server, if you write them by hand: docs/install.md. The keys are given with --set-file, or are in
+# a Secret of your own.
 appliance:
   kind: linux
-  managementIP: 10.0.0.2
-  storageIP: 10.0.0.2
-  # Classes may use no other address: every node would connect to it and mount its volumes.
-  allowedStorageIPs: [10.0.0.2]
-  # Inside the pool: the files are in /srv/rds-csi/volumes.
-  basePath: /volumes
+  address: 10.0.0.2
 image:
+  # Not needed with the archive that deploy/build writes.
   repository: REGISTRY/rds-csi
 raftData:
-  storageClassName: local-raft
+  nodes: [node-a, node-b, node-c]
 hotplug:
   # Where KubeVirt runs: openshift-cnv on OpenShift, harvester-system on Harvester.
   kubevirtNamespace: kubevirt

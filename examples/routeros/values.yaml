@@ -1,14 +1,14 @@
-# The chart's values for a MikroTik ROSE Data Server: docs/install.md.
+# The chart's values for a MikroTik ROSE Data Server: docs/routeros.md.
 appliance:
-  managementIP: 10.0.0.2
+  address: 10.0.0.2
+  # Only if NVMe/TCP has another address than SSH.
   storageIP: 10.0.1.2
-  # Classes may use no other address: every node would connect to it and mount its volumes.
-  allowedStorageIPs: [10.0.1.2]
   basePath: /storage-pool/kubernetes
 image:
+  # Not needed with the archive that deploy/build writes.
   repository: REGISTRY/rds-csi
 raftData:
-  storageClassName: local-raft
+  nodes: [node-a, node-b, node-c]
 hotplug:
   # Where KubeVirt runs: openshift-cnv on OpenShift, harvester-system on Harvester.
   kubevirtNamespace: kubevirt

@@ -38,10 +38,10 @@ fn refusal(output: &std::process::Output) -> String {
 fn both_names_render_the_same_objects() {
     let defaults = values_of_chart();
     let names = defaults["appliance"].as_object().expect("a table").keys();
-    assert_eq!(
-        names.filter(|name| VALUES.iter().all(|(known, ..)| known != *name)).collect::<Vec<_>>(),
-        ["kind"]
-    );
+    let mut without_alias: Vec<_> =
+        names.filter(|name| VALUES.iter().all(|(known, ..)| known != *name)).collect();
+    without_alias.sort();
+    assert_eq!(without_alias, ["address", "hostKeys", "kind", "privateKey"]);
     let (name, alias) = (all_under("appliance"), all_under("rds"));
     let expected = rendered(&template_with(&[OTHERS, &name]));
     assert!(expected.contains("change_pause_ms = 0") && expected.contains("restrict_hosts = true"));

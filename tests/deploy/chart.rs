@@ -11,17 +11,17 @@ use crate::objects::{Objects, list, text};
 use crate::root;
 
 /// Files in `values/`, without their extension.
-pub(crate) const SETS: [&str; 5] = ["minimal", "linux", "everything", "cert-manager", "host-path"];
+pub(crate) const SETS: [&str; 6] = ["minimal", "linux", "nodes", "everything", "cert-manager", "host-path"];
 /// The names of the release and of its namespace.
 pub(crate) const RELEASE: &str = "rds-csi";
 /// The oldest version that the chart supports.
-const KUBERNETES: &str = "1.32.0";
+pub(crate) const KUBERNETES: &str = "1.32.0";
 
 fn values(set: &str) -> PathBuf {
     root().join("tests/deploy/values").join(format!("{set}.yaml"))
 }
 
-fn helm(arguments: &[&str]) -> Output {
+pub(crate) fn helm(arguments: &[&str]) -> Output {
     let program = tools::helm().expect("helm");
     let output = Command::new(&program).args(arguments).current_dir(root()).output();
     output.unwrap_or_else(|error| panic!("cannot start {}: {error}", program.display()))
@@ -34,6 +34,25 @@ pub(crate) fn stderr(output: &Output) -> String {
 /// Renders the chart with a set of values and more `--set` arguments.
 fn template(set: &str, more: &[&str]) -> Output {
     template_file(&values(set), more)
+}
+
+/// Renders the chart with a set of values and any flags of Helm.
+pub(crate) fn template_flags(set: &str, flags: &[&str]) -> Output {
+    let values = values(set);
+    let fixed = ["template", RELEASE, "deploy/chart", "-n", RELEASE, "--kube-version", KUBERNETES];
+    helm(&[&fixed[..], &["-f", values.to_str().expect("UTF-8")], flags].concat())
+}
+
+#[track_caller]
+pub(crate) fn objects_of(output: &Output) -> Objects {
+    assert!(output.status.success(), "{}", stderr(output));
+    parse(&String::from_utf8_lossy(&output.stdout))
+}
+
+#[track_caller]
+pub(crate) fn expect_refusal(output: &Output, message: &str) {
+    let stderr = stderr(output);
+    assert!(!output.status.success() && stderr.contains(message), "{message:?} is not in {stderr:?}");
 }
 
 fn template_file(values: &Path, more: &[&str]) -> Output {

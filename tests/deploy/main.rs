@@ -2,6 +2,10 @@
 //!
 //! - `chart`: runs Helm with each set of values in `values/`
 //! - `alias`: the values `appliance.*` under their other name
+//! - `appliance`, `ledger`: the appliance's address and keys, and the ledgers' volumes; `api_server` simulates
+//!   what Helm finds in a cluster
+//! - `platforms`: CDI, Argo CD, wrapper charts and distributions
+//! - `build`: the script `deploy/build`, and the five commands of the installation
 //! - `strict`: each object fits its type in the Kubernetes API, without unknown fields; `custom` does this
 //!   for CRDs
 //! - `policy`: rules for the rendered objects; `broken` tests that each rule detects violations
@@ -15,15 +19,20 @@
 //! deploy/README.md lists what is not tested.
 
 mod alias;
+mod api_server;
+mod appliance;
 mod broken;
+mod build;
 mod chart;
 mod custom;
+mod ledger;
 mod ledger_disks;
 mod manifests;
 mod migration_from_go;
 mod monitoring;
 mod objects;
 mod pages;
+mod platforms;
 mod policy;
 mod settings;
 mod strict;

@@ -6,7 +6,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::chart::render;
+use crate::chart::{objects_of, render, template_flags};
 use crate::objects::{list, text};
 use crate::{expect_none, root};
 
@@ -60,10 +60,20 @@ fn alerts_use_existing_metrics_and_link_to_their_runbook() {
         }
         let heading = format!("\n## {name}\n");
         assert!(troubleshooting.contains(&heading), "docs/troubleshooting.md has no section {name}");
-        let anchor = format!("docs/troubleshooting.md#{}", name.to_lowercase());
+        let anchor = format!("https://git.example/docs/troubleshooting.md#{}", name.to_lowercase());
         assert_eq!(text(&alert, "annotations/runbook_url"), anchor);
         assert!(["critical", "warning", "info"].contains(&text(&alert, "labels/severity")), "{name}");
     }
+}
+
+/// A receiver of alerts cannot open a relative path.
+#[test]
+fn without_a_url_alerts_name_their_section() {
+    let objects = objects_of(&template_flags("minimal", &["--set=monitoring.prometheusRule=true"]));
+    let rules = objects.find("PrometheusRule", "rds-csi").expect("the rules");
+    let alert = &rules["spec"]["groups"][0]["rules"][0];
+    assert_eq!(text(alert, "annotations/runbook_url"), "");
+    assert!(text(alert, "annotations/runbook").contains(text(alert, "alert")), "{alert}");
 }
 
 #[test]

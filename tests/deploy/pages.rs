@@ -14,7 +14,7 @@ use crate::chart::{render_values, values_of_chart};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-const PAGES: [&str; 19] = [
+const PAGES: [&str; 22] = [
     "CHANGELOG.md",
     "README.md",
     "deploy/README.md",
@@ -24,8 +24,11 @@ const PAGES: [&str; 19] = [
     "docs/limits.md",
     "docs/linux-server.md",
     "docs/move-from-go-driver.md",
+    "docs/network-policy.md",
+    "docs/orphans.md",
     "docs/performance.md",
     "docs/recover.md",
+    "docs/routeros.md",
     "docs/security.md",
     "docs/snapshots.md",
     "docs/status.md",
@@ -36,7 +39,7 @@ const PAGES: [&str; 19] = [
     "examples/README.md",
 ];
 /// Directories in `examples`.
-const EXAMPLES: [&str; 5] = ["block", "filesystem", "linux-server", "migrating-vm", "routeros"];
+const EXAMPLES: [&str; 6] = ["block", "cloud-vm", "filesystem", "linux-server", "migrating-vm", "routeros"];
 /// The header of a table whose first column has values of the Go driver's chart.
 const VALUES_OF_THE_GO_DRIVER: &str = "| Go driver's chart | Here |";
 /// Messages of Kubernetes.
@@ -47,6 +50,8 @@ const KUBERNETES_MESSAGES: [&str; 1] = ["Multi-Attach error for volume"];
 pub(crate) struct Page {
     /// Commands in code blocks and code spans, with continued lines joined.
     pub(crate) commands: Vec<String>,
+    /// Those in `sh` blocks without a further word, which tests/kubernetes runs.
+    pub(crate) script: Vec<String>,
     /// Code spans.
     spans: Vec<String>,
     /// Code spans in the first column of tables.
@@ -91,7 +96,9 @@ impl Page {
             "yaml" => self.yaml.push(content),
             "sh" => {
                 let joined = content.replace("\\\n", " ").replace("|\n", "| ");
-                self.commands.extend(joined.lines().map(str::trim).map(str::to_owned));
+                let lines = joined.lines().map(str::trim).map(str::to_owned);
+                self.script.extend(lines.clone());
+                self.commands.extend(lines);
             }
             _ => {}
         }
@@ -148,7 +155,7 @@ fn ctl_commands_are_complete_and_valid() {
     }
 }
 
-/// `my-values.yaml` of the installation page.
+/// `my-values.yaml` of docs/routeros.md.
 pub(crate) fn example_values() -> String {
     fs::read_to_string(root().join("examples/routeros/values.yaml")).expect("the values for RouterOS")
 }

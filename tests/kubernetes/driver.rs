@@ -53,8 +53,8 @@ pub(crate) fn chart() -> PathBuf {
 }
 
 impl Cluster {
-    /// Creates what `docs/install.md` describes before the installation: the ledgers' volumes, the namespace,
-    /// and the appliance's Secret.
+    /// Creates what an installation with a local class and a Secret of the user's own needs: the ledgers'
+    /// volumes, the namespace, and the appliance's Secret.
     pub(crate) fn prepare_installation(&self) -> Result<()> {
         self.create_ledgers()?;
         self.kubectl(&["create", "namespace", RELEASE])?;
@@ -81,7 +81,8 @@ impl Cluster {
         run(Command::new(tools::helm()?).arg("package").arg(chart()).current_dir(&self.directory))?;
         let mut helm = self.helm("install")?;
         helm.arg("--values").arg(tree().join(format!("examples/{example}/values.yaml")));
-        helm.arg(format!("--set=appliance.allowedStorageIPs={{{}}}", network::GATEWAY));
+        // The ledgers are on the volumes of `create_ledgers`, where a released chart finds them too.
+        helm.arg("--set-json=raftData.nodes=[]");
         self.apply_chart(
             helm,
             &self.directory.join(concat!("rds-csi-", env!("CARGO_PKG_VERSION"), ".tgz")),

@@ -17,7 +17,7 @@ use crate::program::{run as run_command, tree};
 /// API groups whose CRDs are not installed.
 const MISSING_GROUPS: [&str; 2] = ["monitoring.coreos.com/", "cert-manager.io/"];
 /// Sets of values of tests/deploy whose objects the API server must accept.
-const SETS: [&str; 5] = ["minimal", "linux", "everything", "cert-manager", "host-path"];
+const SETS: [&str; 6] = ["minimal", "linux", "nodes", "everything", "cert-manager", "host-path"];
 
 pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     cluster.prepare_installation()?;

@@ -59,5 +59,6 @@ monitoring:
   serviceMonitor: true
   prometheusRule: true
   dashboards: true
+  runbook: https://git.example/docs/troubleshooting.md
   labels:
     release: prometheus

@@ -1,0 +1,150 @@
+//! Tests `deploy/build` with a fake `docker` that records its arguments, and with small programs in place of
+//! the compiled ones. Also tests the commands of docs/install.md that use its files.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use tempfile::TempDir;
+use tests::tools;
+
+use crate::appliance::PRIVATE_KEY;
+use crate::chart::{KUBERNETES, expect_refusal, objects_of, stderr};
+use crate::objects::text;
+use crate::pages::Page;
+use crate::root;
+
+const REGISTRY: &str = "registry.example:5000/team";
+const IMAGE: &str = concat!("registry.example:5000/team/rds-csi:", env!("CARGO_PKG_VERSION"));
+const DOCKER: &str = r#"#!/bin/sh -e
+echo "$*" >>"$WORK/calls"
+for word; do case $word in type=local,dest=*) to=${word#*dest=} && mkdir -p "$to" ;; esac; done
+case "$*" in
+*--push*) [ ! -e "$WORK/denied" ] ;;
+*"--target program"*) cp /bin/true "$to/rds-csi" && echo static >"$to/rds-csi-static" ;;
+*"--target plugin"*) echo plugin >"$to/kubectl-rds" ;;
+esac
+"#;
+/// What `rds-csi storage-server setup` prints.
+const SERVER_VALUES: &str =
+    "appliance:\n  kind: linux\n  address: \"10.0.0.2\"\n  hostKeys: |\n    ssh-ed25519 AAAA\n";
+
+/// A working directory, whose `bin` is first in the `PATH`.
+struct Work(TempDir);
+
+impl Work {
+    fn new() -> Self {
+        let work = Self(tempfile::tempdir().expect("a directory"));
+        fs::create_dir(work.path("bin")).expect("a directory");
+        fs::write(work.path("bin/docker"), DOCKER).expect("a program");
+        fs::set_permissions(work.path("bin/docker"), Permissions::from_mode(0o755)).expect("a program");
+        symlink(tools::helm().expect("helm"), work.path("bin/helm")).expect("a link");
+        work
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    fn run(&self, program: &Path, arguments: &[&str]) -> Output {
+        let path = format!("{}:{}", self.path("bin").display(), std::env::var("PATH").unwrap_or_default());
+        let mut command = Command::new(program);
+        command.args(arguments).current_dir(self.0.path()).env("PATH", path).env("WORK", self.0.path());
+        command.output().expect("a program")
+    }
+
+    fn build(&self, arguments: &[&str]) -> Output {
+        self.run(&root().join("deploy/build"), &[&["--output", "target/install"], arguments].concat())
+    }
+
+    fn built(&self) -> Vec<String> {
+        let entries = fs::read_dir(self.path("target/install")).into_iter().flatten();
+        let mut names: Vec<_> =
+            entries.map(|entry| entry.expect("a file").file_name().display().to_string()).collect();
+        names.sort();
+        names
+    }
+}
+
+#[test]
+fn one_command_pushes_the_image_and_writes_all_files() {
+    let work = Work::new();
+    let output = work.build(&["--nodes=amd64,arm64", &format!("{REGISTRY}/")]);
+    assert!(output.status.success(), "{}", stderr(&output));
+    let calls = work.read("calls");
+    assert!(calls.contains(&format!("--platform linux/amd64,linux/arm64 --tag {IMAGE} --push")), "{calls}");
+    let dockerfile = fs::read_to_string(root().join("deploy/Dockerfile")).expect("the Dockerfile");
+    for stage in calls.split("--target ").skip(1).filter_map(|rest| rest.split(' ').next()) {
+        assert!(dockerfile.contains(&format!(" AS {stage}\n")), "there is no stage {stage}");
+    }
+    let mut built = work.built();
+    let package = built.remove(3);
+    assert!(package.starts_with("rds-csi-server_") && package.ends_with(".deb"), "{package}");
+    assert_eq!(built, ["kubectl-rds", "kubectl_complete-rds", "rds-csi", "rds-csi.tgz"]);
+    assert_eq!(work.read("target/install/rds-csi"), "static\n");
+    let link = fs::read_link(work.path("target/install/kubectl_complete-rds")).expect("a link");
+    assert_eq!(link, Path::new("kubectl-rds"));
+}
+
+#[test]
+fn the_five_commands_install_the_archive_of_compiled_programs() {
+    let work = Work::new();
+    for program in ["rds-csi", "kubectl-rds"] {
+        fs::copy("/bin/true", work.path("bin").join(program)).expect("a program");
+    }
+    // A second run replaces the files of the first.
+    for registry in ["other.example", REGISTRY] {
+        let output = work.build(&["--programs", "bin", registry]);
+        assert!(output.status.success(), "{}", stderr(&output));
+    }
+    assert_eq!(work.read("calls"), "");
+
+    let commands = Page::read("docs/install.md").script;
+    assert_eq!(commands.len(), 5, "{commands:#?}");
+    for file in commands.iter().flat_map(|command| command.split(' ')) {
+        assert!(!file.starts_with("target/") || work.path(file).is_file(), "{file} was not built");
+        assert!(!file.starts_with("examples/") || root().join(file).is_dir(), "there is no {file}");
+    }
+    fs::write(work.path("rds-csi"), PRIVATE_KEY).expect("a file");
+    fs::write(work.path("server.yaml"), SERVER_VALUES).expect("a file");
+    let template = commands[3].replace("helm install", &format!("helm template --kube-version {KUBERNETES}"));
+    let objects = objects_of(&work.run(Path::new("bash"), &["-c", &template]));
+    let controllers = objects.find("StatefulSet", "rds-csi-controller").expect("controllers");
+    assert_eq!(text(controllers, "spec/template/spec/containers/0/image"), IMAGE);
+    assert_eq!((objects.of_kind("PersistentVolume").count(), objects.of_kind("Secret").count()), (3, 1));
+}
+
+#[test]
+fn a_mistake_or_a_failed_push_writes_nothing() {
+    let work = Work::new();
+    for (arguments, message) in [
+        (&[][..], "build [OPTION]... REGISTRY"),
+        (&["https://registry.example"], "without https://"),
+        (&["registry.example/team:1"], "without a tag"),
+        (&["one.example", "other.example"], "only one registry"),
+        (&["--nodes", "riscv64", REGISTRY], "--nodes: riscv64 is not supported"),
+        (&["--server", "x86_64", REGISTRY], "use amd64 or arm64"),
+        (&["--programs", "bin", REGISTRY], "has no rds-csi"),
+        (&[REGISTRY, "--server"], "--server needs a value"),
+        (&["--push", REGISTRY], "--push is not an option"),
+    ] {
+        expect_refusal(&work.build(arguments), message);
+    }
+    assert_eq!(work.read("calls"), "");
+    fs::write(work.path("denied"), "").expect("a file");
+    assert!(!work.build(&[REGISTRY]).status.success());
+    assert!(work.read("calls").contains("--push") && work.built().is_empty(), "{:?}", work.built());
+}
+
+/// BuildKit builds the architectures at the same time, and Cargo's lock is outside of the caches.
+#[test]
+fn each_architecture_has_its_own_caches() {
+    let dockerfile = fs::read_to_string(root().join("deploy/Dockerfile")).expect("the Dockerfile");
+    let caches: Vec<_> = dockerfile.lines().filter(|line| line.contains("type=cache")).collect();
+    assert!(!caches.is_empty() && caches.iter().all(|line| line.contains("-${TARGETARCH}")), "{caches:#?}");
+}
