@@ -12,6 +12,7 @@
 mod api;
 mod attachments;
 mod authority;
+mod check;
 mod cluster;
 mod control_plane;
 mod disruption;
@@ -51,6 +52,7 @@ const RUN_LIMIT_S: u64 = 2_400;
 
 #[derive(Debug, Clone, Copy)]
 enum Scenario {
+    Check,
     Examples,
     Explain,
     Pods,
@@ -69,7 +71,8 @@ enum Scenario {
 }
 
 impl Scenario {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
+        Self::Check,
         Self::Examples,
         Self::Explain,
         Self::Pods,
@@ -86,6 +89,7 @@ impl Scenario {
 
     fn name(self) -> &'static str {
         match self {
+            Self::Check => "check",
             Self::Examples => "examples",
             Self::Explain => "explain",
             Self::Pods => "pods",
@@ -103,6 +107,7 @@ impl Scenario {
 
     async fn run(self, cluster: &mut Cluster, kubevirt: &KubeVirt) -> Result<()> {
         match self {
+            Self::Check => check::run(cluster).await,
             Self::Examples => examples::run(cluster).await,
             Self::Explain => explain::run(cluster).await,
             Self::Pods => pods::run(cluster).await,

@@ -1,14 +1,14 @@
 //! Runs kubectl, and `rds-csi ctl` through it.
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Read, Seek};
+use std::io::{self, IsTerminal, Read, Seek, Write};
 use std::process::{Command, ExitCode, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::DRIVER;
 use crate::json::Fields;
@@ -21,6 +21,12 @@ pub(crate) const OF_DRIVER: &str = "--selector=app.kubernetes.io/name=rds-csi";
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const NOT_STARTED: &str = "cannot run kubectl; is it in PATH?";
+/// Runs `rds-csi` until it ends or the input does. Without a terminal, no signal reaches a process in a pod when kubectl ends.
+const UNTIL_END_OF_INPUT: &str = r#"exec 3<&0
+rds-csi "$@" & ctl=$!
+{ read -r _ <&3; kill $ctl; } & reader=$!
+wait $ctl; status=$?
+kill $reader 2>/dev/null; wait; exit $status"#;
 
 #[derive(Debug, Args)]
 pub(crate) struct Kubectl {
@@ -44,11 +50,25 @@ pub(crate) struct Controller<'a> {
 }
 
 impl Kubectl {
+    /// The flags that select the cluster.
+    pub(crate) fn flags(&self) -> impl Iterator<Item = String> {
+        let file = self.kubeconfig.iter().map(|file| format!("--kubeconfig={file}"));
+        file.chain(self.context.iter().map(|name| format!("--context={name}")))
+    }
+
     pub(crate) fn command(&self) -> Command {
         let mut command = Command::new("kubectl");
-        command.args(self.kubeconfig.iter().map(|file| format!("--kubeconfig={file}")));
-        command.args(self.context.iter().map(|name| format!("--context={name}")));
+        command.args(self.flags());
         command
+    }
+
+    pub(crate) fn create(&self, objects: &[Value], flags: &[&str]) -> Result<()> {
+        let mut input = tempfile::tempfile()?;
+        input.write_all(
+            json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string().as_bytes(),
+        )?;
+        input.rewind()?;
+        output_with(self.command().args(["create", "--filename=-"]).args(flags), input.into()).map(drop)
     }
 
     pub(crate) fn run(&self, words: &[&str]) -> Result<String> {
@@ -103,6 +123,10 @@ impl Kubectl {
 
 impl Controller<'_> {
     fn exec(&self, flags: &[&str]) -> Command {
+        self.exec_program(flags, &["rds-csi"])
+    }
+
+    fn exec_program(&self, flags: &[&str], program: &[&str]) -> Command {
         let mut command = self.kubectl.command();
         command.args([
             "exec",
@@ -111,7 +135,7 @@ impl Controller<'_> {
             self.pod.name(),
             "--container=controller",
         ]);
-        command.args(flags).args(["--", "rds-csi"]);
+        command.args(flags).arg("--").args(program);
         command
     }
 
@@ -122,21 +146,36 @@ impl Controller<'_> {
 
     /// Runs `ctl` with the user's input and output, and returns its exit status.
     pub(crate) fn pass_through(&self, words: &[&str]) -> Result<ExitCode> {
+        let is_watch = words.iter().any(|word| ["--watch", "-w"].contains(word));
+        let has_terminal = io::stdin().is_terminal();
         // Only a command that reads gets the input, which may belong to a script's loop.
-        let flags: &[&str] = match words {
-            ["restore" | "adopt" | "rebuild", ..] => &["--stdin"],
-            ["detach", ..] if io::stdin().is_terminal() && !words.contains(&"--yes") => &["--stdin", "--tty"],
-            _ => &[],
+        let mut command = match words {
+            ["restore" | "adopt" | "rebuild", ..] => self.exec(&["--stdin"]),
+            ["detach", ..] if has_terminal && !words.contains(&"--yes") => self.exec(&["--stdin", "--tty"]),
+            _ if is_watch && has_terminal && io::stdout().is_terminal() => self.exec(&["--stdin", "--tty"]),
+            _ if is_watch => {
+                let mut command = self.exec_program(&["--stdin"], &["sh", "-c", UNTIL_END_OF_INPUT, "sh"]);
+                command.stdin(Stdio::piped());
+                command
+            }
+            _ => self.exec(&[]),
         };
-        let status = self.exec(flags).arg("ctl").args(words).status().context(NOT_STARTED)?;
+        let mut child = command.arg("ctl").args(words).spawn().context(NOT_STARTED)?;
+        // `wait` would close it.
+        let _input = child.stdin.take();
+        let status = child.wait()?;
         Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
     }
 }
 
 /// The command's output; if it fails, its error output is the error.
 fn output(command: &mut Command) -> Result<String> {
+    output_with(command, Stdio::null())
+}
+
+fn output_with(command: &mut Command, input: Stdio) -> Result<String> {
     let (stdout, stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
-    command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+    command.stdin(input).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
     let (mut child, begun) = (command.spawn().context(NOT_STARTED)?, Instant::now());
     while child.try_wait()?.is_none() {
         if begun.elapsed() > TIMEOUT {

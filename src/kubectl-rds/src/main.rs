@@ -1,19 +1,22 @@
-//! `kubectl rds`: `rds-csi ctl` through the user's kubeconfig, explanations of claims, and archives for bug reports.
+//! `kubectl rds`: `rds-csi ctl` through the user's kubeconfig, a check of the cluster, explanations of claims, and archives
+//! for bug reports.
 //!
 //! Every request goes through `kubectl`, and `ctl` runs in a controller's pod. So the plugin supports each way to log in
 //! that kubectl does, and the operator's key never leaves the cluster.
 
 mod bundle;
+mod check;
+mod complete;
 mod explain;
 mod json;
 mod kubectl;
 
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Result, ensure};
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use kubectl::Kubectl;
 
@@ -28,6 +31,7 @@ const DRIVER: &str = "rds.csi.srvlab.io";
     after_help = "Every other command is passed to `rds-csi ctl` in a controller's pod; `kubectl rds ctl --help` lists them.
 
 Examples:
+  kubectl rds check --values server.yaml
   kubectl rds explain pvc my-disk -n my-vms
   kubectl rds status
   kubectl rds volumes -o json
@@ -43,6 +47,11 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Action {
+    /// Name everything that the driver needs and the cluster lacks, before or after the installation
+    Check(check::Options),
+    /// Started by `check`: removes its namespaces once standard input ends
+    #[command(name = check::REMOVE_COMMAND, hide = true)]
+    RemoveProbes { run: String },
     /// Show who holds a volume, what it waits for, and what to do
     #[command(subcommand)]
     Explain(explain::Subject),
@@ -56,30 +65,44 @@ enum Action {
 }
 
 fn main() -> ExitCode {
-    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
-    run(Arguments::parse_from(own_flags_first(words))).unwrap_or_else(|error| {
-        eprintln!("error: {error:#}");
+    let words = Vec::from_iter(std::env::args_os().map(|word| word.to_string_lossy().into_owned()));
+    let result = match words.split_first() {
+        Some((program, typed))
+            if Path::new(program).file_stem().is_some_and(|name| name == complete::PROGRAM) =>
+        {
+            print(&complete::choices(Arguments::command(), typed)).map(|()| ExitCode::SUCCESS)
+        }
+        _ => run(Arguments::parse_from(own_flags_first(words.into_iter()))),
+    };
+    result.unwrap_or_else(|error| {
+        eprintln!("error: {}", text::printable(&format!("{error:#}")));
         ExitCode::FAILURE
     })
 }
 
 fn run(Arguments { kubectl, action }: Arguments) -> Result<ExitCode> {
-    let text = match action {
-        Action::Explain(subject) => explain::run(&kubectl, &subject)?,
-        Action::Bundle { file } => bundle::write(&kubectl, file)?,
+    match action {
+        Action::Check(options) => {
+            let report = check::run(&kubectl, &options)?;
+            print(&report.render(options.output))?;
+            return Ok(if report.has_failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
+        }
+        Action::RemoveProbes { run } => check::remove_at_end_of_input(&kubectl, &run)?,
+        Action::Explain(subject) => print(&explain::run(&kubectl, &subject)?)?,
+        Action::Bundle { file } => print(&bundle::write(&kubectl, file)?)?,
         Action::Ctl(words) => {
             let words = command_first(&words);
             check_files(&words)?;
-            ensure!(
-                !words.iter().any(|word| *word == "-n" || word.starts_with("--namespace")),
-                "this command is for the whole cluster: leave out the namespace, or use --driver-namespace"
-            );
             return kubectl.controller()?.pass_through(&words);
         }
-    };
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print(text: &str) -> Result<()> {
     match io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
-        Ok(()) | Err(_) => Ok(ExitCode::SUCCESS),
+        Ok(()) | Err(_) => Ok(()),
     }
 }
 
@@ -95,20 +118,30 @@ fn own_flags_first(mut words: impl Iterator<Item = String>) -> Vec<String> {
             rest.push(word);
         }
     }
+    // As in `kubectl rds -n vms volumes`.
+    if rest.first().is_some_and(|word| word.starts_with('-')) {
+        rest = command_first(&rest).into_iter().map(str::to_owned).collect();
+    }
     [first, rest].concat()
 }
 
-/// Moves the flags before `ctl`'s command behind it. All of them have a value.
+/// Moves the flags before `ctl`'s command behind it.
 fn command_first(words: &[String]) -> Vec<&str> {
     let mut words: Vec<&str> = words.iter().map(String::as_str).skip_while(|word| *word == "ctl").collect();
     let mut flags = 0;
     while let Some(flag) = words.get(flags).filter(|word| word.starts_with('-')) {
-        flags += if *flag == "-o" || flag.starts_with("--") && !flag.contains('=') { 2 } else { 1 };
+        flags += if is_followed_by_value(flag) { 2 } else { 1 };
     }
     if flags < words.len() {
         words.rotate_left(flags);
     }
     words
+}
+
+/// For a flag that may precede the command.
+fn is_followed_by_value(flag: &str) -> bool {
+    let is_long = flag.starts_with("--") && !flag.contains('=');
+    ["-o", "-n"].contains(&flag) || is_long && !["--watch", "--help", "--version"].contains(&flag)
 }
 
 /// A backup that was written to a path would stay in the pod.
@@ -133,6 +166,22 @@ mod tests {
         let Arguments { kubectl, action } = Arguments::parse_from(own_flags_first(line));
         assert!(matches!(action, Action::Ctl(words) if words == ["volumes", "-o", "json"]));
         assert_eq!(Vec::from_iter(kubectl.command().get_args()), ["--kubeconfig=file", "--context=other"]);
+    }
+
+    #[test]
+    fn flags_with_and_without_a_value_may_precede_a_command_of_ctl() {
+        for (line, expected) in [
+            ("ctl --watch volumes", "volumes --watch"),
+            ("ctl -w -n vms volume disk", "volume disk -w -n vms"),
+            ("--namespace vms --watch top", "top --namespace vms --watch"),
+            ("-n backup --context other volumes", "volumes -n backup"),
+        ] {
+            let words = ["kubectl-rds"].into_iter().chain(line.split(' ')).map(str::to_owned);
+            let Action::Ctl(words) = Arguments::parse_from(own_flags_first(words)).action else {
+                panic!("{line}")
+            };
+            assert_eq!(command_first(&words).join(" "), expected);
+        }
     }
 
     #[test]

@@ -5,6 +5,8 @@ mod render;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, ensure};
 use clap::Subcommand;
 use jiff::Timestamp;
@@ -27,6 +29,14 @@ pub(crate) enum Subject {
     /// A volume by its ID or the name of its PersistentVolume, also without a claim
     #[command(alias = "pv")]
     Volume { id: String },
+    /// All claims of a KubeVirt VM
+    #[command(aliases = ["virtualmachine", "vmi"])]
+    Vm {
+        name: String,
+        /// The VM's namespace [default: that of the context]
+        #[arg(short, long)]
+        namespace: Option<String>,
+    },
 }
 
 /// An object that does not exist is `Null`.
@@ -58,10 +68,50 @@ struct Facts {
 }
 
 pub(crate) fn run(kubectl: &Kubectl, subject: &Subject) -> Result<String> {
-    let mut facts = match subject {
-        Subject::Pvc { name, namespace } => Facts::of_claim(kubectl, name, namespace.as_deref())?,
-        Subject::Volume { id } => Facts::of_volume(kubectl, id)?,
+    match subject {
+        Subject::Pvc { name, namespace } => {
+            explain(kubectl, Facts::of_claim(kubectl, name, namespace.as_deref())?)
+        }
+        Subject::Volume { id } => explain(kubectl, Facts::of_volume(kubectl, id)?),
+        Subject::Vm { name, namespace } => explain_vm(kubectl, name, namespace.as_deref()),
+    }
+}
+
+fn explain_vm(kubectl: &Kubectl, name: &str, namespace: Option<&str>) -> Result<String> {
+    let get = |kind| kubectl.get(&[kind, name, &format!("--namespace={}", namespace.unwrap_or_default())]);
+    let (vm, vmi) = (get("virtualmachines.kubevirt.io")?, get("virtualmachineinstances.kubevirt.io")?);
+    ensure!(!vm.is_null() || !vmi.is_null(), "there is no VM {name} in {}", place(namespace));
+    let claims = claims_of(&vm, &vmi);
+    ensure!(!claims.is_empty(), "the VM {name} has no claims");
+    // A claim that is missing, or of another driver, must not hide the others.
+    let section = |claim: &str| {
+        Facts::of_claim(kubectl, claim, namespace)
+            .and_then(|facts| explain(kubectl, facts))
+            .unwrap_or_else(|error| render::row("Claim", &format!("{claim}: {error:#}")))
     };
+    Ok(Vec::from_iter(claims.into_iter().map(section)).join("\n---\n\n"))
+}
+
+/// Only the VMI has the claims that were hotplugged temporarily, and the one for the TPM's and EFI's state.
+fn claims_of<'a>(vm: &'a Value, vmi: &'a Value) -> BTreeSet<&'a str> {
+    let fields = [
+        "/persistentVolumeClaim/claimName",
+        "/dataVolume/name",
+        "/ephemeral/persistentVolumeClaim/claimName",
+        "/memoryDump/claimName",
+        "/persistentVolumeClaimInfo/claimName",
+    ];
+    let volumes =
+        [vm.list("/spec/template/spec/volumes"), vmi.list("/spec/volumes"), vmi.list("/status/volumeStatus")];
+    let names = volumes.into_iter().flatten().flat_map(|volume| fields.map(|field| volume.text(field)));
+    names.filter(|name| !name.is_empty()).collect()
+}
+
+fn place(namespace: Option<&str>) -> String {
+    namespace.map_or_else(|| "the context's namespace; add -n".to_owned(), |name| format!("namespace {name}"))
+}
+
+fn explain(kubectl: &Kubectl, mut facts: Facts) -> Result<String> {
     if !facts.persistent_volume.is_null() {
         let volume = &facts.persistent_volume;
         ensure!(volume.text("/spec/csi/driver") == DRIVER, "{} is not a volume of {DRIVER}", volume.name());
@@ -91,9 +141,7 @@ pub(crate) fn run(kubectl: &Kubectl, subject: &Subject) -> Result<String> {
 impl Facts {
     fn of_claim(kubectl: &Kubectl, name: &str, namespace: Option<&str>) -> Result<Self> {
         let claim = kubectl.get(&["pvc", name, &format!("--namespace={}", namespace.unwrap_or_default())])?;
-        let place = namespace
-            .map_or_else(|| "the context's namespace; add -n".to_owned(), |name| format!("namespace {name}"));
-        ensure!(!claim.is_null(), "there is no claim {name} in {place}");
+        ensure!(!claim.is_null(), "there is no claim {name} in {}", place(namespace));
         // The name that the provisioner asks for.
         let mut facts = Self { id: format!("pvc-{}", claim.text("/metadata/uid")), ..Self::default() };
         match (claim.text("/spec/volumeName"), claim.text("/spec/storageClassName")) {

@@ -92,7 +92,7 @@ fn age(time: Timestamp, now: Timestamp) -> String {
 }
 
 /// Users can write events and annotations, which must not control the terminal.
-fn row(label: &str, text: &str) -> String {
+pub(super) fn row(label: &str, text: &str) -> String {
     let labels = [label].into_iter().chain(std::iter::repeat(""));
     labels
         .zip(text.lines())

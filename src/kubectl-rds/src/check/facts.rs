@@ -1,0 +1,266 @@
+//! Collects the facts, and derives from them which node has which role.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result};
+use serde_json::{Map, Value};
+
+use super::Options;
+use super::pods::{self, Pods};
+use super::probe::{Answer, Probe};
+use super::settings::{self, Settings};
+use crate::DRIVER;
+use crate::json::Fields;
+use crate::kubectl::{Kubectl, OF_DRIVER};
+
+/// A fact, or why it is unknown.
+pub(super) type Known<T> = Result<T, String>;
+
+pub(super) const KUBEVIRT_CRD: &str = "kubevirts.kubevirt.io";
+
+#[derive(Debug)]
+pub(super) struct Facts {
+    pub(super) settings: Settings,
+    pub(super) namespace: String,
+    pub(super) version: Known<String>,
+    pub(super) nodes: Vec<Value>,
+    /// The names of the CustomResourceDefinitions.
+    pub(super) crds: Known<Vec<String>>,
+    pub(super) kubevirt_namespaces: Known<Vec<String>>,
+    pub(super) persistent_volumes: Known<Vec<Value>>,
+    /// The level of Pod Security that refuses the node plugin.
+    pub(super) refusal: Known<Option<String>>,
+    pub(super) has_namespace: bool,
+    pub(super) installation: Option<Installation>,
+    /// The answers of the probes in the nodes' network, by node.
+    pub(super) on_hosts: BTreeMap<String, Known<Answer>>,
+    /// The same from the pods' network.
+    pub(super) in_pods: BTreeMap<String, Known<Answer>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Installation {
+    /// The StatefulSet, the DaemonSet, and their pods.
+    pub(super) objects: Vec<Value>,
+    /// From `ctl status`.
+    pub(super) status: Known<Value>,
+    pub(super) leader_reaches_appliance: bool,
+    pub(super) has_attachments: Known<bool>,
+}
+
+fn known<T>(result: Result<T>) -> Known<T> {
+    result.map_err(|error| format!("{error:#}"))
+}
+
+impl Installation {
+    pub(super) fn all<'a>(&'a self, kind: &'a str, component: &'a str) -> impl Iterator<Item = &'a Value> {
+        let is_it = move |one: &&Value| {
+            one["kind"] == kind && one["metadata"]["labels"]["app.kubernetes.io/component"] == component
+        };
+        self.objects.iter().filter(is_it)
+    }
+
+    /// With its values.
+    fn find(kubectl: &Kubectl, namespace: &str) -> Result<Option<(Self, Value)>> {
+        let objects =
+            kubectl.list(&["statefulsets,daemonsets,pods", "--namespace", namespace, OF_DRIVER], |_| true)?;
+        let of_kind = |kind| objects.iter().find(|one| one["kind"] == kind);
+        let Some(controllers) = of_kind("StatefulSet") else { return Ok(None) };
+        let config_map = kubectl.get(&["configmap", controllers.name(), "--namespace", namespace])?;
+        let values =
+            settings::installed(controllers, of_kind("DaemonSet").unwrap_or(&Value::Null), &config_map)?;
+        let controller = known(kubectl.controller());
+        let ctl = |command| known(controller.as_ref().map_err(Clone::clone)?.ctl(&[command]));
+        let status = ctl("status");
+        let has_leader = status.as_ref().is_ok_and(|status| !status["leader_id"].is_null());
+        let is_attached =
+            |one: &Value| one["spec"]["attacher"] == DRIVER && one["status"]["attached"] == true;
+        let has_attachments =
+            known(kubectl.list(&["volumeattachments"], is_attached)).map(|all| !all.is_empty());
+        let leader_reaches_appliance = has_leader && ctl("orphans").is_ok();
+        Ok(Some((Self { objects, status, leader_reaches_appliance, has_attachments }, values)))
+    }
+}
+
+impl Facts {
+    /// Changes nothing.
+    pub(super) fn of_cluster(kubectl: &Kubectl, given: &Value) -> Result<Self> {
+        // A wrong value is reported before the cluster is asked.
+        Settings::new(&Value::Null, given)?;
+        let nodes = kubectl.list(&["nodes"], |_| true).context("cannot list the nodes")?;
+        let namespace = kubectl.driver_namespace()?;
+        let (installation, installed) =
+            Installation::find(kubectl, &namespace).context("cannot read the installation")?.unzip();
+        let version = kubectl
+            .run(&["get", "--raw=/version"])
+            .and_then(|text| Ok(serde_json::from_str::<Value>(&text)?));
+        let crds = known(kubectl.run(&["get", "customresourcedefinitions", "--output=name"])).map(|text| {
+            Vec::from_iter(text.lines().filter_map(|line| Some(line.split_once('/')?.1.to_owned())))
+        });
+        let kubevirts = crds.clone().and_then(|crds| {
+            let has_crd = crds.iter().any(|name| name == KUBEVIRT_CRD);
+            if has_crd {
+                known(kubectl.list(&[KUBEVIRT_CRD, "--all-namespaces"], |_| true))
+            } else {
+                Ok(Vec::new())
+            }
+        });
+        Ok(Self {
+            settings: Settings::new(&installed.unwrap_or_default(), given)?,
+            version: known(version).map(|version| version.text("/gitVersion").to_owned()),
+            nodes,
+            crds,
+            kubevirt_namespaces: kubevirts
+                .map(|all| all.iter().map(|one| one.namespace().to_owned()).collect()),
+            persistent_volumes: known(
+                kubectl.list(&["persistentvolumes"], |one| one["spec"]["csi"]["driver"] != DRIVER),
+            ),
+            refusal: Err("it was not tried".to_owned()),
+            has_namespace: !kubectl.get(&["namespace", &namespace])?.is_null(),
+            namespace,
+            installation,
+            on_hosts: BTreeMap::new(),
+            in_pods: BTreeMap::new(),
+        })
+    }
+
+    pub(super) fn add_probes(&mut self, kubectl: &Kubectl, options: &Options) {
+        let mut pods = known(Pods::start(kubectl, options));
+        self.refusal = if self.has_namespace {
+            known(pods::refusal(kubectl, &self.namespace, "default", &options.image))
+        } else {
+            pods.as_ref().map_err(Clone::clone).and_then(|pods| known(pods.refusal_in_new_namespace()))
+        };
+        let mut run = |probes: Vec<Probe>| {
+            let answers = match &mut pods {
+                Ok(pods) => pods.run(&probes),
+                Err(error) => vec![Err(error.clone()); probes.len()],
+            };
+            probes.into_iter().map(|probe| probe.node).zip(answers).collect()
+        };
+        let ledgers = self.ledgers();
+        let has_role = |node: &&Value| {
+            self.has_plugin(node) || self.may_have_controller(node) || ledgers.contains_key(node.name())
+        };
+        let nodes = Vec::from_iter(self.nodes.iter().filter(has_role).filter(|node| node.is_ready()));
+        let on_host = |node: &&Value| {
+            Probe::on_host(node.name(), node, &self.settings, ledgers.get(node.name()).map(String::as_str))
+        };
+        let on_hosts: BTreeMap<_, Known<Answer>> = run(nodes.iter().map(on_host).collect());
+        // Only now is it known which directory exists on the ledger's disk.
+        let in_pod = |(node, answer): (&String, &Known<Answer>)| {
+            Some(Probe::in_pod(node, &self.settings, answer.as_ref().ok()?.first("ledger")))
+        };
+        self.in_pods = run(on_hosts.iter().filter_map(in_pod).collect());
+        self.on_hosts = on_hosts;
+    }
+
+    pub(super) fn on_host(&self, node: &str) -> Known<&Answer> {
+        let answer = self.on_hosts.get(node).ok_or("the node is not Ready")?;
+        answer.as_ref().map_err(Clone::clone)
+    }
+
+    pub(super) fn in_pod(&self, node: &str) -> Known<&Answer> {
+        self.on_host(node)?;
+        self.in_pods.get(node).ok_or("the probe did not run")?.as_ref().map_err(Clone::clone)
+    }
+
+    pub(super) fn has_crd(&self, name: &str) -> Known<bool> {
+        self.crds.as_ref().map(|all| all.iter().any(|one| one == name)).map_err(Clone::clone)
+    }
+
+    /// By its name, or by the label that volumes refer to.
+    pub(super) fn node(&self, name: &str) -> Option<&Value> {
+        let by_label =
+            || self.nodes.iter().find(|node| node["metadata"]["labels"]["kubernetes.io/hostname"] == name);
+        self.nodes.iter().find(|node| node.name() == name).or_else(by_label)
+    }
+
+    pub(super) fn has_plugin(&self, node: &Value) -> bool {
+        is_selected(node, &self.settings.node_selector)
+    }
+
+    fn has_controller(&self, node: &Value) -> bool {
+        let mut pods =
+            self.installation.iter().flat_map(|installation| installation.all("Pod", "controller"));
+        pods.any(|pod| pod["spec"]["nodeName"] == node.name())
+    }
+
+    pub(super) fn may_have_controller(&self, node: &Value) -> bool {
+        let Settings { controller_selector, controller_tolerations, ledger_nodes, .. } = &self.settings;
+        let is_tolerated = |taint: &Value| {
+            taint["effect"] == "PreferNoSchedule"
+                || controller_tolerations.iter().any(|one| tolerates(one, taint))
+        };
+        let is_listed = ledger_nodes.is_empty()
+            || ledger_nodes.iter().any(|name| self.node(name).is_some_and(|one| one.name() == node.name()));
+        let is_schedulable =
+            is_selected(node, controller_selector) && node.list("/spec/taints").iter().all(is_tolerated);
+        is_listed && (is_schedulable || self.has_controller(node))
+    }
+
+    /// The ledger's directory on each node, as far as it is known. A node need not exist.
+    pub(super) fn ledgers(&self) -> BTreeMap<String, String> {
+        let Settings { ledger_nodes, ledger_directory, ledger_host_path, ledger_class, .. } = &self.settings;
+        let place =
+            |node: &str, path: &str| (self.node(node).map_or(node, Fields::name).to_owned(), path.to_owned());
+        if !ledger_nodes.is_empty() {
+            return ledger_nodes.iter().map(|node| place(node, ledger_directory)).collect();
+        }
+        if !ledger_host_path.is_empty() {
+            let has_ledger = |node: &&Value| {
+                if self.installation.is_some() {
+                    self.has_controller(node)
+                } else {
+                    self.may_have_controller(node)
+                }
+            };
+            return self
+                .nodes
+                .iter()
+                .filter(has_ledger)
+                .map(|node| place(node.name(), ledger_host_path))
+                .collect();
+        }
+        let volumes = self.persistent_volumes.as_deref().unwrap_or_default();
+        let is_claimed = |volume: &&Value| {
+            volume.text("/spec/claimRef/namespace") == self.namespace
+                && volume.text("/spec/claimRef/name").starts_with("raft-")
+                && volume["status"]["phase"] != "Released"
+        };
+        let is_free = |volume: &&Value| {
+            !ledger_class.is_empty()
+                && volume.text("/spec/storageClassName") == ledger_class
+                && volume["spec"]["claimRef"].is_null()
+        };
+        let has_all = volumes.iter().filter(is_claimed).count() as u64 >= self.settings.replicas;
+        let of_volume = |volume: &Value| {
+            let term = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0];
+            let node = ["matchExpressions", "matchFields"]
+                .iter()
+                .find_map(|list| term[list][0]["values"][0].as_str())?;
+            Some(place(
+                node,
+                ["local", "hostPath"].iter().find_map(|kind| volume["spec"][kind]["path"].as_str())?,
+            ))
+        };
+        volumes
+            .iter()
+            .filter(|one| is_claimed(one) || !has_all && is_free(one))
+            .filter_map(of_volume)
+            .collect()
+    }
+}
+
+fn is_selected(node: &Value, selector: &Map<String, Value>) -> bool {
+    let labels = &node["metadata"]["labels"];
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    labels["kubernetes.io/os"] == "linux" && selector.iter().all(|(name, value)| labels[name] == text(value))
+}
+
+fn tolerates(toleration: &Value, taint: &Value) -> bool {
+    let covers = |field| toleration.text(field).is_empty() || toleration.text(field) == taint.text(field);
+    covers("/key")
+        && covers("/effect")
+        && (toleration["operator"] == "Exists" || toleration.text("/value") == taint.text("/value"))
+}

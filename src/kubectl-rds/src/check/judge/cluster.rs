@@ -1,0 +1,141 @@
+//! Rules for the cluster as a whole, and for the installed driver.
+
+use serde_json::Value;
+
+use super::ok;
+use crate::check::facts::{Facts, Installation, Known};
+use crate::check::report::Status::{Failed, Warning};
+use crate::check::report::Verdict;
+use crate::check::settings;
+use crate::json::Fields;
+
+const SNAPSHOT_KINDS: [&str; 3] = ["volumesnapshots", "volumesnapshotcontents", "volumesnapshotclasses"];
+
+pub(super) fn version(facts: &Facts) -> Known<Verdict> {
+    let text = facts.version.clone()?;
+    let found = settings::version(&text).ok_or_else(|| format!("cannot read the version {text:?}"))?;
+    let oldest @ (major, minor) = facts.settings.oldest_kubernetes;
+    Ok(if found < oldest {
+        Failed.with(format!("{text} is too old"), format!("Upgrade Kubernetes to {major}.{minor} or newer."))
+    } else {
+        ok(text)
+    })
+}
+
+pub(super) fn pod_security(facts: &Facts) -> Known<Verdict> {
+    let namespace = &facts.namespace;
+    let Some(level) = facts.refusal.clone()? else {
+        return Ok(ok(format!("namespace {namespace} admits privileged pods")));
+    };
+    let create =
+        if facts.has_namespace { String::new() } else { format!("kubectl create namespace {namespace}; ") };
+    Ok(Failed.with(
+        format!("the level {level} refuses the node plugin's privileged pods in namespace {namespace}"),
+        format!("Run `{create}kubectl label --overwrite namespace {namespace} pod-security.kubernetes.io/enforce=privileged`."),
+    ))
+}
+
+pub(super) fn controller_nodes(facts: &Facts) -> Known<Verdict> {
+    let missing = Vec::from_iter(facts.ledgers().into_keys().filter(|name| facts.node(name).is_none()));
+    if !missing.is_empty() {
+        return Ok(Failed.with(
+            format!("the cluster has no node {}, which is to hold a ledger", missing.join(", ")),
+            "Use names from `kubectl get nodes` in raftData.nodes, or in the ledger's PersistentVolumes.",
+        ));
+    }
+    let usable = facts.nodes.iter().filter(|node| node.is_ready() && facts.may_have_controller(node)).count();
+    let replicas = facts.settings.replicas;
+    let message = format!("{replicas} controllers need a node each; Ready and allowed: {usable}");
+    let remedy = "Add or uncordon nodes, or change raftData.nodes, controller.nodeSelector or controller.tolerations. \
+        A new installation also works with controller.replicas: 1, which tolerates no failure.";
+    Ok(if (usable as u64) < replicas { Failed.with(message, remedy) } else { ok(message) })
+}
+
+pub(super) fn snapshot_crds(facts: &Facts) -> Known<Verdict> {
+    if !facts.settings.is_linux || facts.settings.snapshots == Some(false) {
+        return Ok(ok("not needed: this appliance or these values have no snapshots"));
+    }
+    let mut missing = Vec::new();
+    for kind in SNAPSHOT_KINDS {
+        if !facts.has_crd(&format!("{kind}.snapshot.storage.k8s.io"))? {
+            missing.push(kind);
+        }
+    }
+    if missing.is_empty() {
+        return Ok(ok("installed"));
+    }
+    let status = if facts.settings.snapshots == Some(true) { Failed } else { Warning };
+    Ok(status.with(
+        format!("there are no snapshots without the CRDs {}", missing.join(", ")),
+        "Install the CRDs and the snapshot controller, and then install or upgrade the chart: docs/snapshots.md.",
+    ))
+}
+
+pub(super) fn kubevirt_namespace(facts: &Facts) -> Known<Verdict> {
+    let Some(expected) = &facts.settings.kubevirt_namespace else {
+        return Ok(ok("not needed: hotplug.enabled is false"));
+    };
+    let namespaces = facts.kubevirt_namespaces.clone()?;
+    Ok(match namespaces.first() {
+        None => ok("not needed: KubeVirt is not installed"),
+        Some(_) if namespaces.contains(expected) => ok(expected),
+        Some(found) => Failed.with(
+            format!("KubeVirt runs in {found}, not in {expected}: hotplugged volumes are not protected"),
+            format!("Set hotplug.kubevirtNamespace: {found}."),
+        ),
+    })
+}
+
+pub(super) fn driver_pods(facts: &Facts, installation: &Installation) -> Verdict {
+    let (mut counts, mut is_complete, mut not_ready) = (Vec::new(), true, Vec::new());
+    for (kind, component, field, name) in [
+        ("StatefulSet", "controller", "/spec/replicas", "controllers"),
+        ("DaemonSet", "node", "/status/desiredNumberScheduled", "node plugins"),
+    ] {
+        let wanted: u64 = installation.all(kind, component).map(|set| set.number(field)).sum();
+        let (ready, others): (Vec<&Value>, _) =
+            installation.all("Pod", component).partition(|pod| pod.is_ready());
+        is_complete &= ready.len() as u64 >= wanted;
+        counts.push(format!("{} of {wanted} {name}", ready.len()));
+        not_ready.extend(others.into_iter().map(Fields::name));
+    }
+    let (message, namespace) = (format!("{} are ready", counts.join(" and ")), &facts.namespace);
+    match not_ready.first() {
+        _ if is_complete => ok(message),
+        Some(pod) => Failed.with(
+            format!("{message}; not ready: {}", not_ready.join(", ")),
+            format!("See `kubectl -n {namespace} describe pod {pod}`, its log, and docs/troubleshooting.md."),
+        ),
+        None => Failed
+            .with(message, format!("See why pods are not created: `kubectl -n {namespace} get events`.")),
+    }
+}
+
+pub(super) fn driver_status(installation: &Installation) -> Vec<Known<Verdict>> {
+    let status = match &installation.status {
+        Ok(status) => status,
+        Err(why) => return vec![Err(why.clone())],
+    };
+    if status["leader_id"].is_null() {
+        return vec![Ok(Failed.with(
+            format!("there is no leader: {}", status.text("/trouble")),
+            "Get a majority of the controllers running: docs/troubleshooting.md#rdscsinoleader.",
+        ))];
+    }
+    let of_finding = |finding: &Value| {
+        let status = if finding["severity"] == "warning" { Warning } else { Failed };
+        let message = format!("{}: {}", finding.text("/subject"), finding.text("/message"));
+        status.with(message, "See `kubectl rds status` and docs/troubleshooting.md.")
+    };
+    let mut verdicts = Vec::from_iter(status.list("/findings").iter().map(of_finding));
+    if !installation.leader_reaches_appliance {
+        verdicts.push(Failed.with(
+            "the leader cannot list the appliance's volumes",
+            "`kubectl rds orphans` shows why; see docs/troubleshooting.md#rdscsiapplianceunreachable.",
+        ));
+    }
+    if verdicts.is_empty() {
+        verdicts.push(ok("a leader that reaches the appliance, and no findings"));
+    }
+    verdicts.into_iter().map(Ok).collect()
+}

@@ -1,0 +1,52 @@
+//! `kubectl rds check`: `facts` collects what the API server and the probes on the nodes know, and `judge` compares it with
+//! the driver's settings.
+
+mod facts;
+mod judge;
+mod pods;
+mod probe;
+mod report;
+mod runtime;
+mod settings;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use clap::Args;
+
+use crate::kubectl::Kubectl;
+use facts::Facts;
+pub(crate) use pods::{REMOVE_COMMAND, remove_at_end_of_input};
+use report::{Format, Report};
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The chart's values, as for Helm; may be repeated [default: those of the installation, or the chart's defaults]
+    #[arg(short = 'f', long, value_name = "FILE")]
+    values: Vec<PathBuf>,
+
+    /// Single values, as for Helm, such as 'raftData.nodes={a,b,c}'; may be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+
+    /// The image of the pods that examine the nodes; it needs busybox
+    #[arg(long, default_value = "busybox:1.37")]
+    image: String,
+
+    /// How long to wait for each group of these pods
+    #[arg(long, value_name = "SECONDS", default_value_t = 90, value_parser = clap::value_parser!(u64).range(1..=600))]
+    timeout: u64,
+
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", default_value = "table")]
+    pub(crate) output: Format,
+}
+
+pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<Report> {
+    let given = settings::given(&options.values, &options.set)?;
+    let mut facts = Facts::of_cluster(kubectl, &given)?;
+    facts.add_probes(kubectl, options);
+    Ok(judge::all(&facts))
+}

@@ -1,0 +1,251 @@
+//! Runs probes as pods, in a namespace that exists only for one run.
+//!
+//! A second process removes the namespace, so that Ctrl-C and a kill need no handler. If that one is lost too, the pods end at
+//! their deadline, and a later run removes the namespace.
+
+use std::io;
+use std::process::{Child, Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::Options;
+use super::probe::{Answer, Place, Probe, SCRIPT};
+use crate::json::Fields;
+use crate::kubectl::Kubectl;
+
+pub(crate) const REMOVE_COMMAND: &str = "remove-probes";
+/// On the namespaces and pods, with the run's ID.
+const LABEL: &str = "rds.csi.srvlab.io/check";
+/// The default account of a new namespace appears only after a moment.
+const ACCOUNT: &str = "probe";
+const PODS_AT_ONCE: usize = 32;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A younger namespace may belong to a run of somebody else.
+const LEFTOVER_AGE_SECONDS: i64 = 3_600;
+/// A container that waits for one of these reasons will not start soon.
+const STUCK: [&str; 5] = [
+    "ImagePullBackOff",
+    "ErrImageNeverPull",
+    "InvalidImageName",
+    "CreateContainerConfigError",
+    "CreateContainerError",
+];
+
+pub(super) struct Pods<'a> {
+    kubectl: &'a Kubectl,
+    options: &'a Options,
+    run: String,
+    remover: Child,
+    created: usize,
+}
+
+impl<'a> Pods<'a> {
+    pub(super) fn start(kubectl: &'a Kubectl, options: &'a Options) -> Result<Self> {
+        remove_leftovers(kubectl)?;
+        let run = format!("{:x}", Timestamp::now().as_microsecond());
+        let mut command = Command::new(std::env::current_exe()?);
+        command
+            .args(kubectl.flags())
+            .args([REMOVE_COMMAND, &run])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null());
+        // Out of the reach of Ctrl-C.
+        #[cfg(unix)]
+        std::os::unix::process::CommandExt::process_group(&mut command, 0);
+        let remover = command.spawn().context("cannot start the process that removes the probes")?;
+        let pods = Self { kubectl, options, run, remover, created: 0 };
+        let privileged = ["enforce", "warn", "audit"]
+            .map(|mode| (format!("pod-security.kubernetes.io/{mode}"), json!("privileged")));
+        pods.create_namespace(&pods.namespace(), Value::from_iter(privileged))?;
+        Ok(pods)
+    }
+
+    fn namespace(&self) -> String {
+        format!("rds-csi-check-{}", self.run)
+    }
+
+    fn create_namespace(&self, name: &str, mut labels: Value) -> Result<()> {
+        labels[LABEL] = json!(self.run);
+        let objects = [
+            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}),
+            json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": ACCOUNT, "namespace": name}}),
+        ];
+        self.kubectl.create(&objects, &[]).context("cannot create a namespace for the probes")
+    }
+
+    /// As [`refusal`], for a namespace without labels, as `helm install --create-namespace` creates it.
+    pub(super) fn refusal_in_new_namespace(&self) -> Result<Option<String>> {
+        let namespace = format!("{}-plain", self.namespace());
+        self.create_namespace(&namespace, json!({}))?;
+        refusal(self.kubectl, &namespace, ACCOUNT, &self.options.image)
+    }
+
+    /// The answers, in the order of the probes.
+    pub(super) fn run(&mut self, probes: &[Probe]) -> Vec<Result<Answer, String>> {
+        let of_group = |group: &[Probe]| {
+            self.run_group(group).unwrap_or_else(|error| {
+                let error = format!(
+                    "cannot run the probe: {}",
+                    format!("{error:#}").lines().next().unwrap_or_default()
+                );
+                vec![Err(error); group.len()]
+            })
+        };
+        probes.chunks(PODS_AT_ONCE).flat_map(of_group).collect()
+    }
+
+    fn run_group(&mut self, probes: &[Probe]) -> Result<Vec<Result<Answer, String>>> {
+        let names = Vec::from_iter((self.created..).take(probes.len()).map(|index| format!("probe-{index}")));
+        self.created += probes.len();
+        let pods = Vec::from_iter(names.iter().zip(probes).map(|(name, probe)| self.pod(name, probe)));
+        let namespace = format!("--namespace={}", self.namespace());
+        let answers = self.kubectl.create(&pods, &[]).and_then(|()| self.wait(&namespace, &names));
+        // Keeps the bound on their number. After a failure they go with the namespace.
+        self.kubectl.run(&["delete", "pods", &namespace, "--all", "--wait=false"]).unwrap_or_default();
+        answers
+    }
+
+    fn wait(&self, namespace: &str, names: &[String]) -> Result<Vec<Result<Answer, String>>> {
+        let begun = Instant::now();
+        loop {
+            let pods = self.kubectl.list(&["pods", namespace], |_| true)?;
+            let pod = |name: &String| pods.iter().find(|pod| pod.name() == name).unwrap_or(&Value::Null);
+            let answers = Vec::from_iter(names.iter().map(|name| answer(pod(name))));
+            let seconds = self.options.timeout;
+            if answers.iter().all(Option::is_some) || begun.elapsed().as_secs() >= seconds {
+                let late = || Err(format!("the probe did not finish within {seconds} s"));
+                return Ok(answers.into_iter().map(|answer| answer.unwrap_or_else(late)).collect());
+            }
+            sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn pod(&self, name: &str, probe: &Probe) -> Value {
+        // kubelet expands $(NAME) in commands and variables, and takes $$ for $.
+        let literal = |text: &str| text.replace('$', "$$");
+        let variable = |name: &str, value: &str| json!({"name": name, "value": literal(value)});
+        let mut env = Vec::from_iter(probe.variables.iter().map(|(name, value)| variable(name, value)));
+        env.push(json!({"name": "POD_UID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}}));
+        let (mut mounts, mut volumes, mut capabilities) = (Vec::new(), Vec::new(), Vec::new());
+        let mut mount = |name, path: &str, how: Value| {
+            env.push(variable(name, "/host"));
+            mounts.push(how);
+            volumes.push(json!({"name": "host", "hostPath": {"path": path, "type": "Directory"}}));
+        };
+        match &probe.place {
+            // Single paths cannot be mounted: the runtime would create those that are missing.
+            Place::Host => mount(
+                "ROOT",
+                "/",
+                json!({"name": "host", "mountPath": "/host", "readOnly": true, "recursiveReadOnly": "IfPossible"}),
+            ),
+            Place::Pod { disk: Some(directory) } => {
+                mount("DISK", directory, json!({"name": "host", "mountPath": "/host"}));
+                // The directory may belong to the controllers' user.
+                capabilities.push("DAC_OVERRIDE");
+            }
+            Place::Pod { disk: None } => {}
+        }
+        let mut security = json!({
+            "runAsUser": 65534, "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true,
+            "capabilities": {"drop": ["ALL"], "add": capabilities}, "seccompProfile": {"type": "RuntimeDefault"},
+        });
+        if !volumes.is_empty() {
+            security["runAsUser"] = json!(0);
+            security["seLinuxOptions"] = json!({"type": "spc_t"});
+        }
+        // In the pod's status, one request reads the answers of all pods.
+        let script = literal(&format!("exec >/dev/termination-log\n{SCRIPT}"));
+        json!({
+            "apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": name, "namespace": self.namespace(), "labels": {LABEL: self.run}},
+            "spec": {
+                "nodeName": probe.node, "tolerations": [{"operator": "Exists"}], "restartPolicy": "Never",
+                "activeDeadlineSeconds": self.options.timeout, "terminationGracePeriodSeconds": 1,
+                "serviceAccountName": ACCOUNT, "automountServiceAccountToken": false, "enableServiceLinks": false,
+                "hostNetwork": matches!(probe.place, Place::Host), "dnsPolicy": "ClusterFirstWithHostNet",
+                "volumes": volumes,
+                "containers": [{
+                    "name": "probe", "image": self.options.image, "imagePullPolicy": "IfNotPresent",
+                    "command": ["sh", "-c", script], "env": env, "volumeMounts": mounts, "securityContext": security,
+                }],
+            },
+        })
+    }
+}
+
+impl Drop for Pods<'_> {
+    /// `wait` closes the remover's input. The remover reports its own errors.
+    fn drop(&mut self) {
+        self.remover.wait().map(drop).unwrap_or_default();
+    }
+}
+
+/// `None` while the pod may still answer.
+fn answer(pod: &Value) -> Option<Result<Answer, String>> {
+    let state = &pod["status"]["containerStatuses"][0]["state"];
+    let why = |status: &Value| {
+        format!("the probe did not run: {}: {}", status.text("/reason"), status.text("/message"))
+    };
+    if state["terminated"].is_object() {
+        Some(Answer::parse(state.text("/terminated/message")))
+    } else if STUCK.contains(&state.text("/waiting/reason")) {
+        Some(Err(why(&state["waiting"])))
+    } else {
+        (pod["status"]["phase"] == "Failed").then(|| Err(why(&pod["status"])))
+    }
+}
+
+/// Why admission would refuse a pod with the node plugin's privileges. Nothing is created.
+pub(super) fn refusal(
+    kubectl: &Kubectl,
+    namespace: &str,
+    account: &str,
+    image: &str,
+) -> Result<Option<String>> {
+    let resources = json!({"requests": {"cpu": "1m", "memory": "16Mi"}, "limits": {"memory": "64Mi"}});
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"generateName": "rds-csi-check-", "namespace": namespace},
+        "spec": {
+            "serviceAccountName": account, "hostNetwork": true, "hostPID": true,
+            "containers": [{"name": "node", "image": image, "securityContext": {"privileged": true}, "resources": resources}],
+        },
+    });
+    let Err(error) = kubectl.create(&[pod], &["--dry-run=server"]) else { return Ok(None) };
+    // Any other refusal may be about this user or this pod, and says nothing about the driver's.
+    let message = error.to_string();
+    match message.split_once("violates PodSecurity ") {
+        Some((_, rest)) => Ok(Some(rest.split(": ").next().unwrap_or_default().to_owned())),
+        None => Err(error),
+    }
+}
+
+pub(crate) fn remove_at_end_of_input(kubectl: &Kubectl, run: &str) -> Result<()> {
+    io::copy(&mut io::stdin(), &mut io::sink())?;
+    let selector = format!("--selector={LABEL}={run}");
+    // A user who may not list namespaces has not created any.
+    match kubectl.run(&["delete", "namespaces", &selector, "--wait=false"]) {
+        Err(error) if !error.to_string().contains("cannot list resource") => {
+            Err(error
+                .context(format!("cannot remove the probes; run `kubectl delete namespaces {selector}`")))
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+fn remove_leftovers(kubectl: &Kubectl) -> Result<()> {
+    let is_leftover = |namespace: &Value| {
+        let created = namespace.text("/metadata/creationTimestamp").parse::<Timestamp>();
+        namespace.name().starts_with("rds-csi-check-")
+            && created
+                .is_ok_and(|time| Timestamp::now().duration_since(time).as_secs() > LEFTOVER_AGE_SECONDS)
+    };
+    for namespace in kubectl.list(&["namespaces", &format!("--selector={LABEL}")], is_leftover)? {
+        kubectl.run(&["delete", "namespace", namespace.name(), "--ignore-not-found", "--wait=false"])?;
+    }
+    Ok(())
+}

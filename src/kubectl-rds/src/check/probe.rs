@@ -1,0 +1,127 @@
+//! What `probe.sh` is asked, and what it answers.
+
+use serde_json::Value;
+
+use super::runtime::Runtime;
+use super::settings::Settings;
+
+pub(super) const SCRIPT: &str = include_str!("probe.sh");
+/// The module without which no volume can be connected.
+pub(super) const FABRIC_MODULE: &str = "nvme-tcp";
+/// Of k0s and MicroK8s. They come first, because /var/lib/kubelet can be a link to them.
+pub(super) const OTHER_KUBELET_DIRECTORIES: [&str; 2] =
+    ["/var/lib/k0s/kubelet", "/var/snap/microk8s/common/var/lib/kubelet"];
+const CONNECT_SECONDS: &str = "5";
+
+/// A run of the script on a node.
+#[derive(Debug)]
+pub(super) struct Probe {
+    pub(super) node: String,
+    pub(super) place: Place,
+    pub(super) variables: Vec<(&'static str, String)>,
+}
+
+#[derive(Debug)]
+pub(super) enum Place {
+    /// In the node's network, with its files read-only.
+    Host,
+    /// In the pods' network, with this directory of the node writable.
+    Pod { disk: Option<String> },
+}
+
+pub(super) fn modules(settings: &Settings) -> Vec<&str> {
+    let others =
+        settings.modules.iter().map(String::as_str).filter(|name| name.replace('_', "-") != FABRIC_MODULE);
+    [FABRIC_MODULE].into_iter().chain(others).collect()
+}
+
+impl Probe {
+    pub(super) fn on_host(name: &str, node: &Value, settings: &Settings, ledger: Option<&str>) -> Self {
+        let kubelet =
+            [&OTHER_KUBELET_DIRECTORIES[..], &[settings.kubelet_directory.as_str(), "/var/lib/kubelet"]]
+                .concat();
+        let variables = vec![
+            ("MODULES", modules(settings).join("\n")),
+            ("KUBELET", kubelet.join("\n")),
+            ("RUNTIME", Runtime::of(node).map(|runtime| runtime.files.join("\n")).unwrap_or_default()),
+            ("LEDGER", ledger.unwrap_or_default().to_owned()),
+            ("PORTS", port("storage", &settings.storage_address, settings.nvme_port)),
+            ("CONNECT_SECONDS", CONNECT_SECONDS.to_owned()),
+        ];
+        Self { node: name.to_owned(), place: Place::Host, variables }
+    }
+
+    pub(super) fn in_pod(name: &str, settings: &Settings, disk: Option<&str>) -> Self {
+        let Settings { storage_address, management_address, .. } = settings;
+        let mut ports = port("storage", storage_address, settings.nvme_port)
+            + &port("ssh", management_address, settings.ssh_port);
+        // By default the appliance exports on all of its addresses.
+        if management_address != storage_address {
+            ports += &port("other", management_address, settings.nvme_port);
+        }
+        let variables = vec![("PORTS", ports), ("CONNECT_SECONDS", CONNECT_SECONDS.to_owned())];
+        Self { node: name.to_owned(), place: Place::Pod { disk: disk.map(str::to_owned) }, variables }
+    }
+}
+
+fn port(name: &str, address: &str, number: u64) -> String {
+    if address.is_empty() { String::new() } else { format!("{name} {address} {number}\n") }
+}
+
+/// The complete output of the script.
+#[derive(Debug, Clone)]
+pub(super) struct Answer(String);
+
+/// The result of an attempt to connect.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Port {
+    Open,
+    /// With a reset, as from a port on which nothing listens.
+    Refused,
+    /// Dropped, rejected or without a route; the text says which.
+    Blocked(String),
+    Unresolved,
+    Unknown(String),
+}
+
+impl Answer {
+    pub(super) fn parse(output: &str) -> Result<Self, String> {
+        match output.lines().last() {
+            Some("end") => Ok(Self(output.to_owned())),
+            last => Err(format!("the probe did not finish: {}", last.unwrap_or("it printed nothing"))),
+        }
+    }
+
+    pub(super) fn all(&self, key: &str) -> Vec<&str> {
+        self.0.lines().filter_map(|line| line.strip_prefix(key)?.strip_prefix(' ')).collect()
+    }
+
+    pub(super) fn first(&self, key: &str) -> Option<&str> {
+        self.all(key).first().copied()
+    }
+
+    pub(super) fn port(&self, name: &str) -> Port {
+        let line = self.first(&format!("port-{name}")).unwrap_or("no result");
+        let blocked = |how: &str| Port::Blocked(how.to_owned());
+        match line.split(' ').next() {
+            Some("0") => Port::Open,
+            // SIGTERM from busybox' timeout, or the status of another one.
+            Some("143" | "124") => {
+                blocked("there is no answer: a firewall drops the packets, or the appliance is off")
+            }
+            _ if line.contains("refused") && line.contains("icmp=yes") => {
+                blocked("a firewall rejects the connection")
+            }
+            _ if line.contains("refused") => Port::Refused,
+            _ if ["No route to host", "Host is unreachable"].iter().any(|error| line.contains(error)) => {
+                blocked("no route to host: a firewall rejects the connection, or no machine has the address")
+            }
+            _ if line.contains("unreachable") => blocked("there is no route to its network"),
+            _ if ["not permitted", "Permission denied"].iter().any(|error| line.contains(error)) => {
+                blocked("a firewall rejects the connection")
+            }
+            _ if line.contains("bad address") => Port::Unresolved,
+            _ => Port::Unknown(format!("the attempt to connect ended with: {line}")),
+        }
+    }
+}

@@ -1,0 +1,150 @@
+# Examines a node with busybox, and prints facts as lines `KEY WORDS`. It judges nothing. Each part runs only if its
+# variable is set; a list has one item on each line. ROOT is where the node's files are.
+IFS='
+'
+
+# The path on the node without symbolic links. The kernel would follow an absolute one out of ROOT.
+resolve() {
+    rest=$1/ real= links=0
+    while [ -n "$rest" ]; do
+        part=${rest%%/*} rest=${rest#*/}
+        case $part in
+        '' | .) ;;
+        ..) real=${real%/*} ;;
+        *)
+            if [ -L "$ROOT$real/$part" ] && [ $((links += 1)) -le 40 ]; then
+                target=$(readlink "$ROOT$real/$part")
+                rest=$target/$rest
+                case $target in /*) real= ;; esac
+            else
+                real=$real/$part
+            fi
+            ;;
+        esac
+    done
+    echo "${real:-/}"
+}
+
+on_node() { echo "$ROOT$(resolve "$1")"; }
+
+modules() {
+    index=$(on_node "/lib/modules/$(uname -r)")
+    for name in $MODULES; do
+        file="/$(echo "$name" | sed 's/[-_]/[-_]/g')\.ko"
+        if [ -d "$ROOT/sys/module/$(echo "$name" | tr - _)" ] || grep -qsw "$name" "$ROOT/proc/filesystems"; then
+            echo "in-kernel $name"
+        fi
+        if grep -qs "$file" "$index/modules.builtin"; then
+            echo "in-kernel $name"
+            echo "indexed $name"
+        fi
+        # The index can outlast the package.
+        path=$(grep -s "^[^:]*$file" "$index/modules.dep" | head -n 1 | cut -d : -f 1)
+        if [ -n "$path" ] && { [ -e "$index/$path" ] || [ -L "$index/$path" ]; }; then echo "indexed $name"; fi
+    done
+}
+
+# The ID is confidential, and a digest is enough to compare it.
+machine_id() {
+    id=$(cat "$(on_node /etc/machine-id)" 2>/dev/null | tr -d ' \n')
+    case $id in '' | uninitialized) ;; *) echo "machine-id $(echo "$id" | sha256sum | cut -c 1-32)" ;; esac
+}
+
+# kubelet's directory is the one that has this pod's. The sources of the pod's mounts suggest one more.
+kubelet() {
+    mounted=$(cut -d ' ' -f 4 /proc/self/mountinfo | sed -n "s|/pods/$POD_UID/.*||p" | head -n 1)
+    for directory in $KUBELET $mounted; do
+        if [ -d "$(on_node "$directory/pods/$POD_UID")" ]; then echo "kubelet $directory"; fi
+    done
+}
+
+# The files that match a path, whose last part may be a pattern.
+matching() {
+    for match in "$(on_node "${1%/*}")"/${1##*/}; do
+        match=$(resolve "${match#"$ROOT"}")
+        if [ -f "$ROOT$match" ] && [ -r "$ROOT$match" ]; then echo "$match"; fi
+    done
+}
+
+imports() {
+    awk '/^[ \t]*imports[ \t]*=/ { on = 1 } on { sub(/#.*/, ""); print } /\]/ { on = 0 }' "$ROOT$1" |
+        tr "'" '"' | grep -o '"[^"]*"' | tr -d '"' | sed "s|^[^/]|${1%/*}/&|" |
+        while read -r pattern; do matching "$pattern"; done
+}
+
+runtime() {
+    echo "$RUNTIME" | while read -r pattern; do
+        for main in $(matching "$pattern"); do
+            echo "runtime-file $main"
+            for file in $main $(imports "$main"); do
+                awk '{ sub(/#.*/, ""); gsub(/[ \t\r"\047]/, "") } /^\[/ { table = $0 }
+                    sub(/^device_ownership_from_security_context=/, "") { print "ownership", $0, table }' "$ROOT$file"
+            done
+        done
+    done
+}
+
+# The directory that the ledger's will be created in, if it does not exist yet.
+ledger() {
+    directory=$(resolve "$LEDGER")
+    while [ ! -e "$ROOT$directory" ]; do directory=${directory%/*}; done
+    echo "ledger ${directory:-/}"
+}
+
+icmp_errors() {
+    cat /proc/net/snmp /proc/net/snmp6 2>/dev/null | awk '
+        /^Icmp:/ { if (column) sum += $column; else for (i = 1; i <= NF; i++) if ($i == "InDestUnreachs") column = i }
+        /^Icmp6InDestUnreachs/ { sum += $2 } END { print sum + 0 }'
+}
+
+# A firewall's ICMP error and the reset from a port without a listener are both "refused". The kernel's counter tells them
+# apart, if it rises at each attempt. It uses telnet because the builds of nc differ in flags and messages.
+port() {
+    icmp=yes
+    for _ in 1 2 3; do
+        before=$(icmp_errors)
+        said=$(timeout "$CONNECT_SECONDS" telnet "$2" "$3" 2>&1 </dev/null >/dev/null)
+        status=$?
+        [ "$(icmp_errors)" != "$before" ] || icmp=no
+        case $icmp$said in yes*refused*) ;; *) break ;; esac
+    done 2>/dev/null
+    echo "port-$1 $status icmp=$icmp $(echo "$said" | head -n 1)"
+}
+
+now_ms() {
+    IFS=' .' read -r seconds hundredths _ </proc/uptime
+    now=$((seconds * 1000 + (1$hundredths - 100) * 10))
+}
+
+# The file has no name while it is written, so a kill leaves nothing.
+disk() {
+    file=$(mktemp "$DISK/.rds-csi-check.XXXXXX" 2>&1) || { echo "disk-error $file"; return; }
+    exec 3>>"$file"
+    rm "$file"
+    now_ms
+    end=$((now + 10000))
+    for _ in $(seq 20); do
+        printf '%4096s' '' >&3 || { echo "disk-error cannot write"; return; }
+        now_ms
+        begun=$now
+        said=$(sync -d /proc/self/fd/3 2>&1) || { echo "disk-error $said"; return; }
+        now_ms
+        echo "sync-ms $((now - begun))"
+        [ $now -lt $end ] || break
+    done
+}
+
+# A missing program would look like a missing file or a closed port.
+for program in awk cat cut grep head mktemp readlink rm sed seq sha256sum sync telnet timeout tr uname; do
+    command -v $program >/dev/null || { echo "the image has no $program; use one with busybox"; exit 1; }
+done
+[ -z "$MODULES" ] || modules
+[ -z "$ROOT" ] || machine_id
+[ -z "$KUBELET" ] || kubelet
+[ -z "$RUNTIME" ] || runtime
+[ -z "$LEDGER" ] || ledger
+[ -z "$DISK" ] || disk
+echo "$PORTS" | while IFS=' ' read -r name address number; do
+    [ -z "$name" ] || port "$name" "$address" "$number"
+done
+echo end

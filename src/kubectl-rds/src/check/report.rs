@@ -1,0 +1,127 @@
+//! The verdicts, and their output.
+
+use clap::ValueEnum;
+use serde_json::{Value, json};
+
+/// A longer list of nodes is cut in the table.
+const NODES_SHOWN: usize = 8;
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum Format {
+    Table,
+    Json,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Status {
+    Ok,
+    /// It could not be checked.
+    Unknown,
+    /// The driver works, with a risk or without a feature.
+    Warning,
+    Failed,
+}
+
+impl Status {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Unknown => "unknown",
+            Self::Warning => "warning",
+            Self::Failed => "failed",
+        }
+    }
+
+    pub(super) fn with(self, message: impl Into<String>, remedy: impl Into<String>) -> Verdict {
+        Verdict { status: self, message: message.into(), remedy: remedy.into() }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Verdict {
+    pub(super) status: Status,
+    pub(super) message: String,
+    pub(super) remedy: String,
+}
+
+#[derive(Debug)]
+pub(super) struct Row {
+    pub(super) check: &'static str,
+    pub(super) verdict: Verdict,
+    /// Empty if it is about the cluster.
+    pub(super) nodes: Vec<String>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Report {
+    pub(super) is_installed: bool,
+    pub(super) rows: Vec<Row>,
+}
+
+impl Report {
+    /// Nodes with the same verdict share a row.
+    pub(super) fn add(&mut self, check: &'static str, node: Option<&str>, verdict: Verdict) {
+        let nodes = Vec::from_iter(node.map(str::to_owned));
+        match self.rows.iter_mut().find(|row| row.check == check && row.verdict == verdict) {
+            Some(row) => row.nodes.extend(nodes),
+            None => self.rows.push(Row { check, verdict, nodes }),
+        }
+    }
+
+    fn count(&self, status: Status) -> usize {
+        self.rows.iter().filter(|row| row.verdict.status == status).count()
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.count(Status::Failed) > 0
+    }
+
+    pub(crate) fn render(&self, format: Format) -> String {
+        text::printable(&match format {
+            Format::Table => self.rows.iter().map(Row::lines).collect::<String>() + &self.summary(),
+            Format::Json => {
+                let checks = Value::from_iter(self.rows.iter().map(Row::json));
+                format!(
+                    "{:#}\n",
+                    json!({"installed": self.is_installed, "failed": self.has_failed(), "checks": checks})
+                )
+            }
+        })
+    }
+
+    fn summary(&self) -> String {
+        let state = if self.is_installed { "The driver is installed" } else { "The driver is not installed" };
+        match [Status::Failed, Status::Warning, Status::Unknown].map(|status| self.count(status)) {
+            [0, 0, 0] => format!("\n{state}. Nothing is missing.\n"),
+            [failed, warnings, unknown] => {
+                format!(
+                    "\n{state}. Failed: {failed}, warnings: {warnings}, could not be checked: {unknown}.\n"
+                )
+            }
+        }
+    }
+}
+
+impl Row {
+    fn lines(&self) -> String {
+        let Verdict { status, message, remedy } = &self.verdict;
+        let nodes = match self.nodes.split_at_checked(NODES_SHOWN) {
+            _ if self.nodes.is_empty() => String::new(),
+            _ if *status == Status::Ok && self.nodes.len() > 1 => format!("{} nodes: ", self.nodes.len()),
+            Some((shown, rest)) if !rest.is_empty() => {
+                format!("{} and {} more: ", shown.join(", "), rest.len())
+            }
+            Some(_) | None => format!("{}: ", self.nodes.join(", ")),
+        };
+        let line = |status: &str, check: &str, text: &str| {
+            format!("{status:8} {check:19} {}\n", text.trim().replace('\n', " "))
+        };
+        let first = line(status.name(), self.check, &(nodes + message));
+        if remedy.is_empty() { first } else { first + &line("", "", remedy) }
+    }
+
+    fn json(&self) -> Value {
+        let Verdict { status, message, remedy } = &self.verdict;
+        json!({"check": self.check, "status": status.name(), "nodes": self.nodes, "message": message, "remedy": remedy})
+    }
+}

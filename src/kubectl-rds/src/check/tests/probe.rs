@@ -1,0 +1,128 @@
+//! The script, run by busybox against directories and loopback ports.
+
+use std::fs;
+use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use crate::check::probe::{Answer, Port, SCRIPT};
+
+/// From tests/vm/prepare. Its shell runs its own applets.
+const BUSYBOX: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/vm/programs/bin/busybox");
+
+fn run_with(command: &mut Command, variables: &[(&str, &str)]) -> Answer {
+    let command =
+        command.args(["sh", "-c", SCRIPT]).env("CONNECT_SECONDS", "60").envs(variables.iter().copied());
+    let output = command.output().expect("busybox is missing: run tests/vm/prepare");
+    Answer::parse(&String::from_utf8_lossy(&output.stdout))
+        .unwrap_or_else(|error| panic!("{error}: {output:?}"))
+}
+
+fn run(variables: &[(&str, &str)]) -> Answer {
+    run_with(Command::new(BUSYBOX).env_clear(), variables)
+}
+
+fn write(root: &Path, path: &str, content: &str) {
+    fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+    fs::write(root.join(path), content).unwrap();
+}
+
+#[test]
+#[ignore = "needs busybox: tests/all runs it"]
+fn it_reads_the_files_of_a_node_through_absolute_links() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let modules =
+        format!("usr/lib/modules/{}", fs::read_to_string("/proc/sys/kernel/osrelease").unwrap().trim());
+    let index = "k/nvme-tcp.ko.zst: k/needed.ko\nk/removed.ko:\nk/not-absent.ko:\n";
+    write(root, &format!("{modules}/modules.dep"), index);
+    write(root, &format!("{modules}/modules.builtin"), "k/built_in.ko\n");
+    for file in ["k/nvme-tcp.ko.zst", "k/not-absent.ko"] {
+        write(root, &format!("{modules}/{file}"), "");
+    }
+    write(root, "sys/module/is_loaded/refcnt", "");
+    write(root, "proc/filesystems", "nodev\tsysfs\n\txfs\n");
+    write(root, "data/id", "0123\n");
+    write(root, "data/my kubelet/pods/uid/etc-hosts", "");
+    let setting = "device_ownership_from_security_context";
+    let main = format!(
+        "imports = [\n 'conf.d/*.toml', # \"/no\"\n]\n[plugins.'a.b']\n  {setting} = false\n# {setting} = true\n"
+    );
+    write(root, "etc/c/config.toml", &main);
+    write(root, "etc/c/conf.d/1.toml", &format!(" [plugins.\"c\"]\r\n{setting}=true # for CDI\r\n"));
+    for (link, target) in
+        [("lib", "/usr/lib"), ("etc/machine-id", "/etc/../data/id"), ("kubelet", "data/my kubelet")]
+    {
+        symlink(target, root.join(link)).unwrap();
+    }
+    let variables = [
+        ("ROOT", root.to_str().unwrap()),
+        ("MODULES", "nvme_tcp\nbuilt-in\nis-loaded\nxfs\nremoved\nneeded\nabsent"),
+        ("KUBELET", "/var/lib/kubelet\n/kubelet\n/data/my kubelet"),
+        ("POD_UID", "uid"),
+        ("RUNTIME", "/etc/c/config.toml\n/etc/missing/*"),
+        ("LEDGER", "/lib/not/yet"),
+    ];
+    let answer = run(&variables);
+    assert_eq!(answer.all("indexed"), ["nvme_tcp", "built-in"]);
+    assert_eq!(answer.all("in-kernel"), ["built-in", "is-loaded", "xfs"]);
+    assert_eq!(answer.all("kubelet"), ["/kubelet", "/data/my kubelet"]);
+    assert_eq!(answer.all("runtime-file"), ["/etc/c/config.toml"]);
+    assert_eq!(answer.all("ownership"), ["false [plugins.a.b]", "true [plugins.c]"]);
+    assert_eq!(answer.all("ledger"), ["/usr/lib"]);
+    assert!(answer.first("machine-id").is_some_and(|digest| digest.len() == 32));
+    for (id, is_present) in [("4567\n", true), ("uninitialized\n", false), ("", false)] {
+        write(root, "data/id", id);
+        let other = run(&variables[..1]);
+        assert!(
+            other.first("machine-id").is_some() == is_present
+                && other.first("machine-id") != answer.first("machine-id")
+        );
+    }
+}
+
+#[test]
+#[ignore = "needs busybox: tests/all runs it"]
+fn it_measures_a_disk_and_leaves_no_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let answer = run(&[("DISK", directory.path().to_str().unwrap())]);
+    let times = answer.all("sync-ms");
+    assert!(!times.is_empty() && times.iter().all(|time| time.parse::<u64>().is_ok()), "{answer:?}");
+    assert_eq!((answer.first("disk-error"), fs::read_dir(directory.path()).unwrap().count()), (None, 0));
+    let missing = run(&[("DISK", directory.path().join("missing").to_str().unwrap())]);
+    assert!(missing.first("disk-error").is_some() && missing.all("sync-ms").is_empty(), "{missing:?}");
+}
+
+#[test]
+#[ignore = "needs busybox: tests/all runs it"]
+fn it_finds_an_open_port_and_sends_nothing() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let answer = run(&[("PORTS", &format!("open 127.0.0.1 {}\n", listener.local_addr().unwrap().port()))]);
+    assert_eq!(answer.port("open"), Port::Open);
+    let (connection, _): (TcpStream, _) = listener.accept().unwrap();
+    connection.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    assert_eq!(std::io::read_to_string(connection).unwrap(), "");
+}
+
+#[test]
+#[ignore = "needs root, nft and busybox: tests/all runs it"]
+fn it_tells_a_firewall_from_a_port_on_which_nothing_listens() {
+    let in_own_network = |variables: &[(&str, &str)]| {
+        let prepare = "ip link set lo up; nft 'add table inet t; add chain inet t c { type filter hook input priority 0; };
+            add rule inet t c tcp dport 2 drop; add rule inet t c tcp dport 3 reject;
+            add rule inet t c tcp dport 4 reject with icmpx admin-prohibited'; exec \"$@\"";
+        run_with(Command::new("unshare").args(["--net", "sh", "-ec", prepare, "sh", BUSYBOX]), variables)
+    };
+    let answer =
+        in_own_network(&[("PORTS", "closed 127.0.0.1 1\nrejected 127.0.0.1 3\nprohibited 127.0.0.1 4")]);
+    let is_blocked = |port, how| matches!(port, Port::Blocked(text) if text.contains(how));
+    assert_eq!(answer.port("closed"), Port::Refused);
+    assert!(
+        is_blocked(answer.port("rejected"), "rejects") && is_blocked(answer.port("prohibited"), "rejects"),
+        "{answer:?}"
+    );
+    let answer = in_own_network(&[("PORTS", "dropped 127.0.0.1 2"), ("CONNECT_SECONDS", "1")]);
+    assert!(is_blocked(answer.port("dropped"), "drops"), "{answer:?}");
+}

@@ -1,0 +1,221 @@
+//! Each condition is broken once in the facts of a healthy cluster.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use crate::check::facts::{Facts, Installation, Known};
+use crate::check::judge;
+use crate::check::probe::Answer;
+use crate::check::report::Status::{self, Failed, Unknown, Warning};
+use crate::check::report::{Format, Row};
+use crate::check::settings::{Settings, given};
+
+const NODES: [&str; 3] = ["a", "b", "c"];
+const ON_HOST: &str = "indexed nvme-tcp\nindexed ext4\nindexed xfs\nin-kernel ext4\nmachine-id of-b\nkubelet /var/lib/kubelet
+runtime-file /etc/containerd/config.toml\nownership true [plugins.io.containerd.cri.v1.runtime]\nport-storage 0\nend";
+const IN_POD: &str = "sync-ms 0\nsync-ms 900\nsync-ms 10\nport-storage 143\nport-ssh 0\nend";
+const REFUSED: &str = "port-storage 1 icmp=no Connection refused";
+
+fn answers(text: &str) -> BTreeMap<String, Known<Answer>> {
+    NODES.map(|node| (node.to_owned(), Answer::parse(&text.replace("of-b", &format!("of-{node}"))))).into()
+}
+
+fn before_installation() -> Facts {
+    let set = ["appliance.kind=linux,appliance.address=192.0.2.2,raftData.nodes={a,b,c}".to_owned()];
+    let node = |name| {
+        json!({"metadata": {"name": name, "labels": {"kubernetes.io/os": "linux"}},
+               "spec": {"taints": [{"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"}]},
+               "status": {"conditions": [{"type": "Ready", "status": "True"}],
+                          "nodeInfo": {"containerRuntimeVersion": "containerd://2.1.0", "kernelVersion": "6.8"}}})
+    };
+    let snapshots =
+        ["s", "contents", "classes"].map(|end| format!("volumesnapshot{end}.snapshot.storage.k8s.io"));
+    Facts {
+        settings: Settings::new(&Value::Null, &given(&[], &set).unwrap()).unwrap(),
+        namespace: "rds-csi".to_owned(),
+        version: Ok("v1.36.3+k3s1".to_owned()),
+        nodes: NODES.map(node).to_vec(),
+        crds: Ok(["cdis.cdi.kubevirt.io".to_owned()].into_iter().chain(snapshots).collect()),
+        kubevirt_namespaces: Ok(vec!["kubevirt".to_owned()]),
+        persistent_volumes: Ok(Vec::new()),
+        refusal: Ok(None),
+        has_namespace: false,
+        installation: None,
+        on_hosts: answers(ON_HOST),
+        in_pods: answers(IN_POD),
+    }
+}
+
+fn install(facts: &mut Facts) -> &mut Installation {
+    let object = |kind, component| {
+        json!({"kind": kind, "metadata": {"name": component, "labels": {"app.kubernetes.io/component": component}},
+               "spec": {"replicas": 1},
+               "status": {"desiredNumberScheduled": 1, "conditions": [{"type": "Ready", "status": "True"}]}})
+    };
+    facts.installation.insert(Installation {
+        objects: vec![
+            object("Pod", "node"),
+            object("Pod", "controller"),
+            object("StatefulSet", "controller"),
+            object("DaemonSet", "node"),
+        ],
+        status: Ok(json!({"leader_id": 1, "findings": []})),
+        leader_reaches_appliance: true,
+        has_attachments: Ok(true),
+    })
+}
+
+/// Changes the answer on node b.
+fn host(facts: &mut Facts, from: &str, to: &str) {
+    assert!(ON_HOST.contains(from));
+    facts.on_hosts.insert("b".to_owned(), Answer::parse(&ON_HOST.replace(from, to)));
+}
+
+fn pod(facts: &mut Facts, from: &str, to: &str) {
+    assert!(IN_POD.contains(from));
+    facts.in_pods.insert("b".to_owned(), Answer::parse(&IN_POD.replace(from, to)));
+}
+
+fn without_ownership(facts: &mut Facts, runtime: &str, kubelet: &str) {
+    host(facts, "ownership true", "ownership false");
+    facts.nodes[1]["status"]["nodeInfo"] =
+        json!({"containerRuntimeVersion": runtime, "kubeletVersion": kubelet});
+}
+
+fn ledgers_in_class(facts: &mut Facts, nodes: &[&str]) {
+    facts.settings.ledger_nodes.clear();
+    facts.settings.ledger_class = "local".to_owned();
+    let volume = |node| {
+        json!({"spec": {"storageClassName": "local", "local": {"path": "/ssd"},
+               "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"values": [node]}]}]}}}})
+    };
+    facts.persistent_volumes = Ok(nodes.iter().map(volume).collect());
+}
+
+type Change = fn(&mut Facts);
+
+/// The rows that are not ok.
+fn named(change: Change) -> Vec<Row> {
+    let mut facts = before_installation();
+    change(&mut facts);
+    judge::all(&facts).rows.into_iter().filter(|row| row.verdict.status != Status::Ok).collect()
+}
+
+#[test]
+fn nothing_is_named_on_a_healthy_cluster() {
+    let healthy: &[Change] = &[
+        |_| {},
+        |f| _ = install(f),
+        |f| host(f, "port-storage 0", REFUSED),
+        |f| pod(f, "port-storage 143", REFUSED),
+        |f| ledgers_in_class(f, &NODES),
+        |f| f.nodes.push(json!({"metadata": {"name": "w", "labels": {"kubernetes.io/os": "windows"}}})),
+        |f| f.kubevirt_namespaces = Ok(Vec::new()),
+        |f| {
+            (f.crds, f.settings.is_linux) = (Ok(Vec::new()), false);
+            host(f, "ownership true", "ownership false");
+        },
+        |f| {
+            install(f);
+            pod(f, "port-ssh 0", "port-ssh 143");
+        },
+    ];
+    for (index, change) in healthy.iter().enumerate() {
+        let rows = named(*change);
+        assert!(rows.is_empty(), "{index}: {rows:#?}");
+    }
+    let report = judge::all(&before_installation());
+    assert!(!report.has_failed() && report.render(Format::Table).ends_with("Nothing is missing.\n"));
+}
+
+/// The change, the check, its status, and words of its message and remedy.
+#[rustfmt::skip]
+const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
+    (|f| f.version = Ok("v1.31.9".to_owned()), "kubernetes", Failed, "too old", "Upgrade"),
+    (|f| f.refusal = Ok(Some("baseline".to_owned())), "pod-security", Failed, "baseline", "create namespace rds-csi; kubectl label"),
+    (|f| f.refusal = Err("Forbidden".to_owned()), "pod-security", Unknown, "Forbidden", "administrator"),
+    (|f| f.settings.replicas = 5, "controller-nodes", Failed, "5 controllers", "Add"),
+    (|f| f.nodes[1]["spec"]["taints"][0]["key"] = json!("other"), "controller-nodes", Failed, "allowed: 2", "tolerations"),
+    (|f| f.settings.ledger_nodes[2] = "typo".to_owned(), "controller-nodes", Failed, "no node typo", "kubectl get nodes"),
+    (|f| ledgers_in_class(f, &["a", "b", "gone"]), "controller-nodes", Failed, "no node gone", "PersistentVolumes"),
+    (|f| f.settings.node_selector.extend([("zone".to_owned(), json!("x"))]), "plugin-nodes", Failed, "no node", "topology"),
+    (|f| _ = f.crds.as_mut().unwrap().pop(), "snapshot-crds", Warning, "volumesnapshotclasses", "Install"),
+    (|f| (f.crds, f.settings.snapshots) = (Ok(Vec::new()), Some(true)), "snapshot-crds", Failed, "volumesnapshots", "Install"),
+    (|f| f.kubevirt_namespaces = Ok(vec!["cnv".to_owned()]), "kubevirt-namespace", Failed, "runs in cnv", "kubevirtNamespace: cnv"),
+    (|f| host(f, "indexed nvme-tcp\n", ""), "modules", Failed, "6.8 has no nvme-tcp", "linux-modules-extra"),
+    (|f| host(f, "indexed xfs\n", ""), "modules", Failed, "has no xfs", "node.modules"),
+    (|f| host(f, "indexed xfs", "in-kernel xfs"), "modules", Failed, "will not find xfs", "modprobe: false"),
+    (|f| f.settings.modprobe = false, "modules", Failed, "not loaded", "modules-load.d"),
+    (|f| f.nodes[1]["status"]["nodeInfo"]["osImage"] = json!("Talos (v1.9)"), "modules", Failed, "Talos", "modprobe: false"),
+    (|f| host(f, "machine-id of-b\n", ""), "machine-id", Failed, "missing", "systemd-machine-id-setup"),
+    (|f| host(f, "of-b", "of-a"), "machine-id", Warning, "the same", "systemd-machine-id-setup"),
+    (|f| host(f, "\nkubelet ", "\nkubelet /k0s\nkubelet "), "kubelet-directory", Failed, "uses /k0s", "kubeletDirectory: /k0s"),
+    (|f| host(f, "kubelet /var/lib/kubelet\n", ""), "kubelet-directory", Failed, "does not use", "--root-dir"),
+    (|f| host(f, "v1.runtime]", "v1.images]"), "device-ownership", Failed, "is off", "cri.v1.runtime"),
+    (|f| host(f, "\nport", "\nownership false [plugins.cri]\nport"), "device-ownership", Failed, "is off", "restart containerd"),
+    (|f| without_ownership(f, "containerd://1.7.2", ""), "device-ownership", Failed, "is off", "grpc.v1.cri"),
+    (|f| without_ownership(f, "cri-o://1.33", ""), "device-ownership", Failed, "is off", "crio.conf.d"),
+    (|f| without_ownership(f, "containerd://2.0.5-k3s1", "v1.33.1+k3s1"), "device-ownership", Failed, "is off", "rancher/k3s"),
+    (|f| without_ownership(f, "containerd://2.0.5-k3s1", "v1.33.1+rke2r1"), "device-ownership", Failed, "is off", "rancher/rke2"),
+    (|f| without_ownership(f, "containerd://1.7.2", "v1.33.1+k0s"), "device-ownership", Failed, "is off", "k0s/containerd.d"),
+    (|f| { without_ownership(f, "containerd://1.7.2", ""); f.nodes[1]["metadata"]["labels"]["microk8s.io/cluster"] = json!("true") },
+        "device-ownership", Failed, "is off", "containerd-template.toml"),
+    (|f| without_ownership(f, "docker://28", ""), "device-ownership", Unknown, "docker", "Check"),
+    (|f| host(f, "runtime-file", "other"), "device-ownership", Unknown, "has no /etc/containerd", "restart"),
+    (|f| host(f, "storage 0", "storage 143"), "storage-from-nodes", Failed, "drops", "Open this TCP port"),
+    (|f| host(f, "storage 0", "storage 1 icmp=yes Connection refused"), "storage-from-nodes", Failed, "rejects", "Open"),
+    (|f| host(f, "storage 0", "storage 1 icmp=yes No route to host"), "storage-from-nodes", Failed, "rejects", "Open"),
+    (|f| host(f, "storage 0", "storage 1 icmp=no bad address"), "storage-from-nodes", Failed, "resolve", "DNS"),
+    (|f| { install(f); host(f, "port-storage 0", REFUSED) }, "storage-from-nodes", Failed, "are attached", "storage-server check"),
+    (|f| pod(f, "storage 143", "storage 0"), "storage-from-pods", Warning, "pods reach", "Block"),
+    (|f| { host(f, "port-storage 0", REFUSED); pod(f, "port-storage 143", REFUSED) }, "storage-from-pods", Warning, "pods reach", "Block"),
+    (|f| { f.settings.management_address = "other".to_owned(); pod(f, "end", "port-other 0\nend") },
+        "storage-from-pods", Warning, "4420 of other", "Block"),
+    (|f| pod(f, "ssh 0", "ssh 143"), "ssh-from-pods", Failed, "cannot reach port 22", "network policies"),
+    (|f| pod(f, "ssh 0", "ssh 1 icmp=no Connection refused"), "ssh-from-pods", Failed, "nothing listens", "sshPort"),
+    (|f| f.settings.management_address.clear(), "ssh-from-pods", Unknown, "not known", "appliance.address"),
+    (|f| pod(f, "ms 10", "ms 150"), "ledger-disk", Failed, "150 ms", "electionMinMs"),
+    (|f| pod(f, "sync-ms 0", "disk-error mktemp: Read-only file system"), "ledger-disk", Failed, "Read-only", "raftData.directory"),
+    (|f| f.settings.ledger_nodes.clear(), "ledger-disk", Unknown, "not known", "raftData.nodes"),
+    (|f| ledgers_in_class(f, &[]), "ledger-disk", Unknown, "class local", "after the installation"),
+    (|f| install(f).objects[0]["status"] = json!({}), "driver-pods", Failed, "0 of 1 node plugins", "describe pod node"),
+    (|f| _ = install(f).objects.remove(1), "driver-pods", Failed, "0 of 1 controllers", "get events"),
+    (|f| install(f).status = Ok(json!({"trouble": "no quorum"})), "driver-status", Failed, "no quorum", "majority"),
+    (|f| install(f).status = Ok(json!({"leader_id": 1, "findings": [{"severity": "error", "message": "lost"}]})),
+        "driver-status", Failed, "lost", "kubectl rds status"),
+    (|f| install(f).leader_reaches_appliance = false, "driver-status", Failed, "cannot list", "kubectl rds orphans"),
+    (|f| install(f).status = Err("Forbidden".to_owned()), "driver-status", Unknown, "Forbidden", "administrator"),
+];
+
+#[test]
+fn each_broken_condition_is_named_with_its_remedy() {
+    for (index, (change, check, status, message, remedy)) in BROKEN.iter().enumerate() {
+        let mut rows = named(*change);
+        // What depends on the broken condition may be unknown.
+        rows.retain(|row| row.check == *check || row.verdict.status != Unknown);
+        let is_expected = |Row { check: name, verdict, .. }: &Row| {
+            name == check
+                && verdict.status == *status
+                && verdict.message.contains(message)
+                && verdict.remedy.contains(remedy)
+        };
+        assert!(matches!(&rows[..], [row] if is_expected(row)), "{index}: {check}, {message}: {rows:#?}");
+    }
+}
+
+#[test]
+fn nothing_is_ok_on_a_node_that_was_not_examined() {
+    let changes: [Change; 2] = [|f| _ = f.on_hosts.remove("b"), |f| host(f, "\nend", "")];
+    for change in changes {
+        let mut facts = before_installation();
+        change(&mut facts);
+        let report = judge::all(&facts);
+        let of_node = Vec::from_iter(report.rows.iter().filter(|row| row.nodes.contains(&"b".to_owned())));
+        assert!(
+            of_node.len() == 8 && of_node.iter().all(|row| row.verdict.status == Unknown),
+            "{of_node:#?}"
+        );
+        assert!(report.render(Format::Table).ends_with("could not be checked: 8.\n"));
+    }
+}
