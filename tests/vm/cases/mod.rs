@@ -22,8 +22,6 @@ use futures::future::LocalBoxFuture;
 use lab::dev::Appliance;
 use tests::vm::{Kernel, VmLab};
 
-use crate::pool_disk::Cache;
-
 #[derive(Clone, Copy)]
 pub(crate) struct Case {
     pub(crate) name: &'static str,
@@ -54,14 +52,14 @@ const ROUTEROS: &[Case] = &[
     case!("rwx_block_on_two_nodes", life_cycle::shared_block),
     case!("unstage_refused_while_held", refusals::held),
     case!("held_without_open_file", refusals::held_without_open_file),
-    case!("grow_online", grow::online),
+    case!("grow_online_long", grow::online),
     case!("damaged_superblock_is_not_reformatted", refusals::damaged_superblock),
-    case!("target_restart_with_io_in_flight", outage::target_restart),
-    case!("reconnect_with_another_device_number", outage::another_device_number),
+    case!("target_restart_with_io_in_flight_long", outage::target_restart),
+    case!("reconnect_with_another_device_number_long", outage::another_device_number),
     case!("device_number_reused", outage::device_number_reused),
     case!("stale_mount_in_use", leftovers::stale_mount_in_use),
     case!("detached_without_unstage", leftovers::detached_without_unstage),
-    case!("node_plugin_killed_between_steps", kills::between_steps),
+    case!("node_plugin_killed_between_steps_long", kills::between_steps),
     case!("node_rebooted", kills::reboot),
     case!("csi_sanity_mount_long", sanity::run, "mount"),
     case!("csi_sanity_block_long", sanity::run, "block"),
@@ -81,10 +79,8 @@ const LINUX: &[Case] = &[
     case!("linux_unflushed_write_survives", server::unflushed_write),
     case!("linux_guest_migrates_there_and_back", migration::there_and_back),
     case!("linux_large_zeroing", zeroing::large_request),
-    case!("linux_no_sigpipe_at_a_stop", signals::stop_and_restore, 1),
     case!("linux_no_sigpipe_at_a_stop_long", signals::stop_and_restore, 10),
     case!("linux_power_cuts_on_xfs", power_cuts::xfs),
-    case!("linux_power_cuts_on_btrfs", power_cuts::btrfs, &[Cache::WithFua]),
     case!("linux_power_cuts_on_btrfs_long", power_cuts::btrfs, power_cuts::ALL_DISKS),
     case!("linux_server_restarts_with_new_kernel", server::restarts, Kernel::New),
     // Last, because the server keeps this kernel.

@@ -92,7 +92,7 @@ impl Page {
         last.insert(Arc::new(Measured { at: Instant::now(), appliance, written, exports, snapshots })).clone()
     }
 
-    /// The number of volumes that match, and the first of them: those that are changing, then by claim.
+    /// The number of volumes that match, and the first of them: those that are changing, then attached ones, by claim.
     fn volumes(&self, ledger: &State, search: &str) -> (usize, Vec<v1::Volume>) {
         let changing = BTreeSet::from_iter(ledger.volumes().unsettled().map(|one| &one.id));
         let mut found: Vec<(&Volume, Option<v1::Names>)> = {
@@ -105,7 +105,8 @@ impl Page {
                 || volume.attachments.keys().any(|node| node.as_str().contains(search))
         });
         found.sort_by_cached_key(|(volume, names)| {
-            (!changing.contains(&volume.id), names.is_none(), names.as_ref().map(claim_of))
+            let is_idle = volume.attachments.is_empty();
+            (!changing.contains(&volume.id), is_idle, names.is_none(), names.as_ref().map(claim_of))
         });
         let message = |(volume, names)| v1::Volume { names, ..volume_message(ledger, volume) };
         (found.len(), found.into_iter().take(MAX_ROWS).map(message).collect())

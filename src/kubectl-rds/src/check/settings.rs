@@ -10,8 +10,6 @@ use crate::json::Fields;
 const DEFAULTS: &str = include_str!("../../../../deploy/chart/values.yaml");
 const SCHEMA: &str = include_str!("../../../../deploy/chart/values.schema.json");
 const CHART: &str = include_str!("../../../../deploy/chart/Chart.yaml");
-/// The default of `raftData.directory`.
-const LEDGER_DIRECTORY: &str = "/var/lib/rds-csi";
 
 #[derive(Debug)]
 pub(super) struct Settings {
@@ -94,11 +92,7 @@ pub(super) fn version(text: &str) -> Option<(u64, u64)> {
 fn defaults() -> Result<Value> {
     // The chart has these defaults in comments, so that it can tell them from values that were set.
     let uncomment = |text: String, name| text.replace(&format!("{name}: null # "), &format!("{name}: "));
-    let chart: Value =
-        serde_saphyr::from_str(&["sshPort", "nvmePort"].iter().fold(DEFAULTS.to_owned(), uncomment))?;
-    let mut values = json!({"raftData": {"nodes": [], "directory": LEDGER_DIRECTORY}});
-    merge(&mut values, &chart);
-    Ok(values)
+    Ok(serde_saphyr::from_str(&["sshPort", "nvmePort"].iter().fold(DEFAULTS.to_owned(), uncomment))?)
 }
 
 /// The values of `--values` and `--set`, with the alias `rds` and `appliance.address` resolved.
