@@ -9,6 +9,7 @@
 mod image;
 mod leftovers;
 mod package;
+mod setup;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

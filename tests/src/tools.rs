@@ -19,6 +19,12 @@ pub fn rds_csi_of_image() -> Result<PathBuf> {
     )
 }
 
+/// The same, statically linked.
+pub fn static_rds_csi() -> Result<PathBuf> {
+    let target = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target");
+    current(target.join("static-program/debug/rds-csi")).context("run tests/vm/build-static-program")
+}
+
 /// The agent in the guests of the VM tests.
 pub fn vm_agent() -> Result<PathBuf> {
     built("vm-agent")

@@ -1,5 +1,8 @@
 //! `rds-csi storage-server`: the commands on a Linux machine that stores the volumes.
 
+mod logins;
+mod setup;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
@@ -7,7 +10,7 @@ use std::time::Instant;
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use state_machine::{NodeId, VolumeId};
-use storage_server::{Pool, Restored, ServerConfig, Verdict};
+use storage_server::{Finding, Pool, Restored, ServerConfig, Verdict};
 use tokio::io::{join, stdin, stdout};
 
 use crate::failure::Failure;
@@ -15,17 +18,27 @@ use crate::output::print;
 use crate::settings;
 use crate::table::Table;
 
-pub(crate) const DEFAULT_CONFIG: &str = "/etc/rds-csi/storage-server.toml";
+pub(crate) const SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
+const AUTHORIZED_KEYS: &str = "/var/lib/rds-csi/.ssh/authorized_keys";
 
 #[derive(Debug, Args)]
 pub struct ServerArguments {
     /// The server's settings file (TOML)
-    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG, global = true)]
+    #[arg(long, value_name = "FILE", default_value = SETTINGS, global = true)]
     config: PathBuf,
     #[command(subcommand)]
-    action: Action,
+    command: Command,
 }
 
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Make this machine a storage server, and print the Helm values for it. It can be repeated, and upgrades a static program
+    Setup(setup::SetupArguments),
+    #[command(flatten)]
+    Configured(Action),
+}
+
+// The commands that need the settings file.
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Make the configured directory, which has to be on XFS, a pool; an existing pool is left as it is
@@ -33,7 +46,7 @@ enum Action {
     /// Check this machine, and name everything that is missing
     Check {
         /// The file with the controllers' SSH key
-        #[arg(long, value_name = "FILE", default_value = "/var/lib/rds-csi/.ssh/authorized_keys")]
+        #[arg(long, value_name = "FILE", default_value = AUTHORIZED_KEYS)]
         authorized_keys: PathBuf,
     },
     /// Serve one controller on standard input and output; its SSH login runs this
@@ -46,6 +59,8 @@ enum Action {
     },
     /// Remove all exports from the kernel until the next restore, which takes 12 s; I/O on the nodes waits meanwhile
     Stop,
+    /// End the controllers' logins. They log in again at once, with the present settings and program; exports stay
+    EndLogins,
     /// Remove an export that the ledger does not know; I/O to the volume fails on that node. For others, use `ctl detach --cut`
     Cut {
         /// The volume's ID
@@ -58,8 +73,13 @@ enum Action {
 }
 
 pub async fn run(arguments: ServerArguments) -> Result<(), Failure> {
-    let config = read(&arguments.config).map_err(Failure::Usage)?;
-    Ok(arguments.action.run(config, arguments.config).await?)
+    match arguments.command {
+        Command::Setup(setup) => setup.run(&arguments.config).await,
+        Command::Configured(action) => {
+            let config = read(&arguments.config).map_err(Failure::Usage)?;
+            Ok(action.run(config, arguments.config).await?)
+        }
+    }
 }
 
 pub(crate) fn read(path: &Path) -> Result<ServerConfig, Vec<String>> {
@@ -83,7 +103,9 @@ impl Action {
                 let when = if Pool::init(&config)? { "now" } else { "already" };
                 print(&format!("{} is a pool {when}\n", config.directory.display()))
             }
-            Self::Check { authorized_keys } => check(&config, &authorized_keys),
+            Self::Check { authorized_keys } => {
+                report(storage_server::check(&config, &authorized_keys), print)
+            }
             Self::Serve => {
                 let pool = Arc::new(Pool::open(config)?.following(move || read(&path)));
                 print(&format!("{}\n", backend::GREETING))?;
@@ -91,6 +113,7 @@ impl Action {
             }
             Self::Restore { unconfirmed } => restore(&Pool::open(config)?, unconfirmed),
             Self::Stop => Ok(Pool::open(config)?.stop()?),
+            Self::EndLogins => print(&format!("ended {} logins\n", logins::end()?)),
             Self::Cut { volume, node } => {
                 ensure!(
                     Pool::open(config)?.cut_by_operator(&volume, &node)?,
@@ -123,8 +146,8 @@ fn restore(pool: &Pool, unconfirmed: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn check(config: &ServerConfig, authorized_keys: &Path) -> anyhow::Result<()> {
-    let findings = storage_server::check(config, authorized_keys);
+/// Shows the findings, and fails if one has.
+fn report(findings: Vec<Finding>, show: impl Fn(&str) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let failed = findings.iter().filter(|finding| finding.verdict == Verdict::Failed).count();
     let mut table = Table::without_headers();
     for finding in findings {
@@ -135,7 +158,7 @@ fn check(config: &ServerConfig, authorized_keys: &Path) -> anyhow::Result<()> {
         };
         table.row([verdict.to_owned(), finding.subject.to_owned(), finding.detail]);
     }
-    print(&table.render())?;
+    show(&table.render())?;
     ensure!(failed == 0, "{failed} of the checks failed");
     Ok(())
 }

@@ -4,6 +4,8 @@
 //! valid sample of the same settings. Then invalid values are replaced by the sample's, so that the checks of
 //! the complete settings run too.
 
+mod hints;
+
 use std::marker::PhantomData;
 use std::path::Path;
 
@@ -44,9 +46,11 @@ fn parse_all<T: DeserializeOwned, R>(
         Ok(read) => return Ok(read),
         Err(mistakes) => mistakes,
     };
-    let (Ok(mut file), Ok(sample)) = (text.parse::<Table>(), sample.parse::<Table>()) else {
-        return Err(first);
+    let mut file = match text.parse::<Table>() {
+        Ok(file) => file,
+        Err(error) => return Err(hints::for_syntax(text, &error).map_or(first, |hint| vec![hint])),
     };
+    let Ok(sample) = sample.parse::<Table>() else { return Err(first) };
     let checker =
         Checker::<T> { sample, text, mistakes: Vec::new(), replaced: Vec::new(), form: PhantomData };
     if checker.read(file.clone()).is_ok() || checker.read(checker.sample.clone()).is_err() {
@@ -123,7 +127,7 @@ impl<T: DeserializeOwned> Checker<'_, T> {
         value: Value,
         why: String,
     ) {
-        if let Some(normalized) = normalize(&value, &why)
+        if let Some(normalized) = size_in_bytes(name, &value).or_else(|| normalize(&value, &why))
             && self.read_with(path, Some(normalized.clone())).is_ok()
         {
             section.insert(name.to_owned(), normalized);
@@ -144,7 +148,7 @@ impl<T: DeserializeOwned> Checker<'_, T> {
             }
         }
         if self.mistakes.len() == before {
-            self.report(path, &why);
+            self.report(path, &hints::for_value(name, why));
         }
         match self.sample_value(path) {
             Some(sample) => section.insert(name.to_owned(), sample),
@@ -185,6 +189,11 @@ impl<T: DeserializeOwned> Checker<'_, T> {
 
 fn table_at<'a>(settings: &'a mut Table, path: &[String]) -> Option<&'a mut Table> {
     path.iter().try_fold(settings, |table, name| table.get_mut(name)?.as_table_mut())
+}
+
+fn size_in_bytes(name: &str, value: &Value) -> Option<Value> {
+    let text = value.as_str().filter(|_| name.ends_with(hints::SIZE_SUFFIX))?;
+    text::units::parse_size(text.trim())?.try_into().ok().map(Value::Integer)
 }
 
 /// Corrects a text that was refused because of `why`: removes surrounding spaces, changes a variant to lower

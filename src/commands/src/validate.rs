@@ -31,7 +31,7 @@ enum Settings {
     /// The settings of a Linux server; `storage-server check` also tests the machine
     StorageServer {
         /// The settings file (TOML)
-        #[arg(long, value_name = "FILE", default_value = server::DEFAULT_CONFIG)]
+        #[arg(long, value_name = "FILE", default_value = server::SETTINGS)]
         config: PathBuf,
     },
 }

@@ -52,5 +52,6 @@ pub use config::{Deadlines, FabricConfig, NodeConfig, TlsFiles};
 pub use gateway::ChannelError;
 #[doc(hidden)]
 pub use mounts::count_mounts;
+pub use mounts::{Content, Probe, probe_disk};
 pub use run::{RunError, run};
 pub use steps::Step;

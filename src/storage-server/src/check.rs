@@ -1,17 +1,18 @@
 //! Checks everything that the machine needs, and goes on after a failure.
 
 mod machine;
+mod packet_filter;
 mod pool;
 
 use std::io;
 use std::net::TcpListener;
 use std::path::Path;
 
-use appliance::SERVE_COMMAND;
-
 use crate::config::ServerConfig;
 use crate::durable::at;
 use crate::file_system::{self, is_mount_point};
+use crate::firewall;
+use crate::login;
 use crate::nvmet::Nvmet;
 use crate::pool::Pool;
 use crate::records::Records;
@@ -75,12 +76,7 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
             ("modules", ok("nvmet-tcp")),
             ("authentication", machine::authentication(config, &nvmet)),
             ("zeroing", machine::zeroing(config, &nvmet)),
-            (
-                "port",
-                nvmet
-                    .check_port()
-                    .and(ok(format!("{}; a firewall has to admit the nodes there", config.listen))),
-            ),
+            ("port", nvmet.check_port().and(ok(config.listen))),
         ]),
         Err(error) => {
             let bound = TcpListener::bind(config.listen)
@@ -89,6 +85,12 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
         }
     }
     outcomes.extend(machine::other_programs(config));
+    // Without nft, the finding above has failed.
+    if config.simulated_nvmet.is_none()
+        && let Ok(rules) = firewall::ruleset()
+    {
+        outcomes.push(("firewall", packet_filter::admits(&rules, config.listen.port())));
+    }
     if let Ok(pool) = Pool::open(config.clone()) {
         outcomes.push(("identity", pool::identity(&pool)));
         outcomes.extend(pool::standing(&pool, true));
@@ -126,17 +128,19 @@ pub fn standing_findings(pool: &Pool) -> Vec<Finding> {
 }
 
 fn ssh_keys(path: &Path) -> Outcome {
-    let options = format!("restrict,command=\"{SERVE_COMMAND}\"");
-    // Not decoded like other text files: sshd reads the bytes as they are.
-    let text = String::from_utf8_lossy(&std::fs::read(path)?).into_owned();
-    let lines = (1..).zip(text.lines().map(str::trim));
-    let keys: Vec<(u32, &str)> =
-        lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')).collect();
-    let is_complete = |line: &str| line.starts_with(&options) && line.contains(" AAAA");
-    let problem = match keys.iter().find(|(_, line)| !is_complete(line)) {
-        Some((number, _)) => format!("line {number} is not of the form"),
-        None if keys.is_empty() => "no key; add the controllers' public key as".to_owned(),
-        None => return ok(path.display()),
-    };
-    Err(io::Error::other(format!("{problem} `{options} ssh-ed25519 AAAA...`")))
+    let (mut fingerprints, mut problems) = (Vec::new(), Vec::new());
+    for (number, key) in login::authorized_keys(&std::fs::read(path)?) {
+        match key {
+            Ok(key) => fingerprints.push(key.fingerprint()),
+            Err(problem) => problems.push(format!("line {number}: {problem}")),
+        }
+    }
+    match (list(&problems), list(&fingerprints)) {
+        (None, Some(fingerprints)) => ok(format!("{fingerprints} in {}", path.display())),
+        (Some(problems), _) => Err(io::Error::other(problems)),
+        (None, None) => Err(io::Error::other(format!(
+            "no key; add the controllers' public key as {}",
+            login::line_form()
+        ))),
+    }
 }

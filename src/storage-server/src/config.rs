@@ -27,7 +27,7 @@ pub struct ServerConfig {
     /// By how much the volumes' sizes and the snapshots' data may exceed the pool's space, in percent. Above 0, writes fail if the file
     /// system fills up.
     pub overcommit_percent: u32,
-    /// The pool's space, in bytes. Without it: the size of the file system, less other files and a reserve of 2 %.
+    /// The pool's space, in bytes or with a unit, as in `"2TiB"`. Without it: the size of the file system, less other files and a reserve of 2 %.
     pub capacity_bytes: Option<u64>,
     /// How long a group snapshot may pause the I/O of all volumes, in ms; it fails if it needs longer. Above a quarter of
     /// `keepAliveTmo`, a pause can make nodes reconnect.

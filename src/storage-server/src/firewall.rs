@@ -88,12 +88,21 @@ fn rules(port: u16) -> String {
     )
 }
 
+/// The rules of all programs.
+pub(crate) fn ruleset() -> io::Result<String> {
+    output_of_nft(&["list", "ruleset"])
+}
+
 fn nft(arguments: &[&str]) -> io::Result<()> {
+    output_of_nft(arguments).map(drop)
+}
+
+fn output_of_nft(arguments: &[&str]) -> io::Result<String> {
     let output = Command::new("nft").args(arguments).output();
     let output =
         output.map_err(|error| io::Error::other(format!("cannot run nft: {error}; install nftables")))?;
     if output.status.success() {
-        return Ok(());
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let printed = String::from_utf8_lossy(&output.stderr);
     Err(io::Error::other(format!("nft failed: {}", printed.lines().next().unwrap_or_default())))

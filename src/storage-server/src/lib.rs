@@ -10,6 +10,7 @@
 //! - `witness`: what the machine remembers outside the pool, to notice an older copy
 //! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored or a group is copied
 //! - `file_system`, `settings`: what the pool is on; the settings file, which may change at any time
+//! - `login`: the SSH keys of the controllers
 //! - `check`: what the machine lacks
 //! - `service`: the protocol
 
@@ -18,6 +19,7 @@ mod config;
 mod durable;
 mod file_system;
 mod firewall;
+mod login;
 mod nvmet;
 mod pool;
 mod records;
@@ -29,5 +31,6 @@ mod witness;
 
 pub use check::{Finding, Verdict, check, standing_findings};
 pub use config::ServerConfig;
+pub use login::{PublicKey, authorized_keys};
 pub use pool::{Change, Pool, PreparedCopy, Restored};
 pub use service::serve;

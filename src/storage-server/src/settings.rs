@@ -103,7 +103,7 @@ impl fmt::Display for Unapplied {
             ),
             Self::Fixed(names) => write!(
                 formatter,
-                "the change of {} applies only to new logins; run `pkill -f 'storage-server serve'` on the server",
+                "the change of {} applies only to new logins; run `rds-csi storage-server end-logins` on the server",
                 names.join(" and ")
             ),
         }

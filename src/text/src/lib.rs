@@ -16,7 +16,12 @@ const UTF8_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 /// Reads a text file in UTF-8, or in UTF-16 as Windows editors save it, with or without a byte order mark.
 pub fn read_text(path: &Path) -> io::Result<String> {
-    decode_text(read(path)?)
+    read_text_from(File::open(path)?)
+}
+
+/// As [`read_text`], for a stream.
+pub fn read_text_from(source: impl Read) -> io::Result<String> {
+    decode_text(read(source)?)
 }
 
 /// As [`read_text`], for the content of a file. UTF-8 is not copied.
@@ -26,12 +31,12 @@ pub fn decode_text(bytes: Vec<u8>) -> io::Result<String> {
 
 /// Reads a PEM file. Text between its blocks may have any encoding and is returned unchanged.
 pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
-    Ok(decode(read(path)?).map_or_else(|bytes| bytes, String::into_bytes))
+    Ok(decode(read(File::open(path)?)?).map_or_else(|bytes| bytes, String::into_bytes))
 }
 
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+fn read(source: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_BYTES + 1).read_to_end(&mut bytes)?;
+    source.take(MAX_BYTES + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_BYTES {
         return Err(io::Error::other(format!("the file has more than {MAX_BYTES} bytes")));
     }

@@ -1,4 +1,4 @@
-//! Formats sizes and durations for tables.
+//! Formats sizes and durations for tables, and parses sizes.
 
 const SIZE_UNITS: [(&str, u64); 5] =
     [("PiB", 1 << 50), ("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
@@ -19,6 +19,19 @@ pub fn size(bytes: u64) -> String {
 /// Formats a measured size, of which nobody expects that it is exact.
 pub fn rounded_size(bytes: u64) -> String {
     size(bytes).trim_start_matches('~').to_owned()
+}
+
+/// Parses a whole number with a unit: `2TiB`, `2 Ti` or `2TB`. A letter alone is refused, as tools disagree about its meaning.
+pub fn parse_size(text: &str) -> Option<u64> {
+    let (number, unit) = text.split_at(text.find(|character: char| !character.is_ascii_digit())?);
+    let mut letters = unit.trim().chars();
+    let exponent = "KMGTP".find(letters.next()?.to_ascii_uppercase())? + 1;
+    let base: u64 = match letters.as_str().to_ascii_lowercase().as_str() {
+        "i" | "ib" => 1024,
+        "b" => 1000,
+        _ => return None,
+    };
+    number.parse::<u64>().ok()?.checked_mul(base.pow(u32::try_from(exponent).ok()?))
 }
 
 /// Formats a duration: `640 ms`, `12.3 s`, `5 min 20 s`, `3 h 12 min`.

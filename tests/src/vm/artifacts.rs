@@ -63,6 +63,13 @@ impl Artifacts {
         self.directory.join("packages/server")
     }
 
+    /// The disk of a whole Debian system.
+    pub(super) fn debian(&self) -> Result<PathBuf> {
+        let path = self.directory.join("debian.img");
+        ensure!(path.is_file(), "{} is missing: run `tests/vm/prepare debian`", path.display());
+        Ok(path)
+    }
+
     /// The files of these packages.
     pub(super) fn server_root(&self) -> PathBuf {
         self.directory.join("server")

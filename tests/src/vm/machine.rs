@@ -6,6 +6,7 @@
 //! test ends, however it ends.
 
 use std::fs::{self, OpenOptions};
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -16,10 +17,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::sleep;
 
 use super::artifacts::{Artifacts, Kernel};
-use super::protocol::AGENT_PORT;
 
 /// Interval of checks whether a machine is on.
 const POLL_MS: u64 = 100;
+
+/// The address of `eth0`.
+pub(super) const GUEST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 15);
 
 const MEMORY_MIB: u32 = 768;
 
@@ -40,12 +43,10 @@ pub(super) struct MachineSettings {
     /// The machine's name, which is also that of its files.
     pub(super) name: String,
     pub(super) kernel: Kernel,
-    /// Port on the host that is forwarded to the agent.
-    pub(super) agent_port: u16,
-    /// Other forwarded ports: (port on the host, port in the guest).
-    pub(super) forwards: Vec<(u16, u16)>,
-    /// Port of the multicast group.
-    pub(super) segment_port: u16,
+    /// Forwarded ports: (on the host, in the guest).
+    pub(super) forwards: Vec<(SocketAddrV4, SocketAddrV4)>,
+    /// Port of the multicast group. Without one, the machine is reachable through its forwarded ports, and reaches nothing.
+    pub(super) segment_port: Option<u16>,
     /// Makes the MAC addresses unique.
     pub(super) number: u8,
     /// Images of the disks from `/dev/vda` on.
@@ -133,21 +134,22 @@ impl Machine {
             "-append",
             KERNEL_ARGUMENTS,
         ]);
-        let mut user = "user,id=host".to_owned();
-        let agent = (settings.agent_port, AGENT_PORT);
-        for (outside, inside) in std::iter::once(&agent).chain(&settings.forwards) {
-            user.push_str(&format!(",hostfwd=tcp:127.0.0.1:{outside}-:{inside}"));
+        let is_alone = if settings.segment_port.is_none() { "on" } else { "off" };
+        let mut user = format!("user,id=host,restrict={is_alone}");
+        for (outside, inside) in &settings.forwards {
+            user.push_str(&format!(",hostfwd=tcp:{outside}-{inside}"));
         }
         let number = settings.number;
-        let segment = format!("mcast={SEGMENT_GROUP}:{},localaddr=127.0.0.1", settings.segment_port);
         add(&[
             "-netdev",
             &user,
             "-device",
             &format!("{NETWORK_CARD},netdev=host,mac=52:54:00:00:01:{number:02x}"),
         ]);
-        add(&["-netdev", &format!("socket,id=others,{segment}")]);
-        add(&["-device", &format!("{NETWORK_CARD},netdev=others,mac=52:54:00:00:02:{number:02x}")]);
+        if let Some(port) = settings.segment_port {
+            add(&["-netdev", &format!("socket,id=others,mcast={SEGMENT_GROUP}:{port},localaddr=127.0.0.1")]);
+            add(&["-device", &format!("{NETWORK_CARD},netdev=others,mac=52:54:00:00:02:{number:02x}")]);
+        }
         let disks = settings.disks.iter().map(|disk| (disk, "off"));
         for (index, (disk, read_only)) in
             disks.chain(settings.extras.iter().map(|disk| (disk, "on"))).enumerate()

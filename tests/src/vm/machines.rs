@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::future::Future;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -11,7 +11,8 @@ use lab::dev::Appliance;
 
 use super::artifacts::{Artifacts, Kernel};
 use super::guest::{Guest, Relay};
-use super::machine::{Machine, MachineSettings};
+use super::machine::{GUEST_ADDRESS, Machine, MachineSettings};
+use super::protocol::AGENT_PORT;
 use super::target;
 
 /// How long a machine may take to boot. It takes 3 to 10 s, and longer on a busy host.
@@ -93,7 +94,7 @@ pub(super) struct Maker<'a> {
 impl Maker<'_> {
     /// A machine with this name and main program. `number` is the last byte of its address.
     pub(super) fn vm(&self, name: &str, number: u8, kernel: Kernel, program: &'static str) -> Result<Vm> {
-        Ok(self.with(self.settings(name, number, kernel)?, program))
+        self.with(self.settings(name, number, kernel), program)
     }
 
     /// The machine of the appliance, with its disks. `ssh_port` on the host is forwarded to it.
@@ -105,9 +106,9 @@ impl Maker<'_> {
                 self.disk("state.img", target::STATE_DISK_BYTES, "mkfs.ext4")?,
             ],
         };
-        let settings = self.settings("target", 1, Kernel::New)?;
-        let settings = MachineSettings { disks, forwards: vec![(ssh_port, target::SSH_PORT)], ..settings };
-        Ok(self.with(settings, target::PROGRAM))
+        let settings = self.settings("target", 1, Kernel::New);
+        let forwards = vec![forward(ssh_port, target::SSH_PORT)];
+        self.with(MachineSettings { disks, forwards, ..settings }, target::PROGRAM)
     }
 
     fn disk(&self, name: &str, size_bytes: u64, mkfs: &str) -> Result<PathBuf> {
@@ -118,26 +119,37 @@ impl Maker<'_> {
         Ok(disk)
     }
 
-    fn settings(&self, name: &str, number: u8, kernel: Kernel) -> Result<MachineSettings> {
-        Ok(MachineSettings {
+    fn settings(&self, name: &str, number: u8, kernel: Kernel) -> MachineSettings {
+        MachineSettings {
             name: name.to_owned(),
             kernel,
-            agent_port: free_port()?,
             forwards: Vec::new(),
-            segment_port: self.segment_port,
+            segment_port: Some(self.segment_port),
             number,
             disks: Vec::new(),
             extras: self.extras.clone(),
             directory: self.directory.to_owned(),
-        })
+        }
     }
 
-    fn with(&self, settings: MachineSettings, program: &'static str) -> Vm {
-        let agent = SocketAddr::from((Ipv4Addr::LOCALHOST, settings.agent_port));
-        let guest = Guest::new(&settings.name, agent);
+    fn with(&self, mut settings: MachineSettings, program: &'static str) -> Result<Vm> {
+        let agent = forward(free_port()?, AGENT_PORT);
+        settings.forwards.push(agent);
+        let guest = Guest::new(&settings.name, agent.0.into());
         let address = Ipv4Addr::new(10, 0, 0, settings.number);
-        Vm { guest, machine: Machine::new(self.artifacts, settings), program, address, csi: None, starts: 0 }
+        Ok(Vm {
+            guest,
+            machine: Machine::new(self.artifacts, settings),
+            program,
+            address,
+            csi: None,
+            starts: 0,
+        })
     }
+}
+
+fn forward(on_host: u16, in_guest: u16) -> (SocketAddrV4, SocketAddrV4) {
+    (SocketAddrV4::new(Ipv4Addr::LOCALHOST, on_host), SocketAddrV4::new(GUEST_ADDRESS, in_guest))
 }
 
 /// A free TCP port.

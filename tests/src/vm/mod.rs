@@ -16,10 +16,12 @@
 //! - `protocol`, `guest`: communication with the agent
 //! - `alarms`: signs of failures in the logs
 //! - `lab`: the complete lab
+//! - `debian`: a single machine with a whole Debian system, outside any lab
 
 mod alarms;
 mod artifacts;
 mod cpio;
+mod debian;
 mod directory;
 mod extras;
 mod guest;
@@ -32,6 +34,7 @@ pub mod protocol;
 mod target;
 
 pub use artifacts::{Artifacts, Kernel};
+pub use debian::DebianMachine;
 pub use extras::EXTRAS;
 pub use guest::{Guest, Output, Relay};
 pub use lab::{NODES, NodeOptions, VmLab};

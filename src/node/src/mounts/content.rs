@@ -10,6 +10,7 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -31,31 +32,50 @@ const SHORT_LIVED_HOLDER_MS: u64 = 2_000;
 /// Poll interval during that time, in ms.
 const CLAIM_POLL_MS: u64 = 50;
 
-pub(super) async fn content(device: &Device, pending: &Pending) -> Result<Content, MountError> {
-    wait_until_free(&device.path).await?;
-    let content = probe(device, pending).await?;
-    wait_until_free(&device.path).await?;
-    Ok(content)
+/// What the checks found on a device that is not in use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Probe {
+    Content(Content),
+    /// No signature, but data at this byte.
+    DataAt(u64),
 }
 
-async fn probe(device: &Device, pending: &Pending) -> Result<Content, MountError> {
+pub(super) async fn content(device: &Device, pending: &Pending) -> Result<Content, MountError> {
+    Ok(match probe_unused(&device.path, device.size_bytes, pending).await? {
+        Probe::Content(content) => content,
+        Probe::DataAt(offset) => Content::Unclear(format!("no known signature, but data at byte {offset}")),
+    })
+}
+
+/// The same checks for a disk that is no volume. `None` if it is in use.
+pub async fn probe_disk(path: &Path, size_bytes: u64) -> io::Result<Option<Probe>> {
+    match probe_unused(path, size_bytes, &Pending::default()).await {
+        Err(MountError::Held { .. }) => Ok(None),
+        other => other.map(Some).map_err(io::Error::other),
+    }
+}
+
+async fn probe_unused(path: &Path, size_bytes: u64, pending: &Pending) -> Result<Probe, MountError> {
+    wait_until_free(path).await?;
+    let found = probe(path, size_bytes, pending).await?;
+    wait_until_free(path).await?;
+    Ok(found)
+}
+
+async fn probe(path: &Path, size_bytes: u64, pending: &Pending) -> Result<Probe, MountError> {
     let arguments = ["--probe", "--output", "export"].map(OsStr::new);
-    let arguments = [arguments.as_slice(), &[device.path.as_os_str()]].concat();
+    let arguments = [arguments.as_slice(), &[path.as_os_str()]].concat();
     let probe = tool::run("blkid", &arguments, Duration::from_millis(PROBE_LIMIT_MS)).await?;
     if let Signature::Found(content) = signatures::parse(probe.code, &probe.stdout, &probe.stderr) {
-        return Ok(content);
+        return Ok(Probe::Content(content));
     }
-    if device.size_bytes == 0 {
-        return Ok(Content::Unclear("the size of the device is 0".to_owned()));
+    if size_bytes == 0 {
+        return Ok(Probe::Content(Content::Unclear("the size of the device is 0".to_owned())));
     }
-    let (path, size_bytes) = (device.path.clone(), device.size_bytes);
-    let data_at = pending.with_timeout(PROBE_LIMIT_MS, "read", &device.path, move || {
-        find_data(&File::open(path)?, size_bytes)
-    });
-    Ok(match data_at.await? {
-        None => Content::Empty,
-        Some(offset) => Content::Unclear(format!("no known signature, but data at byte {offset}")),
-    })
+    let device = path.to_path_buf();
+    let data_at = pending
+        .with_timeout(PROBE_LIMIT_MS, "read", path, move || find_data(&File::open(device)?, size_bytes));
+    Ok(data_at.await?.map_or(Probe::Content(Content::Empty), Probe::DataAt))
 }
 
 pub(super) async fn is_claimed(path: &Path) -> Result<bool, MountError> {

@@ -24,6 +24,7 @@ use state_machine::FsType;
 use thiserror::Error;
 
 pub(crate) use bounded::with_timeout;
+pub use content::{Probe, probe_disk};
 #[cfg(feature = "fake")]
 pub(crate) use fake::FakeMounts;
 pub(crate) use kernel::KernelMounts;
@@ -50,7 +51,7 @@ pub(crate) struct MountEntry {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Content {
+pub enum Content {
     /// Proven: no known signature, and zeros wherever a file system would have data.
     Empty,
     /// One supported file system.

@@ -6,13 +6,16 @@ use std::io;
 
 use appliance::PoolIdentity;
 
-use super::{Outcome, failed, list, ok, warning};
+use super::{Outcome, Verdict, failed, list, ok, warning};
+use crate::config::ServerConfig;
 use crate::file_system::{FileSystem, is_written_in_place};
 use crate::pool::{Pool, size};
 use crate::witness::Witness;
 
 /// A pool with less unwritten space is nearly full, as for the alert. So is one that can promise less.
 const NEARLY_FULL_PERCENT: u64 = 10;
+/// A smaller `capacity_bytes` was meant in another unit.
+const MIN_CAPACITY_BYTES: u64 = 1 << 20;
 
 /// The checks whose findings the cluster shows, too.
 pub(super) fn standing(pool: &Pool, has_own_disk: bool) -> Vec<(&'static str, Outcome)> {
@@ -53,13 +56,33 @@ fn space(pool: &Pool, has_own_disk: bool) -> Outcome {
     let [total, writable, free] =
         [capacity.total_bytes, capacity.writable_bytes, capacity.free_bytes].map(size);
     let detail = format!("{writable} of {total} are unwritten; new volumes can get {free}");
-    if capacity.free_bytes <= space.limit_bytes() / 100 * NEARLY_FULL_PERCENT {
+    if let Some(doubt) = doubt_about_capacity(&pool.config)? {
+        Ok(doubt)
+    } else if capacity.free_bytes <= space.limit_bytes() / 100 * NEARLY_FULL_PERCENT {
         warning(format!("{detail}: {}", space.why_short()))
     } else if has_own_disk && capacity.writable_bytes < capacity.total_bytes / 100 * NEARLY_FULL_PERCENT {
         warning(format!("{detail}; delete volumes or snapshots, or enlarge the file system"))
     } else {
         ok(detail)
     }
+}
+
+fn doubt_about_capacity(config: &ServerConfig) -> io::Result<Option<(Verdict, String)>> {
+    let Some(bytes) = config.capacity_bytes else { return Ok(None) };
+    if bytes < MIN_CAPACITY_BYTES {
+        let detail = format!(
+            "capacity_bytes is only {bytes} bytes; add a unit, as in \"500GiB\", or remove the setting"
+        );
+        return Ok(Some((Verdict::Failed, detail)));
+    }
+    let found = rustix::fs::statvfs(&config.directory)?;
+    let size_bytes = found.f_blocks.saturating_mul(found.f_frsize);
+    let detail = format!(
+        "capacity_bytes is {}, but the file system has {}, so writes can fail; lower the setting, or remove it",
+        size(bytes),
+        size(size_bytes)
+    );
+    Ok((bytes > size_bytes && config.simulated_nvmet.is_none()).then_some((Verdict::Warning, detail)))
 }
 
 fn records(pool: &Pool) -> Outcome {

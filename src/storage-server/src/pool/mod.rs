@@ -74,6 +74,10 @@ impl Pool {
         Records::create(&config.directory)
     }
 
+    pub fn exists(config: &ServerConfig) -> io::Result<bool> {
+        Records::exist(&config.directory)
+    }
+
     pub fn open(config: ServerConfig) -> io::Result<Self> {
         let (records, nvmet) = (Records::open(&config.directory)?, Nvmet::open(&config)?);
         let (store, witness) = (Box::new(Files::of(&config)), Witness::of(&config));

@@ -1,0 +1,114 @@
+//! The controllers' login: their key, its user, and what sshd makes of both.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use backend::{GREETING, SERVE_COMMAND};
+use storage_server::{Finding, PublicKey, Verdict};
+
+use super::step::Step;
+use super::system::{self, tool};
+use super::{AUTHORIZED_KEYS, Plan};
+
+pub(super) const USER: &str = "rds-csi";
+const HOME: &str = "/var/lib/rds-csi";
+
+pub(super) struct Sshd {
+    pub(super) port: u16,
+    pub(super) host_keys: Vec<PublicKey>,
+}
+
+pub(super) fn read_key(path: &Path) -> Result<PublicKey> {
+    let text =
+        if path == Path::new("-") { text::read_text_from(std::io::stdin()) } else { text::read_text(path) };
+    let key = text.map_err(|error| error.to_string()).and_then(|text| PublicKey::of_controllers(&text));
+    key.map_err(|problem| anyhow!("--key {}: {problem}", path.display()))
+}
+
+pub(super) fn examine(plan: &mut Plan, key: &PublicKey) {
+    match tool("getent", &["passwd", USER]).run() {
+        Err(_) => plan.steps.push(Step::CreateUser),
+        Ok(entry) if entry.split(':').nth(5) == Some(HOME) => {}
+        Ok(_) => plan.problems.push(format!(
+            "the user {USER} exists with another home directory than {HOME}; remove or rename that user"
+        )),
+    }
+    let Some(content) = plan.accept(system::read(AUTHORIZED_KEYS)) else { return };
+    let lines = storage_server::authorized_keys(&content.unwrap_or_default());
+    let known: Vec<_> = lines.into_iter().filter_map(|(_, key)| key.ok()).collect();
+    if !known.contains(key) {
+        plan.steps.push(Step::Authorize(key.clone()));
+    }
+    // Running controllers may still use it.
+    for other in known.iter().filter(|other| *other != key) {
+        plan.warnings.push(format!(
+            "the key {} stays authorized too; remove its line from {AUTHORIZED_KEYS} once no controller uses it",
+            other.fingerprint()
+        ));
+    }
+}
+
+/// The same user as that of `deploy/server/postinst`, which has the reasons.
+pub(super) fn create_user() -> Result<()> {
+    let options =
+        ["--system", "--no-create-home", "--home-dir", HOME, "--shell", "/bin/sh", "--password", "*"];
+    let has_group = tool("getent", &["group", USER]).succeeds();
+    let group = if has_group { format!("--gid={USER}") } else { "--user-group".to_owned() };
+    tool("useradd", &options).with(group).with(USER).run().map(drop)
+}
+
+pub(super) fn examine_sshd(plan: &mut Plan) -> Option<Sshd> {
+    let settings = tool("sshd", &["-T", "-C", &format!("user={USER},host=localhost,addr=127.0.0.1")]).run();
+    let settings =
+        plan.accept(settings.context("the controllers need OpenSSH's server; install and start it"))?;
+    let values = |name: &str| -> Vec<&str> {
+        let lines = settings.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        lines.flat_map(str::split_whitespace).collect()
+    };
+    // Only warnings, as patterns and other sources of keys may admit the user all the same.
+    for (name, needed) in [
+        ("AllowUsers", USER),
+        ("AllowGroups", USER),
+        ("PubkeyAuthentication", "yes"),
+        ("AuthorizedKeysFile", ".ssh/authorized_keys"),
+    ] {
+        let found = values(&name.to_lowercase());
+        if !found.is_empty() && !found.iter().any(|value| value.contains(needed)) {
+            plan.warnings
+                .push(format!("sshd may refuse the controllers: its setting {name} lacks `{needed}`"));
+        }
+    }
+    let port = values("port").first().and_then(|port| port.parse().ok());
+    let port = plan.accept(port.context("`sshd -T` shows no port"))?;
+    Some(Sshd { port, host_keys: plan.accept(host_keys(&values("hostkey")))? })
+}
+
+/// From the private halves, which sshd uses: a `.pub` file may be missing or stale.
+fn host_keys(paths: &[&str]) -> Result<Vec<PublicKey>> {
+    let public =
+        |path: &&str| PublicKey::parse(&tool("ssh-keygen", &["-y", "-P", "", "-f", path]).run().ok()?).ok();
+    let (rsa, others): (Vec<_>, Vec<_>) = paths.iter().filter_map(public).partition(PublicKey::is_rsa);
+    // One RSA key that is too short would make the controllers refuse all values.
+    let keys = if others.is_empty() { rsa } else { others };
+    ensure!(!keys.is_empty(), "sshd has no readable host key; run `ssh-keygen -A`, and restart it");
+    Ok(keys)
+}
+
+/// Runs the login's command as its user, which shows whether sudo admits it.
+pub(super) fn try_out() -> Finding {
+    let as_user =
+        ["--reuid", USER, "--regid", USER, "--clear-groups", "--reset-env", "sh", "-c", SERVE_COMMAND];
+    let (verdict, detail) = match tool("setpriv", &as_user).run() {
+        Ok(printed) if printed.starts_with(GREETING) => {
+            (Verdict::Ok, format!("{USER} can run `{SERVE_COMMAND}`"))
+        }
+        Ok(_) => (Verdict::Failed, format!("`{SERVE_COMMAND}` is of another version; upgrade the package")),
+        Err(error) => (
+            Verdict::Failed,
+            format!(
+                "{USER} cannot run `{SERVE_COMMAND}`: {error:#}. /etc/sudoers has to include /etc/sudoers.d"
+            ),
+        ),
+    };
+    Finding { subject: "login", verdict, detail }
+}

@@ -1,0 +1,163 @@
+//! `rds-csi storage-server setup`: from a bare machine to a storage server.
+//!
+//! Everything is examined before anything is changed. What is left to do is read from the machine, never remembered, so a run
+//! completes one that was killed, and a second run has no steps.
+//!
+//! - `software`, `login`, `pool`: each examines its part, and adds its steps to the [`Plan`]
+//! - `disk`, `fstab`: whether the disk may be erased; where it is mounted at boot
+//! - `step`, `system`: the changes; this machine's tools and files
+//! - `values`: what the cluster needs to know
+
+mod disk;
+mod fstab;
+mod login;
+mod pool;
+mod software;
+mod step;
+mod system;
+mod values;
+
+use std::fs::{File, TryLockError};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::Args;
+use rustix::fs::Mode;
+use state_machine::HostAddress;
+use storage_server::ServerConfig;
+
+use super::{AUTHORIZED_KEYS, SETTINGS};
+use crate::failure::Failure;
+use crate::output::print;
+use step::Step;
+use values::{Endpoint, Values};
+
+const LOCK: &str = "/run/rds-csi-setup.lock";
+
+#[derive(Debug, Args)]
+pub(super) struct SetupArguments {
+    /// The disk, partition or logical volume for the pool. It is formatted only if it is proven to be empty
+    #[arg(long, value_name = "DEVICE")]
+    disk: PathBuf,
+    /// The public half of the controllers' SSH key; - for standard input
+    #[arg(long, value_name = "FILE")]
+    key: PathBuf,
+    /// This machine's address for the cluster [default: the one that this SSH connection came in on]
+    #[arg(long, value_parser = HostAddress::parse)]
+    address: Option<HostAddress>,
+    /// Show the plan and the values, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// The result of the examination. A plan with a problem is not carried out.
+#[derive(Default)]
+struct Plan {
+    steps: Vec<Step>,
+    warnings: Vec<String>,
+    problems: Vec<String>,
+}
+
+impl Plan {
+    /// Records a problem, so that all are reported together.
+    fn accept<T>(&mut self, result: Result<T>) -> Option<T> {
+        result.map_err(|error| self.problems.push(format!("{error:#}"))).ok()
+    }
+
+    fn add(&mut self, steps: Result<Vec<Step>>) {
+        let steps = self.accept(steps);
+        self.steps.extend(steps.into_iter().flatten());
+    }
+}
+
+impl SetupArguments {
+    pub(super) async fn run(self, settings: &Path) -> Result<(), Failure> {
+        let refuse = |mut problems: Vec<String>| {
+            problems.push("nothing was changed".to_owned());
+            Failure::Usage(problems)
+        };
+        let _lock = self.begin(settings).map_err(|error| refuse(vec![format!("{error:#}")]))?;
+        let (plan, config, values) = self.examine().await.map_err(refuse)?;
+        show(&plan);
+        if self.dry_run {
+            say("dry run: nothing was changed");
+            return Ok(print(&values.to_string())?);
+        }
+        for (number, step) in (1..).zip(&plan.steps) {
+            say(&format!("step {number} of {}: {step}", plan.steps.len()));
+            let done = step.apply(&config).await;
+            done.with_context(|| format!("step {number} failed; correct the cause, and run setup again"))?;
+        }
+        let mut findings = storage_server::check(&config, Path::new(AUTHORIZED_KEYS));
+        findings.push(login::try_out());
+        // Also after a failed check: the values are right, and the shell has already emptied their file.
+        print(&values.to_string())?;
+        Ok(super::report(findings, |table| {
+            say(table.trim_end());
+            Ok(())
+        })?)
+    }
+
+    /// Returns the lock that keeps a second run out.
+    fn begin(&self, settings: &Path) -> Result<Option<File>> {
+        ensure!(
+            rustix::process::geteuid().is_root(),
+            "only root can set up a server; use sudo, with --address"
+        );
+        ensure!(
+            settings == Path::new(SETTINGS),
+            "--config: the unit and the login read {SETTINGS}; leave the flag out"
+        );
+        if self.dry_run {
+            return Ok(None);
+        }
+        // sshd reads the keys as the user, who has to get through the new directories.
+        rustix::process::umask(Mode::WGRP | Mode::WOTH);
+        let lock = File::create(LOCK).context(LOCK)?;
+        match lock.try_lock() {
+            Ok(()) => Ok(Some(lock)),
+            Err(TryLockError::WouldBlock) => bail!("another setup is running; wait for its end"),
+            Err(TryLockError::Error(error)) => Err(anyhow!(error).context(LOCK)),
+        }
+    }
+
+    async fn examine(&self) -> Result<(Plan, ServerConfig, Values), Vec<String>> {
+        let mut plan = Plan::default();
+        let key = plan.accept(login::read_key(&self.key));
+        let endpoint = plan.accept(Endpoint::find(self.address.as_ref()));
+        let is_ipv6 = endpoint.as_ref().is_some_and(Endpoint::is_ipv6);
+        software::examine_system(&mut plan);
+        let Some(config) = software::examine_settings(&mut plan, is_ipv6) else { return Err(plan.problems) };
+        software::examine_files(&mut plan, &config);
+        plan.add(pool::examine(&self.disk, &config).await);
+        if let Some(key) = key {
+            login::examine(&mut plan, &key);
+        }
+        software::examine_unit(&mut plan);
+        let sshd = login::examine_sshd(&mut plan);
+        match endpoint.zip(sshd) {
+            Some((endpoint, sshd)) if plan.problems.is_empty() => {
+                let values = Values::new(endpoint, sshd, &config);
+                plan.warnings.extend(values.doubt(&config));
+                Ok((plan, config, values))
+            }
+            Some(_) | None => Err(plan.problems),
+        }
+    }
+}
+
+fn show(plan: &Plan) {
+    say(if plan.steps.is_empty() { "this machine is already set up: nothing to change" } else { "plan:" });
+    for (number, step) in (1..).zip(&plan.steps) {
+        say(&format!("{number:3}. {step}"));
+    }
+    for warning in &plan.warnings {
+        say(&format!("warning: {warning}"));
+    }
+}
+
+/// Standard output has only the values. The work goes on without a reader.
+fn say(line: &str) {
+    let _ = writeln!(io::stderr(), "{line}");
+}

@@ -1,0 +1,194 @@
+//! The tools, the kernel module, the settings, the program and its unit.
+//!
+//! A static program installs the files of the Debian package in the package's places, so that the package can replace them later.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use storage_server::ServerConfig;
+
+use super::step::Step;
+use super::system::{self, has, tool};
+use super::{Plan, SETTINGS};
+use crate::server;
+
+pub(super) const MODULE: &str = "nvmet-tcp";
+pub(super) const UNIT: &str = "rds-csi-exports.service";
+const PROGRAM: &str = "/usr/bin/rds-csi";
+const DEFAULT_SETTINGS: &str = include_str!("../../../../../deploy/server/storage-server.toml");
+
+/// Path, content and mode.
+const FILES: [(&str, &str, u32); 3] = [
+    ("/usr/lib/rds-csi/serve", include_str!("../../../../../deploy/server/serve"), 0o755),
+    ("/etc/sudoers.d/rds-csi", include_str!("../../../../../deploy/server/sudoers"), 0o440),
+    (
+        "/usr/lib/systemd/system/rds-csi-exports.service",
+        include_str!("../../../../../deploy/server/rds-csi-exports.service"),
+        0o644,
+    ),
+];
+
+/// A tool, its package for apt-get, and its package for dnf.
+const TOOLS: [(&str, &str, &str); 5] = [
+    ("mkfs.xfs", "xfsprogs", "xfsprogs"),
+    ("nft", "nftables", "nftables"),
+    ("setpriv", "util-linux", "util-linux"),
+    ("sudo", "sudo", "sudo"),
+    ("useradd", "passwd", "shadow-utils"),
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Installer {
+    Apt,
+    Dnf,
+}
+
+impl Installer {
+    pub(super) fn program(self) -> &'static str {
+        match self {
+            Self::Apt => "apt-get",
+            Self::Dnf => "dnf",
+        }
+    }
+
+    pub(super) fn install(self, packages: &[&str]) -> Result<()> {
+        let options: &[&str] = match self {
+            Self::Apt => {
+                // The first completes an installation that was killed. If either fails and that matters, so does the next call.
+                tool("dpkg", &["--configure", "--pending"]).succeeds();
+                tool("apt-get", &["update"]).succeeds();
+                // A new machine may be installing its updates.
+                &[
+                    "install",
+                    "--yes",
+                    "--reinstall",
+                    "--no-remove",
+                    "--no-install-recommends",
+                    "-oDPkg::Lock::Timeout=600",
+                ]
+            }
+            Self::Dnf => &["install", "--assumeyes"],
+        };
+        tool(self.program(), &[options, packages].concat()).run().map(drop)
+    }
+}
+
+pub(super) fn examine_system(plan: &mut Plan) {
+    if !Path::new("/run/systemd/system").is_dir() {
+        plan.problems.push(
+            "systemd does not run on this machine; the server needs it to restore its exports at boot"
+                .to_owned(),
+        );
+    }
+    plan.add(packages());
+    plan.add(module());
+}
+
+fn packages() -> Result<Vec<Step>> {
+    let installer = [Installer::Apt, Installer::Dnf].into_iter().find(|installer| has(installer.program()));
+    let is_half_installed = |package| {
+        installer == Some(Installer::Apt)
+            && tool("dpkg-query", &["--show", "--showformat=${db:Status-Status}", package])
+                .run()
+                .is_ok_and(|status| status.starts_with("half-") || status == "unpacked")
+    };
+    let missing: Vec<_> = TOOLS
+        .into_iter()
+        .filter(|(tool, apt, _)| !has(tool) || is_half_installed(apt))
+        .map(|(_, apt, dnf)| if installer == Some(Installer::Dnf) { dnf } else { apt })
+        .collect();
+    if missing.is_empty() {
+        return Ok(Vec::new());
+    }
+    let installer = installer
+        .with_context(|| format!("install {}; there is neither apt-get nor dnf", missing.join(", ")))?;
+    Ok(vec![Step::Install(installer, missing)])
+}
+
+fn module() -> Result<Vec<Step>> {
+    if Path::new("/sys/module/nvmet_tcp").exists() {
+        return Ok(Vec::new());
+    }
+    tool("modprobe", &["--dry-run", MODULE]).run().map_err(|error| {
+        anyhow!(
+            "the kernel module {MODULE} is not available: {error:#}. On Ubuntu, install linux-image-generic and reboot"
+        )
+    })?;
+    Ok(vec![Step::LoadModule])
+}
+
+/// Returns the settings that the server will have. An existing file is never changed.
+pub(super) fn examine_settings(plan: &mut Plan, is_ipv6: bool) -> Option<ServerConfig> {
+    let read = if Path::new(SETTINGS).exists() {
+        server::read(Path::new(SETTINGS))
+    } else {
+        let text = DEFAULT_SETTINGS.replace("0.0.0.0:", if is_ipv6 { "[::]:" } else { "0.0.0.0:" });
+        plan.steps.push(Step::Write { path: SETTINGS.into(), content: text.clone().into(), mode: 0o644 });
+        server::parse(&text)
+    };
+    let config = read.map_err(|mistakes| plan.problems.extend(mistakes)).ok()?;
+    if is_ipv6 && config.listen.is_ipv4() && config.listen.ip().is_unspecified() {
+        plan.problems.push(format!(
+            "{SETTINGS}: listen has only IPv4, but the address is IPv6; set `listen = \"[::]:{}\"`, or pass another --address",
+            config.listen.port()
+        ));
+    }
+    Some(config)
+}
+
+pub(super) fn examine_files(plan: &mut Plan, config: &ServerConfig) {
+    if config.directory != ServerConfig::default().directory {
+        let content = format!("[Unit]\nRequiresMountsFor={}\n", config.directory.display());
+        plan.add(file(&format!("/etc/systemd/system/{UNIT}.d/pool.conf"), content.into(), 0o644));
+    }
+    let Some(program) = plan.accept(std::fs::read("/proc/self/exe").context("cannot read this program"))
+    else {
+        return;
+    };
+    let Some(new_program) = plan.accept(file(PROGRAM, program, 0o755)) else { return };
+    if tool("dpkg-query", &["--search", PROGRAM]).succeeds() {
+        if !new_program.is_empty() {
+            plan.warnings
+                .push(format!("{PROGRAM} belongs to a package, and stays; upgrade it with a new package"));
+        }
+        return;
+    }
+    if !new_program.is_empty() {
+        plan.add(refuse_downgrade().map(|()| new_program));
+    }
+    for (path, content, mode) in FILES {
+        plan.add(file(path, content.into(), mode));
+    }
+}
+
+/// The step that writes a file, unless it has this content.
+fn file(path: &str, content: Vec<u8>, mode: u32) -> Result<Vec<Step>> {
+    let is_current = system::read(path)?.is_some_and(|found| found == content);
+    Ok(if is_current { Vec::new() } else { vec![Step::Write { path: path.into(), content, mode }] })
+}
+
+fn refuse_downgrade() -> Result<()> {
+    let numbers =
+        |version: &str| version.split(['.', '-']).map_while(|part| part.parse().ok()).collect::<Vec<u64>>();
+    // A program that is missing or does not run is replaced.
+    let printed = tool(PROGRAM, &["--version"]).run().unwrap_or_default();
+    let (installed, own) = (printed.split_whitespace().nth(1).unwrap_or_default(), env!("CARGO_PKG_VERSION"));
+    ensure!(
+        numbers(installed) <= numbers(own),
+        "{PROGRAM} has version {installed}, which is newer than this program's {own}; run setup with {PROGRAM}"
+    );
+    Ok(())
+}
+
+/// Has to be last, because it looks at the other steps.
+pub(super) fn examine_unit(plan: &mut Plan) {
+    let state =
+        tool("systemctl", &["show", "--property=UnitFileState,ActiveState,NeedDaemonReload", UNIT]).run();
+    let is_current = state.is_ok_and(|state| {
+        let wanted = ["UnitFileState=enabled", "ActiveState=active", "NeedDaemonReload=no"];
+        wanted.iter().all(|wanted| state.lines().any(|line| line == *wanted))
+    });
+    if !is_current || plan.steps.iter().any(|step| matches!(step, Step::Write { .. })) {
+        plan.steps.push(Step::StartUnit);
+    }
+}

@@ -1,0 +1,72 @@
+//! The changes of a plan. Each may be interrupted at any point, and repeated.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use storage_server::{Pool, PublicKey, ServerConfig};
+use uuid::Uuid;
+
+use super::disk::Disk;
+use super::fstab::FSTAB;
+use super::login::{self, USER};
+use super::software::{Installer, MODULE, UNIT};
+use super::system::{self, tool};
+use super::{AUTHORIZED_KEYS, pool};
+
+pub(super) enum Step {
+    Install(Installer, Vec<&'static str>),
+    LoadModule,
+    Write { path: PathBuf, content: Vec<u8>, mode: u32 },
+    Format(Disk, Uuid),
+    Unmark(Disk),
+    AddToFstab(String),
+    Mount(Disk),
+    Init,
+    CreateUser,
+    Authorize(PublicKey),
+    StartUnit,
+}
+
+impl Step {
+    pub(super) async fn apply(&self, config: &ServerConfig) -> Result<()> {
+        match self {
+            Self::Install(installer, packages) => installer.install(packages),
+            Self::LoadModule => tool("modprobe", &[MODULE]).run().map(drop),
+            Self::Write { path, content, mode } => system::write(path, content, *mode),
+            Self::Format(disk, uuid) => disk.format(*uuid).await,
+            Self::Unmark(disk) => disk.unmark(),
+            Self::AddToFstab(line) => system::append(Path::new(FSTAB), line),
+            Self::Mount(disk) => pool::mount(disk, &config.directory),
+            Self::Init => Ok(Pool::init(config).map(drop)?),
+            Self::CreateUser => login::create_user(),
+            Self::Authorize(key) => system::append(Path::new(AUTHORIZED_KEYS), &key.authorized_line()),
+            Self::StartUnit => {
+                tool("systemctl", &["daemon-reload"]).run()?;
+                tool("systemctl", &["enable", "--now", UNIT]).run().map(drop)
+            }
+        }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Install(installer, packages) => {
+                write!(f, "install {} with {}", packages.join(", "), installer.program())
+            }
+            Self::LoadModule => write!(f, "load the kernel module {MODULE}"),
+            Self::Write { path, .. } => write!(f, "write {}", path.display()),
+            Self::Format(disk, _) => {
+                write!(f, "format {disk} ({}) with XFS", text::units::size(disk.size_bytes))
+            }
+            Self::Unmark(disk) => write!(f, "complete the interrupted formatting of {disk}"),
+            Self::AddToFstab(line) => write!(f, "add to {FSTAB}: {line}"),
+            Self::Mount(disk) => write!(f, "mount {disk}"),
+            Self::Init => write!(f, "create the pool, unless the disk has one"),
+            Self::CreateUser => write!(f, "create the user {USER}"),
+            Self::Authorize(key) => write!(f, "authorize the key {}", key.fingerprint()),
+            Self::StartUnit => write!(f, "enable and start {UNIT}; existing exports stay"),
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! This machine's tools and files.
+
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+/// Searched after `PATH`, which lacks some of them after `su`.
+const TOOL_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
+
+fn search_path() -> String {
+    std::env::var("PATH").map_or_else(|_| TOOL_PATH.to_owned(), |path| format!("{path}:{TOOL_PATH}"))
+}
+
+pub(super) fn has(tool: &str) -> bool {
+    std::env::split_paths(&search_path()).any(|directory| directory.join(tool).is_file())
+}
+
+/// A call of a tool, without a shell and without questions. It has no time limit: the operator watches, and may interrupt it.
+pub(super) struct Tool(Command);
+
+pub(super) fn tool(name: &str, arguments: &[&str]) -> Tool {
+    let mut command = Command::new(name);
+    command.args(arguments).stdin(Stdio::null());
+    command.env("PATH", search_path()).env("LC_ALL", "C").env("DEBIAN_FRONTEND", "noninteractive");
+    Tool(command)
+}
+
+impl Tool {
+    pub(super) fn with(mut self, argument: impl AsRef<OsStr>) -> Self {
+        self.0.arg(argument);
+        self
+    }
+
+    /// Returns the standard output. An error has the tool's message.
+    pub(super) fn run(mut self) -> Result<String> {
+        let name = self.0.get_program().display().to_string();
+        let output = self.0.output().with_context(|| format!("cannot run {name}"))?;
+        let message = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{name} failed ({}): {}", output.status, message.trim());
+        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    }
+
+    pub(super) fn succeeds(self) -> bool {
+        self.run().is_ok()
+    }
+}
+
+/// `None` if the file does not exist.
+pub(super) fn read(path: impl AsRef<Path>) -> Result<Option<Vec<u8>>> {
+    match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        other => other.map(Some).with_context(|| format!("cannot read {}", path.as_ref().display())),
+    }
+}
+
+/// Replaces a file, so that a power cut leaves either the old or the new one.
+pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {
+    // A symbolic link stays one.
+    let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let replace = || {
+        let directory = path.parent().ok_or(ErrorKind::InvalidInput)?;
+        fs::create_dir_all(directory)?;
+        // sudo and systemd ignore this name, and the next run reuses it.
+        let next: PathBuf = directory.join(".rds-csi.next");
+        let mut file = File::create(&next)?;
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.write_all(content)?;
+        file.sync_all()?;
+        fs::rename(next, path)?;
+        File::open(directory)?.sync_all()?;
+        io::Result::Ok(directory)
+    };
+    let directory = replace().with_context(|| format!("cannot write {}", path.display()))?;
+    // With SELinux, sshd reads only keys that have their label.
+    if has("restorecon") {
+        tool("restorecon", &[]).with(directory).with(path).run()?;
+    }
+    Ok(())
+}
+
+/// Adds a line to a file, and keeps all others as they are.
+pub(super) fn append(path: &Path, line: &str) -> Result<()> {
+    let mut content = read(path)?.unwrap_or_default();
+    if content.last().is_some_and(|last| *last != b'\n') {
+        content.push(b'\n');
+    }
+    content.extend(line.bytes().chain([b'\n']));
+    write(path, &content, fs::metadata(path).map_or(0o644, |found| found.permissions().mode()))
+}

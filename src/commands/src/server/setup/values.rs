@@ -1,0 +1,81 @@
+//! The Helm values for this server.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
+
+use anyhow::{Context, Result};
+use state_machine::HostAddress;
+use storage_server::{PublicKey, ServerConfig};
+
+use super::login::Sshd;
+
+/// The chart's default.
+const SSH_PORT: u16 = 22;
+
+/// Where the controllers log in.
+pub(super) struct Endpoint {
+    address: String,
+    /// Unknown unless this program runs in an SSH session.
+    port: Option<u16>,
+}
+
+impl Endpoint {
+    pub(super) fn find(given: Option<&HostAddress>) -> Result<Self> {
+        // The client's address and port, then the server's.
+        let connection = std::env::var("SSH_CONNECTION").unwrap_or_default();
+        let mut server = connection.split_whitespace().skip(2);
+        let seen =
+            server.next().and_then(|address| address.parse::<IpAddr>().ok()).map(|ip| ip.to_canonical());
+        let seen = seen.filter(|ip| !ip.is_loopback()).map(|ip| ip.to_string());
+        let address = given.map(ToString::to_string).or(seen).context(
+            "--address: name this machine's address for the cluster; no SSH connection shows one (sudo hides it)",
+        )?;
+        Ok(Self { address, port: server.next().and_then(|port| port.parse().ok()) })
+    }
+
+    pub(super) fn is_ipv6(&self) -> bool {
+        self.address.parse::<Ipv6Addr>().is_ok()
+    }
+}
+
+pub(super) struct Values {
+    address: String,
+    ssh_port: u16,
+    nvme_port: u16,
+    host_keys: Vec<PublicKey>,
+}
+
+impl Values {
+    pub(super) fn new(endpoint: Endpoint, sshd: Sshd, config: &ServerConfig) -> Self {
+        Self {
+            address: endpoint.address,
+            ssh_port: endpoint.port.unwrap_or(sshd.port),
+            nvme_port: config.listen.port(),
+            host_keys: sshd.host_keys,
+        }
+    }
+
+    pub(super) fn doubt(&self, config: &ServerConfig) -> Option<String> {
+        let listen = config.listen.ip();
+        (!listen.is_unspecified() && listen.to_string() != self.address).then(|| {
+            format!(
+                "the nodes have to connect to {listen}, not {}: set appliance.storageIP in the values",
+                self.address
+            )
+        })
+    }
+}
+
+impl fmt::Display for Values {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "appliance:\n  kind: linux\n  address: \"{}\"", self.address)?;
+        if self.ssh_port != SSH_PORT {
+            writeln!(f, "  sshPort: {}", self.ssh_port)?;
+        }
+        if self.nvme_port != ServerConfig::default().listen.port() {
+            writeln!(f, "  nvmePort: {}", self.nvme_port)?;
+        }
+        writeln!(f, "  hostKeys: |")?;
+        self.host_keys.iter().try_for_each(|key| writeln!(f, "    {key}"))
+    }
+}

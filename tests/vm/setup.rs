@@ -1,0 +1,263 @@
+//! `rds-csi storage-server setup` on Debian with systemd, over SSH: `tests/long setup` runs it. It needs root, for a network
+//! namespace in which the machine has the manual's address. `tests/csi/setup.rs` has the refusals that need no machine.
+
+use std::net::Ipv4Addr;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use backend::{ApplianceConfig, ApplianceKind, Backend, DiskSpec, ExportSpec, Host};
+use serde_json::Value;
+use state_machine::{AppliancePath, ByteSize, Generation, HostAddress, NodeId, Nqn, VolumeId};
+use tests::tools;
+use tests::vm::{Artifacts, DebianMachine};
+
+const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
+const NAMESPACE: &str = r#"ip link set lo up; ip address add 10.0.0.1/32 dev lo
+    ip route add local 10.0.0.2 dev lo src 10.0.0.1; exec "$0" --in-namespace"#;
+const MANUAL: &str = include_str!("../../docs/linux-server.md");
+const SETUP: &str = "./rds-csi storage-server setup --disk /dev/vdb --key rds-csi.pub";
+
+/// Prints what a run could change, with inodes and times.
+const STATE: &str = "ls -ilR --full-time /etc/fstab /etc/passwd /etc/rds-csi /etc/sudoers.d /usr/bin/rds-csi /usr/lib/rds-csi \
+                     /var/lib/rds-csi/.ssh /var/lib/dpkg/status /srv/rds-csi 2>&1 || true; blkid -p /dev/vdb || true";
+
+/// Makes the machine bare again, but for its tools.
+const UNDO: &str = "systemctl disable --now rds-csi-exports; rds-csi storage-server end-logins
+    while ! umount /srv/rds-csi; do sleep 1; done; blkdiscard -f /dev/vdb; sed -i /rds-csi/d /etc/fstab; userdel -f rds-csi
+    rm -rf /etc/rds-csi /etc/sudoers.d/rds-csi /usr/bin/rds-csi /usr/lib/rds-csi /usr/lib/systemd/system/rds-csi* /var/lib/rds-csi*
+    systemctl daemon-reload";
+
+fn main() -> Result<()> {
+    if !std::env::args().any(|argument| argument == "--in-namespace") {
+        let error = Command::new("unshare")
+            .args(["--net", "sh", "-ec", NAMESPACE])
+            .arg(std::env::current_exe()?)
+            .exec();
+        return Err(error).context("cannot run unshare");
+    }
+    let directory = tempfile::tempdir()?;
+    std::env::set_current_dir(&directory)?;
+    tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(run())
+}
+
+async fn run() -> Result<()> {
+    let started = Instant::now();
+    let pass = |name: &str| println!("PASS after {:4} s  {name}", started.elapsed().as_secs());
+    let mut server = DebianMachine::start(&Artifacts::find()?, "setup", ADDRESS).await?;
+    pass("boot");
+    let values = as_in_the_manual(&server).await?;
+    pass("from a bare system, as in the manual");
+    attach_a_volume(&values).await?;
+    pass("a controller's login with the printed host keys");
+    second_runs(&server, &values).await?;
+    pass("a second run, a second key, an upgrade");
+    refusals(&server).await?;
+    pass("another disk, and a firewall");
+    server.reboot().await?;
+    server
+        .sh("rds-csi storage-server check; ls /sys/kernel/config/nvmet/ports/4420/subsystems/*volume")
+        .await?;
+    ensure!(controller(&values, "rds-csi")?.fencing.highest_term().await? == 7);
+    pass("a reboot");
+    server.sh(UNDO).await?;
+    disks_in_use(&server).await?;
+    pass("disks in use");
+    killed_runs(&server).await?;
+    pass("killed runs");
+    server.sh(UNDO).await?;
+    from_the_package(&server).await?;
+    pass("from the package");
+    Ok(())
+}
+
+/// Runs a script on this machine, in which `ssh` and `scp` reach the server.
+fn here(server: &DebianMachine, script: &str) -> Result<()> {
+    let tools = r#"ssh() { command ssh -F "$0" "$@"; }; scp() { command scp -F "$0" "$@"; }"#;
+    let status =
+        Command::new("sh").arg("-ec").arg(format!("{tools}\n{script}")).arg(server.ssh_config()).status()?;
+    ensure!(status.success(), "failed: {script}");
+    Ok(())
+}
+
+/// Runs a script that has to end with `status`, and to print all `words` to standard error. Returns its standard output.
+async fn expect(server: &DebianMachine, script: &str, status: i32, words: &[&str]) -> Result<String> {
+    let output = server.try_sh(script).await?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.code() == Some(status) && words.iter().all(|word| said.contains(word)),
+        "{script}\nexpected status {status} and {words:?}, got {}:\n{said}",
+        output.status
+    );
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// The same for a script that must not change anything.
+async fn expect_unchanged(
+    server: &DebianMachine,
+    script: &str,
+    status: i32,
+    words: &[&str],
+) -> Result<String> {
+    let before = server.sh(STATE).await?;
+    let printed = expect(server, script, status, words).await?;
+    let after = server.sh(STATE).await?;
+    ensure!(before == after, "{script} changed\n{before}\nto\n{after}");
+    Ok(printed)
+}
+
+/// Returns the values.
+async fn as_in_the_manual(server: &DebianMachine) -> Result<String> {
+    let block = MANUAL.split("```sh\n").nth(1).and_then(|rest| rest.split("```").next());
+    let (preparation, setup) =
+        block.and_then(|block| block.trim().rsplit_once('\n')).context("the manual has no commands")?;
+    std::fs::create_dir_all("target/install")?;
+    std::fs::copy(tools::static_rds_csi()?, "target/install/rds-csi")?;
+    here(server, preparation)?;
+    let plan = ["install xfsprogs, nftables, sudo with apt-get", "format /dev/vdb (8 GiB)", "dry run"];
+    expect_unchanged(server, &format!("{SETUP} --dry-run"), 0, &plan).await?;
+    here(server, setup)?;
+    Ok(std::fs::read_to_string("server.yaml")?)
+}
+
+fn controller(values: &str, key: &str) -> Result<Backend> {
+    let values: Value = serde_saphyr::from_str(values)?;
+    let field =
+        |name: &str| values["appliance"][name].as_str().with_context(|| format!("no {name}: {values}"));
+    ensure!(field("kind")? == "linux");
+    let host_keys = field("hostKeys")?.lines().map(str::to_owned).collect();
+    let config = ApplianceConfig::new(HostAddress::parse(field("address")?)?, key.into(), host_keys);
+    // The machine is emulated, and its host may be busy.
+    let patient = ApplianceConfig {
+        kind: ApplianceKind::Linux,
+        connect_timeout_ms: 200_000,
+        read_timeout_ms: 200_000,
+        change_timeout_ms: 200_000,
+        operation_timeout_ms: 600_000,
+        ..config
+    };
+    Ok(backend::open(patient, |_, _| ())?)
+}
+
+async fn attach_a_volume(values: &str) -> Result<()> {
+    let nqn = |name: &str| Nqn::parse(&format!("nqn.2000-02.com.example:{name}"));
+    let spec = DiskSpec {
+        has_legacy_name: false,
+        volume: VolumeId::parse("pvc-1")?,
+        directory: AppliancePath::parse("/csi")?,
+        size: ByteSize::exactly(1 << 20).context("a size")?,
+        nqn: nqn("pvc-1")?,
+        nvme_port: 4420,
+    };
+    let node = NodeId::parse("node-a")?;
+    let host = Host { node: node.clone(), nqn: nqn("node-a")? };
+    let export = ExportSpec { generation: Generation(1), nqn: nqn("volume")?, host, attached: [node].into() };
+    let leader = controller(values, "rds-csi")?;
+    leader.fencing.begin_term(7).await?;
+    leader.volumes.create(&spec).await?;
+    Ok(leader.require_attachment_exports()?.attach(&spec, &export).await?)
+}
+
+async fn second_runs(server: &DebianMachine, values: &str) -> Result<()> {
+    ensure!(expect_unchanged(server, SETUP, 0, &["nothing to change"]).await? == values);
+
+    here(server, "ssh-keygen -qt ecdsa -N '' -f second; scp second.pub root@10.0.0.2:")?;
+    let as_on_windows = "sed 's/$/\\r/' second.pub | iconv -t UTF-16";
+    let setup = format!("{as_on_windows} | {}", SETUP.replace("rds-csi.pub", "-"));
+    expect(server, &setup, 0, &["step 1 of 1: authorize", "stays authorized too"]).await?;
+    for key in ["rds-csi", "second"] {
+        ensure!(controller(values, key)?.fencing.highest_term().await? == 7);
+    }
+
+    // Another build of the program, and the unit of an older one.
+    let upgrade = format!(
+        "echo >>rds-csi; echo '# old' >>/usr/lib/systemd/system/rds-csi-exports.service; {SETUP}; cmp rds-csi /usr/bin/rds-csi"
+    );
+    expect(server, &upgrade, 0, &["step 1 of 3: write /usr/bin/rds-csi"]).await?;
+    let leader = controller(values, "rds-csi")?;
+    ensure!(leader.volumes.list().await?.iter().map(|disk| disk.exported).eq([true]));
+    let ended = server.sh("rds-csi storage-server end-logins").await?;
+    ensure!(ended != "ended 0 logins\n" && leader.fencing.highest_term().await? == 7, "{ended}");
+    Ok(())
+}
+
+async fn refusals(server: &DebianMachine) -> Result<()> {
+    let other = server.sh("truncate -s 400M other; losetup --find --show other").await?;
+    let setup = SETUP.replace("/dev/vdb", other.trim());
+    expect_unchanged(server, &setup, 2, &["has its pool in /srv/rds-csi on /dev/vdb"]).await?;
+    expect(server, &format!("flock /run/rds-csi-setup.lock {SETUP}"), 2, &["another setup is running"])
+        .await?;
+
+    let firewall = "nft 'add table inet wall; add chain inet wall input { type filter hook input priority 0; policy drop; }; \
+                    add rule inet wall input tcp dport 22 accept'";
+    expect(server, &format!("{firewall}; {SETUP}"), 0, &["no rule accepts port 4420"]).await?;
+    server.sh("nft add rule inet wall input tcp dport 4420 accept; rds-csi storage-server check | grep 'a rule accepts'").await?;
+    server.sh("nft delete table inet wall").await.map(drop)
+}
+
+async fn disks_in_use(server: &DebianMachine) -> Result<()> {
+    for (begin, words, end) in [
+        ("mkswap /dev/vdb; swapon /dev/vdb", "/dev/vdb is active swap", "swapoff /dev/vdb"),
+        (
+            "addpart /dev/vdb 1 2048 1000000; mkfs.xfs -q /dev/vdb1; mount /dev/vdb1 /mnt",
+            "/dev/vdb1 is mounted at /mnt",
+            "umount /mnt; udevadm settle; delpart /dev/vdb 1",
+        ),
+        (
+            "dmsetup create held --table '0 2048 linear /dev/vdb 0'",
+            "(dm) holds it",
+            "dmsetup remove --retry held",
+        ),
+    ] {
+        server.sh(begin).await?;
+        expect_unchanged(server, SETUP, 2, &[words]).await?;
+        server.sh(&format!("{end}; blkdiscard -f /dev/vdb; udevadm settle")).await?;
+    }
+    Ok(())
+}
+
+async fn killed_runs(server: &DebianMachine) -> Result<()> {
+    // As an installation that was killed leaves it.
+    server.sh("dpkg --unpack /srv/packages/sudo_*.deb").await?;
+    // Simulates what `mkfs.xfs` leaves when it is killed with setup: no superblock, an unfinished one, or all of it.
+    for (damage, next) in [
+        ("dd if=/dev/zero of=/dev/vdb count=1", "format /dev/vdb"),
+        ("printf '\\1' | dd of=/dev/vdb bs=1 seek=126", "format /dev/vdb"),
+        ("true", "complete the interrupted formatting"),
+    ] {
+        let script = format!(
+            "mkdir -p bin; cat >bin/mkfs.xfs <<'END'\n#!/bin/sh\n/usr/sbin/mkfs.xfs \"$@\" && {damage} && kill -9 $PPID\nEND
+            chmod +x bin/mkfs.xfs; PATH=$PWD/bin:$PATH {SETUP} || exit $?"
+        );
+        expect(server, &script, 128 + 9, &["format /dev/vdb"]).await?;
+        expect(server, &format!("{SETUP} --dry-run"), 0, &[next]).await?;
+    }
+    // Each run completes one step, and is killed in or after the next one.
+    let script = format!(
+        r#"mkfifo progress; kills=0
+        while :; do
+            setsid {SETUP} >/dev/null 2>progress &
+            while read -r line; do echo "$line" >&2; case $line in 'step 2 of'*) kill -KILL -- -$! ;; esac; done <progress
+            wait $! && break || test $? = 137
+            kills=$((kills + 1))
+        done; test $kills -gt 0"#
+    );
+    expect(server, &script, 0, &["can run"]).await?;
+    expect(server, SETUP, 0, &["nothing to change"]).await?;
+    server.sh("dpkg-query --show -f '${Status}' sudo | grep 'ok installed'").await?;
+    server.sh("! head -c 16M /dev/vdb | grep -q 'setup is formatting'").await.map(drop)
+}
+
+async fn from_the_package(server: &DebianMachine) -> Result<()> {
+    let build = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy/server/build-package");
+    let (build, program) = (build.display(), tools::rds_csi()?);
+    let package = format!("$(DPKG_DEB_COMPRESSOR_TYPE=none '{build}' '' '{}' .)", program.display());
+    here(server, &format!("scp \"{package}\" root@10.0.0.2:server.deb"))?;
+    server.sh("dpkg --install server.deb").await?;
+    let values = expect(server, SETUP.trim_start_matches("./"), 0, &["step 1 of 6: format"]).await?;
+    controller(&values, "rds-csi")?.fencing.begin_term(1).await?;
+    expect_unchanged(server, SETUP, 0, &["nothing to change", "belongs to a package"]).await?;
+    server.sh("test -z \"$(dpkg --verify rds-csi-server)\"").await.map(drop)
+}
