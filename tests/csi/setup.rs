@@ -102,7 +102,10 @@ fn a_dry_run_shows_the_plan_and_the_values() -> Result<()> {
         SSH_CONNECTION='192.0.2.1 50000 192.0.2.2 2222'; setup --address nas.example.com";
     let words =
         ["\"nas.example.com\"\n  sshPort: 2222\n  nvmePort: 4421\n", "connect to 192.0.2.3", "AllowUsers"];
-    machine.expect(script, 0, &words).map(drop)
+    machine.expect(script, 0, &words)?;
+    let script = "echo 'directory = \"/srv/pool\"' >/etc/rds-csi/storage-server.toml; setup";
+    machine.expect(script, 0, &["/srv/pool xfs", "rds-csi-exports.service.d/pool.conf"])?;
+    machine.expect(&format!("{script} --address 2001:db8::2"), 2, &["listen has only IPv4"]).map(drop)
 }
 
 #[test]

@@ -55,7 +55,7 @@ async fn run() -> Result<()> {
     second_runs(&server, &values).await?;
     pass("a second run, a second key, an upgrade");
     refusals(&server).await?;
-    pass("another disk, and a firewall");
+    pass("another disk, an older program, a firewall");
     server.reboot().await?;
     server
         .sh("rds-csi storage-server check; ls /sys/kernel/config/nvmet/ports/4420/subsystems/*volume")
@@ -179,7 +179,10 @@ async fn second_runs(server: &DebianMachine, values: &str) -> Result<()> {
     let leader = controller(values, "rds-csi")?;
     ensure!(leader.volumes.list().await?.iter().map(|disk| disk.exported).eq([true]));
     let ended = server.sh("rds-csi storage-server end-logins").await?;
-    ensure!(ended != "ended 0 logins\n" && leader.fencing.highest_term().await? == 7, "{ended}");
+    ensure!(ended != "ended 0 logins\n", "{ended}");
+    // The first call may only find that its login has ended.
+    let _ = leader.fencing.highest_term().await;
+    ensure!(leader.fencing.highest_term().await? == 7);
     Ok(())
 }
 
@@ -189,6 +192,10 @@ async fn refusals(server: &DebianMachine) -> Result<()> {
     expect_unchanged(server, &setup, 2, &["has its pool in /srv/rds-csi on /dev/vdb"]).await?;
     expect(server, &format!("flock /run/rds-csi-setup.lock {SETUP}"), 2, &["another setup is running"])
         .await?;
+
+    let newer = "mv /usr/bin/rds-csi kept; trap 'mv kept /usr/bin/rds-csi' EXIT
+        printf '#!/bin/sh\\necho rds-csi 99.0.0' >/usr/bin/rds-csi; chmod +x /usr/bin/rds-csi";
+    expect(server, &format!("{newer}; {SETUP}"), 2, &["has version 99.0.0, which is newer"]).await?;
 
     let firewall = "nft 'add table inet wall; add chain inet wall input { type filter hook input priority 0; policy drop; }; \
                     add rule inet wall input tcp dport 22 accept'";
@@ -239,7 +246,7 @@ async fn killed_runs(server: &DebianMachine) -> Result<()> {
         r#"mkfifo progress; kills=0
         while :; do
             setsid {SETUP} >/dev/null 2>progress &
-            while read -r line; do echo "$line" >&2; case $line in 'step 2 of'*) kill -KILL -- -$! ;; esac; done <progress
+            while read -r line; do echo "$line" >&2; case $line in 'step 2 of'*) kill -KILL -- -$! || true ;; esac; done <progress
             wait $! && break || test $? = 137
             kills=$((kills + 1))
         done; test $kills -gt 0"#

@@ -58,6 +58,7 @@ impl DebianMachine {
             segment_port: None,
             number: 1,
             disks,
+            can_discard: true,
             extras: None,
             directory: path.to_owned(),
         };

@@ -51,6 +51,8 @@ pub(super) struct MachineSettings {
     pub(super) number: u8,
     /// Images of the disks from `/dev/vda` on.
     pub(super) disks: Vec<PathBuf>,
+    /// Whether a discard leaves zeros. Otherwise it is ignored.
+    pub(super) can_discard: bool,
     /// Image of a last, read-only disk that all machines share.
     pub(super) extras: Option<PathBuf>,
     /// Directory of the machine's files.
@@ -150,12 +152,14 @@ impl Machine {
             add(&["-netdev", &format!("socket,id=others,mcast={SEGMENT_GROUP}:{port},localaddr=127.0.0.1")]);
             add(&["-device", &format!("{NETWORK_CARD},netdev=others,mac=52:54:00:00:02:{number:02x}")]);
         }
+        let discard = if settings.can_discard { "unmap" } else { "ignore" };
         let disks = settings.disks.iter().map(|disk| (disk, "off"));
         for (index, (disk, read_only)) in
             disks.chain(settings.extras.iter().map(|disk| (disk, "on"))).enumerate()
         {
             let file = disk.display();
-            add(&["-drive", &format!("if=none,id=disk{index},format=raw,readonly={read_only},file={file}")]);
+            let options = format!("format=raw,readonly={read_only},discard={discard}");
+            add(&["-drive", &format!("if=none,id=disk{index},{options},file={file}")]);
             add(&["-device", &format!("virtio-blk-pci,drive=disk{index}")]);
         }
         Ok(arguments)

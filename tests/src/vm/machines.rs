@@ -127,6 +127,7 @@ impl Maker<'_> {
             segment_port: Some(self.segment_port),
             number,
             disks: Vec::new(),
+            can_discard: false,
             extras: self.extras.clone(),
             directory: self.directory.to_owned(),
         }

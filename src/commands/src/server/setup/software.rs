@@ -14,7 +14,8 @@ use crate::server;
 
 pub(super) const MODULE: &str = "nvmet-tcp";
 pub(super) const UNIT: &str = "rds-csi-exports.service";
-const PROGRAM: &str = "/usr/bin/rds-csi";
+pub(super) const PROGRAM: &str = "/usr/bin/rds-csi";
+const THIS_PROGRAM: &str = "/proc/self/exe";
 const DEFAULT_SETTINGS: &str = include_str!("../../../../../deploy/server/storage-server.toml");
 
 /// Path, content and mode.
@@ -141,20 +142,16 @@ pub(super) fn examine_files(plan: &mut Plan, config: &ServerConfig) {
         let content = format!("[Unit]\nRequiresMountsFor={}\n", config.directory.display());
         plan.add(file(&format!("/etc/systemd/system/{UNIT}.d/pool.conf"), content.into(), 0o644));
     }
-    let Some(program) = plan.accept(std::fs::read("/proc/self/exe").context("cannot read this program"))
-    else {
-        return;
-    };
-    let Some(new_program) = plan.accept(file(PROGRAM, program, 0o755)) else { return };
+    let Some(is_installed) = plan.accept(is_this_program_installed()) else { return };
     if tool("dpkg-query", &["--search", PROGRAM]).succeeds() {
-        if !new_program.is_empty() {
+        if !is_installed {
             plan.warnings
                 .push(format!("{PROGRAM} belongs to a package, and stays; upgrade it with a new package"));
         }
         return;
     }
-    if !new_program.is_empty() {
-        plan.add(refuse_downgrade().map(|()| new_program));
+    if !is_installed {
+        plan.add(refuse_downgrade().map(|()| vec![Step::InstallProgram]));
     }
     for (path, content, mode) in FILES {
         plan.add(file(path, content.into(), mode));
@@ -165,6 +162,16 @@ pub(super) fn examine_files(plan: &mut Plan, config: &ServerConfig) {
 fn file(path: &str, content: Vec<u8>, mode: u32) -> Result<Vec<Step>> {
     let is_current = system::read(path)?.is_some_and(|found| found == content);
     Ok(if is_current { Vec::new() } else { vec![Step::Write { path: path.into(), content, mode }] })
+}
+
+fn is_this_program_installed() -> Result<bool> {
+    let size = |path| std::fs::metadata(path).map(|found| found.len()).ok();
+    Ok(size(PROGRAM) == size(THIS_PROGRAM) && system::read(PROGRAM)? == system::read(THIS_PROGRAM)?)
+}
+
+pub(super) fn install_program() -> Result<()> {
+    let program = std::fs::read(THIS_PROGRAM).context("cannot read this program")?;
+    system::write(Path::new(PROGRAM), &program, 0o755)
 }
 
 fn refuse_downgrade() -> Result<()> {

@@ -10,13 +10,14 @@ use uuid::Uuid;
 use super::disk::Disk;
 use super::fstab::FSTAB;
 use super::login::{self, USER};
-use super::software::{Installer, MODULE, UNIT};
+use super::software::{self, Installer, MODULE, PROGRAM, UNIT};
 use super::system::{self, tool};
 use super::{AUTHORIZED_KEYS, pool};
 
 pub(super) enum Step {
     Install(Installer, Vec<&'static str>),
     LoadModule,
+    InstallProgram,
     Write { path: PathBuf, content: Vec<u8>, mode: u32 },
     Format(Disk, Uuid),
     Unmark(Disk),
@@ -33,6 +34,7 @@ impl Step {
         match self {
             Self::Install(installer, packages) => installer.install(packages),
             Self::LoadModule => tool("modprobe", &[MODULE]).run().map(drop),
+            Self::InstallProgram => software::install_program(),
             Self::Write { path, content, mode } => system::write(path, content, *mode),
             Self::Format(disk, uuid) => disk.format(*uuid).await,
             Self::Unmark(disk) => disk.unmark(),
@@ -56,6 +58,7 @@ impl fmt::Display for Step {
                 write!(f, "install {} with {}", packages.join(", "), installer.program())
             }
             Self::LoadModule => write!(f, "load the kernel module {MODULE}"),
+            Self::InstallProgram => write!(f, "write {PROGRAM}"),
             Self::Write { path, .. } => write!(f, "write {}", path.display()),
             Self::Format(disk, _) => {
                 write!(f, "format {disk} ({}) with XFS", text::units::size(disk.size_bytes))
