@@ -27,6 +27,8 @@ fn installation(client_key: &str, port: u16) -> String {
         r#"printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d
         DEBIAN_FRONTEND=noninteractive dpkg --install --no-triggers /media/*.deb /mnt/*.deb >&2
         test -L /etc/systemd/system/multi-user.target.wants/rds-csi-exports.service
+        grep -q 'storage-server setup' /usr/share/man/man1/rds-csi.1
+        bash -ec '. /usr/share/bash-completion/completions/rds-csi; complete -p rds-csi' >&2
         mkdir -p /srv/rds-csi /run/sshd
         sed -i 's/0.0.0.0:4420/127.0.0.1:{port}/; $a simulated_nvmet = "/run/nvmet"' /etc/rds-csi/storage-server.toml
         rds-csi storage-server init >&2
