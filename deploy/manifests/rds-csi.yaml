@@ -22,7 +22,7 @@ spec:
     # Peers, node plugins and operators, which TLS authenticates.
     - ports:
         - {protocol: TCP, port: gateway}
-    # API servers, which are not authenticated: requests from other clients have no effect.
+    # API servers, which are not authenticated; docs/security.md says what other clients can do.
     - ports:
         - {protocol: TCP, port: webhook}
     - ports:

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::chart::render_values;
 use crate::objects::{Objects, list, text};
-use crate::pages::{Page, example_values, sets};
+use crate::pages::{Page, example_values, sets, uses_chart};
 
 const CONTROLLERS: &str = "rds-csi-controller";
 const NODES: &str = "rds-csi-node";
@@ -23,7 +23,7 @@ fn steps() -> Vec<Objects> {
     let page = Page::read("docs/move-from-go-driver.md");
     let class = page.yaml.iter().find(|yaml| yaml.starts_with("storageClasses:")).expect("a class");
     let values = format!("{}\n{class}", example_values());
-    let commands = page.commands.iter().filter(|command| command.contains("deploy/chart"));
+    let commands = page.commands.iter().filter(|command| uses_chart(command));
     let render = |command: &String| {
         assert!(command.contains("--namespace rds-csi-system"), "{command}");
         render_values(&values, &sets(command))

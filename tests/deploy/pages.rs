@@ -14,13 +14,15 @@ use crate::chart::{render_values, values_of_chart};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-const PAGES: [&str; 22] = [
+const PAGES: [&str; 24] = [
     "CHANGELOG.md",
     "README.md",
     "deploy/README.md",
+    "docs/check.md",
+    "docs/hotplug.md",
     "docs/inspect.md",
     "docs/install.md",
-    "docs/kubevirt.md",
+    "docs/kubevirt-migration.md",
     "docs/limits.md",
     "docs/linux-server.md",
     "docs/move-from-go-driver.md",
@@ -35,9 +37,13 @@ const PAGES: [&str; 22] = [
     "docs/storage-class.md",
     "docs/troubleshooting.md",
     "docs/upgrade.md",
-    "docs/upstream-hotplug.md",
     "examples/README.md",
+    "lab/validate-on-hardware.md",
 ];
+/// The chart, as `deploy/build` leaves it.
+const CHART: &str = "target/install/rds-csi.tgz";
+/// The commands that `kubectl rds` does not pass to `ctl`.
+const PLUGIN_COMMANDS: [&str; 3] = ["bundle", "check", "explain"];
 /// Directories in `examples`.
 const EXAMPLES: [&str; 6] = ["block", "cloud-vm", "filesystem", "linux-server", "migrating-vm", "routeros"];
 /// The header of a table whose first column has values of the Go driver's chart.
@@ -110,15 +116,48 @@ fn spans(text: &str) -> Vec<String> {
     text.split('`').skip(1).step_by(2).map(words).collect()
 }
 
-/// The mistake in a command that runs `rds-csi ctl`.
-fn ctl_mistake(command: &str) -> Option<String> {
-    let (before, after) = command.split_once("rds-csi ctl ")?;
+/// The words of a command up to the shell's next operator, with examples for placeholders.
+fn arguments(command: &str) -> Vec<String> {
     let shell = |word: &&str| !["|", "<", ">", "#"].iter().any(|sign| word.starts_with(sign));
     let example = |word: &str| match word {
         "ID" => "7".to_owned(),
         word => word.replace('…', "1"),
     };
-    let words: Vec<_> = after.split_whitespace().take_while(shell).map(example).collect();
+    command.split_whitespace().take_while(shell).map(example).collect()
+}
+
+/// The arguments that `ctl` gets from a command with `kubectl rds`.
+fn passed_by_plugin(command: &str) -> Option<Vec<String>> {
+    let mut words = arguments(command.split_once("kubectl rds ")?.1);
+    if words.first()? == "--driver-namespace" {
+        words = words.into_iter().skip(2).collect();
+    }
+    if words.first()? == "ctl" {
+        words.remove(0);
+    }
+    (!PLUGIN_COMMANDS.contains(&words.first()?.as_str())).then_some(words)
+}
+
+fn parse_mistake(command: &str, words: Vec<String>) -> Option<String> {
+    let line = ["rds-csi", "ctl"].into_iter().map(str::to_owned).chain(words);
+    let error = Arguments::try_parse_from(line).err()?;
+    (error.kind() != ErrorKind::DisplayHelp).then(|| format!("{command}: {error}"))
+}
+
+/// The mistake in a command that runs `ctl` through `kubectl rds`.
+fn plugin_mistake(command: &str) -> Option<String> {
+    let words = passed_by_plugin(command)?;
+    let has = |word: &str| words.iter().any(|known| known == word);
+    if ["backup", "restore", "adopt", "rebuild"].into_iter().any(has) && !has("-") {
+        return Some(format!("needs `-` as its file, as it runs in a pod: {command}"));
+    }
+    parse_mistake(command, words)
+}
+
+/// The mistake in a command that runs `rds-csi ctl` through `kubectl exec`.
+fn exec_mistake(command: &str) -> Option<String> {
+    let (before, after) = command.split_once("rds-csi ctl ")?;
+    let words = arguments(after);
     let has = |word: &str| words.iter().any(|known| known == word);
     if !before.contains("kubectl -n rds-csi") || !before.ends_with(" -- ") {
         return Some(format!("does not run in a pod: {command}"));
@@ -129,17 +168,20 @@ fn ctl_mistake(command: &str) -> Option<String> {
     if (has("--node-is-off") || has("--cut")) && !has("--yes") && !before.contains("exec -it ") {
         return Some(format!("needs `exec -it` to ask for confirmation: {command}"));
     }
-    let line = ["rds-csi", "ctl"].into_iter().map(str::to_owned).chain(words);
-    let error = Arguments::try_parse_from(line).err()?;
-    (error.kind() != ErrorKind::DisplayHelp).then(|| format!("{command}: {error}"))
+    parse_mistake(command, words)
+}
+
+fn ctl_mistake(command: &str) -> Option<String> {
+    plugin_mistake(command).or_else(|| exec_mistake(command))
 }
 
 #[test]
 fn ctl_commands_are_complete_and_valid() {
+    let runs_ctl = |command: &str| command.contains("rds-csi ctl ") || passed_by_plugin(command).is_some();
     let mut tried = 0;
     for name in PAGES {
         let page = Page::read(name);
-        tried += page.commands.iter().filter(|command| command.contains("rds-csi ctl ")).count();
+        tried += page.commands.iter().filter(|command| runs_ctl(command)).count();
         let found: Vec<_> = page.commands.iter().filter_map(|command| ctl_mistake(command)).collect();
         expect_none(name, &found);
     }
@@ -150,9 +192,18 @@ fn ctl_commands_are_complete_and_valid() {
         format!("{exec} state"),
         format!("{exec} restore - < file"),
         format!("{exec} detach pvc-1 node-a --node-is-off"),
+        "kubectl rds state".to_owned(),
+        "kubectl rds --driver-namespace other state".to_owned(),
+        "kubectl rds backup ledger.backup".to_owned(),
     ] {
         assert!(ctl_mistake(&wrong).is_some(), "{wrong}");
     }
+}
+
+#[test]
+fn the_readme_has_the_commands_of_the_installation() {
+    let (readme, installation) = (Page::read("README.md").script, Page::read("docs/install.md").script);
+    assert!(!installation.is_empty() && readme.ends_with(&installation), "{readme:#?}");
 }
 
 /// `my-values.yaml` of docs/routeros.md.
@@ -166,15 +217,24 @@ pub(crate) fn sets(command: &str) -> Vec<&str> {
     words.windows(2).filter(|pair| pair[0] == "--set").map(|pair| pair[1]).collect()
 }
 
+/// Whether Helm installs or upgrades the chart.
+pub(crate) fn uses_chart(command: &str) -> bool {
+    command.starts_with("helm ") && command.contains(CHART)
+}
+
 #[test]
 fn helm_accepts_the_commands() {
+    // `build.rs` runs this installation, with the files that it needs.
+    let installation = Page::read("docs/install.md").script;
     let mut tried = 0;
     for name in PAGES {
-        for command in Page::read(name).commands.iter().filter(|command| command.contains("deploy/chart")) {
-            assert!(
-                command.contains("--values my-values.yaml"),
-                "{name}: lacks --values my-values.yaml: {command}"
-            );
+        for command in Page::read(name).commands.iter().filter(|command| !installation.contains(command)) {
+            assert!(!command.contains("deploy/chart"), "{name}: does not use {CHART}: {command}");
+            if !uses_chart(command) {
+                continue;
+            }
+            let ways = ["--values my-values.yaml", "--reset-then-reuse-values"];
+            assert!(ways.iter().any(|way| command.contains(way)), "{name}: loses the values: {command}");
             render_values(&example_values(), &sets(command));
             tried += 1;
         }
@@ -274,7 +334,7 @@ fn documented_messages_are_in_the_source() {
         parts.split('…').map(str::trim).filter(|part| !part.is_empty()).all(|part| all.contains(part))
     };
     let mut tried = 0;
-    for name in ["docs/troubleshooting.md", "docs/kubevirt.md"] {
+    for name in ["docs/troubleshooting.md", "docs/kubevirt-migration.md"] {
         let page = Page::read(name);
         let messages: Vec<_> = page.first_cells.iter().filter(is_message).collect();
         tried += messages.len();

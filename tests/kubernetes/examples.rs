@@ -10,7 +10,10 @@ use crate::cluster::Cluster;
 use crate::driver::{CONTROLLERS, RELEASE};
 use crate::program::{Program, tree};
 
-const CTL: &str = "kubectl -n rds-csi exec sts/rds-csi-controller -- rds-csi ctl ";
+const CTL: &str = "kubectl rds ";
+/// Commands that change something, need input or do not end, and the plugin's own, which have their own tests.
+const NOT_RUN: [&str; 10] =
+    ["adopt", "detach", "drill", "rebuild", "replicas ", "restore", "--watch", "bundle", "check", "explain"];
 
 pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     cluster.run_page("examples/README.md")?;
@@ -60,9 +63,9 @@ fn run_ctl_commands(cluster: &Cluster) -> Result<()> {
     for page in fs::read_dir(tree().join("docs"))? {
         let text = fs::read_to_string(page?.path()).unwrap_or_default();
         let found = text.split(CTL).skip(1).filter_map(|rest| rest.split(['`', '\n', '#']).next());
-        commands.extend(found.map(|words| words.trim().replace("VOLUME", &volume).replace("pvc-…", &volume)));
+        commands.extend(found.map(|words| words.trim().replace("VOLUME", &volume).replace("ID", &volume)));
     }
-    commands.retain(|words| !["replicas ", "detach", "drill"].iter().any(|change| words.starts_with(change)));
+    commands.retain(|words| !NOT_RUN.iter().any(|word| words.contains(word)));
     ensure!(commands.len() >= 10, "only {commands:?} were found");
     for words in &commands {
         cluster.shell(&format!("{CTL}{words}"))?;

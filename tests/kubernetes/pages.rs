@@ -10,8 +10,11 @@ use tests::tools;
 use crate::cluster::{Cluster, elapsed_since};
 use crate::program::{built, run, tree};
 
-/// Ends a command whose output has to contain the rest of the line.
-const PRINTS: &str = "# prints ";
+/// A page's comments `<!-- END prints TEXT -->`: the output of each command that ends with END has to contain TEXT.
+fn expectations(page: &str) -> Vec<(&str, &str)> {
+    let comments = page.lines().filter_map(|line| line.strip_prefix("<!-- ")?.strip_suffix(" -->"));
+    comments.filter_map(|comment| comment.split_once(" prints ")).collect()
+}
 
 impl Cluster {
     /// Runs each line of the page's `sh` blocks. A block whose fence has more words, such as `sh needs-cdi`, is left out.
@@ -23,10 +26,16 @@ impl Cluster {
         let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
         let lines: Vec<&str> = blocks.flat_map(str::lines).collect();
         ensure!(!lines.is_empty(), "{page} has no commands");
+        let expectations = expectations(&text);
+        for &(end, _) in &expectations {
+            ensure!(lines.iter().any(|line| line.ends_with(end)), "{page}: no command ends with `{end}`");
+        }
         for line in &lines {
             let printed = self.shell(line).with_context(|| page.to_owned())?;
-            let expected = line.split_once(PRINTS).map_or("", |(_, expected)| expected);
-            ensure!(printed.contains(expected), "{page}: `{line}` printed {printed}");
+            for &(end, expected) in &expectations {
+                let is_met = !line.ends_with(end) || printed.contains(expected);
+                ensure!(is_met, "{page}: `{line}` printed {printed}");
+            }
         }
         self.print(&format!("the {} commands of {page} ran in {}", lines.len(), elapsed_since(begun)));
         Ok(())

@@ -26,7 +26,7 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     {{- if .Values.hotplug.enabled }}
-    # API servers, which are not authenticated: requests from other clients have no effect.
+    # API servers, which are not authenticated; docs/security.md says what other clients can do.
     - ports:
         - {protocol: TCP, port: webhook}
       {{- with .Values.networkPolicy.webhookFrom }}

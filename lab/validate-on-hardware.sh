@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests on a real appliance and in a real cluster what was only simulated: docs/status.md.
+# Tests on a real appliance and in a real cluster what was only simulated: lab/validate-on-hardware.md.
 #
 # It changes only objects that it created: their names begin with rds-csi-validate-RUN, or are pvc-… of its own claims. It asks
 # before each disruptive step, and --dry-run prints every command and runs none.
