@@ -65,6 +65,8 @@ fn run_ctl_commands(cluster: &Cluster) -> Result<()> {
         let found = text.split(CTL).skip(1).filter_map(|rest| rest.split(['`', '\n', '#']).next());
         commands.extend(found.map(|words| words.trim().replace("VOLUME", &volume).replace("ID", &volume)));
     }
+    // The page about the Go driver has another namespace.
+    commands.retain(|words| !words.starts_with("--driver-namespace"));
     commands.retain(|words| !NOT_RUN.iter().any(|word| words.contains(word)));
     ensure!(commands.len() >= 10, "only {commands:?} were found");
     for words in &commands {
