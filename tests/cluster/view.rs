@@ -66,11 +66,20 @@ async fn volumes_are_shown_and_chosen_by_claim_and_vm_with_their_space() -> Resu
         ensure!(shown(lab, &["volumes", "-n", "other"]).await?["volumes"] == json!([]));
         ensure!(shown(lab, &["snapshots", "root"]).await?["snapshots"] == json!([]));
         let written = async |id| anyhow::Ok(shown(lab, &["volume", id]).await?["written_bytes"].as_u64());
-        ensure!(written(&root.id).await? == Some(0));
-        ensure!(written(&data.id).await?.is_some_and(|bytes| (256 << 10..1 << 20).contains(&bytes)));
+        eventually("the server tells the used space", async || {
+            let bytes = written(&data.id).await?.context("unknown")?;
+            ensure!((256 << 10..1 << 20).contains(&bytes) && written(&root.id).await? == Some(0), "{bytes}");
+            ensure!(shown(lab, &["volumes", "data"]).await?["volumes"][0]["written_bytes"] == bytes);
+            Ok(())
+        })
+        .await?;
         expect(lab, &["status"], &["linux at 127.0.0.1 answers", "of 8 TiB: 2 MiB to volumes"]).await?;
 
-        for (name, cause) in [("db", "matches 2 volumes"), ("other/data", "is not the claim")] {
+        for (name, cause) in [
+            ("vms/db", "matches 2 volumes"),
+            ("other/data", "is not the claim"),
+            ("data", "as NAMESPACE/NAME"),
+        ] {
             let refused = ctl(lab, &["detach", name, "node-a", "--cut", "--yes"]).await?;
             ensure!(!refused.success && refused.stderr.contains(cause), "{refused:?}");
         }
@@ -226,7 +235,8 @@ async fn dev_has_samples_and_prints_the_address_of_its_page() -> Result<()> {
     .await?;
     let offered = dev.line_with("volume web").await?;
     let words = Vec::from_iter(offered.split_whitespace().skip(1));
-    Running::start(&words)?.line_with("vms/web-root").await?;
+    eventually("the offered command works", async || Running::start(&words)?.line_with("vms/web-root").await)
+        .await?;
     // It removes its directory only if it can stop in order.
     let pid = dev.process.id().and_then(|pid| rustix::process::Pid::from_raw(pid.try_into().ok()?));
     rustix::process::kill_process(pid.context("dev has ended")?, rustix::process::Signal::INT)?;

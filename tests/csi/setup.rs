@@ -33,7 +33,7 @@ impl Machine {
     fn new() -> Result<Self> {
         let directory = tempfile::tempdir()?;
         let script = "for name in host key; do ssh-keygen -qt ed25519 -N '' -f $name; done
-            truncate -s 320M disk; losetup --find --show disk";
+            truncate -s 320M disk; losetup --find --show --partscan disk";
         let made = Command::new("sh").args(["-ec", script]).current_dir(&directory).output()?;
         ensure!(made.status.success(), "{made:?}");
         Ok(Self { directory, disk: String::from_utf8(made.stdout)?.trim().into() })
@@ -123,13 +123,23 @@ fn only_an_empty_and_unused_disk_is_formatted() -> Result<()> {
         ("echo $DISK /data ext4 >/etc/fstab", "has the disk for /data"),
         // The mark of an interrupted run is no permission for what was made since.
         (&format!("mkfs.ext4 -q $DISK; {MARK}"), "it has a file system (ext4)"),
+        (&format!("{MARK}; put 4096 x"), "data at byte 4096"),
         // A pool without its superblock.
+        (&format!("mkfs.xfs -q -L rds-csi $DISK; {MARK}; put 0 none"), "no known signature"),
         ("mkfs.xfs -q -L rds-csi $DISK; put 0 none", "no known signature"),
     ])?;
     let exclusive = rustix::fs::OFlags::EXCL | rustix::fs::OFlags::CLOEXEC;
     machine.expect("true", 0, &[])?;
     let _held = rustix::fs::open(&machine.disk, exclusive, rustix::fs::Mode::empty())?;
     machine.expect_refusals(&[("true", "the disk is in use")])
+}
+
+#[test]
+fn an_empty_partition_is_formatted() -> Result<()> {
+    let table = r"put 450 '\203\0\0\0\0\10\0\0\0\260\11\0'; put 510 '\125\252'; partx --update $DISK";
+    Machine::new()?
+        .expect(&format!("{table}; DISK=${{DISK}}p1; setup"), 0, &["p1 (310 MiB) with XFS"])
+        .map(drop)
 }
 
 #[test]
@@ -156,7 +166,8 @@ fn a_formatted_disk_is_kept_unless_its_formatting_was_interrupted() -> Result<()
         (format!("{made}; put 126 '\\1'"), false, "mount /dev/"),
         (format!("{made}; {MARK}"), false, "complete the interrupted formatting"),
         (format!("{made}; {MARK}; put 126 '\\1'"), true, "mount /dev/"),
-        (format!("{made}; {MARK}; put 0 none"), true, "mount /dev/"),
+        (format!("{made}; {MARK}; put 126 '\\1'; put 0 none"), true, "mount /dev/"),
+        (MARK.to_owned(), true, "mount /dev/"),
     ] {
         let (_, plan) = machine.expect(&format!("{script}; setup"), 0, &[words])?;
         ensure!(plan.contains("with XFS") == formats, "{script}: {plan}");

@@ -83,8 +83,8 @@ pub trait Volumes: Send + Sync {
     /// Total and free space of the pool that contains `directory`.
     async fn capacity(&self, directory: &AppliancePath) -> Result<Capacity, BackendError>;
 
-    /// The space that each volume's data takes. Empty if volumes take their space when they are created.
-    async fn written_bytes(&self) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
+    /// The space that the data of one volume takes, or of each. Empty if volumes take their space when they are created.
+    async fn written_bytes(&self, _only: Option<&VolumeId>) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
         Ok(BTreeMap::new())
     }
 }

@@ -93,7 +93,7 @@ pub struct ApplianceConfig {
     #[serde(default = "defaults::change_pause_ms")]
     pub change_pause_ms: u64,
     /// RouterOS: allow only the nodes that a volume is attached to to connect to it, identified by their host NQNs. Not
-    /// proven on hardware: the part `hosts` of docs/status.md tests it.
+    /// proven on hardware: the part `hosts` of lab/validate-on-hardware.md tests it.
     #[serde(default)]
     pub restrict_hosts: bool,
 }

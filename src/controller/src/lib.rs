@@ -33,6 +33,7 @@ mod recovery;
 mod run;
 mod service;
 mod sessions;
+mod shared_read;
 mod status_page;
 mod view;
 

@@ -52,11 +52,19 @@ impl OperatorService {
         }
     }
 
+    /// After this error, `ctl` asks the next replica.
+    fn require_sessions(&self) -> Result<(), Status> {
+        self.view
+            .has_sessions()
+            .then_some(())
+            .ok_or_else(|| Status::unavailable("this replica is not the leader"))
+    }
+
     /// Adds what Kubernetes and the appliance know of the volumes.
     async fn complete(&self, volumes: &mut [v1::Volume], only: Option<&VolumeId>, with_space: bool) {
         let wants_space = with_space && !volumes.is_empty();
         let written =
-            async { if wants_space { self.view.written_bytes().await } else { Default::default() } };
+            async { if wants_space { self.view.written_bytes(only).await } else { Default::default() } };
         let (written, ()) = tokio::join!(written, self.add_exports(volumes, only));
         add_written(volumes, &written);
         self.view.add_names(volumes);
@@ -225,9 +233,10 @@ impl Operator for OperatorService {
         &self,
         request: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesReply>, Status> {
+        self.require_sessions()?;
         let state = self.read(&request, State::clone).await?;
         let exports = self.view.exports(&state).await;
-        Ok(Response::new(self.view.nodes(&state, exports.as_deref())))
+        Ok(Response::new(v1::ListNodesReply { nodes: self.view.nodes(&state, exports.as_deref()) }))
     }
 
     async fn get_appliance(
@@ -238,8 +247,8 @@ impl Operator for OperatorService {
     }
 
     async fn list_io(&self, _: Request<v1::ListIoRequest>) -> Result<Response<v1::ListIoReply>, Status> {
-        let reply = self.view.io(&self.replica.read_local(State::clone)).await;
-        reply.map(Response::new).ok_or_else(|| Status::unavailable("this replica is not the leader"))
+        self.require_sessions()?;
+        Ok(Response::new(self.view.io(&self.replica.read_local(State::clone)).await))
     }
 
     async fn detach_volume(

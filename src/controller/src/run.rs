@@ -140,6 +140,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         kind: config.appliance.kind,
         address: config.appliance.address.to_string(),
         volume_path: config.volumes.volume_path.clone(),
+        capacity: Default::default(),
     };
     let recovery = Recovery {
         leader: core.service.leader.clone(),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use backend::{ApplianceKind, Backend, Capacity, ExportStatus};
+use backend::{ApplianceKind, Backend, BackendError, Capacity, ExportStatus};
 use futures::future::join_all;
 use observer::Observer;
 use proto::node::v1 as node;
@@ -15,6 +15,7 @@ use storage::TypeConfig;
 use crate::appliance::{self, OPTIONAL_READ_TIMEOUT};
 use crate::platform::before;
 use crate::sessions::{NodeSessions, SESSION_TIMEOUT};
+use crate::shared_read::SharedRead;
 
 /// How long the nodes may take to send their I/O counters.
 const IO_TIMEOUT: Duration = Duration::from_secs(1);
@@ -28,6 +29,7 @@ pub(crate) struct View {
     pub(crate) address: String,
     /// A directory of the pool whose space is shown.
     pub(crate) volume_path: AppliancePath,
+    pub(crate) capacity: SharedRead<Result<Capacity, BackendError>>,
 }
 
 /// A message about one volume.
@@ -62,8 +64,10 @@ impl View {
     }
 
     /// Empty if it is unknown.
-    pub(crate) async fn written_bytes(&self) -> BTreeMap<VolumeId, u64> {
-        appliance::if_known::<TypeConfig, _>(self.backend.volumes.written_bytes()).await.unwrap_or_default()
+    pub(crate) async fn written_bytes(&self, only: Option<&VolumeId>) -> BTreeMap<VolumeId, u64> {
+        appliance::if_known::<TypeConfig, _>(self.backend.volumes.written_bytes(only))
+            .await
+            .unwrap_or_default()
     }
 
     /// `None` if they are unknown. An appliance with one export for each volume has none.
@@ -82,9 +86,10 @@ impl View {
             free_bytes: capacity.free_bytes,
             writable_bytes: self.backend.is_thin.then_some(capacity.writable_bytes),
         };
-        let measured = self.backend.volumes.capacity(&self.volume_path);
+        let (volumes, directory) = (self.backend.volumes.clone(), self.volume_path.clone());
+        let measured = self.capacity.join(Box::pin(async move { volumes.capacity(&directory).await }));
         let (space, problem) =
-            match before::<TypeConfig, _>(Instant::now() + OPTIONAL_READ_TIMEOUT, measured).await {
+            match before::<TypeConfig, _>(Instant::now() + OPTIONAL_READ_TIMEOUT, measured).await.flatten() {
                 Some(Ok(capacity)) => (Some(space(capacity)), String::new()),
                 Some(Err(error)) => (None, error.to_string()),
                 None => (None, format!("no answer within {} s", OPTIONAL_READ_TIMEOUT.as_secs())),
@@ -92,9 +97,14 @@ impl View {
         v1::Appliance { kind: self.kind.name().to_owned(), address: self.address.clone(), problem, space }
     }
 
+    /// Only the leader has them.
+    pub(crate) fn has_sessions(&self) -> bool {
+        self.sessions.leader_since().is_some()
+    }
+
     /// `exports` is a result of [`View::exports`].
-    pub(crate) fn nodes(&self, ledger: &State, exports: Option<&[ExportStatus]>) -> v1::ListNodesReply {
-        let by_leader = self.sessions.leader_since().is_some();
+    pub(crate) fn nodes(&self, ledger: &State, exports: Option<&[ExportStatus]>) -> Vec<v1::Node> {
+        let by_leader = self.has_sessions();
         let by_attachment = |export: &ExportStatus| (export.generation, export.is_authenticated);
         let exports: Option<BTreeMap<_, _>> = exports.map(|all| all.iter().map(by_attachment).collect());
         let message = |(id, node): (&NodeId, &state_machine::Node)| {
@@ -118,12 +128,11 @@ impl View {
                     .unwrap_or_default(),
             }
         };
-        v1::ListNodesReply { nodes: ledger.nodes().iter().map(message).collect(), by_leader }
+        ledger.nodes().iter().map(message).collect()
     }
 
-    /// Asks all nodes with volumes at once. `None` unless this replica leads.
-    pub(crate) async fn io(&self, ledger: &State) -> Option<v1::ListIoReply> {
-        self.sessions.leader_since()?;
+    /// Asks all nodes with volumes at once.
+    pub(crate) async fn io(&self, ledger: &State) -> v1::ListIoReply {
         let deadline = Instant::now() + IO_TIMEOUT;
         let nodes = ledger.nodes().keys().filter(|node| ledger.volumes().attached_to(node).next().is_some());
         let nodes = Vec::from_iter(nodes);
@@ -140,7 +149,7 @@ impl View {
             }
         }
         self.add_names(&mut reply.volumes);
-        Some(reply)
+        reply
     }
 }
 

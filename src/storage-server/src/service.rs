@@ -123,8 +123,10 @@ impl StorageServer for Service {
         Ok(Response::new(GetCapacityReply { total_bytes, free_bytes, writable_bytes, snapshot_bytes }))
     }
 
-    async fn get_written(&self, _: Request<v1::GetWrittenRequest>) -> Answer<v1::GetWrittenReply> {
-        let written = self.run(Pool::written_bytes).await?;
+    async fn get_written(&self, request: Request<v1::GetWrittenRequest>) -> Answer<v1::GetWrittenReply> {
+        let only =
+            request.into_inner().volume_id.map(|id| parse("volume_id", &id, VolumeId::parse)).transpose()?;
+        let written = self.run(move |pool| pool.written_bytes(only.as_ref())).await?;
         let bytes = written.into_iter().map(|(volume, bytes)| (volume.into(), bytes)).collect();
         Ok(Response::new(v1::GetWrittenReply { bytes }))
     }

@@ -333,8 +333,9 @@ impl Volumes for LinuxServer {
         Ok(paths.filter_map(|path| volume_of_file(&path, directory)).collect())
     }
 
-    async fn written_bytes(&self) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
-        let reply = self.ask(self.client.clone().get_written(v1::GetWrittenRequest {})).await?;
+    async fn written_bytes(&self, only: Option<&VolumeId>) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
+        let request = v1::GetWrittenRequest { volume_id: only.map(ToString::to_string) };
+        let reply = self.ask(self.client.clone().get_written(request)).await?;
         reply.bytes.into_iter().map(|(volume, bytes)| Ok((volume_id(&volume)?, bytes))).collect()
     }
 

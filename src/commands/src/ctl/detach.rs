@@ -20,7 +20,7 @@ use crate::failure::Failure;
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct Detach {
-    /// The volume: its ID, or its claim or VM as NAME or NAMESPACE/NAME; with --all, the node
+    /// The volume: its whole ID, or its claim or VM as NAMESPACE/NAME; with --all, the node
     #[arg(value_name = "VOLUME")]
     first: String,
     /// Node to detach from
@@ -77,7 +77,7 @@ impl Detach {
     ) -> Result<String, Failure> {
         if let (_, Some(name)) = self.target() {
             let selection = Selection { name: Some(name.to_owned()), namespace: self.namespace.clone() };
-            let volume = selection.choose(access, deadline).await?;
+            let volume = selection.choose_for_change(access, deadline).await?;
             self.confirm(&text::printable(&format!("Volume {volume}")))?;
             let reply = self.detach(access, deadline, &volume.id).await?;
             return format_as(output, &reply, |reply| self.render(&volume.to_string(), reply));

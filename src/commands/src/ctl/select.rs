@@ -60,6 +60,25 @@ impl Selection {
         Err(anyhow!("{self} matches {} volumes; give one's ID, or NAMESPACE/CLAIM:{lines}", found.len()))
     }
 
+    /// Accepts only a whole ID, or a name with its namespace. The volume that is meant may have lost its claim or its VM, and a
+    /// bare name would then select the one of another namespace.
+    pub(super) async fn choose_for_change(
+        &self,
+        access: &Access,
+        deadline: Duration,
+    ) -> Result<Chosen, Failure> {
+        let name = self.name.clone().unwrap_or_default();
+        if self.namespace.is_some() || name.contains('/') {
+            self.choose(access, deadline).await
+        } else if name.starts_with(VolumeId::PREFIX) {
+            Ok(Chosen { id: name, names: None })
+        } else {
+            Err(Failure::Usage(vec![format!(
+                "{self} is no volume's ID; give a claim or a VM as NAMESPACE/NAME"
+            )]))
+        }
+    }
+
     /// The one volume with this name. A name that matches nothing is taken for an ID, which the controllers then judge.
     pub(super) async fn choose(&self, access: &Access, deadline: Duration) -> Result<Chosen, Failure> {
         let name = self.name.clone().unwrap_or_default();

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use proto::operator::v1::{
-    GetVolumeRequest, ListHotplugHoldsRequest, ListMigrationsReply, ListMigrationsRequest, ListNodesReply,
-    ListNodesRequest, ListOrphansRequest, ListSnapshotsRequest, ListVolumesRequest, Volume,
+    GetVolumeRequest, ListHotplugHoldsRequest, ListMigrationsReply, ListMigrationsRequest, ListNodesRequest,
+    ListOrphansRequest, ListSnapshotsRequest, ListVolumesRequest, Volume,
 };
 
 use super::call::{Client, any_replica, preferred_replica};
@@ -91,8 +91,7 @@ impl View {
             }
             Self::Nodes => {
                 let list = async |client: &mut Client| client.list_nodes(ListNodesRequest {}).await;
-                let by_leader = |reply: &ListNodesReply| reply.by_leader;
-                format_as(output, &preferred_replica(access, deadline, list, by_leader).await?, nodes::render)
+                format_as(output, &any_replica(access, deadline, list).await?, nodes::render)
             }
             Self::Top(selection) => {
                 format_as(output, &top::measure(selection, access, deadline).await?, top::render)

@@ -53,7 +53,7 @@ impl Page {
         add_written(&mut volumes, &measured.written);
         let (snapshot_count, snapshots) = self.select(snapshot_messages(&ledger, &measured), search);
         let (migration_count, migrations) = self.select(all_migrations(&ledger), search);
-        let mut nodes = self.view.nodes(&ledger, measured.exports.as_deref()).nodes;
+        let mut nodes = self.view.nodes(&ledger, measured.exports.as_deref());
         let problems = self.problems(&status, &ledger, &measured.appliance, &nodes);
         nodes.retain(|node| node.id.contains(search));
         nodes.sort_by_key(|node| node.session == "connected");
@@ -85,7 +85,7 @@ impl Page {
         let (view, ledger) = (&self.view, self.replica.read_local(State::clone));
         let (appliance, written, exports, snapshots) = tokio::join!(
             view.appliance(&ledger),
-            view.written_bytes(),
+            view.written_bytes(None),
             view.exports(&ledger),
             if_known::<TypeConfig, _>(view.backend.snapshots()),
         );

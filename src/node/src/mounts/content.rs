@@ -41,7 +41,7 @@ pub enum Probe {
 }
 
 pub(super) async fn content(device: &Device, pending: &Pending) -> Result<Content, MountError> {
-    Ok(match probe_unused(&device.path, device.size_bytes, pending).await? {
+    Ok(match probe_unused(&device.path, device.size_bytes, &[], pending).await? {
         Probe::Content(content) => content,
         Probe::DataAt(offset) => Content::Unclear(format!("no known signature, but data at byte {offset}")),
     })
@@ -49,22 +49,34 @@ pub(super) async fn content(device: &Device, pending: &Pending) -> Result<Conten
 
 /// The same checks for a disk that is no volume. `None` if it is in use.
 pub async fn probe_disk(path: &Path, size_bytes: u64) -> io::Result<Option<Probe>> {
-    match probe_unused(path, size_bytes, &Pending::default()).await {
+    // An empty partition has an entry in its disk's table, which is no content.
+    match probe_unused(path, size_bytes, &["--no-part-details"], &Pending::default()).await {
         Err(MountError::Held { .. }) => Ok(None),
         other => other.map(Some).map_err(io::Error::other),
     }
 }
 
-async fn probe_unused(path: &Path, size_bytes: u64, pending: &Pending) -> Result<Probe, MountError> {
+/// `options` are for `blkid`.
+async fn probe_unused(
+    path: &Path,
+    size_bytes: u64,
+    options: &[&str],
+    pending: &Pending,
+) -> Result<Probe, MountError> {
     wait_until_free(path).await?;
-    let found = probe(path, size_bytes, pending).await?;
+    let found = probe(path, size_bytes, options, pending).await?;
     wait_until_free(path).await?;
     Ok(found)
 }
 
-async fn probe(path: &Path, size_bytes: u64, pending: &Pending) -> Result<Probe, MountError> {
-    let arguments = ["--probe", "--output", "export"].map(OsStr::new);
-    let arguments = [arguments.as_slice(), &[path.as_os_str()]].concat();
+async fn probe(
+    path: &Path,
+    size_bytes: u64,
+    options: &[&str],
+    pending: &Pending,
+) -> Result<Probe, MountError> {
+    let arguments = ["--probe", "--output", "export"].iter().chain(options).map(OsStr::new);
+    let arguments = Vec::from_iter(arguments.chain([path.as_os_str()]));
     let probe = tool::run("blkid", &arguments, Duration::from_millis(PROBE_LIMIT_MS)).await?;
     if let Signature::Found(content) = signatures::parse(probe.code, &probe.stdout, &probe.stderr) {
         return Ok(Probe::Content(content));

@@ -8,7 +8,7 @@ use appliance::{BackendError, Capacity, FenceNumber};
 use state_machine::VolumeId;
 
 use super::Pool;
-use crate::records::SnapshotRecord;
+use crate::records::{SnapshotRecord, VolumeRecord};
 use crate::store::{Usage, VolumeImage};
 
 /// The part of the file system that is never promised: records and the extent maps of fragmented files need it.
@@ -122,11 +122,17 @@ impl Pool {
         Ok(space.capacity())
     }
 
-    /// The space that each volume's data takes.
-    pub fn written_bytes(&self) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
-        let _lock = self.records.lock_for_reading()?;
-        let written = |image: VolumeImage| (image.volume, image.stored.data_bytes());
-        Ok(self.survey()?.recorded.into_iter().map(written).collect())
+    /// The space that the data of one volume takes, or of each. It is only shown, so it takes no lock, which would delay cuts.
+    pub fn written_bytes(&self, only: Option<&VolumeId>) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
+        let records = match only {
+            Some(volume) => Vec::from_iter(self.readable_record(volume)?),
+            None => self.records.volumes()?,
+        };
+        let written = |record: VolumeRecord| {
+            let stored = self.store.find(&self.file_of(&record)).ok()??;
+            Some((record.volume, stored.data_bytes()))
+        };
+        Ok(records.into_iter().filter_map(written).collect())
     }
 
     /// Reloads the settings. Returns the remembered space, unless they, the file system or another process have changed it.

@@ -1,8 +1,8 @@
 //! Decides whether a disk may be erased, and formats it.
 //!
 //! The proof of emptiness is the nodes' ([`node::probe_disk`]). An interrupted `mkfs.xfs` leaves a disk that is not empty, so
-//! the disk gets a mark before it is formatted. The mark is removed before the first mount: a pool that has had data never has
-//! one, however damaged it is.
+//! the disk gets a mark before it is formatted. The mark permits a new attempt only if nothing comes before it on the disk, or a
+//! superblock that `mkfs.xfs` has not finished. The kernel mounts no such file system, so it has never had data.
 
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
@@ -28,6 +28,8 @@ const MARK_BYTES: usize = MARK.len() + uuid::fmt::Hyphenated::LENGTH;
 const MARK_AT: u64 = (15 << 20) + (28 << 12);
 /// The byte of XFS's superblock that is set until `mkfs.xfs` has finished: `sb_inprogress`.
 const IN_PROGRESS_AT: u64 = 126;
+/// The label in XFS's superblock: `sb_fname`.
+const LABEL_AT: u64 = 108;
 
 #[derive(Clone)]
 pub(super) struct Disk {
@@ -91,10 +93,12 @@ impl Disk {
         let mark = self.mark()?;
         let content = match probe {
             Probe::Content(Content::Empty) => return Ok(State::Erasable),
-            Probe::DataAt(_) if mark.is_some() => return Ok(State::Erasable),
+            Probe::DataAt(at) if mark.is_some() && (at == MARK_AT || self.has_unfinished_superblock()?) => {
+                return Ok(State::Erasable);
+            }
             Probe::Content(Content::FileSystem(FsType::Xfs)) if self.tag("LABEL")? == LABEL => {
                 let is_marked = mark.is_some();
-                let is_unfinished = mark == Some(self.tag("UUID")?) && self.read::<1>(IN_PROGRESS_AT)? != [0];
+                let is_unfinished = mark == Some(self.tag("UUID")?) && self.has_unfinished_superblock()?;
                 return Ok(if is_unfinished { State::Erasable } else { State::Formatted { is_marked } });
             }
             Probe::Content(Content::FileSystem(kind)) => format!("a file system ({})", kind.as_str()),
@@ -139,6 +143,12 @@ impl Disk {
             .read_exact_at(&mut bytes, offset)
             .with_context(|| format!("cannot read {self}"))?;
         Ok(bytes)
+    }
+
+    /// Whether `mkfs.xfs` has begun a pool here and not finished, even if the signature was wiped since.
+    fn has_unfinished_superblock(&self) -> Result<bool> {
+        Ok(self.read::<{ LABEL.len() }>(LABEL_AT)? == LABEL.as_bytes()
+            && self.read::<1>(IN_PROGRESS_AT)? != [0])
     }
 
     /// The UUID in the mark, if the disk has one.
