@@ -26,9 +26,6 @@ pub(super) struct Detach {
     /// Node to detach from
     #[arg(required_unless_present = "all", conflicts_with = "all")]
     node: Option<String>,
-    /// Namespace of the claim or VM
-    #[arg(short, long, conflicts_with = "all")]
-    namespace: Option<String>,
     /// Detach all volumes of the node: `detach --all NODE --node-is-off`
     #[arg(long, requires = "proof")]
     all: bool,
@@ -45,6 +42,9 @@ pub(super) struct Detach {
     /// Do not ask for the node's name
     #[arg(long)]
     yes: bool,
+    /// Namespace of the claim or VM
+    #[arg(short, long, conflicts_with = "all")]
+    namespace: Option<String>,
 }
 
 /// The result for one volume of `--all`.
