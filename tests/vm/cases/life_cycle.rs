@@ -49,8 +49,10 @@ async fn expect_counted(lab: &VmLab, node: &str, volume: &str) -> Result<()> {
 
 /// A file system is created only once, and its files are available on another node.
 pub(super) async fn filesystem(lab: &mut VmLab) -> Result<()> {
-    let [first, second] = NODES;
-    for (name, kind) in [("life-ext4", Kind::Ext4), ("life-xfs", Kind::Xfs)] {
+    let [new_kernel, old_kernel] = NODES;
+    for (name, kind, first, second) in
+        [("life-ext4", Kind::Ext4, new_kernel, old_kernel), ("life-xfs", Kind::Xfs, old_kernel, new_kernel)]
+    {
         let mut volume = Volume::create(lab, name, kind, &[]).await?;
         let file = format!("{}/data", volume.target());
         volume.bring(lab, first).await?;
