@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use tests::ctl::ctl_ok;
+use tests::requests::eventually;
 use tests::vm::{NODES, NodeOptions, VmLab};
 
 use super::export::{CONNECT, CONNECT_LIMIT};
@@ -51,8 +52,8 @@ pub(super) async fn nqns_open_nothing(lab: &mut VmLab) -> Result<()> {
     writer.expect_progress().await?;
     writer.stop().await?;
 
-    let shown = ctl_ok(lab.cluster(), &["volume", &volume.id]).await?;
-    ensure!(shown.contains("authenticated") && !shown.contains(OPEN), "{shown}");
+    let shown = shown_with(lab, &["volume", &volume.id], "authenticated").await?;
+    ensure!(!shown.contains(OPEN), "{shown}");
     ensure!(
         !format!("{context:?} {}", lab.node_log(node).await?).contains("DHHC"),
         "a key is in the log or the context"
@@ -72,8 +73,18 @@ pub(super) async fn kernel_without(lab: &mut VmLab) -> Result<()> {
     expect_refused(staged?, &["require_authentication", "has no DH-HMAC-CHAP"])?;
     volume.bring(lab, node).await?;
     ensure!(lab.node_log(node).await?.contains(OPEN), "the node does not warn");
-    let shown = ctl_ok(lab.cluster(), &["volumes"]).await?;
-    ensure!(shown.contains(OPEN), "{shown}");
+    shown_with(lab, &["volumes"], OPEN).await?;
     volume.take(lab, node).await?;
     volume.delete(lab).await
+}
+
+/// The output of `ctl`, once it has `text`. It leaves the exports out if the emulated server takes more than 2 s.
+async fn shown_with(lab: &mut VmLab, words: &[&str], text: &str) -> Result<String> {
+    let cluster = &*lab.cluster();
+    eventually(&format!("{words:?} shows {text:?}"), async || {
+        let shown = ctl_ok(cluster, words).await?;
+        ensure!(shown.contains(text), "{shown}");
+        Ok(shown)
+    })
+    .await
 }
