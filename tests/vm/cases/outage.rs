@@ -31,7 +31,11 @@ pub(super) async fn under_load(lab: &mut VmLab, name: &str, outages: &[Outage]) 
     }
     for outage in outages {
         if *outage == Outage::Reboot {
-            lab.target().sh(&format!("rds-csi storage-server stop; umount {POOL}")).await?;
+            let server = lab.target();
+            server.sh("rds-csi storage-server stop").await?;
+            // A controller may be reading the pool: in a real shutdown, systemd ends its login.
+            let unmount = async || server.sh(&format!("umount {POOL}")).await;
+            server.eventually("the pool is unmounted", PROGRESS_MS, unmount).await?;
         }
         lab.restart_target().await?;
         for (writer, ..) in &volumes {
