@@ -104,7 +104,7 @@ async fn volumes_are_shown_and_chosen_by_claim_and_vm_with_their_space() -> Resu
 async fn nodes_and_their_io_are_shown_and_a_dead_node_is_named() -> Result<()> {
     with_kubernetes(async |lab, kubernetes| {
         let [_, data] = start_vm(lab, kubernetes).await?;
-        // The node keeps what it is told for a minute.
+        // The node caches the controller's answer for a minute.
         for name in lab.controllers() {
             expect(lab, &["volume", "data", "--endpoint", &lab.address(&name)?], &["vms/data"]).await?;
         }

@@ -66,7 +66,7 @@ pub(crate) struct ControllerLayout {
     ip: Option<IpAddr>,
     port: u16,
     metrics_port: u16,
-    /// Chosen anew at each start, if the options ask for it.
+    /// Chosen at each start, if the options ask for it.
     #[serde(skip)]
     page_port: Option<u16>,
 }

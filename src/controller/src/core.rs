@@ -87,7 +87,7 @@ impl<P: Platform> Core<P> {
         Self { service, gateway, leader, leader_backend, reap_after: config.reap_after() }
     }
 
-    /// A core without events, tokens and topology, whose metrics nobody reads.
+    /// A core without events, tokens and topology. Its metrics are not exported.
     pub fn alone(
         config: &ControllerConfig,
         replica: Replica<P>,

@@ -16,7 +16,7 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// Formats a measured size, of which nobody expects that it is exact.
+/// Formats a measured size, rounded.
 pub fn rounded_size(bytes: u64) -> String {
     size(bytes).trim_start_matches('~').to_owned()
 }
