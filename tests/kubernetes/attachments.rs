@@ -44,6 +44,18 @@ impl Cluster {
         .await
     }
 
+    /// Waits until the ledger and the appliance have no volume and no snapshot.
+    pub(crate) async fn all_deleted(&self) -> Result<()> {
+        self.eventually("all volumes and snapshots are deleted", async || {
+            for what in ["volumes", "snapshots", "orphans"] {
+                let found = self.ctl(&[what], None)?;
+                ensure!(found[what] == json!([]), "{found}");
+            }
+            Ok(())
+        })
+        .await
+    }
+
     pub(crate) async fn attachment(&self, volume: &str, node: &str) -> Result<Value> {
         let of_both = |one: &Value| {
             one["spec"]["source"]["persistentVolumeName"] == volume && one["spec"]["nodeName"] == node

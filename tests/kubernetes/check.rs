@@ -127,11 +127,11 @@ async fn broken_nodes(cluster: &Cluster) -> Result<()> {
         ("storage-from-pods", "warning", a),
         ("storage-from-pods", "unknown", c),
         ("pod-security", "failed", "enforce=privileged"),
-        ("controller-nodes", "failed", "no node worker-x"),
-        ("ledger-disk", "unknown", "worker-x"),
+        ("controller-nodes", "failed", "no node node-x"),
+        ("ledger-disk", "unknown", "node-x"),
     ];
     let flags =
-        format!("{ANY_DISK} --set 'raftData.nodes={{{a},{b},worker-x}},raftData.directory=/var/lib/kubelet'");
+        format!("{ANY_DISK} --set 'raftData.nodes={{{a},{b},node-x}},raftData.directory=/var/lib/kubelet'");
     expect(cluster, &flags, &named).await?;
 
     cluster.kubectl(&["label", "--overwrite", "namespace", RELEASE, &format!("{ENFORCE}=privileged")])?;

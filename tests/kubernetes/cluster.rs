@@ -1,4 +1,4 @@
-//! The cluster: a control plane and three nodes on this machine, and a simulated appliance.
+//! The cluster: a control plane and three nodes on this machine, and optionally a simulated appliance.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -25,13 +25,15 @@ use crate::program::{Program, built, run, tree};
 /// The namespace of claims, pods and virtual machines.
 pub(crate) const NAMESPACE: &str = "vms";
 /// The nodes. Each also runs a controller replica.
-pub(crate) const NODES: [&str; 3] = ["worker-a", "worker-b", "worker-c"];
+pub(crate) const NODES: [&str; 3] = ["node-a", "node-b", "node-c"];
+/// Two more nodes, with kernels of their own. Only [`whole`](crate::whole) starts them.
+pub(crate) const VIRTUAL_NODES: [&str; 2] = ["node-d", "node-e"];
 /// The label of all nodes that a topology refers to, with its value.
 pub(crate) const ZONE: (&str, &str) = ("topology.kubernetes.io/zone", "a");
 pub(crate) const SSH_PORT: u16 = 2222;
 pub(crate) const VOLUME_PATH: &str = "/storage-pool/kubernetes";
 /// Time limit for results that depend on retries of kubelet, the sidecars and controllers.
-const RETRY_MS: u64 = 90_000;
+const RETRY_MS: u64 = 180_000;
 
 /// Time limit for a command. No command waits longer for something than 180 s.
 const COMMAND_S: u64 = 240;
@@ -43,13 +45,13 @@ pub(crate) struct Cluster {
     pub(crate) api: Api,
     pub(crate) control_plane: ControlPlane,
     pub(crate) machines: Vec<Machine>,
-    pub(crate) simulator: Program,
+    simulator: Option<Program>,
     pub(crate) directory: PathBuf,
     started: Instant,
 }
 
 impl Cluster {
-    /// Starts Kubernetes and the simulated appliance, without the driver.
+    /// Starts Kubernetes, without an appliance and without the driver.
     pub(crate) async fn start() -> Result<Self> {
         let started = Instant::now();
         // The nodes' mounts keep it busy until they have ended: `tests/kubernetes/run` removes it.
@@ -64,7 +66,6 @@ impl Cluster {
         let images = tokio::task::spawn_blocking(move || images::create(&archives));
         network::create_bridge()?;
         network::add_route_to_services()?;
-        let simulator = start_simulator(&directory, &logs, &volumes)?;
         let control_plane = ControlPlane::start(&directory, &logs).await?;
         let mut machines = Vec::new();
         for (name, number) in NODES.into_iter().zip(0..) {
@@ -73,7 +74,7 @@ impl Cluster {
         }
         let images = images.await?.context("cannot create the images")?;
         let api = control_plane.api.clone();
-        let cluster = Self { api, control_plane, machines, simulator, directory, started };
+        let cluster = Self { api, control_plane, machines, simulator: None, directory, started };
         cluster.import(&images)?;
         cluster.kubectl(&["wait", "--for=condition=Ready", "node", "--all", "--timeout=60s"])?;
         cluster.kubectl(&["label", "node", "--all", &format!("{}={}", ZONE.0, ZONE.1)])?;
@@ -147,13 +148,13 @@ impl Cluster {
     /// Waits until the pod is ready.
     pub(crate) fn pod_ready(&self, name: &str) -> Result<()> {
         let pod = format!("pod/{name}");
-        self.in_namespace(&["wait", "--for=condition=Ready", &pod, "--timeout=90s"]).map(drop)
+        self.in_namespace(&["wait", "--for=condition=Ready", &pod, "--timeout=180s"]).map(drop)
     }
 
     /// Deletes a pod, and waits until all volumes are detached.
     pub(crate) async fn stop_pod(&self, name: &str) -> Result<()> {
         let begun = Instant::now();
-        self.in_namespace(&["delete", "pod", name, "--timeout=60s"])?;
+        self.in_namespace(&["delete", "pod", name, "--timeout=180s"])?;
         self.all_detached().await?;
         self.print(&format!(
             "the volumes of {name} are detached {} after its deletion",
@@ -178,6 +179,22 @@ impl Cluster {
         eventually_within(RETRY_MS, what, check).await
     }
 
+    pub(crate) fn start_snapshot_controller(&self) -> Result<Program> {
+        let mut command = Command::new(built("snapshot-controller")?);
+        command.arg("--kubeconfig").arg(self.control_plane.administrator());
+        Program::start("snapshot-controller", command, &self.logs())
+    }
+
+    pub(crate) fn simulate_appliance(&mut self) -> Result<()> {
+        self.simulator =
+            Some(start_simulator(&self.directory, &self.logs(), &self.directory.join("volumes"))?);
+        Ok(())
+    }
+
+    pub(crate) fn simulator(&self) -> Result<&Program> {
+        self.simulator.as_ref().context("no appliance is simulated")
+    }
+
     /// The state of the simulated appliance.
     pub(crate) fn appliance(&self) -> Result<Appliance> {
         Appliance::read(&self.directory.join("appliance.json"))
@@ -196,7 +213,7 @@ impl Cluster {
     /// Fails if the control plane, a node's program or the appliance has exited.
     pub(crate) fn expect_running(&mut self) -> Result<()> {
         let machines = self.machines.iter_mut().flat_map(Machine::programs);
-        for program in self.control_plane.programs.iter_mut().chain(machines).chain([&mut self.simulator]) {
+        for program in self.control_plane.programs.iter_mut().chain(machines).chain(&mut self.simulator) {
             let ended = program.ended()?;
             ensure!(ended.is_none(), "{} exited: {ended:?}\n{}", program.name, program.log_end());
         }

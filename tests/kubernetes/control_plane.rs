@@ -11,7 +11,7 @@ use tests::requests::eventually_within;
 
 use crate::api::{Api, write_kubeconfig};
 use crate::authority::Authority;
-use crate::cluster::NODES;
+use crate::cluster::{NODES, VIRTUAL_NODES};
 use crate::network::{GATEWAY, SERVICES};
 use crate::program::{Program, built};
 
@@ -43,7 +43,9 @@ impl ControlPlane {
         let admin = token();
         let mut users = vec![(ADMINISTRATOR.to_owned(), "system:masters", admin.clone())];
         users.extend([MANAGER, SCHEDULER, PROXY].map(|user| (user.to_owned(), "", token())));
-        users.extend(NODES.map(|node| (node_user(node), "system:nodes", token())));
+        users.extend(
+            NODES.iter().chain(&VIRTUAL_NODES).map(|node| (node_user(node), "system:nodes", token())),
+        );
         let tokens = directory.join("tokens.csv");
         let line =
             |(user, group, token): &(String, &str, String)| format!("{token},{user},{user},\"{group}\"\n");

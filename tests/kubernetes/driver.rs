@@ -102,6 +102,13 @@ impl Cluster {
         sets.lines().try_for_each(|set| self.rollout(set))
     }
 
+    /// Upgrades as docs/install.md does, so that the chart looks at the cluster again.
+    pub(crate) fn upgrade_with_same_values(&self, chart: &Path) -> Result<()> {
+        let mut helm = self.helm("upgrade")?;
+        helm.arg("--reset-then-reuse-values");
+        self.apply_chart(helm, chart, "appliance", &[])
+    }
+
     /// Removes the release, and waits for the end of its pods.
     pub(crate) fn helm_uninstall(&self) -> Result<()> {
         run(self.helm("uninstall")?.args(["--wait", "--timeout=90s"]))?;

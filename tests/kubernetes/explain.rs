@@ -11,7 +11,7 @@ use crate::objects::{claim, disk, pod};
 pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     let volume = cluster.claim(&claim("data", "rds-ext4", "ReadWriteOnce", "Filesystem")).await?;
     cluster.start_pod(&pod("user", NODES[2], &[("data", "/data")]))?;
-    expect(cluster, "data", &["Healthy", "Held by    worker-c", "requested by Kubernetes at", "pod user"])
+    expect(cluster, "data", &["Healthy", "Held by    node-c", "requested by Kubernetes at", "pod user"])
         .await?;
 
     pending_claims(cluster).await?;
@@ -26,7 +26,7 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
         attachment["metadata"]["name"].as_str().context("no name")?,
         "--wait=false",
     ])?;
-    expect(cluster, "data", &["cannot be detached from worker-c: its device is in use", "Stop or unmount"])
+    expect(cluster, "data", &["cannot be detached from node-c: its device is in use", "Stop or unmount"])
         .await?;
 
     cluster.in_namespace(&["delete", "pods", "--all", "--timeout=90s"])?;
@@ -96,12 +96,8 @@ async fn second_nodes(cluster: &Cluster) -> Result<()> {
     cluster.refused(&shared, NODES[1], &["one VM"]).await?;
     expect(cluster, "shared", &["More than one VM", "VM one", "VM two", "give each its own claim"]).await?;
 
-    expect(
-        cluster,
-        "slow",
-        &["from worker-a to worker-b is overdue", "get virtualmachineinstancemigrations"],
-    )
-    .await?;
+    expect(cluster, "slow", &["from node-a to node-b is overdue", "get virtualmachineinstancemigrations"])
+        .await?;
     cluster
         .in_namespace(&[
             "delete",
@@ -115,10 +111,10 @@ async fn second_nodes(cluster: &Cluster) -> Result<()> {
 }
 
 async fn outages(cluster: &Cluster) -> Result<()> {
-    cluster.simulator.signal(Signal::STOP)?;
+    cluster.simulator()?.signal(Signal::STOP)?;
     expect(cluster, "data", &["cannot list the appliance's volumes", "Check that the appliance runs"])
         .await?;
-    cluster.simulator.signal(Signal::CONT)?;
+    cluster.simulator()?.signal(Signal::CONT)?;
 
     let first = cluster.container("rds-csi-controller-0", CONTROLLER).await?;
     let two = [first, cluster.container("rds-csi-controller-1", CONTROLLER).await?];
@@ -133,7 +129,7 @@ async fn outages(cluster: &Cluster) -> Result<()> {
     kubelet.signal(Signal::STOP)?;
     plugin.freeze()?;
     cluster.kubectl(&["wait", "--for=condition=Ready=Unknown", "node", NODES[2], "--timeout=90s"])?;
-    expect(cluster, "data", &["worker-c is not Ready", "power worker-c off", "kubectl taint"]).await?;
+    expect(cluster, "data", &["node-c is not Ready", "power node-c off", "kubectl taint"]).await?;
     plugin.thaw()?;
     kubelet.signal(Signal::CONT)?;
     expect(cluster, "data", &["Healthy"]).await

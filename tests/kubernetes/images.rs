@@ -8,6 +8,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use tests::tools;
+use tests::vm::{Artifacts, EXTRAS, copy_qemu_with};
 
 use crate::program::{built, run, tree};
 
@@ -17,10 +19,12 @@ pub(crate) const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64"
 /// Image of the pods' sandboxes, and of the containers that use volumes.
 /// It has the name that the examples use.
 pub(crate) const BUSYBOX: &str = "busybox:1.37";
+const LOADER: &str =
+    if cfg!(target_arch = "aarch64") { "lib/ld-linux-aarch64.so.1" } else { "lib64/ld-linux-x86-64.so.2" };
 const DNS: &str = "localhost/coredns:1";
 /// Repository of the driver's image, with the tags of this tree and of the release before it.
 pub(crate) const DRIVER: &str = "localhost/rds-csi";
-pub(crate) const CURRENT: &str = "current";
+pub(crate) const CURRENT: &str = env!("CARGO_PKG_VERSION");
 pub(crate) const RELEASED: &str = "bf9d5ca";
 /// The simulated virt-launcher, which only waits.
 pub(crate) const LAUNCHER: &str = "localhost/virt-launcher:1";
@@ -32,16 +36,32 @@ const WAIT: &str = "#!/bin/sh\ntrap 'exit 0' TERM\nwhile :; do sleep 0.2; done\n
 pub(crate) fn create(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut archives = vec![
         busybox(&directory.join("busybox"))?,
-        launcher(&directory.join("virt-launcher"))?,
+        launcher(&directory.join("virt-launcher"), json!(["PATH=/bin"]))?,
         program(&directory.join("coredns"), DNS, &built("coredns")?)?,
         built(&format!("images/{CURRENT}.tar"))?,
         built(&format!("images/{RELEASED}.tar"))?,
     ];
-    for reference in sidecars()? {
+    for reference in of_others()? {
         let (repository, _) = reference.rsplit_once(':').context("an image without a tag")?;
         let name = repository.rsplit('/').next().unwrap_or_default();
         archives.push(program(&directory.join(name), &reference, &built(name)?)?);
     }
+    Ok(archives)
+}
+
+/// The archives for a node that runs no controller, after [`create`]. Its virt-launcher also has QEMU and `vm-agent`.
+pub(crate) fn for_virtual_nodes(directory: &Path) -> Result<Vec<PathBuf>> {
+    let with_qemu = directory.join("qemu");
+    let root = with_qemu.join("root");
+    copy_qemu_with(&Artifacts::find()?, &tools::vm_agent()?, &root.join(EXTRAS.trim_start_matches('/')))?;
+    // For the loader.
+    std::os::unix::fs::symlink(EXTRAS, root.join("lib64"))?;
+    let environment = json!([format!("PATH=/bin:{EXTRAS}"), format!("LD_LIBRARY_PATH={EXTRAS}")]);
+    let mut archives = vec![launcher(&with_qemu, environment)?, built(&format!("images/{CURRENT}.tar"))?];
+    archives.extend(
+        ["busybox", "csi-node-driver-registrar", "livenessprobe"]
+            .map(|name| directory.join(format!("{name}.tar"))),
+    );
     Ok(archives)
 }
 
@@ -51,18 +71,21 @@ fn program(directory: &Path, reference: &str, program: &Path) -> Result<PathBuf>
     let root = directory.join("root");
     fs::create_dir_all(&root)?;
     fs::copy(program, root.join(name))?;
-    archive(directory, reference, &json!({"Entrypoint": [Path::new("/").join(name)]}))
+    // conda-forge's kubectl needs the loader, but no library.
+    fs::create_dir_all(root.join(LOADER).with_file_name(""))?;
+    fs::copy(Path::new("/").join(LOADER), root.join(LOADER))?;
+    archive(directory, reference, &json!({"Entrypoint": [Path::new("/").join(name)], "Env": ["PATH=/"]}))
 }
 
-/// The images of the chart's sidecars.
-fn sidecars() -> Result<Vec<String>> {
+/// The images of the chart's sidecars and of its Job for StorageProfiles.
+fn of_others() -> Result<Vec<String>> {
     let values: Value =
         serde_saphyr::from_str(&fs::read_to_string(tree().join("deploy/chart/values.yaml"))?)?;
     let sidecars = values["sidecars"].as_object().context("the chart has no sidecars")?;
     let image = |one: &Value| {
         Some(format!("{}:{}", one["image"]["repository"].as_str()?, one["image"]["tag"].as_str()?))
     };
-    Ok(sidecars.values().filter_map(image).collect())
+    Ok(sidecars.values().chain([&values["storageProfiles"]]).filter_map(image).collect())
 }
 
 fn busybox(directory: &Path) -> Result<PathBuf> {
@@ -70,7 +93,7 @@ fn busybox(directory: &Path) -> Result<PathBuf> {
     archive(directory, BUSYBOX, &json!({"Cmd": ["/bin/sleep", "infinity"], "Env": ["PATH=/bin"]}))
 }
 
-fn launcher(directory: &Path) -> Result<PathBuf> {
+fn launcher(directory: &Path, environment: Value) -> Result<PathBuf> {
     install_busybox(directory)?;
     let programs = directory.join("root/usr/bin");
     fs::create_dir_all(&programs)?;
@@ -79,7 +102,7 @@ fn launcher(directory: &Path) -> Result<PathBuf> {
         fs::write(&path, WAIT)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
     }
-    archive(directory, LAUNCHER, &json!({"Env": ["PATH=/bin"]}))
+    archive(directory, LAUNCHER, &json!({"Env": environment}))
 }
 
 fn install_busybox(directory: &Path) -> Result<()> {

@@ -4,13 +4,12 @@
 use std::fs;
 use std::process::Command;
 
-use anyhow::{Result, ensure};
-use serde_json::json;
+use anyhow::Result;
 use tests::tools;
 
 use crate::cluster::Cluster;
 use crate::network;
-use crate::program::{Program, built, run as run_command, tree};
+use crate::program::{Program, run as run_command, tree};
 
 const SSH_PORT: u16 = 2223;
 
@@ -18,22 +17,12 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     cluster.helm_uninstall()?;
     cluster.empty_ledgers()?;
     let _server = start_server(cluster)?;
-    let mut command = Command::new(built("snapshot-controller")?);
-    command.arg("--kubeconfig").arg(cluster.control_plane.administrator());
-    let _snapshot_controller = Program::start("snapshot-controller", command, &cluster.logs())?;
+    let _snapshot_controller = cluster.start_snapshot_controller()?;
     let port = format!("appliance.sshPort={SSH_PORT}");
     cluster.install_example("linux-server", &["appliance.sshUser=root", "snapshots.groups=true", &port])?;
 
     cluster.run_page("docs/snapshots.md")?;
-    cluster
-        .eventually("all volumes and snapshots are deleted", async || {
-            for what in ["volumes", "snapshots", "orphans"] {
-                let found = cluster.ctl(&[what], None)?;
-                ensure!(found[what] == json!([]), "{found}");
-            }
-            Ok(())
-        })
-        .await
+    cluster.all_deleted().await
 }
 
 fn start_server(cluster: &Cluster) -> Result<Program> {

@@ -11,14 +11,12 @@ use serde_json::json;
 use tests::requests::eventually_within;
 
 use crate::control_plane::{ControlPlane, PROXY, node_user};
-use crate::images::BUSYBOX;
-use crate::network::{self, DNS_ADDRESS, PODS};
+use crate::network::{self, PODS};
+use crate::node_settings;
 use crate::program::{Program, built, run, tree};
 
 /// Time limit for the start of containerd.
 const READY_MS: u64 = 30_000;
-/// Where containerd listens in each machine.
-const CONTAINERD: &str = "/run/containerd/containerd.sock";
 
 const KUBELET: &str = "kubelet";
 
@@ -47,7 +45,7 @@ impl Machine {
     ) -> Result<Self> {
         let mut machine = Self {
             name: name.to_owned(),
-            address: if number == 0 { network::GATEWAY } else { network::address(number) },
+            address: if number == 0 { network::GATEWAY } else { network::port(number).address.into() },
             directory: directory.join(name),
             logs: logs.to_owned(),
             kubeconfig: control_plane.kubeconfig(&node_user(name)),
@@ -55,7 +53,7 @@ impl Machine {
             programs: BTreeMap::new(),
         };
         machine.prepare(number, volumes).await?;
-        machine.write_settings(network::pods_of(number), control_plane)?;
+        machine.write_settings(number, control_plane)?;
         let file = |name: &str| format!("--config={}", machine.directory.join(name).display());
         let (containerd, proxy) = (file("containerd.toml"), file("kube-proxy.json"));
         machine.run_program("containerd", Path::new("containerd"), &[containerd])?;
@@ -76,7 +74,7 @@ impl Machine {
             run(Command::new(script).arg(&self.name).arg(&self.directory).arg(volumes))?;
         } else {
             network::create_namespace(&self.name, number, self.address)?;
-            network::add_routes(&self.name, number, self.address)?;
+            network::add_routes(&self.name, number)?;
             let mut command = Command::new("nsenter");
             command.arg(format!("--net={}", network::namespace(&self.name)));
             command.args(["unshare", "--mount", "--uts", "--propagation", "private"]);
@@ -150,49 +148,25 @@ impl Machine {
         self.programs.values_mut()
     }
 
-    fn write_settings(&self, pods: String, control_plane: &ControlPlane) -> Result<()> {
+    fn write_settings(&self, number: u8, control_plane: &ControlPlane) -> Result<()> {
         let Self { name, address, directory, .. } = self;
         let networks = directory.join("networks");
         fs::create_dir_all(&networks)?;
-        let network = json!({
-            "cniVersion": "1.0.0", "name": "pods",
-            "plugins": [{
-                "type": "bridge", "bridge": "cni0",
-                "isGateway": true, "isDefaultGateway": true, "hairpinMode": true,
-                "ipam": {"type": "host-local", "ranges": [[{"subnet": pods}]]},
-            }],
-        });
-        fs::write(networks.join("pods.conflist"), network.to_string())?;
-        // Root lacks CAP_SYS_RESOURCE in some development environments, so the OOM score is restricted.
-        let containerd = format!(
-            "version = 2\nroot = {:?}\n\
-         [plugins.\"io.containerd.grpc.v1.cri\"]\n\
-         sandbox_image = {BUSYBOX:?}\nrestrict_oom_score_adj = true\ndisable_apparmor = true\n\
-         [plugins.\"io.containerd.grpc.v1.cri\".cni]\nbin_dir = \"/usr/lib/cni\"\nconf_dir = {networks:?}\n",
-            directory.join("containerd"),
-        );
-        fs::write(directory.join("containerd.toml"), containerd)?;
-        let kubelet = json!({
-            "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
-            "address": address,
-            "authentication": {"anonymous": {"enabled": false}, "webhook": {"enabled": true},
-                               "x509": {"clientCAFile": control_plane.authority.certificate}},
-            "authorization": {"mode": "Webhook"},
-            "containerRuntimeEndpoint": format!("unix://{CONTAINERD}"),
-            "cgroupDriver": "cgroupfs", "cgroupRoot": format!("/rds-csi-{name}"), "failCgroupV1": false,
-            "failSwapOn": false,
-            "clusterDNS": [DNS_ADDRESS], "clusterDomain": "cluster.local",
-            // How soon kubelet sees that a volume has to be expanded.
-            "syncFrequency": "5s",
-            "volumeStatsAggPeriod": "5s",
-            // How soon Kubernetes learns that a volume is no longer mounted. By default it takes 10 s, and 5 min after a
-            // refused attachment.
-            "nodeStatusUpdateFrequency": "2s",
-            "nodeStatusReportFrequency": "2s",
-            "volumePluginDir": directory.join("volume-plugins"),
-            "evictionHard": {"memory.available": "100Mi", "nodefs.available": "1%", "imagefs.available": "1%"},
-            "imageGCHighThresholdPercent": 100,
-        });
+        fs::write(networks.join("pods.conflist"), node_settings::network(number).to_string())?;
+        fs::write(
+            directory.join("containerd.toml"),
+            node_settings::containerd(&directory.join("containerd"), &networks),
+        )?;
+        let mut kubelet = node_settings::kubelet(*address, control_plane);
+        kubelet["cgroupRoot"] = json!(format!("/rds-csi-{name}"));
+        kubelet["volumePluginDir"] = json!(directory.join("volume-plugins"));
+        // How soon kubelet sees that a volume has to be expanded.
+        kubelet["syncFrequency"] = json!("5s");
+        kubelet["volumeStatsAggPeriod"] = json!("5s");
+        // How soon Kubernetes learns that a volume is no longer mounted. By default it takes 10 s, and 5 min after a refused
+        // attachment.
+        kubelet["nodeStatusUpdateFrequency"] = json!("2s");
+        kubelet["nodeStatusReportFrequency"] = json!("2s");
         fs::write(directory.join("kubelet.json"), kubelet.to_string())?;
         let proxy = json!({
             "apiVersion": "kubeproxy.config.k8s.io/v1alpha1", "kind": "KubeProxyConfiguration",

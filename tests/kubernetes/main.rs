@@ -7,7 +7,8 @@
 //! - Simulated: the appliance (`simulator`), and NVMe/TCP, which loop devices over its files replace. All nodes have one
 //!   kernel. For KubeVirt, see [`kubevirt`].
 //!
-//! All scenarios run one after the other in one cluster. The first failure ends the run.
+//! All scenarios run one after the other in one cluster. The first failure ends the run. With `--whole`, those of [`whole`] run
+//! instead, with a real server and real NVMe/TCP.
 
 mod api;
 mod attachments;
@@ -29,13 +30,16 @@ mod linux;
 mod machine;
 mod migration;
 mod network;
+mod node_settings;
 mod objects;
 mod pages;
 mod pods;
+mod profiles;
 mod program;
 mod sidecars;
 mod uninstallation;
 mod upgrade;
+mod whole;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -48,13 +52,14 @@ use cluster::Cluster;
 use kubevirt::KubeVirt;
 
 /// Time limit of the run.
-const RUN_LIMIT_S: u64 = 2_400;
+const RUN_LIMIT_S: u64 = 3_600;
 
 #[derive(Debug, Clone, Copy)]
 enum Scenario {
     Check,
     Examples,
     Explain,
+    Profiles,
     Pods,
     LifeCycle,
     Migration,
@@ -71,10 +76,11 @@ enum Scenario {
 }
 
 impl Scenario {
-    const ALL: [Self; 13] = [
+    const ALL: [Self; 14] = [
         Self::Check,
         Self::Examples,
         Self::Explain,
+        Self::Profiles,
         Self::Pods,
         Self::LifeCycle,
         Self::Migration,
@@ -92,6 +98,7 @@ impl Scenario {
             Self::Check => "check",
             Self::Examples => "examples",
             Self::Explain => "explain",
+            Self::Profiles => "profiles",
             Self::Pods => "pods",
             Self::LifeCycle => "life-cycle",
             Self::Migration => "migration",
@@ -110,6 +117,7 @@ impl Scenario {
             Self::Check => check::run(cluster).await,
             Self::Examples => examples::run(cluster).await,
             Self::Explain => explain::run(cluster).await,
+            Self::Profiles => profiles::run(cluster).await,
             Self::Pods => pods::run(cluster).await,
             Self::LifeCycle => life_cycle::run(cluster).await,
             Self::Migration => migration::run(cluster).await,
@@ -124,24 +132,30 @@ impl Scenario {
     }
 }
 
+#[derive(Default)]
 struct Arguments {
     /// Parts of the names of the scenarios to run. Empty selects all.
     words: Vec<String>,
     /// Directory to which the logs are copied.
     keep_logs: Option<PathBuf>,
+    is_whole: bool,
+    /// Whether the cluster stays after a failure.
+    holds: bool,
 }
 
 impl Arguments {
     fn parse(words: impl Iterator<Item = String>) -> Result<Self> {
-        let mut found = Self { words: Vec::new(), keep_logs: None };
+        let mut found = Self::default();
         let mut words = words;
         while let Some(word) = words.next() {
             match word.as_str() {
                 "--keep-logs" => {
                     found.keep_logs = Some(words.next().context("--keep-logs needs a directory")?.into())
                 }
+                "--whole" => found.is_whole = true,
+                "--hold" => found.holds = true,
                 flag if flag.starts_with('-') => {
-                    anyhow::bail!("unknown flag {flag}; use --keep-logs DIR")
+                    anyhow::bail!("unknown flag {flag}; use --whole, --hold or --keep-logs DIR")
                 }
                 _ => found.words.push(word),
             }
@@ -149,12 +163,13 @@ impl Arguments {
         Ok(found)
     }
 
-    fn scenarios(&self) -> Result<Vec<Scenario>> {
-        let is_selected = |scenario: &Scenario| {
-            self.words.is_empty() || self.words.iter().any(|word| scenario.name().contains(word.as_str()))
+    /// Those of `all` whose names have one of the words.
+    fn select<T: Copy>(&self, all: &[T], name: fn(T) -> &'static str) -> Result<Vec<T>> {
+        let is_selected = |one: &T| {
+            self.words.is_empty() || self.words.iter().any(|word| name(*one).contains(word.as_str()))
         };
-        let selected: Vec<_> = Scenario::ALL.into_iter().filter(is_selected).collect();
-        let names = Scenario::ALL.map(Scenario::name).join(", ");
+        let selected: Vec<_> = all.iter().copied().filter(is_selected).collect();
+        let names = Vec::from_iter(all.iter().copied().map(name)).join(", ");
         anyhow::ensure!(!selected.is_empty(), "no scenario matches {:?}; available: {names}", self.words);
         Ok(selected)
     }
@@ -181,25 +196,51 @@ async fn main() -> ExitCode {
 /// Returns the names of the scenarios.
 async fn run() -> Result<Vec<&'static str>> {
     let arguments = Arguments::parse(std::env::args().skip(1))?;
-    let scenarios = arguments.scenarios()?;
+    if arguments.is_whole {
+        let scenarios = arguments.select(&whole::Scenario::ALL, whole::Scenario::name)?;
+        let mut cluster = Cluster::start().await.context("cannot start Kubernetes")?;
+        let mut system = whole::System::start(&cluster).await.context("cannot start the virtual machines")?;
+        let result = within_limit(whole::run_all(&mut cluster, &mut system, &scenarios)).await;
+        finish(&cluster, &arguments, result).await?;
+        return Ok(scenarios.into_iter().map(whole::Scenario::name).collect());
+    }
+    let scenarios = arguments.select(&Scenario::ALL, Scenario::name)?;
     let mut cluster = Cluster::start().await.context("cannot start Kubernetes")?;
-    let result = tokio::select! {
-        run = timeout(Duration::from_secs(RUN_LIMIT_S), run_all(&mut cluster, &scenarios)) => {
+    let result = within_limit(run_all(&mut cluster, &scenarios)).await;
+    finish(&cluster, &arguments, result).await?;
+    Ok(scenarios.into_iter().map(Scenario::name).collect())
+}
+
+async fn within_limit(run: impl Future<Output = Result<()>>) -> Result<()> {
+    tokio::select! {
+        run = timeout(Duration::from_secs(RUN_LIMIT_S), run) => {
             run.unwrap_or_else(|_| Err(anyhow!("the run exceeded its limit of {RUN_LIMIT_S} s")))
         }
         // The kernel ignores signals to the first process of a PID namespace that have no handler.
         _ = tokio::signal::ctrl_c() => Err(anyhow!("interrupted")),
-    };
-    if result.is_err() {
+    }
+}
+
+/// Reports a failure, and keeps what was asked for.
+async fn finish(cluster: &Cluster, arguments: &Arguments, result: Result<()>) -> Result<()> {
+    if let Err(error) = &result {
         println!("{}", cluster.report());
+        if arguments.holds {
+            println!(
+                "{error:#}\nThe cluster stays until Ctrl-C. Its files are in {}.",
+                cluster.directory.display()
+            );
+            tokio::signal::ctrl_c().await?;
+        }
     }
     if let Some(directory) = &arguments.keep_logs {
         copy_files(&cluster.logs(), directory).context("cannot copy the logs")?;
     }
-    result.map(|()| scenarios.into_iter().map(Scenario::name).collect())
+    result
 }
 
 async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Result<()> {
+    cluster.simulate_appliance()?;
     let mut kubevirt = KubeVirt::start(cluster).await.context("cannot start KubeVirt")?;
     installation::run(cluster).await.context("the installation")?;
     for scenario in scenarios {

@@ -4,11 +4,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
 
 use anyhow::Result;
+use tests::vm::Port;
 
 use crate::program::run;
 
 /// The bridge's address, which is also that of the API server and the appliance.
-pub(crate) const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 244, 0, 1));
+pub(crate) const GATEWAY: IpAddr = IpAddr::V4(GATEWAY_V4);
+const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(10, 244, 0, 1);
 pub(crate) const SERVICES: &str = "10.96.0.0/24";
 /// The Service of the API server, which creates it.
 pub(crate) const API_SERVICE: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 96, 0, 1));
@@ -21,8 +23,22 @@ const BRIDGE: &str = "nodes";
 /// Prefix length of the nodes' network.
 const PREFIX: u8 = 24;
 
-pub(crate) fn address(number: u8) -> IpAddr {
-    IpAddr::V4(Ipv4Addr::new(10, 244, 0, 10_u8.saturating_add(number)))
+/// The place of a node in the nodes' network.
+pub(crate) fn port(number: u8) -> Port {
+    Port {
+        address: Ipv4Addr::new(10, 244, 0, 10_u8.saturating_add(number)),
+        gateway: GATEWAY_V4,
+        bridge: BRIDGE,
+    }
+}
+
+/// Creates the network of a Linux server, which has the manual's address. The first node routes to it.
+pub(crate) fn create_server_port() -> Result<Port> {
+    let port =
+        Port { address: Ipv4Addr::new(10, 0, 0, 2), gateway: Ipv4Addr::new(10, 0, 0, 1), bridge: "storage" };
+    ip(&["link", "add", port.bridge, "up", "type", "bridge"])?;
+    ip(&["address", "add", &format!("{}/{PREFIX}", port.gateway), "dev", port.bridge])?;
+    Ok(port)
 }
 
 /// The path of the network namespace `name`.
@@ -54,9 +70,13 @@ pub(crate) fn pods_of(number: u8) -> String {
 }
 
 /// Adds the routes of a node: from it to everything else, and to its pods.
-pub(crate) fn add_routes(node: &str, number: u8, address: IpAddr) -> Result<()> {
+pub(crate) fn add_routes(node: &str, number: u8) -> Result<()> {
     ip(&["-n", node, "route", "add", "default", "via", &GATEWAY.to_string()])?;
-    ip(&["route", "add", &pods_of(number), "via", &address.to_string()])
+    add_route_to_pods(number)
+}
+
+pub(crate) fn add_route_to_pods(number: u8) -> Result<()> {
+    ip(&["route", "add", &pods_of(number), "via", &port(number).address.to_string()])
 }
 
 /// Adds the route that a connection to a Service needs before kube-proxy's rules apply.

@@ -1,5 +1,6 @@
 //! Runs the commands that a page prints.
 
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Instant;
 use std::{env, fs};
@@ -17,8 +18,9 @@ fn expectations(page: &str) -> Vec<(&str, &str)> {
 }
 
 impl Cluster {
-    /// Runs each line of the page's `sh` blocks. A block whose fence has more words, such as `sh needs-cdi`, is left out.
-    pub(crate) fn run_page(&self, page: &str) -> Result<()> {
+    /// Runs each line of the page's `sh` blocks, and returns their number. A block whose fence has more words, such as
+    /// `sh needs-cdi`, is left out.
+    pub(crate) fn run_page(&self, page: &str) -> Result<usize> {
         let (text, begun) = (
             fs::read_to_string(tree().join(page))?.replace("\\\n", " ").replace("|\n  ", "| "),
             Instant::now(),
@@ -38,21 +40,32 @@ impl Cluster {
             }
         }
         self.print(&format!("the {} commands of {page} ran in {}", lines.len(), elapsed_since(begun)));
-        Ok(())
+        Ok(lines.len())
+    }
+
+    /// Makes `name` a command of [`Self::shell`] that runs `script`.
+    pub(crate) fn define_command(&self, name: &str, script: &str) -> Result<()> {
+        let directory = self.directory.join("bin");
+        fs::create_dir_all(&directory)?;
+        fs::write(directory.join(name), format!("#!/bin/sh\n{script}\n"))?;
+        Ok(fs::set_permissions(directory.join(name), fs::Permissions::from_mode(0o755))?)
     }
 
     /// Runs a command as the administrator's shell would, and returns its output.
     pub(crate) fn shell(&self, line: &str) -> Result<String> {
         let ours = [built("kubectl")?, tools::rds_csi()?].map(|program| program.with_file_name(""));
         let path = env::join_paths(
-            ours.into_iter().chain(env::split_paths(&env::var_os("PATH").unwrap_or_default())),
+            [self.directory.join("bin")]
+                .into_iter()
+                .chain(ours)
+                .chain(env::split_paths(&env::var_os("PATH").unwrap_or_default())),
         )?;
         // Not in the repository, as commands write files.
         if !self.directory.join("examples").exists() {
             std::os::unix::fs::symlink(tree().join("examples"), self.directory.join("examples"))?;
         }
         let mut shell = Command::new("timeout");
-        shell.args(["240", "bash", "-o", "pipefail", "-ec", line]).current_dir(&self.directory);
+        shell.args(["600", "bash", "-o", "pipefail", "-ec", line]).current_dir(&self.directory);
         run(shell.env("PATH", path).env("KUBECONFIG", self.control_plane.administrator()))
     }
 }

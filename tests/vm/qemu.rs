@@ -1,19 +1,12 @@
 //! A QEMU process on a node, in the part of KubeVirt's virt-launcher. Its guest is `firmware.s`.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use tests::vm::{EXTRAS, Guest, VmLab};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
+use tests::vm::{EXTRAS, Guest, VmLab, firmware};
 
 use crate::volume::Volume;
 use crate::writer::PROGRESS_MS;
 
-/// A CPU without an APIC, so that the guest needs to set up only the PIC.
-const MACHINE: &str =
-    "-accel tcg,tb-size=8 -M pc -cpu 486 -m 32 -nodefaults -no-user-config -no-reboot -display none";
-/// The guest gets every error of the volume. By default QEMU would pause it for some.
-const DRIVE: &str = "if=none,id=disk,format=raw,cache=none,aio=native,werror=report,rerror=report";
 const MIGRATION_PORT: u16 = 49_152;
 /// Memory of the guest that is not zero, in bytes. It is much more than the buffers of a connection that nobody reads.
 const FILLED_BYTES: u32 = 3 << 20;
@@ -39,12 +32,9 @@ impl Qemu {
         qemu.node.mount_extras().await?;
         qemu.node.sh(&format!("head -c {FILLED_BYTES} {EXTRAS}/qemu-system-x86_64 >/tmp/filling")).await?;
         let command = format!(
-            "env LD_LIBRARY_PATH={EXTRAS} {EXTRAS}/qemu-system-x86_64 {MACHINE} -bios {EXTRAS}/firmware.bin \
-             -drive {DRIVE},file={} -device virtio-blk-pci,drive=disk,addr=4,queue-size=4 \
-             -chardev file,id=report,path=/tmp/{name}.report -device isa-debugcon,chardev=report \
-             -device loader,file=/tmp/filling,addr=0x100000,force-raw=on -pidfile /tmp/{name}.pid \
+            "{} -device loader,file=/tmp/filling,addr=0x100000,force-raw=on -pidfile /tmp/{name}.pid \
              -qmp unix:/tmp/{name}.qmp,server=on,wait=off {options}",
-            volume.target()
+            firmware::command(&volume.target(), &format!("/tmp/{name}.report"))
         );
         qemu.node.spawn(name, &command.split_whitespace().collect::<Vec<_>>()).await?;
         qemu.node
@@ -56,19 +46,7 @@ impl Qemu {
     /// Sends a command to QEMU's monitor, and returns its result.
     async fn ask(&self, command: &str, arguments: Value) -> Result<Value> {
         let relay = self.node.relay(&format!("/tmp/{}.qmp", self.name)).await?;
-        let mut monitor = BufReader::new(TcpStream::connect(relay.address()).await?);
-        let request = json!({ "execute": command, "arguments": arguments, "id": command });
-        monitor
-            .write_all(format!("{}\n{request}\n", json!({ "execute": "qmp_capabilities" })).as_bytes())
-            .await?;
-        let mut lines = monitor.lines();
-        while let Some(line) = lines.next_line().await? {
-            let message: Value = serde_json::from_str(&line)?;
-            if message["id"] == command {
-                return message.get("return").cloned().with_context(|| format!("{}: {message}", self.name));
-            }
-        }
-        bail!("{}: the monitor did not answer {command}", self.name)
+        firmware::ask(relay.address(), command, arguments).await.with_context(|| self.name.clone())
     }
 
     /// Everything that the guest has printed in this process.

@@ -12,11 +12,12 @@ use backend::{ApplianceConfig, ApplianceKind, Backend, DiskSpec, ExportSpec, Hos
 use serde_json::Value;
 use state_machine::{AppliancePath, ByteSize, Generation, HostAddress, NodeId, Nqn, VolumeId};
 use tests::tools;
-use tests::vm::{Artifacts, DebianMachine};
+use tests::vm::{Artifacts, DebianMachine, Port, Role};
 
-const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
-const NAMESPACE: &str = r#"ip link set lo up; ip address add 10.0.0.1/32 dev lo
-    ip route add local 10.0.0.2 dev lo src 10.0.0.1; exec "$0" --in-namespace"#;
+const PORT: Port =
+    Port { address: Ipv4Addr::new(10, 0, 0, 2), gateway: Ipv4Addr::new(10, 0, 0, 1), bridge: "storage" };
+const NAMESPACE: &str = r#"ip link set lo up; ip link add storage up type bridge; ip address add 10.0.0.1/24 dev storage
+    exec "$0" --in-namespace"#;
 const MANUAL: &str = include_str!("../../docs/linux-server.md");
 const SETUP: &str = "./rds-csi storage-server setup --disk /dev/vdb --key rds-csi.pub";
 
@@ -46,7 +47,7 @@ fn main() -> Result<()> {
 async fn run() -> Result<()> {
     let started = Instant::now();
     let pass = |name: &str| println!("PASS after {:4} s  {name}", started.elapsed().as_secs());
-    let mut server = DebianMachine::start(&Artifacts::find()?, "setup", ADDRESS).await?;
+    let mut server = DebianMachine::start(&Artifacts::find()?, "setup", Role::Server, PORT).await?;
     pass("boot");
     let values = as_in_the_manual(&server).await?;
     pass("from a bare system, as in the manual");

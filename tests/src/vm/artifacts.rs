@@ -64,9 +64,9 @@ impl Artifacts {
     }
 
     /// The disk of a whole Debian system.
-    pub(super) fn debian(&self) -> Result<PathBuf> {
-        let path = self.directory.join("debian.img");
-        ensure!(path.is_file(), "{} is missing: run `tests/vm/prepare debian`", path.display());
+    pub(super) fn debian(&self, role: &str) -> Result<PathBuf> {
+        let path = self.directory.join(format!("debian-{role}.img"));
+        ensure!(path.is_file(), "{} is missing: run `tests/vm/prepare {role}`", path.display());
         Ok(path)
     }
 

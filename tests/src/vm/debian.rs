@@ -1,10 +1,9 @@
 //! A machine as a new user has it: Debian with systemd and sshd, root's SSH login, and an empty disk `/dev/vdb`.
 //!
-//! It has nothing of the driver, and lacks xfsprogs, nftables and sudo, which `apt-get` finds on its own disk.
-//! `tests/vm/prepare debian` makes that disk.
+//! It has nothing of the driver. `tests/vm/prepare` makes its system's disk for each [`Role`].
 
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -17,14 +16,32 @@ use tokio::time::{Instant, sleep, timeout};
 use super::artifacts::{Artifacts, Kernel};
 use super::cpio::Archive;
 use super::directory::LabDirectory;
-use super::machine::{GUEST_ADDRESS, Machine, MachineSettings, initrd_path};
+use super::machine::{Link, Machine, MachineSettings, initrd_path};
 use super::modules;
 
-const FORWARDED_PORTS: [u16; 2] = [22, 4420];
 const DISK_BYTES: u64 = 8 << 30;
 /// Time limit of a boot and of a script, which only ends one that hangs.
 const LIMIT: Duration = Duration::from_secs(1_200);
 const POLL: Duration = Duration::from_secs(2);
+
+/// What is installed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// It lacks xfsprogs, nftables and sudo, which `apt-get` finds on its own disk.
+    Server,
+    /// It has containerd, runc and the CNI plugins.
+    Node,
+}
+
+/// Where a machine is connected.
+#[derive(Debug, Clone, Copy)]
+pub struct Port {
+    /// The machine's, in a network with a prefix of 24 bits. Its last byte must be unique.
+    pub address: Ipv4Addr,
+    pub gateway: Ipv4Addr,
+    /// A bridge in this network namespace, which has the gateway's address.
+    pub bridge: &'static str,
+}
 
 /// Dropping it cuts its power. Its files stay in `target/vm/lab-NAME`.
 #[derive(Debug)]
@@ -35,34 +52,35 @@ pub struct DebianMachine {
 }
 
 impl DebianMachine {
-    /// Boots a new machine, and waits for its login. Ports 22 and 4420 of `address` are forwarded to it.
-    ///
-    /// The machine has that address too, so that it sees what its clients connect to. Their own address has to be another one,
-    /// as after `ip route add local ADDRESS dev lo src OTHER`. A loopback address is only forwarded.
-    pub async fn start(artifacts: &Artifacts, name: &str, address: Ipv4Addr) -> Result<Self> {
+    /// Boots a new machine, and waits for its login. It needs root, for a tap device with the machine's name.
+    pub async fn start(artifacts: &Artifacts, name: &str, role: Role, port: Port) -> Result<Self> {
         let directory = LabDirectory::claim(artifacts.lab(name))?;
         let path = directory.path();
+        let (image, memory_mib) = match role {
+            Role::Server => (artifacts.debian("server")?, 768),
+            Role::Node => (artifacts.debian("node")?, 2_048),
+        };
         let disks = vec![path.join("system.img"), path.join("empty.img")];
-        let copied =
-            Command::new("cp").arg("--sparse=always").arg(artifacts.debian()?).arg(&disks[0]).status();
-        ensure!(copied.await?.success(), "cannot copy Debian's disk");
+        succeed(Command::new("cp").arg("--sparse=always").arg(image).arg(&disks[0])).await?;
         File::create(&disks[1])?.set_len(DISK_BYTES)?;
-        let inside = if address.is_loopback() { GUEST_ADDRESS } else { address };
-        write_initrd(artifacts, path, inside, &generate_client_key(&path.join("root-key"))?)?;
+        succeed(Command::new("ip").args(["tuntap", "add", name, "mode", "tap"])).await?;
+        succeed(Command::new("ip").args(["link", "set", name, "master", port.bridge, "up"])).await?;
+        write_initrd(artifacts, path, port, &generate_client_key(&path.join("root-key"))?)?;
         fs::write(path.join("ssh_config"), ssh_config(path))?;
-        let forward = |port| (SocketAddrV4::new(address, port), SocketAddrV4::new(inside, port));
         let settings = MachineSettings {
             name: "debian".to_owned(),
             kernel: Kernel::New,
-            forwards: FORWARDED_PORTS.map(forward).into(),
-            segment_port: None,
-            number: 1,
+            forwards: Vec::new(),
+            link: Link::Tap(name.to_owned()),
+            memory_mib,
+            number: port.address.octets()[3],
             disks,
             can_discard: true,
             extras: None,
             directory: path.to_owned(),
         };
-        let mut debian = Self { machine: Machine::new(artifacts, settings), address, directory };
+        let mut debian =
+            Self { machine: Machine::new(artifacts, settings), address: port.address, directory };
         debian.boot().await?;
         Ok(debian)
     }
@@ -74,9 +92,13 @@ impl DebianMachine {
 
     /// Runs a script as root, in `sh -e` over SSH.
     pub async fn try_sh(&self, script: &str) -> Result<Output> {
+        self.ssh(script, Stdio::null()).await
+    }
+
+    async fn ssh(&self, script: &str, input: Stdio) -> Result<Output> {
         let mut ssh = Command::new("ssh");
         ssh.arg("-F").arg(self.ssh_config()).arg(format!("root@{}", self.address));
-        ssh.arg(format!("set -e; {script}")).stdin(Stdio::null()).kill_on_drop(true);
+        ssh.arg(format!("set -e; {script}")).stdin(input).kill_on_drop(true);
         timeout(LIMIT, ssh.output())
             .await
             .with_context(|| format!("hangs: {script}"))?
@@ -85,10 +107,17 @@ impl DebianMachine {
 
     /// The same, but fails if the script does. Returns its standard output.
     pub async fn sh(&self, script: &str) -> Result<String> {
-        let Output { status, stdout, stderr } = self.try_sh(script).await?;
-        let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-        ensure!(status.success(), "{script}\nfailed ({status}):\n{stdout}{stderr}");
-        Ok(stdout.into_owned())
+        printed(script, &self.try_sh(script).await?)
+    }
+
+    /// The same with a file as the script's standard input.
+    pub async fn feed(&self, script: &str, input: &Path) -> Result<String> {
+        let file = File::open(input).with_context(|| format!("cannot open {}", input.display()))?;
+        printed(script, &self.ssh(script, file.into()).await?)
+    }
+
+    pub fn cut_power(&mut self) -> Result<()> {
+        self.machine.kill()
     }
 
     pub async fn reboot(&mut self) -> Result<()> {
@@ -98,7 +127,8 @@ impl DebianMachine {
         self.boot().await
     }
 
-    async fn boot(&mut self) -> Result<()> {
+    /// Switches the machine on, and waits for its login.
+    pub async fn boot(&mut self) -> Result<()> {
         self.machine.start()?;
         let deadline = Instant::now() + LIMIT;
         while let Err(error) = self
@@ -118,6 +148,17 @@ impl DebianMachine {
     }
 }
 
+fn printed(script: &str, Output { status, stdout, stderr }: &Output) -> Result<String> {
+    let (stdout, stderr) = (String::from_utf8_lossy(stdout), String::from_utf8_lossy(stderr));
+    ensure!(status.success(), "{script}\nfailed ({status}):\n{stdout}{stderr}");
+    Ok(stdout.into_owned())
+}
+
+async fn succeed(command: &mut Command) -> Result<()> {
+    ensure!(command.status().await?.success(), "failed: {command:?}");
+    Ok(())
+}
+
 fn ssh_config(directory: &Path) -> String {
     let directory = directory.display();
     format!(
@@ -127,7 +168,8 @@ fn ssh_config(directory: &Path) -> String {
 }
 
 /// The initial RAM disk configures the network and root's key, and starts systemd.
-fn write_initrd(artifacts: &Artifacts, directory: &Path, address: Ipv4Addr, root_key: &str) -> Result<()> {
+fn write_initrd(artifacts: &Artifacts, directory: &Path, port: Port, root_key: &str) -> Result<()> {
+    let Port { address, gateway, .. } = port;
     let wanted = ["virtio_pci", "virtio_blk", "virtio_net", "ext4"];
     let mut archive = Archive::default();
     let mut init = "#!/bin/busybox sh\nset -e\n/bin/busybox --install -s /bin\n".to_owned();
@@ -137,8 +179,7 @@ fn write_initrd(artifacts: &Artifacts, directory: &Path, address: Ipv4Addr, root
     }
     init += &format!(
         "mkdir -p /dev /system; mount -t devtmpfs dev /dev; mount -t ext4 /dev/vda /system
-        ip addr add {GUEST_ADDRESS}/24 dev eth0; ip addr add {address}/32 dev eth0
-        ip link set eth0 up; ip route add default via 10.0.2.2
+        ip addr add {address}/24 dev eth1; ip link set eth1 up; ip route add default via {gateway}
         mkdir -p /system/root/.ssh; echo '{root_key}' >/system/root/.ssh/authorized_keys
         exec switch_root /system /sbin/init\n"
     );

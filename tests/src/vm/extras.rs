@@ -27,13 +27,7 @@ pub(super) fn disk_path(directory: &Path) -> PathBuf {
 /// Creates the disk in a lab's directory.
 pub(super) fn write(artifacts: &Artifacts, directory: &Path) -> Result<()> {
     let root = directory.join("extras");
-    fs::create_dir_all(&root)?;
-    for program in [artifacts.qemu(), tool("btrfs-progs", "mkfs.btrfs")?] {
-        for file in libraries_with(&program, &artifacts.libraries())?.iter().chain([&program]) {
-            let name = file.file_name().context("a library has no name")?;
-            fs::copy(file, root.join(name)).with_context(|| format!("cannot copy {}", file.display()))?;
-        }
-    }
+    copy_qemu_with(artifacts, &tool("btrfs-progs", "mkfs.btrfs")?, &root)?;
     for wanted in MODULES {
         let mut order = String::new();
         for module in modules::in_order(&artifacts.modules(Kernel::New)?, &[wanted], directory)? {
@@ -42,12 +36,23 @@ pub(super) fn write(artifacts: &Artifacts, directory: &Path) -> Result<()> {
         }
         fs::write(root.join(format!("{wanted}.order")), order)?;
     }
-    fs::write(root.join("firmware.s"), FIRMWARE_SOURCE)?;
-    run(&root, "as", &["--32", "-o", "firmware.o", "firmware.s"])?;
-    run(&root, "objcopy", &["-O", "binary", "-j", ".text", "firmware.o", "firmware.bin"])?;
     let disk = disk_path(directory).display().to_string();
     run(&root, "mkfs.ext4", &["-q", "-O", "^has_journal", "-L", "extras", "-d", ".", &disk, DISK_SIZE])?;
     Ok(fs::remove_dir_all(root)?)
+}
+
+/// Copies QEMU and another program to `root` with their libraries, and assembles the guest's firmware there.
+pub fn copy_qemu_with(artifacts: &Artifacts, other: &Path, root: &Path) -> Result<()> {
+    fs::create_dir_all(root)?;
+    for program in [artifacts.qemu(), other.to_owned()] {
+        for file in libraries_with(&program, &artifacts.libraries())?.iter().chain([&program]) {
+            let name = file.file_name().context("a library has no name")?;
+            fs::copy(file, root.join(name)).with_context(|| format!("cannot copy {}", file.display()))?;
+        }
+    }
+    fs::write(root.join("firmware.s"), FIRMWARE_SOURCE)?;
+    run(root, "as", &["--32", "-o", "firmware.o", "firmware.s"])?;
+    run(root, "objcopy", &["-O", "binary", "-j", ".text", "firmware.o", "firmware.bin"])
 }
 
 fn run(directory: &Path, program: &str, arguments: &[&str]) -> Result<()> {

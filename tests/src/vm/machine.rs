@@ -1,7 +1,7 @@
 //! A virtual machine: a QEMU process with software emulation.
 //!
 //! `eth0` is a user-mode network to the host, which has the address 10.0.2.2 and forwards some ports to the
-//! guest. `eth1` is a network with the other machines, over multicast on loopback. [`start`](Machine::start)
+//! guest. `eth1` is a network with the other machines ([`Link`]). [`start`](Machine::start)
 //! switches the machine on, [`kill`](Machine::kill) cuts its power. The kernel kills the machine when the
 //! test ends, however it ends.
 
@@ -24,8 +24,6 @@ const POLL_MS: u64 = 100;
 /// The address of `eth0`.
 pub(super) const GUEST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 15);
 
-const MEMORY_MIB: u32 = 768;
-
 /// Multicast group of the network between the machines.
 const SEGMENT_GROUP: &str = "230.0.0.1";
 
@@ -38,6 +36,15 @@ const KERNEL_ARGUMENTS: &str = "console=ttyS0 loglevel=5 panic=-1 oops=panic mit
 /// ports.
 const WITH_PARENT: [&str; 4] = ["setpriv", "--pdeathsig", "KILL", "--"];
 
+/// What `eth1` is connected to.
+#[derive(Debug, Clone)]
+pub(super) enum Link {
+    /// The multicast group with this port.
+    Segment(u16),
+    /// A tap device of this name, which exists. The machine reaches nothing through `eth0`.
+    Tap(String),
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct MachineSettings {
     /// The machine's name, which is also that of its files.
@@ -45,8 +52,8 @@ pub(super) struct MachineSettings {
     pub(super) kernel: Kernel,
     /// Forwarded ports: (on the host, in the guest).
     pub(super) forwards: Vec<(SocketAddrV4, SocketAddrV4)>,
-    /// Port of the multicast group. Without one, the machine is reachable through its forwarded ports, and reaches nothing.
-    pub(super) segment_port: Option<u16>,
+    pub(super) link: Link,
+    pub(super) memory_mib: u32,
     /// Makes the MAC addresses unique.
     pub(super) number: u8,
     /// Images of the disks from `/dev/vda` on.
@@ -124,7 +131,7 @@ impl Machine {
         }
         // The vector and string instructions of newer CPUs are slower in emulation than what they replace.
         add(&["-accel", "tcg,thread=multi", "-M", "q35", "-cpu", "qemu64,+rdrand", "-smp", "1"]);
-        add(&["-m", &MEMORY_MIB.to_string(), "-nodefaults", "-no-user-config", "-no-reboot"]);
+        add(&["-m", &settings.memory_mib.to_string(), "-nodefaults", "-no-user-config", "-no-reboot"]);
         add(&["-display", "none", "-monitor", "none"]);
         // The console is appended to, so that a new boot does not delete the previous output.
         add(&["-chardev", &format!("file,id=console,append=on,path={}", self.console_path().display())]);
@@ -136,8 +143,13 @@ impl Machine {
             "-append",
             KERNEL_ARGUMENTS,
         ]);
-        let is_alone = if settings.segment_port.is_none() { "on" } else { "off" };
-        let mut user = format!("user,id=host,restrict={is_alone}");
+        let (restrict, others) = match &settings.link {
+            Link::Segment(port) => {
+                ("off", format!("socket,mcast={SEGMENT_GROUP}:{port},localaddr=127.0.0.1"))
+            }
+            Link::Tap(name) => ("on", format!("tap,ifname={name},script=no,downscript=no")),
+        };
+        let mut user = format!("user,id=host,restrict={restrict}");
         for (outside, inside) in &settings.forwards {
             user.push_str(&format!(",hostfwd=tcp:{outside}-{inside}"));
         }
@@ -148,10 +160,8 @@ impl Machine {
             "-device",
             &format!("{NETWORK_CARD},netdev=host,mac=52:54:00:00:01:{number:02x}"),
         ]);
-        if let Some(port) = settings.segment_port {
-            add(&["-netdev", &format!("socket,id=others,mcast={SEGMENT_GROUP}:{port},localaddr=127.0.0.1")]);
-            add(&["-device", &format!("{NETWORK_CARD},netdev=others,mac=52:54:00:00:02:{number:02x}")]);
-        }
+        add(&["-netdev", &format!("{others},id=others")]);
+        add(&["-device", &format!("{NETWORK_CARD},netdev=others,mac=52:54:00:00:02:{number:02x}")]);
         let discard = if settings.can_discard { "unmap" } else { "ignore" };
         let disks = settings.disks.iter().map(|disk| (disk, "off"));
         for (index, (disk, read_only)) in

@@ -11,7 +11,7 @@ use lab::dev::Appliance;
 
 use super::artifacts::{Artifacts, Kernel};
 use super::guest::{Guest, Relay};
-use super::machine::{GUEST_ADDRESS, Machine, MachineSettings};
+use super::machine::{GUEST_ADDRESS, Link, Machine, MachineSettings};
 use super::protocol::AGENT_PORT;
 use super::target;
 
@@ -124,7 +124,8 @@ impl Maker<'_> {
             name: name.to_owned(),
             kernel,
             forwards: Vec::new(),
-            segment_port: Some(self.segment_port),
+            link: Link::Segment(self.segment_port),
+            memory_mib: 768,
             number,
             disks: Vec::new(),
             can_discard: false,

@@ -9,6 +9,7 @@
 //! - `artifacts`: the prepared files
 //! - `cpio`, `modules`, `initrd`: the initial RAM disks
 //! - `extras`: a disk with programs for single cases
+//! - [`firmware`]: the guest that migrates, and its QEMU
 //! - `directory`: the lab's directory, used by one lab at a time
 //! - `machine`: QEMU
 //! - `machines`: creates the machines of a lab
@@ -24,6 +25,7 @@ mod cpio;
 mod debian;
 mod directory;
 mod extras;
+pub mod firmware;
 mod guest;
 mod initrd;
 mod lab;
@@ -34,8 +36,8 @@ pub mod protocol;
 mod target;
 
 pub use artifacts::{Artifacts, Kernel};
-pub use debian::DebianMachine;
-pub use extras::EXTRAS;
+pub use debian::{DebianMachine, Port, Role};
+pub use extras::{EXTRAS, copy_qemu_with};
 pub use guest::{Guest, Output, Relay};
 pub use lab::{NODES, NodeOptions, VmLab};
 pub use machines::free_port;

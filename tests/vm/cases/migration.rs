@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::requests::{PATIENCE_MS, eventually_within};
-use tests::vm::{NODES, VmLab};
+use tests::vm::{NODES, VmLab, firmware};
 
 use super::outage::FAST_RECONNECT;
 use crate::qemu::Qemu;
@@ -49,18 +49,13 @@ pub(super) async fn there_and_back(lab: &mut VmLab) -> Result<()> {
     volume.delete(lab).await
 }
 
-/// The number of writes that the guest has reported in these processes, one after the other. Fails if it has reported an error,
-/// or has skipped or repeated a number.
+/// The number of writes that the guest has reported in these processes, one after the other.
 async fn completed_writes(processes: &[&Qemu]) -> Result<usize> {
     let mut report = String::new();
     for qemu in processes {
         report += &qemu.report().await?;
     }
-    let lines: Vec<_> = report.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).collect();
-    for (number, line) in lines.iter().enumerate() {
-        ensure!(*line == format!("{number:04x}"), "the guest reported {line:?} after {number} writes");
-    }
-    Ok(lines.len())
+    firmware::completed_writes(&report)
 }
 
 async fn expect_progress(processes: &[&Qemu]) -> Result<()> {

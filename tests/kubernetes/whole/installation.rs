@@ -1,0 +1,103 @@
+//! The five commands of docs/install.md, as printed, from a bare server to a pod that has written to its volume. Then what the
+//! manual recommends next: pods are kept away from the storage port, and the server requires authentication.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+use tests::tools;
+
+use super::{System, ZONE};
+use crate::cluster::{self, Cluster, NODES, VIRTUAL_NODES};
+use crate::program::{run as run_command, tree};
+
+/// The rules of docs/network-policy.md.
+const BLOCK_PODS: &str = "nft add table inet storage; nft add chain inet storage forward '{ type filter hook forward priority -10; }'
+    nft add rule inet storage forward ip daddr 10.0.0.2 tcp dport 4420 drop";
+
+pub(super) async fn run(cluster: &Cluster, system: &System) -> Result<()> {
+    prepare_workstation(cluster, system)?;
+    let commands = cluster.run_page("docs/install.md")?;
+    ensure!(commands == 5, "the page has {commands} commands");
+    cluster.shell("kubectl wait --for=condition=Ready pod/example --timeout=5m")?;
+    let written = cluster.shell("kubectl logs example")?;
+    ensure!(written.starts_with("started at ") && written.lines().count() == 1, "{written}");
+    system.server.sh(&format!("grep -rqF '{}' /srv/rds-csi/volumes", written.trim_end())).await?;
+    cluster.print(&format!("the server's pool has the pod's line `{}`", written.trim_end()));
+
+    expect_findings(cluster, &["storage-from-pods"]).await?;
+    for node in &system.nodes {
+        node.sh(BLOCK_PODS).await?;
+    }
+    install_package(cluster, system).await?;
+    expect_findings(cluster, &[]).await?;
+    for command in ["status", "nodes", "volumes"] {
+        cluster
+            .print(&format!("kubectl rds {command}\n{}", cluster.shell(&format!("kubectl rds {command}"))?));
+    }
+    cluster.shell("kubectl delete -f examples/filesystem")?;
+    cluster.all_deleted().await
+}
+
+/// Gives the shell what the page's section "Build" leaves, and root's login on the server.
+fn prepare_workstation(cluster: &Cluster, system: &System) -> Result<()> {
+    let programs = cluster.directory.join("programs");
+    fs::create_dir_all(&programs)?;
+    symlink(tools::rds_csi_of_image()?, programs.join("rds-csi"))?;
+    symlink(tools::static_rds_csi()?, programs.join("rds-csi-static"))?;
+    symlink(tools::rds_csi()?.with_file_name("kubectl-rds"), programs.join("kubectl-rds"))?;
+    let mut build = Command::new(tree().join("deploy/build"));
+    build.arg("--programs").arg(programs).arg("--output").arg(cluster.directory.join("target/install"));
+    run_command(build.arg("localhost").env("HELM", tools::helm()?).env("DPKG_DEB_COMPRESSOR_TYPE", "none"))?;
+
+    for name in ["ssh", "scp"] {
+        cluster.define_command(
+            name,
+            &format!(r#"exec /usr/bin/{name} -F '{}' "$@""#, system.server.ssh_config().display()),
+        )?;
+    }
+    // The only value beyond the page's: the kernel of the controllers' nodes has no NVMe/TCP.
+    let topology = json!({cluster::ZONE.0: ZONE});
+    cluster.define_command(
+        "helm",
+        &format!(r#"exec '{}' "$@" --set-json 'topology={topology}'"#, tools::helm()?.display()),
+    )
+}
+
+/// The package replaces the static program, while a volume is in use. Its settings then require authentication.
+async fn install_package(cluster: &Cluster, system: &System) -> Result<()> {
+    cluster.shell("scp target/install/rds-csi-server_*.deb root@10.0.0.2:server.deb")?;
+    let script = "dpkg --install server.deb
+        sed -i 's/^require_authentication = false/require_authentication = true/' /etc/rds-csi/storage-server.toml
+        grep -q '^require_authentication = true' /etc/rds-csi/storage-server.toml; rds-csi storage-server check";
+    system.server.sh(script).await?;
+    cluster.shell("kubectl exec example -- sh -ec 'date >>/data/starts; sync /data/starts'")?;
+    cluster.print("the server runs from its package, and requires authentication");
+    Ok(())
+}
+
+/// `kubectl rds check` names these checks, and no other. It retries, as the emulated machines can be too slow for a probe.
+async fn expect_findings(cluster: &Cluster, wanted: &[&str]) -> Result<()> {
+    // The disk is shared with everything else on this machine, so its speed must not decide the test.
+    let command = "kubectl rds check --output json --set controller.raft.electionMinMs=60000 || true";
+    cluster
+        .eventually(&format!("`kubectl rds check` names {wanted:?}"), async || {
+            let report: Value = serde_json::from_str(&cluster.shell(command)?)?;
+            let rows = report["checks"].as_array().into_iter().flatten();
+            let is_about_us = |row: &&Value| {
+                let nodes = row["nodes"].to_string();
+                row["status"] != "ok"
+                    && (VIRTUAL_NODES.iter().any(|node| nodes.contains(node))
+                        || !NODES.iter().any(|node| nodes.contains(node)))
+            };
+            let found = Vec::from_iter(rows.filter(is_about_us).filter_map(|row| row["check"].as_str()));
+            ensure!(found == wanted, "{report}");
+            cluster.print(&format!("{report}"));
+            Ok(())
+        })
+        .await?;
+    cluster.print(&format!("kubectl rds check names {wanted:?}"));
+    Ok(())
+}

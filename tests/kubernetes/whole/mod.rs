@@ -1,0 +1,92 @@
+//! The whole system in one piece: `tests/kubernetes/run --whole`.
+//!
+//! The cluster's three nodes run the controllers. Two more nodes and the Linux server are emulated machines with Debian, its
+//! kernel and systemd. Pods on these nodes use their volumes over real NVMe/TCP, with authentication required. Only KubeVirt's
+//! virt-handler and virt-launcher are simulated: the test starts and migrates QEMU in the launcher's pods.
+
+mod dead_node;
+mod guest;
+mod installation;
+mod load;
+mod node;
+mod volumes;
+
+use anyhow::{Context, Result};
+use tests::vm::{Artifacts, DebianMachine, Role};
+
+use crate::cluster::{Cluster, NODES, VIRTUAL_NODES};
+use crate::kubevirt::KubeVirt;
+use crate::{images, network};
+
+/// The zone of the nodes that have NVMe/TCP.
+const ZONE: &str = "nvme";
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Scenario {
+    Volumes,
+    Guest,
+    DeadNode,
+}
+
+impl Scenario {
+    pub(crate) const ALL: [Self; 3] = [Self::Volumes, Self::Guest, Self::DeadNode];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Volumes => "volumes",
+            Self::Guest => "guest",
+            Self::DeadNode => "dead-node",
+        }
+    }
+}
+
+/// The emulated machines.
+pub(crate) struct System {
+    server: DebianMachine,
+    /// Those of [`VIRTUAL_NODES`].
+    nodes: [DebianMachine; 2],
+}
+
+impl System {
+    pub(crate) async fn start(cluster: &Cluster) -> Result<Self> {
+        let artifacts = Artifacts::find()?;
+        let images = images::for_virtual_nodes(&cluster.directory.join("images"))?;
+        let number = u8::try_from(NODES.len())?;
+        let (server, first, second) = tokio::try_join!(
+            DebianMachine::start(&artifacts, "server", Role::Server, network::create_server_port()?),
+            node::join(cluster, &artifacts, VIRTUAL_NODES[0], number, &images),
+            node::join(cluster, &artifacts, VIRTUAL_NODES[1], number + 1, &images),
+        )?;
+        cluster.print("the server and 2 more nodes are ready");
+        Ok(Self { server, nodes: [first, second] })
+    }
+}
+
+pub(crate) async fn run_all(
+    cluster: &mut Cluster,
+    system: &mut System,
+    scenarios: &[Scenario],
+) -> Result<()> {
+    let mut kubevirt = KubeVirt::start(cluster).await.context("cannot start KubeVirt")?;
+    let _snapshot_controller = cluster.start_snapshot_controller()?;
+    installation::run(cluster, system).await.context("the installation")?;
+    for scenario in scenarios {
+        cluster.print(&format!("--- {}", scenario.name()));
+        let result = match scenario {
+            Scenario::Volumes => volumes::run(cluster, system).await,
+            Scenario::Guest => guest::run(cluster).await,
+            Scenario::DeadNode => dead_node::run(cluster, system).await,
+        };
+        result.with_context(|| scenario.name())?;
+        let is_tidy = async {
+            cluster.expect_running()?;
+            kubevirt.expect_running()?;
+            cluster.all_ready()?;
+            cluster.expect_permitted()?;
+            cluster.in_namespace(&["delete", "volumesnapshots,pvc", "--all", "--timeout=180s"])?;
+            cluster.all_deleted().await
+        };
+        is_tidy.await.with_context(|| format!("after {}", scenario.name()))?;
+    }
+    Ok(())
+}
