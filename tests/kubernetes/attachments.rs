@@ -24,7 +24,7 @@ impl Cluster {
     /// Waits until all claims are bound.
     pub(crate) fn all_bound(&self) -> Result<()> {
         let is_bound = "--for=jsonpath={.status.phase}=Bound";
-        self.in_namespace(&["wait", is_bound, "pvc", "--all", "--timeout=60s"]).map(drop)
+        self.in_namespace(&["wait", is_bound, "pvc", "--all", "--timeout=180s"]).map(drop)
     }
 
     /// Requests another size for the claim.

@@ -209,9 +209,12 @@ async fn disks_in_use(server: &DebianMachine) -> Result<()> {
     for (begin, words, end) in [
         ("mkswap /dev/vdb; swapon /dev/vdb", "/dev/vdb is active swap", "swapoff /dev/vdb"),
         (
-            "addpart /dev/vdb 1 2048 1000000; mkfs.xfs -q /dev/vdb1; mount /dev/vdb1 /mnt",
+            // A table with one partition of 1,048,576 sectors from sector 2,048.
+            r"put() { printf $2 | dd of=/dev/vdb bs=1 seek=$1 conv=fsync; }; put 450 '\x83\0\0\0\0\x08\0\0\0\0\x10'
+              put 510 '\x55\xaa'; udevadm settle; partx --update /dev/vdb; udevadm settle
+              mkfs.xfs -q /dev/vdb1; mount /dev/vdb1 /mnt",
             "/dev/vdb1 is mounted at /mnt",
-            "umount /mnt; udevadm settle; delpart /dev/vdb 1",
+            "umount /mnt; udevadm settle; partx --delete /dev/vdb",
         ),
         (
             "dmsetup create held --table '0 2048 linear /dev/vdb 0'",

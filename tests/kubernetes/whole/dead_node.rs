@@ -35,5 +35,6 @@ pub(super) async fn run(cluster: &Cluster, system: &mut System) -> Result<()> {
     system.nodes[0].boot().await?;
     node::wait_until_ready(cluster, dead).await?;
     cluster.kubectl(&["taint", "node", dead, &format!("{TAINT}-")])?;
+    cluster.all_ready()?;
     load::check(cluster, dead, &PLACES, &acknowledged)
 }

@@ -9,7 +9,7 @@ use crate::{images, objects};
 /// A claim, and where a pod has it. Below `/dev`, that is a block volume.
 pub(super) type Place = (&'static str, &'static str);
 
-/// They fit into the smallest volume.
+/// More than a scenario has the time to write.
 const RECORDS: u64 = 200_000;
 /// Number of records that count as progress.
 const PROGRESS: u64 = 20;

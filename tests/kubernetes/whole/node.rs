@@ -35,6 +35,8 @@ pub(super) async fn join(
     let mut kubelet = node_settings::kubelet(port.address.into(), control_plane);
     // The default of 5 min delays the detachment after a refused attachment.
     kubelet["nodeStatusReportFrequency"] = json!("10s");
+    // How soon kubelet sees that a volume has to be expanded.
+    kubelet["syncFrequency"] = json!("20s");
     let unit = format!(
         "[Unit]\nAfter=containerd.service\n[Install]\nWantedBy=multi-user.target\n[Service]\nRestart=always\n\
          ExecStart=/usr/local/bin/kubelet --config=/etc/kubelet.json --kubeconfig=/etc/kubelet.conf --node-ip={} \

@@ -91,7 +91,7 @@ async fn grow(cluster: &Cluster) -> Result<()> {
         cluster.expand(claim, &format!("{GROWN_MIB}Mi")).await?;
     }
     let script =
-        "df -m /ext4 /xfs | awk 'NR > 1 { print $2 }'; echo $(($(blockdev --getsize64 /dev/disk) >> 20))";
+        "df -Pm /ext4 /xfs | awk 'NR > 1 { print $2 }'; echo $(($(blockdev --getsize64 /dev/disk) >> 20))";
     cluster
         .eventually("the pod sees larger volumes", async || {
             let sizes = cluster.execute("writer", script)?;

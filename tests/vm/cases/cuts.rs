@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use backend::BackendError;
 use state_machine::{NodeId, Nqn, VolumeId};
-use tests::ctl::ctl_ok;
+use tests::ctl::ctl_eventually_ok;
 use tests::requests::{PATIENCE_MS, eventually};
 use tests::server;
 use tests::vm::{NODES, VmLab};
@@ -39,7 +39,8 @@ pub(super) async fn while_writing(lab: &mut VmLab) -> Result<()> {
         bystander.spawn("other-io", &["sh", "-euc", OTHER_IO, &volume.data()]).await?;
         let writer = Writer::start(lab, node, &volume).await?;
 
-        ctl_ok(lab.cluster(), &["detach", &volume.id, node, "--cut", "--yes"]).await?;
+        // The command waits only some seconds for the proof, and succeeds once that is there.
+        ctl_eventually_ok(lab.cluster(), &["detach", &volume.id, node, "--cut", "--yes"]).await?;
         let next = writer.acknowledged().await?;
         let at_proof = checksum_on_server(lab, &volume, next).await?;
         writer.expect_failure().await?;
