@@ -671,6 +671,8 @@ spec:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path=/var/lib/kubelet/plugins/rds.csi.srvlab.io/csi.sock
             - --http-endpoint=127.0.0.1:19807
+            # It exits if the plugin answers later than this, which by default is 1 s.
+            - --timeout=30s
           ports:
             - {name: registrar, containerPort: 19807, protocol: TCP}
           livenessProbe:

@@ -48,6 +48,8 @@
     - --csi-address=/csi/csi.sock
     - --kubelet-registration-path={{ .Values.node.kubeletDirectory }}/plugins/{{ include "rds-csi.driver" . }}/csi.sock
     - --http-endpoint=127.0.0.1:{{ include "rds-csi.nodePort" (dict "root" . "name" "registrar") }}
+    # It exits if the plugin answers later than this, which by default is 1 s.
+    - --timeout=30s
   ports:
     - {name: registrar, containerPort: {{ include "rds-csi.nodePort" (dict "root" . "name" "registrar") }}, protocol: TCP}
   livenessProbe:
