@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, path};
+use crate::cluster::{Cluster, WAIT, path};
 use crate::driver;
 
 const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
@@ -24,7 +24,7 @@ impl Cluster {
     /// Waits until all claims are bound.
     pub(crate) fn all_bound(&self) -> Result<()> {
         let is_bound = "--for=jsonpath={.status.phase}=Bound";
-        self.in_namespace(&["wait", is_bound, "pvc", "--all", "--timeout=180s"]).map(drop)
+        self.in_namespace(&["wait", is_bound, "pvc", "--all", WAIT]).map(drop)
     }
 
     /// Requests another size for the claim.

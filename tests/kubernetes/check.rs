@@ -22,7 +22,7 @@ const CDI: &str = "cdis.cdi.kubevirt.io";
 const LABEL: &str = "--selector=rds.csi.srvlab.io/check";
 const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 /// The disk is shared with everything else on this machine, so its speed must not decide the test.
-const ANY_DISK: &str = "--set controller.raft.electionMinMs=60000";
+pub(crate) const ANY_DISK: &str = "--set controller.raft.electionMinMs=60000";
 
 /// A check, its status, and words of its nodes, message or remedy.
 type Named<'a> = (&'a str, &'a str, &'a str);

@@ -33,10 +33,12 @@ pub(crate) const ZONE: (&str, &str) = ("topology.kubernetes.io/zone", "a");
 pub(crate) const SSH_PORT: u16 = 2222;
 pub(crate) const VOLUME_PATH: &str = "/storage-pool/kubernetes";
 /// Time limit for results that depend on retries of kubelet, the sidecars and controllers.
-const RETRY_MS: u64 = 180_000;
+const RETRY_MS: u64 = 540_000;
+/// The same for kubectl. Both only end what hangs: an emulated node needs minutes for a pod.
+pub(crate) const WAIT: &str = "--timeout=540s";
 
-/// Time limit for a command. No command waits longer for something than 180 s.
-const COMMAND_S: u64 = 240;
+/// Time limit for a command, beyond [`WAIT`].
+pub(crate) const COMMAND_S: u64 = 600;
 
 /// The simulated pool's size: 8 TiB.
 const POOL_BYTES: u64 = 8 << 40;
@@ -148,13 +150,13 @@ impl Cluster {
     /// Waits until the pod is ready.
     pub(crate) fn pod_ready(&self, name: &str) -> Result<()> {
         let pod = format!("pod/{name}");
-        self.in_namespace(&["wait", "--for=condition=Ready", &pod, "--timeout=180s"]).map(drop)
+        self.in_namespace(&["wait", "--for=condition=Ready", &pod, WAIT]).map(drop)
     }
 
     /// Deletes a pod, and waits until all volumes are detached.
     pub(crate) async fn stop_pod(&self, name: &str) -> Result<()> {
         let begun = Instant::now();
-        self.in_namespace(&["delete", "pod", name, "--timeout=180s"])?;
+        self.in_namespace(&["delete", "pod", name, WAIT])?;
         self.all_detached().await?;
         self.print(&format!(
             "the volumes of {name} are detached {} after its deletion",

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tests::tools;
 
-use crate::cluster::{Cluster, NODES, SSH_PORT, VOLUME_PATH};
+use crate::cluster::{Cluster, NODES, SSH_PORT, VOLUME_PATH, WAIT};
 use crate::images;
 use crate::machine::Machine;
 use crate::network;
@@ -125,7 +125,7 @@ impl Cluster {
 
     /// Waits until all pods of a part of the driver are current and ready.
     pub(crate) fn rollout(&self, set: &str) -> Result<()> {
-        self.in_release(&["rollout", "status", set, "--timeout=180s"]).map(drop)
+        self.in_release(&["rollout", "status", set, WAIT]).map(drop)
     }
 
     /// Waits until all parts of the driver are current and ready.

@@ -8,7 +8,7 @@ use std::{env, fs};
 use anyhow::{Context, Result, ensure};
 use tests::tools;
 
-use crate::cluster::{Cluster, elapsed_since};
+use crate::cluster::{COMMAND_S, Cluster, elapsed_since};
 use crate::program::{built, run, tree};
 
 /// A page's comments `<!-- END prints TEXT -->`: the output of each command that ends with END has to contain TEXT.
@@ -65,7 +65,9 @@ impl Cluster {
             std::os::unix::fs::symlink(tree().join("examples"), self.directory.join("examples"))?;
         }
         let mut shell = Command::new("timeout");
-        shell.args(["600", "bash", "-o", "pipefail", "-ec", line]).current_dir(&self.directory);
+        shell
+            .args([&COMMAND_S.to_string(), "bash", "-o", "pipefail", "-ec", line])
+            .current_dir(&self.directory);
         run(shell.env("PATH", path).env("KUBECONFIG", self.control_plane.administrator()))
     }
 }

@@ -5,12 +5,13 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tests::tools;
 
 use super::{System, ZONE};
-use crate::cluster::{self, Cluster, NODES, VIRTUAL_NODES};
+use crate::check::ANY_DISK;
+use crate::cluster::{self, Cluster, WAIT};
 use crate::program::{run as run_command, tree};
 
 /// The rules of docs/network-policy.md.
@@ -21,18 +22,18 @@ pub(super) async fn run(cluster: &Cluster, system: &System) -> Result<()> {
     prepare_workstation(cluster, system)?;
     let commands = cluster.run_page("docs/install.md")?;
     ensure!(commands == 5, "the page has {commands} commands");
-    cluster.shell("kubectl wait --for=condition=Ready pod/example --timeout=5m")?;
+    cluster.kubectl(&["wait", "--for=condition=Ready", "pod/example", WAIT])?;
     let written = cluster.shell("kubectl logs example")?;
     ensure!(written.starts_with("started at ") && written.lines().count() == 1, "{written}");
     system.server.sh(&format!("grep -rqF '{}' /srv/rds-csi/volumes", written.trim_end())).await?;
     cluster.print(&format!("the server's pool has the pod's line `{}`", written.trim_end()));
 
-    expect_findings(cluster, &["storage-from-pods"]).await?;
+    expect_findings(cluster, &["storage-from-pods"])?;
     for node in &system.nodes {
         node.sh(BLOCK_PODS).await?;
     }
     install_package(cluster, system).await?;
-    expect_findings(cluster, &[]).await?;
+    expect_findings(cluster, &[])?;
     for command in ["status", "nodes", "volumes"] {
         cluster
             .print(&format!("kubectl rds {command}\n{}", cluster.shell(&format!("kubectl rds {command}"))?));
@@ -78,26 +79,16 @@ async fn install_package(cluster: &Cluster, system: &System) -> Result<()> {
     Ok(())
 }
 
-/// `kubectl rds check` names these checks, and no other. It retries, as the emulated machines can be too slow for a probe.
-async fn expect_findings(cluster: &Cluster, wanted: &[&str]) -> Result<()> {
-    // The disk is shared with everything else on this machine, so its speed must not decide the test.
-    let command = "kubectl rds check --output json --set controller.raft.electionMinMs=60000 || true";
-    cluster
-        .eventually(&format!("`kubectl rds check` names {wanted:?}"), async || {
-            let report: Value = serde_json::from_str(&cluster.shell(command)?)?;
-            let rows = report["checks"].as_array().into_iter().flatten();
-            let is_about_us = |row: &&Value| {
-                let nodes = row["nodes"].to_string();
-                row["status"] != "ok"
-                    && (VIRTUAL_NODES.iter().any(|node| nodes.contains(node))
-                        || !NODES.iter().any(|node| nodes.contains(node)))
-            };
-            let found = Vec::from_iter(rows.filter(is_about_us).filter_map(|row| row["check"].as_str()));
-            ensure!(found == wanted, "{report}");
-            cluster.print(&format!("{report}"));
-            Ok(())
-        })
-        .await?;
+/// `kubectl rds check` names these checks, and no other.
+fn expect_findings(cluster: &Cluster, wanted: &[&str]) -> Result<()> {
+    let printed =
+        cluster.shell(&format!("kubectl rds check --output json --timeout 500 {ANY_DISK} || true"))?;
+    let report: Value = serde_json::from_str(&printed)?;
+    let rows = report["checks"].as_array().context("no checks")?;
+    let found = Vec::from_iter(
+        rows.iter().filter(|row| row["status"] != "ok").filter_map(|row| row["check"].as_str()),
+    );
+    ensure!(found == wanted, "{report}");
     cluster.print(&format!("kubectl rds check names {wanted:?}"));
     Ok(())
 }

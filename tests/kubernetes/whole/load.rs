@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, WAIT};
 use crate::{images, objects};
 
 /// A claim, and where a pod has it. Below `/dev`, that is a block volume.
@@ -84,5 +84,5 @@ pub(super) fn check(cluster: &Cluster, node: &str, places: &[Place], counts: &[u
         let printed = cluster.execute("checker", &format!("vm-agent check {} {count}", file(*place)))?;
         cluster.print(&format!("{} on {node}: {}", place.0, printed.trim_end()));
     }
-    cluster.in_namespace(&["delete", "pod", "checker", "--timeout=180s"]).map(drop)
+    cluster.in_namespace(&["delete", "pod", "checker", WAIT]).map(drop)
 }

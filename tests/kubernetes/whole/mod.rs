@@ -14,7 +14,7 @@ mod volumes;
 use anyhow::{Context, Result};
 use tests::vm::{Artifacts, DebianMachine, Role};
 
-use crate::cluster::{Cluster, NODES, VIRTUAL_NODES};
+use crate::cluster::{Cluster, NODES, VIRTUAL_NODES, WAIT};
 use crate::kubevirt::KubeVirt;
 use crate::{images, network};
 
@@ -83,7 +83,7 @@ pub(crate) async fn run_all(
             kubevirt.expect_running()?;
             cluster.all_ready()?;
             cluster.expect_permitted()?;
-            cluster.in_namespace(&["delete", "volumesnapshots,pvc", "--all", "--timeout=180s"])?;
+            cluster.in_namespace(&["delete", "volumesnapshots,pvc", "--all", WAIT])?;
             cluster.all_deleted().await
         };
         is_tidy.await.with_context(|| format!("after {}", scenario.name()))?;

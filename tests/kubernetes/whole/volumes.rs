@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::System;
 use super::load::{self, Place, Writer};
-use crate::cluster::{Cluster, NAMESPACE, VIRTUAL_NODES, elapsed_since};
+use crate::cluster::{Cluster, NAMESPACE, VIRTUAL_NODES, WAIT, elapsed_since};
 use crate::{driver, objects};
 
 const PLACES: [Place; 3] = [("ext4", "/ext4"), ("xfs", "/xfs"), ("block", "/dev/disk")];
@@ -35,7 +35,7 @@ pub(super) async fn run(cluster: &Cluster, system: &mut System) -> Result<()> {
         "pod",
         plugin,
         &format!("--field-selector=spec.nodeName={home}"),
-        "--timeout=180s",
+        WAIT,
     ])?;
     cluster.all_ready()?;
     writer.progress(cluster).await.context("after the plugin was replaced")?;
@@ -79,7 +79,7 @@ fn snapshot(cluster: &Cluster) -> Result<()> {
         "--for=jsonpath={.status.readyToUse}=true",
         "volumesnapshots",
         "--all",
-        "--timeout=180s",
+        WAIT,
     ])?;
     cluster.print(&format!("3 snapshots of volumes in use are ready after {}", elapsed_since(begun)));
     Ok(())
