@@ -1,7 +1,7 @@
 //! End-to-end tests with a cluster of real processes: they use its sockets and signals, and the simulated
 //! appliance's state.
 //!
-//! Each test has its own cluster with the fake fabric. Only `names` needs root.
+//! Each test has its own cluster with the fake fabric. Those that create a mount namespace need root.
 //! - `program`: command line, settings and a scenario
 //! - `input`: malformed requests
 //! - `memory`: input that is made to fill the memory
@@ -16,7 +16,9 @@
 //! - `drill`: the command that measures a change of leader; lists in pages
 //! - `status_page`: the page in Chromium, which `browser` drives
 //! - `view`: claims and VMs by name, space, nodes and I/O in `ctl` and the metrics; the samples of `dev`
-//! - `package`: the program from the Debian package
+//! - `package`, `installed_package`: the Debian package, unpacked and installed
+//! - `setup`: the plan and the refusals of `storage-server setup`
+//! - `image`: the files of the container image
 //! - `certificates`: certificates in Secrets, and a cluster that uses them
 //! - `rotation`: certificates and their authority are replaced at run time
 //! - `names`: replicas whose DNS names do not resolve yet
@@ -45,7 +47,9 @@ mod executor;
 mod exports;
 mod hand_over;
 mod hotplug;
+mod image;
 mod input;
+mod installed_package;
 mod kubernetes;
 mod linux;
 mod memory;
@@ -64,6 +68,7 @@ mod restarts;
 mod roles;
 mod rotation;
 mod sessions;
+mod setup;
 mod snapshots;
 mod status_page;
 mod topology;

@@ -1,4 +1,4 @@
-//! The Debian package, unpacked outside the checkout. `tests/csi/package.rs` tests its installation.
+//! The Debian package, unpacked outside the checkout. `installed_package` tests its installation.
 
 use std::process::Command;
 

@@ -5,11 +5,11 @@
 //! with block volumes. No spec is excluded. The test fails if a spec was skipped for any reason other than a
 //! capability that the driver does not advertise. Afterwards there must be no disk, file, loop device or
 //! mount left.
+//!
+//! No test of this program may create a mount namespace. That would copy the mounts of the other tests, and the node plugin does
+//! not disconnect a volume that is mounted in any namespace.
 
-mod image;
 mod leftovers;
-mod package;
-mod setup;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

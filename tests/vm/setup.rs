@@ -1,5 +1,5 @@
 //! `rds-csi storage-server setup` on Debian with systemd, over SSH: `tests/long setup` runs it. It needs root, for a network
-//! namespace in which the machine has the manual's address. `tests/csi/setup.rs` has the refusals that need no machine.
+//! namespace in which the machine has the manual's address. `tests/cluster/setup.rs` has the refusals that need no machine.
 
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;

@@ -11,6 +11,7 @@ use proto::csi::v1::VolumeCapability;
 use proto::csi::v1::volume_capability::access_mode::Mode;
 use proto::csi::v1::volume_usage::Unit;
 use tempfile::TempDir;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Code, Status};
 
 use crate::common::gateway::{Gateway, Received};
@@ -22,6 +23,10 @@ use crate::common::{TestNode, config, directory, refused, wait_for};
 /// Size of the volume, in bytes: more than the minimum of mkfs.xfs. The file is sparse.
 const VOLUME_BYTES: u64 = 512 << 20;
 
+/// Each [`Machine`] holds one turn, and one that runs alone holds all.
+static TURNS: Semaphore = Semaphore::const_new(ALL_TURNS as usize);
+const ALL_TURNS: u32 = 1_024;
+
 /// A node with the loop fabric.
 pub(crate) struct Machine {
     pub(crate) node: TestNode,
@@ -30,6 +35,8 @@ pub(crate) struct Machine {
     pub(crate) staging: PathBuf,
     pub(crate) target: PathBuf,
     leftovers: Leftovers,
+    /// Last, so that it is dropped after the mounts are gone.
+    _turns: SemaphorePermit<'static>,
 }
 
 /// Removes the mounts, loop devices and files of a failed test.
@@ -54,6 +61,16 @@ impl Drop for Leftovers {
 
 impl Machine {
     pub(crate) async fn start() -> Self {
+        Self::start_with_turns(1).await
+    }
+
+    /// For a test that creates a mount namespace: its copies of the mounts of other tests would keep their volumes in use.
+    async fn start_alone() -> Self {
+        Self::start_with_turns(ALL_TURNS).await
+    }
+
+    async fn start_with_turns(count: u32) -> Self {
+        let turns = TURNS.acquire_many(count).await.unwrap();
         assert!(is_root(), "these tests make loop devices and mounts: run them as root");
         let (guard, directory) = directory();
         let gateway = Gateway::start().await;
@@ -67,7 +84,7 @@ impl Machine {
         let (staging, target) = (directory.join("staging"), directory.join("target"));
         fs::create_dir(&staging).unwrap();
         let leftovers = Leftovers { directory, image: image.clone(), _guard: guard };
-        Self { node, gateway, image, staging, target, leftovers }
+        Self { node, gateway, image, staging, target, leftovers, _turns: turns }
     }
 
     pub(crate) async fn stage(&mut self, capability: &VolumeCapability) -> Result<(), Status> {
@@ -316,16 +333,11 @@ async fn a_file_system_in_use_stays_staged() {
 #[tokio::test]
 #[ignore = "needs root or file system tools: tests/all runs it"]
 async fn a_mount_in_another_namespace_keeps_it_connected() {
-    let mut machine = Machine::start().await;
+    let mut machine = Machine::start_alone().await;
     machine.stage(&writer("ext4")).await.unwrap();
-    // The process gets a copy of all mounts, and unmounts those of other tests, whose volumes it would keep
-    // in use. It prints a line when it is ready, and ends when its input is closed.
-    let script = "cut -d' ' -f5 /proc/self/mountinfo | grep \"^$1/\" | grep -v \"^$2/\" | xargs -r umount --lazy; \
-                  echo here; read line";
-    let own = &machine.leftovers.directory;
+    // The process prints a line when it has its copy of the mount, and ends when its input is closed.
     let mut other = Command::new("unshare")
-        .args(["--mount", "sh", "-c", script, "sh"])
-        .args([own.parent().unwrap(), own.as_path()])
+        .args(["--mount", "sh", "-c", "echo here; read line"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
