@@ -632,15 +632,17 @@ spec:
               value: "info"
           ports:
             - {name: metrics, containerPort: 9809, protocol: TCP}
+          # The probes that restart a container are patient: a restart does not help a node that is short of CPU.
           startupProbe:
             httpGet: {path: /healthz, port: metrics}
             periodSeconds: 2
+            timeoutSeconds: 15
             failureThreshold: 30
           # Served by the livenessprobe sidecar, which calls Probe on the CSI socket and listens on 127.0.0.1 only.
           livenessProbe:
             httpGet: {host: 127.0.0.1, path: /healthz, port: 19808}
             periodSeconds: 10
-            timeoutSeconds: 5
+            timeoutSeconds: 20
             failureThreshold: 6
           # Ready once the node is registered with the controllers.
           readinessProbe:
@@ -679,7 +681,7 @@ spec:
             httpGet: {host: 127.0.0.1, path: /healthz, port: registrar}
             initialDelaySeconds: 10
             periodSeconds: 30
-            timeoutSeconds: 5
+            timeoutSeconds: 20
           securityContext:
             # Only root may use the sockets.
             runAsUser: 0
@@ -705,7 +707,7 @@ spec:
           args:
             - --csi-address=/csi/csi.sock
             - --http-endpoint=127.0.0.1:19808
-            - --probe-timeout=3s
+            - --probe-timeout=15s
           ports:
             - {name: healthz, containerPort: 19808, protocol: TCP}
           securityContext:

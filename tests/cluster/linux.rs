@@ -122,23 +122,35 @@ async fn a_running_login_follows_the_settings_file() -> Result<()> {
     .await
 }
 
-#[tokio::test]
-async fn the_controllers_learn_why_the_program_on_the_server_does_not_work() -> Result<()> {
+/// Runs `script` in place of the server's program. The controllers' error has to name `cause`.
+async fn expect_cause(script: String, cause: &str) -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let (key, settings) = (directory.path().join("key"), directory.path().join("settings"));
+    let key = directory.path().join("key");
     let host_keys = vec![generate_client_key(&key)?];
     let config = ApplianceConfig::new(HostAddress::parse("127.0.0.1")?, key, host_keys);
-    fs::write(&settings, "directory = '/no/pool'\nsimulated_nvmet = '/no/target'")?;
-    let serve = format!("storage-server serve --config '{}'", settings.display());
-    for (script, cause) in [
-        (format!("'{}' {serve}", tools::released("bf9d5ca")?.display()), "rds-csi on the server is too old"),
-        (format!("'{}' {serve}", tools::rds_csi()?.display()), "/no/pool is not a directory"),
-        ("echo rds-csi storage-server 0".to_owned(), "install the same version"),
-    ] {
-        let command = vec!["sh".to_owned(), "-c".to_owned(), script];
-        let config = ApplianceConfig { kind: ApplianceKind::Linux, command, ..config.clone() };
-        let refused = backend::open(config, |_, _| ())?.confirm_cuts().await;
-        ensure!(format!("{refused:?}").contains(cause), "{refused:?}");
-    }
+    let command = vec!["sh".to_owned(), "-c".to_owned(), script];
+    let config = ApplianceConfig { kind: ApplianceKind::Linux, command, ..config };
+    let refused = backend::open(config, |_, _| ())?.confirm_cuts().await;
+    ensure!(format!("{refused:?}").contains(cause), "{refused:?}");
     Ok(())
+}
+
+#[tokio::test]
+async fn the_controllers_learn_why_the_program_on_the_server_does_not_work() -> Result<()> {
+    let settings = tempfile::NamedTempFile::new()?;
+    fs::write(&settings, "directory = '/no/pool'\nsimulated_nvmet = '/no/target'")?;
+    let (program, settings) = (tools::rds_csi()?, settings.path().display());
+    let serve = format!("'{}' storage-server serve --config '{settings}'", program.display());
+    expect_cause(serve, "/no/pool is not a directory").await?;
+    expect_cause("echo rds-csi storage-server 0".to_owned(), "install the same version").await
+}
+
+mod long_run {
+    use super::{Result, expect_cause, tools};
+
+    #[tokio::test]
+    async fn the_first_release_on_the_server_is_named_as_too_old() -> Result<()> {
+        let serve = format!("'{}' storage-server serve", tools::released("bf9d5ca")?.display());
+        expect_cause(serve, "rds-csi on the server is too old").await
+    }
 }

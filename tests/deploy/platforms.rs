@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 
 use crate::chart::{KUBERNETES, expect_refusal, helm, objects_of, render, template_flags};
-use crate::objects::{Objects, list, name, text};
+use crate::objects::{Objects, Workload, list, name, text};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
@@ -179,5 +179,27 @@ fn on_openshift_each_pod_may_use_only_the_constraints_that_it_needs() {
         let usable: Vec<_> = rules.flat_map(|rule| list(rule, "resourceNames")).collect();
         let needed = if workload.is_node() { "privileged" } else { "nonroot-v2" };
         assert_eq!(usable, [needed], "{}", name(workload.object));
+    }
+}
+
+#[test]
+fn a_slow_answer_restarts_no_container_of_a_node() {
+    const PATIENCE_S: u64 = 15;
+    let objects = render("minimal");
+    let node = objects.workloads().into_iter().find(Workload::is_node).expect("the nodes' pod");
+    for container in node.containers() {
+        for probe in ["startupProbe", "livenessProbe"].iter().filter_map(|name| container.get(name)) {
+            assert!(
+                probe["timeoutSeconds"].as_u64() >= Some(PATIENCE_S),
+                "{}: {probe}",
+                node.place(container)
+            );
+        }
+    }
+    for flag in ["--timeout=", "--probe-timeout="] {
+        let mut arguments = node.containers().flat_map(|container| list(container, "args"));
+        let seconds =
+            arguments.find_map(|word| word.as_str()?.strip_prefix(flag)?.strip_suffix('s')?.parse().ok());
+        assert!(seconds >= Some(PATIENCE_S), "{flag}{seconds:?}");
     }
 }

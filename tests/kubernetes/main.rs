@@ -163,8 +163,11 @@ impl Arguments {
         Ok(found)
     }
 
-    /// Those of `all` whose names have one of the words.
+    /// Those of `all` whose names have one of the words. The word `installation` alone selects none.
     fn select<T: Copy>(&self, all: &[T], name: fn(T) -> &'static str) -> Result<Vec<T>> {
+        if self.words == ["installation"] {
+            return Ok(Vec::new());
+        }
         let is_selected = |one: &T| {
             self.words.is_empty() || self.words.iter().any(|word| name(*one).contains(word.as_str()))
         };
@@ -182,8 +185,8 @@ async fn main() -> ExitCode {
     let seconds = begun.elapsed().as_secs_f64();
     match outcome {
         Ok(scenarios) => {
-            let scenarios = scenarios.join(", ");
-            println!("tests/kubernetes: passed in {seconds:.0} s: the installation, {scenarios}");
+            let parts = [&["the installation"], &scenarios[..]].concat().join(", ");
+            println!("tests/kubernetes: passed in {seconds:.0} s: {parts}");
             ExitCode::SUCCESS
         }
         Err(error) => {

@@ -17,12 +17,14 @@
 //! `prepare` builds the released programs. The modules:
 //! - `files`: unpacks and compares the files
 //! - `linux`: the data of 0.2.0 opens, and its programs are replaced under load
+//! - `long_run`: the programs of 0.1.0 are replaced under load
 //! - `opens`: the new program opens released data
 //! - `settings`: released settings and chart values are accepted
-//! - `upgrade`: released and new programs in one cluster
+//! - `upgrade`: the steps of these replacements
 
 mod files;
 mod linux;
+mod long_run;
 mod opens;
 mod settings;
 mod upgrade;

@@ -40,7 +40,9 @@ fn built(name: &str) -> Result<PathBuf> {
 /// The released `rds-csi` of `commit`.
 pub fn released(commit: &str) -> Result<PathBuf> {
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("tools");
-    existing(tools.join(commit).join("rds-csi"))
+    let program = tools.join(commit).join("rds-csi");
+    ensure!(program.is_file(), "{} is missing: run tests/released/prepare", program.display());
+    Ok(program)
 }
 
 pub fn csi_sanity() -> Result<PathBuf> {

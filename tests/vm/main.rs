@@ -41,7 +41,7 @@ const MEASURED: &[Step] = &[Step::Connected, Step::Probed, Step::Formatted, Step
 async fn main() -> ExitCode {
     let (flags, words): (Vec<String>, Vec<String>) =
         std::env::args().skip(1).partition(|word| word.starts_with('-'));
-    if flags.iter().any(|flag| flag == "--skip") && words == ["virtual-machines"] {
+    if flags.iter().any(|flag| flag == "--skip") && words.iter().any(|word| word == "virtual-machines") {
         return ExitCode::SUCCESS;
     }
     // Other flags of cargo's test harness are ignored.

@@ -18,7 +18,7 @@ use crate::program::{run as run_command, tree};
 const BLOCK_PODS: &str = "nft add table inet storage; nft add chain inet storage forward '{ type filter hook forward priority -10; }'
     nft add rule inet storage forward ip daddr 10.0.0.2 tcp dport 4420 drop";
 
-pub(super) async fn run(cluster: &Cluster, system: &System) -> Result<()> {
+pub(super) async fn five_commands(cluster: &Cluster, system: &System) -> Result<()> {
     prepare_workstation(cluster, system)?;
     let commands = cluster.run_page("docs/install.md")?;
     ensure!(commands == 5, "the page has {commands} commands");
@@ -27,17 +27,21 @@ pub(super) async fn run(cluster: &Cluster, system: &System) -> Result<()> {
     ensure!(written.starts_with("started at ") && written.lines().count() == 1, "{written}");
     system.server.sh(&format!("grep -rqF '{}' /srv/rds-csi/volumes", written.trim_end())).await?;
     cluster.print(&format!("the server's pool has the pod's line `{}`", written.trim_end()));
+    for command in ["status", "nodes", "volumes"] {
+        cluster
+            .print(&format!("kubectl rds {command}\n{}", cluster.shell(&format!("kubectl rds {command}"))?));
+    }
+    Ok(())
+}
 
+/// Follows [`five_commands`], and deletes its pod.
+pub(super) async fn secure(cluster: &Cluster, system: &System) -> Result<()> {
     expect_findings(cluster, &["storage-from-pods"])?;
     for node in &system.nodes {
         node.sh(BLOCK_PODS).await?;
     }
     install_package(cluster, system).await?;
     expect_findings(cluster, &[])?;
-    for command in ["status", "nodes", "volumes"] {
-        cluster
-            .print(&format!("kubectl rds {command}\n{}", cluster.shell(&format!("kubectl rds {command}"))?));
-    }
     cluster.shell("kubectl delete -f examples/filesystem")?;
     cluster.all_deleted().await
 }

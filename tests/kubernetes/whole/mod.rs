@@ -69,7 +69,10 @@ pub(crate) async fn run_all(
 ) -> Result<()> {
     let mut kubevirt = KubeVirt::start(cluster).await.context("cannot start KubeVirt")?;
     let _snapshot_controller = cluster.start_snapshot_controller()?;
-    installation::run(cluster, system).await.context("the installation")?;
+    installation::five_commands(cluster, system).await.context("the installation")?;
+    if !scenarios.is_empty() {
+        installation::secure(cluster, system).await.context("the steps after the installation")?;
+    }
     for scenario in scenarios {
         cluster.print(&format!("--- {}", scenario.name()));
         let result = match scenario {

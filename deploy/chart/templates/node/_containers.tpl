@@ -13,15 +13,17 @@
       value: {{ .Values.node.log | quote }}
   ports:
     - {name: metrics, containerPort: {{ include "rds-csi.nodePort" (dict "root" . "name" "metrics") }}, protocol: TCP}
+  # The probes that restart a container are patient: a restart does not help a node that is short of CPU.
   startupProbe:
     httpGet: {path: /healthz, port: metrics}
     periodSeconds: 2
+    timeoutSeconds: 15
     failureThreshold: 30
   # Served by the livenessprobe sidecar, which calls Probe on the CSI socket and listens on 127.0.0.1 only.
   livenessProbe:
     httpGet: {host: 127.0.0.1, path: /healthz, port: {{ include "rds-csi.nodePort" (dict "root" . "name" "livenessProbe") }}}
     periodSeconds: 10
-    timeoutSeconds: 5
+    timeoutSeconds: 20
     failureThreshold: 6
   # Ready once the node is registered with the controllers.
   readinessProbe:
@@ -56,7 +58,7 @@
     httpGet: {host: 127.0.0.1, path: /healthz, port: registrar}
     initialDelaySeconds: 10
     periodSeconds: 30
-    timeoutSeconds: 5
+    timeoutSeconds: 20
   securityContext:
     # Only root may use the sockets.
     runAsUser: 0
@@ -74,7 +76,7 @@
   args:
     - --csi-address=/csi/csi.sock
     - --http-endpoint=127.0.0.1:{{ include "rds-csi.nodePort" (dict "root" . "name" "livenessProbe") }}
-    - --probe-timeout=3s
+    - --probe-timeout=15s
   ports:
     - {name: healthz, containerPort: {{ include "rds-csi.nodePort" (dict "root" . "name" "livenessProbe") }}, protocol: TCP}
   securityContext:
