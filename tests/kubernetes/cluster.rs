@@ -33,12 +33,12 @@ pub(crate) const ZONE: (&str, &str) = ("topology.kubernetes.io/zone", "a");
 pub(crate) const SSH_PORT: u16 = 2222;
 pub(crate) const VOLUME_PATH: &str = "/storage-pool/kubernetes";
 /// Time limit for results that depend on retries of kubelet, the sidecars and controllers.
-const RETRY_MS: u64 = 540_000;
+const RETRY_MS: u64 = 900_000;
 /// The same for kubectl. Both only end what hangs: an emulated node needs minutes for a pod.
-pub(crate) const WAIT: &str = "--timeout=540s";
+pub(crate) const WAIT: &str = "--timeout=900s";
 
 /// Time limit for a command, beyond [`WAIT`].
-pub(crate) const COMMAND_S: u64 = 600;
+pub(crate) const COMMAND_S: u64 = 1_200;
 
 /// The simulated pool's size: 8 TiB.
 const POOL_BYTES: u64 = 8 << 40;
@@ -179,6 +179,19 @@ impl Cluster {
     /// Retries `check` until it succeeds.
     pub(crate) async fn eventually<T>(&self, what: &str, check: impl AsyncFnMut() -> Result<T>) -> Result<T> {
         eventually_within(RETRY_MS, what, check).await
+    }
+
+    /// The same for a check that keeps an emulated node busy, which therefore gets a pause before each attempt.
+    pub(crate) async fn eventually_slowly<T>(
+        &self,
+        what: &str,
+        mut check: impl AsyncFnMut() -> Result<T>,
+    ) -> Result<T> {
+        self.eventually(what, async || {
+            tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+            check().await
+        })
+        .await
     }
 
     pub(crate) fn start_snapshot_controller(&self) -> Result<Program> {

@@ -46,7 +46,7 @@ impl KubeVirt {
         cluster.api.patch(&path, &json!({"status": {"phase": "Deployed"}})).await?;
 
         let token =
-            cluster.kubectl(&["--namespace", KUBEVIRT, "create", "token", ACCOUNT, "--duration=2h"])?;
+            cluster.kubectl(&["--namespace", KUBEVIRT, "create", "token", ACCOUNT, "--duration=5h"])?;
         let api = cluster.api.with_token(token.trim());
         let kubeconfig = cluster.directory.join("virt-controller.conf");
         let control_plane = &cluster.control_plane;

@@ -52,7 +52,7 @@ use cluster::Cluster;
 use kubevirt::KubeVirt;
 
 /// Time limit of the run.
-const RUN_LIMIT_S: u64 = 7_200;
+const RUN_LIMIT_S: u64 = 14_400;
 
 #[derive(Debug, Clone, Copy)]
 enum Scenario {

@@ -94,7 +94,7 @@ impl<'a> Qemu<'a> {
     async fn progress(&self, before: &str) -> Result<usize> {
         let completed = || firmware::completed_writes(&format!("{before}{}", self.report()?));
         let wanted = completed()? + WRITES;
-        let settled = self.cluster.eventually("the guest writes", async || {
+        let settled = self.cluster.eventually_slowly("the guest writes", async || {
             let found = completed();
             ensure!(!matches!(found, Ok(count) if count < wanted), "{found:?} of {wanted}");
             Ok(found)

@@ -51,7 +51,7 @@ impl Writer<'_> {
     /// Waits until each volume has taken more records, and returns how many each has acknowledged. An error of a write fails it.
     pub(super) async fn progress(&self, cluster: &Cluster) -> Result<Vec<u64>> {
         let before = self.acknowledged(cluster)?;
-        let settled = cluster.eventually("the pod writes", async || {
+        let settled = cluster.eventually_slowly("the pod writes", async || {
             let now = self.acknowledged(cluster);
             let is_behind =
                 |now: &[u64]| now.iter().zip(&before).any(|(now, before)| *now < before + PROGRESS);

@@ -93,7 +93,7 @@ async fn grow(cluster: &Cluster) -> Result<()> {
     let script =
         "df -Pm /ext4 /xfs | awk 'NR > 1 { print $2 }'; echo $(($(blockdev --getsize64 /dev/disk) >> 20))";
     cluster
-        .eventually("the pod sees larger volumes", async || {
+        .eventually_slowly("the pod sees larger volumes", async || {
             let sizes = cluster.execute("writer", script)?;
             // The file systems use some of it.
             let is_grown = |size: &&str| size.parse::<u64>().is_ok_and(|mib| mib > GROWN_MIB - 100);
