@@ -232,9 +232,10 @@ async fn disks_in_use(server: &DebianMachine) -> Result<()> {
 async fn killed_runs(server: &DebianMachine) -> Result<()> {
     // As an installation that was killed leaves it.
     server.sh("dpkg --unpack /srv/packages/sudo_*.deb").await?;
-    // Simulates what `mkfs.xfs` leaves when it is killed with setup: no superblock, an unfinished one, or all of it.
+    // Simulates what `mkfs.xfs` leaves when it is killed with setup: nothing before the mark, an unfinished superblock, or
+    // all of it.
     for (damage, next) in [
-        ("dd if=/dev/zero of=/dev/vdb count=1", "format /dev/vdb"),
+        ("dd if=/dev/zero of=/dev/vdb bs=1M count=15", "format /dev/vdb"),
         ("printf '\\1' | dd of=/dev/vdb bs=1 seek=126", "format /dev/vdb"),
         ("true", "complete the interrupted formatting"),
     ] {
