@@ -25,6 +25,10 @@ pub fn static_rds_csi() -> Result<PathBuf> {
     current(target.join("static-program/debug/rds-csi")).context("run tests/vm/build-static-program")
 }
 
+pub fn kubectl_rds() -> Result<PathBuf> {
+    built("kubectl-rds")
+}
+
 /// The agent in the guests of the VM tests.
 pub fn vm_agent() -> Result<PathBuf> {
     built("vm-agent")

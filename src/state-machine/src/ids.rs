@@ -20,16 +20,11 @@ pub const MAX_NQN_BYTES: usize = 223;
 /// Longest file system path on the appliance's command line, in bytes.
 pub const MAX_PATH_BYTES: usize = 255;
 
-/// Longest slot that every release of RouterOS accepts, in bytes: some refuse or truncate longer ones.
-pub const MAX_SLOT_BYTES: usize = 32;
-
 /// Precedes the generation in the NQN of an attachment.
 const ATTACHMENT_MARK: &str = "attachment-";
 
 /// Namespace of the version 5 UUIDs for volume names other than `pvc-<uuid>`.
 const VOLUME_NAMESPACE: Uuid = Uuid::from_u128(0x6f1d_3c52_8d0e_5b1b_9a35_1c0a_52d5_7c11);
-/// Namespace of the version 5 UUIDs for the slots of volume IDs other than `pvc-<uuid>`.
-const SLOT_NAMESPACE: Uuid = Uuid::from_u128(0x2b9e_71d4_03c8_5f6a_8e17_d0a4_96bb_31f5);
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum IdError {
@@ -125,16 +120,10 @@ macro_rules! string_id {
 }
 
 string_id!(
-    /// A volume's ID, which is also the name of its file and the suffix of its NQN. The disk's slot is derived from it.
+    /// A volume's ID, which is also the name of its file and the suffix of its NQN.
     ///
     /// The driver's volumes are `pvc-<uuid>`; any other safe string parses, too, and is not in the ledger.
     VolumeId,
-    |text| check_name(text, MAX_VOLUME_ID_BYTES)
-);
-
-string_id!(
-    /// The name of a disk on the appliance.
-    Slot,
     |text| check_name(text, MAX_VOLUME_ID_BYTES)
 );
 
@@ -216,16 +205,9 @@ impl VolumeId {
         VolumeName(self.0.clone())
     }
 
-    /// The slot of new disks for this volume: the UUID's digits, which have [`MAX_SLOT_BYTES`].
-    pub fn slot(&self) -> Slot {
-        let uuid = uuid_after(Self::PREFIX, &self.0)
-            .unwrap_or_else(|| Uuid::new_v5(&SLOT_NAMESPACE, self.0.as_bytes()));
-        Slot(uuid.simple().to_string().into())
-    }
-
-    /// The slot of disks that the Go driver created, or this one below cluster version 6: the ID itself.
-    pub fn long_slot(&self) -> Slot {
-        Slot(self.0.clone())
+    /// The UUID of an ID that is `pvc-<uuid>`.
+    pub fn uuid(&self) -> Option<Uuid> {
+        uuid_after(Self::PREFIX, &self.0)
     }
 }
 
@@ -358,26 +340,6 @@ mod tests {
             "pvc-0B4FB0C0-5F5A-4A53-A6D8-2F6F4B1FF001"
         );
         assert!(id("sanity-1").as_str().starts_with("pvc-"));
-    }
-
-    #[test]
-    fn slots_are_short_and_unique() {
-        let id = |text: &str| VolumeId::parse(text).unwrap();
-        let ours = id("pvc-0b4fb0c0-5f5a-4a53-a6d8-2f6f4b1ff001");
-        assert_eq!(ours.slot().as_str(), "0b4fb0c05f5a4a53a6d82f6f4b1ff001");
-        assert_eq!(ours.long_slot().as_str(), ours.as_str());
-        let others = [
-            "0b4fb0c05f5a4a53a6d82f6f4b1ff001",
-            "0b4fb0c0-5f5a-4a53-a6d8-2f6f4b1ff001",
-            "pvc-0b4fb0c05f5a4a53a6d82f6f4b1ff001",
-            "pvc-0B4FB0C0-5F5A-4A53-A6D8-2F6F4B1FF001",
-            "pvc-1",
-            &"a".repeat(MAX_VOLUME_ID_BYTES),
-        ];
-        let slots: std::collections::BTreeSet<_> =
-            others.iter().map(|text| id(text).slot()).chain([ours.slot()]).collect();
-        assert_eq!(slots.len(), others.len() + 1, "{slots:?}");
-        assert!(slots.iter().all(|slot| slot.as_str().len() <= MAX_SLOT_BYTES), "{slots:?}");
     }
 
     #[test]

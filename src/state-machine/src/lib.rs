@@ -44,7 +44,7 @@ pub use history::{DetachCause, Detachment, Fact, HISTORY_KEPT, Record};
 pub use host_key::HostKey;
 pub use ids::{
     AppliancePath, BootId, ByteSize, HostAddress, IdError, MAX_NODE_ID_BYTES, MAX_NQN_BYTES, MAX_PATH_BYTES,
-    MAX_SLOT_BYTES, MAX_VOLUME_ID_BYTES, NodeId, Nqn, Slot, VolumeId, VolumeName,
+    MAX_VOLUME_ID_BYTES, NodeId, Nqn, VolumeId, VolumeName,
 };
 pub use migration::{
     DEFAULT_MIGRATION_TIMEOUT_SECONDS, ENDED_MIGRATIONS_KEPT, EndedMigration, MAX_MIGRATION_TIMEOUT_SECONDS,

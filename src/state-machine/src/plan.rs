@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::ids::{ByteSize, NodeId, Nqn, Slot, VolumeId};
+use crate::ids::{ByteSize, NodeId, Nqn, VolumeId};
 use crate::snapshot::{CopySource, Snapshot, SnapshotId, SnapshotPhase};
 use crate::state::State;
 use crate::volume::{AttachmentPhase, Generation, Problem, Volume, VolumeParameters, VolumePhase};
@@ -91,8 +91,8 @@ pub struct VolumeStep {
     pub volume: VolumeId,
     /// The generation of the operation or the attachment.
     pub generation: Generation,
-    /// The slot for a new disk. An existing one may have another slot.
-    pub slot: Slot,
+    /// A new disk needs the name that release 0.1.0 gives it, as a leader of that release finds no other.
+    pub has_legacy_name: bool,
     pub parameters: VolumeParameters,
     pub size: ByteSize,
     pub problem: Option<Problem>,
@@ -171,17 +171,14 @@ fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {
 }
 
 pub(crate) fn volume_steps(state: &State) -> impl Iterator<Item = VolumeStep> {
-    // A leader with an older program finds the long form only.
-    let has_short_slots = state.has_version_6_rules();
-    state.volumes().unsettled().flat_map(move |volume| steps_of(state, volume, has_short_slots))
+    state.volumes().unsettled().flat_map(move |volume| steps_of(state, volume))
 }
 
-fn steps_of(state: &State, volume: &Volume, has_short_slots: bool) -> Vec<VolumeStep> {
-    let slot = if has_short_slots { volume.id.slot() } else { volume.id.long_slot() };
+fn steps_of(state: &State, volume: &Volume) -> Vec<VolumeStep> {
     let step = |generation: Generation, problem: &Option<Problem>, kind: StepKind| VolumeStep {
         volume: volume.id.clone(),
         generation,
-        slot: slot.clone(),
+        has_legacy_name: !state.has_version_6_rules(),
         parameters: volume.parameters.clone(),
         size: volume.size,
         problem: problem.clone(),
@@ -228,12 +225,12 @@ mod tests {
 
     /// During an upgrade a leader with the older program may have to find the disk.
     #[test]
-    fn new_disks_get_short_slots_once_all_members_find_them() {
+    fn new_disks_get_legacy_names_until_all_members_find_the_new_ones() {
         let mut ledger = Ledger::default();
         ledger.apply(Command::SetClusterVersion { version: 2 });
         ledger.create(V, 1);
-        assert_eq!(ledger.steps()[0].slot, volume(V).long_slot());
+        assert!(ledger.steps()[0].has_legacy_name);
         ledger.apply(Command::SetClusterVersion { version: 6 });
-        assert_eq!(ledger.steps()[0].slot, volume(V).slot());
+        assert!(!ledger.steps()[0].has_legacy_name);
     }
 }

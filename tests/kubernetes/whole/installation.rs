@@ -52,7 +52,7 @@ fn prepare_workstation(cluster: &Cluster, system: &System) -> Result<()> {
     fs::create_dir_all(&programs)?;
     symlink(tools::rds_csi_of_image()?, programs.join("rds-csi"))?;
     symlink(tools::static_rds_csi()?, programs.join("rds-csi-static"))?;
-    symlink(tools::rds_csi()?.with_file_name("kubectl-rds"), programs.join("kubectl-rds"))?;
+    symlink(tools::kubectl_rds()?, programs.join("kubectl-rds"))?;
     let mut build = Command::new(tree().join("deploy/build"));
     build.arg("--programs").arg(programs).arg("--output").arg(cluster.directory.join("target/install"));
     run_command(build.arg("localhost").env("HELM", tools::helm()?).env("DPKG_DEB_COMPRESSOR_TYPE", "none"))?;

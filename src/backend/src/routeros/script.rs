@@ -9,10 +9,10 @@
 //! store the fence, and that `:tonum` and `:typeof` of its source work as written; the simulator follows
 //! MikroTik's documentation.
 
-use state_machine::{AppliancePath, Slot, VolumeId};
+use state_machine::{AppliancePath, VolumeId};
 
 use super::FenceName;
-use super::slots::slot_for_new_disk;
+use super::slots::{long_slot, short_slot, slot_for_new_disk};
 use crate::{Claim, DiskSpec, FenceNumber, PoolIdentity, file_path};
 
 /// The end marker: what a successful change prints last.
@@ -34,12 +34,12 @@ pub(super) const OTHER_OWNER: &str = "another owner";
 pub(crate) struct Location {
     pub(crate) volume: VolumeId,
     pub(crate) path: String,
-    slots: [Slot; 2],
+    slots: [String; 2],
 }
 
 impl Location {
     pub(crate) fn new(volume: &VolumeId, directory: &AppliancePath) -> Self {
-        let slots = [volume.slot(), volume.long_slot()];
+        let slots = [short_slot(volume), long_slot(volume)];
         Self { volume: volume.clone(), path: file_path(directory, volume), slots }
     }
 
@@ -49,7 +49,7 @@ impl Location {
     }
 
     pub(crate) fn has_slot(&self, slot: &str) -> bool {
-        self.slots.iter().any(|own| own.as_str() == slot)
+        self.slots.iter().any(|own| own == slot)
     }
 
     /// The filter for the volume's file.

@@ -190,7 +190,7 @@ async fn a_disk_with_a_legacy_name_is_added_in_the_long_slot() {
     leader.create(&legacy).await.unwrap();
     leader.create(&current).await.unwrap();
     let slots: BTreeSet<_> = lab.simulator.disks().into_iter().map(|disk| disk.slot).collect();
-    assert_eq!(slots, ["pvc-1".to_owned(), current.volume.slot().to_string()].into());
+    assert_eq!(slots, ["pvc-1", "9b25571295045485a270bd3e8c64bf4e"].map(str::to_owned).into());
 }
 
 #[tokio::test]
@@ -302,7 +302,7 @@ async fn the_error_for_a_missing_disk_says_whether_its_file_exists() {
     for outcome in [leader.export(&spec).await, leader.resize(&spec).await] {
         let existing = outcome.unwrap_err().to_string();
         assert!(existing.contains("still exists: /storage-pool/csi/pvc-1.img"), "{existing}");
-        assert!(existing.contains(&format!("in slot {}", spec.volume.slot())), "{existing}");
+        assert!(existing.contains("in slot 2f6b4d699f6c54b1a30af1b4f289b59c"), "{existing}");
     }
 }
 

@@ -208,7 +208,7 @@ async fn a_missing_disk_is_reported_and_not_recreated() {
     runner.backend.volumes.remove(&id(), &volume.parameters.volume_path).await.unwrap();
     let confirm = VolumeStep {
         volume: id(),
-        slot: id().slot(),
+        has_legacy_name: false,
         generation: volume.generation,
         parameters: volume.parameters,
         size: volume.size,

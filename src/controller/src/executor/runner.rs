@@ -199,7 +199,7 @@ impl StepRunner {
     }
 
     fn disk(&self, step: &VolumeStep, size: ByteSize) -> Result<DiskSpec, BackendError> {
-        let has_legacy_name = step.slot != step.volume.slot();
+        let has_legacy_name = step.has_legacy_name;
         Ok(DiskSpec { has_legacy_name, ..self.disk_of(&step.volume, &step.parameters, size)? })
     }
 

@@ -18,7 +18,7 @@ fn id() -> VolumeId {
 fn step(kind: StepKind, generation: u64) -> Step {
     Step::from(VolumeStep {
         volume: id(),
-        slot: id().slot(),
+        has_legacy_name: false,
         generation: Generation(generation),
         parameters: VolumeParameters::with_defaults(
             AppliancePath::parse("/pool/csi").unwrap(),
