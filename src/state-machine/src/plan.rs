@@ -221,7 +221,7 @@ fn steps_of(state: &State, volume: &Volume) -> Vec<VolumeStep> {
 #[cfg(test)]
 mod tests {
     use crate::Command;
-    use crate::testing::{Ledger, V, volume};
+    use crate::testing::{Ledger, V};
 
     /// During an upgrade a leader with the older program may have to find the disk.
     #[test]
