@@ -28,9 +28,15 @@ const LIMIT_BYTES: u64 = 256 * 1024 * 1024;
 /// What was purged last may remain, and what was appended since.
 const LIMIT_ENTRIES: u64 = 2 * SNAPSHOT_EVERY_BATCHES * BATCH_ENTRIES + KEPT_ENTRIES;
 
-#[tokio::test]
-#[ignore = "slow: tests/all runs it"]
-async fn a_million_entries_stay_under_256_mib() {
+mod long_run {
+    #[tokio::test]
+    #[ignore = "slow: tests/long runs it"]
+    async fn a_million_entries_stay_under_256_mib() {
+        super::write_entries_and_check_the_size().await;
+    }
+}
+
+async fn write_entries_and_check_the_size() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open(dir.path());
     let started = Instant::now();
