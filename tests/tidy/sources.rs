@@ -100,8 +100,10 @@ fn no_unfinished_work() {
 /// `tests/all` includes ignored tests. Plain `cargo test` has to say so for each of them.
 #[test]
 fn an_ignored_test_says_what_runs_it() {
-    let is_silent =
-        |line: &str| line.trim_start().starts_with("#[ignore") && !line.contains(": tests/all runs it");
+    let is_silent = |line: &str| {
+        line.trim_start().starts_with("#[ignore")
+            && ![": tests/all runs it", ": tests/long runs it"].iter().any(|reason| line.contains(reason))
+    };
     expect_none("ignored tests without a reason", &wrong_lines(&sources(), is_silent));
 }
 
