@@ -71,7 +71,7 @@ pub(super) async fn kill_after_cut(
 ) -> Result<(), Aborted> {
     timeline
         .step("kill -9 the leader that decided; node-a's plugin resumes and stays cut off", async |step| {
-            let (killed, _) = kill_leader(step, actors, disk, None, |_| Ok(())).await?;
+            let killed = kill_leader(step, actors, disk, None, |_| Ok(())).await?;
             step.equal("the killed leader is the one that decided", &decider.name, &killed.name);
             actors.cluster.resume(SOURCE)?;
             for through in survivors(actors, &killed) {

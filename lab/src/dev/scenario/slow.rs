@@ -58,7 +58,7 @@ async fn wait_for_report(
     timeline
         .step("the timeout is over: the migration is reported, both nodes stay attached", async |step| {
             let leader = actors.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
-            becomes_overdue(step, actors, disk, &leader.name, deadline, Duration::ZERO).await?;
+            becomes_overdue(step, actors, disk, &leader.name, deadline).await?;
             check_report(step, actors, disk, &leader).await
         })
         .await
@@ -99,7 +99,7 @@ async fn kill_leader_and_wait_for_report(
 ) -> Result<Leader, Aborted> {
     timeline
         .step("kill -9 the leader: the next one reports the migration too", async |step| {
-            let (killed, _) = kill_leader(step, actors, disk, None, |_| Ok(())).await?;
+            let killed = kill_leader(step, actors, disk, None, |_| Ok(())).await?;
             let next = actors.cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?;
             check_report(step, actors, disk, &next).await?;
             for through in survivors(actors, &killed) {

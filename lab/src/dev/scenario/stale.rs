@@ -83,10 +83,9 @@ async fn kill_at_the_deadline(
     timeline
         .step("kill -9 the leader at the deadline; node-b's plugin is suspended", async |step| {
             let suspend_target = |actors: &mut Actors| actors.cluster.suspend(TARGET);
-            let (killed, without_leader) =
-                kill_leader(step, actors, disk, Some(deadline.at), suspend_target).await?;
+            let killed = kill_leader(step, actors, disk, Some(deadline.at), suspend_target).await?;
             let through = survivors(actors, &killed).into_iter().next().context("there is no survivor")?;
-            becomes_overdue(step, actors, disk, &through, deadline, without_leader).await?;
+            becomes_overdue(step, actors, disk, &through, deadline).await?;
             Ok(killed)
         })
         .await
@@ -177,7 +176,7 @@ async fn kill_after_decision(
 ) -> Result<(), Aborted> {
     timeline
         .step("kill -9 the leader that decided, before node-a is disconnected", async |step| {
-            let (killed, _) = kill_leader(step, actors, disk, None, |_| Ok(())).await?;
+            let killed = kill_leader(step, actors, disk, None, |_| Ok(())).await?;
             step.equal("the killed leader is the one that decided", &decider.name, &killed.name);
             for through in survivors(actors, &killed) {
                 let volume = actors.history(&through, disk).await?;
