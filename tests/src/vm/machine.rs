@@ -17,6 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::sleep;
 
 use super::artifacts::{Artifacts, Kernel};
+use super::clock::COUNTER_KHZ;
 
 /// Interval of checks whether a machine is on.
 const POLL_MS: u64 = 100;
@@ -141,7 +142,7 @@ impl Machine {
             "-initrd",
             &initrd_path(&settings.directory, settings.kernel).display().to_string(),
             "-append",
-            KERNEL_ARGUMENTS,
+            &format!("{KERNEL_ARGUMENTS} tsc_early_khz={}", *COUNTER_KHZ),
         ]);
         let (restrict, others) = match &settings.link {
             Link::Segment(port) => {

@@ -11,7 +11,7 @@
 //! - `extras`: a disk with programs for single cases
 //! - [`firmware`]: the guest that migrates, and its QEMU
 //! - `directory`: the lab's directory, used by one lab at a time
-//! - `machine`: QEMU
+//! - `machine`, `clock`: QEMU
 //! - `machines`: creates the machines of a lab
 //! - `target`: the two kinds of appliance
 //! - `protocol`, `guest`: communication with the agent
@@ -21,6 +21,7 @@
 
 mod alarms;
 mod artifacts;
+mod clock;
 mod cpio;
 mod debian;
 mod directory;
