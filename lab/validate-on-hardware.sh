@@ -14,7 +14,7 @@ wait_for_reboot=900
 pattern_mib=256
 
 dry_run='' assume_yes='' appliance='' directory='' parts='' class_fs='' class_block='' image=debian:bookworm-slim
-storage='' ctl='rds-csi ctl' cut='' mend='' vm_disk='' namespace=$prefix
+server='' pool=/srv/rds-csi storage='' ctl='rds-csi ctl' cut='' mend='' vm_disk='' namespace=$prefix
 passed=0 failed=0 noted=0 skipped=0
 
 usage() {
@@ -23,19 +23,24 @@ validate-on-hardware.sh [OPTIONS] [PART...]
 
 Parts, in this order unless some are named:
   appliance    RouterOS' behaviour: errors, slots, sizes, conditions, the fence, overlapping scripts, access
+  server       a Linux server: its own check, its disks' caches, the time of a synchronous write
   life-cycle   a filesystem volume: create, write, expand, move to another node, delete
+  snapshots    Linux: a volume in use is snapshotted, restored and cloned
   migration    an RWX block volume on two nodes, refused on a third; with KubeVirt a live migration with a checksum
   hotplug      eight volumes hotplugged into a VM at once, and some unplugged (needs KubeVirt and virtctl)
   removal      a claim that is deleted while it is in use
   network      an ordinary pod must not reach the storage address
-  hosts        whether the appliance accepts connections only from the configured hosts (appliance.restrictHosts)
+  hosts        whether RouterOS accepts connections only from the configured hosts (appliance.restrictHosts)
   leader       the leading controller is killed while volumes are attached
   path-cut     the storage path is cut for 30 s under writes
   reboot       the appliance is rebooted under writes to several volumes
+  power-cut    Linux: you cut the server's power under writes, and no acknowledged write is lost
 
 Options:
-  --appliance 'SSH COMMAND'  logs in to the appliance, such as: 'ssh -i key rds-csi@10.0.0.2'
-  --directory PATH           an existing directory on the appliance, for test disks (not the driver's own)
+  --appliance 'SSH COMMAND'  logs in to RouterOS, such as: 'ssh -i key rds-csi@10.0.0.2'
+  --directory PATH           an existing directory on RouterOS, for test disks (not the driver's own)
+  --server 'SSH COMMAND'     logs in to a Linux server as root, such as: 'ssh root@10.0.0.2'
+  --pool PATH                the directory of the Linux server's pool [/srv/rds-csi]
   --storage ADDRESS          the appliance's storage address, for network and hosts; its port is 4420
   --class-fs NAME            a StorageClass for filesystem volumes
   --class-block NAME         a StorageClass for RWX block volumes, with sameVmCheck: "false"
@@ -98,6 +103,18 @@ note_answer() {
     [ -n "$dry_run" ] || note "$1: $(tr '\n' ' ' <<<"$answer" | head -c 400)"
 }
 
+# on_server SCRIPT: runs it in the Linux server's shell.
+on_server() {
+    printf '  # %s\n' "$1" >&2
+    # shellcheck disable=SC2086
+    [ -n "$dry_run" ] || $server "$1" </dev/null
+}
+
+# check WHAT COMMAND...: passes if the command succeeds.
+check() {
+    if "${@:2}"; then [ -n "$dry_run" ] || pass "$1"; else fail "$1"; fi
+}
+
 kube() { run kubectl --namespace "$namespace" "$@"; }
 
 # until_true SECONDS WHAT COMMAND...: retries the command until it succeeds.
@@ -114,7 +131,7 @@ until_true() {
     pass "$what"
 }
 
-# ---- the appliance ----------------------------------------------------------------------------------------------
+# ---- RouterOS ---------------------------------------------------------------------------------------------------
 
 # The driver does not treat disks with such names as volumes.
 disk=$prefix file='' appliance_is_used=''
@@ -263,6 +280,27 @@ appliance_clear() {
 name~\"$prefix\"]] + [:len [/system script find where name~\"$prefix\"]])" '^0$'
 }
 
+# ---- a Linux server ---------------------------------------------------------------------------------------------
+
+# note_server WHAT SCRIPT: prints the script's output as a NOTE.
+note_server() {
+    local answer
+    answer=$(on_server "$2") || { fail "$1"; return 0; }
+    [ -n "$dry_run" ] || note "$1: $(tr -s '\n ' ' ' <<<"$answer" | head -c 400)"
+}
+
+part_server() {
+    [ -n "$server" ] || { skip "server: --server is needed"; return 0; }
+    check "the server's own check finds no fault" on_server 'rds-csi storage-server check'
+    note_server "kernel" 'uname -srm'
+    note_server "the pool's file system" "findmnt --noheadings --output SOURCE,FSTYPE,OPTIONS --target $pool"
+    note_server "the disks' caches" 'cd /sys/block && grep . */queue/write_cache | grep -v -e ^loop -e ^ram'
+    destructive "writes 4 MiB to $pool/$prefix, and removes that file" || return 0
+    note_server "1,000 synchronous writes of 4 KiB to a sparse file" "set -e; set -C; : >$pool/$prefix; trap 'rm $pool/$prefix' EXIT
+truncate -s 4M $pool/$prefix; said=\$(dd if=/dev/zero of=$pool/$prefix bs=4096 count=1000 conv=notrunc oflag=direct,dsync 2>&1)
+echo \"\$said\" | tail -n 1"
+}
+
 # ---- the cluster ------------------------------------------------------------------------------------------------
 
 namespace_is_made=''
@@ -281,12 +319,12 @@ apply() {
     printf '%s\n' "$1" | kubectl --namespace "$namespace" apply -f - >/dev/null
 }
 
-# claim NAME CLASS MODE VOLUME_MODE SIZE
+# claim NAME CLASS MODE VOLUME_MODE SIZE [DATA_SOURCE]
 claim() {
     apply "apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: $1}
-spec: {storageClassName: $2, accessModes: [$3], volumeMode: $4, resources: {requests: {storage: $5}}}"
+spec: {storageClassName: $2, accessModes: [$3], volumeMode: $4, resources: {requests: {storage: $5}}${6:+, dataSource: $6}}"
 }
 
 # The shells in the pods expand these.
@@ -335,6 +373,8 @@ gone_from_ledger() {
     if [ -n "$appliance" ]; then
         check_answer "$1 is deleted on the appliance" ":put ([:len [/disk find where file-path~\"$1\"]] + [:len [/file find where \
 name~\"$1\"]])" '^0$'
+    elif [ -n "$server" ]; then
+        check "$1 is deleted on the server" on_server "found=\$(find $pool -name '*$1*.img') && [ -z \"\$found\" ]"
     fi
 }
 
@@ -360,6 +400,32 @@ part_life_cycle() {
     remove pod life-read
     remove pvc life
     gone_from_ledger "$volume" "the volume of a deleted claim is deleted"
+}
+
+part_snapshots() {
+    if [ -z "$class_fs" ] || [ -z "$server" ]; then
+        skip "snapshots: --class-fs and --server are needed"
+        return 0
+    fi
+    make_namespace || return 0
+    claim origin "$class_fs" ReadWriteOnce Filesystem 1Gi
+    pod origin origin "${nodes[0]}" "cd /data && dd if=/dev/urandom of=f bs=1M count=$pattern_mib && sha256sum f >sum && $count_and_sync"
+    until_true "$wait_for_pod" "a pod has written its data, and keeps writing" still_writes origin || return 0
+    apply "apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshot
+metadata: {name: origin}
+spec: {source: {persistentVolumeClaimName: origin}}"
+    claim restored "$class_fs" ReadWriteOnce Filesystem 1Gi '{apiGroup: snapshot.storage.k8s.io, kind: VolumeSnapshot, name: origin}'
+    claim cloned "$class_fs" ReadWriteOnce Filesystem 1Gi '{kind: PersistentVolumeClaim, name: origin}'
+    local copy
+    for copy in restored cloned; do
+        pod $copy $copy "${nodes[1]:-${nodes[0]}}" 'cd /data && sha256sum -c sum'
+        finished $copy "the $copy volume has the data"
+    done
+    until_true 60 "the pod keeps writing" still_writes origin
+    remove pod origin restored cloned
+    remove volumesnapshot origin
+    remove pvc origin restored cloned
 }
 
 part_migration() {
@@ -487,7 +553,7 @@ writer() {
 # still_writes NAME: whether its counter increases.
 still_writes() {
     local before after
-    before=$(kubectl --namespace "$namespace" logs --tail=1 "$1")
+    before=$(kubectl --namespace "$namespace" logs --tail=1 "$1") || return 1
     sleep 10
     after=$(kubectl --namespace "$namespace" logs --tail=1 "$1")
     [ "${after:-0}" -gt "${before:-0}" ]
@@ -602,9 +668,32 @@ part_path_cut() {
 # uuids POD: the UUIDs of all NVMe namespaces of the pod's node. A node removes a device whose UUID has changed.
 uuids() { kubectl --namespace "$namespace" exec "$1" -- sh -c 'cat /sys/block/nvme*/uuid | sort'; }
 
+boot_id='cat /proc/sys/kernel/random/boot_id'
+
+# has_booted_since BOOT_ID: whether the Linux server answers, and has booted again.
+has_booted_since() {
+    local now
+    now=$(on_server "$boot_id") && [ "$now" != "$1" ]
+}
+
+reboot_appliance() {
+    local before
+    # The reboot closes the SSH connection.
+    if [ -n "$server" ]; then
+        before=$(on_server "$boot_id") || return 1
+        on_server 'systemctl reboot' || true
+        until_true "$wait_for_reboot" "the server is back" has_booted_since "$before"
+    else
+        routeros '/system reboot' >/dev/null || true
+        run sleep 30
+        # shellcheck disable=SC2086
+        until_true "$wait_for_reboot" "the appliance is back" $appliance ':put ok'
+    fi
+}
+
 part_reboot() {
-    if [ -z "$class_fs" ] || [ -z "$appliance" ]; then
-        skip "reboot: --class-fs and --appliance are needed"
+    if [ -z "$class_fs" ] || [ -z "$appliance$server" ]; then
+        skip "reboot: --class-fs is needed, and --appliance or --server"
         return 0
     fi
     make_namespace || return 0
@@ -612,11 +701,7 @@ part_reboot() {
     for writer in $writers; do writer "$writer"; done
     destructive "REBOOTS THE APPLIANCE: I/O to every volume on it waits until it is back, or fails for good" || return 0
     [ -n "$dry_run" ] || before=$(uuids during-reboot-1)
-    # The reboot closes the SSH connection.
-    routeros '/system reboot' >/dev/null || true
-    run sleep 30
-    # shellcheck disable=SC2086
-    until_true "$wait_for_reboot" "the appliance is back" $appliance ':put ok'
+    reboot_appliance || return 1
     # The first exports may be back before the last ones: a node that is refused meanwhile may close its connection for good.
     for writer in $writers; do
         until_true 300 "$writer keeps writing after the reboot" still_writes "$writer" || true
@@ -636,6 +721,34 @@ part_reboot() {
     done
 }
 
+# Both bypass the node's cache. The first writes each number to its own block, and prints it once it is durable. The second expects
+# the first $1 numbers.
+# shellcheck disable=SC2016
+write_blocks='i=0; while echo $i | dd of=/data/blocks bs=4096 seek=$i conv=sync,notrunc,fsync oflag=direct 2>/dev/null; do i=$((i+1)); echo $i; done; exit 1'
+# shellcheck disable=SC2016
+check_blocks='[ "$(dd if=/data/blocks bs=4096 count=$1 iflag=direct | tr -d "\000" | sha256sum)" = "$(seq 0 $(($1 - 1)) | sha256sum)" ]'
+
+part_power_cut() {
+    if [ -z "$class_fs" ] || [ -z "$server" ]; then
+        skip "power-cut: --class-fs and --server are needed"
+        return 0
+    fi
+    make_namespace || return 0
+    local before count=COUNT
+    destructive "ASKS YOU TO CUT THE SERVER'S POWER: I/O to every volume on it waits until it is back" || return 0
+    claim during-power-cut "$class_fs" ReadWriteOnce Filesystem 10Gi
+    pod during-power-cut during-power-cut "${nodes[0]}" "$write_blocks"
+    until_true "$wait_for_pod" "a pod writes" still_writes during-power-cut || return 0
+    before=$(on_server "$boot_id") || return 1
+    by_hand "pull the server's power cords, and start it again after 10 s"
+    until_true "$wait_for_reboot" "the server is back" has_booted_since "$before" || return 0
+    until_true 300 "the pod keeps writing after the power cut" still_writes during-power-cut || return 0
+    [ -n "$dry_run" ] || count=$(kubectl --namespace "$namespace" logs --tail=1 during-power-cut)
+    check "all $count acknowledged blocks have their data" kube exec during-power-cut -- sh -c "$check_blocks" sh "$count"
+    remove pod during-power-cut
+    remove pvc during-power-cut
+}
+
 by_hand() {
     say "DO  $1"
     { [ -n "$dry_run" ] || [ -n "$assume_yes" ]; } || read -r -p "  press Enter when it is done: " _ || true
@@ -649,6 +762,9 @@ clear_up() {
 
 # ---- main -------------------------------------------------------------------------------------------------------
 
+for_routeros='appliance life-cycle migration hotplug removal network hosts leader path-cut reboot'
+for_linux='server life-cycle snapshots migration hotplug removal network leader path-cut reboot power-cut'
+
 value() { [ $# -ge 2 ] || die "$1 needs a value"; printf '%s' "$2"; }
 
 while [ $# -gt 0 ]; do
@@ -657,6 +773,8 @@ while [ $# -gt 0 ]; do
         --yes) assume_yes=yes ;;
         --help | -h) usage; exit 0 ;;
         --appliance) appliance=$(value "$@"); shift ;;
+        --server) server=$(value "$@"); shift ;;
+        --pool) pool=$(value "$@"); shift ;;
         --storage) storage=$(value "$@"); shift ;;
         --directory) directory=$(value "$@"); shift ;;
         --class-fs) class_fs=$(value "$@"); shift ;;
@@ -666,17 +784,22 @@ while [ $# -gt 0 ]; do
         --ctl) ctl=$(value "$@"); shift ;;
         --cut) cut=$(value "$@"); shift ;;
         --mend) mend=$(value "$@"); shift ;;
-        appliance | life-cycle | migration | hotplug | removal | network | hosts | leader | path-cut | reboot) parts="$parts $1" ;;
-        *) die "unknown option or part: $1 (see --help)" ;;
+        *)
+            [[ " $for_routeros $for_linux " == *" $1 "* ]] || die "unknown option or part: $1 (see --help)"
+            parts="$parts $1"
+            ;;
     esac
     shift
 done
 [[ $directory =~ ^(/[A-Za-z0-9_-][A-Za-z0-9._-]*)*$ ]] || die "--directory must be an absolute path of letters, digits, '.', '_' and '-'"
+[[ $pool =~ ^(/[A-Za-z0-9_-][A-Za-z0-9._-]*)+$ ]] || die "--pool must be an absolute path of letters, digits, '.', '_' and '-'"
+[ -z "$appliance" ] || [ -z "$server" ] || die "give --appliance for RouterOS or --server for Linux, not both"
 [[ $storage =~ ^[A-Za-z0-9.:-]*$ ]] || die "--storage must be an address without a port"
-parts=${parts:- appliance life-cycle migration hotplug removal network hosts leader path-cut reboot}
+[ -z "$server" ] || parts=${parts:-$for_linux}
+parts=${parts:-$for_routeros}
 
 case $parts in
-    *life-cycle* | *migration* | *hotplug* | *removal* | *network* | *hosts* | *leader* | *path-cut* | *reboot*)
+    *life-cycle* | *snapshots* | *power-cut* | *migration* | *hotplug* | *removal* | *network* | *hosts* | *leader* | *path-cut* | *reboot*)
         for tool in kubectl jq; do
             [ -n "$dry_run" ] || command -v "$tool" >/dev/null || die "$tool is needed for these parts"
         done
