@@ -86,6 +86,17 @@ impl Cluster {
         .await
     }
 
+    /// Waits until there is no VolumeAttachment to the node.
+    pub(crate) async fn none_attached_to(&self, node: &str) -> Result<()> {
+        self.eventually(&format!("the volumes are detached from {node}"), async || {
+            let left =
+                self.api.list(ATTACHMENTS).await?.into_iter().find(|one| one["spec"]["nodeName"] == node);
+            ensure!(left.is_none(), "{left:?}");
+            Ok(())
+        })
+        .await
+    }
+
     /// Waits until there is no VolumeAttachment.
     pub(crate) async fn all_detached(&self) -> Result<()> {
         self.eventually("the volumes are detached", async || {

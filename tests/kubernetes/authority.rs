@@ -17,7 +17,7 @@ pub(crate) struct Authority {
     pub(crate) certificate: PathBuf,
     pub(crate) server_certificate: PathBuf,
     pub(crate) server_key: PathBuf,
-    /// Identifies the API server to kubelets.
+    /// Identifies the API server to kubelets and to other API servers.
     pub(crate) client_certificate: PathBuf,
     pub(crate) client_key: PathBuf,
     /// Signs ServiceAccount tokens.

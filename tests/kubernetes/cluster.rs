@@ -48,6 +48,8 @@ pub(crate) struct Cluster {
     pub(crate) control_plane: ControlPlane,
     pub(crate) machines: Vec<Machine>,
     simulator: Option<Program>,
+    /// Further programs that have to run until the end.
+    pub(crate) services: Vec<Program>,
     pub(crate) directory: PathBuf,
     started: Instant,
 }
@@ -76,7 +78,8 @@ impl Cluster {
         }
         let images = images.await?.context("cannot create the images")?;
         let api = control_plane.api.clone();
-        let cluster = Self { api, control_plane, machines, simulator: None, directory, started };
+        let cluster =
+            Self { api, control_plane, machines, simulator: None, services: Vec::new(), directory, started };
         cluster.import(&images)?;
         cluster.kubectl(&["wait", "--for=condition=Ready", "node", "--all", "--timeout=60s"])?;
         cluster.kubectl(&["label", "node", "--all", &format!("{}={}", ZONE.0, ZONE.1)])?;
@@ -87,7 +90,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn import(&self, images: &[PathBuf]) -> Result<()> {
+    /// Gives all nodes these archives of images.
+    pub(crate) fn import(&self, images: &[PathBuf]) -> Result<()> {
         thread::scope(|scope| {
             let import =
                 |machine| move || images.iter().try_for_each(|image| Machine::import(machine, image));
@@ -119,6 +123,11 @@ impl Cluster {
     /// Runs a shell script in a pod, and returns its output.
     pub(crate) fn execute(&self, pod: &str, script: &str) -> Result<String> {
         self.in_namespace(&["exec", pod, "--", "sh", "-c", script])
+    }
+
+    /// The same for a script that only reads. It is repeated, as a busy node can fail to start it.
+    pub(crate) async fn read_in(&self, pod: &str, script: &str) -> Result<String> {
+        self.eventually(&format!("{pod} runs `{script}`"), async || self.execute(pod, script)).await
     }
 
     /// Writes a file to the volume that the pod mounts at `/data`.
@@ -194,10 +203,11 @@ impl Cluster {
         .await
     }
 
-    pub(crate) fn start_snapshot_controller(&self) -> Result<Program> {
+    pub(crate) fn start_snapshot_controller(&mut self) -> Result<()> {
         let mut command = Command::new(built("snapshot-controller")?);
         command.arg("--kubeconfig").arg(self.control_plane.administrator());
-        Program::start("snapshot-controller", command, &self.logs())
+        self.services.push(Program::start("snapshot-controller", command, &self.logs())?);
+        Ok(())
     }
 
     pub(crate) fn simulate_appliance(&mut self) -> Result<()> {
@@ -225,10 +235,18 @@ impl Cluster {
         println!("{:9.3} s  {line}", self.started.elapsed().as_secs_f64());
     }
 
+    /// Fails if a program has exited, a part of the driver is not ready, or the driver lacked a permission.
+    pub(crate) fn expect_healthy(&mut self) -> Result<()> {
+        self.expect_running()?;
+        self.all_ready()?;
+        self.expect_permitted()
+    }
+
     /// Fails if the control plane, a node's program or the appliance has exited.
-    pub(crate) fn expect_running(&mut self) -> Result<()> {
+    fn expect_running(&mut self) -> Result<()> {
         let machines = self.machines.iter_mut().flat_map(Machine::programs);
-        for program in self.control_plane.programs.iter_mut().chain(machines).chain(&mut self.simulator) {
+        let others = self.services.iter_mut().chain(&mut self.simulator);
+        for program in self.control_plane.programs.iter_mut().chain(machines).chain(others) {
             let ended = program.ended()?;
             ensure!(ended.is_none(), "{} exited: {ended:?}\n{}", program.name, program.log_end());
         }
@@ -250,12 +268,17 @@ pub(crate) fn elapsed_since(begun: Instant) -> String {
     format!("{:.2} s", begun.elapsed().as_secs_f64())
 }
 
-/// Starts the simulated appliance, which creates the volumes' files in the directory `volumes`.
-fn start_simulator(directory: &Path, logs: &Path, volumes: &Path) -> Result<Program> {
-    let (user, host) = (directory.join("appliance-user"), directory.join("appliance-host"));
-    let authorized = generate_client_key(&user).context("cannot create the user's key")?;
+/// Creates the SSH keys of the appliance and of its user in `directory`, and returns the user's public key.
+pub(crate) fn create_appliance_keys(directory: &Path) -> Result<String> {
+    let host = directory.join("appliance-host");
     let public = generate_client_key(&host).context("cannot create the host's key")?;
     fs::write(host.with_extension("pub"), format!("{public}\n"))?;
+    generate_client_key(&directory.join("appliance-user")).context("cannot create the user's key")
+}
+
+/// Starts the simulated appliance, which creates the volumes' files in the directory `volumes`.
+fn start_simulator(directory: &Path, logs: &Path, volumes: &Path) -> Result<Program> {
+    let (authorized, host) = (create_appliance_keys(directory)?, directory.join("appliance-host"));
     let pool = VOLUME_PATH.trim_start_matches('/').split('/').next().unwrap_or_default();
     let settings = format!(
         "listen = \"{}:{SSH_PORT}\"\nauthorized_keys = [{authorized:?}]\nhost_key_file = {host:?}\n\

@@ -139,6 +139,15 @@ fn api_server(authority: &Authority, tokens: &Path, logs: &Path) -> Result<Progr
         file("kubelet-client-certificate", &authority.client_certificate),
         file("kubelet-client-key", &authority.client_key),
         "--kubelet-preferred-address-types=InternalIP".to_owned(),
+        // For the API servers of KubeVirt and CDI.
+        file("proxy-client-cert-file", &authority.client_certificate),
+        file("proxy-client-key-file", &authority.client_key),
+        file("client-ca-file", &authority.certificate),
+        file("requestheader-client-ca-file", &authority.certificate),
+        "--requestheader-allowed-names=kube-apiserver".to_owned(),
+        "--requestheader-username-headers=X-Remote-User".to_owned(),
+        "--requestheader-group-headers=X-Remote-Group".to_owned(),
+        "--requestheader-extra-headers-prefix=X-Remote-Extra-".to_owned(),
     ]);
     Program::start("kube-apiserver", command, logs)
 }

@@ -2,7 +2,7 @@
 //! the driver's own.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -55,7 +55,7 @@ pub(crate) fn for_virtual_nodes(directory: &Path) -> Result<Vec<PathBuf>> {
     let root = with_qemu.join("root");
     copy_qemu_with(&Artifacts::find()?, &tools::vm_agent()?, &root.join(EXTRAS.trim_start_matches('/')))?;
     // For the loader.
-    std::os::unix::fs::symlink(EXTRAS, root.join("lib64"))?;
+    symlink(EXTRAS, root.join("lib64"))?;
     let environment = json!([format!("PATH=/bin:{EXTRAS}"), format!("LD_LIBRARY_PATH={EXTRAS}")]);
     let mut archives = vec![launcher(&with_qemu, environment)?, built(&format!("images/{CURRENT}.tar"))?];
     archives.extend(
@@ -105,7 +105,7 @@ fn launcher(directory: &Path, environment: Value) -> Result<PathBuf> {
     archive(directory, LAUNCHER, &json!({"Env": environment}))
 }
 
-fn install_busybox(directory: &Path) -> Result<()> {
+pub(crate) fn install_busybox(directory: &Path) -> Result<()> {
     let root = directory.join("root");
     fs::create_dir_all(root.join("bin"))?;
     fs::create_dir_all(root.join("tmp"))?;
@@ -114,26 +114,61 @@ fn install_busybox(directory: &Path) -> Result<()> {
     run(Command::new("chroot").arg(&root).args(["/bin/busybox", "--install", "-s", "/bin"])).map(drop)
 }
 
-/// Packs `directory/root` as an image with one layer, in the format of `docker save`.
+/// Packs `directory/root` as an image with one layer.
 fn archive(directory: &Path, reference: &str, config: &Value) -> Result<PathBuf> {
-    let layer = directory.join("layer.tar");
-    let pack = ["--create", "--numeric-owner", "--owner=0", "--group=0", "--file"];
-    run(Command::new("tar").args(pack).arg(&layer).arg("--directory").arg(directory.join("root")).arg("."))?;
-    let output = run(Command::new("sha256sum").arg(&layer))?;
-    let digest = output.split_whitespace().next().context("sha256sum printed nothing")?;
-    let config = json!({"architecture": ARCHITECTURE, "os": "linux", "config": config,
-                        "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{digest}")]}});
-    let manifest = json!([{"Config": "config.json", "RepoTags": [reference], "Layers": ["layer.tar"]}]);
-    fs::write(directory.join("config.json"), config.to_string())?;
-    fs::write(directory.join("manifest.json"), manifest.to_string())?;
+    archive_all(directory, None, &[(reference.to_owned(), config.clone())])
+}
+
+/// Packs images that differ only in their names and settings, in the format of `docker save`. Their files are `directory/root`,
+/// above the tar archive `base`.
+pub(crate) fn archive_all(
+    directory: &Path,
+    base: Option<&Path>,
+    images: &[(String, Value)],
+) -> Result<PathBuf> {
+    let tar = || {
+        let mut command = Command::new("tar");
+        command.current_dir(directory).args(["--create", "--numeric-owner", "--owner=0", "--group=0"]);
+        command
+    };
+    run(tar().args(["--xattrs", "--file=layer.tar", "--directory=root", "."]))?;
+    fs::remove_dir_all(directory.join("root"))?;
+    let mut layers = vec!["layer.tar"];
+    if let Some(base) = base {
+        symlink(base, directory.join("base.tar"))?;
+        layers.insert(0, "base.tar");
+    }
+    let sums = run(Command::new("sha256sum").args(&layers).current_dir(directory))?;
+    let digests = Vec::from_iter(sums.split_whitespace().step_by(2).map(|sum| format!("sha256:{sum}")));
+    let mut manifest = Vec::new();
+    for (number, (reference, config)) in images.iter().enumerate() {
+        let config = json!({"architecture": ARCHITECTURE, "os": "linux", "config": config,
+                            "rootfs": {"type": "layers", "diff_ids": digests}});
+        let file = format!("{number}.json");
+        fs::write(directory.join(&file), config.to_string())?;
+        manifest.push(json!({"Config": file, "RepoTags": [reference], "Layers": layers}));
+    }
+    fs::write(directory.join("manifest.json"), json!(manifest).to_string())?;
     let archive = directory.with_extension("tar");
-    let files = ["manifest.json", "config.json", "layer.tar"];
-    run(Command::new("tar")
-        .args(["--create", "--file"])
-        .arg(&archive)
-        .arg("--directory")
-        .arg(directory)
-        .args(files))?;
+    run(tar().args(["--dereference", "--file"]).arg(&archive).arg("."))?;
     fs::remove_dir_all(directory)?;
     Ok(archive)
+}
+
+/// Copies programs that `tests/kubernetes/prepare` has built to `directory/root/usr/bin`.
+pub(crate) fn add_programs(directory: &Path, names: &[&str]) -> Result<PathBuf> {
+    let programs = directory.join("root/usr/bin");
+    fs::create_dir_all(&programs)?;
+    for name in names {
+        fs::copy(built(name)?, programs.join(name))?;
+    }
+    Ok(programs)
+}
+
+/// The minimal Debian system that `tests/kubernetes/build-image` has installed.
+pub(crate) fn debian() -> Result<PathBuf> {
+    let dockerfile = fs::read_to_string(tree().join("deploy/Dockerfile"))?;
+    let release =
+        dockerfile.lines().find_map(|line| line.strip_prefix("ARG DEBIAN=")).context("no release")?;
+    Ok(tree().join(format!("target/kubernetes/debian-{release}-{ARCHITECTURE}")))
 }

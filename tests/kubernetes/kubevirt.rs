@@ -71,7 +71,7 @@ impl KubeVirt {
 }
 
 /// The path of a collection of KubeVirt objects.
-fn collection(name: &str) -> String {
+pub(crate) fn collection(name: &str) -> String {
     format!("/apis/kubevirt.io/v1/namespaces/{NAMESPACE}/{name}")
 }
 
@@ -131,7 +131,7 @@ pub(crate) async fn delete_vm(cluster: &Cluster, name: &str) -> Result<()> {
         .await
 }
 
-async fn vmi_of(cluster: &Cluster, name: &str) -> Result<Value> {
+pub(crate) async fn vmi_of(cluster: &Cluster, name: &str) -> Result<Value> {
     cluster.api.get(&vmi_path(name)).await
 }
 
@@ -215,7 +215,11 @@ pub(crate) async fn launcher(cluster: &Cluster, vm: &str, node: &str) -> Result<
 
 /// Ends a virt-launcher, as it does when its guest has left.
 pub(crate) fn end_launcher(cluster: &Cluster, pod: &str) -> Result<()> {
-    cluster.execute(pod, "kill -TERM 1").map(drop)
+    // The shell can be killed with its container, before it has reported its success.
+    match cluster.execute(pod, "kill -TERM 1") {
+        Err(error) if !error.to_string().contains("exit code 137") => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 /// The attachment pods of the VM's hotplugged volumes.

@@ -7,22 +7,36 @@ use std::process::Command;
 use anyhow::Result;
 use tests::tools;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, create_appliance_keys};
 use crate::network;
 use crate::program::{Program, run as run_command, tree};
 
 const SSH_PORT: u16 = 2223;
 
-pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
+pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
     cluster.helm_uninstall()?;
     cluster.empty_ledgers()?;
-    let _server = start_server(cluster)?;
-    let _snapshot_controller = cluster.start_snapshot_controller()?;
-    let port = format!("appliance.sshPort={SSH_PORT}");
-    cluster.install_example("linux-server", &["appliance.sshUser=root", "snapshots.groups=true", &port])?;
-
+    install(cluster, &[])?;
     cluster.run_page("docs/snapshots.md")?;
     cluster.all_deleted().await
+}
+
+/// [`install`] in a cluster that has had no appliance and no driver.
+pub(crate) fn install_first(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
+    create_appliance_keys(&cluster.directory)?;
+    cluster.prepare_installation()?;
+    install(cluster, settings)
+}
+
+/// Installs the driver with a Linux server and these settings.
+fn install(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
+    cluster.services.push(start_server(cluster)?);
+    cluster.start_snapshot_controller()?;
+    let port = format!("appliance.sshPort={SSH_PORT}");
+    let ours = ["appliance.sshUser=root", "snapshots.groups=true", &port];
+    cluster.install_example("linux-server", &[&ours, settings].concat())?;
+    cluster.print("the driver is installed with a Linux server");
+    Ok(())
 }
 
 fn start_server(cluster: &Cluster) -> Result<Program> {

@@ -1,4 +1,4 @@
-//! A node: containerd, kubelet and kube-proxy with their own mounts, network and host name.
+//! A node: containerd, kubelet and kube-proxy with their own mounts, network, processes and host name.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -77,8 +77,11 @@ impl Machine {
             network::add_routes(&self.name, number)?;
             let mut command = Command::new("nsenter");
             command.arg(format!("--net={}", network::namespace(&self.name)));
-            command.args(["unshare", "--mount", "--uts", "--propagation", "private"]);
-            command.arg(script).arg(&self.name).arg(&self.directory).arg(volumes).args(["sleep", "infinity"]);
+            // Privileged pods find their node's mounts through its first process.
+            command.args(["unshare", "--mount", "--uts", "--pid", "--fork", "--mount-proc"]);
+            command.arg(script).arg(&self.name).arg(&self.directory).arg(volumes);
+            // The shell reaps orphans.
+            command.args(["bash", "-c", "sleep infinity & wait"]);
             let holder = Program::start(&format!("{}.machine", self.name), command, &self.logs)?;
             self.process = holder.pid();
             self.programs.insert("machine", holder);
@@ -89,14 +92,16 @@ impl Machine {
         })
         .await?;
         // `use-loop-devices` mounts it in the driver's containers.
-        let kubelet = self.directory.join("kubelet");
-        fs::copy(tree().join("tests/kubernetes/losetup"), kubelet.join("losetup"))?;
-        fs::write(kubelet.join("machine.pid"), self.process.to_string()).map_err(Into::into)
+        fs::copy(tree().join("tests/kubernetes/losetup"), self.directory.join("kubelet/losetup"))?;
+        Ok(())
     }
 
     /// A command in the machine's namespaces.
     fn enter(&self) -> Command {
         let mut command = Command::new("nsenter");
+        if self.process != std::process::id() {
+            command.arg(format!("--pid=/proc/{}/ns/pid_for_children", self.process));
+        }
         command.args(["--target", &self.process.to_string(), "--mount", "--uts", "--net", "--"]);
         command
     }

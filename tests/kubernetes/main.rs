@@ -7,8 +7,7 @@
 //! - Simulated: the appliance (`simulator`), and NVMe/TCP, which loop devices over its files replace. All nodes have one
 //!   kernel. For KubeVirt, see [`kubevirt`].
 //!
-//! All scenarios run one after the other in one cluster. The first failure ends the run. With `--whole`, those of [`whole`] run
-//! instead, with a real server and real NVMe/TCP.
+//! All scenarios run one after the other in one cluster. The first failure ends the run. A flag selects another [`Setup`].
 
 mod api;
 mod attachments;
@@ -21,6 +20,7 @@ mod driver;
 mod examples;
 mod explain;
 mod go_driver;
+mod guests;
 mod hotplug;
 mod images;
 mod installation;
@@ -37,6 +37,7 @@ mod pods;
 mod profiles;
 mod program;
 mod sidecars;
+mod suite;
 mod uninstallation;
 mod upgrade;
 mod whole;
@@ -132,13 +133,27 @@ impl Scenario {
     }
 }
 
+/// What is added to the cluster, and which scenarios run there.
+#[derive(Default)]
+enum Setup {
+    /// Those of [`Scenario`].
+    #[default]
+    Plain,
+    /// [`whole`]: a real server and real NVMe/TCP.
+    Whole,
+    /// [`guests`]: all of KubeVirt, and CDI.
+    Guests,
+    /// [`suite`]: Kubernetes' own tests.
+    Suite,
+}
+
 #[derive(Default)]
 struct Arguments {
     /// Parts of the names of the scenarios to run. Empty selects all.
     words: Vec<String>,
     /// Directory to which the logs are copied.
     keep_logs: Option<PathBuf>,
-    is_whole: bool,
+    setup: Setup,
     /// Whether the cluster stays after a failure.
     holds: bool,
 }
@@ -152,10 +167,14 @@ impl Arguments {
                 "--keep-logs" => {
                     found.keep_logs = Some(words.next().context("--keep-logs needs a directory")?.into())
                 }
-                "--whole" => found.is_whole = true,
+                "--whole" => found.setup = Setup::Whole,
+                "--guests" => found.setup = Setup::Guests,
+                "--suite" => found.setup = Setup::Suite,
                 "--hold" => found.holds = true,
                 flag if flag.starts_with('-') => {
-                    anyhow::bail!("unknown flag {flag}; use --whole, --hold or --keep-logs DIR")
+                    anyhow::bail!(
+                        "unknown flag {flag}; use --whole, --guests, --suite, --hold or --keep-logs DIR"
+                    )
                 }
                 _ => found.words.push(word),
             }
@@ -199,19 +218,38 @@ async fn main() -> ExitCode {
 /// Returns the names of the scenarios.
 async fn run() -> Result<Vec<&'static str>> {
     let arguments = Arguments::parse(std::env::args().skip(1))?;
-    if arguments.is_whole {
-        let scenarios = arguments.select(&whole::Scenario::ALL, whole::Scenario::name)?;
-        let mut cluster = Cluster::start().await.context("cannot start Kubernetes")?;
-        let mut system = whole::System::start(&cluster).await.context("cannot start the virtual machines")?;
-        let result = within_limit(whole::run_all(&mut cluster, &mut system, &scenarios)).await;
-        finish(&cluster, &arguments, result).await?;
-        return Ok(scenarios.into_iter().map(whole::Scenario::name).collect());
+    let start = async || Cluster::start().await.context("cannot start Kubernetes");
+    match arguments.setup {
+        Setup::Plain => {
+            let scenarios = arguments.select(&Scenario::ALL, Scenario::name)?;
+            let mut cluster = start().await?;
+            let result = within_limit(run_all(&mut cluster, &scenarios)).await;
+            finish(&cluster, &arguments, result).await?;
+            Ok(scenarios.into_iter().map(Scenario::name).collect())
+        }
+        Setup::Whole => {
+            let scenarios = arguments.select(&whole::Scenario::ALL, whole::Scenario::name)?;
+            let mut cluster = start().await?;
+            let mut system =
+                whole::System::start(&cluster).await.context("cannot start the virtual machines")?;
+            let result = within_limit(whole::run_all(&mut cluster, &mut system, &scenarios)).await;
+            finish(&cluster, &arguments, result).await?;
+            Ok(scenarios.into_iter().map(whole::Scenario::name).collect())
+        }
+        Setup::Guests => {
+            let scenarios = arguments.select(&guests::Scenario::ALL, guests::Scenario::name)?;
+            let mut cluster = start().await?;
+            let result = within_limit(guests::run_all(&mut cluster, &scenarios)).await;
+            finish(&cluster, &arguments, result).await?;
+            Ok(scenarios.into_iter().map(guests::Scenario::name).collect())
+        }
+        Setup::Suite => {
+            let mut cluster = start().await?;
+            let result = within_limit(suite::run(&mut cluster, &arguments.words)).await;
+            finish(&cluster, &arguments, result).await?;
+            Ok(vec!["Kubernetes' storage suite"])
+        }
     }
-    let scenarios = arguments.select(&Scenario::ALL, Scenario::name)?;
-    let mut cluster = Cluster::start().await.context("cannot start Kubernetes")?;
-    let result = within_limit(run_all(&mut cluster, &scenarios)).await;
-    finish(&cluster, &arguments, result).await?;
-    Ok(scenarios.into_iter().map(Scenario::name).collect())
 }
 
 async fn within_limit(run: impl Future<Output = Result<()>>) -> Result<()> {
@@ -249,13 +287,8 @@ async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Result<()> {
     for scenario in scenarios {
         cluster.print(&format!("--- {}", scenario.name()));
         scenario.run(cluster, &kubevirt).await.with_context(|| scenario.name())?;
-        let mut still_works = || {
-            cluster.expect_running()?;
-            kubevirt.expect_running()?;
-            cluster.all_ready()?;
-            cluster.expect_permitted()
-        };
-        still_works().with_context(|| format!("after {}", scenario.name()))?;
+        let still_works = kubevirt.expect_running().and_then(|()| cluster.expect_healthy());
+        still_works.with_context(|| format!("after {}", scenario.name()))?;
     }
     Ok(())
 }

@@ -1,11 +1,12 @@
 //! Processes with their logs.
 
 use std::fs::{self, File};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process_group};
 
 /// Number of lines that are printed of each log after a failure.
 const LINES_SHOWN: usize = 25;
@@ -26,11 +27,12 @@ pub(crate) fn built(name: &str) -> Result<PathBuf> {
 pub(crate) fn run(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("cannot start {command:?}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {}: {stderr}", output.status);
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    ensure!(output.status.success(), "{command:?}: {}: {stdout}{stderr}", output.status);
+    Ok(stdout)
 }
 
-/// A process with its log file. It is killed on drop.
+/// A process with its log file. It is killed on drop. Signals reach its whole group, as it can be a wrapper.
 #[derive(Debug)]
 pub(crate) struct Program {
     pub(crate) name: String,
@@ -45,6 +47,7 @@ impl Program {
         let file = File::options().create(true).append(true).open(&log);
         let file = file.with_context(|| format!("cannot open {}", log.display()))?;
         let child = command
+            .process_group(0)
             .stdin(Stdio::null())
             .stdout(file.try_clone().context("cannot share the log")?)
             .stderr(file)
@@ -58,7 +61,7 @@ impl Program {
     }
 
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
-        kill_process(Pid::from_child(&self.child), signal)
+        kill_process_group(Pid::from_child(&self.child), signal)
             .with_context(|| format!("cannot signal {}", self.name))
     }
 
@@ -69,7 +72,9 @@ impl Program {
 
     /// Sends SIGKILL, and waits for the end of the process.
     pub(crate) fn kill(&mut self) -> Result<()> {
-        self.child.kill().with_context(|| format!("cannot kill {}", self.name))?;
+        if self.ended()?.is_none() {
+            self.signal(Signal::KILL)?;
+        }
         self.child.wait().with_context(|| format!("cannot wait for {}", self.name))?;
         Ok(())
     }
@@ -88,7 +93,6 @@ impl Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // Fails if the process has already ended.
         self.kill().unwrap_or_default();
     }
 }

@@ -38,7 +38,7 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     leader.kill()?;
     source.migrated().await?;
     target.migrated().await?;
-    let before = source.report()?;
+    let before = source.report().await?;
     kubevirt::switch_to_target(cluster, VM).await?;
     kubevirt::end_launcher(cluster, &source.pod)?;
     cluster.detached(&volume, &home).await?;
@@ -86,16 +86,16 @@ impl<'a> Qemu<'a> {
             .await
     }
 
-    fn report(&self) -> Result<String> {
-        self.cluster.execute(&self.pod, &format!("cat {REPORT}"))
+    async fn report(&self) -> Result<String> {
+        self.cluster.read_in(&self.pod, &format!("cat {REPORT}")).await
     }
 
     /// Waits for more writes, and returns their number with those that the guest has reported `before` it came here.
     async fn progress(&self, before: &str) -> Result<usize> {
-        let completed = || firmware::completed_writes(&format!("{before}{}", self.report()?));
-        let wanted = completed()? + WRITES;
+        let completed = async || firmware::completed_writes(&format!("{before}{}", self.report().await?));
+        let wanted = completed().await? + WRITES;
         let settled = self.cluster.eventually_slowly("the guest writes", async || {
-            let found = completed();
+            let found = completed().await;
             ensure!(!matches!(found, Ok(count) if count < wanted), "{found:?} of {wanted}");
             Ok(found)
         });

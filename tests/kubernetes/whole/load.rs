@@ -50,9 +50,9 @@ impl Writer<'_> {
 
     /// Waits until each volume has taken more records, and returns how many each has acknowledged. An error of a write fails it.
     pub(super) async fn progress(&self, cluster: &Cluster) -> Result<Vec<u64>> {
-        let before = self.acknowledged(cluster)?;
+        let before = self.acknowledged(cluster).await?;
         let settled = cluster.eventually_slowly("the pod writes", async || {
-            let now = self.acknowledged(cluster);
+            let now = self.acknowledged(cluster).await;
             let is_behind =
                 |now: &[u64]| now.iter().zip(&before).any(|(now, before)| *now < before + PROGRESS);
             ensure!(!matches!(&now, Ok(now) if is_behind(now)), "{now:?} after {before:?}");
@@ -61,9 +61,9 @@ impl Writer<'_> {
         settled.await?
     }
 
-    fn acknowledged(&self, cluster: &Cluster) -> Result<Vec<u64>> {
+    async fn acknowledged(&self, cluster: &Cluster) -> Result<Vec<u64>> {
         let last = |(claim, _): &Place| format!("echo $(cat /tmp/{claim} 2>/dev/null | tail -n 2);");
-        let printed = cluster.execute(self.name, &String::from_iter(self.places.iter().map(last)))?;
+        let printed = cluster.read_in(self.name, &String::from_iter(self.places.iter().map(last))).await?;
         let count = |line: &str| {
             // The last number can be unfinished.
             let numbers = line.split_whitespace().map(str::parse).collect::<Result<Vec<u64>, _>>();

@@ -68,7 +68,7 @@ pub(crate) async fn run_all(
     scenarios: &[Scenario],
 ) -> Result<()> {
     let mut kubevirt = KubeVirt::start(cluster).await.context("cannot start KubeVirt")?;
-    let _snapshot_controller = cluster.start_snapshot_controller()?;
+    cluster.start_snapshot_controller()?;
     installation::five_commands(cluster, system).await.context("the installation")?;
     if !scenarios.is_empty() {
         installation::secure(cluster, system).await.context("the steps after the installation")?;
@@ -82,10 +82,8 @@ pub(crate) async fn run_all(
         };
         result.with_context(|| scenario.name())?;
         let is_tidy = async {
-            cluster.expect_running()?;
             kubevirt.expect_running()?;
-            cluster.all_ready()?;
-            cluster.expect_permitted()?;
+            cluster.expect_healthy()?;
             cluster.in_namespace(&["delete", "volumesnapshots,pvc", "--all", WAIT])?;
             cluster.all_deleted().await
         };

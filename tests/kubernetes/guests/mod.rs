@@ -1,0 +1,64 @@
+//! KubeVirt with Linux guests, and CDI: `tests/kubernetes/run --guests`.
+//!
+//! Their own operators install both, and all their programs are real, with libvirt and QEMU's emulation. Only libnbd's Go binding
+//! is replaced (`tests/kubernetes/libnbd.go`). The appliance is the Linux server of [`linux`], with loop devices for NVMe/TCP.
+
+mod data_volumes;
+mod hotplug;
+mod installation;
+mod migration;
+mod snapshot;
+mod validation;
+mod vm;
+
+use anyhow::{Context, Result};
+
+use crate::cluster::{Cluster, WAIT};
+use crate::linux;
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Scenario {
+    Migration,
+    Hotplug,
+    Snapshot,
+    DataVolumes,
+    Validation,
+}
+
+impl Scenario {
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Migration, Self::Hotplug, Self::Snapshot, Self::DataVolumes, Self::Validation];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Migration => "migration",
+            Self::Hotplug => "hotplug",
+            Self::Snapshot => "snapshot",
+            Self::DataVolumes => "data-volumes",
+            Self::Validation => "validation",
+        }
+    }
+}
+
+pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Result<()> {
+    installation::run(cluster).await.context("cannot install KubeVirt and CDI")?;
+    linux::install_first(cluster, &[]).context("the installation")?;
+    for scenario in scenarios {
+        cluster.print(&format!("--- {}", scenario.name()));
+        let result = match scenario {
+            Scenario::Migration => migration::run(cluster).await,
+            Scenario::Hotplug => hotplug::run(cluster).await,
+            Scenario::Snapshot => snapshot::run(cluster).await,
+            Scenario::DataVolumes => data_volumes::run(cluster).await,
+            Scenario::Validation => validation::run(cluster),
+        };
+        result.with_context(|| scenario.name())?;
+        let is_tidy = async {
+            cluster.expect_healthy()?;
+            cluster.in_namespace(&["delete", "vm,vmim,vmrestore,vmsnapshot,dv,pvc", "--all", WAIT])?;
+            cluster.all_deleted().await
+        };
+        is_tidy.await.with_context(|| format!("after {}", scenario.name()))?;
+    }
+    Ok(())
+}
