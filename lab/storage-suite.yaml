@@ -33,8 +33,9 @@ DriverInfo:
     pvcDataSource: true
     # Needs the chart's `snapshots.groups`.
     groupSnapshot: true
-    # These two need the chart's `topology`.
+    # Needs the chart's `topology`.
     topology: true
+    # Needs that too, and a class with `volumeBindingMode: WaitForFirstConsumer`.
     capacity: true
     # Creates as many volumes as a node may have: set the chart's `node.maxVolumes` to 20, or turn this off.
     volumeLimits: true

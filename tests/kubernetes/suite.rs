@@ -24,8 +24,9 @@ pub(crate) async fn run(cluster: &mut Cluster, patterns: &[String]) -> Result<()
     let topology = format!("topology.{}={}", ZONE.0.replace('.', r"\."), ZONE.1);
     // ext4 needs CAP_SYS_RESOURCE to grow while it is mounted, which root lacks in some development environments.
     let default_is_xfs = r"storageClasses[2].parameters.csi\.storage\.k8s\.io/fstype=xfs";
-    linux::install_first(cluster, &[&topology, "node.maxVolumes=20", default_is_xfs])
-        .context("the installation")?;
+    let is_late = "storageClasses[2].volumeBindingMode=WaitForFirstConsumer";
+    let settings = [&topology, "node.maxVolumes=20", default_is_xfs, is_late];
+    linux::install_first(cluster, &settings).context("the installation")?;
 
     let page = fs::read_to_string(tree().join(PAGE))?;
     let report = cluster.logs().join("suite.json");
