@@ -59,7 +59,7 @@ impl Api {
     pub(crate) async fn send(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Answer> {
         let form = if method == "PATCH" { MERGE } else { JSON };
         let bearer = format!("Bearer {}", self.token);
-        let fields = [("authorization", bearer.as_str()), ("content-type", form), ("accept", JSON)];
+        let fields = [("authorization", bearer.as_str()), ("content-type", form), ("accept", "*/*")];
         let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
         let (address, name) = (self.address.to_string(), self.address.ip().to_string());
         let mut line = Connection::open_with_tls(&address, &self.authority, &name).await?;

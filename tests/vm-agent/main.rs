@@ -29,14 +29,15 @@ fn main() -> ExitCode {
     let outcome = match words.as_slice() {
         [] => serve(),
         ["write", path, count] => with_count(count, |count| records::write(&[path], count, records::PAUSE)),
+        ["write-slowly", path] => records::write(&[path], u64::MAX, 10 * records::PAUSE),
         ["write-in-turn", paths @ ..] => records::write(paths, u64::MAX, std::time::Duration::ZERO),
         ["count", path] => records::count(Path::new(path)),
         ["check", path, count] => with_count(count, |count| records::check(Path::new(path), count)),
         ["disk", image, kind] => disk::serve(image, kind),
         ["ask", address, argv @ ..] => return ask(address, argv),
         _ => Err(io::Error::other(
-            "usage: vm-agent [write|check PATH COUNT | write-in-turn PATH... | count PATH | disk IMAGE KIND | \
-             ask ADDRESS PROGRAM ...]",
+            "usage: vm-agent [write|check PATH COUNT | write-slowly PATH | write-in-turn PATH... | count PATH | \
+             disk IMAGE KIND | ask ADDRESS PROGRAM ...]",
         )),
     };
     exit_code(outcome.map(|()| 0))

@@ -12,7 +12,7 @@ use crate::images::{add_programs, archive_all};
 use crate::network::GATEWAY;
 use crate::program::{Program, built, run as run_command};
 
-const KUBEVIRT: [&str; 10] = [
+const KUBEVIRT: [&str; 9] = [
     "virt-api",
     "virt-chroot",
     "virt-controller",
@@ -21,7 +21,6 @@ const KUBEVIRT: [&str; 10] = [
     "virt-launcher",
     "virt-launcher-monitor",
     "virt-operator",
-    "virt-probe",
     "virt-tail",
 ];
 const CDI: [&str; 7] = [

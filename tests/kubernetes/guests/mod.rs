@@ -1,7 +1,7 @@
 //! KubeVirt with Linux guests, and CDI: `tests/kubernetes/run --guests`.
 //!
-//! Their own operators install both, and all their programs are real, with libvirt and QEMU's emulation. Only libnbd's Go binding
-//! is replaced (`tests/kubernetes/libnbd.go`). The appliance is the Linux server of [`linux`], with loop devices for NVMe/TCP.
+//! Their own operators install both, and all their programs are real, with libvirt and QEMU's emulation. `libnbd.go` and
+//! `virt-handler.go` in `tests/kubernetes` say what their build changes. The appliance is the Linux server of [`linux`], with loop devices for NVMe/TCP.
 
 mod data_volumes;
 mod hotplug;

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 
 use super::installation::disk_source;
@@ -53,12 +54,25 @@ impl<'a> Vm<'a> {
     /// Runs a script in the guest, through its agent, and returns the output.
     pub(super) async fn sh(&self, script: &str) -> Result<String> {
         let pod = launcher(self.cluster, VM, &self.node().await?).await?;
-        let (domain, script) =
-            (format!("--domainName={NAMESPACE}_{VM}"), format!("exec 2>&1; set -e; {script}"));
-        let probe = ["virt-probe", &domain, "--timeoutSeconds=300", "--command=/bin/sh", "--", "-c", &script];
-        let printed = self
-            .cluster
-            .in_namespace(&[&["exec", &pod, "--container=compute", "--"], &probe[..]].concat())?;
+        let ask = |command: &str, arguments: &Value| -> Result<Value> {
+            let request = json!({"execute": command, "arguments": arguments}).to_string();
+            let virsh = ["virsh", "qemu-agent-command", "--block", &format!("{NAMESPACE}_{VM}"), &request];
+            let printed = self
+                .cluster
+                .in_namespace(&[&["exec", &pod, "--container=compute", "--"], &virsh[..]].concat())?;
+            Ok(serde_json::from_str::<Value>(&printed)?["return"].take())
+        };
+        let shell = json!({"path": "/bin/sh", "arg": ["-ec", format!("exec 2>&1; {script}")], "capture-output": true});
+        let process = ask("guest-exec", &shell)?;
+        let ended = self.cluster.eventually("a script ends in the guest", async || {
+            let status = ask("guest-exec-status", &process);
+            ensure!(!matches!(&status, Ok(status) if status["exited"] != true), "it is running");
+            Ok(status)
+        });
+        let status = ended.await??;
+        let printed =
+            String::from_utf8(BASE64_STANDARD.decode(status["out-data"].as_str().unwrap_or_default())?)?;
+        ensure!(status["exitcode"] == 0, "`{script}` failed in the guest: {printed}");
         Ok(printed.trim_end().to_owned())
     }
 
