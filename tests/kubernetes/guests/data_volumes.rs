@@ -21,8 +21,15 @@ fn data_volume(name: &str, class: &str, size: &str, source: &Value) -> Value {
            "spec": {"source": source, "storage": {"storageClassName": class, "resources": {"requests": {"storage": size}}}}})
 }
 
-pub(super) fn blank(name: &str, class: &str) -> Value {
-    data_volume(name, class, "1Gi", &json!({"blank": {}}))
+pub(super) fn blank_block(name: &str) -> Value {
+    data_volume(name, "rds-vm", "1Gi", &json!({"blank": {}}))
+}
+
+/// An image in a file system.
+pub(super) fn blank_file(name: &str) -> Value {
+    let mut volume = data_volume(name, "rds-ext4", "1Gi", &json!({"blank": {}}));
+    volume["spec"]["storage"]["volumeMode"] = json!("Filesystem");
+    volume
 }
 
 /// Applies the DataVolumes at once, and waits until CDI has filled all.
@@ -37,7 +44,7 @@ pub(super) fn create(cluster: &Cluster, volumes: &[Value]) -> Result<()> {
 
 pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let golden = data_volume(GOLDEN, "rds-vm", "1Gi", &disk_source());
-    create(cluster, &[blank("disk", "rds-vm"), blank("files", "rds-ext4"), golden])?;
+    create(cluster, &[blank_block("disk"), blank_file("files"), golden])?;
     for (name, access, mode) in [("disk", "ReadWriteMany", "Block"), ("files", "ReadWriteOnce", "Filesystem")]
     {
         let spec = &claim(cluster, name).await?["spec"];

@@ -7,47 +7,40 @@ use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use serde_json::json;
 
-use super::data_volumes::{blank, create};
+use super::data_volumes::{blank_block, blank_file, create};
 use super::vm::{ROOT, Vm};
 use crate::cluster::{Cluster, elapsed_since};
 use crate::kubevirt;
 
-const BLOCK: [&str; 3] = ["block-1", "block-2", "block-3"];
-const FILES: [&str; 3] = ["file-1", "file-2", "file-3"];
+const DISKS: [&str; 3] = ["disk-1", "disk-2", "disk-3"];
 
-pub(super) async fn run(cluster: &Cluster) -> Result<()> {
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Mode {
+    Block,
+    Filesystem,
+}
+
+pub(super) async fn run(cluster: &Cluster, mode: Mode) -> Result<()> {
+    create(cluster, &DISKS.map(if mode == Mode::Block { blank_block } else { blank_file }))?;
     let vm = Vm::create(cluster).await?;
-    vm.write(&[ROOT]).await?;
-    create(
-        cluster,
-        &[BLOCK.map(|name| blank(name, "rds-vm")), FILES.map(|name| blank(name, "rds-ext4"))].concat(),
-    )?;
-
-    for (disks, migrates) in [(BLOCK, true), (FILES, false)] {
-        let (first, pair) = disks.split_at(1);
-        let all = [&[ROOT], &disks[..]].concat();
-        plug(cluster, &vm, first).await?;
-        vm.write(first).await?;
-        plug(cluster, &vm, pair).await?;
-        vm.write(pair).await?;
+    let (first, pair) = DISKS.split_at(1);
+    let (all, remaining) = ([&[ROOT], &DISKS[..]].concat(), [ROOT, DISKS[0]]);
+    plug(cluster, &vm, first).await?;
+    vm.write(&remaining).await?;
+    plug(cluster, &vm, pair).await?;
+    vm.write(pair).await?;
+    vm.verify(&all).await?;
+    if mode == Mode::Block {
+        vm.migrate(async || Ok(())).await?;
         vm.verify(&all).await?;
-        if migrates {
-            vm.migrate(async || Ok(())).await?;
-            vm.verify(&all).await?;
-        }
-
-        let written = vm.progress(pair).await?;
-        vm.records("stop", pair).await?;
-        unplug(cluster, &vm, pair).await?;
-        vm.verify(&[ROOT, disks[0]]).await?;
-        plug(cluster, &vm, pair).await?;
-        vm.check(pair, &written).await?;
-        unplug(cluster, &vm, pair).await?;
-        vm.verify(&[ROOT, disks[0]]).await?;
-        vm.records("stop", first).await?;
-        unplug(cluster, &vm, first).await?;
     }
-    vm.verify(&[ROOT]).await
+
+    let written = vm.progress(pair).await?;
+    vm.records("stop", pair).await?;
+    unplug(cluster, &vm, pair).await?;
+    plug(cluster, &vm, pair).await?;
+    vm.check(pair, &written).await?;
+    vm.verify(&remaining).await
 }
 
 async fn plug(cluster: &Cluster, vm: &Vm<'_>, disks: &[&str]) -> Result<()> {

@@ -19,20 +19,28 @@ use crate::linux;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Scenario {
     Migration,
-    Hotplug,
+    HotplugBlock,
+    HotplugFiles,
     Snapshot,
     DataVolumes,
     Validation,
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Migration, Self::Hotplug, Self::Snapshot, Self::DataVolumes, Self::Validation];
+    pub(crate) const ALL: [Self; 6] = [
+        Self::Migration,
+        Self::HotplugBlock,
+        Self::HotplugFiles,
+        Self::Snapshot,
+        Self::DataVolumes,
+        Self::Validation,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Migration => "migration",
-            Self::Hotplug => "hotplug",
+            Self::HotplugBlock => "hotplug-block",
+            Self::HotplugFiles => "hotplug-files",
             Self::Snapshot => "snapshot",
             Self::DataVolumes => "data-volumes",
             Self::Validation => "validation",
@@ -47,7 +55,8 @@ pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Re
         cluster.print(&format!("--- {}", scenario.name()));
         let result = match scenario {
             Scenario::Migration => migration::run(cluster).await,
-            Scenario::Hotplug => hotplug::run(cluster).await,
+            Scenario::HotplugBlock => hotplug::run(cluster, hotplug::Mode::Block).await,
+            Scenario::HotplugFiles => hotplug::run(cluster, hotplug::Mode::Filesystem).await,
             Scenario::Snapshot => snapshot::run(cluster).await,
             Scenario::DataVolumes => data_volumes::run(cluster).await,
             Scenario::Validation => validation::run(cluster),

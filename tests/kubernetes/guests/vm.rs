@@ -30,6 +30,8 @@ impl<'a> Vm<'a> {
         let mut object: Value = serde_saphyr::from_str(&example)?;
         object["metadata"]["namespace"] = json!(NAMESPACE);
         object["spec"]["dataVolumeTemplates"][0]["spec"]["source"] = disk_source();
+        // The guest does not react to its power button.
+        object["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = json!(0);
         cluster.api.create(&object, false).await?.accepted()?;
         let vm = Self { cluster };
         vm.booted().await?;
@@ -141,8 +143,7 @@ impl<'a> Vm<'a> {
     }
 
     pub(super) async fn stop(&self) -> Result<()> {
-        // The guest does not react to its power button.
-        self.request("stop", &json!({"gracePeriod": 0})).await?;
+        self.request("stop", &json!({})).await?;
         self.cluster.in_namespace(&["wait", "--for=delete", "vmi", VM, WAIT]).map(drop)
     }
 
