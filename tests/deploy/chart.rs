@@ -215,6 +215,20 @@ fn storage_capacity_is_declared_only_if_it_is_published() {
     }
 }
 
+/// Each new volume updates the capacity of every class. With the provisioner's default of one request a second, pods of a new class
+/// waited 40 s for its capacity while other claims were created.
+#[test]
+fn the_capacity_of_many_classes_is_published_promptly() {
+    let objects = render("everything");
+    let workloads = objects.workloads();
+    let mut containers = workloads.iter().flat_map(|workload| workload.containers());
+    let provisioner = containers.find(|one| text(one, "name") == "provisioner").expect("a provisioner");
+    let rate = list(provisioner, "args")
+        .iter()
+        .find_map(|word| word.as_str()?.strip_prefix("--kube-api-capacity-qps=")?.parse::<u32>().ok());
+    assert!(rate >= Some(20), "{rate:?}");
+}
+
 /// CDI does not know the driver's access modes, and KubeVirt would request unsupported ones.
 #[test]
 fn the_storage_profile_has_only_supported_modes() {

@@ -16,7 +16,7 @@ use crate::{images, linux};
 const PAGE: &str = "lab/storage-suite.md";
 const SUITE: &str = "External Storage";
 /// Number of cases that run at once. They wait for most of their time.
-const PROCESSES: u8 = 6;
+const PROCESSES: u8 = 12;
 const REGISTRY: &str = "registry.k8s.io/e2e-test-images";
 
 pub(crate) async fn run(cluster: &mut Cluster, patterns: &[String]) -> Result<()> {

@@ -103,6 +103,8 @@
 {{- $provisioner := list "--extra-create-metadata" -}}
 {{- if eq (include "rds-csi.capacity" .) "true" -}}
 {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-ownerref-level=1" "--capacity-poll-interval=1m") -}}
+{{- /* Each new volume updates the capacity of every class. At the default of one request a second, a new class's pods wait. */ -}}
+{{- $provisioner = concat $provisioner (list "--kube-api-capacity-qps=20" "--kube-api-capacity-burst=40") -}}
 {{- end -}}
 {{ include "rds-csi.sidecar" (dict "root" . "name" "provisioner" "values" "provisioner" "port" 9811 "arguments" $provisioner) }}
 {{- /* A detach from an unreachable node blocks a worker for seconds: a failed node with many VMs must not block the others. */}}

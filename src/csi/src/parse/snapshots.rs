@@ -1,6 +1,6 @@
 //! Requests about snapshots: CSI 1.12, "CreateSnapshot" to "GetSnapshot", and "Group Controller Service RPCs".
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use proto::csi::v1;
 use proto::csi::v1::volume_content_source::Type;
@@ -22,7 +22,7 @@ impl CreateSnapshot {
     pub fn parse(request: &v1::CreateSnapshotRequest) -> Result<Self, RequestError> {
         let name = volume_name("name", &request.name)?;
         let volume = id("source_volume_id", &request.source_volume_id, VolumeId::parse)?;
-        refuse_parameters(&request.parameters)?;
+        refuse_parameters(request.parameters.keys())?;
         Ok(Self { id: SnapshotId::for_name(&name), volumes: [volume].into() })
     }
 
@@ -32,7 +32,8 @@ impl CreateSnapshot {
         if volumes.is_empty() {
             return Err(RequestError::required("source_volume_ids"));
         }
-        refuse_parameters(&request.parameters)?;
+        // Kubernetes' storage suite repeats this field of a class among its parameters. Only the field has an effect.
+        refuse_parameters(request.parameters.keys().filter(|key| *key != "deletionPolicy"))?;
         Ok(Self { id: SnapshotId::for_group_name(&name), volumes })
     }
 }
@@ -117,8 +118,8 @@ fn members<T: Ord>(
     Ok(members)
 }
 
-fn refuse_parameters(parameters: &BTreeMap<String, String>) -> Result<(), RequestError> {
-    for key in parameters.keys() {
+fn refuse_parameters<'a>(keys: impl Iterator<Item = &'a String>) -> Result<(), RequestError> {
+    for key in keys {
         check_key("parameters", key)?;
         if !key.starts_with(SIDECAR_PREFIX) {
             return Err(RequestError::invalid(
@@ -128,4 +129,25 @@ fn refuse_parameters(parameters: &BTreeMap<String, String>) -> Result<(), Reques
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn group_with(parameter: &str) -> Result<CreateSnapshot, RequestError> {
+        CreateSnapshot::parse_group(&v1::CreateVolumeGroupSnapshotRequest {
+            name: "groupsnapshot-1".to_owned(),
+            source_volume_ids: vec!["pvc-8a4a50f3-614a-419c-81e3-b4466fb2435a".to_owned()],
+            parameters: [(parameter.to_owned(), "Delete".to_owned())].into(),
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn a_group_class_may_repeat_its_deletion_policy_and_has_no_other_parameter() {
+        group_with("deletionPolicy").unwrap();
+        let refusal = group_with("policy").unwrap_err().to_string();
+        assert!(refusal.contains("parameters[policy]"), "{refusal}");
+    }
 }
