@@ -736,7 +736,7 @@ part_power_cut() {
     make_namespace || return 0
     local before count=COUNT
     destructive "ASKS YOU TO CUT THE SERVER'S POWER: I/O to every volume on it waits until it is back" || return 0
-    claim during-power-cut "$class_fs" ReadWriteOnce Filesystem 10Gi
+    claim during-power-cut "$class_fs" ReadWriteOnce Filesystem 4Gi
     pod during-power-cut during-power-cut "${nodes[0]}" "$write_blocks"
     until_true "$wait_for_pod" "a pod writes" still_writes during-power-cut || return 0
     before=$(on_server "$boot_id") || return 1

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::slice;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use routeros_simulator::generate_client_key;
@@ -36,6 +36,9 @@ pub(crate) const VOLUME_PATH: &str = "/storage-pool/kubernetes";
 const RETRY_MS: u64 = 900_000;
 /// The same for kubectl. Both only end what hangs: an emulated node needs minutes for a pod.
 pub(crate) const WAIT: &str = "--timeout=900s";
+
+/// Between two attempts that keep an emulated node busy.
+pub(crate) const PAUSE: Duration = Duration::from_secs(10);
 
 /// Time limit for a command, beyond [`WAIT`].
 pub(crate) const COMMAND_S: u64 = 1_200;
@@ -197,7 +200,7 @@ impl Cluster {
         mut check: impl AsyncFnMut() -> Result<T>,
     ) -> Result<T> {
         self.eventually(what, async || {
-            tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+            tokio::time::sleep(PAUSE).await;
             check().await
         })
         .await

@@ -30,7 +30,7 @@ pub(crate) const RELEASED: &str = "bf9d5ca";
 pub(crate) const LAUNCHER: &str = "localhost/virt-launcher:1";
 /// KubeVirt's commands in virt-launcher's and attachment pods, and what they execute here.
 const LAUNCHER_PROGRAMS: [&str; 2] = ["virt-launcher-monitor", "container-disk"];
-const WAIT: &str = "#!/bin/sh\ntrap 'exit 0' TERM\nwhile :; do sleep 0.2; done\n";
+const WAIT: &str = "#!/bin/sh\ntrap 'exit 0' TERM\nsleep infinity &\nwait\n";
 
 /// Creates all images in `directory`, and returns their archives.
 pub(crate) fn create(directory: &Path) -> Result<Vec<PathBuf>> {

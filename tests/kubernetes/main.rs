@@ -36,6 +36,7 @@ mod pages;
 mod pods;
 mod profiles;
 mod program;
+mod progress;
 mod sidecars;
 mod suite;
 mod uninstallation;

@@ -53,6 +53,11 @@ impl Cluster {
 
     /// Runs a command as the administrator's shell would, and returns its output.
     pub(crate) fn shell(&self, line: &str) -> Result<String> {
+        run(&mut self.shell_command(line)?)
+    }
+
+    /// The command of [`Self::shell`].
+    pub(crate) fn shell_command(&self, line: &str) -> Result<Command> {
         let ours = [built("kubectl")?, tools::rds_csi()?].map(|program| program.with_file_name(""));
         let path = env::join_paths(
             [self.directory.join("bin")]
@@ -68,6 +73,7 @@ impl Cluster {
         shell
             .args([&COMMAND_S.to_string(), "bash", "-o", "pipefail", "-ec", line])
             .current_dir(&self.directory);
-        run(shell.env("PATH", path).env("KUBECONFIG", self.control_plane.administrator()))
+        shell.env("PATH", path).env("KUBECONFIG", self.control_plane.administrator());
+        Ok(shell)
     }
 }

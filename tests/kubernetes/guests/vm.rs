@@ -1,7 +1,7 @@
 //! The VM of `examples/cloud-vm`, with the tests' guest. The script `records` writes and checks its disks.
 
 use std::fs;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -16,8 +16,6 @@ use crate::program::tree;
 pub(super) const VM: &str = "cloud";
 /// For `records`, a file of the disk from which the guest boots.
 pub(super) const ROOT: &str = "root";
-/// Number of records that count as progress.
-const PROGRESS: u64 = 20;
 
 pub(super) struct Vm<'a> {
     cluster: &'a Cluster,
@@ -95,15 +93,7 @@ impl<'a> Vm<'a> {
 
     /// Waits until each disk has taken more records, and returns how many each has acknowledged. An error of a write fails it.
     pub(super) async fn progress(&self, disks: &[&str]) -> Result<Vec<u64>> {
-        let before = self.acknowledged(disks).await?;
-        let settled = self.cluster.eventually("the guest writes", async || {
-            let now = self.acknowledged(disks).await;
-            let is_behind =
-                |now: &[u64]| now.iter().zip(&before).any(|(now, before)| *now < before + PROGRESS);
-            ensure!(!matches!(&now, Ok(now) if is_behind(now)), "{now:?} after {before:?}");
-            Ok(now)
-        });
-        settled.await?
+        self.cluster.progress(Duration::ZERO, async || self.acknowledged(disks).await).await
     }
 
     /// Fails unless the disks have these numbers of records.

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tests::vm::firmware;
 
 use super::load;
-use crate::cluster::{Cluster, path};
+use crate::cluster::{Cluster, PAUSE, path};
 use crate::{kubevirt, objects};
 
 const VM: &str = "vm";
@@ -16,8 +16,6 @@ const DISK: &str = "vm-disk";
 const REPORT: &str = "/dev/shm/report";
 const MONITOR_PORT: u16 = 4444;
 const MIGRATION_PORT: u16 = 49_152;
-/// Number of writes that count as progress.
-const WRITES: usize = 10;
 
 pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let volume = cluster.claim(&objects::disk(DISK)).await?;
@@ -42,14 +40,12 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     kubevirt::switch_to_target(cluster, VM).await?;
     kubevirt::end_launcher(cluster, &source.pod)?;
     cluster.detached(&volume, &home).await?;
-    let count = target.progress(&before).await.context("after the migration")?;
-    cluster.print(&format!(
-        "the guest has moved from {home} to {away}, and has made {count} writes without an error"
-    ));
+    let counts = target.progress(&before).await.context("after the migration")?;
+    cluster.print(&format!("the guest has moved from {home} to {away} without an error"));
 
     kubevirt::delete_vm(cluster, VM).await?;
     cluster.all_detached().await?;
-    load::check(cluster, &home, &[(DISK, "/dev/disk")], &[u64::try_from(count)?])
+    load::check(cluster, &home, &[(DISK, "/dev/disk")], &counts)
 }
 
 /// QEMU in a launcher's pod, as the pod's user.
@@ -91,14 +87,12 @@ impl<'a> Qemu<'a> {
     }
 
     /// Waits for more writes, and returns their number with those that the guest has reported `before` it came here.
-    async fn progress(&self, before: &str) -> Result<usize> {
-        let completed = async || firmware::completed_writes(&format!("{before}{}", self.report().await?));
-        let wanted = completed().await? + WRITES;
-        let settled = self.cluster.eventually_slowly("the guest writes", async || {
-            let found = completed().await;
-            ensure!(!matches!(found, Ok(count) if count < wanted), "{found:?} of {wanted}");
-            Ok(found)
-        });
-        settled.await?
+    async fn progress(&self, before: &str) -> Result<Vec<u64>> {
+        self.cluster
+            .progress(PAUSE, async || {
+                let count = firmware::completed_writes(&format!("{before}{}", self.report().await?))?;
+                Ok(vec![u64::try_from(count)?])
+            })
+            .await
     }
 }

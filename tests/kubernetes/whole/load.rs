@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, WAIT};
+use crate::cluster::{Cluster, PAUSE, WAIT};
 use crate::{images, objects};
 
 /// A claim, and where a pod has it. Below `/dev`, that is a block volume.
@@ -11,8 +11,6 @@ pub(super) type Place = (&'static str, &'static str);
 
 /// More than a scenario has the time to write.
 const RECORDS: u64 = 200_000;
-/// Number of records that count as progress.
-const PROGRESS: u64 = 20;
 
 fn pod(name: &str, node: &str, places: &[Place]) -> Value {
     let mut pod = objects::pod(name, node, places);
@@ -50,15 +48,7 @@ impl Writer<'_> {
 
     /// Waits until each volume has taken more records, and returns how many each has acknowledged. An error of a write fails it.
     pub(super) async fn progress(&self, cluster: &Cluster) -> Result<Vec<u64>> {
-        let before = self.acknowledged(cluster).await?;
-        let settled = cluster.eventually_slowly("the pod writes", async || {
-            let now = self.acknowledged(cluster).await;
-            let is_behind =
-                |now: &[u64]| now.iter().zip(&before).any(|(now, before)| *now < before + PROGRESS);
-            ensure!(!matches!(&now, Ok(now) if is_behind(now)), "{now:?} after {before:?}");
-            Ok(now)
-        });
-        settled.await?
+        cluster.progress(PAUSE, async || self.acknowledged(cluster).await).await
     }
 
     async fn acknowledged(&self, cluster: &Cluster) -> Result<Vec<u64>> {

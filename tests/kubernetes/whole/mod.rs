@@ -9,6 +9,7 @@ mod guest;
 mod installation;
 mod load;
 mod node;
+mod validation;
 mod volumes;
 
 use anyhow::{Context, Result};
@@ -26,16 +27,18 @@ pub(crate) enum Scenario {
     Volumes,
     Guest,
     DeadNode,
+    Validation,
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 3] = [Self::Volumes, Self::Guest, Self::DeadNode];
+    pub(crate) const ALL: [Self; 4] = [Self::Volumes, Self::Guest, Self::DeadNode, Self::Validation];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Volumes => "volumes",
             Self::Guest => "guest",
             Self::DeadNode => "dead-node",
+            Self::Validation => "validation",
         }
     }
 }
@@ -79,6 +82,7 @@ pub(crate) async fn run_all(
             Scenario::Volumes => volumes::run(cluster, system).await,
             Scenario::Guest => guest::run(cluster).await,
             Scenario::DeadNode => dead_node::run(cluster, system).await,
+            Scenario::Validation => validation::run(cluster, system).await,
         };
         result.with_context(|| scenario.name())?;
         let is_tidy = async {

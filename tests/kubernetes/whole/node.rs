@@ -16,6 +16,14 @@ use crate::program::built;
 use crate::{network, node_settings};
 
 const NETWORKS: &str = "/etc/cni/net.d";
+/// runc runs from a new copy of itself each time, which QEMU has to translate again.
+const CRUN: &str = r#"[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+runtime_type = "io.containerd.runc.v2"
+options = { BinaryName = "/usr/bin/crun" }
+"#;
+/// Each switch between processes empties QEMU's caches.
+const FEWER_SWITCHES: &str =
+    "cd /sys/kernel/debug/sched; echo NO_WAKEUP_PREEMPTION >features; echo 30000000 >base_slice_ns";
 
 /// Boots a machine, and waits until it is a ready node with these images.
 pub(super) async fn join(
@@ -39,6 +47,7 @@ pub(super) async fn join(
     kubelet["syncFrequency"] = json!("20s");
     let unit = format!(
         "[Unit]\nAfter=containerd.service\n[Install]\nWantedBy=multi-user.target\n[Service]\nRestart=always\n\
+         ExecStartPre=sh -ec '{FEWER_SWITCHES}'\n\
          ExecStart=/usr/local/bin/kubelet --config=/etc/kubelet.json --kubeconfig=/etc/kubelet.conf --node-ip={} \
          --node-labels={}={ZONE} --housekeeping-interval=60s",
         port.address,
@@ -48,7 +57,7 @@ pub(super) async fn join(
         (format!("{NETWORKS}/pods.conflist"), node_settings::network(number).to_string()),
         (
             "/etc/containerd/config.toml".into(),
-            node_settings::containerd(Path::new("/var/lib/containerd"), Path::new(NETWORKS)),
+            node_settings::containerd(Path::new("/var/lib/containerd"), Path::new(NETWORKS)) + CRUN,
         ),
         ("/etc/kubelet.json".into(), kubelet.to_string()),
         ("/etc/kubelet.conf".into(), fs::read_to_string(control_plane.kubeconfig(&node_user(name)))?),

@@ -1,7 +1,7 @@
 //! The rate of the guests' clocks.
 //!
 //! An emulated guest reads the host's time-stamp counter, and measures its rate at boot. If the host interrupts QEMU meanwhile, the
-//! result can be several times too low, and all timeouts of that guest are then too short. So the guests are told the rate.
+//! result can be several times too low, which shortens all timeouts of that guest. The kernel's arguments therefore give the rate.
 
 use std::sync::LazyLock;
 use std::thread;

@@ -29,7 +29,7 @@ const POLL: Duration = Duration::from_secs(2);
 pub enum Role {
     /// It lacks xfsprogs, nftables and sudo, which `apt-get` finds on its own disk.
     Server,
-    /// It has containerd, runc and the CNI plugins.
+    /// It has containerd, crun and the CNI plugins.
     Node,
 }
 
