@@ -435,6 +435,9 @@ part_migration() {
     claim move "$class_block" ReadWriteMany Block 1Gi
     block_pod move-write move "${nodes[0]}" "dd if=/dev/urandom of=/dev/data bs=1M count=$pattern_mib oflag=direct && dd if=/dev/data bs=1M count=$pattern_mib | sha256sum && sleep 3600"
     running move-write "an RWX block volume is attached to a first node"
+    until_true "$wait_for_pod" "the first node has written its data" checksum_in_log move-write
+    local written read
+    written=$(checksum_in_log move-write)
     block_pod move-second move "${nodes[1]}" 'sleep 3600'
     # These pods belong to no VM: only a class with sameVmCheck "false" allows them on two nodes.
     running move-second "it is also attached to a second node"
@@ -447,6 +450,8 @@ part_migration() {
     remove pod move-write
     block_pod move-read move "${nodes[1]}" "dd if=/dev/data bs=1M count=$pattern_mib | sha256sum"
     finished move-read "the second node reads after the first one is detached"
+    read=$(checksum_in_log move-read)
+    check "the second node has the first one's data" are_same "$written" "$read"
     run sh -c "$ctl migrations"
     remove pod move-second move-read
     with_kubevirt || { remove pvc move; return 0; }
@@ -491,9 +496,13 @@ spec: {vmiName: move-vm}"
     run sh -c "$ctl migrations"
     kube delete vm move-vm --wait
     sum=$(checksum_by_pod)
-    [ -n "$dry_run" ] && return 0
-    if [ "$before" = "$sum" ] && [ -n "$sum" ]; then pass "the data disk is unchanged"; else fail "checksums differ: $before, $sum"; fi
+    check "the data disk is unchanged" are_same "$before" "$sum"
 }
+
+# checksum_in_log POD: fails if the pod has printed none.
+checksum_in_log() { [ -n "$dry_run" ] || kubectl --namespace "$namespace" logs "$1" | grep -Eo '[0-9a-f]{64}'; }
+
+are_same() { [ -n "$dry_run" ] || { [ -n "$1" ] && [ "$1" = "$2" ]; }; }
 
 # The checksum of the random data, read on the node of the running VM, or on any node if there is none.
 checksum_by_pod() {
@@ -504,8 +513,16 @@ checksum_by_pod() {
     fi
     block_pod move-sum move "$node" "dd if=/dev/data bs=1M count=$pattern_mib 2>/dev/null | sha256sum" >&2
     finished move-sum "the data is read" >&2
-    [ -n "$dry_run" ] || kubectl --namespace "$namespace" logs move-sum | cut -d' ' -f1
+    checksum_in_log move-sum
     remove pod move-sum >&2
+}
+
+# is_undisturbed VM
+is_undisturbed() {
+    local paused errors
+    paused=$(kube get vmi "$1" -o jsonpath='{.status.conditions[?(@.type=="Paused")].reason}') &&
+        errors=$(kube get events --field-selector "reason=IOerror,involvedObject.name=$1" -o name) &&
+        [ -z "$paused$errors" ]
 }
 
 part_hotplug() {
@@ -523,7 +540,7 @@ part_hotplug() {
     for number in 1 2 3 4; do run virtctl --namespace "$namespace" removevolume plug-vm --volume-name="plug-$number" & done
     wait
     until_true "$wait_for_pod" "four volumes remain, and are Ready" sh -c "[ \$(kubectl --namespace $namespace get vmi plug-vm -o json | jq '[.status.volumeStatus[] | select(.hotplugVolume and .phase == \"Ready\")] | length') = 4 ]"
-    kube get events --field-selector reason=VMPaused
+    check "the VM is not paused, and KubeVirt has reported no I/O error" is_undisturbed plug-vm
     kube delete vm plug-vm --wait
     remove pvc plug-root plug-1 plug-2 plug-3 plug-4 plug-5 plug-6 plug-7 plug-8
 }
