@@ -47,7 +47,7 @@ pub(super) async fn join(
     kubelet["syncFrequency"] = json!("20s");
     let unit = format!(
         "[Unit]\nAfter=containerd.service\n[Install]\nWantedBy=multi-user.target\n[Service]\nRestart=always\n\
-         ExecStartPre=sh -ec '{FEWER_SWITCHES}'\n\
+         ExecStartPre=-sh -ec '{FEWER_SWITCHES}'\n\
          ExecStart=/usr/local/bin/kubelet --config=/etc/kubelet.json --kubeconfig=/etc/kubelet.conf --node-ip={} \
          --node-labels={}={ZONE} --housekeeping-interval=60s",
         port.address,
