@@ -1,4 +1,4 @@
-# Runs each part of tests/long every night.
+# Runs each part of tests/long every night, except `oldest`: it needs micromamba.
 name: nightly
 
 on:
