@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{Event as ApiEvent, EventSource, ObjectReference
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::PostParams;
+use kube::core::Status;
 use kube::{Api, Client};
 use sha2::{Digest, Sha256};
 use state_machine::NodeId;
@@ -20,7 +21,7 @@ use text::with_causes;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::backoff::Backoff;
 use crate::facts::ClaimRef;
@@ -191,7 +192,7 @@ pub enum EventOutcome {
     AlreadyThere,
     /// The API server rejected the event, or did not accept it in time.
     Failed,
-    /// The queue was full, or the program is stopping.
+    /// The queue was full, the program is stopping, or the event's namespace is being deleted.
     Dropped,
 }
 
@@ -269,6 +270,10 @@ async fn post(client: &Client, driver: &str, event: &Event) -> EventOutcome {
             Ok(Err(kube::Error::Api(status))) if status.is_already_exists() => {
                 return EventOutcome::AlreadyThere;
             }
+            Ok(Err(kube::Error::Api(status))) if is_namespace_terminating(&status) => {
+                debug!(about = %event.about, reason = event.reason.name(), "no event: the namespace is being deleted");
+                return EventOutcome::Dropped;
+            }
             Ok(Err(kube::Error::Api(status))) if is_final(status.code) => {
                 warn!(about = %event.about, reason = event.reason.name(), %status, "cannot post an event");
                 return EventOutcome::Failed;
@@ -283,6 +288,15 @@ async fn post(client: &Client, driver: &str, event: &Event) -> EventOutcome {
         }
         sleep(pause).await;
     }
+}
+
+/// The deletion of a namespace detaches its volumes, so this refusal is expected. Its code is that of a missing right.
+fn is_namespace_terminating(status: &Status) -> bool {
+    status
+        .details
+        .iter()
+        .flat_map(|details| &details.causes)
+        .any(|cause| cause.reason == "NamespaceTerminating")
 }
 
 /// Whether a retry would get the same answer.

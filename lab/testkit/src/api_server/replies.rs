@@ -20,6 +20,13 @@ pub(super) fn refusal(code: u16, reason: &str) -> Response<Body> {
     reply(code, &status(code, reason))
 }
 
+/// The refusal of a new object in a namespace that is being deleted.
+pub(super) fn namespace_terminating() -> Response<Body> {
+    let mut body = status(403, "Forbidden");
+    body["details"] = json!({"causes": [{"reason": "NamespaceTerminating", "field": "metadata.namespace"}]});
+    reply(403, &body)
+}
+
 /// A refusal with the usual reason for its code.
 pub(super) fn usual_refusal(code: u16) -> Response<Body> {
     let reason = match code {

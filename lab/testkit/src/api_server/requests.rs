@@ -9,7 +9,7 @@ use axum::http::{Method, Response, Uri};
 use serde_json::{Value, json};
 
 use super::named;
-use super::replies::{refusal, reply, usual_refusal};
+use super::replies::{namespace_terminating, refusal, reply, usual_refusal};
 use super::scene::{Shared, place, text};
 use super::watches::Watch;
 
@@ -88,6 +88,9 @@ async fn create(shared: &Shared, path: &str, body: &[u8]) -> Response<Body> {
         }
         if !path.ends_with("/events") {
             return refusal(404, "NotFound");
+        }
+        if scene.terminating.is_some_and(|namespace| object["metadata"]["namespace"] == namespace) {
+            return namespace_terminating();
         }
         object["kind"] = json!("Event");
         object["apiVersion"] = json!("v1");

@@ -46,6 +46,8 @@ pub struct Scene {
     pub held_reviews: usize,
     /// The statuses of the next creations of events and reviews; the last one is used first.
     pub refuse_creations: Vec<u16>,
+    /// A namespace that is being deleted, and takes no events.
+    pub terminating: Option<&'static str>,
     /// Number of events that were refused because they exist.
     pub repeated_events: usize,
     /// The patches of annotations.

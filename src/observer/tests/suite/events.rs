@@ -82,13 +82,22 @@ async fn an_event_is_retried_for_minutes_unless_it_was_rejected() {
     tokio::time::advance(Duration::from_secs(300)).await;
     tokio::time::resume();
     assert_eq!(next(&mut counted).await, EventOutcome::Failed);
-    // The namespace is being deleted: a retry cannot succeed.
+    // A right is missing: a retry cannot succeed.
     server.scene(|scene| scene.refuse_creations = vec![500, 403]);
     events.post(event("3"));
     assert_eq!(next(&mut counted).await, EventOutcome::Failed);
     assert_eq!(server.scene(|scene| std::mem::take(&mut scene.refuse_creations)), [500]);
     events.post(event("4"));
     assert_eq!(next(&mut counted).await, EventOutcome::Posted, "other events are not delayed");
+}
+
+#[tokio::test]
+async fn an_event_in_a_namespace_that_is_being_deleted_is_no_failure() {
+    let server = serve(&Cluster { objects: Vec::new() }).await;
+    let (events, mut counted) = start(&server, CancellationToken::new());
+    server.scene(|scene| scene.terminating = Some("vms"));
+    events.post(event("1"));
+    assert_eq!(next(&mut counted).await, EventOutcome::Dropped);
 }
 
 #[tokio::test]
