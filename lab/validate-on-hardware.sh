@@ -23,7 +23,7 @@ validate-on-hardware.sh [OPTIONS] [PART...]
 
 Parts, in this order unless some are named:
   appliance    RouterOS' behaviour: errors, slots, sizes, conditions, the fence, overlapping scripts, access
-  server       a Linux server: its own check, its disks' caches, the time of a synchronous write
+  server       a Linux server: its own check, which also measures its disk
   life-cycle   a filesystem volume: create, write, expand, move to another node, delete
   snapshots    Linux: a volume in use is snapshotted, restored and cloned
   migration    an RWX block volume on two nodes, refused on a third; with KubeVirt a live migration with a checksum
@@ -294,11 +294,6 @@ part_server() {
     check "the server's own check finds no fault" on_server 'rds-csi storage-server check'
     note_server "kernel" 'uname -srm'
     note_server "the pool's file system" "findmnt --noheadings --output SOURCE,FSTYPE,OPTIONS --target $pool"
-    note_server "the disks' caches" 'cd /sys/block && grep . */queue/write_cache | grep -v -e ^loop -e ^ram'
-    destructive "writes 4 MiB to $pool/$prefix, and removes that file" || return 0
-    note_server "1,000 synchronous writes of 4 KiB to a sparse file" "set -e; set -C; : >$pool/$prefix; trap 'rm $pool/$prefix' EXIT
-truncate -s 4M $pool/$prefix; said=\$(dd if=/dev/zero of=$pool/$prefix bs=4096 count=1000 conv=notrunc oflag=direct,dsync 2>&1)
-echo \"\$said\" | tail -n 1"
 }
 
 # ---- the cluster ------------------------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 mod machine;
 mod packet_filter;
 mod pool;
+mod speed;
 
 use std::io;
 use std::net::TcpListener;
@@ -10,7 +11,7 @@ use std::path::Path;
 
 use crate::config::ServerConfig;
 use crate::durable::at;
-use crate::file_system::{self, is_mount_point};
+use crate::file_system::{self, FileSystem, is_mount_point};
 use crate::firewall;
 use crate::login;
 use crate::nvmet::Nvmet;
@@ -100,6 +101,10 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
             ("exports", pool::exports(&pool)),
             ("snapshots", pool::snapshots(&pool)),
         ]);
+        if has_own_disk(config) && FileSystem::of(&config.directory).is_ok_and(|kind| kind == FileSystem::Xfs)
+        {
+            outcomes.extend(speed::of_pool(config));
+        }
     }
     outcomes.push(("SSH key", ssh_keys(authorized_keys).map_err(at(authorized_keys))));
     findings(outcomes)
@@ -117,14 +122,18 @@ pub fn standing_findings(pool: &Pool) -> Vec<Finding> {
     let config: &ServerConfig = &pool.config;
     let mut outcomes =
         vec![("settings", settings), ("authentication", machine::authentication(config, &pool.nvmet))];
-    // The disk of a developer's machine is not the simulated server's.
-    let has_own_disk = config.simulated_nvmet.is_none() || is_mount_point(&config.directory);
+    let has_own_disk = has_own_disk(config);
     if has_own_disk {
         outcomes.push(("file system", file_system::inspect(config).and_then(machine::file_system)));
     }
     outcomes.extend(machine::other_programs(config));
     outcomes.extend(pool::standing(pool, has_own_disk));
     findings(outcomes).into_iter().filter(|finding| finding.verdict != Verdict::Ok).collect()
+}
+
+/// The disk of a developer's machine is not the simulated server's.
+fn has_own_disk(config: &ServerConfig) -> bool {
+    config.simulated_nvmet.is_none() || is_mount_point(&config.directory)
 }
 
 fn ssh_keys(path: &Path) -> Outcome {

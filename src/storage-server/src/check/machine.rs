@@ -11,7 +11,7 @@ use crate::firewall;
 use crate::nvmet::Nvmet;
 
 /// From this version of Linux on, the target may admit I/O queues without authenticating them.
-const OPEN_IO_QUEUES: (u32, u32) = (6, 16);
+pub(super) const OPEN_IO_QUEUES: (u32, u32) = (6, 16);
 /// From this version on, a port can limit the size of commands.
 const TRANSFER_LIMIT: (u32, u32) = (7, 1);
 const NVMETCLI_UNIT: &str = "nvmet.service";
@@ -21,7 +21,7 @@ fn machine_path(config: &ServerConfig, path: &str) -> PathBuf {
     config.simulated_nvmet.as_deref().unwrap_or(Path::new("/")).join(path)
 }
 
-fn kernel_version(config: &ServerConfig) -> Option<(u32, u32)> {
+pub(super) fn kernel_version(config: &ServerConfig) -> Option<(u32, u32)> {
     let release = fs::read_to_string(machine_path(config, "proc/sys/kernel/osrelease")).ok()?;
     let mut numbers = release.split(|character: char| !character.is_ascii_digit()).map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))

@@ -9,6 +9,7 @@ mod file_systems;
 mod helpers;
 mod identity;
 mod space;
+mod speed;
 mod target;
 
 use std::fs;
