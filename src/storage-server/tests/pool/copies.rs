@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use backend::{AttachmentExports, Fencing, Inspection, LinuxServer, SnapshotSpec, Volumes};
-use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags, major, minor, statvfs};
+use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags, statvfs};
 use state_machine::{CopySource, FsType, SnapshotId};
 
-use super::helpers::{Mount, checked, record};
+use super::helpers::{Mount, checked, flushes, record};
 use super::*;
 
 const GROUP: &str = "groupsnapshot-00000000-0000-4000-8000-000000000001";
@@ -360,14 +360,9 @@ fn the_flushes_of_a_copy_do_not_grow_with_the_size_of_its_volume() {
     );
     make(&pool, &Change::Create(spec("pvc-1", 2_000 * 16 * MIB))).unwrap();
     machine.scatter("pvc-1", 2_000, 16 * MIB);
-    let device = fs::metadata(machine.data("pvc-1")).unwrap().dev();
-    let flushes = || -> u64 {
-        let counters = read(Path::new(&format!("/sys/dev/block/{}:{}/stat", major(device), minor(device))));
-        counters.split_whitespace().nth(15).unwrap().parse().unwrap()
-    };
-    let before = flushes();
+    let before = flushes(machine);
     pool.prepare_copy(&[image("pvc-1", None)], None).unwrap();
-    assert!((1..500).contains(&(flushes() - before)), "{}", flushes() - before);
+    assert!((1..500).contains(&(flushes(machine) - before)), "{}", flushes(machine) - before);
 }
 
 /// A client of one process of the server, for each connection that `may_connect` allows.

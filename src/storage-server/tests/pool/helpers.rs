@@ -2,11 +2,12 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Command;
 use std::sync::Arc;
 
 use backend::SnapshotSpec;
+use rustix::fs::{major, minor};
 use state_machine::{CopySource, SnapshotId};
 use storage_server::Finding;
 
@@ -53,6 +54,13 @@ impl OnDisk {
         Pool::init(&machine.config).unwrap();
         Self { _mount: mount, machine }
     }
+}
+
+/// The flushes that the pool's device has completed.
+pub(crate) fn flushes(machine: &Machine) -> u64 {
+    let device = fs::metadata(&machine.config.directory).unwrap().dev();
+    let counters = fs::read_to_string(format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)));
+    counters.unwrap().split_whitespace().nth(15).unwrap().parse().unwrap()
 }
 
 pub(crate) fn record(machine: &Machine, name: &str) -> PathBuf {

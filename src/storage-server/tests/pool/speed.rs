@@ -1,18 +1,7 @@
 //! The check's measurement of the pool's disk, on XFS on loop devices.
 
-use std::os::unix::fs::MetadataExt;
-
-use rustix::fs::{major, minor};
-
 use super::helpers::*;
 use super::*;
-
-/// The flushes that the pool's device has completed.
-fn flushes(machine: &Machine) -> u64 {
-    let device = fs::metadata(&machine.config.directory).unwrap().dev();
-    let counters = fs::read_to_string(format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)));
-    counters.unwrap().split_whitespace().nth(15).unwrap().parse().unwrap()
-}
 
 #[test]
 #[ignore = "needs root or file system tools: tests/all runs it"]
