@@ -126,7 +126,9 @@ fn cache(has_cache: Option<bool>, times: Times) -> Outcome {
 
 fn first_writes(version @ (major, minor): (u32, u32)) -> Outcome {
     if version >= PARALLEL_FIRST_WRITES {
-        return ok(format!("Linux {major}.{minor} runs them in parallel"));
+        return ok(format!(
+            "Linux {major}.{minor} runs a volume's writes to new or snapshotted blocks in parallel"
+        ));
     }
     let price = if version < OPEN_IO_QUEUES {
         ", but may not authenticate I/O queues: upgrade only if nothing but the nodes can reach the port"
@@ -135,7 +137,7 @@ fn first_writes(version @ (major, minor): (u32, u32)) -> Outcome {
     };
     warning(format!(
         "with Linux {major}.{minor}, a volume's writes to new or snapshotted blocks run one at a time, and its reads wait \
-         for them. Linux {}.{} or newer runs them in parallel{price}",
+         for them. Linux {}.{} or newer runs such writes in parallel{price}",
         PARALLEL_FIRST_WRITES.0, PARALLEL_FIRST_WRITES.1
     ))
 }
@@ -184,7 +186,7 @@ mod tests {
         assert_says(
             first_writes((6, 12)),
             Verdict::Warning,
-            "6.18 or newer runs them in parallel, but may not auth",
+            "6.18 or newer runs such writes in parallel, but may not auth",
         );
         assert!(
             first_writes((6, 17)).is_ok_and(|said| said.0 == Verdict::Warning && !said.1.contains("auth"))
