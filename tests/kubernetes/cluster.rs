@@ -70,10 +70,8 @@ impl Cluster {
         for path in [&logs, &volumes, &archives] {
             fs::create_dir_all(path)?;
         }
-        // A file system of its own, which `tests/kubernetes/run` has made.
-        if let Some(pool) = std::env::var_os("POOL").filter(|pool| !pool.is_empty()) {
-            run(Command::new("mount").arg("--bind").arg(pool).arg(&volumes))?;
-        }
+        // The XFS that `tests/kubernetes/run` has made.
+        run(Command::new("mount").arg("--bind").arg(directory.with_file_name("pool")).arg(&volumes))?;
         let images = tokio::task::spawn_blocking(move || images::create(&archives));
         network::create_bridge()?;
         network::add_route_to_services()?;
