@@ -108,7 +108,10 @@ impl<P: Platform> FastElection<P> {
                 () = self.local.stopping.cancelled() => return,
                 _ = split_term.changed() => {}
             }
-            let (term, metrics) = (*split_term.borrow_and_update(), self.local.metrics());
+            let term = *split_term.borrow_and_update();
+            // The refusal can arrive before openraft shows the term of its own campaign.
+            self.local.wait_for_metrics(|seen| seen.current_term >= term).await;
+            let metrics = self.local.metrics();
             if metrics.current_term == term
                 && metrics.current_leader.is_none()
                 && self.disk.participates_fully()
@@ -301,7 +304,31 @@ fn delay_of(own: Rank, others: &[Rank], voters: usize) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use futures::FutureExt;
+
     use super::*;
+    use crate::testing::opened;
+
+    #[tokio::test]
+    async fn a_split_vote_is_resolved_if_the_refusal_is_known_before_the_term() {
+        let dir = tempfile::tempdir().unwrap();
+        let parts = opened(dir.path()).await;
+        let _no_timers = parts.local.consensus.pause_timers();
+        let mut resolving = Box::pin(parts.election.clone().resolve_split_votes());
+        assert!((&mut resolving).now_or_never().is_none());
+        parts.election.split_term.set(1);
+        assert!((&mut resolving).now_or_never().is_none());
+        tokio::spawn(resolving);
+
+        // A new cluster campaigns in term 1, and the other voter never answers.
+        let node = |name: &str| ReplicaNode { name: name.to_owned(), address: "127.0.0.1:1".to_owned() };
+        let voters = BTreeMap::from([(parts.local.id, node("a")), (parts.local.id + 1, node("b"))]);
+        parts.local.consensus.call(|raft| async move { raft.initialize(voters).await }).await.unwrap();
+        let again = parts.local.wait_for_metrics(|seen| seen.current_term == 2);
+        assert!(tokio::time::timeout(Duration::from_secs(20), again).await.expect("a second election"));
+    }
 
     #[test]
     fn the_longest_log_of_a_majority_campaigns_first() {
