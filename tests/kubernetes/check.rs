@@ -5,9 +5,7 @@
 //! /etc/containerd, which the running containerd does not read. CDI is only its CRD, and the storage port only a listener.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::TcpListener;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -190,11 +188,9 @@ async fn expect(cluster: &Cluster, flags: &str, named: &[Named<'_>]) -> Result<(
         .await
 }
 
-/// Runs a script in the node's mount and network namespaces.
+/// Runs a script in the node's namespaces.
 fn on_node(cluster: &Cluster, node: &str, script: &str) -> Result<()> {
-    let process = fs::read_to_string(cluster.directory.join(node).join("kubelet/machine.pid"))?;
-    run_command(
-        Command::new("nsenter").args(["--target", &process, "--mount", "--net", "--", "sh", "-ec", script]),
-    )
-    .map(drop)
+    let machine = cluster.machines.iter().find(|machine| machine.name == node);
+    run_command(machine.with_context(|| format!("no node {node}"))?.enter().args(["sh", "-ec", script]))
+        .map(drop)
 }

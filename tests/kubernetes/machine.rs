@@ -97,7 +97,7 @@ impl Machine {
     }
 
     /// A command in the machine's namespaces.
-    fn enter(&self) -> Command {
+    pub(crate) fn enter(&self) -> Command {
         let mut command = Command::new("nsenter");
         if self.process != std::process::id() {
             command.arg(format!("--pid=/proc/{}/ns/pid_for_children", self.process));
