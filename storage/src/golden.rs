@@ -117,6 +117,8 @@ fn parameters() -> VolumeParameters {
         nr_io_queues: Some(4),
         migration_timeout_seconds: 300,
         same_vm_check: true,
+        is_preallocated: false,
+        trim_interval_seconds: 0,
     }
 }
 

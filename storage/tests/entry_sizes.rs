@@ -89,6 +89,8 @@ fn longest_commands() -> Vec<Command> {
         nr_io_queues: Some(128),
         migration_timeout_seconds: 300,
         same_vm_check: true,
+        is_preallocated: false,
+        trim_interval_seconds: 0,
     };
     let mode = AttachmentMode {
         access_mode: AccessMode::MultiNodeMultiWriter,

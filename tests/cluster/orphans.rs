@@ -55,6 +55,7 @@ async fn create_disk(backend: &RouterOs, id: &str, directory: &str) -> Result<()
     let spec = DiskSpec {
         nqn: Nqn::of_volume(&Nqn::parse("nqn.2000-02.com.mikrotik")?, &volume)?,
         has_legacy_name: false,
+        is_preallocated: false,
         volume,
         directory: AppliancePath::parse(directory)?,
         size: ByteSize::exactly(1 << 20).context("invalid size")?,

@@ -146,6 +146,7 @@ async fn attach_a_volume(values: &str) -> Result<()> {
     let nqn = |name: &str| Nqn::parse(&format!("nqn.2000-02.com.example:{name}"));
     let spec = DiskSpec {
         has_legacy_name: false,
+        is_preallocated: false,
         volume: VolumeId::parse("pvc-1")?,
         directory: AppliancePath::parse("/csi")?,
         size: ByteSize::exactly(1 << 20).context("a size")?,

@@ -96,6 +96,7 @@ impl Bench {
         let volume = VolumeId::parse("pvc-source")?;
         let source = DiskSpec {
             has_legacy_name: false,
+            is_preallocated: false,
             volume,
             directory: AppliancePath::parse("/bench")?,
             size: ByteSize::try_from(size_bytes)?,

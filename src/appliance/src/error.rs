@@ -24,6 +24,9 @@ pub enum BackendError {
     /// The disk is in use on the appliance. A retry may succeed.
     #[error("the appliance reports that the disk is in use: {message}")]
     Busy { message: String },
+    /// The appliance has begun the change, and goes on by itself. A repetition reports the progress, or succeeds.
+    #[error("{progress}")]
+    Unfinished { progress: String },
     /// The existing disk or file does not match the request. Nothing was changed.
     #[error("{reason}")]
     Conflict { reason: String },

@@ -132,6 +132,7 @@ impl From<Status> for BackendError {
             Code::PermissionDenied => Self::Foreign { reason: message },
             Code::FailedPrecondition => Self::Conflict { reason: message },
             Code::Aborted => Self::Busy { message },
+            Code::AlreadyExists => Self::Unfinished { progress: message },
             Code::InvalidArgument => Self::Rejected { message },
             Code::Unimplemented => {
                 Self::rejected("rds-csi on the server is older than the controllers; upgrade it")
@@ -142,7 +143,6 @@ impl From<Status> for BackendError {
             | Code::Unknown
             | Code::DeadlineExceeded
             | Code::NotFound
-            | Code::AlreadyExists
             | Code::OutOfRange
             | Code::Internal
             | Code::Unavailable

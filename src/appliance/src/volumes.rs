@@ -15,6 +15,8 @@ pub struct DiskSpec {
     pub size: ByteSize,
     pub nqn: Nqn,
     pub nvme_port: u16,
+    /// Each block is written before a node can use it. Only for appliances whose volumes are thin otherwise.
+    pub is_preallocated: bool,
 }
 
 impl DiskSpec {

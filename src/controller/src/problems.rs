@@ -11,6 +11,7 @@ pub(crate) fn problem_of(error: &BackendError) -> Problem {
         BackendError::Unavailable { .. }
         | BackendError::StaleTerm { .. }
         | BackendError::Foreign { .. }
+        | BackendError::Unfinished { .. }
         | BackendError::Busy { .. } => ProblemKind::Unavailable,
         BackendError::Conflict { .. } => ProblemKind::Conflict,
         BackendError::Rejected { .. } => ProblemKind::Rejected,

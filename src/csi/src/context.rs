@@ -5,6 +5,7 @@
 //! newer controllers may add some.
 
 use std::collections::BTreeMap;
+use std::num::NonZero;
 
 use state_machine::{FsType, Generation, HostAddress, Nqn, VolumeId, VolumeParameters};
 
@@ -27,7 +28,7 @@ mod keys {
 /// Kubernetes' own keys may have any value, for example tokens of a ServiceAccount. They are not checked.
 const KUBERNETES_PREFIXES: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
 
-/// A volume's parameters by their names in a StorageClass, without those that are left to the node.
+/// A volume's parameters by their names in a StorageClass, without those that are off or left to the node.
 pub fn class_parameters(parameters: &VolumeParameters) -> BTreeMap<String, String> {
     let required = [
         (class::VOLUME_PATH, parameters.volume_path.to_string()),
@@ -44,6 +45,11 @@ pub fn class_parameters(parameters: &VolumeParameters) -> BTreeMap<String, Strin
     let optional = [
         (class::MKFS_OPTIONS, parameters.mkfs_options.as_ref().map(ToString::to_string)),
         (class::NR_IO_QUEUES, parameters.nr_io_queues.map(|queues| queues.to_string())),
+        (class::PREALLOCATED, parameters.is_preallocated.then(|| true.to_string())),
+        (
+            class::TRIM_INTERVAL,
+            NonZero::new(parameters.trim_interval_seconds).map(|seconds| seconds.to_string()),
+        ),
     ];
     let given = optional.into_iter().filter_map(|(key, value)| Some((key, value?)));
     required.into_iter().chain(given).map(|(key, value)| (key.to_owned(), value)).collect()

@@ -221,6 +221,14 @@ impl Command {
     /// The cluster version from which on the command may be proposed.
     pub fn since_version(&self) -> u32 {
         match self {
+            Self::CreateVolume { .. }
+            | Self::CloneVolume { .. }
+            | Self::Restore { .. }
+            | Self::AdoptVolume { .. }
+                if !has_released_layout(self) =>
+            {
+                NAMED_VERSION
+            }
             Self::Tick
             | Self::SetClusterVersion { .. }
             | Self::RaiseClusterVersion { .. }
@@ -242,7 +250,6 @@ impl Command {
             | Self::ReportDisconnected { .. }
             | Self::Reap { .. }
             | Self::NodeIsOff { .. } => 1,
-            Self::Restore { .. } | Self::AdoptVolume { .. } if !has_released_layout(self) => NAMED_VERSION,
             Self::Restore { piece, .. } if piece.cluster_version > 2 => VERSION_6,
             Self::Restore { .. } | Self::RaiseEpoch { .. } | Self::AdoptVolume { .. } => 2,
             Self::DuplicateNodeSeen { .. }

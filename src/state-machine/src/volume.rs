@@ -117,6 +117,12 @@ pub struct VolumeParameters {
     /// Whether a second node is refused if pods of more than one VM use the volume (`sameVmCheck`).
     #[serde(rename = "same_vm")]
     pub same_vm_check: bool,
+    /// Whether the appliance writes each block before a node can use it (`preallocated`).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_preallocated: bool,
+    /// Seconds between two trims of the mounted file system (`trimIntervalSeconds`); 0 means never.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub trim_interval_seconds: u32,
 }
 
 impl VolumeParameters {
@@ -134,6 +140,8 @@ impl VolumeParameters {
             nr_io_queues: None,
             migration_timeout_seconds: DEFAULT_MIGRATION_TIMEOUT_SECONDS,
             same_vm_check: true,
+            is_preallocated: false,
+            trim_interval_seconds: 0,
         }
     }
 }

@@ -62,6 +62,30 @@ pub(crate) struct VolumeRecord {
     /// As in the PersistentVolume, for imports. No subsystem has this name.
     pub(crate) nqn: Nqn,
     pub(crate) nvme_port: u16,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_preallocated: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unfinished: Option<Preallocation>,
+}
+
+impl VolumeRecord {
+    /// 0 unless a growth is being preallocated.
+    pub(crate) fn growing_to_bytes(&self) -> u64 {
+        match self.unfinished {
+            Some(Preallocation::Growth { to_bytes }) => to_bytes,
+            Some(Preallocation::Creation { .. }) | None => 0,
+        }
+    }
+}
+
+/// What is left to write of a preallocated volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Preallocation {
+    /// The volume has never been exported.
+    Creation { written_bytes: u64 },
+    /// The size of the file is the progress.
+    Growth { to_bytes: u64 },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

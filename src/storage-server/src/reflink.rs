@@ -3,8 +3,6 @@
 //! The kernel locks the source while it shares extents, and writes to it wait. A copy has the source's `flock` for just that
 //! time. So a write waits for one copy at most, and a change can find out that it would have to wait: [`hold_off_copies`].
 
-mod extents;
-
 use std::fs::{File, TryLockError};
 use std::io::{self, Read, Seek};
 use std::ops::Range;
@@ -17,12 +15,11 @@ use rustix::fs::{
     AtFlags, CWD, IFlags, Mode, OFlags, SeekFrom, copy_file_range, ioctl_ficlone, ioctl_getflags,
     ioctl_setflags, linkat, open, seek,
 };
-use rustix::io::Errno;
 
 use crate::durable::{at, sync_parent};
+use crate::extents::{Extents, PIECE_EXTENTS, data_from, pieces};
 use crate::file_system::FileSystem;
 use crate::store::{ImageCopy, Stored, Turn};
-use extents::{Extents, PIECE_EXTENTS, pieces};
 
 /// What one extent adds to the time of a capture, in microseconds, as measured on a busy machine. XFS skips an extent that the
 /// copy has already.
@@ -91,7 +88,7 @@ impl FileCopy {
     /// Stops soon after `most` extents.
     fn count(&self, most: u64) -> io::Result<Extents> {
         let mut sum = Extents::default();
-        for piece in pieces(&self.source) {
+        for piece in pieces(&self.source, 0) {
             let Extents { all, unshared } = piece?.extents;
             sum = Extents { all: sum.all + all, unshared: sum.unshared + unshared };
             if sum.all > most {
@@ -105,7 +102,7 @@ impl FileCopy {
     ///
     /// A volume's file is synchronous, so each call flushes the disk. That is why extents make a piece, and not bytes.
     fn share_pieces(&self, is_first_pass: bool) -> io::Result<()> {
-        for piece in pieces(&self.source) {
+        for piece in pieces(&self.source, 0) {
             let piece = piece?;
             if is_first_pass || piece.extents.unshared > 0 {
                 let turn = self.lock_source()?;
@@ -121,7 +118,7 @@ impl FileCopy {
 
     fn share(&self, bytes: Range<u64>) -> io::Result<()> {
         let mut position = bytes.start;
-        while let Some(start) = self.data_from(position)?.filter(|start| *start < bytes.end) {
+        while let Some(start) = data_from(&self.source, position)?.filter(|start| *start < bytes.end) {
             let length = (bytes.end - start).min(CALL_BYTES);
             let (from, to) = (&mut { start }, &mut { start });
             copy_file_range(&self.source, Some(from), &self.file, Some(to), length as usize)?;
@@ -137,7 +134,7 @@ impl FileCopy {
     /// Not consistent if the source is written meanwhile.
     fn copy_bytes(&self) -> io::Result<()> {
         let mut position = 0;
-        while let Some(start) = self.data_from(position)? {
+        while let Some(start) = data_from(&self.source, position)? {
             position = seek(&self.source, SeekFrom::Hole(start))?;
             for mut file in [&self.source, &self.file] {
                 file.seek(io::SeekFrom::Start(start))?;
@@ -145,13 +142,6 @@ impl FileCopy {
             io::copy(&mut (&self.source).take(position - start), &mut &self.file)?;
         }
         self.file.set_len(self.source.metadata()?.len())
-    }
-
-    fn data_from(&self, position: u64) -> io::Result<Option<u64>> {
-        match seek(&self.source, SeekFrom::Data(position)) {
-            Err(Errno::NXIO) => Ok(None),
-            start => Ok(Some(start?)),
-        }
     }
 }
 

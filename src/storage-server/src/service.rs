@@ -132,7 +132,7 @@ impl StorageServer for Service {
     }
 
     async fn get_capabilities(&self, _: Request<GetCapabilitiesRequest>) -> Answer<Capabilities> {
-        Ok(Response::new(Capabilities { cuts: true, is_thin: true, copies: true }))
+        Ok(Response::new(Capabilities { cuts: true, is_thin: true, copies: true, preallocates: true }))
     }
 
     async fn list_exports(&self, request: Request<ListExportsRequest>) -> Answer<ListExportsReply> {
@@ -197,9 +197,14 @@ impl StorageServer for Service {
     async fn change(&self, request: Request<ChangeRequest>) -> Answer<ChangeReply> {
         let ChangeRequest { fence_number, claimant, change } = request.into_inner();
         let (claimant, change) = (parse_claimant(claimant)?, parse_change(change)?);
-        let make = move |pool: &Pool| {
+        let pool = self.pool.clone();
+        let make = move |_: &Pool| {
             let _no_copy_meanwhile = pool.hold_off_copies(&change)?;
-            pool.change_for(claimant.as_ref(), FenceNumber::from_raw(fence_number), &change)
+            let result = pool.change_for(claimant.as_ref(), FenceNumber::from_raw(fence_number), &change);
+            if let Some((volume, chore)) = change.chore(&result) {
+                pool.begin_chore(volume, chore);
+            }
+            result
         };
         let refused = self.run(make).await?;
         Ok(Response::new(ChangeReply { refused_by: refused.map(FenceNumber::raw) }))
@@ -216,6 +221,7 @@ fn to_status(error: BackendError) -> Status {
             Status::failed_precondition(message)
         }
         BackendError::Busy { message } => Status::aborted(message),
+        BackendError::Unfinished { progress } => Status::already_exists(progress),
         BackendError::Rejected { message } => Status::invalid_argument(message),
     }
 }
@@ -262,6 +268,7 @@ fn parse_spec(spec: VolumeSpec) -> Result<DiskSpec, Status> {
     let port = u16::try_from(spec.nvme_port).ok().filter(|port| *port != 0);
     Ok(DiskSpec {
         has_legacy_name: false,
+        is_preallocated: spec.is_preallocated,
         volume,
         directory,
         size: size.map_err(|error| Status::invalid_argument(format!("size_bytes: {error}")))?,

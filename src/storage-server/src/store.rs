@@ -4,12 +4,14 @@
 //! Each image has a path below the pool's directory, which the kernel's target can open: a file, or a link to a block device.
 //! A snapshot appears and disappears by a rename of the directory with its images' paths.
 
+mod allocation;
 mod files;
 mod survey;
 
 use std::fmt::Debug;
 use std::fs::{File, TryLockError};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -34,6 +36,15 @@ pub(crate) trait Store: Debug + Send + Sync {
 
     fn grow(&self, path: &Path, size_bytes: u64) -> io::Result<()>;
 
+    /// Waits until no copy, change or other preallocation works on the image, and keeps them off until the result is dropped.
+    fn begin_preallocation(&self, path: &Path) -> io::Result<Box<dyn Preallocator>>;
+
+    /// The first range from `start` on that reads as zeros, takes space, and is worth giving back.
+    fn next_zeroed(&self, path: &Path, start: u64) -> io::Result<Option<Range<u64>>>;
+
+    /// Gives back the space of a range, which then reads as zeros.
+    fn discard(&self, path: &Path, bytes: Range<u64>) -> io::Result<()>;
+
     /// Removes an image, if it exists.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
@@ -56,6 +67,17 @@ pub(crate) trait Store: Debug + Send + Sync {
 
     /// The images of all volumes. Leaves out what cannot be read: one damaged image must not stop the pool.
     fn survey(&self, records: &Records) -> io::Result<Survey>;
+}
+
+/// Gives an image blocks of its own. What it writes is durable when the method returns.
+pub(crate) trait Preallocator {
+    fn stored(&self) -> io::Result<Stored>;
+
+    /// Writes a range again with its present content. A node's write in between would be lost.
+    fn rewrite(&self, bytes: Range<u64>) -> io::Result<()>;
+
+    /// Grows the image by zeros. A node can reach them only after they are written.
+    fn append(&self, bytes: u64) -> io::Result<()>;
 }
 
 /// A copy without a path: it disappears when it is dropped, or the machine crashes.
@@ -126,6 +148,8 @@ pub(crate) struct VolumeImage {
     pub(crate) volume: VolumeId,
     pub(crate) path: PathBuf,
     pub(crate) stored: Stored,
+    /// The size that a running preallocation leads to; 0 without one.
+    pub(crate) growing_to_bytes: u64,
     /// False if a link leads out of the store, whose space the image then does not take.
     pub(crate) is_inside: bool,
 }

@@ -18,6 +18,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1_800);
 #[async_trait]
 impl Copies for LinuxServer {
     async fn clone_volume(&self, spec: &DiskSpec, from: &CopySource) -> Result<(), BackendError> {
+        self.check_preallocation(spec).await?;
         let change =
             |handle| Change::CloneVolume(v1::CloneVolume { volume: Some(spec_message(spec)), handle });
         if self.presence(&spec.volume, &spec.directory).await? != Presence::Absent {

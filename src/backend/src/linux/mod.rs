@@ -126,6 +126,18 @@ impl LinuxServer {
         Ok(response?.into_inner())
     }
 
+    /// An older server would leave the volume thin, and report success.
+    async fn check_preallocation(&self, spec: &DiskSpec) -> Result<(), BackendError> {
+        if !spec.is_preallocated
+            || self.ask(self.client.clone().get_capabilities(GetCapabilitiesRequest {})).await?.preallocates
+        {
+            return Ok(());
+        }
+        Err(BackendError::rejected(
+            "the parameter preallocated needs a newer rds-csi on the server; upgrade it",
+        ))
+    }
+
     fn claimant(&self) -> Option<v1::Claimant> {
         self.acting.get().map(messages::of_claimant)
     }
@@ -199,6 +211,7 @@ fn spec_message(spec: &DiskSpec) -> VolumeSpec {
         size_bytes: spec.size.bytes(),
         nqn: spec.nqn.to_string(),
         nvme_port: spec.nvme_port.into(),
+        is_preallocated: spec.is_preallocated,
     }
 }
 
@@ -295,6 +308,7 @@ impl Volumes for LinuxServer {
     }
 
     async fn create(&self, spec: &DiskSpec) -> Result<(), BackendError> {
+        self.check_preallocation(spec).await?;
         self.change(Change::Create(spec_message(spec))).await
     }
 
@@ -303,6 +317,7 @@ impl Volumes for LinuxServer {
     }
 
     async fn resize(&self, spec: &DiskSpec) -> Result<(), BackendError> {
+        self.check_preallocation(spec).await?;
         self.change(Change::Resize(spec_message(spec))).await
     }
 

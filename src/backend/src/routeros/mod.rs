@@ -250,6 +250,7 @@ impl RouterOs {
                 error @ (BackendError::Unavailable { .. }
                 | BackendError::Full { .. }
                 | BackendError::Foreign { .. }
+                | BackendError::Unfinished { .. }
                 | BackendError::Busy { .. }
                 | BackendError::StaleTerm { .. }) => return Err(error),
             }

@@ -328,6 +328,7 @@ mod tests {
         let volume = VolumeId::parse(ID).unwrap();
         DiskSpec {
             has_legacy_name: false,
+            is_preallocated: false,
             volume,
             directory: AppliancePath::parse("/storage-pool/csi").unwrap(),
             size: ByteSize::exactly(1_649_267_441_664).unwrap(),

@@ -97,8 +97,9 @@ async fn repair_all(
             Err(failure @ (BackendError::Foreign { .. } | BackendError::StaleTerm { .. })) => {
                 return Err(failure);
             }
-            // A copy is running; the next comparison tries again.
-            Err(BackendError::Busy { .. }) if !matches!(repair, Repair::EndExport(_)) => {}
+            // A copy or a preallocation is running; the next comparison tries again.
+            Err(BackendError::Busy { .. } | BackendError::Unfinished { .. })
+                if !matches!(repair, Repair::EndExport(_)) => {}
             Err(_) if repair.is_overtaken(&after, &ledger()) => {}
             Err(failure) => drop(findings.insert(topic, error(format!("cannot {repair}: {failure}")))),
         }

@@ -216,6 +216,7 @@ impl StepRunner {
             size,
             nqn: Nqn::of_volume(&self.nqn_prefix, volume).map_err(invalid_nqn)?,
             nvme_port: parameters.nvme_port,
+            is_preallocated: parameters.is_preallocated,
         })
     }
 }

@@ -190,6 +190,9 @@ fn log_outcome(term: u64, step: &Step, action: &Action, outcome: &Outcome) {
         Outcome::Done | Outcome::Taken(_) => {
             tracing::info!(volume, snapshot, generation, term, doing, "appliance step completed")
         }
+        Outcome::Failed(BackendError::Unfinished { progress }) => {
+            tracing::info!(volume, generation, term, doing, progress, "appliance step in progress");
+        }
         Outcome::SlotTaken(_) | Outcome::Failed(_) => {
             tracing::warn!(volume, snapshot, generation, term, doing, ?outcome, "appliance step failed");
         }

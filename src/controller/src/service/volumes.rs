@@ -37,6 +37,11 @@ impl<P: Platform> ControllerService<P> {
             )));
         }
         let wanted = parse::CreateVolume::parse(&request, &self.defaults)?;
+        if wanted.parameters.is_preallocated && !self.backend.is_thin {
+            return Err(Status::invalid_argument(
+                "parameters[preallocated]: needs a Linux server as the appliance",
+            ));
+        }
         self.topology.check(request.accessibility_requirements.as_ref())?;
         let id = wanted.volume.clone();
         self.replica.read_local(|state| check_room(state, &Subject::Volume(id.clone()), MAX_VOLUMES))?;

@@ -22,6 +22,8 @@ const MAX_LOSS_SECONDS: i32 = 86_400;
 const MAX_IO_QUEUES: u32 = 128;
 /// For `reconnectDelay` and `keepAliveTmo`.
 const MAX_TIMER_SECONDS: u32 = 3_600;
+/// For `trimIntervalSeconds`: a year.
+const MAX_TRIM_SECONDS: u32 = 31_536_000;
 
 /// The names of the parameters. The volume context has them, too, except `fsType`.
 pub(crate) mod keys {
@@ -37,8 +39,10 @@ pub(crate) mod keys {
     pub(crate) const NR_IO_QUEUES: &str = "nrIoQueues";
     pub(crate) const MIGRATION_TIMEOUT: &str = "migrationTimeoutSeconds";
     pub(crate) const SAME_VM_CHECK: &str = "sameVmCheck";
+    pub(crate) const PREALLOCATED: &str = "preallocated";
+    pub(crate) const TRIM_INTERVAL: &str = "trimIntervalSeconds";
 
-    pub(super) const ALL: [&str; 12] = [
+    pub(super) const ALL: [&str; 14] = [
         VOLUME_PATH,
         NVME_ADDRESS,
         NVME_PORT,
@@ -51,6 +55,8 @@ pub(crate) mod keys {
         NR_IO_QUEUES,
         MIGRATION_TIMEOUT,
         SAME_VM_CHECK,
+        PREALLOCATED,
+        TRIM_INTERVAL,
     ];
 }
 
@@ -105,6 +111,9 @@ pub struct ClassParameters {
     pub nr_io_queues: Option<u32>,
     pub migration_timeout_seconds: Option<u32>,
     pub same_vm_check: Option<bool>,
+    pub is_preallocated: Option<bool>,
+    /// 0 means never.
+    pub trim_interval_seconds: Option<u32>,
 }
 
 impl ClassParameters {
@@ -123,6 +132,12 @@ impl ClassParameters {
             }
             let problem = format!("is not a parameter; parameters are {}", keys::ALL.join(", "));
             return Err(RequestError::invalid(format!("{field}[{key}]"), problem));
+        }
+        if parameters.is_preallocated == Some(true)
+            && parameters.trim_interval_seconds.is_some_and(|seconds| seconds > 0)
+        {
+            let problem = "a trim would undo the preallocation; remove this parameter or preallocated";
+            return Err(RequestError::invalid(format!("{field}[{}]", keys::TRIM_INTERVAL), problem));
         }
         Ok(parameters)
     }
@@ -159,6 +174,10 @@ impl ClassParameters {
                 self.migration_timeout_seconds = Some(number(&field, value, least, most)?);
             }
             keys::SAME_VM_CHECK => self.same_vm_check = Some(flag(&field, value)?),
+            keys::PREALLOCATED => self.is_preallocated = Some(flag(&field, value)?),
+            keys::TRIM_INTERVAL => {
+                self.trim_interval_seconds = Some(number(&field, value, 0, MAX_TRIM_SECONDS)?)
+            }
             _ => return Ok(false),
         }
         Ok(true)
@@ -216,6 +235,8 @@ impl ClassParameters {
                 .migration_timeout_seconds
                 .unwrap_or(own.migration_timeout_seconds),
             same_vm_check: self.same_vm_check.unwrap_or(own.same_vm_check),
+            is_preallocated: self.is_preallocated.unwrap_or(own.is_preallocated),
+            trim_interval_seconds: self.trim_interval_seconds.unwrap_or(own.trim_interval_seconds),
         }
     }
 
@@ -246,6 +267,8 @@ impl ClassParameters {
                 differs(&self.migration_timeout_seconds, &volume.migration_timeout_seconds),
             ),
             (keys::SAME_VM_CHECK, differs(&self.same_vm_check, &volume.same_vm_check)),
+            (keys::PREALLOCATED, differs(&self.is_preallocated, &volume.is_preallocated)),
+            (keys::TRIM_INTERVAL, differs(&self.trim_interval_seconds, &volume.trim_interval_seconds)),
         ];
         rows.into_iter().find_map(|(key, differs)| differs.then_some(key))
     }
@@ -343,6 +366,9 @@ mod tests {
             ("sameVmCheck", ""),
             ("sameVmCheck", "True"),
             ("sameVmCheck", "1"),
+            ("preallocated", "yes"),
+            ("trimIntervalSeconds", "-1"),
+            ("trimIntervalSeconds", "1d"),
             ("nvmeport", "4420"),
         ] {
             match parse(&[(key, value)]) {
@@ -368,6 +394,8 @@ mod tests {
             ("nrIoQueues", "1"),
             ("migrationTimeoutSeconds", "31"),
             ("sameVmCheck", "false"),
+            ("preallocated", "true"),
+            ("trimIntervalSeconds", "3600"),
         ] {
             let given = parse(&[(key, value)]).unwrap();
             assert_eq!(given.first_difference(&volume), Some(key));
@@ -379,6 +407,13 @@ mod tests {
         }
         let described = parse(&[("nvmePort", "4421")]).unwrap().describe_difference(&volume);
         assert_eq!(described.unwrap(), "nvmePort: it has 4420, but 4421 was requested");
+    }
+
+    #[test]
+    fn a_preallocated_volume_is_not_trimmed() {
+        let with = |seconds| parse(&[("preallocated", "true"), ("trimIntervalSeconds", seconds)]);
+        assert!(with("0").is_ok());
+        assert!(with("60").unwrap_err().to_string().contains("parameters[trimIntervalSeconds]"));
     }
 
     #[test]

@@ -276,7 +276,8 @@ impl Volume {
     /// Whether the parameters can be replaced: the disk stays the same, and no node has used the old ones.
     fn can_change_to(&self, parameters: &VolumeParameters) -> bool {
         let is_same_disk = self.parameters.volume_path == parameters.volume_path
-            && self.parameters.nvme_port == parameters.nvme_port;
+            && self.parameters.nvme_port == parameters.nvme_port
+            && self.parameters.is_preallocated == parameters.is_preallocated;
         let is_settled_or_new = matches!(self.phase, VolumePhase::Creating { .. } | VolumePhase::Ready);
         is_same_disk && is_settled_or_new && self.is_pristine && self.attachments.is_empty()
     }

@@ -124,6 +124,7 @@ impl Pool {
     pub(super) fn attach(&self, spec: &DiskSpec, wanted: &ExportSpec) -> Result<(), BackendError> {
         self.check_port_of(spec)?;
         check_export(spec, &self.find_and_repair(spec)?)?;
+        self.check_created(&spec.volume)?;
         let file = self.store.device_path(&spec.directory, &spec.volume);
         let image = self.store.find(&file)?.ok_or_else(|| at(&file)(io::ErrorKind::NotFound.into()))?;
         let export = ExportRecord {
@@ -330,7 +331,7 @@ fn existed_before(ExportRecord { volume, generation, .. }: &ExportRecord) -> io:
 }
 
 /// The kernel's target takes no exclusive hold of a file, so it would not notice that this machine has mounted the volume.
-fn check_no_loop_device(file: &Path) -> io::Result<()> {
+pub(super) fn check_no_loop_device(file: &Path) -> io::Result<()> {
     let (devices, file) = (Path::new("/sys/block"), file.canonicalize()?);
     for device in names(devices)? {
         let backing = fs::read_to_string(devices.join(&device).join("loop/backing_file"));

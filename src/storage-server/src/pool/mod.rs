@@ -1,12 +1,15 @@
 //! The pool, its lock and its fence. Public methods take the lock, and everything is on disk before they return.
 
+mod chores;
 mod copies;
 mod exports;
 mod identity;
 mod inventory;
 mod keys;
+mod preallocation;
 mod space;
 mod strays;
+mod thinning;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +28,8 @@ use crate::records::Records;
 use crate::settings::Settings;
 use crate::store::{Files, Store};
 use crate::witness::Witness;
+pub(crate) use chores::Chore;
+use chores::Chores;
 use copies::Prepared;
 pub use copies::PreparedCopy;
 pub use exports::Restored;
@@ -62,6 +67,7 @@ pub struct Pool {
     space: Mutex<Option<(FenceNumber, Space)>>,
     /// Copies that wait for their change, by handle.
     prepared: Mutex<BTreeMap<u64, Prepared>>,
+    chores: Chores,
 }
 
 impl Pool {
@@ -91,6 +97,7 @@ impl Pool {
             provided,
             space: Mutex::default(),
             prepared: Mutex::default(),
+            chores: Chores::default(),
         })
     }
 
@@ -184,6 +191,18 @@ impl Pool {
 }
 
 impl Change {
+    /// What the change leaves to be done in the background, if it has ended with `result`.
+    pub(crate) fn chore<T>(&self, result: &Result<T, BackendError>) -> Option<(&VolumeId, Chore)> {
+        match (self, result) {
+            (Self::Cut(volume, ..), Ok(_)) => Some((volume, Chore::Thin { start: 0 })),
+            (
+                Self::Create(spec) | Self::CloneVolume(spec, _) | Self::Resize(spec) | Self::Attach(spec, _),
+                Err(BackendError::Unfinished { .. }),
+            ) => Some((&spec.volume, Chore::Preallocate)),
+            _ => None,
+        }
+    }
+
     /// Called under the lock, so that the logs of all processes together have the changes in their order.
     fn log(&self, number: FenceNumber) {
         let of_snapshot = |change: &str, spec: &SnapshotSpec| {

@@ -165,8 +165,11 @@ impl Pool {
             snapshots.iter().map(SnapshotRecord::total_data_bytes).fold(unlisted_bytes, u64::saturating_add);
         let survey = self.survey()?;
         let (mut promised_bytes, mut written_bytes) = (snapshot_bytes, snapshot_bytes);
-        for VolumeImage { stored, is_inside, .. } in survey.recorded.iter().chain(&survey.unrecorded) {
-            promised_bytes = promised_bytes.saturating_add(stored.size_bytes.max(stored.allocated_bytes));
+        for VolumeImage { stored, growing_to_bytes, is_inside, .. } in
+            survey.recorded.iter().chain(&survey.unrecorded)
+        {
+            promised_bytes = promised_bytes
+                .saturating_add(stored.size_bytes.max(stored.allocated_bytes).max(*growing_to_bytes));
             if *is_inside {
                 written_bytes = written_bytes.saturating_add(stored.allocated_bytes);
             }

@@ -13,7 +13,7 @@ use super::Pool;
 use super::space::Space;
 use crate::durable::{self, names};
 use crate::nvmet::conflict;
-use crate::records::{VolumeRecord, is_damage};
+use crate::records::{Preallocation, VolumeRecord, is_damage};
 use crate::store::{Stored, Survey};
 
 /// The free space for the shared rules: [`Space::check`] decides afterwards, as it can explain a refusal.
@@ -77,7 +77,13 @@ impl Pool {
             space.promise_volume(spec.size.bytes());
         }
         self.store.limit_space(&file)?;
-        self.records.store_volume(&record_of(spec))?;
+        let unfinished = match self.readable_record(&spec.volume)? {
+            Some(record) => record.unfinished,
+            None => spec.is_preallocated.then_some(Preallocation::Creation { written_bytes: 0 }),
+        };
+        let record = VolumeRecord { unfinished, ..record_of(spec) };
+        self.records.store_volume(&record)?;
+        self.check_preallocated(record)?;
         self.export_again(spec)
     }
 
@@ -89,8 +95,16 @@ impl Pool {
         }
         let found = self.find(&spec.volume, &spec.directory)?;
         check_resize(spec, &found, UNLIMITED_BYTES)?;
-        if let Presence::Disk(disk) = found {
-            self.measure()?.check(spec.size.bytes().saturating_sub(disk.size_bytes))?;
+        self.check_created(&spec.volume)?;
+        if let (Presence::Disk(disk), Some(record)) = (found, self.readable_record(&spec.volume)?) {
+            let (to_bytes, promised_bytes) =
+                (spec.size.bytes(), disk.size_bytes.max(record.growing_to_bytes()));
+            self.measure()?.check(to_bytes.saturating_sub(promised_bytes))?;
+            if spec.is_preallocated && disk.size_bytes < to_bytes {
+                let record = VolumeRecord { unfinished: Some(Preallocation::Growth { to_bytes }), ..record };
+                self.records.with_room(|| self.records.store_volume(&record))?;
+                return self.check_preallocated(record);
+            }
         }
         self.store.grow(&self.store.device_path(&spec.directory, &spec.volume), spec.size.bytes())?;
         self.records.store_volume(&record_of(spec))?;
@@ -109,6 +123,7 @@ impl Pool {
         let exports = self.records.exports_of(volume)?;
         self.withdraw_all(&self.unrecorded_of(volume, &exports)?)?;
         self.end_exports(volume, &exports)?;
+        self.chores.take_failure(volume);
         self.records.with_room(|| {
             self.records.remove_volume(volume)?;
             self.store.remove(&self.store.device_path(directory, volume))
@@ -215,5 +230,7 @@ fn record_of(spec: &DiskSpec) -> VolumeRecord {
         size_bytes: spec.size.bytes(),
         nqn: spec.nqn.clone(),
         nvme_port: spec.nvme_port,
+        is_preallocated: spec.is_preallocated,
+        unfinished: None,
     }
 }

@@ -2,13 +2,15 @@
 
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use appliance::file_path;
 use state_machine::{AppliancePath, VolumeId};
 
-use super::{ImageCopy, Store, Stored, Survey, TargetIo, Usage};
+use super::allocation::{self, LockedFile};
+use super::{ImageCopy, Preallocator, Store, Stored, Survey, TargetIo, Usage};
 use crate::config::ServerConfig;
 use crate::durable::{self, BLOCK_BYTES, at, if_there};
 use crate::file_system::{FileSystem, is_mount_point, limit_cow};
@@ -83,6 +85,18 @@ impl Store for Files {
 
     fn grow(&self, path: &Path, size_bytes: u64) -> io::Result<()> {
         durable::grow(path, size_bytes)
+    }
+
+    fn begin_preallocation(&self, path: &Path) -> io::Result<Box<dyn Preallocator>> {
+        Ok(Box::new(LockedFile::open(path).map_err(at(path))?))
+    }
+
+    fn next_zeroed(&self, path: &Path, start: u64) -> io::Result<Option<Range<u64>>> {
+        allocation::next_zeroed(path, start).map_err(at(path))
+    }
+
+    fn discard(&self, path: &Path, bytes: Range<u64>) -> io::Result<()> {
+        allocation::discard(path, bytes).map_err(at(path))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {

@@ -21,6 +21,7 @@ impl Files {
             volume,
             path,
             stored: Stored::from(metadata),
+            growing_to_bytes: 0,
             is_inside: metadata.dev() == device,
         };
         // A volume behind a link has a second path.
@@ -30,7 +31,10 @@ impl Files {
             let path = self.device_path(&record.directory, &record.volume);
             if let Ok(metadata) = fs::metadata(&path) {
                 seen.insert(identity(&metadata));
-                survey.recorded.push(image(record.volume, path, &metadata));
+                let growing_to_bytes = record.growing_to_bytes();
+                survey
+                    .recorded
+                    .push(VolumeImage { growing_to_bytes, ..image(record.volume, path, &metadata) });
             }
         }
         let paths: BTreeSet<&Path> = survey.recorded.iter().map(|file| file.path.as_path()).collect();

@@ -124,6 +124,7 @@ fn spec(name: &str, size_bytes: u64) -> DiskSpec {
     let volume = VolumeId::parse(name).unwrap();
     DiskSpec {
         has_legacy_name: false,
+        is_preallocated: false,
         volume,
         directory: AppliancePath::parse("/csi").unwrap(),
         size: ByteSize::exactly(size_bytes).unwrap(),

@@ -5,10 +5,12 @@ use std::io;
 use std::iter;
 use std::ops::Range;
 
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 
 /// Sharing that many extents takes about 0.1 s.
-pub(super) const PIECE_EXTENTS: usize = 1024;
+pub(crate) const PIECE_EXTENTS: usize = 1024;
 
 /// From `linux/fs.h` and `linux/fiemap.h`.
 const FS_IOC_FIEMAP: Opcode = opcode::read_write::<Header>(b'f', 11);
@@ -16,26 +18,36 @@ const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Extents {
-    pub(super) all: u64,
+pub(crate) struct Extents {
+    pub(crate) all: u64,
     /// With data that no other file has.
-    pub(super) unshared: u64,
+    pub(crate) unshared: u64,
 }
 
 /// A part of a file with at most [`PIECE_EXTENTS`].
-pub(super) struct Piece {
-    pub(super) bytes: Range<u64>,
-    pub(super) extents: Extents,
+pub(crate) struct Piece {
+    pub(crate) bytes: Range<u64>,
+    pub(crate) extents: Extents,
+    /// Allocated, but without data on the disk.
+    pub(crate) unwritten: Vec<Range<u64>>,
 }
 
 /// Each piece is read as the iterator advances, so the file may be written meanwhile.
-pub(super) fn pieces(file: &File) -> impl Iterator<Item = io::Result<Piece>> {
-    let mut position = Some(0);
+pub(crate) fn pieces(file: &File, start: u64) -> impl Iterator<Item = io::Result<Piece>> {
+    let mut position = Some(start);
     iter::from_fn(move || {
         let piece = piece_from(file, position?).transpose()?;
         position = piece.as_ref().ok().map(|piece| piece.bytes.end);
         Some(piece)
     })
+}
+
+/// Where the next data begins, on the disk or in the page cache.
+pub(crate) fn data_from(file: &File, position: u64) -> io::Result<Option<u64>> {
+    match seek(file, SeekFrom::Data(position)) {
+        Err(Errno::NXIO) => Ok(None),
+        start => Ok(Some(start?)),
+    }
 }
 
 fn piece_from(file: &File, start: u64) -> io::Result<Option<Piece>> {
@@ -55,7 +67,12 @@ fn piece_from(file: &File, start: u64) -> io::Result<Option<Piece>> {
     let extents =
         Extents { all: found.len() as u64, unshared: found.iter().filter(is_unshared).count() as u64 };
     let bytes = found.last().map(|last| start..last.logical.saturating_add(last.length).min(end));
-    Ok(bytes.filter(|bytes| !bytes.is_empty()).map(|bytes| Piece { bytes, extents }))
+    let unwritten = found
+        .iter()
+        .filter(|extent| extent.flags & FIEMAP_EXTENT_UNWRITTEN != 0)
+        .map(|extent| extent.logical..extent.logical.saturating_add(extent.length))
+        .collect();
+    Ok(bytes.filter(|bytes| !bytes.is_empty()).map(|bytes| Piece { bytes, extents, unwritten }))
 }
 
 #[repr(C)]

@@ -1,0 +1,103 @@
+//! Work that outlasts the change which causes it. One thread takes the volumes in turn, a piece at a time.
+//!
+//! The list is only in memory. The controllers repeat an unfinished change, and thinning begins again after the next cut.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use state_machine::VolumeId;
+
+use super::Pool;
+
+/// The shortest pause after a piece. A change that polls for an image's lock has to find it free.
+const MIN_PAUSE: Duration = Duration::from_millis(2);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Chore {
+    Preallocate,
+    Thin { start: u64 },
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Chores(Mutex<List>);
+
+#[derive(Debug, Default)]
+struct List {
+    waiting: VecDeque<(VolumeId, Chore)>,
+    has_thread: bool,
+    /// Of preallocations, until a change has reported them.
+    failures: BTreeMap<VolumeId, io::Error>,
+}
+
+impl List {
+    fn add(&mut self, volume: VolumeId, chore: Chore) {
+        let entry = (volume, chore);
+        if !self.waiting.contains(&entry) {
+            self.waiting.push_back(entry);
+        }
+    }
+}
+
+impl Chores {
+    fn list(&self) -> MutexGuard<'_, List> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// After `None`, the thread has to end.
+    fn next(&self) -> Option<(VolumeId, Chore)> {
+        let mut list = self.list();
+        list.has_thread = !list.waiting.is_empty();
+        list.waiting.pop_front()
+    }
+
+    pub(super) fn take_failure(&self, volume: &VolumeId) -> Option<io::Error> {
+        self.list().failures.remove(volume)
+    }
+}
+
+impl Pool {
+    pub(crate) fn begin_chore(self: &Arc<Self>, volume: &VolumeId, chore: Chore) {
+        let mut list = self.chores.list();
+        list.add(volume.clone(), chore);
+        if !list.has_thread {
+            let pool = Arc::downgrade(self);
+            let started = thread::Builder::new().name("chores".to_owned()).spawn(move || work(&pool));
+            list.has_thread =
+                started.inspect_err(|error| tracing::warn!(%error, "cannot start a thread")).is_ok();
+        }
+    }
+
+    /// Returns what is left of the chore.
+    fn do_piece(&self, volume: &VolumeId, chore: Chore) -> io::Result<Option<Chore>> {
+        Ok(match chore {
+            // An open file would keep the operator from unmounting the pool.
+            _ if self.witness.is_stopped() => None,
+            Chore::Preallocate => self.preallocate_piece(volume)?.then_some(chore),
+            Chore::Thin { start } => self.thin_piece(volume, start)?.map(|start| Chore::Thin { start }),
+        })
+    }
+}
+
+fn work(pool: &Weak<Pool>) {
+    while let Some(pool) = pool.upgrade()
+        && let Some((volume, chore)) = pool.chores.next()
+    {
+        let begun = Instant::now();
+        match pool.do_piece(&volume, chore) {
+            Ok(None) => {}
+            Ok(Some(rest)) => {
+                pool.chores.list().add(volume, rest);
+                // Guests get the disk for at least half of the time.
+                thread::sleep(begun.elapsed().max(MIN_PAUSE));
+            }
+            // The volume was deleted meanwhile.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) if chore == Chore::Preallocate => {
+                drop(pool.chores.list().failures.insert(volume, error))
+            }
+            Err(error) => tracing::warn!(%volume, %error, "cannot give back zeroed space"),
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Gives back the space of ranges that a node has zeroed, as an import does with most of a disk.
+//!
+//! No system call frees a range only if it is still zeros. So this runs only while the volume has no export.
+
+use std::io;
+use std::path::Path;
+
+use state_machine::VolumeId;
+
+use super::Pool;
+use super::exports::check_no_loop_device;
+
+impl Pool {
+    /// Frees the first zeroed range from `start` on. Returns where to go on; `None` if nothing is left, or the volume is in use.
+    pub fn thin_piece(&self, volume: &VolumeId, start: u64) -> io::Result<Option<u64>> {
+        let Some(record) = self.readable_record(volume)?.filter(|record| !record.is_preallocated) else {
+            return Ok(None);
+        };
+        let path = self.file_of(&record);
+        // The search in a fragmented file takes long, so it runs without the lock, and its result is checked below.
+        let Some(zeroed) = self.store.next_zeroed(&path, start)? else { return Ok(None) };
+        let Ok(_no_copy_meanwhile) = self.store.hold_off_copies(&path) else { return Ok(Some(start)) };
+        let _no_export_meanwhile = self.records.lock()?;
+        if !self.is_unused(volume, &path)? {
+            return Ok(None);
+        }
+        let Some(zeroed) = self.store.next_zeroed(&path, zeroed.start)? else { return Ok(None) };
+        self.store.discard(&path, zeroed.clone())?;
+        Ok(Some(zeroed.end))
+    }
+
+    /// Whether the records, the kernel's target and the loop devices all show that nothing can write to the volume.
+    pub(super) fn is_unused(&self, volume: &VolumeId, path: &Path) -> io::Result<bool> {
+        let (exports, damaged) = self.records.read_exports(volume)?;
+        Ok(exports.is_empty()
+            && damaged.is_empty()
+            && self.unrecorded_of(volume, &[])?.is_empty()
+            && check_no_loop_device(path).is_ok())
+    }
+}
