@@ -8,6 +8,9 @@ use tonic::{Code, Status};
 
 use crate::{BackendError, Claim, Claimant, ExportId, ExportReport, Inventory, PoolIdentity};
 
+/// The most changes in one request. Reads wait for the whole group, and so does the response to its first change.
+pub const MAX_GROUP_CHANGES: usize = 32;
+
 type Parser<T> = fn(&str) -> Result<T, IdError>;
 
 fn parse<T>(name: &str, text: &str, parser: Parser<T>) -> Result<T, String> {
@@ -117,6 +120,21 @@ pub fn inventory(message: v1::Inventory) -> Result<Inventory, String> {
         is_serving,
         needs_confirmation,
     })
+}
+
+pub fn of_result(result: Result<v1::ChangeReply, Status>) -> v1::ChangeResult {
+    match result {
+        Ok(reply) => v1::ChangeResult { reply: Some(reply), ..v1::ChangeResult::default() },
+        Err(status) => {
+            v1::ChangeResult { reply: None, code: status.code().into(), message: status.message().to_owned() }
+        }
+    }
+}
+
+pub fn result(
+    v1::ChangeResult { reply, code, message }: v1::ChangeResult,
+) -> Result<v1::ChangeReply, Status> {
+    reply.ok_or_else(|| Status::new(code.into(), message))
 }
 
 impl From<Status> for BackendError {

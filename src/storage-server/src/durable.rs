@@ -48,20 +48,29 @@ pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
 
 /// Creates a directory and its parents below `root`, if they do not exist.
 pub(crate) fn create_directory(root: &Path, path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at(path))?;
+    create_directory_unsynced(path)?;
     path.ancestors().take_while(|ancestor| *ancestor != root).try_for_each(sync_parent)
+}
+
+pub(crate) fn create_directory_unsynced(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at(path))
 }
 
 /// Replaces `path` by a file with this content.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+    replace_unsynced(path, content)?;
+    sync_parent(path)
+}
+
+/// The same, but a power cut may bring back the old file until the directory is synced.
+pub(crate) fn replace_unsynced(path: &Path, content: &[u8]) -> io::Result<()> {
     let write = || {
         let mut file = NamedTempFile::new_in(path.parent().ok_or(io::ErrorKind::InvalidInput)?)?;
         file.write_all(content)?;
         file.as_file().sync_all()?;
         Ok(file.persist(path)?)
     };
-    write().map_err(at(path))?;
-    sync_parent(path)
+    write().map(drop).map_err(at(path))
 }
 
 /// Overwrites the start of a file, which changes at most its first sector. Unlike [`replace`], this needs no new file.

@@ -33,5 +33,5 @@ mod witness;
 pub use check::{Finding, Verdict, check, standing_findings};
 pub use config::ServerConfig;
 pub use login::{PublicKey, authorized_keys};
-pub use pool::{Change, Pool, PreparedCopy, Restored};
+pub use pool::{Change, Changed, Pool, PreparedCopy, Restored};
 pub use service::serve;

@@ -20,11 +20,13 @@
 mod ballast;
 mod identity;
 mod snapshots;
+mod syncs;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use appliance::{ExportId, FenceNumber, PoolIdentity};
 use rustix::io::Errno;
@@ -120,11 +122,13 @@ pub(crate) struct Lock(#[expect(dead_code, reason = "closing the file releases t
 pub(crate) struct Records {
     root: PathBuf,
     state: PathBuf,
+    /// During [`Records::syncing_once`]: the directories that it has to sync.
+    unsynced: Mutex<Option<BTreeSet<PathBuf>>>,
 }
 
 impl Records {
     fn at(root: &Path) -> Self {
-        Self { root: root.to_owned(), state: root.join(STATE_DIRECTORY) }
+        Self { root: root.to_owned(), state: root.join(STATE_DIRECTORY), unsynced: Mutex::default() }
     }
 
     pub(crate) fn exist(root: &Path) -> io::Result<bool> {
@@ -314,8 +318,9 @@ impl Records {
     }
 
     pub(crate) fn store_export(&self, export: &ExportRecord) -> io::Result<()> {
-        durable::create_directory(&self.state.join("exports"), &self.exports_path(&export.volume))?;
-        write(&self.export_path(&export.volume, export.generation, RECORD_SUFFIX), export)
+        durable::create_directory_unsynced(&self.exports_path(&export.volume))?;
+        self.sync_directory(&self.state.join("exports"))?;
+        self.write_in_group(&self.export_path(&export.volume, export.generation, RECORD_SUFFIX), export)
     }
 
     /// Removes an export that no host could connect to yet.
@@ -339,7 +344,7 @@ impl Records {
         for old in cuts.into_iter().rev().skip(CUTS_KEPT) {
             durable::remove_tree(&self.export_path(volume, Generation(old), CUT_SUFFIX))?;
         }
-        durable::sync_directory(&directory)
+        self.sync_directory(&directory)
     }
 
     pub(crate) fn was_cut(&self, volume: &VolumeId, generation: Generation) -> io::Result<bool> {
@@ -359,7 +364,7 @@ impl Records {
     }
 
     pub(crate) fn store_host(&self, host: &Nqn, record: &HostRecord) -> io::Result<()> {
-        write(&self.host_path(host), record)
+        self.write_in_group(&self.host_path(host), record)
     }
 
     pub(crate) fn remove_host(&self, host: &Nqn) -> io::Result<()> {

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use appliance::messages::MAX_GROUP_CHANGES;
 use appliance::{
     BackendError, Claimant, Disk, DiskSpec, ExportSpec, ExportStatus, FenceNumber, Host, KeyChange, Presence,
     SnapshotSpec, StoredSnapshot, messages,
@@ -61,6 +62,24 @@ impl Service {
         let pool = self.pool.clone();
         let done = tokio::task::spawn_blocking(move || task(&pool)).await;
         done.map_err(|error| Status::internal(error.to_string()))?.map_err(to_status)
+    }
+
+    /// One result for each request.
+    async fn make(&self, requests: Vec<ChangeRequest>) -> Result<Vec<Result<ChangeReply, Status>>, Status> {
+        let claimant = requests.first().and_then(|first| first.claimant.clone());
+        if requests.len() > MAX_GROUP_CHANGES || requests.iter().any(|request| request.claimant != claimant) {
+            return Err(Status::invalid_argument(format!(
+                "changes: must be at most {MAX_GROUP_CHANGES}, of one claimant"
+            )));
+        }
+        let numbered = |request: ChangeRequest| {
+            Ok((FenceNumber::from_raw(request.fence_number), parse_change(request.change)?))
+        };
+        let (pool, claimant) = (self.pool.clone(), parse_claimant(claimant)?);
+        let changes = requests.into_iter().map(numbered).collect::<Result<Vec<_>, Status>>()?;
+        let results = self.run(move |_| pool.change_group(claimant.as_ref(), &changes)).await?;
+        let reply = |refused: Option<FenceNumber>| ChangeReply { refused_by: refused.map(FenceNumber::raw) };
+        Ok(results.into_iter().map(|result| result.map(reply).map_err(to_status)).collect())
     }
 }
 
@@ -195,19 +214,14 @@ impl StorageServer for Service {
     }
 
     async fn change(&self, request: Request<ChangeRequest>) -> Answer<ChangeReply> {
-        let ChangeRequest { fence_number, claimant, change } = request.into_inner();
-        let (claimant, change) = (parse_claimant(claimant)?, parse_change(change)?);
-        let pool = self.pool.clone();
-        let make = move |_: &Pool| {
-            let _no_copy_meanwhile = pool.hold_off_copies(&change)?;
-            let result = pool.change_for(claimant.as_ref(), FenceNumber::from_raw(fence_number), &change);
-            if let Some((volume, chore)) = change.chore(&result) {
-                pool.begin_chore(volume, chore);
-            }
-            result
-        };
-        let refused = self.run(make).await?;
-        Ok(Response::new(ChangeReply { refused_by: refused.map(FenceNumber::raw) }))
+        self.make(vec![request.into_inner()]).await?.remove(0).map(Response::new)
+    }
+
+    async fn change_group(&self, request: Request<v1::ChangeGroupRequest>) -> Answer<v1::ChangeGroupReply> {
+        let results = self.make(request.into_inner().changes).await?;
+        Ok(Response::new(v1::ChangeGroupReply {
+            results: results.into_iter().map(messages::of_result).collect(),
+        }))
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod copies;
 mod program;
+mod queue;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -22,7 +23,7 @@ use proto::storage::v1::{
 };
 use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, VolumeId};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Response, Status};
@@ -37,6 +38,7 @@ use crate::{
     parse_driver_volume, volume_of_file,
 };
 use program::Program;
+use queue::Queue;
 
 /// Maximum number of attempts for a change.
 const CHANGE_ATTEMPTS: u32 = 3;
@@ -54,8 +56,7 @@ pub struct LinuxServer {
     acting: Acting,
     /// Changes when the program on the server starts or ends.
     logins: watch::Sender<()>,
-    /// Locked while a change is sent, so that the numbers arrive in order.
-    changes: Arc<Mutex<()>>,
+    changes: Arc<Queue>,
     read_timeout: Duration,
     change_timeout: Duration,
 }
@@ -107,11 +108,11 @@ impl LinuxServer {
         let client = StorageServerClient::new(endpoint.connect_with_connector_lazy(connector))
             .max_decoding_message_size(MAX_RESPONSE_BYTES);
         Self {
+            changes: Queue::new(client.clone(), change_timeout),
             client,
             fence: FenceIssuer::default(),
             acting: Acting::default(),
             logins: watch::Sender::new(()),
-            changes: Arc::default(),
             read_timeout,
             change_timeout,
         }
@@ -157,22 +158,25 @@ impl LinuxServer {
         let term = self.fence.term()?;
         let (mut failure, mut refusal) = (None, String::new());
         for _ in 0..CHANGE_ATTEMPTS {
-            let too_long = |_| timed_out(self.change_timeout);
-            let turn = timeout(self.change_timeout, self.changes.lock()).await.map_err(too_long)?;
-            let number = self.fence.next()?;
-            if number.term() != term {
-                // A new term has begun since this call started.
-                return Err(BackendError::StaleTerm { highest: number.term() });
-            }
-            check()?;
-            let request = ChangeRequest {
-                fence_number: number.raw(),
-                claimant: self.claimant(),
-                change: Some(change.clone()),
+            let mut number = FenceNumber::from_raw(0);
+            let answer = self.changes.add(|| {
+                number = self.fence.next()?;
+                if number.term() != term {
+                    // A new term has begun since this call started.
+                    return Err(BackendError::StaleTerm { highest: number.term() });
+                }
+                check()?;
+                Ok(ChangeRequest {
+                    fence_number: number.raw(),
+                    claimant: self.claimant(),
+                    change: Some(change.clone()),
+                })
+            })?;
+            // One limit for the wait in the queue, and one for the request.
+            let Ok(Ok(answer)) = timeout(2 * self.change_timeout, answer).await else {
+                return Err(timed_out(self.change_timeout));
             };
-            let response =
-                timeout(self.change_timeout, self.client.clone().change(request)).await.map_err(too_long)?;
-            match response.map(|reply| reply.into_inner().refused_by) {
+            match answer.map(|reply| reply.refused_by) {
                 Ok(None) => return Ok(()),
                 Ok(Some(stored)) => {
                     self.fence.refused(number, FenceNumber::from_raw(stored))?;
@@ -184,7 +188,6 @@ impl LinuxServer {
                     failure.get_or_insert(reason);
                 }
             }
-            drop(turn);
             tokio::time::sleep(RETRY_PAUSE).await;
         }
         let problem = failure.unwrap_or(refusal);

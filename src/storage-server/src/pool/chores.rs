@@ -15,7 +15,7 @@ use super::Pool;
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Chore {
+pub(super) enum Chore {
     Preallocate,
     Thin { start: u64 },
 }
@@ -58,7 +58,7 @@ impl Chores {
 }
 
 impl Pool {
-    pub(crate) fn begin_chore(self: &Arc<Self>, volume: &VolumeId, chore: Chore) {
+    pub(super) fn begin_chore(self: &Arc<Self>, volume: &VolumeId, chore: Chore) {
         let mut list = self.chores.list();
         list.add(volume.clone(), chore);
         if !list.has_thread {

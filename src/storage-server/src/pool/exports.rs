@@ -277,26 +277,28 @@ impl Pool {
             .ok_or_else(|| conflict(format!("the record of {} is missing or damaged", export.volume)))
     }
 
-    /// The proof must also hold if the export's record is damaged, or was deleted by hand.
-    pub(super) fn cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> io::Result<()> {
+    /// The proof must also hold if the export's record is damaged, or was deleted by hand. Returns the hosts to release.
+    pub(super) fn cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> io::Result<Vec<Nqn>> {
         let is_of_another =
             self.records.exports_of(volume)?.iter().any(|other| other.nqn == *nqn && other.node != *node);
-        self.cut_node(volume, node, (!is_of_another).then_some(nqn)).map(drop)
+        self.cut_node(volume, node, (!is_of_another).then_some(nqn))
     }
 
     /// Ends a node's exports of a volume without the controllers. Returns whether it had one.
     pub fn cut_by_operator(&self, volume: &VolumeId, node: &NodeId) -> io::Result<bool> {
         let _lock = self.records.lock()?;
-        self.cut_node(volume, node, None)
+        let hosts = self.cut_node(volume, node, None)?;
+        hosts.iter().for_each(|host| self.release_host(host));
+        Ok(!hosts.is_empty())
     }
 
-    /// Ends the exports that the records or the kernel show to be the node's, and the one called `named`.
-    fn cut_node(&self, volume: &VolumeId, node: &NodeId, named: Option<&Nqn>) -> io::Result<bool> {
+    /// Ends the exports that the records or the kernel show to be the node's, and the one called `named`. Returns their hosts.
+    fn cut_node(&self, volume: &VolumeId, node: &NodeId, named: Option<&Nqn>) -> io::Result<Vec<Nqn>> {
         let (mut exports, damaged) = self.records.read_exports(volume)?;
         let mut unrecorded = self.unrecorded_of(volume, &exports)?;
         unrecorded.retain(|subsystem| Some(&subsystem.nqn) == named || self.admits(subsystem, node));
         exports.retain(|export| export.node == *node);
-        self.end_exports(volume, &exports)?;
+        self.cut_exports(volume, &exports)?;
         if let Some(nqn) = named
             && !self.nvmet.is_foreign(nqn)?
         {
@@ -311,16 +313,20 @@ impl Pool {
         if !generations.is_empty() {
             self.records.store_cuts(volume, &generations)?;
         }
-        unrecorded.iter().flat_map(|subsystem| &subsystem.hosts).for_each(|host| self.release_host(host));
-        Ok(!exports.is_empty() || !unrecorded.is_empty())
+        let of_unrecorded = unrecorded.into_iter().flat_map(|subsystem| subsystem.hosts);
+        Ok(exports.into_iter().map(|export| export.host).chain(of_unrecorded).collect())
     }
 
     pub(super) fn end_exports(&self, volume: &VolumeId, exports: &[ExportRecord]) -> io::Result<()> {
-        exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
-        let generations: Vec<Generation> = exports.iter().map(|export| export.generation).collect();
-        self.records.store_cuts(volume, &generations)?;
+        self.cut_exports(volume, exports)?;
         exports.iter().for_each(|export| self.release_host(&export.host));
         Ok(())
+    }
+
+    fn cut_exports(&self, volume: &VolumeId, exports: &[ExportRecord]) -> io::Result<()> {
+        exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
+        let generations: Vec<Generation> = exports.iter().map(|export| export.generation).collect();
+        self.records.store_cuts(volume, &generations)
     }
 }
 
