@@ -330,6 +330,9 @@ fn description(state: &State, node: &NodeId, volumes: &[VolumeId]) -> v1::Descri
                 phase: phase(attachment.phase).into(),
             }),
             claim: None,
+            trim_interval_seconds: attachment
+                .and(volume)
+                .map_or(0, |volume| volume.parameters.trim_interval_seconds),
         }
     };
     v1::DescribeVolumesReply { volumes: volumes.iter().map(described).collect() }

@@ -41,6 +41,7 @@ mod stats;
 mod steps;
 mod sysfs;
 mod tool;
+mod trim;
 mod under_way;
 mod undo;
 mod volume_io;

@@ -2,6 +2,7 @@
 //! "unknown".
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 
 use proto::node::v1::{AttachmentPhase, Claim, DescribeVolumesReply, VolumeDescription};
 use state_machine::{Generation, VolumeId};
@@ -23,6 +24,8 @@ pub(crate) enum InLedger {
 pub(crate) struct Described {
     pub(crate) states: BTreeMap<VolumeId, InLedger>,
     pub(crate) claims: BTreeMap<VolumeId, Claim>,
+    /// In seconds, of the volumes that are trimmed.
+    pub(crate) trim_intervals: BTreeMap<VolumeId, NonZeroU32>,
 }
 
 impl Described {
@@ -38,6 +41,8 @@ impl Described {
         for (volume, described) in requested.iter().zip(reply.volumes) {
             self.states.insert(volume.clone(), state_of(volume, &described)?);
             self.claims.extend(described.claim.map(|claim| (volume.clone(), claim)));
+            let interval = NonZeroU32::new(described.trim_interval_seconds);
+            self.trim_intervals.extend(interval.map(|seconds| (volume.clone(), seconds)));
         }
         Ok(())
     }
@@ -72,7 +77,7 @@ mod tests {
 
     fn described(id: &str, known: bool, phase: Option<i32>) -> VolumeDescription {
         let attachment = phase.map(|phase| NodeAttachment { generation: 7, phase });
-        VolumeDescription { volume_id: id.to_owned(), known, attachment, claim: None }
+        VolumeDescription { volume_id: id.to_owned(), known, attachment, ..VolumeDescription::default() }
     }
 
     #[test]

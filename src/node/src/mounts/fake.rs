@@ -5,6 +5,7 @@
 //! the files: the second line of a fake file system is the damage that a check finds; see also [`Record`].
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
@@ -250,6 +251,11 @@ impl Mounts for FakeMounts {
     async fn logged_errors(&self, device: &Device, _: FsType) -> Result<u64, MountError> {
         let records = self.records().await?.into_iter().filter(|record| record.volume == device.volume);
         Ok(records.map(|record| record.logged_errors).max().unwrap_or_default())
+    }
+
+    async fn trim(&self, entry: &MountEntry, bytes: Range<u64>) -> Result<(), MountError> {
+        tracing::info!(path = %entry.path.display(), ?bytes, "fake file system trimmed");
+        Ok(())
     }
 
     async fn grow(&self, device: &Device, _: &Path, fs_type: FsType) -> Result<(), MountError> {

@@ -7,6 +7,7 @@
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use super::bounded::{Pending, with_timeout};
 use super::health::{self, usage_of};
 use super::{
     BindOptions, BlockTarget, Content, Hold, MountEntry, MountError, MountOptions, Mounts, Usage, check,
-    content, format, mountinfo,
+    content, discard, format, mountinfo,
 };
 use crate::fabric::{Device, DeviceId};
 use crate::in_use::Roots;
@@ -29,6 +30,8 @@ use crate::tool::{self, ToolError};
 const MOUNT_LIMIT_MS: u64 = 110_000;
 /// Timeout for growing a file system, in ms.
 const GROW_LIMIT_MS: u64 = 600_000;
+/// Timeout for trimming a part of a file system, in ms.
+const TRIM_LIMIT_MS: u64 = 120_000;
 /// Timeout for reading the state of a file system, in ms. One whose device is lost never responds.
 const READ_LIMIT_MS: u64 = 5_000;
 /// Mode of the empty file that a device node is mounted over.
@@ -48,11 +51,13 @@ const WRITABLE_BITS: u32 = 0o222;
 pub(crate) struct KernelMounts {
     roots: Roots,
     pending: Pending,
+    /// Apart from `pending`, or a trim would make kubelet's statistics time out.
+    trimming: Pending,
 }
 
 impl KernelMounts {
     pub(crate) fn new(roots: Roots) -> Self {
-        Self { roots, pending: Pending::default() }
+        Self { roots, ..Self::default() }
     }
 }
 
@@ -216,6 +221,13 @@ impl Mounts for KernelMounts {
     async fn logged_errors(&self, device: &Device, fs_type: FsType) -> Result<u64, MountError> {
         health::logged_errors(&self.roots.sysfs, device, fs_type)
             .map_err(MountError::io("read the errors of", &device.path))
+    }
+
+    async fn trim(&self, entry: &MountEntry, bytes: Range<u64>) -> Result<(), MountError> {
+        let mount = entry.clone();
+        self.trimming
+            .with_timeout(TRIM_LIMIT_MS, "trim", &entry.path, move || discard::free_blocks(&mount, bytes))
+            .await
     }
 
     async fn grow(&self, device: &Device, mounted_at: &Path, fs_type: FsType) -> Result<(), MountError> {

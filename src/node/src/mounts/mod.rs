@@ -7,6 +7,7 @@ mod blank;
 mod bounded;
 mod check;
 mod content;
+mod discard;
 #[cfg(feature = "fake")]
 mod fake;
 mod format;
@@ -17,6 +18,7 @@ mod signatures;
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
@@ -239,6 +241,9 @@ pub(crate) trait Mounts: Send + Sync + 'static {
     /// Number of errors that the mounted file system has logged since its last check; 0 if it does not count
     /// them.
     async fn logged_errors(&self, device: &Device, fs_type: FsType) -> Result<u64, MountError>;
+
+    /// Discards the free blocks in this part of a mounted file system.
+    async fn trim(&self, entry: &MountEntry, bytes: Range<u64>) -> Result<(), MountError>;
 
     /// Grows the mounted file system to the size of its device.
     async fn grow(&self, device: &Device, mounted_at: &Path, fs_type: FsType) -> Result<(), MountError>;

@@ -33,11 +33,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::operations::Operations;
 use crate::outcome::NodeError;
+use crate::trim::Intervals;
 use crate::volumes::NodeVolumes;
 pub(crate) use facts::VolumeUses;
 use facts::{NodeFacts, Observer};
@@ -59,6 +61,8 @@ pub(crate) struct Reconciler {
     operations: Arc<Operations>,
     kubelet_directory: PathBuf,
     interval: Duration,
+    /// They come with the description of the volumes, so trims need no requests of their own.
+    trim_intervals: watch::Sender<Intervals>,
 }
 
 impl Reconciler {
@@ -68,7 +72,7 @@ impl Reconciler {
         kubelet_directory: PathBuf,
         interval: Duration,
     ) -> Self {
-        Self { volumes, operations, kubelet_directory, interval }
+        Self { volumes, operations, kubelet_directory, interval, trim_intervals: watch::Sender::default() }
     }
 
     /// Runs until `stop` is cancelled.
@@ -94,6 +98,7 @@ impl Reconciler {
         tokio::select! {
             () = stop.cancelled() => {}
             () = work => {}
+            () = self.volumes.trim_regularly(&self.operations, self.trim_intervals.subscribe()) => {}
         }
     }
 
@@ -104,6 +109,7 @@ impl Reconciler {
         let asked: Vec<_> = facts.volumes().into_iter().collect();
         let until = Instant::now() + Duration::from_millis(DESCRIBE_LIMIT_MS);
         let ledger = self.volumes.gateway.describe(&asked, until).await?;
+        self.trim_intervals.send_replace(ledger.trim_intervals.clone());
         Ok(plan(&facts, &ledger))
     }
 

@@ -350,7 +350,7 @@ fn description(volume_id: &str, state: LedgerState) -> VolumeDescription {
         volume_id: volume_id.to_owned(),
         known: state != LedgerState::Unknown,
         attachment: phase.map(|phase| NodeAttachment { generation: 42, phase: phase.into() }),
-        claim: None,
+        ..VolumeDescription::default()
     }
 }
 
