@@ -54,3 +54,7 @@ generated!(
     storage,
     "rdscsi.storage.v1"
 );
+
+/// The firmware revision of an NVMe subsystem on which each write, zeroing and discard is durable when it completes. A Linux
+/// server sets it, and a node then sends no flushes.
+pub const DURABLE_FIRMWARE: &str = "durable";

@@ -33,6 +33,8 @@ const MAX_TRANSFER: &str = "param_mdts";
 /// 1 MiB.
 const MAX_TRANSFER_EXPONENT: &str = "8";
 const BUFFERED: &str = "buffered_io";
+/// An attribute of a subsystem from Linux 6.2 on.
+const FIRMWARE: &str = "attr_firmware";
 
 /// The kernel's target, or a plain directory in its place: then nothing is exported, and a reader of the directory knows what
 /// would be.
@@ -143,6 +145,8 @@ impl Nvmet {
         write(&namespace.join("device_uuid"), &uuid.to_string())?;
         if target_io == TargetIo::Buffered {
             write(&namespace.join(BUFFERED), "1")?;
+        } else if self.is_simulated || subsystem.join(FIRMWARE).exists() {
+            write(&subsystem.join(FIRMWARE), proto::DURABLE_FIRMWARE)?;
         }
         write(&namespace.join("enable"), "1")?;
         let allowed = subsystem.join("allowed_hosts");

@@ -130,7 +130,9 @@ impl Stored {
 /// How the kernel's target has to write to an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TargetIo {
+    /// Nothing needs a node's flush.
     Direct,
+    /// Zeroing is durable only after a node's flush.
     Buffered,
 }
 

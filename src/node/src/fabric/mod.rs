@@ -168,7 +168,7 @@ pub(crate) trait Fabric: Send + Sync + 'static {
     async fn rescan(&self, device: &Device, at_least_bytes: u64) -> Result<Device, FabricError>;
 
     /// Restores device settings that the kernel resets when it reconnects.
-    async fn restore_transfer_limits(&self) {}
+    async fn restore_queue_settings(&self) {}
 
     /// Whether a large request to write zeros to the device would succeed, but leave old data.
     fn zeroes_incompletely(&self, _device: &Device) -> bool {

@@ -76,7 +76,7 @@ impl Observer {
             reports.of(&volume).busy = true;
         }
         // The reason for this observation may be a reconnect, after which the kernel has lost the limits.
-        self.volumes.fabric.restore_transfer_limits().await;
+        self.volumes.fabric.restore_queue_settings().await;
         let mut states = None;
         match self.volumes.fabric.connections().await {
             Err(error) => reports.incomplete = error.to_string(),

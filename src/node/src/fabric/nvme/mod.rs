@@ -28,11 +28,11 @@ mod connect;
 mod disconnect;
 mod kernel;
 mod options;
+mod queues;
 #[cfg(test)]
 mod simulated;
 #[cfg(test)]
 mod tests;
-mod transfer;
 mod tree;
 mod zeroing;
 
@@ -107,8 +107,8 @@ pub(crate) struct NvmeFabric {
     timeouts: Timeouts,
     /// Connects that have not returned from the kernel, including the deletion of late connections.
     connecting: UnderWay<VolumeId>,
-    /// Volumes whose transfer size is being limited.
-    limiting: UnderWay<VolumeId>,
+    /// Volumes whose queues are being changed.
+    tuning: UnderWay<VolumeId>,
     /// Foreign connections that are already logged.
     logged_foreign: Mutex<BTreeSet<String>>,
     has_logged_zeroing: AtomicBool,
@@ -193,7 +193,7 @@ impl NvmeFabric {
             in_use: InUse::new(roots, Coverage::Complete, blocks),
             timeouts,
             connecting: UnderWay::default(),
-            limiting: UnderWay::default(),
+            tuning: UnderWay::default(),
             logged_foreign: Mutex::default(),
             has_logged_zeroing: AtomicBool::new(false),
         }
@@ -306,7 +306,7 @@ impl Fabric for NvmeFabric {
         // An earlier plugin may have been killed between its connect and this step.
         self.machine.hide_key(connect);
         let device = self.connect_volume(connect).await?;
-        self.limit_transfers(&connect.volume).await;
+        self.tune_queues(&connect.volume).await;
         self.check_zeroing(&device);
         Ok(device)
     }
@@ -337,7 +337,7 @@ impl Fabric for NvmeFabric {
                 return Ok(seen);
             }
             if seen.size_bytes >= at_least_bytes || Instant::now() >= until {
-                self.limit_transfers(volume).await;
+                self.tune_queues(volume).await;
                 self.check_zeroing(&seen);
                 return Ok(seen);
             }
@@ -345,8 +345,8 @@ impl Fabric for NvmeFabric {
         }
     }
 
-    async fn restore_transfer_limits(&self) {
-        self.limit_all_transfers().await;
+    async fn restore_queue_settings(&self) {
+        self.tune_all_queues().await;
     }
 
     fn io_counters(&self, devices: &[Device]) -> volume_io::IoByVolume {

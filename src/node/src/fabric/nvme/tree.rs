@@ -28,7 +28,7 @@ use crate::sysfs::{Number, at, has, is_gone, names_in, parse_number, read_if_the
 /// Unit of `size`, in bytes.
 const SECTOR_BYTES: u64 = 512;
 /// Largest attribute, in bytes: one page, which is the limit of sysfs.
-pub(super) const MAX_ATTRIBUTE_BYTES: u64 = 4096;
+const MAX_ATTRIBUTE_BYTES: u64 = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NvmeController {
@@ -229,16 +229,21 @@ impl Tree {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = rustix::fs::open(path, flags, Mode::empty())?;
         for (name, wanted) in wanted {
-            let mut text = String::new();
-            let file = openat(&directory, *name, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-            let read = File::from(file).take(MAX_ATTRIBUTE_BYTES).read_to_string(&mut text);
-            read.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
-            if Some(text.trim_end()) != *wanted {
+            if Some(read_attribute(&directory, name)?.as_str()) != *wanted {
                 return Err(Errno::NOENT);
             }
         }
         Ok(directory)
     }
+}
+
+/// An attribute below an open directory, without the padding at its end.
+pub(super) fn read_attribute(directory: &OwnedFd, name: &str) -> rustix::io::Result<String> {
+    let mut text = String::new();
+    let file = openat(directory, name, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    let read = File::from(file).take(MAX_ATTRIBUTE_BYTES).read_to_string(&mut text);
+    read.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
+    Ok(text.trim_end().to_owned())
 }
 
 /// `nvme<N>n<I>`: a device that can be opened.

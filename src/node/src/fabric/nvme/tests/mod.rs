@@ -3,7 +3,7 @@
 mod connecting;
 mod disconnecting;
 mod finding;
-mod transfer;
+mod queues;
 mod zeroing;
 
 use std::fs;

@@ -36,7 +36,7 @@ async fn with_multipath_the_paths_are_limited_too() {
     add_subsystem(&fixture.machine, "nvme-subsys2", &other);
     add_head(&fixture.machine, "nvme-subsys2", ("nvme4", "nvme2c4n1"), "nvme2n1", "259:6");
     fixture.fabric.connect(&connect()).await.unwrap();
-    fixture.fabric.restore_transfer_limits().await;
+    fixture.fabric.restore_queue_settings().await;
     let devices = ["nvme/nvme3/nvme1c3n1", "nvme-subsystem/nvme-subsys1/nvme1n1"];
     assert_eq!(devices.map(|device| fixture.transfer_kb(device)), [LIMIT_KB; 2]);
     let others = ["nvme/nvme4/nvme2c4n1", "nvme-subsystem/nvme-subsys2/nvme2n1"];
@@ -54,10 +54,26 @@ async fn the_transfer_limit_is_restored_after_a_reset() {
     // While the path is lost, the kernel could wait for commands that hang.
     fixture.set_transfer_kb("nvme/nvme0/nvme0n1", "1280\n");
     fixture.set_state("nvme0", "connecting");
-    fixture.fabric.restore_transfer_limits().await;
+    fixture.fabric.restore_queue_settings().await;
     fixture.fabric.connect(&connect()).await.unwrap();
     assert_eq!(fixture.transfer_kb("nvme/nvme0/nvme0n1"), "1280");
     fixture.set_state("nvme0", "live");
-    fixture.fabric.restore_transfer_limits().await;
+    fixture.fabric.restore_queue_settings().await;
     assert_eq!(fixture.transfer_kb("nvme/nvme0/nvme0n1"), LIMIT_KB, "after a reconnect");
+}
+
+#[tokio::test]
+async fn flushes_are_dropped_only_if_the_export_says_that_it_needs_none() {
+    let (fixture, cache) = (Fixture::new(), "sys/class/nvme/nvme0/nvme0n1/queue/write_cache");
+    fixture.fabric.connect(&connect()).await.unwrap();
+    fixture.machine.write(cache, "write back");
+    for (firmware, expected) in
+        [(None, "write back"), (Some("6.12.57\n"), "write back"), (Some("durable \n"), "write through")]
+    {
+        if let Some(firmware) = firmware {
+            fixture.machine.write("sys/class/nvme/nvme0/firmware_rev", firmware);
+        }
+        fixture.fabric.restore_queue_settings().await;
+        assert_eq!(fs::read_to_string(fixture.machine.path(cache)).unwrap(), expected, "{firmware:?}");
+    }
 }
