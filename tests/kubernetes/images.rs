@@ -21,6 +21,7 @@ pub(crate) const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64"
 pub(crate) const BUSYBOX: &str = "busybox:1.37";
 const LOADER: &str =
     if cfg!(target_arch = "aarch64") { "lib/ld-linux-aarch64.so.1" } else { "lib64/ld-linux-x86-64.so.2" };
+pub(crate) const FIO: &str = "localhost/fio:1";
 const DNS: &str = "localhost/coredns:1";
 /// Repository of the driver's image, with the tags of this tree and of the release before it.
 pub(crate) const DRIVER: &str = "localhost/rds-csi";
@@ -63,6 +64,14 @@ pub(crate) fn for_virtual_nodes(directory: &Path) -> Result<Vec<PathBuf>> {
             .map(|name| directory.join(format!("{name}.tar"))),
     );
     Ok(archives)
+}
+
+/// The image [`FIO`], with this machine's fio.
+pub(crate) fn fio(directory: &Path) -> Result<PathBuf> {
+    install_busybox(directory)?;
+    let copy = "cp --parents /usr/bin/fio $(ldd /usr/bin/fio | grep -o '/[^ ]*') root";
+    run(Command::new("sh").args(["-ec", copy]).current_dir(directory))?;
+    archive(directory, FIO, &json!({"Env": ["PATH=/bin:/usr/bin"]}))
 }
 
 /// An image with one static program.

@@ -4,12 +4,13 @@
 use std::fs;
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
+use serde_json::json;
 use tests::tools;
 
 use crate::cluster::{Cluster, create_appliance_keys};
-use crate::network;
 use crate::program::{Program, run as run_command, tree};
+use crate::{driver, images, network};
 
 const SSH_PORT: u16 = 2223;
 
@@ -18,7 +19,24 @@ pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
     cluster.empty_ledgers()?;
     install(cluster, &[])?;
     cluster.run_page("docs/snapshots.md")?;
+    bench_preallocated(cluster)?;
     cluster.all_deleted().await
+}
+
+/// `kubectl rds bench` with the real fio. It shows the events of its claim, which have the progress of the preallocation.
+fn bench_preallocated(cluster: &Cluster) -> Result<()> {
+    cluster.import(&[images::fio(&cluster.directory.join("fio"))?])?;
+    cluster.apply(&[
+        json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "written"},
+                           "provisioner": driver::NAME, "parameters": {"preallocated": "true"}}),
+    ])?;
+    let printed = cluster.shell(&format!(
+        "kubectl rds bench written --gibibytes=1 --seconds=1 --node=node-b --timeout=300 --image={} 2>&1",
+        images::FIO
+    ))?;
+    cluster.print(&printed);
+    ensure!(printed.contains("% of 1.0 GiB written") && printed.contains("On node node-b, written is"));
+    Ok(())
 }
 
 /// [`install`] in a cluster that has had no appliance and no driver.

@@ -1,15 +1,17 @@
-//! `kubectl rds`: `rds-csi ctl` through the user's kubeconfig, a check of the cluster, explanations of claims, and archives
-//! for bug reports.
+//! `kubectl rds`: `rds-csi ctl` through the user's kubeconfig, a check of the cluster, a benchmark, explanations of
+//! claims, and archives for bug reports.
 //!
 //! Every request goes through `kubectl`, and `ctl` runs in a controller's pod. So the plugin supports each way to log in
 //! that kubectl does, and the operator's key never leaves the cluster.
 
+mod bench;
 mod bundle;
 mod check;
 mod complete;
 mod explain;
 mod json;
 mod kubectl;
+mod scratch;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -33,6 +35,7 @@ const DRIVER: &str = "rds.csi.srvlab.io";
 Examples:
   kubectl rds check --values server.yaml
   kubectl rds explain pvc my-disk -n my-vms
+  kubectl rds bench rds-vm
   kubectl rds status
   kubectl rds volumes -o json
   kubectl rds backup - > ledger.backup"
@@ -49,8 +52,10 @@ struct Arguments {
 enum Action {
     /// Name everything that the driver needs and the cluster lacks, before or after the installation
     Check(check::Options),
-    /// Started by `check`: removes its namespaces once standard input ends
-    #[command(name = check::REMOVE_COMMAND, hide = true)]
+    /// Measure a StorageClass with fio, on a claim that is deleted afterwards; this loads the storage server
+    Bench(bench::Options),
+    /// Started by `check` and `bench`: removes their namespaces once standard input ends
+    #[command(name = scratch::REMOVE_COMMAND, hide = true)]
     RemoveProbes { run: String },
     /// Show who holds a volume, what it waits for, and what to do
     #[command(subcommand)]
@@ -87,7 +92,8 @@ fn run(Arguments { kubectl, action }: Arguments) -> Result<ExitCode> {
             print(&report.render(options.output))?;
             return Ok(if report.has_failed() { ExitCode::FAILURE } else { ExitCode::SUCCESS });
         }
-        Action::RemoveProbes { run } => check::remove_at_end_of_input(&kubectl, &run)?,
+        Action::RemoveProbes { run } => scratch::remove_at_end_of_input(&kubectl, &run)?,
+        Action::Bench(options) => print(&bench::run(&kubectl, &options)?)?,
         Action::Explain(subject) => print(&explain::run(&kubectl, &subject)?)?,
         Action::Bundle { file } => print(&bundle::write(&kubectl, file)?)?,
         Action::Ctl(words) => {

@@ -283,3 +283,43 @@ fn each_command_of_ctl_is_completed() {
         Vec::from_iter(commands.iter().filter(|command| !known.split(' ').any(|one| one == **command)));
     assert!(commands.contains(&"status") && missing.is_empty(), "add {missing:?} to src/complete.rs");
 }
+
+#[test]
+fn a_benchmark_that_cannot_run_or_clean_up_creates_nothing() {
+    let cluster = Cluster::new();
+    for (class, line, cause) in [
+        ("", "bench fast", "no StorageClass fast"),
+        (r#"{"reclaimPolicy": "Retain"}"#, "bench fast", "reclaimPolicy Retain"),
+        ("{}", "bench fast --node=z", "no node z"),
+        ("{}", "bench fast --seconds=0", "--seconds"),
+    ] {
+        cluster.write("storageclass.json", class);
+        let (status, printed) = cluster.run(line);
+        assert!(status != 0 && printed.contains(cause), "{printed}");
+    }
+    assert_eq!(cluster.read("created"), "");
+}
+
+#[test]
+fn a_failed_benchmark_names_the_cause_and_removes_its_namespace() {
+    for (phase, state, cause) in [
+        ("Failed", ended("apk: not found"), "apk: not found"),
+        (
+            "Pending",
+            json!({"waiting": {"reason": "ImagePullBackOff", "message": "denied"}}),
+            "--image: denied",
+        ),
+        ("Pending", json!({}), "waiting: the pool is full"),
+    ] {
+        let cluster = Cluster::new();
+        cluster.write("storageclass.json", "{}");
+        cluster.list("events", json!([{"type": "Warning", "message": "the pool is full"}]));
+        cluster.write(
+            "pod.json",
+            &json!({"status": {"phase": phase, "containerStatuses": [{"state": state}]}}).to_string(),
+        );
+        let (status, printed) = cluster.run("bench fast --timeout=1");
+        assert!(status == 1 && printed.contains(cause), "{printed}");
+        assert!(cluster.read("calls").contains("delete namespaces"));
+    }
+}

@@ -18,8 +18,8 @@ use clap::Args;
 
 use crate::kubectl::Kubectl;
 use facts::Facts;
-pub(crate) use pods::{REMOVE_COMMAND, remove_at_end_of_input};
-use report::{Format, Report};
+pub(crate) use report::Format;
+use report::Report;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {

@@ -1,86 +1,36 @@
 //! Runs probes as pods, in a namespace that exists only for one run.
-//!
-//! A second process removes the namespace, so that Ctrl-C and a kill need no handler. If that one is lost too, the pods end at
-//! their deadline, and a later run removes the namespace.
 
-use std::io;
-use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-use jiff::Timestamp;
+use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::Options;
 use super::probe::{Answer, Place, Probe, SCRIPT};
 use crate::json::Fields;
 use crate::kubectl::Kubectl;
+use crate::scratch::{ACCOUNT, LABEL, STUCK, Scratch};
 
-pub(crate) const REMOVE_COMMAND: &str = "remove-probes";
-/// On the namespaces and pods, with the run's ID.
-const LABEL: &str = "rds.csi.srvlab.io/check";
-/// The default account of a new namespace appears only after a moment.
-const ACCOUNT: &str = "probe";
 const PODS_AT_ONCE: usize = 32;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A younger namespace may belong to a run of somebody else.
-const LEFTOVER_AGE_SECONDS: i64 = 3_600;
-/// A container that waits for one of these reasons will not start soon.
-const STUCK: [&str; 5] = [
-    "ImagePullBackOff",
-    "ErrImageNeverPull",
-    "InvalidImageName",
-    "CreateContainerConfigError",
-    "CreateContainerError",
-];
 
 pub(super) struct Pods<'a> {
     kubectl: &'a Kubectl,
     options: &'a Options,
-    run: String,
-    remover: Child,
+    scratch: Scratch<'a>,
     created: usize,
 }
 
 impl<'a> Pods<'a> {
     pub(super) fn start(kubectl: &'a Kubectl, options: &'a Options) -> Result<Self> {
-        remove_leftovers(kubectl)?;
-        let run = format!("{:x}", Timestamp::now().as_microsecond());
-        let mut command = Command::new(std::env::current_exe()?);
-        command
-            .args(kubectl.flags())
-            .args([REMOVE_COMMAND, &run])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null());
-        // Out of the reach of Ctrl-C.
-        #[cfg(unix)]
-        std::os::unix::process::CommandExt::process_group(&mut command, 0);
-        let remover = command.spawn().context("cannot start the process that removes the probes")?;
-        let pods = Self { kubectl, options, run, remover, created: 0 };
-        let privileged = ["enforce", "warn", "audit"]
-            .map(|mode| (format!("pod-security.kubernetes.io/{mode}"), json!("privileged")));
-        pods.create_namespace(&pods.namespace(), Value::from_iter(privileged))?;
-        Ok(pods)
-    }
-
-    fn namespace(&self) -> String {
-        format!("rds-csi-check-{}", self.run)
-    }
-
-    fn create_namespace(&self, name: &str, mut labels: Value) -> Result<()> {
-        labels[LABEL] = json!(self.run);
-        let objects = [
-            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}),
-            json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": ACCOUNT, "namespace": name}}),
-        ];
-        self.kubectl.create(&objects, &[]).context("cannot create a namespace for the probes")
+        Ok(Self { kubectl, options, scratch: Scratch::start(kubectl, "privileged")?, created: 0 })
     }
 
     /// As [`refusal`], for a namespace without labels, as `helm install --create-namespace` creates it.
     pub(super) fn refusal_in_new_namespace(&self) -> Result<Option<String>> {
-        let namespace = format!("{}-plain", self.namespace());
-        self.create_namespace(&namespace, json!({}))?;
+        let namespace = format!("{}-plain", self.scratch.namespace());
+        self.scratch.create_namespace(&namespace, json!({}))?;
         refusal(self.kubectl, &namespace, ACCOUNT, &self.options.image)
     }
 
@@ -102,7 +52,7 @@ impl<'a> Pods<'a> {
         let names = Vec::from_iter((self.created..).take(probes.len()).map(|index| format!("probe-{index}")));
         self.created += probes.len();
         let pods = Vec::from_iter(names.iter().zip(probes).map(|(name, probe)| self.pod(name, probe)));
-        let namespace = format!("--namespace={}", self.namespace());
+        let namespace = format!("--namespace={}", self.scratch.namespace());
         let answers = self.kubectl.create(&pods, &[]).and_then(|()| self.wait(&namespace, &names));
         // Keeps the bound on their number. After a failure they go with the namespace.
         self.kubectl.run(&["delete", "pods", &namespace, "--all", "--wait=false"]).unwrap_or_default();
@@ -162,7 +112,7 @@ impl<'a> Pods<'a> {
         let script = literal(&format!("exec >/dev/termination-log\n{SCRIPT}"));
         json!({
             "apiVersion": "v1", "kind": "Pod",
-            "metadata": {"name": name, "namespace": self.namespace(), "labels": {LABEL: self.run}},
+            "metadata": {"name": name, "namespace": self.scratch.namespace(), "labels": {LABEL: self.scratch.run}},
             "spec": {
                 "nodeName": probe.node, "tolerations": [{"operator": "Exists"}], "restartPolicy": "Never",
                 "activeDeadlineSeconds": self.options.timeout, "terminationGracePeriodSeconds": 1,
@@ -175,13 +125,6 @@ impl<'a> Pods<'a> {
                 }],
             },
         })
-    }
-}
-
-impl Drop for Pods<'_> {
-    /// `wait` closes the remover's input. The remover reports its own errors.
-    fn drop(&mut self) {
-        self.remover.wait().map(drop).unwrap_or_default();
     }
 }
 
@@ -222,30 +165,4 @@ pub(super) fn refusal(
         Some((_, rest)) => Ok(Some(rest.split(": ").next().unwrap_or_default().to_owned())),
         None => Err(error),
     }
-}
-
-pub(crate) fn remove_at_end_of_input(kubectl: &Kubectl, run: &str) -> Result<()> {
-    io::copy(&mut io::stdin(), &mut io::sink())?;
-    let selector = format!("--selector={LABEL}={run}");
-    // A user who may not list namespaces has not created any.
-    match kubectl.run(&["delete", "namespaces", &selector, "--wait=false"]) {
-        Err(error) if !error.to_string().contains("cannot list resource") => {
-            Err(error
-                .context(format!("cannot remove the probes; run `kubectl delete namespaces {selector}`")))
-        }
-        Ok(_) | Err(_) => Ok(()),
-    }
-}
-
-fn remove_leftovers(kubectl: &Kubectl) -> Result<()> {
-    let is_leftover = |namespace: &Value| {
-        let created = namespace.text("/metadata/creationTimestamp").parse::<Timestamp>();
-        namespace.name().starts_with("rds-csi-check-")
-            && created
-                .is_ok_and(|time| Timestamp::now().duration_since(time).as_secs() > LEFTOVER_AGE_SECONDS)
-    };
-    for namespace in kubectl.list(&["namespaces", &format!("--selector={LABEL}")], is_leftover)? {
-        kubectl.run(&["delete", "namespace", namespace.name(), "--ignore-not-found", "--wait=false"])?;
-    }
-    Ok(())
 }

@@ -1,0 +1,142 @@
+//! `kubectl rds bench`: fio in a pod, on a new claim of a class. Both are in a namespace that is removed afterwards.
+
+mod fio;
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use clap::{Args, value_parser};
+use serde_json::{Value, json};
+
+use crate::check::Format;
+use crate::json::Fields;
+use crate::kubectl::Kubectl;
+use crate::scratch::{ACCOUNT, STUCK, Scratch};
+
+/// Of the pod and the claim.
+const NAME: &str = "bench";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The StorageClass; that of another driver works too
+    class: String,
+
+    /// The size of the claim in GiB; the jobs use half of it
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = value_parser!(u64).range(1..=1024))]
+    gibibytes: u64,
+
+    /// The duration of each of the nine jobs
+    #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..=120))]
+    seconds: u64,
+
+    /// The node to measure from [default: the scheduler's choice]
+    #[arg(long, value_name = "NAME")]
+    node: Option<String>,
+
+    /// An image with sh and fio. In Alpine's, the pod downloads fio
+    #[arg(long, default_value = "alpine:3.22")]
+    image: String,
+
+    /// How long the whole run may take
+    #[arg(long, value_name = "SECONDS", default_value_t = 1_800, value_parser = value_parser!(u64).range(1..=3_000))]
+    timeout: u64,
+
+    /// Output format
+    #[arg(short, long, value_name = "FORMAT", default_value = "table")]
+    output: Format,
+}
+
+pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<String> {
+    check(kubectl, options)?;
+    let scratch = Scratch::start(kubectl, "baseline")?;
+    let namespace = format!("--namespace={}", scratch.namespace());
+    kubectl.create(&objects(options), &[&namespace])?;
+    eprintln!(
+        "running fio in the namespace {}, which is removed at the end and after Ctrl-C",
+        scratch.namespace()
+    );
+    let pod = wait(kubectl, &namespace, options.timeout)?;
+    let rows = fio::parse(&kubectl.run(&["logs", &namespace, NAME])?)?;
+    Ok(fio::render(&options.class, pod.text("/spec/nodeName"), &rows, options.output))
+}
+
+fn check(kubectl: &Kubectl, Options { class, node, .. }: &Options) -> Result<()> {
+    let found = kubectl.get(&["storageclass", class])?;
+    ensure!(!found.is_null(), "there is no StorageClass {class}; `kubectl get storageclasses` lists them");
+    ensure!(
+        found["reclaimPolicy"] != "Retain",
+        "the StorageClass {class} has reclaimPolicy Retain, so the volume would stay; measure a copy of the class with Delete"
+    );
+    if let Some(node) = node {
+        ensure!(!kubectl.get(&["node", node])?.is_null(), "--node: there is no node {node}");
+    }
+    Ok(())
+}
+
+fn objects(options: &Options) -> [Value; 2] {
+    let claim = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": NAME},
+        "spec": {
+            "storageClassName": options.class, "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": format!("{}Gi", options.gibibytes)}},
+        },
+    });
+    // Not nodeName: a claim that waits for its first consumer needs the scheduler.
+    let affinity = options.node.as_ref().map(|node| {
+        let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]});
+        json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}})
+    });
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": NAME},
+        "spec": {
+            "affinity": affinity, "restartPolicy": "Never", "securityContext": {"fsGroup": 65534},
+            "activeDeadlineSeconds": options.timeout, "terminationGracePeriodSeconds": 1,
+            "serviceAccountName": ACCOUNT, "automountServiceAccountToken": false,
+            "volumes": [{"name": NAME, "persistentVolumeClaim": {"claimName": NAME}}],
+            "containers": [{
+                "name": "fio", "image": options.image, "imagePullPolicy": "IfNotPresent", "workingDir": "/volume",
+                "command": ["sh", "-ec", fio::script((options.gibibytes << 30) / 2, options.seconds)],
+                "volumeMounts": [{"name": NAME, "mountPath": "/volume"}],
+            }],
+        },
+    });
+    [claim, pod]
+}
+
+/// Returns the pod once it has succeeded. Shows the warnings about it and its claim meanwhile: they go with the namespace.
+fn wait(kubectl: &Kubectl, namespace: &str, limit_seconds: u64) -> Result<Value> {
+    let (begun, mut shown) = (Instant::now(), Vec::new());
+    loop {
+        let pod = kubectl.get(&["pod", namespace, NAME])?;
+        let state = &pod["status"]["containerStatuses"][0]["state"];
+        match pod.text("/status/phase") {
+            "Succeeded" => return Ok(pod),
+            "Running" => {}
+            "Failed" => bail!(
+                "the pod has failed; if it could not get fio, name an image that has it with --image\n{}{}",
+                state.text("/terminated/message"),
+                pod.text("/status/message")
+            ),
+            _ if pod.is_null() => bail!("the pod was deleted"),
+            _ if STUCK.contains(&state.text("/waiting/reason")) => {
+                bail!("--image: {}", state.text("/waiting/message"))
+            }
+            _ => {
+                for event in kubectl.list(&["events", namespace], |event| event["type"] == "Warning")? {
+                    let message = text::printable(event.text("/message"));
+                    if !shown.contains(&message) {
+                        eprintln!("waiting: {message}");
+                        shown.push(message);
+                    }
+                }
+            }
+        }
+        ensure!(
+            begun.elapsed().as_secs() < limit_seconds,
+            "the run has not ended within --timeout, {limit_seconds} s"
+        );
+        sleep(POLL_INTERVAL);
+    }
+}
