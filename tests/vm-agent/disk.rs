@@ -3,31 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::fd::AsRawFd;
+use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
-use std::thread;
 
-use rustix::ioctl::{IntegerSetter, Opcode, ioctl, opcode};
+use tests::vm::nbd::{self, Cache, Command, Request};
 
-const DEVICE: &str = "/dev/nbd0";
 const BLOCK_BYTES: usize = 4096;
-
-// From linux/nbd.h.
-const SET_SOCK: Opcode = opcode::none(0xab, 0);
-const SET_BLKSIZE: Opcode = opcode::none(0xab, 1);
-const DO_IT: Opcode = opcode::none(0xab, 3);
-const SET_SIZE_BLOCKS: Opcode = opcode::none(0xab, 7);
-const SET_FLAGS: Opcode = opcode::none(0xab, 10);
-const HAS_FLAGS: usize = 1;
-const SEND_FLUSH: usize = 1 << 2;
-const SEND_FUA: usize = 1 << 3;
-const READ: u16 = 0;
-const WRITE: u16 = 1;
-const FLUSH: u16 = 3;
-const WITH_FUA: u16 = 1;
-const REPLY_MAGIC: u32 = 0x6744_6698;
 
 struct Disk {
     image: File,
@@ -65,52 +47,21 @@ impl Disk {
 
     /// Answers one request of the kernel.
     fn answer(&mut self, socket: &mut UnixStream) -> io::Result<()> {
-        let _magic: [u8; 4] = field(socket)?;
-        let (flags, command) = (u16::from_be_bytes(field(socket)?), u16::from_be_bytes(field(socket)?));
-        let handle: [u8; 8] = field(socket)?;
-        let offset = u64::from_be_bytes(field(socket)?);
-        let mut data = vec![0; u32::from_be_bytes(field(socket)?) as usize];
-        match command {
-            READ => self.read(offset, &mut data)?,
-            WRITE => {
-                socket.read_exact(&mut data)?;
-                self.write(offset, &data, flags & WITH_FUA != 0)?;
-                data.clear();
-            }
-            FLUSH => self.flush()?,
-            other => return Err(io::Error::other(format!("unexpected command {other}"))),
+        let mut request = Request::receive(socket)?;
+        match request.command {
+            Command::Read => self.read(request.offset, &mut request.data)?,
+            Command::Write { has_fua } => self.write(request.offset, &request.data, has_fua)?,
+            Command::Flush => self.flush()?,
         }
-        socket.write_all(&[&REPLY_MAGIC.to_be_bytes()[..], &[0; 4], &handle, &data].concat())
+        socket.write_all(&request.reply())
     }
-}
-
-fn field<const BYTES: usize>(socket: &mut UnixStream) -> io::Result<[u8; BYTES]> {
-    let mut bytes = [0; BYTES];
-    socket.read_exact(&mut bytes).map(|()| bytes)
-}
-
-fn set<const OPCODE: Opcode>(device: &File, value: usize) -> io::Result<()> {
-    #[expect(unsafe_code, reason = "ioctl(2); those of NBD take an integer and touch none of our memory")]
-    Ok(unsafe { ioctl(device, IntegerSetter::<OPCODE>::new_usize(value)) }?)
 }
 
 /// Serves the disk until this process is killed.
 pub(crate) fn serve(image: &str, kind: &str) -> io::Result<()> {
-    let features = match kind {
-        "no-cache" => 0,
-        "cache" => SEND_FLUSH,
-        "cache-with-fua" => SEND_FLUSH | SEND_FUA,
-        other => return Err(io::Error::other(format!("{other} is not no-cache, cache or cache-with-fua"))),
-    };
-    let open = |path| OpenOptions::new().read(true).write(true).open(path);
-    let (image, device) = (open(image)?, open(DEVICE)?);
-    let (mut socket, of_kernel) = UnixStream::pair()?;
-    set::<SET_BLKSIZE>(&device, BLOCK_BYTES)?;
-    set::<SET_SIZE_BLOCKS>(&device, image.metadata()?.len() as usize / BLOCK_BYTES)?;
-    set::<SET_FLAGS>(&device, HAS_FLAGS | features)?;
-    set::<SET_SOCK>(&device, of_kernel.as_raw_fd() as usize)?;
-    thread::spawn(move || eprintln!("the disk has stopped: {:?}", set::<DO_IT>(&device, 0)));
-    let mut disk = Disk { image, cache: (features != 0).then(BTreeMap::new) };
+    let (image, cache) = (OpenOptions::new().read(true).write(true).open(image)?, kind.parse()?);
+    let mut socket = nbd::connect(image.metadata()?.len(), BLOCK_BYTES, cache)?;
+    let mut disk = Disk { image, cache: (cache != Cache::None).then(BTreeMap::new) };
     loop {
         disk.answer(&mut socket)?;
     }

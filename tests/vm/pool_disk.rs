@@ -1,6 +1,7 @@
 //! Moves a Linux server's pool to a simulated disk (`tests/vm-agent/disk.rs`), whose power can be cut without a reboot.
 
 use anyhow::{Result, ensure};
+use tests::vm::nbd::Cache;
 use tests::vm::{EXTRAS, Guest, POOL, VmLab};
 
 use crate::writer::PROGRESS_MS;
@@ -16,24 +17,6 @@ const SIMULATED: &str = "/mnt/simulated";
 const FORGET_EXPORTS: &str = r#"cd /sys/kernel/config/nvmet
     rm -f ports/*/subsystems/* subsystems/*/allowed_hosts/*
     for group in ports/* subsystems/*/namespaces/* subsystems/* hosts/*; do [ ! -d "$group" ] || rmdir "$group"; done"#;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cache {
-    None,
-    WithFua,
-    WithoutFua,
-}
-
-impl Cache {
-    /// The agent's name for it, and the kernel's description.
-    fn names(self) -> (&'static str, &'static str) {
-        match self {
-            Self::None => ("no-cache", "write through\n0"),
-            Self::WithFua => ("cache-with-fua", "write back\n1"),
-            Self::WithoutFua => ("cache", "write back\n0"),
-        }
-    }
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FileSystem {
@@ -97,7 +80,12 @@ impl PoolDisk {
     }
 
     async fn switch_on(&self, cache: Cache) -> Result<()> {
-        let (kind, description) = cache.names();
+        let kind = cache.name();
+        let description = match cache {
+            Cache::None => "write through\n0",
+            Cache::WithFua => "write back\n1",
+            Cache::WithoutFua => "write back\n0",
+        };
         self.server.spawn(PROCESS, &["/bin/vm-agent", "disk", IMAGE, kind]).await?;
         let script = "cd /sys/block/nbd0; [ -e pid ]; [ $(cat size) != 0 ]; cat queue/write_cache queue/fua";
         let found = self

@@ -18,6 +18,10 @@ use crate::output::print;
 use crate::settings;
 use crate::table::Table;
 
+/// How `setup` formats a pool (`mkfs.xfs -m`); the benchmark of the data path does the same. A reverse map, the default of newer
+/// tools, would be logged with each first write.
+pub const XFS_FEATURES: &str = "reflink=1,rmapbt=0";
+
 pub(crate) const SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
 const AUTHORIZED_KEYS: &str = "/var/lib/rds-csi/.ssh/authorized_keys";
 

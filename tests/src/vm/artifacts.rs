@@ -19,6 +19,8 @@ pub enum Kernel {
     Old,
     /// Linux 6.12 of the next release. It removes the NVMe controller after the first refusal.
     New,
+    /// Linux 6.18, whose XFS runs a file's first writes in parallel. Only `tests/vm/prepare parallel` downloads it.
+    Parallel,
 }
 
 impl Kernel {
@@ -27,6 +29,7 @@ impl Kernel {
         match self {
             Self::Old => "kernel-old",
             Self::New => "kernel-new",
+            Self::Parallel => "kernel-parallel",
         }
     }
 }

@@ -47,22 +47,47 @@ const SETTINGS: &[&str] = &["/etc/mke2fs.conf"];
 
 const INIT: &str = include_str!("../../vm/init.sh");
 
-/// Writes the initial RAM disk for `kernel` to `path`.
+/// What differs between the initial RAM disks of one kernel.
+#[derive(Debug, Default)]
+pub struct Contents<'a> {
+    /// The program that init starts. The machine is switched off when it ends.
+    pub agent: PathBuf,
+    pub more_modules: &'a [&'a str],
+    /// By Debian package.
+    pub more_tools: &'a [(&'a str, &'a [&'a str])],
+    /// Paths with their text.
+    pub more_files: &'a [(&'a str, &'a str)],
+}
+
+/// Writes the initial RAM disk of a lab's machines with `kernel` to `path`.
 pub(super) fn write(artifacts: &Artifacts, kernel: Kernel, path: &Path) -> Result<()> {
+    write_with(artifacts, kernel, &Contents { agent: tools::vm_agent()?, ..Contents::default() }, path)
+}
+
+pub(super) fn write_with(
+    artifacts: &Artifacts,
+    kernel: Kernel,
+    contents: &Contents<'_>,
+    path: &Path,
+) -> Result<()> {
     let scratch = path.parent().context("the path of the initial RAM disk has no directory")?;
     let mut archive = Archive::default();
     archive.add("init", INIT.as_bytes());
     archive.add("bin/busybox", &read(&artifacts.busybox())?);
-    let mut files = system_tools()?;
+    for (name, text) in contents.more_files {
+        archive.add(name.trim_start_matches('/'), text.as_bytes());
+    }
+    let mut files = system_tools(&[TOOLS, contents.more_tools].concat())?;
     let server_root = artifacts.server_root();
     files.extend(libraries_with(&artifacts.sshd(), &library_path(&server_root))?);
     files.insert(artifacts.sshd());
     archive.add("usr/lib/rds-csi/serve", include_bytes!("../../../deploy/server/serve"));
-    for (name, program) in [("rds-csi", tools::rds_csi()?), ("vm-agent", tools::vm_agent()?)] {
+    for (name, program) in [("rds-csi", tools::rds_csi()?), ("vm-agent", contents.agent.clone())] {
         archive.add(&format!("bin/{name}"), &stripped(&program, &scratch.join(name))?);
         files.extend(libraries(&program)?);
     }
-    let modules = modules::in_order(&artifacts.modules(kernel)?, MODULES, scratch)?;
+    let modules =
+        modules::in_order(&artifacts.modules(kernel)?, &[MODULES, contents.more_modules].concat(), scratch)?;
     for module in &modules {
         archive.add(&format!("modules/{}.ko", module.name), &module.content);
     }
@@ -76,9 +101,9 @@ pub(super) fn write(artifacts: &Artifacts, kernel: Kernel, path: &Path) -> Resul
 }
 
 /// All tools with their libraries and configuration files. Fails if a tool is missing.
-fn system_tools() -> Result<BTreeSet<PathBuf>> {
+fn system_tools(tools: &[(&str, &[&str])]) -> Result<BTreeSet<PathBuf>> {
     let mut files: BTreeSet<PathBuf> = SETTINGS.iter().map(PathBuf::from).collect();
-    for (package, names) in TOOLS {
+    for (package, names) in tools {
         for name in *names {
             let tool = tool(package, name)?;
             files.extend(libraries(&tool)?);

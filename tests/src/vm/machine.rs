@@ -44,6 +44,8 @@ pub(super) enum Link {
     Segment(u16),
     /// A tap device of this name, which exists. The machine reaches nothing through `eth0`.
     Tap(String),
+    /// No network and no disks, so the machine can have a time of its own: a nanosecond for each instruction, without waits.
+    Isolated,
 }
 
 #[derive(Debug, Clone)]
@@ -130,8 +132,15 @@ impl Machine {
         for firmware in self.artifacts.firmware() {
             add(&["-L", &firmware.display().to_string()]);
         }
+        let counter_khz = if matches!(settings.link, Link::Isolated) {
+            add(&["-accel", "tcg", "-icount", "shift=0,sleep=off", "-rtc", "clock=vm"]);
+            1_000_000
+        } else {
+            add(&["-accel", "tcg,thread=multi"]);
+            *COUNTER_KHZ
+        };
         // The vector and string instructions of newer CPUs are slower in emulation than what they replace.
-        add(&["-accel", "tcg,thread=multi", "-M", "q35", "-cpu", "qemu64,+rdrand", "-smp", "1"]);
+        add(&["-M", "q35", "-cpu", "qemu64,+rdrand", "-smp", "1"]);
         add(&["-m", &settings.memory_mib.to_string(), "-nodefaults", "-no-user-config", "-no-reboot"]);
         add(&["-display", "none", "-monitor", "none"]);
         // The console is appended to, so that a new boot does not delete the previous output.
@@ -142,13 +151,14 @@ impl Machine {
             "-initrd",
             &initrd_path(&settings.directory, settings.kernel).display().to_string(),
             "-append",
-            &format!("{KERNEL_ARGUMENTS} tsc_early_khz={}", *COUNTER_KHZ),
+            &format!("{KERNEL_ARGUMENTS} tsc_early_khz={counter_khz}"),
         ]);
         let (restrict, others) = match &settings.link {
             Link::Segment(port) => {
                 ("off", format!("socket,mcast={SEGMENT_GROUP}:{port},localaddr=127.0.0.1"))
             }
             Link::Tap(name) => ("on", format!("tap,ifname={name},script=no,downscript=no")),
+            Link::Isolated => return Ok(arguments),
         };
         let mut user = format!("user,id=host,restrict={restrict}");
         for (outside, inside) in &settings.forwards {

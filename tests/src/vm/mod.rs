@@ -18,6 +18,8 @@
 //! - `alarms`: signs of failures in the logs
 //! - `lab`: the complete lab
 //! - `debian`: a single machine with a whole Debian system, outside any lab
+//! - `isolated`: a single machine with a clock of its own, for benchmarks
+//! - [`nbd`]: the kernel's side of a simulated disk
 
 mod alarms;
 mod artifacts;
@@ -29,10 +31,12 @@ mod extras;
 pub mod firmware;
 mod guest;
 mod initrd;
+mod isolated;
 mod lab;
 mod machine;
 mod machines;
 mod modules;
+pub mod nbd;
 pub mod protocol;
 mod target;
 
@@ -40,6 +44,8 @@ pub use artifacts::{Artifacts, Kernel};
 pub use debian::{DebianMachine, Port, Role};
 pub use extras::{EXTRAS, copy_qemu_with};
 pub use guest::{Guest, Output, Relay};
+pub use initrd::Contents;
+pub use isolated::run_isolated;
 pub use lab::{NODES, NodeOptions, VmLab};
 pub use machines::free_port;
 pub use target::{POOL, SERVER_SETTINGS};

@@ -1,5 +1,6 @@
 //! The test cases. They call CSI like the sidecars and kubelet, and check the result on the machines.
 
+mod allocation;
 mod copies;
 mod cuts;
 mod export;
@@ -79,8 +80,12 @@ const LINUX: &[Case] = &[
     case!("linux_unflushed_write_survives", server::unflushed_write),
     case!("linux_guest_migrates_there_and_back", migration::there_and_back),
     case!("linux_large_zeroing", zeroing::large_request),
+    case!("linux_allocation_after_an_import", allocation::import),
+    case!("linux_allocation_after_a_trim", allocation::trim),
+    case!("linux_allocation_of_a_growth_under_load", allocation::growth),
     case!("linux_no_sigpipe_at_a_stop_long", signals::stop_and_restore, 10),
-    case!("linux_power_cuts_on_xfs", power_cuts::xfs),
+    case!("linux_power_cuts_on_xfs", power_cuts::xfs, false),
+    case!("linux_power_cuts_of_preallocated_long", power_cuts::xfs, true),
     case!("linux_power_cuts_on_btrfs_long", power_cuts::btrfs, power_cuts::ALL_DISKS),
     case!("linux_server_restarts_with_new_kernel_long", server::restarts, Kernel::New),
     // Last, because the server keeps this kernel.

@@ -1,14 +1,15 @@
 //! Power cuts right after a node's write has completed. The node sends no flush, and no FUA.
 
 use anyhow::{Result, ensure};
+use tests::vm::nbd::Cache;
 use tests::vm::{NODES, VmLab};
 
 use super::outage::FAST_RECONNECT;
 use super::server::configure;
-use crate::pool_disk::{Cache, FileSystem, PoolDisk};
+use crate::pool_disk::{FileSystem, PoolDisk};
 use crate::volume::{Kind, Volume, retry};
 
-pub(super) const ALL_DISKS: &[Cache] = &[Cache::None, Cache::WithFua, Cache::WithoutFua];
+pub(super) const ALL_DISKS: &[Cache] = &Cache::ALL;
 const NODE: &str = NODES[0];
 /// The size of each write, in blocks of 4 KiB.
 const BLOCKS: usize = 32;
@@ -22,29 +23,40 @@ enum Write {
     Zeros,
 }
 
-pub(super) async fn xfs(lab: &mut VmLab) -> Result<()> {
-    let lost = lost_writes(lab, FileSystem::Xfs, ALL_DISKS).await?;
+pub(super) async fn xfs(lab: &mut VmLab, is_preallocated: bool) -> Result<()> {
+    let lost = lost_writes(lab, FileSystem::Xfs, ALL_DISKS, is_preallocated).await?;
     ensure!(lost.is_empty(), "lost in a power cut: {lost:?}");
     Ok(())
 }
 
 /// btrfs keeps everything but zeroed ranges: see docs/limits.md.
 pub(super) async fn btrfs(lab: &mut VmLab, caches: &[Cache]) -> Result<()> {
-    let lost = lost_writes(lab, FileSystem::Btrfs, caches).await?;
+    let lost = lost_writes(lab, FileSystem::Btrfs, caches, false).await?;
     println!("vm: btrfs lost {lost:?}");
     ensure!(lost.iter().all(|(_, write)| *write == Write::Zeros), "lost in a power cut: {lost:?}");
     Ok(())
 }
 
 /// Tries each kind of write with each cache, and returns those whose data was not there after the power cut.
-async fn lost_writes(lab: &VmLab, file_system: FileSystem, caches: &[Cache]) -> Result<Vec<(Cache, Write)>> {
+async fn lost_writes(
+    lab: &VmLab,
+    file_system: FileSystem,
+    caches: &[Cache],
+    is_preallocated: bool,
+) -> Result<Vec<(Cache, Write)>> {
     let writes = [Write::First, Write::Over, Write::AfterSnapshot, Write::Zeros];
     let trials: Vec<_> = caches.iter().flat_map(|cache| writes.map(|write| (*cache, write))).collect();
     let disk = PoolDisk::insert(lab, file_system, caches[0]).await?;
     configure(lab, "").await?;
-    let mut volume = Volume::create(lab, "power-cuts", Kind::Block, &FAST_RECONNECT).await?;
+    let parameters =
+        [&FAST_RECONNECT[..], is_preallocated.then_some(("preallocated", "true")).as_slice()].concat();
+    let mut volume = Volume::create(lab, "power-cuts", Kind::Block, &parameters).await?;
     volume.bring(lab, NODE).await?;
     let (controller, node, device) = (lab.controller()?, lab.guest(NODE)?, volume.data());
+    let cache = node
+        .run(&["cat", &format!("/sys/block/{}/queue/write_cache", volume.device(lab, NODE).await?)])
+        .await?;
+    ensure!((cache == "write through") == (file_system == FileSystem::Xfs), "the node's cache is {cache}");
     let (mut lost, mut snapshots) = (Vec::new(), Vec::new());
     for (index, &(cache, write)) in trials.iter().enumerate() {
         if write == Write::AfterSnapshot {

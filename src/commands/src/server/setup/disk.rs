@@ -17,6 +17,7 @@ use state_machine::FsType;
 use uuid::Uuid;
 
 use super::system::tool;
+use crate::server::XFS_FEATURES;
 
 const LABEL: &str = "rds-csi";
 /// `mkfs.xfs` refuses less.
@@ -178,7 +179,7 @@ impl Disk {
         }
         self.write_mark(&[MARK, uuid.to_string().as_bytes()].concat())?;
         // -K: a discard would remove the mark.
-        tool("mkfs.xfs", &["-q", "-K", "-L", LABEL, "-m", &format!("reflink=1,uuid={uuid}")])
+        tool("mkfs.xfs", &["-q", "-K", "-L", LABEL, "-m", &format!("{XFS_FEATURES},uuid={uuid}")])
             .with(&self.path)
             .run()?;
         self.unmark()

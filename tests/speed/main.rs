@@ -1,0 +1,91 @@
+//! The benchmark of the data path: the speed of volumes as shares of the raw disk's, beside LVM's thin volumes.
+//!
+//! This program starts one emulated machine for each kernel and disk, and runs in it too. There the controller, the server's
+//! program, the node plugin, XFS and both ends of NVMe/TCP are real. The disk is modelled, and the network is the loopback.
+
+mod baselines;
+mod disk;
+mod driver;
+mod fua;
+mod guest;
+mod load;
+
+use std::time::Duration;
+use std::{env, fs};
+
+use anyhow::{Context, Result, ensure};
+use clap::Parser;
+use commands::server::XFS_FEATURES;
+use tests::vm::nbd::Cache;
+use tests::vm::{Contents, Kernel, run_isolated};
+use tokio::time::timeout;
+
+/// Exists only in the guest: its disk and the command line, a word on each line.
+const ORDER: &str = "/etc/rds-csi-speed";
+/// Begins the lines of the guest's console that have its results.
+const RESULT: &str = "result: ";
+/// Only ends a machine that hangs.
+const MACHINE_LIMIT: Duration = Duration::from_secs(1_800);
+
+/// Measure volumes on a modelled disk, through real NVMe/TCP
+#[derive(Debug, Parser)]
+#[command(bin_name = "tests/speed/run")]
+struct Options {
+    /// The versions of Linux
+    #[arg(long, value_delimiter = ',', default_value = "6.12,6.18", value_parser = ["6.12", "6.18"])]
+    kernels: Vec<String>,
+    /// The kinds of disk: no-cache, cache, cache-with-fua
+    #[arg(long, value_delimiter = ',', default_value = "no-cache,cache")]
+    disks: Vec<Cache>,
+    /// How many volumes are written at once
+    #[arg(long, value_delimiter = ',', default_value = "1,8", value_parser = clap::value_parser!(u64).range(1..=8))]
+    volumes: Vec<u64>,
+    /// A command that mounts the disk $DISK at $POOL, for tuning; may be repeated [default: as `storage-server setup` does]
+    #[arg(long, value_name = "COMMAND")]
+    pool: Vec<String>,
+    /// Leave out LVM and preallocated volumes
+    #[arg(long)]
+    thin_only: bool,
+    /// How many times slower the modelled disk is than the SSD that it stands for
+    #[arg(long, default_value_t = 40, value_parser = clap::value_parser!(u32).range(1..=100))]
+    slowdown: u32,
+}
+
+fn pool_of_setup() -> String {
+    format!("mkfs.xfs -qfK -m {XFS_FEATURES} $DISK; mount $DISK $POOL")
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    if let Ok(order) = fs::read_to_string(ORDER) {
+        let (disk, words) = order.split_once('\n').context("the order has no disk")?;
+        let report = guest::measure(&Options::parse_from(words.lines()), disk.parse()?).await?;
+        report.lines().for_each(|line| println!("{RESULT}{line}"));
+        // The console has to send all of it before the machine is switched off.
+        return guest::sh("stty sane </dev/console");
+    }
+    let options = Options::parse();
+    for version in &options.kernels {
+        for disk in &options.disks {
+            measure_in_guest(if version == "6.12" { Kernel::New } else { Kernel::Parallel }, *disk).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn measure_in_guest(kernel: Kernel, disk: Cache) -> Result<()> {
+    let order = format!("{}\n{}", disk.name(), Vec::from_iter(env::args()).join("\n"));
+    let contents = Contents {
+        agent: env::current_exe()?,
+        more_modules: &["nbd", "dm-thin-pool"],
+        more_tools: &[("dmsetup", &["dmsetup"])],
+        more_files: &[(ORDER, &order)],
+    };
+    let console = timeout(MACHINE_LIMIT, run_isolated("speed", kernel, &contents))
+        .await
+        .context("the machine hangs")??;
+    let results = Vec::from_iter(console.lines().filter_map(|line| line.strip_prefix(RESULT)));
+    ensure!(!results.is_empty(), "the measurement has failed:\n{console}");
+    println!("{}\n", results.join("\n"));
+    Ok(())
+}
