@@ -18,7 +18,7 @@ use crate::dev::{Cluster, ClusterBuilder};
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(30);
 /// Time limit for an election.
 pub(super) const LEADER_LIMIT: Duration = Duration::from_secs(30);
-/// Needs no space, because the appliance is simulated.
+/// Needs no space, because nothing is written.
 pub(super) const VOLUME_BYTES: i64 = 1 << 30;
 /// Volumes are published to this node but never staged, so that an unpublish does not wait for it.
 pub(super) const NODE: &str = "node-a";

@@ -1,6 +1,6 @@
 //! `rds-csi bench`: measures publishes, reads and failovers on a cluster of real processes (`dev`).
 //!
-//! The appliance is simulated without latencies, so only the driver is measured. Results vary between
+//! The Linux server is the real program, without SSH and with a simulated NVMe target. Results vary between
 //! machines and runs: compare the rows of one run, which include the disk's own fdatasync.
 
 mod appliances;
@@ -27,8 +27,9 @@ use clap::{Args, Subcommand};
 use rustix::process::Signal;
 use tokio_util::sync::CancellationToken;
 
-use crate::dev::Cluster;
+use crate::dev::{Appliance, Cluster};
 use commands::Failure;
+use commands::choice::Choice;
 use commands::open_files;
 use commands::table::Table;
 use failover::Failovers;
@@ -36,7 +37,7 @@ use samples::Samples;
 
 /// Measure publish, unpublish, linearizable reads and failover on a cluster of real processes
 ///
-/// The appliance is simulated, without latencies. Use an optimized build: cargo run --profile image -- bench
+/// A Linux server's NVMe target is simulated, and so is all of RouterOS. Use an optimized build: cargo run --profile image -- bench
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -53,6 +54,9 @@ use samples::Samples;
   cargo run --profile image --features etcd -- bench --etcd http://127.0.0.1:2379"
 )]
 pub struct BenchArguments {
+    /// What stores the volumes
+    #[arg(long, default_value = "linux", value_parser = Choice::<Appliance>::new())]
+    appliance: Appliance,
     /// Duration of each measurement of publishes and reads, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
@@ -123,7 +127,7 @@ pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(
 
 async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
     let mut rows = Vec::new();
-    let mut builder = Cluster::builder();
+    let mut builder = Cluster::builder().appliance(arguments.appliance);
     if let Some(directory) = &arguments.data_dir {
         builder = builder.directory(directory);
     }
