@@ -1,15 +1,19 @@
 //! A Linux server as the appliance: the real program, with a simulated NVMe target.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
 
 use anyhow::{Result, ensure};
 use backend::{ApplianceConfig, ApplianceKind};
+use futures::future::try_join_all;
 use lab::dev::{Appliance, Cluster, ClusterBuilder, STORAGE_SERVER};
+use proto::csi::v1::CreateVolumeRequest;
 use routeros_simulator::generate_client_key;
 use state_machine::{AppliancePath, HostAddress};
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_ok};
-use tests::requests::{delete, eventually, publish, retry, unpublish};
+use tests::requests::{MIB, create, delete, eventually, publish, retry, unpublish, volume_id};
 use tests::server::{HungDisk, client, offered};
 use tests::{Lab, tools};
 use tonic::Code;
@@ -153,4 +157,72 @@ mod long_run {
         let serve = format!("'{}' storage-server serve", tools::released("bf9d5ca")?.display());
         expect_cause(serve, "rds-csi on the server is too old").await
     }
+}
+
+fn preallocated() -> CreateVolumeRequest {
+    CreateVolumeRequest {
+        parameters: [("preallocated".to_owned(), "true".to_owned())].into(),
+        ..create("written", 40 * MIB)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_preallocation_shows_its_progress_and_the_next_leader_completes_it() -> Result<()> {
+    Lab::run_on(cluster(), async |lab| {
+        let csi = lab.csi(&lab.follower_name().await?)?;
+        // A server whose exports are stopped writes nothing in the background.
+        let settings = lab.config_path(STORAGE_SERVER);
+        let on_server = |action| {
+            let output = Command::new(tools::rds_csi()?)
+                .args(["storage-server", action, "--config"])
+                .arg(&settings)
+                .output()?;
+            ensure!(output.status.success(), "{output:?}");
+            Ok(())
+        };
+        on_server("stop")?;
+        eventually("the caller and ctl get the progress", async || {
+            let shown = [format!("{:?}", csi.create(preallocated()).await), ctl_ok(lab, &["volumes"]).await?];
+            ensure!(shown.iter().all(|text| text.contains("0 % of 40.0 MiB written")), "{shown:?}");
+            Ok(())
+        })
+        .await?;
+        let leader = lab.leader_name().await?;
+        lab.kill(&leader)?;
+        lab.start_again(&leader).await?;
+        on_server("restore")?;
+        let id = volume_id(retry("create", || csi.create(preallocated())).await?);
+        let file = lab.server_config().directory.join(format!("storage-pool/rds-csi/{id}.img"));
+        ensure!(fs::metadata(file)?.blocks() * 512 >= 40 << 20);
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routeros_refuses_preallocation() -> Result<()> {
+    Lab::run_on(Cluster::builder().controllers(1).nodes(0), async |lab| {
+        let refused = lab.csi("controller-0")?.create(preallocated()).await;
+        ensure!(format!("{refused:?}").contains("parameters[preallocated]"), "{refused:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_of_the_last_release_refuses_preallocation_and_attaches_many_volumes_at_once() -> Result<()>
+{
+    Lab::run_on(cluster().controllers(1).server_program(tools::released("fe73838")?), async |lab| {
+        let csi = lab.csi("controller-0")?;
+        let refused = retry("create", || csi.create(preallocated())).await;
+        ensure!(format!("{refused:?}").contains("needs a newer rds-csi on the server"), "{refused:?}");
+        let mut ids = Vec::new();
+        for index in 0..16 {
+            ids.push(volume_id(retry("create", || csi.create(create(&format!("v{index}"), MIB))).await?));
+        }
+        try_join_all(ids.iter().map(|id| retry("publish", || csi.publish(publish(id, NODE))))).await?;
+        ensure!(offered(lab)?.len() == ids.len());
+        Ok(())
+    })
+    .await
 }

@@ -548,4 +548,18 @@ mod tests {
             "only the result of its own deletion counts"
         );
     }
+
+    /// A replica of 0.2.0 could not decode the command.
+    #[test]
+    fn preallocation_needs_version_7_and_cannot_be_added_to_a_disk_that_exists() {
+        let create = Command::CreateVolume {
+            id: volume(V),
+            name: VolumeName::parse(V).unwrap(),
+            required: size(1),
+            limit_bytes: None,
+            parameters: VolumeParameters { is_preallocated: true, ..parameters() },
+        };
+        assert_eq!(create.since_version(), 7);
+        assert!(matches!(Ledger::with_volume().apply(create).refusal(), Refusal::VolumeDiffers { .. }));
+    }
 }

@@ -35,6 +35,7 @@ fn a_btrfs_pool_serves_with_buffered_io_and_a_warning() {
     let pool = machine.open_attached();
     let buffered = machine.subsystem(1).join("namespaces/1/buffered_io");
     assert_eq!(read(&buffered), "1");
+    assert!(!machine.subsystem(1).join("attr_firmware").exists(), "nodes would send no flushes");
     assert_found(machine, "file system", Verdict::Warning, "move the pool to XFS");
     assert_eq!(standing(&pool), ["file system"]);
 

@@ -56,6 +56,21 @@ impl OnDisk {
     }
 }
 
+/// Loses all that the pool's XFS has not made durable, and the kernel's exports.
+pub(crate) fn cut_power(machine: &Machine) -> Pool {
+    // On a copy, because a program that another test is just starting may hold a file of the old mount.
+    let script = "xfs_io -xc shutdown pool; umount --lazy pool; cp pool.disk next; mv next pool.disk
+        mount -o loop,nouuid pool.disk pool";
+    shell(machine.root.path(), script);
+    machine
+        .configfs
+        .path()
+        .read_dir()
+        .unwrap()
+        .for_each(|entry| fs::remove_dir_all(entry.unwrap().path()).unwrap());
+    machine.open()
+}
+
 /// The flushes that the pool's device has completed.
 pub(crate) fn flushes(machine: &Machine) -> u64 {
     let device = fs::metadata(&machine.config.directory).unwrap().dev();

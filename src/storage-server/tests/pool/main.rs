@@ -3,9 +3,11 @@
 // A panic fails the test.
 #![allow(clippy::unwrap_used)]
 
+mod allocation;
 mod copies;
 mod damage;
 mod file_systems;
+mod groups;
 mod helpers;
 mod identity;
 mod space;
