@@ -81,7 +81,7 @@ fn a_dry_run_shows_the_plan_and_the_values() -> Result<()> {
     let plan = [
         "write /etc/rds-csi/storage-server.toml",
         "(320 MiB) with XFS",
-        "/srv/rds-csi xfs nofail,x-systemd.device-timeout=0 0 0",
+        "/srv/rds-csi xfs nofail,x-systemd.device-timeout=0,logbsize=256k 0 0",
         "create the user rds-csi",
         &machine.fingerprint()?,
         "enable and start",

@@ -104,7 +104,7 @@ pub(crate) async fn measure(options: &Options, cache: Cache) -> Result<String> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let mut title =
         format!("Linux {}, modelled disk `{}`; shares of the raw disk\n", release.trim(), cache.name());
-    let pools = if options.pool.is_empty() { &vec![pool_of_setup()] } else { &options.pool };
+    let pools = if options.pool.is_empty() { &vec![pool_of_setup(cache)] } else { &options.pool };
     for (number, make_pool) in (1..).zip(pools) {
         let name = format!("pool {number}");
         title += &format!("{name}: {make_pool}\n");

@@ -51,8 +51,8 @@ struct Options {
     slowdown: u32,
 }
 
-fn pool_of_setup() -> String {
-    format!("mkfs.xfs -qfK -m {XFS_FEATURES} $DISK; mount $DISK $POOL")
+fn pool_of_setup(disk: Cache) -> String {
+    format!("mkfs.xfs -qfK -m {XFS_FEATURES} $DISK; mount -o {} $DISK $POOL", disk.xfs_options())
 }
 
 #[tokio::main]

@@ -1,6 +1,7 @@
 //! Moves a Linux server's pool to a simulated disk (`tests/vm-agent/disk.rs`), whose power can be cut without a reboot.
 
 use anyhow::{Result, ensure};
+use commands::server::XFS_FEATURES;
 use tests::vm::nbd::Cache;
 use tests::vm::{EXTRAS, Guest, POOL, VmLab};
 
@@ -27,15 +28,16 @@ pub(crate) enum FileSystem {
 #[derive(Debug)]
 pub(crate) struct PoolDisk {
     server: Guest,
+    file_system: FileSystem,
 }
 
 impl PoolDisk {
     /// The pool must have no volumes. It is copied, because `init` accepts only XFS.
     pub(crate) async fn insert(lab: &VmLab, file_system: FileSystem, cache: Cache) -> Result<Self> {
-        let disk = Self { server: lab.target() };
+        let disk = Self { server: lab.target(), file_system };
         disk.server.load_extra_module("nbd").await?;
         let mkfs = match file_system {
-            FileSystem::Xfs => "mkfs.xfs -q -s size=4096".to_owned(),
+            FileSystem::Xfs => format!("mkfs.xfs -q -s size=4096 -m {XFS_FEATURES}"),
             FileSystem::Btrfs => {
                 disk.server.load_extra_module("btrfs").await?;
                 format!("LD_LIBRARY_PATH={EXTRAS} {EXTRAS}/mkfs.btrfs -q")
@@ -50,7 +52,7 @@ impl PoolDisk {
         let copy =
             format!("mount /dev/nbd0 {SIMULATED}; cp -a {USUAL}/.rds-csi {SIMULATED}; umount {SIMULATED}");
         disk.server.sh(&copy).await?;
-        disk.serve_pool("/dev/nbd0").await?;
+        disk.serve_simulated(cache).await?;
         Ok(disk)
     }
 
@@ -64,7 +66,7 @@ impl PoolDisk {
         self.server.kill(PROCESS).await?;
         self.server.run(&["mv", &format!("{IMAGE}.cut"), IMAGE]).await?;
         self.switch_on(next).await?;
-        self.serve_pool("/dev/nbd0").await
+        self.serve_simulated(next).await
     }
 
     /// Moves the pool back to its usual disk. It must have no volumes.
@@ -102,7 +104,12 @@ impl PoolDisk {
         self.server.eventually("the pool is unmounted", PROGRESS_MS, release).await.map(drop)
     }
 
-    async fn serve_pool(&self, device: &str) -> Result<()> {
-        self.server.sh(&format!("mount {device} {POOL}; rds-csi storage-server restore")).await.map(drop)
+    async fn serve_simulated(&self, cache: Cache) -> Result<()> {
+        let options = if self.file_system == FileSystem::Xfs { cache.xfs_options() } else { "defaults" };
+        self.serve_pool(&format!("-o {options} /dev/nbd0")).await
+    }
+
+    async fn serve_pool(&self, source: &str) -> Result<()> {
+        self.server.sh(&format!("mount {source} {POOL}; rds-csi storage-server restore")).await.map(drop)
     }
 }

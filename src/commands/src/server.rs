@@ -21,6 +21,9 @@ use crate::table::Table;
 /// How `setup` formats a pool (`mkfs.xfs -m`); the benchmark of the data path does the same. A reverse map, the default of newer
 /// tools, would be logged with each first write.
 pub const XFS_FEATURES: &str = "reflink=1,rmapbt=0";
+/// How it mounts a pool on a disk with a volatile cache, where each buffer of the log costs a flush. Without a cache, the
+/// larger buffers make first writes slower.
+pub const XFS_OPTION_WITH_CACHE: &str = "logbsize=256k";
 
 pub(crate) const SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
 const AUTHORIZED_KEYS: &str = "/var/lib/rds-csi/.ssh/authorized_keys";

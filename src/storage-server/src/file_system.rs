@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, IFlags, StatVfsMountFlags, StatxAttributes, StatxFlags};
+use rustix::fs::{AtFlags, CWD, IFlags, StatVfsMountFlags, StatxAttributes, StatxFlags, major, minor};
 use rustix::ioctl::{Getter, Opcode, Setter, ioctl, opcode};
 
 use crate::config::ServerConfig;
@@ -93,6 +93,14 @@ pub(crate) fn probe(config: &ServerConfig) -> io::Result<FileSystem> {
         })?;
     }
     Ok(kind)
+}
+
+/// Whether the kernel takes the block device with this number to have a volatile cache; `None` if it does not say.
+pub fn has_volatile_cache(device: u64) -> Option<bool> {
+    let device = format!("/sys/dev/block/{}:{}", major(device), minor(device));
+    // A partition has the queue of its disk.
+    let read = |queue| fs::read_to_string(format!("{device}/{queue}/write_cache")).ok();
+    Some(read("queue").or_else(|| read("../queue"))?.trim() == "write back")
 }
 
 /// Also true for a bind mount of the same file system: no file can be linked across it either.

@@ -32,6 +32,7 @@ mod witness;
 
 pub use check::{Finding, Verdict, check, standing_findings};
 pub use config::ServerConfig;
+pub use file_system::has_volatile_cache;
 pub use login::{PublicKey, authorized_keys};
 pub use pool::{Change, Changed, Pool, PreparedCopy, Restored};
 pub use service::serve;

@@ -37,6 +37,11 @@ pub enum Cache {
 impl Cache {
     pub const ALL: [Self; 3] = [Self::None, Self::WithFua, Self::WithoutFua];
 
+    /// As `storage-server setup` mounts XFS on such a disk.
+    pub fn xfs_options(self) -> &'static str {
+        if self == Self::None { "defaults" } else { commands::server::XFS_OPTION_WITH_CACHE }
+    }
+
     pub fn name(self) -> &'static str {
         match self {
             Self::None => "no-cache",

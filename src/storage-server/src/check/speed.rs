@@ -7,12 +7,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use rustix::fs::{Mode, OFlags, major, minor};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::ReadWriteFlags;
 
 use super::machine::{OPEN_IO_QUEUES, kernel_version};
 use super::{Outcome, ok, warning};
 use crate::config::ServerConfig;
+use crate::file_system::has_volatile_cache;
 
 /// From this version of Linux on, XFS does not hold a file's lock while it waits for its log (commit c91d38b57f2c).
 const PARALLEL_FIRST_WRITES: (u32, u32) = (6, 18);
@@ -45,7 +46,9 @@ struct Times {
 pub(super) fn of_pool(config: &ServerConfig) -> Vec<(&'static str, Outcome)> {
     let mut outcomes = match measure(&config.directory) {
         Ok(times) => {
-            vec![("disk speed", rates(times)), ("disk cache", cache(has_cache(&config.directory), times))]
+            let has_cache =
+                fs::metadata(&config.directory).ok().and_then(|found| has_volatile_cache(found.dev()));
+            vec![("disk speed", rates(times)), ("disk cache", cache(has_cache, times))]
         }
         Err(error) => vec![("disk speed", warning(format!("not measured: {error}")))],
     };
@@ -82,15 +85,6 @@ fn time_writes(file: &File, count: u64, flags: ReadWriteFlags) -> io::Result<(Du
     }
     times.sort();
     Ok((times[times.len() / 2], written))
-}
-
-/// Whether the kernel takes the disk below `directory` to have a volatile cache; `None` if it does not say.
-fn has_cache(directory: &Path) -> Option<bool> {
-    let device = fs::metadata(directory).ok()?.dev();
-    let device = format!("/sys/dev/block/{}:{}", major(device), minor(device));
-    // A partition has the queue of its disk.
-    let read = |queue| fs::read_to_string(format!("{device}/{queue}/write_cache")).ok();
-    Some(read("queue").or_else(|| read("../queue"))?.trim() == "write back")
 }
 
 fn milliseconds(time: Duration) -> String {
@@ -137,7 +131,7 @@ fn first_writes(version @ (major, minor): (u32, u32)) -> Outcome {
     };
     warning(format!(
         "with Linux {major}.{minor}, a volume's writes to new or snapshotted blocks run one at a time, and its reads wait \
-         for them. Linux {}.{} or newer runs such writes in parallel{price}",
+         for them. A class with `preallocated: \"true\"` has no new blocks. Linux {}.{} or newer runs such writes in parallel{price}",
         PARALLEL_FIRST_WRITES.0, PARALLEL_FIRST_WRITES.1
     ))
 }

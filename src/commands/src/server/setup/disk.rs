@@ -185,6 +185,10 @@ impl Disk {
         self.unmark()
     }
 
+    pub(super) fn has_cache(&self) -> bool {
+        storage_server::has_volatile_cache(self.number) == Some(true)
+    }
+
     pub(super) fn unmark(&self) -> Result<()> {
         // If the file system has used the place, there is no mark, and the bytes are its own.
         if self.mark()?.is_some() { self.write_mark(&[0; MARK_BYTES]) } else { Ok(()) }

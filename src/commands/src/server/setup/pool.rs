@@ -52,7 +52,9 @@ async fn steps(disk: Disk, config: &ServerConfig) -> Result<Vec<Step>> {
             (Vec::from_iter(is_marked.then(|| Step::Unmark(disk.clone()))), disk.tag("UUID")?)
         }
     };
-    steps.extend((!is_listed).then(|| Step::AddToFstab(fstab::line(&uuid, directory, "xfs"))));
+    steps.extend(
+        (!is_listed).then(|| Step::AddToFstab(fstab::line(&uuid, directory, "xfs", disk.has_cache()))),
+    );
     steps.extend([Step::Mount(disk), Step::Init]);
     Ok(steps)
 }
@@ -65,7 +67,7 @@ fn steps_of_mounted(disk: &Disk, directory: &Path, is_mount_point: bool, is_pool
     );
     let mut steps = Vec::new();
     if is_mount_point && !is_in_fstab(disk, directory)? {
-        steps.push(Step::AddToFstab(fstab::line(&disk.tag("UUID")?, directory, &kind)));
+        steps.push(Step::AddToFstab(fstab::line(&disk.tag("UUID")?, directory, &kind, disk.has_cache())));
     }
     steps.extend((!is_pool).then_some(Step::Init));
     Ok(steps)
