@@ -19,15 +19,18 @@ mod sessions;
 mod timers;
 mod webhook;
 
-use std::path::PathBuf;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
 use rustix::process::Signal;
+use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
-use crate::dev::{Appliance, Cluster};
+use crate::dev::{Appliance, Cluster, STORAGE_SERVER};
 use commands::Failure;
 use commands::choice::Choice;
 use commands::open_files;
@@ -127,14 +130,13 @@ pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(
 
 async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
     let mut rows = Vec::new();
-    let mut builder = Cluster::builder().appliance(arguments.appliance);
-    if let Some(directory) = &arguments.data_dir {
-        builder = builder.directory(directory);
-    }
+    let temporary = tempfile::tempdir()?;
+    let directory = arguments.data_dir.as_deref().unwrap_or(temporary.path());
+    let _target = target_in_memory(directory)?;
+    let builder = Cluster::builder().appliance(arguments.appliance).directory(directory);
     let mut bench = cluster::Bench::start(builder).await?;
-    let directory = bench.directory();
     eprintln!("fdatasync of the disk under {}", directory.display());
-    rows.push(("disk: append 4 KiB and fdatasync".to_owned(), disk::fdatasync(&directory)?));
+    rows.push(("disk: append 4 KiB and fdatasync".to_owned(), disk::fdatasync(directory)?));
     let idle_cpu = bench.idle_cpu(arguments.seconds).await?;
     // In turns, so that a machine whose speed varies favours no row.
     eprintln!("publishes and reads, {} rounds of 1 s each", arguments.seconds);
@@ -180,6 +182,18 @@ async fn measure(arguments: &BenchArguments) -> anyhow::Result<()> {
     println!("failed requests during changes of leader: {failed}");
     println!("CPU of an idle replica: {:.1} % of a core", idle_cpu * 100.0);
     Ok(())
+}
+
+/// Keeps the simulated NVMe target of a cluster off the disk, as the kernel's is.
+fn target_in_memory(directory: &Path) -> anyhow::Result<TempDir> {
+    let (memory, link) = (tempfile::tempdir_in("/dev/shm")?, directory.join(STORAGE_SERVER));
+    fs::create_dir_all(directory)
+        .with_context(|| format!("--data-dir: cannot create {}", directory.display()))?;
+    if link.is_symlink() {
+        fs::remove_file(&link)?;
+    }
+    symlink(&memory, &link).with_context(|| format!("--data-dir: cannot create {}", link.display()))?;
+    Ok(memory)
 }
 
 /// Measures each kind of request for one second.

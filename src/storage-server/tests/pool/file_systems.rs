@@ -84,3 +84,21 @@ fn the_commands_of_the_manual_move_a_btrfs_pool_to_xfs() {
     take_snapshot(&pool, "t", "pvc-1").unwrap();
     make(&pool, &attach("pvc-1", "b", 2)).unwrap();
 }
+
+/// The reason why no class has sectors of 512 bytes: XFS zeroes a part of a block in the page cache, even with `chattr +S`. If a
+/// kernel fails this test, such a class may have become possible.
+mod long_run {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root, and depends on the kernel: tests/long runs it"]
+    fn a_sector_that_is_zeroed_through_a_loop_device_is_lost_in_a_power_cut() {
+        let OnDisk { machine, .. } = &OnDisk::new("xfs");
+        let script = "touch image; chattr +S image; xfs_io -dc 'pwrite -S 7 -b 1m 0 1m' image
+            device=$(losetup --find --show --direct-io=on --sector-size 512 image)
+            blkdiscard --zeroout --offset 512 --length 512 $device; xfs_io -xc shutdown .; losetup --detach $device";
+        shell(&machine.config.directory, script);
+        cut_power(machine);
+        assert_eq!(fs::read(machine.config.directory.join("image")).unwrap()[512], 7);
+    }
+}

@@ -59,8 +59,8 @@ impl OnDisk {
 /// Loses all that the pool's XFS has not made durable, and the kernel's exports.
 pub(crate) fn cut_power(machine: &Machine) -> Pool {
     // On a copy, because a program that another test is just starting may hold a file of the old mount.
-    let script = "xfs_io -xc shutdown pool; umount --lazy pool; cp pool.disk next; mv next pool.disk
-        mount -o loop,nouuid pool.disk pool";
+    let script = "! ls pool || xfs_io -xc shutdown pool; umount --lazy pool
+        cp pool.disk next; mv next pool.disk; mount -o loop,nouuid pool.disk pool";
     shell(machine.root.path(), script);
     machine
         .configfs
