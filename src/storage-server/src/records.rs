@@ -179,9 +179,12 @@ impl Records {
 
     /// A second lock, held while replies to the nodes are held back.
     pub(crate) fn lock_for_pause(&self) -> io::Result<Lock> {
-        File::open(&self.state)
-            .and_then(|directory| directory.lock().map(|()| Lock(directory)))
-            .map_err(at(&self.state))
+        lock_directory(&self.state)
+    }
+
+    /// A third one, held during a piece of work in the background and the pause after it.
+    pub(crate) fn lock_for_chore(&self) -> io::Result<Lock> {
+        lock_directory(&self.state.join("volumes"))
     }
 
     fn locked(&self, lock: fn(&File) -> io::Result<()>) -> io::Result<Lock> {
@@ -384,6 +387,10 @@ impl Records {
         let files = files.flat_map(|entries| entries.map_while(Result::ok));
         Ok(files.filter_map(|file| store.find(&file.path()).ok()?).map(|found| found.allocated_bytes).sum())
     }
+}
+
+fn lock_directory(path: &Path) -> io::Result<Lock> {
+    File::open(path).and_then(|directory| directory.lock().map(|()| Lock(directory))).map_err(at(path))
 }
 
 /// Always of the same length.

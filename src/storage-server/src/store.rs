@@ -42,8 +42,8 @@ pub(crate) trait Store: Debug + Send + Sync {
     /// The first range from `start` on that reads as zeros, takes space, and is worth giving back.
     fn next_zeroed(&self, path: &Path, start: u64) -> io::Result<Option<Range<u64>>>;
 
-    /// Gives back the space of a range, which then reads as zeros.
-    fn discard(&self, path: &Path, bytes: Range<u64>) -> io::Result<()>;
+    /// Finds that range again, gives back its space, and returns its end. A node's write in between would be lost.
+    fn free_zeroed(&self, path: &Path, start: u64) -> io::Result<Option<u64>>;
 
     /// Removes an image, if it exists.
     fn remove(&self, path: &Path) -> io::Result<()>;

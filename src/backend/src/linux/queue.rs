@@ -58,29 +58,31 @@ impl Queue {
     async fn send_all(self: Arc<Self>) {
         loop {
             let Some((requests, callers)) = self.waiting().next_group() else { return };
-            let answers = timeout(self.limit, self.send(requests)).await.unwrap_or_default();
-            for (caller, answer) in callers.into_iter().zip(answers) {
-                // Fails only if the caller has given up.
-                let _ = caller.send(answer);
-            }
+            let Some(answers) = self.send_together(&requests).await else {
+                for (request, caller) in
+                    requests.into_iter().zip(callers).filter(|(_, caller)| !caller.is_closed())
+                {
+                    if let Ok(answer) = timeout(self.limit, self.client.clone().change(request)).await {
+                        drop(caller.send(answer.map(Response::into_inner)));
+                    }
+                }
+                continue;
+            };
+            // An answer is dropped if its caller has given up.
+            callers.into_iter().zip(answers).for_each(|(caller, answer)| drop(caller.send(answer)));
         }
     }
 
-    async fn send(&self, requests: Vec<ChangeRequest>) -> Vec<Answer> {
-        let mut client = self.client.clone();
-        if requests.len() > 1 {
-            match client.change_group(ChangeGroupRequest { changes: requests.clone() }).await {
-                Ok(reply) => return reply.into_inner().results.into_iter().map(messages::result).collect(),
-                // A server of 0.2.0, or one invalid request, which must not fail the others.
-                Err(status) if [Code::Unimplemented, Code::InvalidArgument].contains(&status.code()) => {}
-                Err(status) => return vec![Err(status); requests.len()],
-            }
+    /// `None` if the changes have to be sent one by one. After a timeout there are no answers.
+    async fn send_together(&self, requests: &[ChangeRequest]) -> Option<Vec<Answer>> {
+        let group = (requests.len() > 1).then(|| ChangeGroupRequest { changes: requests.to_vec() })?;
+        match timeout(self.limit, self.client.clone().change_group(group)).await {
+            Ok(Ok(reply)) => Some(reply.into_inner().results.into_iter().map(messages::result).collect()),
+            // A server of 0.2.0, or one invalid request, which must not fail the others.
+            Ok(Err(status)) if [Code::Unimplemented, Code::InvalidArgument].contains(&status.code()) => None,
+            Ok(Err(status)) => Some(vec![Err(status); requests.len()]),
+            Err(_) => Some(Vec::new()),
         }
-        let mut answers = Vec::new();
-        for request in requests {
-            answers.push(client.change(request).await.map(Response::into_inner));
-        }
-        answers
     }
 }
 

@@ -217,7 +217,14 @@ impl Facts<'_> {
         require_equal("NVMe port", &port, &parameters.nvme_port.to_string());
         let capacity = volume.spec.capacity.get("storage").map(String::as_str).unwrap_or_default();
         let bytes = quantity_bytes(capacity).map_or(format!("{capacity:?}"), |bytes| bytes.to_string());
-        require_equal("size in bytes", &disk.size_bytes.to_string(), &bytes);
+        // Such an expansion can take hours, and Kubernetes learns the size only at its end.
+        if parameters.is_preallocated && quantity_bytes(capacity).is_some_and(|bytes| bytes < disk.size_bytes)
+        {
+            row.warnings
+                .push(format!("it was being expanded from {bytes} bytes, and has {}", disk.size_bytes));
+        } else {
+            require_equal("size in bytes", &disk.size_bytes.to_string(), &bytes);
+        }
         if !disk.exported {
             row.reasons.push("the appliance does not export it".to_owned());
         }

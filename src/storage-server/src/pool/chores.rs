@@ -71,12 +71,22 @@ impl Pool {
 
     /// Returns what is left of the chore.
     fn do_piece(&self, volume: &VolumeId, chore: Chore) -> io::Result<Option<Chore>> {
-        Ok(match chore {
-            // An open file would keep the operator from unmounting the pool.
-            _ if self.witness.is_stopped() => None,
+        // An open file would keep the operator from unmounting the pool.
+        if self.witness.is_stopped() {
+            return Ok(None);
+        }
+        // The process of a deposed leader would work during the pauses of this one.
+        let _turn = self.records.lock_for_chore()?;
+        let begun = Instant::now();
+        let rest = match chore {
             Chore::Preallocate => self.preallocate_piece(volume)?.then_some(chore),
             Chore::Thin { start } => self.thin_piece(volume, start)?.map(|start| Chore::Thin { start }),
-        })
+        };
+        if rest.is_some() {
+            // Guests get the disk for at least half of the time.
+            thread::sleep(begun.elapsed().max(MIN_PAUSE));
+        }
+        Ok(rest)
     }
 }
 
@@ -84,14 +94,9 @@ fn work(pool: &Weak<Pool>) {
     while let Some(pool) = pool.upgrade()
         && let Some((volume, chore)) = pool.chores.next()
     {
-        let begun = Instant::now();
         match pool.do_piece(&volume, chore) {
             Ok(None) => {}
-            Ok(Some(rest)) => {
-                pool.chores.list().add(volume, rest);
-                // Guests get the disk for at least half of the time.
-                thread::sleep(begun.elapsed().max(MIN_PAUSE));
-            }
+            Ok(Some(rest)) => pool.chores.list().add(volume, rest),
             // The volume was deleted meanwhile.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) if chore == Chore::Preallocate => {

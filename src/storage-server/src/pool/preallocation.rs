@@ -69,7 +69,9 @@ impl Pool {
                 let end = written_bytes.saturating_add(CREATION_PIECE_BYTES).min(record.size_bytes);
                 // A server of 0.2.0 exports a volume whatever its record says.
                 if self.is_unused(volume, &self.file_of(&record))? {
-                    image.rewrite(written_bytes.min(end)..end)?;
+                    let start = written_bytes.min(end);
+                    self.check_writable(end - start)?;
+                    image.rewrite(start..end)?;
                 }
                 let left =
                     (end < record.size_bytes).then_some(Preallocation::Creation { written_bytes: end });
@@ -77,10 +79,16 @@ impl Pool {
                 self.records.store_volume(&VolumeRecord { unfinished: left, ..record })?;
             }
             Some(Preallocation::Growth { to_bytes }) if stored.size_bytes < to_bytes => {
-                image.append((to_bytes - stored.size_bytes).min(GROWTH_PIECE_BYTES))?;
+                let bytes = (to_bytes - stored.size_bytes).min(GROWTH_PIECE_BYTES);
+                self.check_writable(bytes)?;
+                image.append(bytes)?;
             }
-            // The repeated change ends a growth, as it also has to notify the nodes.
-            Some(Preallocation::Growth { .. }) | None => return Ok(false),
+            // No change may follow: the leader's comparison is content once the file has its size.
+            Some(Preallocation::Growth { to_bytes }) => {
+                let _lock = self.records.lock()?;
+                self.end_growth(&VolumeRecord { size_bytes: to_bytes, unfinished: None, ..record })?;
+            }
+            None => return Ok(false),
         }
         Ok(true)
     }

@@ -122,6 +122,19 @@ impl Pool {
         Ok(space.capacity())
     }
 
+    /// For what the server writes itself. With overcommitment, that must not fill the pool under the guests.
+    pub(super) fn check_writable(&self, needed_bytes: u64) -> io::Result<()> {
+        let usage = self.store.usage()?;
+        let left_bytes = usage.writable_bytes.saturating_sub(usage.reserve_bytes());
+        if needed_bytes <= left_bytes {
+            return Ok(());
+        }
+        let [needed, left] = [needed_bytes, left_bytes].map(size);
+        let problem =
+            format!("{needed} are to be written, and the file system has {left} left; enlarge the pool");
+        Err(io::Error::new(io::ErrorKind::StorageFull, problem))
+    }
+
     /// The space that the data of one volume takes, or of each. It is only shown, so it takes no lock, which would delay cuts.
     pub fn written_bytes(&self, only: Option<&VolumeId>) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
         let records = match only {

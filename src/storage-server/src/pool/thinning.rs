@@ -24,9 +24,7 @@ impl Pool {
         if !self.is_unused(volume, &path)? {
             return Ok(None);
         }
-        let Some(zeroed) = self.store.next_zeroed(&path, zeroed.start)? else { return Ok(None) };
-        self.store.discard(&path, zeroed.clone())?;
-        Ok(Some(zeroed.end))
+        self.store.free_zeroed(&path, zeroed.start)
     }
 
     /// Whether the records, the kernel's target and the loop devices all show that nothing can write to the volume.

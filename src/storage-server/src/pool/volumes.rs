@@ -72,6 +72,9 @@ impl Pool {
             }
             let space = self.known(space)?;
             space.check(spec.size.bytes())?;
+            if spec.is_preallocated {
+                self.check_writable(spec.size.bytes())?;
+            }
             durable::create_directory(&self.config.directory, &self.records.path(spec.directory.as_str()))?;
             make_file(&file)?;
             space.promise_volume(spec.size.bytes());
@@ -101,14 +104,22 @@ impl Pool {
                 (spec.size.bytes(), disk.size_bytes.max(record.growing_to_bytes()));
             self.measure()?.check(to_bytes.saturating_sub(promised_bytes))?;
             if spec.is_preallocated && disk.size_bytes < to_bytes {
+                if record.unfinished.is_none() {
+                    self.check_writable(to_bytes - disk.size_bytes)?;
+                }
                 let record = VolumeRecord { unfinished: Some(Preallocation::Growth { to_bytes }), ..record };
                 self.records.with_room(|| self.records.store_volume(&record))?;
                 return self.check_preallocated(record);
             }
         }
         self.store.grow(&self.store.device_path(&spec.directory, &spec.volume), spec.size.bytes())?;
-        self.records.store_volume(&record_of(spec))?;
-        for export in self.records.exports_of(&spec.volume)? {
+        Ok(self.end_growth(&record_of(spec))?)
+    }
+
+    /// Stores the new size, and notifies the nodes.
+    pub(super) fn end_growth(&self, record: &VolumeRecord) -> io::Result<()> {
+        self.records.store_volume(record)?;
+        for export in self.records.exports_of(&record.volume)? {
             if self.nvmet.is_offered(&export.nqn) {
                 self.nvmet.announce_size(&export.nqn)?;
             }

@@ -76,11 +76,14 @@ pub(super) fn next_zeroed(path: &Path, start: u64) -> io::Result<Option<Range<u6
     if FileSystem::of(path)? != FileSystem::Xfs {
         return Ok(None);
     }
-    let file = open(path, OFlags::empty())?;
-    for piece in pieces(&file, start) {
+    find_zeroed(&open(path, OFlags::empty())?, start)
+}
+
+fn find_zeroed(file: &File, start: u64) -> io::Result<Option<Range<u64>>> {
+    for piece in pieces(file, start) {
         for Range { start, end } in piece?.unwritten {
             // Data that is only in the page cache, as after a restore of the file, has unwritten extents too.
-            if end - start >= MIN_ZEROED_BYTES && data_from(&file, start)?.is_none_or(|data| data >= end) {
+            if end - start >= MIN_ZEROED_BYTES && data_from(file, start)?.is_none_or(|data| data >= end) {
                 return Ok(Some(start..end));
             }
         }
@@ -88,9 +91,10 @@ pub(super) fn next_zeroed(path: &Path, start: u64) -> io::Result<Option<Range<u6
     Ok(None)
 }
 
-pub(super) fn discard(path: &Path, bytes: Range<u64>) -> io::Result<()> {
-    let (file, flags) =
-        (open(path, OFlags::empty())?, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE);
-    fallocate(&file, flags, bytes.start, bytes.end - bytes.start)?;
-    file.sync_data()
+/// Finds and frees through one descriptor, as an operator may replace the file.
+pub(super) fn free_zeroed(path: &Path, start: u64) -> io::Result<Option<u64>> {
+    let file = open(path, OFlags::empty())?;
+    let Some(Range { start, end }) = find_zeroed(&file, start)? else { return Ok(None) };
+    fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, start, end - start)?;
+    file.sync_data().map(|()| Some(end))
 }

@@ -95,8 +95,8 @@ impl Store for Files {
         allocation::next_zeroed(path, start).map_err(at(path))
     }
 
-    fn discard(&self, path: &Path, bytes: Range<u64>) -> io::Result<()> {
-        allocation::discard(path, bytes).map_err(at(path))
+    fn free_zeroed(&self, path: &Path, start: u64) -> io::Result<Option<u64>> {
+        allocation::free_zeroed(path, start).map_err(at(path))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {

@@ -95,8 +95,9 @@ fn a_growth_shows_only_written_blocks_and_overwrites_none() {
     assert_progress(&pool, &grow, " 40 %");
     let announced = machine.subsystem(1).join("namespaces/1/revalidate_size");
     assert!(!announced.exists());
-    finish(&pool, &grow);
+    while write_piece(&pool) {}
     assert!(announced.exists());
+    make(&pool, &grow).unwrap();
     assert_written(machine, 11);
     assert!(fs::read(file_of(machine, "pvc-1")).unwrap() == [vec![7; 5 << 20], vec![0; 6 << 20]].concat());
 }
@@ -117,16 +118,20 @@ fn a_growth_has_its_space_from_the_start_and_ends_with_its_volume() {
 
 #[test]
 #[ignore = "needs root or file system tools: tests/all runs it"]
-fn a_preallocation_that_fills_an_overcommitted_pool_fails_for_good() {
+fn a_preallocation_never_fills_an_overcommitted_pool() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
-    shell(&machine.config.directory, "fallocate -l 200M filler");
     let pool =
         Arc::new(Pool::open(ServerConfig { overcommit_percent: 1_000, ..machine.config.clone() }).unwrap());
+    assert_refused(&pool, &Change::Create(preallocated(400)), "are to be written");
+    assert_progress(&pool, &Change::Create(preallocated(100)), " 0 %");
+    // Guests leave room for one piece, but not for the reserve too.
+    shell(&machine.config.directory, "fallocate -l $(($(stat -f -c '%a * %S' .) - (34 << 20))) filler");
     let attempt =
         |index| pool.change_group(None, &[(number(1, index), Change::Create(preallocated(100)))]).unwrap();
     let ended =
         (1..100_000).flat_map(attempt).find(|result| !matches!(result, Err(BackendError::Unfinished { .. })));
     assert!(matches!(ended, Some(Err(BackendError::Full { .. }))), "{ended:?}");
+    assert_eq!(allocated_mib(machine), 0);
     make(&pool, &removal("pvc-1")).unwrap();
 }
 
