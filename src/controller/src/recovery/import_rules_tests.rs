@@ -143,6 +143,14 @@ fn a_volume_on_which_both_sides_agree_is_imported() {
 }
 
 #[test]
+fn only_a_preallocated_volume_may_be_larger_than_kubernetes_knows() {
+    let mut world = World::with(|world| world.disks[0].size_bytes = 2 * GIB);
+    assert!(world.row().reasons[0].contains("size in bytes"));
+    world.objects[0]["spec"]["csi"]["volumeAttributes"]["preallocated"] = json!("true");
+    assert_eq!(world.adopted().size.bytes(), 2 * GIB);
+}
+
+#[test]
 fn a_difference_is_refused_with_the_reason() {
     let set =
         |at: &'static str, to: Value| World::with(|world| *world.objects[0].pointer_mut(at).unwrap() = to);
