@@ -4,10 +4,11 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
-use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
+use rustix::fs::{AtFlags, CWD, IFlags, Mode, OFlags, ioctl_getflags, ioctl_setflags, linkat, open};
 use tempfile::NamedTempFile;
 
 /// The unit of `st_blocks`, in bytes.
@@ -77,6 +78,20 @@ pub(crate) fn replace_unsynced(path: &Path, content: &[u8]) -> io::Result<()> {
 pub(crate) fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).open(path).map_err(at(path))?;
     file.write_all(content).and_then(|()| file.sync_data()).map_err(at(path))
+}
+
+/// A file in the file system of `directory` that leaves no trace, unless it gets a name by [`link`].
+pub(crate) fn create_unnamed(directory: &Path) -> io::Result<File> {
+    Ok(open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+/// Fails if the path exists. Does not sync.
+pub(crate) fn link(file: &File, path: &Path) -> io::Result<()> {
+    Ok(linkat(CWD, by_descriptor(file), CWD, path, AtFlags::SYMLINK_FOLLOW)?)
+}
+
+pub(crate) fn by_descriptor(file: &File) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
 /// Creates a sparse file. Fails if it exists.

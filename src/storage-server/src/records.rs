@@ -122,13 +122,13 @@ pub(crate) struct Lock(#[expect(dead_code, reason = "closing the file releases t
 pub(crate) struct Records {
     root: PathBuf,
     state: PathBuf,
-    /// During [`Records::syncing_once`]: the directories that it has to sync.
-    unsynced: Mutex<Option<BTreeSet<PathBuf>>>,
+    /// During [`Records::syncing_once`].
+    group: Mutex<Option<syncs::Group>>,
 }
 
 impl Records {
     fn at(root: &Path) -> Self {
-        Self { root: root.to_owned(), state: root.join(STATE_DIRECTORY), unsynced: Mutex::default() }
+        Self { root: root.to_owned(), state: root.join(STATE_DIRECTORY), group: Mutex::default() }
     }
 
     pub(crate) fn exist(root: &Path) -> io::Result<bool> {

@@ -6,17 +6,16 @@
 use std::fs::{File, TryLockError};
 use std::io::{self, Read, Seek};
 use std::ops::Range;
-use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{
-    AtFlags, CWD, IFlags, Mode, OFlags, SeekFrom, copy_file_range, ioctl_ficlone, ioctl_getflags,
-    ioctl_setflags, linkat, open, seek,
+    IFlags, Mode, OFlags, SeekFrom, copy_file_range, ioctl_ficlone, ioctl_getflags, ioctl_setflags, open,
+    seek,
 };
 
-use crate::durable::{at, sync_parent};
+use crate::durable::{at, by_descriptor, create_unnamed, link, sync_parent};
 use crate::extents::{Extents, PIECE_EXTENTS, data_from, pieces};
 use crate::file_system::FileSystem;
 use crate::store::{ImageCopy, Stored, Turn};
@@ -48,11 +47,7 @@ pub(crate) struct FileCopy {
 impl FileCopy {
     /// An empty file in the file system of `directory`.
     pub(crate) fn begin(source: File, directory: &Path, may_copy_bytes: bool) -> io::Result<Self> {
-        let file = File::from(open(
-            directory,
-            OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC,
-            Mode::RUSR | Mode::WUSR,
-        )?);
+        let file = create_unnamed(directory)?;
         // btrfs shares blocks only between files that agree in this flag.
         if let (Ok(wanted), Ok(flags)) = (ioctl_getflags(&source), ioctl_getflags(&file))
             && (wanted ^ flags).contains(IFlags::NOCOW)
@@ -180,9 +175,7 @@ impl ImageCopy for FileCopy {
     }
 
     fn persist(&self, path: &Path) -> io::Result<()> {
-        let own = by_descriptor(&self.file);
-        let linked = linkat(CWD, own, CWD, path, AtFlags::SYMLINK_FOLLOW).map_err(io::Error::from);
-        linked.and_then(|()| self.file.sync_all()).map_err(at(path))?;
+        link(&self.file, path).and_then(|()| self.file.sync_all()).map_err(at(path))?;
         sync_parent(path)
     }
 }
@@ -222,10 +215,6 @@ pub(crate) fn hold_off_copies(path: &Path) -> Result<Option<File>, TryLockError>
             Err(locked) => return Err(locked),
         }
     }
-}
-
-fn by_descriptor(file: &File) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
 fn too_fragmented(found: Extents, most: u64, remedy: &str) -> Option<String> {

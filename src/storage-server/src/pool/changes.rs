@@ -107,7 +107,11 @@ impl Pool {
             change.log(number);
             Ok(None)
         };
-        let results = self.records.syncing_once(&lock, || changes.iter().map(in_turn).collect());
+        let expected = Vec::from_iter(changes.iter().filter_map(|(_, change)| {
+            let Change::Attach(spec, export) = change else { return None };
+            self.export_record(spec, export).ok()
+        }));
+        let results = self.records.syncing_once(&lock, &expected, || changes.iter().map(in_turn).collect());
         // Not final, whatever its cause: the changes may be in effect.
         let results =
             results.map_err(|error| BackendError::unavailable(format!("cannot commit: {error}")))?;

@@ -126,15 +126,7 @@ impl Pool {
         check_export(spec, &self.find_and_repair(spec)?)?;
         self.check_created(&spec.volume)?;
         let file = self.store.device_path(&spec.directory, &spec.volume);
-        let image = self.store.find(&file)?.ok_or_else(|| at(&file)(io::ErrorKind::NotFound.into()))?;
-        let export = ExportRecord {
-            volume: spec.volume.clone(),
-            generation: wanted.generation,
-            nqn: wanted.nqn.clone(),
-            node: wanted.host.node.clone(),
-            host: wanted.host.nqn.clone(),
-            inode: image.id,
-        };
+        let export = self.export_record(spec, wanted)?;
         let present = self.records.exports_of(&spec.volume)?;
         self.check_attach(&export, &present, &file)?;
         let had_record = self.check_unrecorded(&export, &present)?;
@@ -170,6 +162,19 @@ impl Pool {
             self.release_host(host);
         }
         Ok(exported?)
+    }
+
+    pub(super) fn export_record(&self, spec: &DiskSpec, wanted: &ExportSpec) -> io::Result<ExportRecord> {
+        let file = self.store.device_path(&spec.directory, &spec.volume);
+        let image = self.store.find(&file)?.ok_or_else(|| at(&file)(io::ErrorKind::NotFound.into()))?;
+        Ok(ExportRecord {
+            volume: spec.volume.clone(),
+            generation: wanted.generation,
+            nqn: wanted.nqn.clone(),
+            node: wanted.host.node.clone(),
+            host: wanted.host.nqn.clone(),
+            inode: image.id,
+        })
     }
 
     fn check_attach(&self, export: &ExportRecord, present: &[ExportRecord], file: &Path) -> io::Result<()> {
