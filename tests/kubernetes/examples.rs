@@ -12,8 +12,19 @@ use crate::program::{Program, tree};
 
 const CTL: &str = "kubectl rds ";
 /// Commands that change something, need input or do not end, and the plugin's own, which have their own tests.
-const NOT_RUN: [&str; 10] =
-    ["adopt", "detach", "drill", "rebuild", "replicas ", "restore", "--watch", "bundle", "check", "explain"];
+const NOT_RUN: [&str; 11] = [
+    "adopt",
+    "detach",
+    "drill",
+    "rebuild",
+    "replicas ",
+    "restore",
+    "--watch",
+    "bench",
+    "bundle",
+    "check",
+    "explain",
+];
 
 pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     cluster.run_page("examples/README.md")?;

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 
-use tests::vm::nbd::{self, Cache, Command, Request};
+use ::tests::vm::nbd::{self, Cache, Command, Request};
 
 const BLOCK_BYTES: usize = 4096;
 
