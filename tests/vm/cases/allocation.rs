@@ -47,10 +47,13 @@ pub(super) async fn trim(lab: &mut VmLab) -> Result<()> {
     for (name, kind, seconds) in
         [("trim-ext4", Kind::Ext4, "1"), ("trim-xfs", Kind::Xfs, "1"), ("no-trim", Kind::Ext4, "0")]
     {
-        let mut volume = Volume::create(lab, name, kind, &[("trimIntervalSeconds", seconds)]).await?;
+        // Or ext4 would zero its inode tables at some time after the mount, which takes space.
+        let options = if kind == Kind::Ext4 { "-E lazy_itable_init=0" } else { "" };
+        let parameters = [("trimIntervalSeconds", seconds), ("mkfsOptions", options)];
+        let mut volume = Volume::create(lab, name, kind, &parameters).await?;
         volume.bring(lab, NODE).await?;
         let (kept, deleted) = (write_random(lab, NODE, &volume.data()).await?, volume.data() + ".deleted");
-        lab.guest(NODE)?.sh(&format!("dd if=/dev/zero of={deleted} bs=1M count=4 conv=fsync")).await?;
+        lab.guest(NODE)?.sh(&format!("dd if=/dev/zero of={deleted} bs=1M count=6 conv=fsync")).await?;
         let before = allocated_mib(lab, &volume).await?;
         lab.guest(NODE)?.sh(&format!("rm {deleted}; sync")).await?;
         volumes.push((volume, kept, if seconds == "0" { before..i64::MAX } else { 0..before - 2 }));
