@@ -214,8 +214,13 @@ async fn a_server_of_the_last_release_refuses_preallocation_and_attaches_many_vo
 {
     Lab::run_on(cluster().controllers(1).server_program(tools::released("fe73838")?), async |lab| {
         let csi = lab.csi("controller-0")?;
-        let refused = retry("create", || csi.create(preallocated())).await;
-        ensure!(format!("{refused:?}").contains("needs a newer rds-csi on the server"), "{refused:?}");
+        // A new ledger refuses the parameter itself until it has raised its version.
+        eventually("the server's age is named", async || {
+            let refused = csi.create(preallocated()).await;
+            ensure!(format!("{refused:?}").contains("needs a newer rds-csi on the server"), "{refused:?}");
+            Ok(())
+        })
+        .await?;
         let mut ids = Vec::new();
         for index in 0..16 {
             ids.push(volume_id(retry("create", || csi.create(create(&format!("v{index}"), MIB))).await?));

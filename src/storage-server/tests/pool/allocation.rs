@@ -182,9 +182,10 @@ fn data_that_is_only_in_the_page_cache_is_not_taken_for_zeros() {
     let (pool, path) = (machine.open(), file_of(machine, "pvc-1"));
     make(&pool, &Change::Create(spec("pvc-1", 16 * MIB))).unwrap();
     import(machine);
-    File::options().write(true).open(&path).unwrap().write_all_at(&[7], 12 * MIB).unwrap();
+    // In the first range: freeing one syncs the file.
+    File::options().write(true).open(&path).unwrap().write_all_at(&[7], 4096).unwrap();
     assert!(thin(machine, &pool) < 16);
-    assert_eq!(fs::read(path).unwrap()[12 << 20], 7);
+    assert_eq!(fs::read(path).unwrap()[4096], 7);
 }
 
 #[test]
