@@ -27,7 +27,7 @@ pub enum Change {
     EndExport(ExportId),
     ConfirmExports(BTreeSet<ExportId>),
     Key(Host, KeyChange),
-    /// With the handle of a [`PreparedCopy`], unless the volume exists already.
+    /// With the handle of a [`crate::PreparedCopy`], unless the volume exists already.
     CloneVolume(DiskSpec, Option<u64>),
     CreateSnapshot(SnapshotSpec, Option<u64>),
     RemoveSnapshot(SnapshotSpec),
