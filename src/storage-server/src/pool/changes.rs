@@ -115,7 +115,7 @@ impl Pool {
         // Not final, whatever its cause: the changes may be in effect.
         let results =
             results.map_err(|error| BackendError::unavailable(format!("cannot commit: {error}")))?;
-        group.hosts.iter().for_each(|host| self.release_host(host));
+        self.release_hosts(group.hosts);
         if group.has_cut {
             self.after_cut(fence)?;
         }

@@ -3,6 +3,7 @@
 //! A host gets its key with its first export and loses it with its last one. In between, the key changes only at the node's
 //! request: a node that reconnects with an old key, or without one, is refused and fails all I/O.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::time::UNIX_EPOCH;
 
@@ -137,22 +138,30 @@ impl Pool {
         Ok(record)
     }
 
-    /// Removes a host that has no export left. One that stays opens nothing, so a failure is only logged.
     pub(super) fn release_host(&self, host: &Nqn) {
-        let release = || {
-            for volume in self.records.exported_volumes()? {
-                // A damaged record may be this host's.
-                let (exports, damaged) = self.records.read_exports(&volume)?;
-                if !damaged.is_empty() || exports.iter().any(|export| export.host == *host) {
-                    return Ok(());
-                }
+        self.release_hosts(BTreeSet::from([host.clone()]));
+    }
+
+    /// Removes those of the hosts that have no export left. One that stays opens nothing, so a failure is only logged.
+    pub(super) fn release_hosts(&self, hosts: BTreeSet<Nqn>) {
+        let unused = self.without_exports(hosts);
+        for host in
+            unused.inspect_err(|error| tracing::warn!(%error, "cannot read the exports")).unwrap_or_default()
+        {
+            if let Err(error) = self.nvmet.remove_host(&host).and_then(|()| self.records.remove_host(&host)) {
+                tracing::warn!(%host, %error, "cannot remove a host without exports");
             }
-            self.nvmet.remove_host(host)?;
-            self.records.remove_host(host)
-        };
-        if let Err(error) = release() {
-            tracing::warn!(%host, %error, "cannot remove a host without exports");
         }
+    }
+
+    fn without_exports(&self, mut hosts: BTreeSet<Nqn>) -> io::Result<BTreeSet<Nqn>> {
+        let mut volumes = if hosts.is_empty() { Vec::new() } else { self.records.exported_volumes()? };
+        while let Some(volume) = volumes.pop().filter(|_| !hosts.is_empty()) {
+            // A damaged record may be any host's.
+            let (exports, damaged) = self.records.read_exports(&volume)?;
+            hosts.retain(|host| damaged.is_empty() && exports.iter().all(|export| export.host != *host));
+        }
+        Ok(hosts)
     }
 
     /// Fails if the host NQN is another node's: a node chooses its host NQN, and must not get the key of another one.
