@@ -88,12 +88,14 @@ fn faults(bug: Bug) -> &'static [&'static str] {
         | Bug::RetryForgetsSource
         | Bug::UnansweredCutIsProof
         | Bug::CutExportReturns
+        | Bug::PodDeletedBeforeCut
         | Bug::OwnerIgnored => &[],
     }
 }
 
 /// The bugs that show only with a Linux server.
-const OF_LINUX: [Bug; 3] = [Bug::UnansweredCutIsProof, Bug::CutExportReturns, Bug::OwnerIgnored];
+const OF_LINUX: [Bug; 4] =
+    [Bug::UnansweredCutIsProof, Bug::CutExportReturns, Bug::OwnerIgnored, Bug::PodDeletedBeforeCut];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finder {

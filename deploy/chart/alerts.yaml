@@ -85,6 +85,18 @@ alerts:
     severity: info
     summary: Attach requests are refused because other nodes have the volumes
     description: Either a workload waits for a node that is off, or two VMs use one claim. `rds-csi ctl volumes` shows which node has which volume, and why.
+  - alert: RdsCsiNodeNotRecovered
+    expr: sum(rds_csi_dead_nodes{state=~"held_back|recovering"}) > 0
+    for: 1m
+    severity: critical
+    summary: A silent node keeps pods or VMs that do not run
+    description: Its recovery is held back, leaves a pod alone, or does not get on. `rds-csi ctl nodes` says why.
+  - alert: RdsCsiNodeRecovered
+    expr: sum(rds_csi_dead_nodes{state="recovered"}) > 0
+    for: 0m
+    severity: warning
+    summary: A node has died, and its pods were started elsewhere
+    description: It gets no pods until it has returned and cleaned up. If it is only cut off from the network, its old processes still run. `rds-csi ctl nodes` names it.
   - alert: RdsCsiDuplicateNode
     expr: sum(increase(rds_csi_node_duplicates_total[5m])) > 0
     for: 0m

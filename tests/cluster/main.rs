@@ -34,6 +34,7 @@
 //! - `kubernetes`: pods, VMs and migrations, and events on claims; the API server is simulated
 //! - `orphans`: orphaned volumes on the appliance
 //! - `off`: nodes that are off according to Kubernetes
+//! - `dead_nodes`: the recovery of dead nodes; the API server is simulated
 //! - `recover`: backup, restore, rebuild, and import from the Go driver
 //! - `topology`: an appliance that not every node can reach, and StorageClass parameters
 
@@ -41,6 +42,7 @@ mod appliance;
 mod browser;
 mod certificates;
 mod clones;
+mod dead_nodes;
 mod detach;
 mod drill;
 mod executor;

@@ -22,7 +22,7 @@ use proto::operator::v1::operator_client::OperatorClient;
 use proto::operator::v1::{
     AddReplicaRequest, BackupRequest, DetachVolumeRequest, GetVolumeRequest, ListHotplugHoldsRequest,
     ListMigrationsRequest, ListOrphansRequest, ListReplicasRequest, ListSnapshotsRequest, ListVolumesRequest,
-    RemoveReplicaRequest, ReplaceReplicaRequest, RestorePart, StatusRequest, TakeInPart,
+    RecoverNodeRequest, RemoveReplicaRequest, ReplaceReplicaRequest, RestorePart, StatusRequest, TakeInPart,
 };
 use proto::peer::v1::peer_client::PeerClient;
 use proto::peer::v1::snapshot_part::Part;
@@ -197,6 +197,7 @@ fn calls() -> Vec<Call> {
                 .get_volume(GetVolumeRequest { id: "pvc-unknown".to_owned(), ..Default::default() })
         ),
         call!(Operator, OperatorClient.detach_volume(DetachVolumeRequest::default())),
+        call!(Operator, OperatorClient.recover_node(RecoverNodeRequest::default())),
         call!(Operator, OperatorClient.list_migrations(ListMigrationsRequest {})),
         call!(Operator, OperatorClient.list_nodes(proto::operator::v1::ListNodesRequest {})),
         call!(Operator, OperatorClient.list_io(proto::operator::v1::ListIoRequest {})),

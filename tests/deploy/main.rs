@@ -34,6 +34,7 @@ mod objects;
 mod pages;
 mod platforms;
 mod policy;
+mod recovery;
 mod settings;
 mod strict;
 

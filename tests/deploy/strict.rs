@@ -39,6 +39,12 @@ pub(crate) fn mistakes(object: &Value) -> Vec<String> {
         ("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration") => {
             round_trip::<admissionregistration::v1::ValidatingWebhookConfiguration>
         }
+        ("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicy") => {
+            round_trip::<admissionregistration::v1::ValidatingAdmissionPolicy>
+        }
+        ("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicyBinding") => {
+            round_trip::<admissionregistration::v1::ValidatingAdmissionPolicyBinding>
+        }
         _ => custom::mistakes,
     };
     check(object).into_iter().map(|mistake| format!("{}: {mistake}", name(object))).collect()

@@ -12,9 +12,10 @@ use crate::program::{Program, tree};
 
 const CTL: &str = "kubectl rds ";
 /// Commands that change something, need input or do not end, and the plugin's own, which have their own tests.
-const NOT_RUN: [&str; 11] = [
+const NOT_RUN: [&str; 12] = [
     "adopt",
     "detach",
+    "recover",
     "drill",
     "rebuild",
     "replicas ",

@@ -84,6 +84,14 @@ fn volume(claim: &str, is_hotpluggable: bool) -> Value {
     json!({"name": claim, "persistentVolumeClaim": {"claimName": claim, "hotpluggable": is_hotpluggable}})
 }
 
+pub(crate) fn vmi_spec(claim: &str) -> Value {
+    json!({"architecture": images::ARCHITECTURE, "terminationGracePeriodSeconds": 0,
+           "domain": {"memory": {"guest": "64Mi"}, "cpu": {"model": "host-passthrough"},
+                      "devices": {"autoattachPodInterface": false, "logSerialConsole": false,
+                                  "disks": [{"name": claim, "disk": {"bus": "virtio"}}]}},
+           "volumes": [volume(claim, false)]})
+}
+
 /// Creates a VMI with this claim as its disk, and returns its node once it is running.
 pub(crate) async fn start_vm(cluster: &Cluster, name: &str, claim: &str) -> Result<String> {
     let vmi = json!({
@@ -91,13 +99,14 @@ pub(crate) async fn start_vm(cluster: &Cluster, name: &str, claim: &str) -> Resu
         // virt-api adds these to new VMIs.
         "metadata": {"name": name, "namespace": NAMESPACE, "finalizers": ["foregroundDeleteVirtualMachine"]},
         "status": {"phase": "Pending", "runtimeUser": 107},
-        "spec": {"architecture": images::ARCHITECTURE, "terminationGracePeriodSeconds": 0,
-                 "domain": {"memory": {"guest": "64Mi"}, "cpu": {"model": "host-passthrough"},
-                            "devices": {"autoattachPodInterface": false, "logSerialConsole": false,
-                                        "disks": [{"name": claim, "disk": {"bus": "virtio"}}]}},
-                 "volumes": [volume(claim, false)]},
+        "spec": vmi_spec(claim),
     });
     cluster.api.create(&vmi, false).await?.accepted().context("cannot create a VMI")?;
+    boot(cluster, name).await
+}
+
+/// Lets the guest of a new VMI run once its pod is ready, and returns its node.
+pub(crate) async fn boot(cluster: &Cluster, name: &str) -> Result<String> {
     cluster
         .eventually(&format!("{name} is scheduled"), async || {
             expect(&vmi_of(cluster, name).await?, "Scheduled")
@@ -105,6 +114,9 @@ pub(crate) async fn start_vm(cluster: &Cluster, name: &str, claim: &str) -> Resu
         .await?;
     update(cluster, name, |vmi| {
         vmi["status"]["phase"] = json!("Running");
+        // Without it, KubeVirt takes the VMI's end for a failed start, and delays the next one.
+        vmi["status"]["phaseTransitionTimestamps"] =
+            json!([{"phase": "Running", "phaseTransitionTimestamp": created(vmi)}]);
         // The nodes have no SELinux.
         vmi["status"]["selinuxContext"] = json!("none");
         if let Some(conditions) = vmi["status"]["conditions"].as_array_mut() {
@@ -198,6 +210,17 @@ pub(crate) async fn switch_to_target(cluster: &Cluster, vm: &str) -> Result<()> 
     })
     .await?;
     migration_is(cluster, vm, "Succeeded").await
+}
+
+/// Ends the migration as its source does when it has lost the target.
+pub(crate) async fn fail_migration(cluster: &Cluster, vm: &str) -> Result<()> {
+    update(cluster, vm, |vmi| {
+        let now = created(vmi);
+        let state = &mut vmi["status"]["migrationState"];
+        [state["endTimestamp"], state["completed"], state["failed"]] = [now, json!(true), json!(true)];
+    })
+    .await?;
+    migration_is(cluster, vm, "Failed").await
 }
 
 /// Some moment: only its presence counts.

@@ -135,6 +135,15 @@ impl Machine {
         self.start_kubelet()
     }
 
+    /// Restarts kubelet with its default intervals for the node's status.
+    pub(crate) fn use_default_reports(&mut self) -> Result<()> {
+        let path = self.directory.join("kubelet.json");
+        let mut settings: serde_json::Map<_, _> = serde_json::from_slice(&fs::read(&path)?)?;
+        settings.retain(|name, _| !name.starts_with("nodeStatus"));
+        fs::write(path, json!(settings).to_string())?;
+        self.restart_kubelet()
+    }
+
     /// Runs containerd's client.
     fn containerd(&self, arguments: &[&str]) -> Result<String> {
         run(self.enter().args(["ctr", "--namespace", "k8s.io"]).args(arguments))

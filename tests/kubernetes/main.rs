@@ -15,6 +15,7 @@ mod authority;
 mod check;
 mod cluster;
 mod control_plane;
+mod dead_nodes;
 mod disruption;
 mod driver;
 mod examples;
@@ -146,6 +147,8 @@ enum Setup {
     Guests,
     /// [`suite`]: Kubernetes' own tests.
     Suite,
+    /// [`dead_nodes`]: their recovery, and its benchmark.
+    DeadNodes,
 }
 
 #[derive(Default)]
@@ -171,10 +174,11 @@ impl Arguments {
                 "--whole" => found.setup = Setup::Whole,
                 "--guests" => found.setup = Setup::Guests,
                 "--suite" => found.setup = Setup::Suite,
+                "--dead-nodes" => found.setup = Setup::DeadNodes,
                 "--hold" => found.holds = true,
                 flag if flag.starts_with('-') => {
                     anyhow::bail!(
-                        "unknown flag {flag}; use --whole, --guests, --suite, --hold or --keep-logs DIR"
+                        "unknown flag {flag}; use --whole, --guests, --suite, --dead-nodes, --hold or --keep-logs DIR"
                     )
                 }
                 _ => found.words.push(word),
@@ -243,6 +247,13 @@ async fn run() -> Result<Vec<&'static str>> {
             let result = within_limit(guests::run_all(&mut cluster, &scenarios)).await;
             finish(&cluster, &arguments, result).await?;
             Ok(scenarios.into_iter().map(guests::Scenario::name).collect())
+        }
+        Setup::DeadNodes => {
+            let scenarios = arguments.select(&dead_nodes::Scenario::ALL, dead_nodes::Scenario::name)?;
+            let mut cluster = start().await?;
+            let result = within_limit(dead_nodes::run_all(&mut cluster, &scenarios)).await;
+            finish(&cluster, &arguments, result).await?;
+            Ok(scenarios.into_iter().map(dead_nodes::Scenario::name).collect())
         }
         Setup::Suite => {
             let mut cluster = start().await?;

@@ -64,6 +64,11 @@ pub(crate) fn create_namespace(name: &str, number: u8, address: IpAddr) -> Resul
     ip(&["-n", name, "link", "set", "lo", "up"])
 }
 
+/// Sets the bridge's end of a node's link `up` or `down`.
+pub(crate) fn set_link(number: usize, state: &str) -> Result<()> {
+    ip(&["link", "set", &format!("node{number}"), state])
+}
+
 /// The addresses of the pods on a node.
 pub(crate) fn pods_of(number: u8) -> String {
     format!("10.245.{number}.0/24")

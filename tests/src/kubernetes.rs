@@ -3,7 +3,7 @@
 //! [`SimulatedApiServer`] supports lists, watches with bookmarks, events and token reviews, and can be made
 //! to fail. [`objects`] creates nodes, claims, pods and virtual machines in the API's format.
 
-pub use testkit::{SimulatedApiServer, objects};
+pub use testkit::{Kubelets, SimulatedApiServer, objects};
 
 use std::fs::OpenOptions;
 use std::io::Write;

@@ -39,6 +39,9 @@ pub struct History {
     /// What a cluster that does not own the pool has changed there.
     #[serde(default)]
     pub foreign_changes: Vec<ForeignChange>,
+    /// The pods that a leader deleted, once for each of their volumes.
+    #[serde(default)]
+    pub deletions: Vec<PodDeletion>,
     /// Attempted faults.
     pub faults: Vec<FaultRecord>,
     /// The state after all faults were healed.
@@ -156,6 +159,13 @@ pub struct Rollback {
 pub struct ForeignChange {
     pub at: Micros,
     pub what: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodDeletion {
+    pub at: Micros,
+    pub node: String,
+    pub volume: String,
 }
 
 /// A real change of a connection on a node.

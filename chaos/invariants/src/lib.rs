@@ -22,6 +22,7 @@
 //! | I14 | A copy has the content of its source, and no block of another volume |
 //! | I15 | The export of an attachment is gone when it is freed, and never returns |
 //! | I16 | No cluster changes the pool of another one |
+//! | I17 | No pod of a dead node is deleted before its cuts are proven |
 
 #[cfg(test)]
 mod builder;
@@ -42,6 +43,7 @@ mod i12_writers;
 mod i13_copies;
 mod i15_cuts;
 mod i16_owner;
+mod i17_recovery;
 mod linearization;
 mod node_limit;
 mod queries;
@@ -53,7 +55,7 @@ use crate::history::History;
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The invariant's name, `I1` to `I16`.
+    /// The invariant's name, `I1` to `I17`.
     pub invariant: &'static str,
     /// A sentence that describes the violation.
     pub what: String,
@@ -95,6 +97,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("I14", i13_copies::check_sources),
     ("I15", i15_cuts::check),
     ("I16", i16_owner::check),
+    ("I17", i17_recovery::check),
 ];
 
 /// Checks all invariants against a finished run.

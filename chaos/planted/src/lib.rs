@@ -59,6 +59,8 @@ pub enum Bug {
     CutExportReturns,
     /// A cluster takes a pool that belongs to another one.
     OwnerIgnored,
+    /// A dead node's pods are deleted as soon as their cuts are decided.
+    PodDeletedBeforeCut,
 }
 
 pub const BUGS: &[Bug] = &[
@@ -88,6 +90,7 @@ pub const BUGS: &[Bug] = &[
     Bug::UnansweredCutIsProof,
     Bug::CutExportReturns,
     Bug::OwnerIgnored,
+    Bug::PodDeletedBeforeCut,
 ];
 
 impl Bug {
@@ -121,6 +124,7 @@ impl Bug {
             Self::UnansweredCutIsProof => "unanswered-cut-is-proof",
             Self::CutExportReturns => "cut-export-returns",
             Self::OwnerIgnored => "owner-ignored",
+            Self::PodDeletedBeforeCut => "pod-deleted-before-cut",
         }
     }
 }

@@ -83,6 +83,8 @@ pub(crate) enum NodeFault {
     PluginRestart,
     CutOff,
     Off,
+    /// It reaches neither the controllers nor the server, and goes on afterwards as if nothing had happened.
+    Frozen,
     DeviceHeld,
     Cloned,
 }
@@ -160,11 +162,12 @@ pub(crate) const KINDS: &[(Kind, &str)] = &[
     (Kind::Server(ServerFault::ExportsCleared), "exports-cleared"),
     (Kind::Server(ServerFault::SecondCluster), "second-cluster"),
     (Kind::Server(ServerFault::OperatorCut), "operator-cut"),
+    (Kind::Node(NodeFault::Frozen), "node-frozen"),
 ];
 
 impl Kind {
     pub(crate) fn needs_linux(self) -> bool {
-        matches!(self, Self::Server(_))
+        matches!(self, Self::Server(_) | Self::Node(NodeFault::Frozen))
     }
 
     pub(crate) fn name(self) -> &'static str {

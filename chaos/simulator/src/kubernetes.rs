@@ -3,13 +3,14 @@
 //! A replica sees them through watches that lag, become stale or break. It gets the objects in the format of
 //! the API, and reads them with the controller's own index.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use observer::recovery::Choice;
 use observer::{Answer, Health, Index, Kind, MigrationSeen};
 use serde_json::{Value, json};
-use state_machine::{NodeId, VolumeId};
+use state_machine::{NodeId, PodRef, VolumeId, Workload};
 
 use super::runtime::{SimInstant, now_micros, random};
 
@@ -52,6 +53,16 @@ struct Pod {
     node: NodeId,
     /// The migration whose target pod this is.
     migration: Option<u64>,
+}
+
+impl Pod {
+    fn reference(&self) -> PodRef {
+        PodRef {
+            namespace: NAMESPACE.to_owned(),
+            name: format!("virt-launcher-{}", self.uid),
+            uid: format!("pod-{}", self.uid),
+        }
+    }
 }
 
 /// The VM that uses a volume, according to the API server.
@@ -252,6 +263,34 @@ impl Kubernetes {
         });
     }
 
+    /// The node's pods, by volume. The source of a migration has to wait.
+    pub(crate) fn workloads(&self, node: &NodeId) -> Vec<Choice> {
+        let inner = self.inner();
+        let choice = |volume: &VolumeId| {
+            let vm = inner.present(volume)?;
+            let pods =
+                BTreeSet::from_iter(vm.pods.iter().filter(|pod| pod.node == *node).map(Pod::reference));
+            let obstacle = (vm.runs_on.as_ref() == Some(node) && vm.pods.len() > pods.len())
+                .then(|| "it migrates".to_owned());
+            (!pods.is_empty())
+                .then(|| Choice { workload: Workload { pods, volumes: [volume.clone()].into() }, obstacle })
+        };
+        inner.vms.keys().filter_map(choice).collect()
+    }
+
+    /// Returns whether the volume's VM had one of the pods.
+    pub(crate) fn delete_pods(&self, volume: &VolumeId, pods: &BTreeSet<PodRef>) -> bool {
+        let (mut inner, is_meant) = (self.inner(), |pod: &Pod| pods.contains(&pod.reference()));
+        let exists = inner.present(volume).is_some_and(|vm| vm.pods.iter().any(is_meant));
+        inner.change(volume, |vm| vm.pods.retain(|pod| !is_meant(pod)));
+        exists
+    }
+
+    /// Whether the API server answers the replica's requests.
+    pub(crate) fn is_reachable(&self, host: usize) -> bool {
+        !self.inner().watches(host).iter().any(|watch| watch.is_broken)
+    }
+
     /// Starts the watches of a replica's process.
     pub fn start_watches(&self, host: usize) {
         let now = now_micros();
@@ -357,6 +396,7 @@ fn claim(volume: &VolumeId) -> Value {
 }
 
 fn launcher(volume: &VolumeId, vm: &Vm, pod: &Pod) -> Value {
+    let PodRef { name, uid, .. } = pod.reference();
     let owner = json!({
         "apiVersion": "kubevirt.io/v1",
         "kind": "VirtualMachineInstance",
@@ -368,8 +408,8 @@ fn launcher(volume: &VolumeId, vm: &Vm, pod: &Pod) -> Value {
         "kind": "Pod",
         "metadata": {
             "namespace": NAMESPACE,
-            "name": format!("virt-launcher-{}", pod.uid),
-            "uid": format!("pod-{}", pod.uid),
+            "name": name,
+            "uid": uid,
             "labels": { "kubevirt.io": "virt-launcher", "kubevirt.io/migrationJobUID": migration },
             "ownerReferences": [owner],
         },

@@ -14,6 +14,7 @@ mod client;
 mod clones;
 mod command;
 mod copies;
+mod dead_nodes;
 mod directories;
 mod disk;
 mod faults;

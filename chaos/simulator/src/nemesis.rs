@@ -176,7 +176,7 @@ impl Nemesis {
             PAUSE_DURATION_MS
         } else if kind == Kind::Watches(WatchFault::Stuck) {
             STUCK_DURATION_MS
-        } else if kind == Kind::Node(NodeFault::Off)
+        } else if matches!(kind, Kind::Node(NodeFault::Off | NodeFault::Frozen))
             || kind == Kind::Node(NodeFault::CutOff) && self.rng.per_mille(CUT_OFF_LONG_PER_MILLE)
         {
             OFF_DURATION_MS
@@ -333,7 +333,9 @@ impl Nemesis {
         let target = machine.id.to_string();
         // A silent machine whose clone reports looks like one that was rebooted.
         let is_possible = match what {
-            NodeFault::Reboot | NodeFault::Off | NodeFault::CutOff => !self.world.is_cloned(node),
+            NodeFault::Reboot | NodeFault::Off | NodeFault::CutOff | NodeFault::Frozen => {
+                !self.world.is_cloned(node)
+            }
             NodeFault::Cloned => {
                 let is_reporting = self.is_reporting(node) && self.world.network().lost_per_mille == 0;
                 !self.world.is_cloned(node) && is_reporting && self.world.is_registered(node)
@@ -357,7 +359,8 @@ impl Nemesis {
                 spawn(async move { kill(plugin) });
                 Undo::Nothing
             }),
-            NodeFault::CutOff => Some(cut_off(&self.world, node)),
+            NodeFault::CutOff => Some(cut_off(&self.world, node, None)),
+            NodeFault::Frozen => Some(cut_off(&self.world, node, Some(Endpoint::Appliance))),
             NodeFault::Cloned => {
                 self.world.start_clone(node);
                 Some(Undo::StopClone(node))
@@ -408,10 +411,10 @@ fn undo_after(world: &Arc<World>, fault: Option<usize>, undo: Undo, ms: u64) {
     });
 }
 
-/// Separates the node from the replicas. It still reaches the appliance.
-fn cut_off(world: &World, node: usize) -> Undo {
-    let links: Vec<_> =
-        (0..REPLICAS).flat_map(|host| both_ways(Endpoint::Node(node), Endpoint::Replica(host))).collect();
+/// Separates the node from the replicas, and from `also`.
+fn cut_off(world: &World, node: usize, also: Option<Endpoint>) -> Undo {
+    let others = (0..REPLICAS).map(Endpoint::Replica).chain(also);
+    let links: Vec<_> = others.flat_map(|other| both_ways(Endpoint::Node(node), other)).collect();
     world.network().blocked.extend(links.iter().copied());
     Undo::Unblock(links)
 }
@@ -422,7 +425,7 @@ pub(crate) fn cut_off_for(world: &Arc<World>, node: usize, ms: u64) -> bool {
     if is_possible {
         let (kind, target) = (Kind::Node(NodeFault::CutOff).name(), world.nodes[node].id.to_string());
         let fault = world.record_fault(kind, target, Installed::Yes, None);
-        undo_after(world, Some(fault), cut_off(world, node), ms);
+        undo_after(world, Some(fault), cut_off(world, node, None), ms);
     }
     is_possible
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use proto::node::v1::{LeaderOrder, NodeReport, VolumeReport};
+use proto::node::v1::{CleanUp, CleanUpResult, LeaderOrder, NodeReport, Probe, VolumeReport};
 use state_machine::{Generation, VolumeId};
 use tonic::Code;
 
@@ -84,6 +84,12 @@ async fn run_session(world: &Arc<World>, node: usize, host: usize) -> SessionEnd
                 }
                 Err(_) if answered => return SessionEnd::Closed,
                 Err(_) => return SessionEnd::Rejected,
+                Ok(LeaderOrder { probe: Some(probe), .. }) => {
+                    if !session.answer(probe).await {
+                        session.close();
+                        return SessionEnd::Closed;
+                    }
+                }
                 Ok(order) => {
                     session.execute(order);
                     is_ordered = true;
@@ -150,10 +156,34 @@ impl Session<'_> {
             unchanged,
             incomplete: String::new(),
             volumes: if unchanged { Vec::new() } else { content.clone() },
-            is_receipt: false,
-            io: None,
+            ..NodeReport::default()
         };
         self.last_report = Some(content);
+        self.send(message).await
+    }
+
+    async fn answer(&mut self, probe: Probe) -> bool {
+        let clean_up = |order: CleanUp| {
+            for cut in order.cuts {
+                let volume = VolumeId::parse(&cut.volume_id).expect("the leader's order is valid");
+                self.world.end_connection(self.node, &volume, Generation(cut.generation));
+            }
+            CleanUpResult { generation: order.generation, problem: String::new() }
+        };
+        let (node_id, cleaned_up) =
+            (self.world.nodes[self.node].id.to_string(), probe.clean_up.map(clean_up));
+        let storage_addresses = Vec::from_iter(probe.wants_addresses.then(|| node_id.clone()));
+        self.send(NodeReport {
+            node_id,
+            is_receipt: true,
+            storage_addresses,
+            cleaned_up,
+            ..NodeReport::default()
+        })
+        .await
+    }
+
+    async fn send(&mut self, message: NodeReport) -> bool {
         self.sequence += 1;
         let stream = StreamId { node: self.node, number: self.stream };
         let sequence = self.sequence;

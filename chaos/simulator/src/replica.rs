@@ -18,6 +18,7 @@ use tonic::body::Body;
 use tonic::codegen::{Bytes, Service, http};
 
 use super::REAP_AFTER_SECONDS;
+use super::dead_nodes::SimOrchestrator;
 use super::hosts::{address_of, host_name};
 use super::platform::{SimClock, SimHost};
 use super::runtime::{
@@ -45,6 +46,7 @@ pub(crate) static CONFIG: LazyLock<ControllerConfig> = LazyLock::new(|| {
         appliance = {{ address = "192.0.2.1", private_key_file = "" }}
         volumes = {{ nvme_address = "192.0.2.1", volume_path = "/pool/csi" }}
         reap_after_seconds = {REAP_AFTER_SECONDS}
+        recovery = {{ min_interval_seconds = 30 }}
         "#
     );
     ControllerConfig::parse_unchecked(&text).expect("the settings are valid")
@@ -87,7 +89,9 @@ pub(crate) async fn start(world: Arc<World>, host: usize) -> Result<Arc<Replica>
     let platform_host = Arc::new(SimHost { world: world.clone(), host });
     let raft = replica::Replica::start_on(platform_host, settings(&world, host), Arc::new(SimClock)).await?;
     let observer = SimObserver::new(world.clone(), host);
-    let core = Core::alone(&CONFIG, raft.clone(), world.backend(host), observer.clone());
+    let orchestrator =
+        world.has_recovery.then(|| Arc::new(SimOrchestrator { world: world.clone(), host }) as _);
+    let core = Core::alone(&CONFIG, raft.clone(), world.backend(host), observer.clone(), orchestrator);
     let core = core.expect("the metrics are valid");
     // A simulated process is only ever killed.
     core.tasks(&CancellationToken::new()).into_iter().for_each(spawn);

@@ -228,7 +228,8 @@ fn pending_in_ledger(world: &World, state: &State) -> Option<String> {
             return Some(format!("{volume} is being revoked from {node}"));
         }
     }
-    world.appliance.is_linux().then(|| world.difference_from_server(state)).flatten()
+    let difference = || world.appliance.is_linux().then(|| world.difference_from_server(state)).flatten();
+    world.unfinished_recovery(state).or_else(difference)
 }
 
 fn pending_on_nodes(world: &World, state: &State) -> Option<String> {

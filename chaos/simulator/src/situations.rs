@@ -16,6 +16,8 @@ pub(crate) enum Situation {
     ExportOfferedAgain,
     ExportsConfirmed,
     SecondClusterRefused,
+    PodRecovered,
+    RunningPodRecovered,
 }
 
 /// All situations, with their names in reports.
@@ -34,6 +36,8 @@ pub(crate) const SITUATIONS: &[(Situation, &str)] = &[
     (Situation::ExportOfferedAgain, "comparison offered an export again"),
     (Situation::ExportsConfirmed, "comparison confirmed the exports"),
     (Situation::SecondClusterRefused, "second cluster refused"),
+    (Situation::PodRecovered, "pod of a dead node deleted"),
+    (Situation::RunningPodRecovered, "pod deleted on a node that still ran"),
 ];
 
 impl Situation {

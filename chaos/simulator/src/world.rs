@@ -9,6 +9,7 @@ use storage::Vote;
 use tokio::sync::oneshot;
 
 use super::appliance::{Appliance, ApplianceKind};
+use super::dead_nodes::SignsOfLife;
 use super::faults::{CrashPoint, Kind};
 use super::hosts::{Host, host_name};
 use super::kubernetes::{Kubernetes, VmNumber};
@@ -42,6 +43,9 @@ pub(crate) struct World {
     pub(crate) kubernetes: Kubernetes,
     /// If not, the reaper has only the nodes' reports, as when KubeVirt's objects contradict each other.
     pub(crate) kubevirt_judges_migrations: bool,
+    /// Whether the controllers recover dead nodes.
+    pub(crate) has_recovery: bool,
+    pub(crate) signs: SignsOfLife,
     pub(crate) appliance: Appliance,
     network: Mutex<Network>,
     records: Mutex<Recorder>,
@@ -73,6 +77,8 @@ impl World {
             node_count: nodes,
             kubernetes: Kubernetes::default(),
             kubevirt_judges_migrations: random(|rng| rng.per_mille(500)),
+            has_recovery: appliance == ApplianceKind::Linux && random(|rng| rng.per_mille(500)),
+            signs: SignsOfLife::default(),
             appliance: Appliance::new(appliance),
             network: Mutex::default(),
             records: Mutex::default(),

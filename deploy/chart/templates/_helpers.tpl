@@ -100,6 +100,11 @@ map of labels with none, which the API server returns. If the CSIDriver had stor
 {{- if or (eq $enabled "true") (and (eq $enabled "auto") (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1")) }}{{ include "rds-csi.isLinux" . }}{{ end -}}
 {{- end }}
 
+{{/* Not empty if the controllers may recover dead nodes, and not only report them. */}}
+{{- define "rds-csi.mayRecover" -}}
+{{- if and (.Values.recovery).enabled (ne (toString (.Values.recovery).mode) "report") }}true{{ end -}}
+{{- end }}
+
 {{/* Unless snapshots.groups is set, an upgrade does not remove a class that the release has. */}}
 {{- define "rds-csi.hasGroupClass" -}}
 {{- $groups := toString (.Values.snapshots).groups -}}
@@ -144,6 +149,7 @@ true
 {{- if and (eq (toString (.Values.snapshots).enabled) "true") (not (include "rds-csi.isLinux" .)) }}{{ fail "snapshots.enabled: RouterOS cannot copy a volume's data; snapshots need appliance.kind: linux" }}{{ end -}}
 {{- if and (eq (toString (.Values.snapshots).groups) "true") (not (include "rds-csi.hasSnapshots" .)) }}{{ fail "snapshots.groups: snapshots are off; they need a Linux server, and the snapshot CRDs or snapshots.enabled: true" }}{{ end -}}
 {{- if and (include "rds-csi.hasSnapshots" .) (not .Values.sidecars.snapshotter) }}{{ fail "snapshots.enabled: the reused values lack the new defaults; upgrade with --reset-then-reuse-values" }}{{ end -}}
+{{- if and (.Values.recovery).enabled (not (include "rds-csi.isLinux" .)) }}{{ fail "recovery.enabled: needs appliance.kind: linux. RouterOS cannot cut off a single node, so a node that only seems dead would write beside its successor" }}{{ end -}}
 {{- if has "admin" (.Values.certificates.operators | default list) }}{{ fail "certificates.operators: remove admin, who always has a certificate" }}{{ end -}}
 {{- if and .Values.certificates.certManager .Values.certificates.authorityNotBefore }}{{ fail "certificates.authorityNotBefore: does not work with cert-manager; docs/security.md says how to replace its authority" }}{{ end -}}
 {{- include "rds-csi.checkLog" (dict "name" "controller.log" "log" .Values.controller.log) -}}

@@ -7,7 +7,7 @@ use proto::csi::v1::controller_client::ControllerClient;
 use proto::csi::v1::identity_client::IdentityClient;
 use proto::csi::v1::node_client::NodeClient;
 use proto::operator::v1::operator_client::OperatorClient;
-use proto::operator::v1::{StatusReply, StatusRequest};
+use proto::operator::v1::{ListNodesRequest, StatusReply, StatusRequest};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
@@ -28,6 +28,17 @@ pub struct Leader {
 }
 
 impl Cluster {
+    /// Fails unless the ledger has the address from which the node connects to the server.
+    pub async fn expect_storage_address(&self, node: &str) -> anyhow::Result<()> {
+        let mut leader = self.operator(&self.leader(Duration::ZERO).await?.name)?;
+        let nodes = leader.list_nodes(ListNodesRequest {}).await?.into_inner().nodes;
+        anyhow::ensure!(
+            nodes.iter().any(|one| one.id == node && !one.storage_addresses.is_empty()),
+            "{nodes:?}"
+        );
+        Ok(())
+    }
+
     pub fn csi_channel(&self, name: &str) -> anyhow::Result<Channel> {
         let endpoint = Endpoint::from_shared(format!("unix://{}", self.csi_socket(name).display()))
             .with_context(|| format!("{name} has no usable socket"))?;

@@ -135,6 +135,12 @@ impl ClusterBuilder {
         self
     }
 
+    /// Turns on the recovery of dead nodes, with these settings. It needs [`Self::api_server`] and a Linux server.
+    pub fn recovery(mut self, settings: toml::Table) -> Self {
+        self.settings.recovery = Some(settings);
+        self
+    }
+
     /// Each controller serves its status page, at [`Cluster::page_url`].
     pub fn status_pages(mut self) -> Self {
         self.layout.has_status_pages = true;
@@ -202,7 +208,7 @@ impl ClusterBuilder {
         // The lock comes first, because the next steps overwrite the files of a running cluster.
         let lock = lock(&directory)?;
         let layout = Layout::open_or_create(&directory, &self.layout)?;
-        files::write_all(&layout, self.settings, self.server_program.as_ref().unwrap_or(&binary))?;
+        files::write_all(&layout, self.settings.clone(), self.server_program.as_ref().unwrap_or(&binary))?;
         let mut processes = processes(&layout, &binary, self.log_filter.as_deref().unwrap_or("info"));
         if self.settings.external_appliance.is_some() || layout.appliance == Appliance::Linux {
             processes.retain(|process| process.name() != SIMULATOR);

@@ -9,6 +9,7 @@ use anyhow::{Context, ensure};
 use rustix::fs::{FlockOperation, flock};
 
 use super::cluster::Cluster;
+use super::layout::STORAGE_SERVER;
 
 /// The simulated process that has a device open.
 const HOLDER: &str = "4711 (qemu-kvm)";
@@ -43,6 +44,12 @@ impl Cluster {
         // The node plugin must not read half of it.
         let written = fs::write(&next, stat).and_then(|()| fs::rename(&next, &file));
         written.with_context(|| format!("cannot write {}", file.display()))
+    }
+
+    /// Sets whether the simulated target of a Linux server has a connection from the node.
+    pub fn set_peer(&self, node: &str, is_connected: bool) -> io::Result<()> {
+        let peer = self.fake_file(STORAGE_SERVER, "peers", node);
+        if is_connected { fs::create_dir_all(peer) } else { fs::remove_dir(peer) }
     }
 
     /// Closes the device again, if it was open.

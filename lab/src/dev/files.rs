@@ -43,6 +43,7 @@ struct ControllerFile {
     volumes: VolumesSection,
     #[serde(skip_serializing_if = "Option::is_none")]
     kubernetes: Option<KubernetesSection>,
+    recovery: Option<toml::Table>,
     peers: Vec<PeerSection>,
 }
 
@@ -101,6 +102,8 @@ struct NodeFile {
     /// Released programs do not know this setting.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     snapshots: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    recovery: bool,
     max_volumes: Option<u32>,
     metrics_address: String,
     kubelet_directory: PathBuf,
@@ -132,13 +135,14 @@ pub(crate) fn ctl_command(directory: &Path) -> String {
 const REBOOT_SILENCE_SECONDS: u32 = 6;
 
 /// Options for the settings files.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub(crate) latencies: SimulatedLatencies,
     /// Used instead of the simulated appliance.
     pub(crate) external_appliance: Option<ExternalAppliance>,
     /// Of a simulated Kubernetes.
     pub(crate) api_server: Option<SocketAddr>,
+    pub(crate) recovery: Option<toml::Table>,
     pub(crate) reap_after_seconds: Option<u32>,
     pub(crate) cut_after_ms: Option<u32>,
     pub(crate) election_min_ms: Option<u32>,
@@ -154,6 +158,7 @@ impl Default for Settings {
             latencies: SimulatedLatencies::default(),
             external_appliance: None,
             api_server: None,
+            recovery: None,
             reap_after_seconds: None,
             cut_after_ms: None,
             election_min_ms: None,
@@ -180,7 +185,7 @@ pub(crate) fn server_config(layout: &Layout) -> ServerConfig {
 
 /// Creates missing keys and certificates, and overwrites the settings files.
 pub(crate) fn write_all(layout: &Layout, settings: Settings, server_program: &Path) -> anyhow::Result<()> {
-    let writer = Writer::open(layout, settings)?;
+    let writer = Writer::open(layout, settings.clone())?;
     let client_key = writer.ssh_key("client")?;
     writer.ssh_key("host")?;
     let mut command = Vec::new();
@@ -287,6 +292,7 @@ impl<'a> Writer<'a> {
                 enabled: true,
                 simulated_api_server: format!("http://{address}"),
             }),
+            recovery: self.settings.recovery.clone(),
             peers: self.layout.controllers.iter().map(peer).collect(),
         };
         write_toml(&self.layout.config_path(&controller.name), &file)
@@ -305,6 +311,7 @@ impl<'a> Writer<'a> {
             controllers: self.controller_addresses(),
             host_nqn: node.host_nqn.clone(),
             max_volumes: self.settings.max_volumes,
+            recovery: self.settings.recovery.is_some(),
             snapshots: self.layout.appliance == Appliance::Linux,
             metrics_address: node.metrics_address().to_string(),
             kubelet_directory: create_directory(&state_directory.join("kubelet"))?,

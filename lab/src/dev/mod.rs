@@ -49,6 +49,7 @@ const WATCH_INTERVAL_MS: u64 = 100;
   rds-csi dev --scenario migration-failover     kill the leader during a live migration
   rds-csi dev --scenario stale-migration        an overdue migration, source unused: it is detached
   rds-csi dev --scenario slow-migration         an overdue migration, both nodes in use: it is only reported
+  rds-csi dev --scenario dead-node              a node dies with the leader, and its VM runs on another one
   rds-csi dev --scenario migration-failover --json
 
 While the cluster runs, try in another terminal:
@@ -64,7 +65,7 @@ pub struct DevArguments {
     /// Number of nodes [default: 2, or as many as the scenario needs]
     #[arg(long, value_name = "N")]
     nodes: Option<u32>,
-    /// What stores the volumes [default: linux with samples, otherwise routeros]
+    /// What stores the volumes [default: linux with samples and for dead-node, otherwise routeros]
     #[arg(long, value_parser = Choice::<Appliance>::new())]
     appliance: Option<Appliance>,
     /// How nodes connect to volumes [default: fake]
@@ -113,11 +114,12 @@ impl DevArguments {
 
     fn builder(&self, log_filter: Option<&str>) -> Result<ClusterBuilder, Failure> {
         let nodes = self.nodes.or_else(|| self.scenario.map(Scenario::nodes));
+        let needs_cuts = self.scenario == Some(Scenario::DeadNode);
         let options = LayoutOptions {
             controllers: self.controllers,
             nodes,
             fabric: self.fabric,
-            appliance: self.appliance.or(self.has_samples().then_some(Appliance::Linux)),
+            appliance: self.appliance.or((self.has_samples() || needs_cuts).then_some(Appliance::Linux)),
             ..LayoutOptions::default()
         };
         let mut mistakes = options.mistakes();
@@ -129,10 +131,18 @@ impl DevArguments {
         if let (Some(_), Some(1)) = (self.scenario, self.controllers) {
             mistakes.push("--controllers 1: the scenario kills a controller, so it needs three".to_owned());
         }
-        if let (Some(Fabric::Loop), Some(Scenario::StaleMigration | Scenario::SlowMigration)) =
-            (self.fabric, self.scenario)
+        if let (
+            Some(Fabric::Loop),
+            Some(Scenario::StaleMigration | Scenario::SlowMigration | Scenario::DeadNode),
+        ) = (self.fabric, self.scenario)
         {
             mistakes.push("--fabric loop: the scenario only works with the fake fabric".to_owned());
+        }
+        if needs_cuts && self.appliance == Some(Appliance::RouterOs) {
+            mistakes.push(
+                "--appliance routeros: the scenario needs linux, as RouterOS cannot cut off a single node"
+                    .to_owned(),
+            );
         }
         if !mistakes.is_empty() {
             return Err(Failure::Usage(mistakes));

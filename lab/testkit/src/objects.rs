@@ -57,6 +57,31 @@ pub fn launcher(name: &str, vm: &str, node: &str, claims: &[&str]) -> Value {
            "spec": {"nodeName": node, "volumes": volumes.collect::<Vec<_>>()}, "status": {"phase": "Running"}})
 }
 
+/// The pod `name` on `node`, with these claims and a controller of this kind.
+pub fn pod_of(kind: &str, name: &str, node: &str, claims: &[&str]) -> Value {
+    let mut pod = launcher(name, "owner", node, claims);
+    pod["metadata"]["labels"] = json!({});
+    pod["metadata"]["ownerReferences"][0]["kind"] = json!(kind);
+    pod["metadata"]["ownerReferences"][0]["apiVersion"] = json!("apps/v1");
+    pod
+}
+
+/// The Lease of a node. Putting it again renews it.
+pub fn lease(node: &str) -> Value {
+    json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "spec": {},
+           "metadata": {"name": node, "namespace": "kube-node-lease"}})
+}
+
+/// The VirtualMachine `vm` that always runs, its VMI on `node`, and its virt-launcher, which is named after that node.
+pub fn running_vm(vm: &str, node: &str, claims: &[&str]) -> [Value; 3] {
+    let mut instance = vmi(vm, node, "1Gi", claims);
+    instance["metadata"]["ownerReferences"] = json!([{"apiVersion": "kubevirt.io/v1", "kind": "VirtualMachine",
+        "name": vm, "uid": format!("uid-of-{vm}"), "controller": true}]);
+    let machine = json!({"apiVersion": "kubevirt.io/v1", "kind": "VirtualMachine", "metadata": metadata(vm),
+                         "spec": {"runStrategy": "Always"}});
+    [machine, instance, launcher(&format!("virt-launcher-{vm}-{node}"), vm, node, claims)]
+}
+
 /// The VMI `vm`, which runs on `node` with this memory and these claims.
 pub fn vmi(vm: &str, node: &str, guest_memory: &str, claims: &[&str]) -> Value {
     let volumes = claims

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
-use state_machine::{AppliancePath, CopySource, FsType, NodeId, Nqn, SnapshotContent, VolumeId};
+use state_machine::{AppliancePath, CopySource, FsType, HostAddress, NodeId, Nqn, SnapshotContent, VolumeId};
 use tokio::sync::watch;
 
 use crate::{
@@ -164,6 +164,9 @@ pub trait HostKeys: Send + Sync {
 pub trait Inspection: Send + Sync {
     /// Everything that the appliance has, at one moment. Read-only.
     async fn inventory(&self) -> Result<Inventory, BackendError>;
+
+    /// The addresses of the hosts whose storage connections live. Fails while no host could connect. Read-only.
+    async fn peers(&self) -> Result<BTreeSet<HostAddress>, BackendError>;
 
     /// Changes whenever a connection begins or ends: the appliance may have been rebooted or replaced. `None` if the
     /// client does not notice that.

@@ -2,6 +2,7 @@
 
 mod hotplug;
 mod limits;
+mod recovery;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,6 +20,7 @@ use state_machine::{AppliancePath, HostAddress, Nqn};
 pub use hotplug::HotplugConfig;
 pub use limits::LimitsConfig;
 pub(crate) use limits::count;
+pub use recovery::{RecoveryConfig, RecoveryMode};
 
 /// Largest `orphans.interval_seconds` and `orphans.grace_seconds`: a week.
 const MAX_ORPHAN_SECONDS: u32 = 604_800;
@@ -86,6 +88,8 @@ pub struct ControllerConfig {
     pub kubernetes: KubernetesConfig,
     /// The admission webhook that protects KubeVirt's hotplugged volumes. Without this table, it is off.
     pub hotplug: Option<HotplugConfig>,
+    /// The recovery of dead nodes. Without this table, it is off.
+    pub recovery: Option<RecoveryConfig>,
     /// Timeout of a CSI call whose caller sets no deadline, in seconds.
     #[serde(default = "default_call_timeout_seconds")]
     pub call_timeout_seconds: u32,
@@ -404,6 +408,9 @@ impl ControllerConfig {
         }
         found.extend(self.kubernetes.mistakes());
         found.extend(self.orphans.mistakes());
+        if let Some(recovery) = &self.recovery {
+            found.extend(recovery.mistakes(self.appliance.kind, self.kubernetes.enabled));
+        }
         if let Some(hotplug) = &self.hotplug {
             found.extend(hotplug.mistakes(self.kubernetes.enabled, &[self.listen, self.metrics_address]));
         }

@@ -9,6 +9,7 @@ use csi::Topology;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use observer::Events;
+use observer::recovery::Orchestrator;
 use replica::Replica;
 use state_machine::NodeId;
 use tokio::sync::watch;
@@ -16,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::config::ControllerConfig;
+use crate::dead_nodes::{self, Board, DeadNodes};
 use crate::evidence::LeaderEvidence;
 use crate::executor::StepRunner;
 use crate::export_check::ExportCheck;
@@ -37,6 +39,8 @@ pub struct Core<P: Platform> {
     pub leader: LeaderService<P>,
     /// The executor's backend while this replica leads.
     pub(crate) leader_backend: watch::Sender<Option<Backend>>,
+    /// `None` if their recovery is off.
+    pub(crate) dead_nodes: Option<DeadNodes<P>>,
     reap_after: Duration,
 }
 
@@ -45,6 +49,7 @@ pub(crate) struct Surroundings<P: Platform> {
     pub(crate) backend: Backend,
     pub(crate) observer: P::Observer,
     pub(crate) events: Events,
+    pub(crate) orchestrator: Option<Arc<dyn Orchestrator>>,
     pub(crate) callers: NodeCallers,
     pub(crate) topology: Topology,
     pub(crate) metrics: Metrics,
@@ -52,11 +57,22 @@ pub(crate) struct Surroundings<P: Platform> {
 
 impl<P: Platform> Core<P> {
     pub(crate) fn new(config: &ControllerConfig, replica: Replica<P>, surroundings: Surroundings<P>) -> Self {
-        let Surroundings { backend, observer, events, callers, topology, metrics } = surroundings;
+        let Surroundings { backend, observer, events, orchestrator, callers, topology, metrics } =
+            surroundings;
         let sessions =
             NodeSessions::new(replica.clone(), metrics.clone(), config.reboot_silence(), config.cut_after());
         let leader = LeaderQueries { replica: replica.clone(), sessions: sessions.clone() };
         let leader_backend = watch::Sender::new(None);
+        let dead_nodes = config.recovery.zip(orchestrator).map(|(config, orchestrator)| DeadNodes {
+            config,
+            replica: replica.clone(),
+            sessions: sessions.clone(),
+            backend: backend.clone(),
+            observer: observer.clone(),
+            orchestrator,
+            board: Board::new(events.clone(), metrics.clone()),
+            decided: Arc::default(),
+        });
         let gateway = Gateway {
             replica: replica.clone(),
             leader: leader.clone(),
@@ -84,7 +100,7 @@ impl<P: Platform> Core<P> {
             metrics,
         };
         let leader = LeaderService { sessions };
-        Self { service, gateway, leader, leader_backend, reap_after: config.reap_after() }
+        Self { service, gateway, leader, leader_backend, dead_nodes, reap_after: config.reap_after() }
     }
 
     /// A core without events, tokens and topology. Its metrics are not exported.
@@ -93,14 +109,19 @@ impl<P: Platform> Core<P> {
         replica: Replica<P>,
         backend: Backend,
         observer: P::Observer,
+        orchestrator: Option<Arc<dyn Orchestrator>>,
     ) -> Result<Self, prometheus::Error> {
         let metrics = Metrics::new(config.appliance.address.as_str())?;
         let (events, callers, topology) = (Events::none(), NodeCallers::default(), Topology::default());
-        Ok(Self::new(config, replica, Surroundings { backend, observer, events, callers, topology, metrics }))
+        Ok(Self::new(
+            config,
+            replica,
+            Surroundings { backend, observer, events, orchestrator, callers, topology, metrics },
+        ))
     }
 
     /// The tasks that the caller has to run. They end at `stop`. All but the last are idle while another replica leads.
-    pub fn tasks(&self, stop: &CancellationToken) -> [BoxFuture<'static, ()>; 5] {
+    pub fn tasks(&self, stop: &CancellationToken) -> [BoxFuture<'static, ()>; 6] {
         let ControllerService { replica, observer, backend, metrics, nqn_prefix, export_check, .. } =
             self.service.clone();
         let sessions = self.leader.sessions.clone();
@@ -109,11 +130,13 @@ impl<P: Platform> Core<P> {
         let evidence = Arc::new(LeaderEvidence::new(sessions.clone(), observer));
         let reaper = reaper::Shell { replica: replica.clone(), evidence, reap_after: self.reap_after };
         let (runner, leader_backend) = (StepRunner { backend, nqn_prefix }, self.leader_backend.clone());
+        let dead_nodes = dead_nodes::run(replica.clone(), self.dead_nodes.clone());
         let executor = executor::Shell { term, replica, runner, metrics, leader_backend };
         [
             sessions.run(stop.clone()).boxed(),
             executor.run(stop.clone()).boxed(),
             reaper.run(stop.clone()).boxed(),
+            stop.clone().run_until_cancelled_owned(dead_nodes).map(drop).boxed(),
             stop.clone().run_until_cancelled_owned(comparison.run()).map(drop).boxed(),
             stop.clone().run_until_cancelled_owned(export_check.watch_fence()).map(drop).boxed(),
         ]

@@ -2,6 +2,9 @@
 //!
 //! The driver also works without it: then every lookup returns "unknown", and no events are posted.
 
+use std::sync::Arc;
+
+use observer::recovery::{Cluster, Orchestrator};
 use observer::{Client, ConnectError, EventOutcome, Events, Observer, Settings};
 use tokio_util::sync::CancellationToken;
 
@@ -47,6 +50,11 @@ impl Kubernetes {
         };
         let events = Events::start(client.clone(), csi::DRIVER_NAME, stop.clone(), count);
         Ok(Self { observer, events, node_callers, client: Some(client) })
+    }
+
+    /// Starts what the recovery of dead nodes needs besides the watches.
+    pub(crate) fn orchestrator(&self, stop: &CancellationToken) -> Option<Arc<dyn Orchestrator>> {
+        Some(Arc::new(Cluster::start(self.client.clone()?, self.observer.clone(), csi::DRIVER_NAME, stop)))
     }
 }
 

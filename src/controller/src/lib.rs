@@ -8,6 +8,7 @@ mod appliance;
 mod comparison;
 mod config;
 mod core;
+mod dead_nodes;
 mod deadline;
 mod event_poster;
 mod evidence;
@@ -39,7 +40,8 @@ mod view;
 
 pub use crate::core::Core;
 pub use config::{
-    ControllerConfig, HotplugConfig, KubernetesConfig, LimitsConfig, OrphansConfig, Peer, Tls, VolumeDefaults,
+    ControllerConfig, HotplugConfig, KubernetesConfig, LimitsConfig, OrphansConfig, Peer, RecoveryConfig,
+    RecoveryMode, Tls, VolumeDefaults,
 };
 pub use hand_over::hand_over;
 pub use node_callers::AdmittedNode;

@@ -57,6 +57,7 @@ pub(crate) struct Metrics {
     session_reports: IntCounter,
     session_cuts: IntCounterVec,
     orphans: IntGaugeVec,
+    dead_nodes: IntGaugeVec,
     orphans_cleaned: IntCounter,
     pub(crate) hotplug: HotplugMetrics,
     certificates: IntGaugeVec,
@@ -199,6 +200,11 @@ impl Metrics {
                 "rds_csi_orphans_cleaned_total",
                 "Orphaned volumes and files on the appliance that this leader removed.",
             )?,
+            dead_nodes: gauges(
+                "rds_csi_dead_nodes",
+                "Silent nodes, by the state of their recovery; on the leader only.",
+                "state",
+            )?,
             hotplug: HotplugMetrics::new()?,
             certificates: gauges(
                 "rds_csi_certificate_expiry_timestamp_seconds",
@@ -239,6 +245,7 @@ impl Metrics {
         self.registry.register(Box::new(self.certificates.clone()))?;
         self.registry.register(Box::new(self.pool.clone()))?;
         self.registry.register(Box::new(self.findings.clone()))?;
+        self.registry.register(Box::new(self.dead_nodes.clone()))?;
         self.hotplug.register(&self.registry)
     }
 
@@ -281,6 +288,13 @@ impl Metrics {
 
     pub(crate) fn event_posted(&self, reason: &str) {
         self.events.with_label_values(&[reason]).inc();
+    }
+
+    /// The numbers of nodes whose recovery is held back, is in progress, and waits for their return.
+    pub(crate) fn dead_nodes(&self, counts: [usize; 3]) {
+        for (state, count) in ["held_back", "recovering", "recovered"].into_iter().zip(counts) {
+            self.dead_nodes.with_label_values(&[state]).set(i64::try_from(count).unwrap_or(i64::MAX));
+        }
     }
 
     pub(crate) fn appliance_connect(&self, ok: bool, took: Duration) {

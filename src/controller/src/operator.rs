@@ -3,6 +3,7 @@
 mod detach;
 mod drill;
 mod holds;
+mod recover;
 pub(crate) mod snapshots;
 
 use std::time::{Duration, Instant};
@@ -17,6 +18,7 @@ use storage::TypeConfig;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::appliance;
+use crate::dead_nodes::DeadNodes;
 use crate::operator_messages::{add_exports, all_migrations, findings, history, usage_text, volume_message};
 use crate::orphans::Orphans;
 use crate::recovery::{BackupStream, Recovery};
@@ -34,6 +36,8 @@ pub(crate) struct OperatorService {
     /// `None`: the hotplug webhook is off.
     pub(crate) webhook: Option<Webhook>,
     pub(crate) recovery: Recovery,
+    /// `None`: the recovery of dead nodes is off.
+    pub(crate) dead_nodes: Option<DeadNodes<TypeConfig>>,
     pub(crate) csi: CsiCaller,
     pub(crate) view: View,
 }
@@ -255,11 +259,16 @@ impl Operator for OperatorService {
         &self,
         request: Request<v1::DetachVolumeRequest>,
     ) -> Result<Response<v1::DetachVolumeReply>, Status> {
-        let Role::Operator(name) = replica::caller(&request)? else {
-            return Err(Status::permission_denied("only an operator may confirm that a node is off"));
-        };
+        let name = operator_name(&request)?;
         let was_attached = self.detach(&name, request.get_ref(), deadline(&request)).await?;
         Ok(Response::new(v1::DetachVolumeReply { was_attached }))
+    }
+
+    async fn recover_node(
+        &self,
+        request: Request<v1::RecoverNodeRequest>,
+    ) -> Result<Response<v1::RecoverNodeReply>, Status> {
+        self.recover(operator_name(&request)?, request.get_ref()).await.map(Response::new)
     }
 
     async fn list_migrations(
@@ -332,6 +341,13 @@ impl Operator for OperatorService {
         tracing::info!(by = %who, replica = dead, "replica replaced");
         Ok(Response::new(v1::ReplaceReplicaReply {}))
     }
+}
+
+fn operator_name<T>(request: &Request<T>) -> Result<String, Status> {
+    let Role::Operator(name) = replica::caller(request)? else {
+        return Err(Status::permission_denied("only an operator may confirm that a node is off"));
+    };
+    Ok(name)
 }
 
 fn deadline<T>(request: &Request<T>) -> Instant {

@@ -105,6 +105,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         backend: backend.clone(),
         observer: kubernetes.observer.clone(),
         events: kubernetes.events.clone(),
+        orchestrator: config.recovery.and_then(|_| kubernetes.orchestrator(&stop)),
         callers: kubernetes.node_callers.clone(),
         topology: topology.clone(),
         metrics: metrics.clone(),
@@ -137,6 +138,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         observer: kubernetes.observer.clone(),
         sessions: core.leader.sessions.clone(),
         backend: backend.clone(),
+        dead_nodes: core.dead_nodes.as_ref().map(|on| on.board.clone()),
         kind: config.appliance.kind,
         address: config.appliance.address.to_string(),
         volume_path: config.volumes.volume_path.clone(),
@@ -154,6 +156,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         orphans,
         webhook: webhook.clone(),
         recovery,
+        dead_nodes: core.dead_nodes.clone(),
         csi,
         view: view.clone(),
     };

@@ -13,6 +13,7 @@ use state_machine::{AppliancePath, Generation, NodeId, State, VolumeId};
 use storage::TypeConfig;
 
 use crate::appliance::{self, OPTIONAL_READ_TIMEOUT};
+use crate::dead_nodes::Board;
 use crate::platform::before;
 use crate::sessions::{NodeSessions, SESSION_TIMEOUT};
 use crate::shared_read::SharedRead;
@@ -25,6 +26,7 @@ pub(crate) struct View {
     pub(crate) observer: Observer,
     pub(crate) sessions: NodeSessions<TypeConfig>,
     pub(crate) backend: Backend,
+    pub(crate) dead_nodes: Option<Board>,
     pub(crate) kind: ApplianceKind,
     pub(crate) address: String,
     /// A directory of the pool whose space is shown.
@@ -122,6 +124,19 @@ impl View {
                 authentication: authentication(ledger, id, exports.as_ref()).to_owned(),
                 volume_ids: ledger.volumes().attached_to(id).map(|volume| volume.id.to_string()).collect(),
                 max_volumes: node.max_volumes,
+                storage_addresses: ledger
+                    .dead_nodes()
+                    .addresses
+                    .get(id)
+                    .into_iter()
+                    .flatten()
+                    .map(ToString::to_string)
+                    .collect(),
+                recovery: self
+                    .dead_nodes
+                    .as_ref()
+                    .map(|board| board.describe(ledger, id))
+                    .unwrap_or_default(),
                 problem: ledger
                     .conflict(id)
                     .map(|_| "two machines have this name".to_owned())

@@ -92,6 +92,8 @@ pub fn of_refusal(refusal: &Refusal) -> Status {
         | Refusal::OtherAppliance { .. }
         | Refusal::OtherPool { .. }
         | Refusal::CannotCut
+        | Refusal::BeingRecovered { .. }
+        | Refusal::PodsKeepReturning { .. }
         | Refusal::VersionTooLow { .. } => Code::FailedPrecondition,
     };
     Status::new(code, refusal.to_string())

@@ -10,7 +10,7 @@ const WITH_FILES: &str = ":0\n";
 const WITHOUT_FILES: &str = ":4\n";
 
 /// The commands of `rds-csi ctl`. `tests/plugin.rs` compares them with its help.
-const CTL: [(&str, &str); 16] = [
+const CTL: [(&str, &str); 17] = [
     ("status", "Show the replicas and the leader"),
     ("volumes", "List the volumes"),
     ("volume", "Show one volume"),
@@ -21,6 +21,7 @@ const CTL: [(&str, &str); 16] = [
     ("orphans", "List orphaned volumes and snapshots"),
     ("hotplug", "List attachment pods that cannot be deleted yet"),
     ("detach", "Force-detach volumes from a node"),
+    ("recover", "Have a dead node's pods and VMs started elsewhere"),
     ("drill", "Measure a change of leader"),
     ("replicas", "List or change the members of the cluster"),
     ("backup", "Write a backup of the ledger"),

@@ -151,7 +151,9 @@ impl Controller<'_> {
         // Only a command that reads gets the input, which may belong to a script's loop.
         let mut command = match words {
             ["restore" | "adopt" | "rebuild", ..] => self.exec(&["--stdin"]),
-            ["detach", ..] if has_terminal && !words.contains(&"--yes") => self.exec(&["--stdin", "--tty"]),
+            ["detach" | "recover", ..] if has_terminal && !words.contains(&"--yes") => {
+                self.exec(&["--stdin", "--tty"])
+            }
             _ if is_watch && has_terminal && io::stdout().is_terminal() => self.exec(&["--stdin", "--tty"]),
             _ if is_watch => {
                 let mut command = self.exec_program(&["--stdin"], &["sh", "-c", UNTIL_END_OF_INPUT, "sh"]);

@@ -68,6 +68,10 @@ pub struct NodeConfig {
     /// The appliance has snapshots. Only for the plugin's capabilities, which CSI requires to equal those of the controllers.
     #[serde(default)]
     pub snapshots: bool,
+    /// Let the leader have the processes of pods ended that it has recovered from this node. Without it, a node that was found
+    /// dead keeps its taint.
+    #[serde(default)]
+    pub recovery: bool,
     /// For tests only: the process kills itself with SIGKILL after the first step with this name.
     #[serde(default)]
     pub die_after_step: Option<String>,

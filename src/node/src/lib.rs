@@ -29,6 +29,7 @@ mod operations;
 mod outcome;
 mod own_thread;
 mod ownership;
+mod pod_processes;
 mod publish;
 mod reconcile;
 mod required_tools;

@@ -107,6 +107,7 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
         operations.clone(),
         settings.kubelet_directory,
         settings.session_interval,
+        config.recovery,
     );
     let service = NodeService {
         volumes,

@@ -1,4 +1,4 @@
-//! Kubernetes events on claims and nodes.
+//! Kubernetes events on claims, nodes and pods.
 //!
 //! The name of an event object is a hash of the occurrence, so that a replica that posts it again, for
 //! example after a failover, creates no duplicate. Posting never blocks and never fails a caller: the queue
@@ -16,7 +16,7 @@ use kube::api::PostParams;
 use kube::core::Status;
 use kube::{Api, Client};
 use sha2::{Digest, Sha256};
-use state_machine::NodeId;
+use state_machine::{NodeId, PodRef};
 use text::with_causes;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -69,6 +69,16 @@ pub enum EventReason {
     DuplicateNode,
     /// A node was sent to a storage address that the controllers' settings do not name.
     StorageAddressDiffers,
+    /// The node was found dead, and its recovery has begun.
+    NodeFoundDead,
+    /// The node is silent, but is not recovered.
+    RecoveryHeldBack,
+    /// A node that was found dead has cleaned up.
+    NodeReturned,
+    /// The pod of a dead node was deleted.
+    PodRecovered,
+    /// The pod of a dead node is left alone.
+    PodNotRecovered,
 }
 
 impl EventReason {
@@ -88,6 +98,11 @@ impl EventReason {
             Self::HotplugVolumeLeaving => "HotplugVolumeLeaving",
             Self::DuplicateNode => "DuplicateNode",
             Self::StorageAddressDiffers => "StorageAddressDiffers",
+            Self::NodeFoundDead => "NodeFoundDead",
+            Self::RecoveryHeldBack => "RecoveryHeldBack",
+            Self::NodeReturned => "NodeReturned",
+            Self::PodRecovered => "PodRecovered",
+            Self::PodNotRecovered => "PodNotRecovered",
         }
     }
 
@@ -100,12 +115,17 @@ impl EventReason {
             | Self::StaleAttachmentCleared
             | Self::HotplugHoldExpired
             | Self::DuplicateNode
+            | Self::NodeFoundDead
+            | Self::RecoveryHeldBack
+            | Self::PodRecovered
+            | Self::PodNotRecovered
             | Self::StorageAddressDiffers => "Warning",
             Self::MigrationStarted
             | Self::MigrationCompleted
             | Self::VolumeAttached
             | Self::VolumeDetached
             | Self::HotplugVolumeHeld
+            | Self::NodeReturned
             | Self::HotplugVolumeLeaving => "Normal",
         }
     }
@@ -117,6 +137,7 @@ pub enum Subject {
     /// A volume's claim; see [`Index::claim`](crate::Index::claim).
     Claim(ClaimRef),
     Node(NodeId),
+    Pod(PodRef),
 }
 
 impl From<ClaimRef> for Subject {
@@ -130,6 +151,7 @@ impl fmt::Display for Subject {
         match self {
             Self::Claim(claim) => write!(f, "claim {claim}"),
             Self::Node(node) => write!(f, "node {node}"),
+            Self::Pod(pod) => write!(f, "pod {pod}"),
         }
     }
 }
@@ -140,6 +162,7 @@ impl Subject {
         match self {
             Self::Claim(claim) => &claim.namespace,
             Self::Node(_) => "default",
+            Self::Pod(pod) => &pod.namespace,
         }
     }
 
@@ -147,6 +170,7 @@ impl Subject {
         match self {
             Self::Claim(claim) => &claim.name,
             Self::Node(node) => node.as_str(),
+            Self::Pod(pod) => &pod.name,
         }
     }
 
@@ -155,6 +179,7 @@ impl Subject {
         match self {
             Self::Claim(claim) => claim.uid.as_deref(),
             Self::Node(node) => Some(node.as_str()),
+            Self::Pod(pod) => Some(&pod.uid),
         }
     }
 
@@ -162,6 +187,7 @@ impl Subject {
         let (kind, namespace) = match self {
             Self::Claim(claim) => ("PersistentVolumeClaim", Some(claim.namespace.clone())),
             Self::Node(_) => ("Node", None),
+            Self::Pod(pod) => ("Pod", Some(pod.namespace.clone())),
         };
         ObjectReference {
             api_version: Some("v1".to_owned()),

@@ -1,4 +1,4 @@
-//! The driver's connection to Kubernetes: watches, events, token reviews, Secrets and the hotplug webhook.
+//! The driver's connection to Kubernetes: watches, events, token reviews, Secrets, the hotplug webhook and recovery.
 //!
 //! [`Observer`] watches the cluster, and [`Index`] answers from the facts that it keeps. Every answer is
 //! known, absent or unknown, and unknown never reads as absent: a kind is unknown until it is listed
@@ -14,6 +14,7 @@ mod index;
 mod objects;
 mod permits;
 mod quantity;
+pub mod recovery;
 mod secrets;
 mod snapshots;
 mod tokens;
@@ -28,7 +29,7 @@ pub use index::{
     UNLIMITED_COMPLETION_SECONDS, Users, VmSeen,
 };
 pub use kube::Client;
-pub use objects::RecordedError;
+pub use objects::{RECOVERY_TAINT, RecordedError};
 pub use quantity::bytes as quantity_bytes;
 pub use secrets::{Secrets, StoredSecret, WriteError, trust_webhooks};
 pub use snapshots::snapshot_handles;

@@ -20,6 +20,8 @@ use crate::index::{Change, Health, Index, Table};
 
 /// The taint with which an administrator confirms that a node is off (KEP 2268).
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
+/// Keeps new pods away from a node that was found dead.
+pub const RECOVERY_TAINT: &str = "rds.csi.srvlab.io/recovering";
 
 /// A watched kind.
 pub(crate) trait Watched: Fact + Send + Sync + Sized + 'static {
@@ -80,6 +82,7 @@ impl Watched for NodeFact {
             name: name(&object.metadata)?,
             uid: object.metadata.uid?,
             out_of_service: object.spec.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE),
+            has_recovery_taint: object.spec.taints.iter().any(|taint| taint.key == RECOVERY_TAINT),
             deleting: object.metadata.deletion_timestamp.is_some(),
         })
     }

@@ -144,6 +144,10 @@ fn subject(command: &Command) -> Subject {
         Command::AdoptVolume { volume, .. } => Subject::Volume(volume.id.clone()),
         Command::RegisterNode { node, .. }
         | Command::DuplicateNodeSeen { node, .. }
+        | Command::RecordAddresses { node, .. }
+        | Command::RecoverWorkload { node, .. }
+        | Command::WorkloadReleased { node, .. }
+        | Command::EndRecovery { node, .. }
         | Command::NodeIsOff { node, volume: None, .. } => Subject::Node(node.clone()),
     }
 }

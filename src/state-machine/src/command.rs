@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::AttachmentMode;
 use crate::cut::CutReason;
+use crate::dead_nodes::{DeathProof, Workload};
 use crate::format::has_released_layout;
 use crate::ids::{BootId, ByteSize, HostAddress, NodeId, Nqn, VolumeId, VolumeName};
 use crate::migration::{MigrationId, ReapDecision};
@@ -195,6 +196,14 @@ pub enum Command {
     },
     /// `Publish`, for which the proposer saw a pod on the node that uses the volume's claim.
     PublishReturning { volume: VolumeId, node: NodeId, mode: AttachmentMode, observed: Observed },
+    /// The node says that it connects from these addresses, and the server has connections from all of them.
+    RecordAddresses { node: NodeId, addresses: BTreeSet<HostAddress> },
+    /// Begins or extends the recovery of a dead node, and cuts it off from the workload's volumes.
+    RecoverWorkload { node: NodeId, workload: Workload, proof: DeathProof },
+    /// The workload's pods are deleted, and Kubernetes no longer waits for the node to unmount its volumes.
+    WorkloadReleased { node: NodeId, generation: Generation },
+    /// Ends the node's recovery, unless it has a decision with a later generation.
+    EndRecovery { node: NodeId, up_to: Generation },
 }
 
 impl Command {
@@ -270,6 +279,10 @@ impl Command {
             Self::RecordPool { .. }
             | Self::SetFinding { .. }
             | Self::UpdateVolume { .. }
+            | Self::RecordAddresses { .. }
+            | Self::RecoverWorkload { .. }
+            | Self::WorkloadReleased { .. }
+            | Self::EndRecovery { .. }
             | Self::PublishReturning { .. } => POOL_VERSION,
         }
     }

@@ -37,6 +37,12 @@ impl State {
                 self.size_of_ready(&source).err().map(|why| format!("{copy} is not complete, but {why}")),
             );
         }
+        for (node, recovery) in &self.dead_nodes.recoveries {
+            let has = |id| self.volume(id).is_some_and(|volume| volume.attachments.contains_key(node));
+            let volumes = recovery.workloads.values().flat_map(|workload| &workload.volumes);
+            let uncut = volumes.filter(|id| has(*id) && !self.is_being_cut(id, node));
+            found.extend(uncut.map(|id| format!("node {node} is being recovered, but keeps volume {id}")));
+        }
         let numbers: Vec<u64> = self.records_after(0).map(|(_, record)| record.number).collect();
         let in_order = numbers.windows(2).all(|pair| pair[0] < pair[1]);
         if !in_order || numbers.last().is_some_and(|last| *last > self.last_record) {

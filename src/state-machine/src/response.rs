@@ -167,6 +167,14 @@ pub enum Refusal {
         "the ledger has pool {known}, not pool {found}; only `rds-csi ctl rebuild --apply` changes the pool"
     )]
     OtherPool { known: PoolId, found: PoolId },
+    #[error(
+        "node {node} was found dead, and gets no volume until it has returned and cleaned up; see `kubectl rds nodes`"
+    )]
+    BeingRecovered { node: NodeId },
+    #[error(
+        "the replacements of deleted pods keep coming to node {node}; remove their nodeName, or their toleration of its taint"
+    )]
+    PodsKeepReturning { node: NodeId },
 }
 
 fn two_machines(node: &NodeId, boots: &[BootId]) -> String {

@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::appliance::Appliances;
 use crate::conflict::Machines;
+use crate::dead_nodes::DeadNodes;
 use crate::ids::{BootId, NodeId, Nqn, VolumeId};
+use crate::is_default;
 use crate::migration::{ENDED_MIGRATIONS_KEPT, EndedMigration, MigrationId, MigrationOutcome};
 use crate::snapshot::{Copies, Snapshot};
 use crate::volume::{Connection, Generation, LedgerTime, Problem, ProblemKind, Volume, VolumePhase};
@@ -84,6 +86,8 @@ pub struct State {
     pub(crate) copies: Copies,
     pub(crate) appliances: Appliances,
     pub(crate) restore: RestoreProgress,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) dead_nodes: DeadNodes,
 }
 
 impl Default for State {
@@ -104,6 +108,7 @@ impl Default for State {
             copies: Copies::default(),
             appliances: Appliances::default(),
             restore: RestoreProgress::None,
+            dead_nodes: DeadNodes::default(),
         }
     }
 }

@@ -10,6 +10,7 @@
 //! - `witness`: what the machine remembers outside the pool, to notice an older copy
 //! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored or a group is copied
 //! - `file_system`, `settings`: what the pool is on; the settings file, which may change at any time
+//! - `peers`: who is connected to the target
 //! - `login`: the SSH keys of the controllers
 //! - `check`: what the machine lacks
 //! - `service`: the protocol
@@ -22,6 +23,7 @@ mod file_system;
 mod firewall;
 mod login;
 mod nvmet;
+mod peers;
 mod pool;
 mod records;
 mod reflink;

@@ -14,8 +14,8 @@ use uuid::Uuid;
 
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there, names};
-use crate::firewall;
 use crate::store::{Store, TargetIo};
+use crate::{firewall, peers};
 
 const CONFIGFS: &str = "/sys/kernel/config/nvmet";
 const TCP_MODULE: &str = "/sys/module/nvmet_tcp";
@@ -283,6 +283,17 @@ impl Nvmet {
             return Ok(work());
         }
         firewall::with_port_silent(self.listen.port(), work)
+    }
+
+    /// The addresses of the connected hosts. A simulated target has an entry for each in the directory `peers`.
+    pub(crate) fn peers(&self) -> io::Result<Vec<String>> {
+        if !self.is_listening()? {
+            return Err(io::Error::other("the server exports nothing"));
+        }
+        if self.is_simulated {
+            return Ok(Vec::from_iter(names(&self.configfs.join("peers"))?));
+        }
+        Ok(peers::connected_to(self.listen)?.iter().map(ToString::to_string).collect())
     }
 
     fn is_listening(&self) -> io::Result<bool> {

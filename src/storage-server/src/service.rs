@@ -167,6 +167,10 @@ impl StorageServer for Service {
         Ok(Response::new(ListExportsReply { exports: exports.into_iter().map(message).collect() }))
     }
 
+    async fn list_peers(&self, _: Request<v1::ListPeersRequest>) -> Answer<v1::ListPeersReply> {
+        Ok(Response::new(v1::ListPeersReply { addresses: self.run(Pool::peers).await? }))
+    }
+
     async fn get_host_key(&self, request: Request<v1::Host>) -> Answer<GetHostKeyReply> {
         let host = parse_host(Some(request.into_inner()))?;
         let issued = self.run(move |pool| pool.host_key(&host)).await?;

@@ -1,4 +1,4 @@
-# A Linux server, with snapshots.
+# A Linux server, with snapshots and the recovery of dead nodes.
 appliance:
   kind: linux
   managementIP: 192.0.2.10
@@ -9,4 +9,6 @@ image:
 raftData:
   storageClassName: local-raft
 snapshots:
+  enabled: true
+recovery:
   enabled: true

@@ -3,6 +3,7 @@
 mod allocation;
 mod copies;
 mod cuts;
+mod dead_nodes;
 mod export;
 mod grow;
 mod keys;
@@ -76,6 +77,9 @@ const LINUX: &[Case] = &[
     case!("linux_snapshot_of_a_group_long", copies::group),
     case!("linux_cut_while_writing", cuts::while_writing),
     case!("linux_silent_node_loses_its_volume", cuts::silent_node),
+    case!("linux_dead_node_was_frozen", dead_nodes::wakes, dead_nodes::Death::Frozen),
+    case!("linux_dead_node_was_cut_off_long", dead_nodes::wakes, dead_nodes::Death::CutOff),
+    case!("linux_dead_node_has_only_lost_control_long", dead_nodes::only_control_is_lost),
     case!("linux_deposed_leader", cuts::deposed_leader),
     case!("linux_unflushed_write_survives", server::unflushed_write),
     case!("linux_guest_migrates_there_and_back", migration::there_and_back),

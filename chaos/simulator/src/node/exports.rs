@@ -23,7 +23,10 @@ impl World {
         loop {
             sleep_ms(IO_INTERVAL_MS).await;
             for node in 0..self.nodes.len() {
-                self.reconnect_and_write(node);
+                if self.reaches_server(node) {
+                    self.reconnect_and_write(node);
+                }
+                self.give_signs_of_life(node);
             }
         }
     }
@@ -98,10 +101,16 @@ impl World {
 
     /// Ends the connection, even if it is in use, if a controller confirms its cut. Returns whether one did.
     async fn end_if_cut(self: &Arc<Self>, node: usize, volume: &VolumeId, generation: Generation) -> bool {
-        let machine = &self.nodes[node];
-        if !self.is_cut(node, volume, generation).await {
-            return false;
+        let is_cut = self.is_cut(node, volume, generation).await;
+        if is_cut {
+            self.end_connection(node, volume, generation);
         }
+        is_cut
+    }
+
+    /// Ends the connection to an export that was cut, if the node has it.
+    pub(crate) fn end_connection(&self, node: usize, volume: &VolumeId, generation: Generation) {
+        let machine = &self.nodes[node];
         let used = machine.inner().connected.get(volume).copied();
         if let Some(used) = used.filter(|used| used.generation() == generation) {
             machine.inner().connected.remove(volume);
@@ -110,6 +119,5 @@ impl World {
             self.count(Situation::CutConnectionEnded);
             machine.notify();
         }
-        true
     }
 }

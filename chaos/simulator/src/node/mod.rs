@@ -18,7 +18,6 @@ use tonic::Status;
 
 use self::gateway::AttachmentState;
 use super::kubernetes::VmNumber;
-use super::network::Endpoint;
 use super::replica::{Receiver, Sender, watched};
 use super::runtime::{ProcessId, SimInstant, now_ns, random, sleep_ms};
 use super::world::World;
@@ -294,8 +293,7 @@ impl World {
         let give_up = SimInstant::now() + Duration::from_millis(CONNECT_LIMIT_MS);
         while !machine.is_connected(volume) {
             sleep_ms(random(|rng| rng.between(CONNECT_MS.0, CONNECT_MS.1))).await;
-            let is_cut_off = self.network().blocked.contains(&(Endpoint::Node(node), Endpoint::Appliance));
-            if !is_cut_off && self.appliance.exports(volume, generation) {
+            if self.reaches_server(node) && self.appliance.exports(volume, generation) {
                 let unused = DeviceUse { generation: generation.0, ..DeviceUse::default() };
                 machine.inner().connected.insert(volume.clone(), unused);
                 self.record_connection(node, volume, Connection::Connected, None);

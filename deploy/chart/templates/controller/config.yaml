@@ -95,6 +95,13 @@ data:
     grace_seconds = {{ int .Values.orphans.graceSeconds }}
     {{- end }}
     {{- end }}
+    {{- if (.Values.recovery).enabled }}
+
+    [recovery]
+    {{- range $name, $value := omit .Values.recovery "enabled" }}
+    {{ snakecase $name }} = {{ toJson $value }}
+    {{- end }}
+    {{- end }}
     {{- if .Values.hotplug.enabled }}
 
     [hotplug]

@@ -18,6 +18,9 @@ data:
     {{- if include "rds-csi.isLinux" . }}
     snapshots = true
     {{- end }}
+    {{- if include "rds-csi.mayRecover" . }}
+    recovery = true
+    {{- end }}
 
     [tls]
     ca = "/etc/rds-csi/tls/ca.crt"

@@ -90,7 +90,7 @@ pub(super) async fn kill_after_cut(
 }
 
 /// Whether the server has the export that the volume was published with to `node`.
-async fn has_export(actors: &Actors, disk: &Disk, node: &str) -> anyhow::Result<bool> {
+pub(super) async fn has_export(actors: &Actors, disk: &Disk, node: &str) -> anyhow::Result<bool> {
     let (_, context) =
         disk.published.iter().find(|(name, _)| *name == node).context("it was not published there")?;
     let generation = context.get("generation").context("the publish context has no generation")?;

@@ -83,7 +83,7 @@ pub(crate) async fn attach_target(
         .await
 }
 
-async fn attach(
+pub(super) async fn attach(
     step: &mut Step,
     actors: &Actors,
     disk: &mut Disk,

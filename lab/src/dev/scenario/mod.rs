@@ -4,12 +4,14 @@
 //! - `stale`: an overdue migration whose source is unused; the source is detached
 //! - `cut`: the end of `stale` on a Linux server, which cuts off the source
 //! - `slow`: an overdue migration with both nodes in use; it is only reported
+//! - `dead_node`: a node dies with the leader, is recovered, and returns
 //! - `overdue`: shared by `stale` and `slow`
 //! - `actors`: clients that act as sidecars, kubelet and operators
 //! - `timeline`: the recorded steps and checks
 
 pub(super) mod actors;
 mod cut;
+mod dead_node;
 mod failover;
 mod migration;
 pub(super) mod overdue;
@@ -18,9 +20,10 @@ mod stale;
 mod timeline;
 
 use clap::ValueEnum;
+use testkit::Kubelets;
 
 use super::cluster::ClusterBuilder;
-use actors::Actors;
+use actors::{Actors, SOURCE, TARGET, THIRD};
 use commands::Failure;
 use commands::output::{print, print_progress};
 use timeline::{Aborted, Timeline};
@@ -35,13 +38,15 @@ pub enum Scenario {
     /// A migration that takes three times its timeout, with both nodes in use. It is reported, and nothing is
     /// detached.
     SlowMigration,
+    /// A node dies, and the leader with it. The next leader cuts the node off, and has its VM started elsewhere. Then the node returns.
+    DeadNode,
 }
 
 impl Scenario {
     /// The number of nodes that the scenario needs.
     pub(crate) fn nodes(self) -> u32 {
         match self {
-            Self::MigrationFailover | Self::StaleMigration | Self::SlowMigration => 3,
+            Self::MigrationFailover | Self::StaleMigration | Self::SlowMigration | Self::DeadNode => 3,
         }
     }
 
@@ -50,14 +55,25 @@ impl Scenario {
             Self::MigrationFailover => "migration-failover",
             Self::StaleMigration => "stale-migration",
             Self::SlowMigration => "slow-migration",
+            Self::DeadNode => "dead-node",
         }
     }
 
-    async fn steps(self, timeline: &mut Timeline, actors: &mut Actors) -> Result<(), Aborted> {
+    async fn play(self, timeline: &mut Timeline, builder: ClusterBuilder) -> Result<(), Aborted> {
         match self {
-            Self::MigrationFailover => migration_failover(timeline, actors).await,
-            Self::StaleMigration => stale::run(timeline, actors).await,
-            Self::SlowMigration => slow::run(timeline, actors).await,
+            Self::MigrationFailover => run_on_cluster(timeline, builder, migration_failover).await,
+            Self::StaleMigration => run_on_cluster(timeline, builder, stale::run).await,
+            Self::SlowMigration => run_on_cluster(timeline, builder, slow::run).await,
+            Self::DeadNode => {
+                let start = async |_: &mut _| Kubelets::start(&[SOURCE, TARGET, THIRD]).await;
+                let mut kubelets = timeline.step("start a simulated Kubernetes", start).await?;
+                let settings = toml::toml! { min_interval_seconds = 0 };
+                let builder = builder.api_server(kubelets.api.address()).recovery(settings);
+                run_on_cluster(timeline, builder, async |timeline, actors| {
+                    dead_node::run(timeline, actors, &mut kubelets).await
+                })
+                .await
+            }
         }
     }
 }
@@ -66,7 +82,7 @@ impl Scenario {
 pub(crate) async fn run(scenario: Scenario, builder: ClusterBuilder, json: bool) -> Result<(), Failure> {
     let mut timeline = Timeline::new(scenario.name(), !json);
     // The timeline already contains the reason as a failed check.
-    let _aborted = run_on_cluster(scenario, &mut timeline, builder).await;
+    let _aborted = scenario.play(&mut timeline, builder).await;
     if json {
         let text = serde_json::to_string_pretty(&timeline.report())
             .map_err(|error| anyhow::Error::new(error).context("cannot print the report"))?;
@@ -81,14 +97,14 @@ pub(crate) async fn run(scenario: Scenario, builder: ClusterBuilder, json: bool)
 }
 
 async fn run_on_cluster(
-    scenario: Scenario,
     timeline: &mut Timeline,
     builder: ClusterBuilder,
+    steps: impl AsyncFnOnce(&mut Timeline, &mut Actors) -> Result<(), Aborted>,
 ) -> Result<(), Aborted> {
     let mut actors = timeline
         .step("start the appliance, controllers and nodes", async |step| Actors::start(builder, step).await)
         .await?;
-    let result = scenario.steps(timeline, &mut actors).await;
+    let result = steps(timeline, &mut actors).await;
     if result.is_err() {
         actors.log_directory();
     }

@@ -19,8 +19,9 @@ use tokio::time::timeout;
 use crate::waiting::PATIENCE;
 use requests::answer;
 pub use scene::Scene;
-use scene::{Shared, place};
+use scene::Shared;
 
+#[derive(Clone)]
 pub struct SimulatedApiServer {
     address: SocketAddr,
     shared: Shared,
@@ -60,11 +61,7 @@ impl SimulatedApiServer {
 
     /// Deletes the object.
     pub fn delete(&self, object: Value) {
-        self.shared.change(|scene| {
-            let place = place(&object);
-            scene.put(object, "DELETED");
-            scene.objects.remove(&place);
-        });
+        self.shared.change(|scene| scene.delete(object));
     }
 
     /// Makes the server unavailable, or available again.

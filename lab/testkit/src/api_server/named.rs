@@ -1,4 +1,4 @@
-//! Secrets and webhook configurations of the simulated API server: get, create, replace and patch by name.
+//! The requests to the simulated API server for one object by its name.
 
 use axum::body::Body;
 use axum::http::{Method, Response};
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::replies::{refusal, reply};
 use super::scene::{Place, Scene};
 
-/// Parses the path of a Secret or webhook configuration. The name is empty for a collection.
+/// Parses the path of one object. The name is empty for the collection of Secrets.
 pub(super) fn place_at(path: &str) -> Option<Place> {
     let segments: Vec<&str> = path.trim_start_matches('/').split('/').collect();
     let owned = |text: &str| text.to_owned();
@@ -18,12 +18,17 @@ pub(super) fn place_at(path: &str) -> Option<Place> {
         ["apis", group, version, kind, name] if kind.ends_with("webhookconfigurations") => {
             Some((format!("/apis/{group}/{version}/{kind}"), String::new(), owned(name)))
         }
+        ["api", "v1", kind, name] | ["api", "v1", kind @ "nodes", name, "status"] => {
+            Some((format!("/api/v1/{kind}"), String::new(), owned(name)))
+        }
+        [root @ .., "namespaces", namespace, kind, name] => {
+            Some((format!("/{}/{kind}", root.join("/")), owned(namespace), owned(name)))
+        }
         _ => None,
     }
 }
 
 impl Scene {
-    /// Answers a request for a Secret or webhook configuration.
     pub(super) fn named(&mut self, method: &Method, place: Place, body: &[u8]) -> Response<Body> {
         let sent = serde_json::from_slice::<Value>(body).unwrap_or_default();
         if *method != Method::GET && self.refused_writes > 0 {
@@ -39,7 +44,13 @@ impl Scene {
             Method::GET => return reply(200, &present),
             Method::PUT if version(&sent) == version(&present) => sent,
             Method::PUT => return refusal(409, "Conflict"),
-            Method::PATCH => merged(present, &sent),
+            Method::PATCH if present["kind"] != "Node" => merged(present, &sent),
+            Method::PATCH if version(&sent) == version(&present) => with_fields(present, &sent),
+            Method::DELETE if sent["preconditions"]["uid"] == present["metadata"]["uid"] => {
+                self.delete(present.clone());
+                return reply(200, &present);
+            }
+            Method::PATCH | Method::DELETE => return refusal(409, "Conflict"),
             _ => return refusal(405, "MethodNotAllowed"),
         };
         self.put(next, "MODIFIED");
@@ -69,6 +80,16 @@ fn merged(mut present: Value, sent: &Value) -> Value {
         let client_config = patch.and_then(|one| one["clientConfig"].as_object());
         for (key, value) in client_config.into_iter().flatten() {
             webhook["clientConfig"][key] = value.clone();
+        }
+    }
+    present
+}
+
+/// A merge patch that replaces whole fields of `spec` and `status`.
+fn with_fields(mut present: Value, sent: &Value) -> Value {
+    for part in ["spec", "status"] {
+        for (field, value) in sent[part].as_object().into_iter().flatten() {
+            present[part][field] = value.clone();
         }
     }
     present

@@ -22,7 +22,8 @@ pub(super) async fn answer(
     uri: Uri,
     body: Bytes,
 ) -> Response<Body> {
-    let path = uri.path().to_owned();
+    // The only collection that the driver reads in a single namespace.
+    let path = uri.path().replace("/namespaces/kube-node-lease/", "/");
     let query: BTreeMap<_, _> =
         uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('=')).collect();
     let is_watch = query.get("watch") == Some(&"true");

@@ -68,6 +68,12 @@ impl Scene {
         self.objects.insert(place, object);
     }
 
+    pub(super) fn delete(&mut self, object: Value) {
+        let place = place(&object);
+        self.put(object, "DELETED");
+        self.objects.remove(&place);
+    }
+
     /// The objects of a collection, ordered by name. The path has no namespace.
     pub fn of_path(&self, path: &str) -> Vec<Value> {
         self.objects.iter().filter(|((of, ..), _)| of == path).map(|(_, object)| object.clone()).collect()

@@ -21,7 +21,7 @@ use proto::storage::v1::{
     self, ChangeRequest, Fence, GetCapabilitiesRequest, GetCapacityRequest, GetFenceRequest,
     ListExportsRequest, ListUnusedFilesRequest, ListVolumesRequest, Volume, VolumeLocation, VolumeSpec,
 };
-use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, VolumeId};
+use state_machine::{AppliancePath, Generation, HostAddress, HostKey, NodeId, Nqn, VolumeId};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -433,6 +433,15 @@ impl Inspection for LinuxServer {
     async fn inventory(&self) -> Result<Inventory, BackendError> {
         let found = self.ask(self.client.clone().get_inventory(v1::GetInventoryRequest {})).await?;
         messages::inventory(found).map_err(BackendError::unavailable)
+    }
+
+    async fn peers(&self) -> Result<BTreeSet<HostAddress>, BackendError> {
+        let listed = self.ask(self.client.clone().list_peers(v1::ListPeersRequest {})).await?;
+        let parse = |text: &String| {
+            HostAddress::parse(text)
+                .map_err(|error| BackendError::unavailable(format!("address {text:?} {error}")))
+        };
+        listed.addresses.iter().map(parse).collect()
     }
 
     fn logins(&self) -> Option<watch::Receiver<()>> {

@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::OutputFormat;
 use super::access::Access;
 use super::select::Selection;
-use super::{call, format_as};
+use super::{call, confirm, format_as};
 use crate::failure::Failure;
 
 #[derive(Debug, Clone, Args)]
@@ -136,7 +136,6 @@ impl Detach {
 
     fn prompt(&self, what: &str, input: &mut impl BufRead, output: &mut impl Write) -> Result<(), Failure> {
         let node = self.node();
-        let mut typed = String::new();
         let danger = if self.cut {
             format!(
                 "Whatever still uses it on node {node} gets I/O errors, and loses what it has not written yet."
@@ -147,27 +146,8 @@ impl Detach {
                  the data. Power the node off first, or disconnect it from the appliance."
             )
         };
-        let read = write!(
-            output,
-            "{what} can be attached to another node immediately afterwards.\n{danger}\n\
-             Type the node's name to continue: "
-        )
-        .and_then(|()| output.flush())
-        .and_then(|()| input.read_line(&mut typed));
-        match read {
-            Ok(_) if typed.trim() == node => Ok(()),
-            // Standard input is closed.
-            Ok(0) => Err(Failure::Usage(vec![format!(
-                "not confirmed: nothing was detached from node {node}; \
-                 without a terminal (kubectl exec without -it), use --yes"
-            )])),
-            Ok(_) => Err(Failure::Usage(vec![format!(
-                "not confirmed: the typed name is not {node}; nothing was detached"
-            )])),
-            Err(error) => Err(anyhow::Error::new(error)
-                .context("cannot ask for confirmation; use --yes to skip it")
-                .into()),
-        }
+        let warning = format!("{what} can be attached to another node immediately afterwards.\n{danger}");
+        confirm::by_node_name(node, &warning, input, output)
     }
 
     fn render(&self, volume: &str, reply: &DetachVolumeReply) -> String {

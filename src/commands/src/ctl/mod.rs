@@ -5,6 +5,8 @@
 
 mod access;
 mod call;
+mod confirm;
+mod dead_node;
 mod detach;
 mod drill;
 mod hotplug;
@@ -99,6 +101,8 @@ enum Action {
     View(View),
     /// Force-detach one volume, or all, from a node that is off or is to be cut off; recorded with your name
     Detach(detach::Detach),
+    /// Cut a dead node off, and have its pods and VMs started elsewhere; recorded with your name
+    Recover(dead_node::Recover),
     /// Write a backup of the ledger to a file
     Backup(recover::Backup),
     /// Load a backup into a new cluster with an empty ledger
@@ -217,6 +221,7 @@ async fn run_action(
         Action::View(view) => view.run(access, deadline, output).await,
         Action::Drill(drill) => format_as(output, &drill.run(access, deadline).await?, drill::render),
         Action::Detach(detach) => detach.run(access, deadline, output).await,
+        Action::Recover(recover) => recover.run(access, deadline, output).await,
         Action::Backup(backup) => backup.run(access, deadline).await,
         Action::Restore(restore) => {
             format_as(output, &restore.run(access, deadline).await?, recover::render_restore)

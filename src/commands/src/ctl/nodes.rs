@@ -15,7 +15,7 @@ pub(super) fn render(reply: &ListNodesReply) -> String {
             node.last_report_ms.map(|ms| format!("{} ago", units::duration(ms))).unwrap_or_default(),
             node.authentication.clone(),
             format!("{}{limit}", node.volume_ids.len()),
-            node.problem.clone(),
+            (if node.problem.is_empty() { &node.recovery } else { &node.problem }).clone(),
         ]);
     }
     table.render_or("No node has registered.")

@@ -23,6 +23,7 @@
 //! | `report`, `connection` | its input and output |
 //! | `reboot` | whether a new boot ID of a node means a reboot |
 //! | `silence` | nodes that do not answer |
+//! | `answers` | the answers to the probes for dead nodes |
 //! | `shell` | lock, clock and tasks around the core |
 //! | `stream` | a node's session on the wire |
 //! | `recheck` | regular validation of a session's token |
@@ -30,6 +31,7 @@
 //!
 //! All state is in memory and is dropped when the replica loses leadership.
 
+mod answers;
 mod connection;
 mod core;
 mod leader;
@@ -42,6 +44,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use answers::Answers;
 pub(crate) use connection::{ConnectionState, Observation, Usage};
 pub(crate) use core::SESSION_TIMEOUT;
 pub(crate) use leader::LeaderQueries;

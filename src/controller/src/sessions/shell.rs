@@ -12,6 +12,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::answers::Answers;
 use super::connection::Observation;
 use super::core::{Effect, Event, Note, Refused, SessionId, Sessions};
 use super::reboot::NotReplaced;
@@ -65,6 +66,8 @@ struct Inner {
     outgoing: BTreeMap<SessionId, mpsc::Sender<Result<v1::LeaderOrder, Status>>>,
     /// Who waits for a session's I/O counters.
     io_wanted: BTreeMap<SessionId, Vec<oneshot::Sender<v1::IoSample>>>,
+    /// Of the nodes that are being probed.
+    answers: BTreeMap<NodeId, Answers>,
     last_session: u64,
 }
 
@@ -192,6 +195,32 @@ impl<P: Platform> NodeSessions<P> {
         }
     }
 
+    /// Returns what the node has sent since the last call.
+    pub(crate) fn take_answers(&self, node: &NodeId) -> Answers {
+        self.lock().answers.insert(node.clone(), Answers::default()).unwrap_or_default()
+    }
+
+    /// Whether the node has sent anything since [`NodeSessions::take_answers`].
+    pub(crate) fn has_answered(&self, node: &NodeId) -> bool {
+        self.lock().answers.get(node).is_some_and(|answers| answers.is_alive)
+    }
+
+    /// Does nothing if the node has no session, or reads no orders.
+    pub(crate) fn probe(&self, node: &NodeId, probe: v1::Probe) {
+        let mut inner = self.lock();
+        if let Some(orders) = inner.core.session_of(node).and_then(|session| inner.outgoing.get_mut(&session))
+        {
+            let _ = orders.try_send(Ok(v1::LeaderOrder { probe: Some(probe), ..v1::LeaderOrder::default() }));
+        }
+    }
+
+    /// A message that is refused afterwards is a sign of life, too.
+    pub(super) fn note_answer(&self, node: &NodeId, message: &v1::NodeReport) {
+        if let Some(answers) = self.lock().answers.get_mut(node) {
+            answers.add(message);
+        }
+    }
+
     pub(crate) fn has_session(&self, node: &NodeId) -> bool {
         self.lock().core.session_of(node).is_some()
     }
@@ -308,7 +337,12 @@ impl<P: Platform> NodeSessions<P> {
                         generation: generation.0,
                     };
                     let cuts = cuts.into_iter().map(cut).collect();
-                    let order = Ok(v1::LeaderOrder { number, cuts, wants_receipt: true, wants_io: false });
+                    let order = Ok(v1::LeaderOrder {
+                        number,
+                        cuts,
+                        wants_receipt: true,
+                        ..v1::LeaderOrder::default()
+                    });
                     let sent = inner.outgoing.get_mut(&session).map(|sender| sender.try_send(order));
                     if let Some(Err(error)) = sent {
                         // Disconnects are ordered again, requests for a report have a deadline, and the

@@ -59,6 +59,7 @@ impl<P: Platform> NodeSessions<P> {
         let first =
             first.ok_or_else(|| Status::invalid_argument("the stream ended before its first report"))??;
         check_own_node(&node, &first.node_id)?;
+        self.note_answer(&node, &first);
         let report = Report::parse(first).map_err(Status::invalid_argument)?;
         let recheck = token.map(|token| Recheck::of(token, &node, callers, P::now()));
         let (session, orders) = self.start_session(&node, report);
@@ -88,6 +89,7 @@ impl<P: Platform, R> SessionStream<P, R> {
             tracing::warn!(node = %self.node, claimed = message.node_id, "report refused: not this node");
             return Err(Status::permission_denied(format!("node {} may report only for itself", self.node)));
         }
+        self.sessions.note_answer(&self.node, &message);
         if message.is_receipt {
             self.sessions.note_alive(&self.node);
             if let Some(sample) = &message.io {

@@ -148,6 +148,8 @@ impl Page {
             |node: &&v1::Node| matches!(&*node.session, "none" | "silent") && !node.volume_ids.is_empty();
         let lost = nodes.iter().filter(is_lost).take(MAX_ROWS);
         problems.extend(lost.map(|node| format!("node {} has volumes, but does not report", node.id)));
+        let silent = nodes.iter().filter(|node| !node.recovery.is_empty());
+        problems.extend(silent.map(|node| format!("node {}: {}", node.id, node.recovery)));
         let index = self.view.observer.index();
         for volume in ledger.volumes().unsettled().take(MAX_ROWS) {
             let claim =

@@ -45,6 +45,7 @@ impl Facts {
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut found = vec![self.of_driver(), self.of_binding(), self.of_ownership(), self.of_operation()];
         found.splice(1..1, self.of_appliance());
+        found.extend(self.ledger_nodes.iter().map(|node| self.of_recovery(node)));
         found
             .extend(self.volume.list("/attachments").iter().map(|attachment| self.of_attachment(attachment)));
         found.extend([self.of_sharing(), self.of_migration()]);
@@ -192,6 +193,20 @@ impl Facts {
             problem if self.appliance_errors().any(|message| message == problem) => None,
             problem => reported(&format!("The volume stays {phase}"), problem),
         }
+    }
+
+    fn of_recovery(&self, node: &Value) -> Option<Finding> {
+        let (name, recovery) = (node.text("/id"), node.text("/recovery"));
+        let has_volume = self.volume.list("/attachments").iter().any(|one| one["node_id"] == name);
+        if recovery.is_empty() || !has_volume && self.pods_on(name).next().is_none() {
+            return None;
+        }
+        finding(
+            format!("Node {name} has fallen silent: {recovery}"),
+            format!(
+                "`kubectl rds recover {name} --dry-run` shows what happens to each of its pods. See docs/dead-nodes.md."
+            ),
+        )
     }
 
     fn of_attachment(&self, attachment: &Value) -> Option<Finding> {

@@ -59,6 +59,8 @@ struct Facts {
     volume: Value,
     /// From `ctl status`: what the leader found wrong on the appliance.
     appliance_findings: Vec<Value>,
+    /// From `ctl nodes`.
+    ledger_nodes: Vec<Value>,
     /// From `ctl orphans`.
     orphan: Value,
     /// Why the ledger is unknown.
@@ -197,6 +199,8 @@ impl Facts {
                 if ["NOT_FOUND", "INVALID_ARGUMENT"].iter().any(|code| error.to_string().contains(code)) => {}
             Err(error) => return Err(error),
         }
+        // Controllers of 0.2.0 do not have this command.
+        self.ledger_nodes = controller.ctl(&["nodes"]).unwrap_or_default().list("/nodes").to_vec();
         match controller.ctl(&["orphans"]) {
             Ok(reply) => {
                 self.orphan = reply

@@ -90,3 +90,12 @@ fn errors_on_the_appliance_are_shown_once_and_only_with_the_volumes_that_they_af
         expected.map(|cause| format!("The leader reports a problem on the appliance: {cause}"))
     );
 }
+
+#[test]
+fn a_recovery_is_named_only_if_it_concerns_the_volume() {
+    for (node, is_named) in [("a", true), ("b", false)] {
+        let ledger_nodes = vec![json!({"id": node, "recovery": "recovery is held back"})];
+        let text = text(&Facts { ledger_nodes, ..attached("True", "unknown: no session") });
+        assert_eq!(text.contains("recovery is held back"), is_named, "{text}");
+    }
+}

@@ -9,12 +9,12 @@ mod fake;
 mod loop_device;
 mod nvme;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use state_machine::{AppliancePath, Generation, HostAddress, HostKey, Nqn, VolumeId};
+use state_machine::{AppliancePath, Generation, HostAddress, HostKey, NodeId, Nqn, VolumeId};
 use thiserror::Error;
 
 #[cfg(feature = "fake")]
@@ -201,6 +201,11 @@ pub(crate) trait Fabric: Send + Sync + 'static {
     /// Whether [`Connect::key`] can be used. Simulated fabrics ignore it.
     fn can_authenticate(&self) -> bool {
         true
+    }
+
+    /// The addresses from which the live connections come. May block. In a simulated fabric, the node's name is its address.
+    fn source_addresses(&self, node: &NodeId) -> std::io::Result<BTreeSet<String>> {
+        Ok([node.to_string()].into())
     }
 
     /// The connections to exports that belong to one attachment each.

@@ -232,6 +232,13 @@ impl Gateway {
         Ok(described)
     }
 
+    /// Makes the next request go to this replica first.
+    pub(crate) fn prefer(&self, address: &str) {
+        if let Some(index) = self.replicas.iter().position(|replica| replica.address == address) {
+            self.preferred.store(index, Ordering::Relaxed);
+        }
+    }
+
     /// The address and client of each replica, starting with the one that answered last.
     pub(crate) fn clients(&self) -> Vec<(String, Client)> {
         let mut clients: Vec<_> =

@@ -7,6 +7,7 @@
 
 mod disconnect;
 mod observation;
+mod probe;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,6 +29,7 @@ use crate::volume_io;
 use crate::volumes::NodeVolumes;
 use disconnect::OrderOutcome;
 use observation::{ConnectionStates, Observation, Observer, ReportContent};
+use probe::Probes;
 
 /// Time limit for a controller to accept the session, and for a report to be queued, in ms.
 const ANSWER_LIMIT_MS: u64 = 5_000;
@@ -51,6 +53,7 @@ const HOLDERS_QUEUED: usize = 64;
 
 pub(crate) struct Session {
     observer: Observer,
+    probes: Probes,
     interval: Duration,
 }
 
@@ -79,8 +82,10 @@ impl Session {
         operations: Arc<Operations>,
         kubelet_directory: PathBuf,
         interval: Duration,
+        may_end_pods: bool,
     ) -> Self {
-        Self { observer: Observer { volumes, operations, kubelet_directory }, interval }
+        let probes = Probes::new(volumes.clone(), may_end_pods);
+        Self { probes, observer: Observer { volumes, operations, kubelet_directory }, interval }
     }
 
     /// Keeps a session until `stop` is cancelled.
@@ -112,7 +117,7 @@ impl Session {
                         );
                         (pause_ms, logged) = (PAUSE_MS.0, String::new());
                         self.observer.volumes.metrics.session_connected(true);
-                        let ended = self.serve(session).await;
+                        let ended = self.serve(session, &address).await;
                         self.observer.volumes.metrics.session_connected(false);
                         tracing::info!(address, reason = ended.message(), "session ended");
                         ended
@@ -175,7 +180,7 @@ impl Session {
     }
 
     /// Sends reports and carries out orders until the session ends. Returns the reason for the end.
-    async fn serve(&self, mut session: Accepted) -> Status {
+    async fn serve(&self, mut session: Accepted, leader: &str) -> Status {
         let operations = &self.observer.operations;
         let mut observing = None;
         let (mut wanted, mut not_before) = (false, Instant::now());
@@ -193,6 +198,11 @@ impl Session {
             }
             tokio::select! {
                 order = session.orders.message() => match order {
+                    Ok(Some(LeaderOrder { probe: Some(probe), .. })) => {
+                        // The stage of a recovered pod must not wait for the replica that has died with its node.
+                        self.observer.volumes.gateway.prefer(leader);
+                        self.probes.answer(probe, &session.reports);
+                    }
                     Ok(Some(order)) if order.wants_io => self.send_io(&session).await,
                     Ok(Some(order)) => {
                         self.carry_out(&mut session, order);
@@ -256,8 +266,7 @@ impl Session {
             unchanged,
             incomplete,
             volumes,
-            is_receipt: false,
-            io: None,
+            ..NodeReport::default()
         }
     }
 

@@ -37,6 +37,7 @@ pub(crate) struct NodeFact {
     pub(crate) uid: String,
     /// It has the taint `node.kubernetes.io/out-of-service`, with any effect.
     pub(crate) out_of_service: bool,
+    pub(crate) has_recovery_taint: bool,
     pub(crate) deleting: bool,
 }
 

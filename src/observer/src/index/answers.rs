@@ -56,6 +56,31 @@ impl Index {
         }))
     }
 
+    /// By the last listing, which may be old.
+    pub(crate) fn nodes_with_recovery_taint(&self) -> BTreeSet<NodeId> {
+        let nodes = self.nodes.last_known().into_iter().flat_map(BTreeMap::values);
+        nodes
+            .filter(|node| node.has_recovery_taint)
+            .filter_map(|node| NodeId::parse(&node.name).ok())
+            .collect()
+    }
+
+    /// The driver's volumes, by the namespace and the name of their existing claims, in these namespaces.
+    pub(crate) fn volumes_by_claim(
+        &self,
+        namespaces: &BTreeSet<&str>,
+    ) -> Result<BTreeMap<Key, VolumeId>, UnknownReason> {
+        let claims = self.claims.current()?;
+        let bound = |volume: &VolumeFact| {
+            let claim =
+                volume.claim.as_ref().filter(|claim| namespaces.contains(claim.namespace.as_str()))?;
+            let key = (claim.namespace.clone(), claim.name.clone());
+            claims.get(&key).filter(|existing| claim.uid.as_ref() == Some(&existing.uid))?;
+            Some((key, VolumeId::parse(&volume.handle).ok()?))
+        };
+        Ok(self.volumes.current()?.values().filter_map(bound).collect())
+    }
+
     /// Whether a PersistentVolume has this handle.
     pub fn persistent_volume(&self, volume: &VolumeId) -> Answer<()> {
         Answer::of(self.volumes.current().map(|volumes| with_handle(volumes, volume).next().map(drop)))

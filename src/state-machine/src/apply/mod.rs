@@ -2,6 +2,7 @@
 
 mod conflict;
 mod cut;
+mod dead_node;
 mod migration;
 mod node;
 mod off;
@@ -129,6 +130,15 @@ impl State {
                 self.publish_returning(&volume, &node, mode, observed)
             }
             Command::AdoptSnapshot { id, content } => self.adopt_snapshot(id, content),
+            Command::RecordAddresses { node, addresses } => {
+                self.dead_nodes.addresses.insert(node, addresses);
+                Ok(Response::Done)
+            }
+            Command::RecoverWorkload { node, workload, proof } => {
+                self.recover_workload(node, workload, proof)
+            }
+            Command::WorkloadReleased { node, generation } => Ok(self.workload_released(&node, generation)),
+            Command::EndRecovery { node, up_to } => Ok(self.end_recovery(&node, up_to)),
         }
     }
 

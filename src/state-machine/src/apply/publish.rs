@@ -112,6 +112,9 @@ impl State {
             }
             return Ok(Response::Attached { generation });
         }
+        if self.recovery(node).is_some() {
+            return Err(Refusal::BeingRecovered { node: node.clone() });
+        }
         if volume.force_detached.contains_key(node) && !returns {
             return Err(Refusal::ForceDetached { volume: id.clone(), node: node.clone() });
         }

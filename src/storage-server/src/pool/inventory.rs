@@ -11,6 +11,12 @@ use crate::check::{self, Verdict};
 use crate::store::volume_of_file;
 
 impl Pool {
+    /// The addresses of the connected hosts. Waits for a restore of the exports, during which no host can connect.
+    pub fn peers(&self) -> Result<Vec<String>, BackendError> {
+        drop(self.records.lock_for_reading()?);
+        Ok(self.nvmet.peers()?)
+    }
+
     pub fn inventory(&self) -> Result<Inventory, BackendError> {
         let finding = |found: check::Finding| {
             let severity = if found.verdict == Verdict::Failed { Severity::Error } else { Severity::Warning };

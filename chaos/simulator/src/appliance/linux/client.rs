@@ -11,7 +11,7 @@ use backend::{
     Inventory, IsUnneeded, IssuedKey, KeyChange, Ownership, PoolIdentity, Presence, SnapshotSpec,
     StoredSnapshot, Volumes,
 };
-use state_machine::{AppliancePath, CopySource, FsType, NodeId, Nqn, SnapshotContent, VolumeId};
+use state_machine::{AppliancePath, CopySource, FsType, HostAddress, NodeId, Nqn, SnapshotContent, VolumeId};
 use tokio::sync::watch;
 
 use super::machine::Caller;
@@ -268,6 +268,14 @@ impl HostKeys for SimLinuxServer {
 impl Inspection for SimLinuxServer {
     async fn inventory(&self) -> Result<Inventory, BackendError> {
         self.read(Contents::inventory).await
+    }
+
+    async fn peers(&self) -> Result<BTreeSet<HostAddress>, BackendError> {
+        self.ask(|world| {
+            let is_listening = !world.appliance.contents().server.offered.is_empty();
+            Some(is_listening.then(|| world.peers()).ok_or_else(|| unavailable("the server exports nothing")))
+        })
+        .await
     }
 
     fn logins(&self) -> Option<watch::Receiver<()>> {

@@ -43,7 +43,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use state_machine::{HostKey, Nqn, VolumeId};
+use state_machine::{HostKey, NodeId, Nqn, VolumeId};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
@@ -385,6 +385,13 @@ impl Fabric for NvmeFabric {
 
     fn can_authenticate(&self) -> bool {
         self.machine.can_authenticate()
+    }
+
+    fn source_addresses(&self, _: &NodeId) -> io::Result<BTreeSet<String>> {
+        let machine = &self.machine;
+        let live = machine.tree.controllers()?.into_iter().filter(|one| machine.is_own(one) && one.is_live());
+        let to_server = live.filter(|one| machine.volume_of(one).is_some());
+        to_server.filter_map(|one| machine.tree.source_address(&one).transpose()).collect()
     }
 
     async fn export_connections(&self) -> Result<Vec<ExportConnection>, FabricError> {

@@ -13,6 +13,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -133,6 +134,14 @@ impl Tree {
         };
         let nqn = nqn.starts_with("nqn.").then_some(nqn);
         Ok(Some(NvmeController { name, host_nqn, nqn, state }))
+    }
+
+    /// The address from which it is connected. Linux shows that from 6.1 on.
+    pub(super) fn source_address(&self, controller: &NvmeController) -> io::Result<Option<String>> {
+        let text = read_if_there(&self.directory_of(controller).join("address"))?.unwrap_or_default();
+        let source =
+            text.split(',').find_map(|pair| pair.trim().strip_prefix("src_addr=")?.parse::<IpAddr>().ok());
+        Ok(source.map(|address| address.to_canonical().to_string()))
     }
 
     /// The address and port it is connected to; `None` if it is being removed.

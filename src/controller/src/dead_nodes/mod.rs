@@ -1,0 +1,145 @@
+//! The recovery of dead nodes (`docs/design.md`, "Dead nodes"). It runs on the leader.
+//!
+//! | file | subject |
+//! |---|---|
+//! | `witnesses` | whether a node is dead, without IO or a clock |
+//! | `watch` | asks the witnesses, and records the decisions and the nodes' returns in the ledger |
+//! | `steps` | does in Kubernetes what follows from the ledger |
+//! | `board` | what operators see: events, metrics, and the text in `ctl nodes` |
+
+mod board;
+mod steps;
+#[cfg(test)]
+mod tests;
+mod watch;
+mod witnesses;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use backend::Backend;
+use observer::recovery::{Choice, Orchestrator};
+use replica::Replica;
+use state_machine::{Command, DeathProof, HostAddress, NodeId, Response, State};
+use tokio::sync::Notify;
+
+use crate::config::{RecoveryConfig, RecoveryMode};
+use crate::platform::{Platform, before};
+use crate::sessions::NodeSessions;
+pub(crate) use board::Board;
+
+/// Time limit for an answer of the server or of the quorum.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Clone)]
+pub(crate) struct DeadNodes<P: Platform> {
+    pub(crate) config: RecoveryConfig,
+    pub(crate) replica: Replica<P>,
+    pub(crate) sessions: NodeSessions<P>,
+    pub(crate) backend: Backend,
+    pub(crate) observer: P::Observer,
+    pub(crate) orchestrator: Arc<dyn Orchestrator>,
+    pub(crate) board: Board,
+    /// Wakes the steps.
+    pub(crate) decided: Arc<Notify>,
+}
+
+/// Runs until the replica stops. `dead_nodes` is `None` if recovery is off.
+pub(crate) async fn run<P: Platform>(replica: Replica<P>, dead_nodes: Option<DeadNodes<P>>) {
+    let mut leadership = replica.watch_leadership();
+    loop {
+        let term = leadership.borrow_and_update().map(|leader| leader.term);
+        let leading = async {
+            if let Some(term) = term {
+                lead(&replica, dead_nodes.as_ref(), term).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            changed = leadership.changed() => if changed.is_err() { return },
+            () = leading => {}
+        }
+        dead_nodes.iter().for_each(|on| on.board.clear());
+    }
+}
+
+async fn lead<P: Platform>(replica: &Replica<P>, dead_nodes: Option<&DeadNodes<P>>, term: u64) {
+    match dead_nodes {
+        None => abandon_recoveries(replica, term).await,
+        Some(on) if on.config.mode == RecoveryMode::Report => {
+            abandon_recoveries(replica, term).await;
+            on.watch(term).await;
+        }
+        Some(on) => _ = futures::join!(on.watch(term), on.take_steps(term)),
+    }
+}
+
+/// Without the rights for its steps a recovery would never end, and its node would never get a volume again.
+async fn abandon_recoveries<P: Platform>(replica: &Replica<P>, term: u64) {
+    let first = |ledger: &State| {
+        Some((ledger.dead_nodes().recoveries.keys().next()?.clone(), ledger.last_generation()))
+    };
+    while let Some((node, up_to)) = replica.read_local(first) {
+        let taint = observer::RECOVERY_TAINT;
+        tracing::warn!(%node, taint, "recovery was turned off before this node returned; remove its taint by hand");
+        let ended = replica.propose_as_leader(term, Command::EndRecovery { node, up_to }).await;
+        if !matches!(ended, Ok(Response::Done)) {
+            P::sleep(ANSWER_TIMEOUT).await;
+        }
+    }
+}
+
+impl<P: Platform> DeadNodes<P> {
+    /// The addresses whose storage connections live.
+    async fn peers(&self) -> Result<BTreeSet<HostAddress>, String> {
+        let asking = async { self.backend.require_inspection()?.peers().await };
+        match before::<P, _>(P::now() + ANSWER_TIMEOUT, asking).await {
+            Some(answer) => answer.map_err(|error| error.to_string()),
+            None => Err(format!("no answer within {ANSWER_TIMEOUT:?}")),
+        }
+    }
+
+    /// Whether the server has a connection from one of the node's addresses now.
+    pub(crate) async fn is_connected(&self, node: &NodeId) -> Result<bool, String> {
+        let peers = self.peers().await?;
+        Ok(self.replica.read_local(|ledger| ledger.dead_nodes().is_among(node, &peers)))
+    }
+
+    /// The node's workloads that are not recovered yet, with the obstacles that Kubernetes and the ledger show.
+    pub(crate) async fn choices(&self, node: &NodeId, proof: &DeathProof) -> Result<Vec<Choice>, String> {
+        let mut choices = self.orchestrator.workloads(node).await?;
+        self.replica.read_local(|ledger| {
+            choices.retain(|choice| {
+                ledger.recovery(node).is_none_or(|recovery| !recovery.includes(&choice.workload))
+            });
+            for choice in choices.iter_mut().filter(|choice| choice.obstacle.is_none()) {
+                choice.obstacle =
+                    ledger.check_recovery(node, &choice.workload, proof).err().map(|why| why.to_string());
+            }
+        });
+        Ok(choices)
+    }
+
+    /// Records the recovery of each choice without an obstacle. A failure becomes its obstacle.
+    pub(crate) async fn decide(&self, term: u64, node: &NodeId, proof: &DeathProof, choices: &mut [Choice]) {
+        let recoverable = choices.iter_mut().filter(|choice| choice.obstacle.is_none());
+        let proposals = Vec::from_iter(recoverable.map(|choice| async move {
+            let (node, workload, proof) = (node.clone(), choice.workload.clone(), proof.clone());
+            let decided = self.propose(term, Command::RecoverWorkload { node, workload, proof }).await;
+            choice.obstacle = decided.err();
+        }));
+        futures::future::join_all(proposals).await;
+    }
+
+    async fn propose(&self, term: u64, command: Command) -> Result<(), String> {
+        let proposed =
+            before::<P, _>(P::now() + ANSWER_TIMEOUT, self.replica.propose_as_leader(term, command)).await;
+        self.decided.notify_one();
+        let response = proposed
+            .ok_or("the ledger has not confirmed the decision yet")?
+            .map_err(|error| error.to_string())?;
+        response.into_result().map_err(|refusal| refusal.to_string())
+    }
+}

@@ -1,0 +1,164 @@
+//! Whether a node is dead, by its session, its storage connections and its Lease.
+//!
+//! The first two are counted in rounds, not in time: a leader that was paused, or whose clock jumped, has missed nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use observer::recovery::LeaseAges;
+use state_machine::{Connection, HostAddress, NodeId, State};
+
+/// The shortest pause between two rounds.
+pub(super) const ROUND: Duration = Duration::from_millis(500);
+/// Probes in a row that a dead node has not answered.
+const SILENT_ROUNDS: u32 = 8;
+/// The same for another node that may have died with it.
+const DOUBTFUL_ROUNDS: u32 = 3;
+/// Lists in a row without the node. The kernel's table of sockets is not read at one moment, so one list may miss a connection.
+const DISCONNECTED_ROUNDS: u32 = 2;
+/// The same if no list has had the node since the server last failed. It may have rebooted, and nodes reconnect every 5 s.
+const UNSEEN_ROUNDS: u32 = 40;
+/// kubelet renews its Lease every 10 s, and adds up to 4 % at random.
+const LEASE_SILENCE: Duration = Duration::from_secs(11);
+/// A node that fell silent this much earlier is no part of the same failure. It may be off for maintenance.
+const UNRELATED: Duration = Duration::from_secs(300);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// A witness has heard the node, or may hear it in a moment.
+    Alive,
+    /// No witness has heard it, but they cannot be trusted now.
+    HeldBack(String),
+    Dead,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Signs {
+    silent_rounds: u32,
+    disconnected_rounds: u32,
+    /// Since the server last failed.
+    was_connected: bool,
+}
+
+impl Signs {
+    fn is_connected(self) -> bool {
+        self.was_connected && self.disconnected_rounds < DISCONNECTED_ROUNDS
+    }
+}
+
+/// What one leader has heard.
+#[derive(Debug, Default)]
+pub(super) struct Witnesses {
+    nodes: BTreeMap<NodeId, Signs>,
+    /// Why the server's last list is missing.
+    server_failure: Option<String>,
+    /// An address in that list that is not known to be a node's.
+    stranger: Option<HostAddress>,
+}
+
+impl Witnesses {
+    /// Ends a round, in which the nodes `alive` have sent something.
+    pub(super) fn hear(
+        &mut self,
+        ledger: &State,
+        alive: &BTreeSet<NodeId>,
+        peers: &Result<BTreeSet<HostAddress>, String>,
+    ) {
+        let known = BTreeSet::from_iter(ledger.dead_nodes().addresses.values().flatten());
+        self.stranger = peers.iter().flatten().find(|peer| !known.contains(peer)).cloned();
+        self.server_failure = peers.as_ref().err().cloned();
+        for node in ledger.nodes().keys() {
+            let signs = self.nodes.entry(node.clone()).or_default();
+            signs.silent_rounds =
+                if alive.contains(node) { 0 } else { signs.silent_rounds.saturating_add(1) };
+            (signs.was_connected, signs.disconnected_rounds) = match peers {
+                Err(_) => (false, 0),
+                Ok(peers) if ledger.dead_nodes().is_among(node, peers) => (true, 0),
+                Ok(_) => (signs.was_connected, signs.disconnected_rounds.saturating_add(1)),
+            };
+        }
+    }
+
+    fn signs(&self, node: &NodeId) -> Signs {
+        self.nodes.get(node).copied().unwrap_or_default()
+    }
+
+    pub(super) fn wants_addresses(&self, ledger: &State, node: &NodeId) -> bool {
+        (self.stranger.is_some() || !self.signs(node).is_connected()) && may_be_connected(ledger, node)
+    }
+
+    /// The nodes whose Lease is worth asking for, each with the rounds since it became a suspect at the earliest.
+    pub(super) fn suspects(&self, ledger: &State) -> BTreeMap<NodeId, u32> {
+        let matters = |node: &NodeId| {
+            ledger.recovery(node).is_some() || ledger.volumes().attached_to(node).next().is_some()
+        };
+        let silent = self
+            .nodes
+            .iter()
+            .filter(|(_, signs)| signs.silent_rounds >= SILENT_ROUNDS && !signs.is_connected());
+        silent
+            .filter(|(node, _)| matters(node))
+            .map(|(node, signs)| (node.clone(), signs.silent_rounds - SILENT_ROUNDS))
+            .collect()
+    }
+
+    /// The verdict on a suspect.
+    pub(super) fn judge(&self, ledger: &State, node: &NodeId, leases: &Result<LeaseAges, String>) -> Verdict {
+        let leases = match leases {
+            Ok(leases) => leases,
+            Err(why) => return Verdict::HeldBack(format!("Kubernetes does not answer: {why}")),
+        };
+        let Some(&age) = leases.unchanged_for.get(node) else {
+            return Verdict::HeldBack("it has no Lease".to_owned());
+        };
+        let signs = self.signs(node);
+        let may_reconnect = self.server_failure.is_none()
+            && !signs.was_connected
+            && signs.disconnected_rounds < UNSEEN_ROUNDS;
+        if age.min(leases.reachable_for) < LEASE_SILENCE || may_reconnect {
+            return Verdict::Alive;
+        }
+        if let Some(why) = self.doubt_about_server(ledger, node) {
+            return Verdict::HeldBack(why);
+        }
+        let others = leases.unchanged_for.iter().filter(|(other, since)| {
+            *other != node && ledger.recovery(other).is_none() && **since < age + UNRELATED
+        });
+        if let Some((other, _)) = others.clone().find(|(_, since)| **since >= LEASE_SILENCE) {
+            return Verdict::HeldBack(format!("node {other} is silent too, so the network may be at fault"));
+        }
+        // Of two nodes that die together, one has the older Lease.
+        let may_follow = |(other, since): (&NodeId, &Duration)| {
+            let rounds = self.signs(other).silent_rounds;
+            rounds >= DOUBTFUL_ROUNDS && *since >= ROUND * (rounds - 1)
+        };
+        if others.clone().any(may_follow) { Verdict::Alive } else { Verdict::Dead }
+    }
+
+    fn doubt_about_server(&self, ledger: &State, node: &NodeId) -> Option<String> {
+        if let Some(why) = &self.server_failure {
+            return Some(format!("the server cannot tell who is connected: {why}"));
+        }
+        if let Some(address) = &self.stranger {
+            return Some(format!(
+                "the server has a connection from {address}, which no node has reported as its own"
+            ));
+        }
+        if may_be_connected(ledger, node) && !ledger.dead_nodes().addresses.contains_key(node) {
+            return Some(
+                "the server has never seen a connection from an address that the node reported".to_owned(),
+            );
+        }
+        let is_expected = |(other, signs): (&NodeId, &Signs)| {
+            signs.silent_rounds < SILENT_ROUNDS && may_be_connected(ledger, other)
+        };
+        (self.nodes.iter().any(is_expected) && !self.nodes.values().any(|signs| signs.is_connected()))
+            .then(|| "the other nodes have lost the server too".to_owned())
+    }
+}
+
+fn may_be_connected(ledger: &State, node: &NodeId) -> bool {
+    let mut attachments =
+        ledger.volumes().attached_to(node).filter_map(|volume| volume.attachments.get(node));
+    attachments.any(|attachment| attachment.connection != Connection::Disconnected)
+}

@@ -1,0 +1,95 @@
+//! Requests with a time limit, for objects as plain JSON.
+
+use std::time::Duration;
+
+use kube::Client;
+use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, Preconditions};
+use kube::core::{Request, request};
+use serde_json::{Value, json};
+use state_machine::{NodeId, PodRef};
+use text::with_causes;
+use tokio::time::timeout;
+
+/// Short, because the API server behind an open connection may have died with the node.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const NOT_FOUND: u16 = 404;
+const CONFLICT: u16 = 409;
+const NODES: &str = "/api/v1/nodes";
+/// Attempts to change a node that others change too.
+const NODE_ATTEMPTS: u32 = 5;
+
+pub(super) struct JsonApi(pub(super) Client);
+
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+pub(super) fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+impl JsonApi {
+    /// `Null` after a refusal with one of the `expected` codes.
+    async fn send(
+        &self,
+        request: Result<axum::http::Request<Vec<u8>>, request::Error>,
+        expected: &[u16],
+    ) -> Result<Value, String> {
+        let request = request.map_err(|error| error.to_string())?;
+        let what = format!("{} {}", request.method(), request.uri().path());
+        match timeout(TIMEOUT, self.0.request(request)).await {
+            Ok(Ok(object)) => Ok(object),
+            Ok(Err(kube::Error::Api(status))) if expected.contains(&status.code) => Ok(Value::Null),
+            Ok(Err(kube::Error::Api(status))) => Err(format!("{what}: {} ({})", status.message, status.code)),
+            Ok(Err(error)) => Err(with_causes(format!("{what}: {error}"), &error)),
+            Err(_) => Err(format!("{what}: no answer within {TIMEOUT:?}")),
+        }
+    }
+
+    /// `Null` if there is no such object.
+    pub(super) async fn get(&self, collection: &str, name: &str) -> Result<Value, String> {
+        self.send(Request::new(collection).get(name, &GetParams::default()), &[NOT_FOUND]).await
+    }
+
+    pub(super) async fn list(&self, collection: &str, parameters: &ListParams) -> Result<Vec<Value>, String> {
+        let mut list = self.send(Request::new(collection).list(parameters), &[]).await?;
+        let items = list.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take);
+        items.ok_or_else(|| format!("GET {collection}: the answer is not a list"))
+    }
+
+    /// Spares a later pod of the same name, as a StatefulSet creates.
+    pub(super) async fn delete_pod(&self, pod: &PodRef) -> Result<(), String> {
+        let only_this = Preconditions { uid: Some(pod.uid.clone()), resource_version: None };
+        let parameters = DeleteParams::background().grace_period(0).preconditions(only_this);
+        let pods = Request::new(format!("/api/v1/namespaces/{}/pods", pod.namespace));
+        self.send(pods.delete(&pod.name, &parameters), &[NOT_FOUND, CONFLICT]).await.map(drop)
+    }
+
+    /// Edits the list `field` in the `spec` or `status` of a node, without undoing the changes of others.
+    pub(super) async fn edit_node(
+        &self,
+        node: &NodeId,
+        [part, field]: [&str; 2],
+        edit: impl Fn(&mut Vec<Value>),
+    ) -> Result<(), String> {
+        for _ in 0..NODE_ATTEMPTS {
+            let object = self.get(NODES, node.as_str()).await?;
+            let mut list = items(&object[part][field]).to_vec();
+            edit(&mut list);
+            if object.is_null() || list == items(&object[part][field]) {
+                return Ok(());
+            }
+            let version = &object["metadata"]["resourceVersion"];
+            let patch = Patch::Merge(json!({"metadata": {"resourceVersion": version}, part: {field: list}}));
+            let (nodes, parameters) = (Request::new(NODES), PatchParams::default());
+            let request = match part {
+                "status" => nodes.patch_subresource(part, node.as_str(), &parameters, &patch),
+                _ => nodes.patch(node.as_str(), &parameters, &patch),
+            };
+            if !self.send(request, &[CONFLICT]).await?.is_null() {
+                return Ok(());
+            }
+        }
+        Err(format!("node {node} was changed by others during each of {NODE_ATTEMPTS} attempts"))
+    }
+}

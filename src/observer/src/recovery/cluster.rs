@@ -1,0 +1,117 @@
+//! The [`Orchestrator`] of a real API server.
+
+use std::collections::BTreeSet;
+
+use async_trait::async_trait;
+use futures::future::try_join_all;
+use kube::Client;
+use kube::api::ListParams;
+use serde_json::{Value, json};
+use state_machine::{NodeId, Workload};
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::api::{JsonApi, text};
+use super::choice::{PodFacts, VM, VMI, choose, controller_of, groups};
+use super::leases::Leases;
+use super::{Choice, LeaseAges, Orchestrator};
+use crate::objects::RECOVERY_TAINT;
+use crate::watch::Observer;
+
+/// Workloads whose objects are read at the same time.
+const CONCURRENT_WORKLOADS: usize = 16;
+
+pub struct Cluster {
+    api: JsonApi,
+    observer: Observer,
+    leases: Leases,
+    driver: &'static str,
+    /// Concurrent edits of one node's status would only conflict.
+    status_edit: Mutex<()>,
+}
+
+impl Cluster {
+    /// Watches the nodes' Leases until `stop`.
+    pub fn start(client: Client, observer: Observer, driver: &'static str, stop: &CancellationToken) -> Self {
+        let leases = Leases::new();
+        tokio::spawn(stop.clone().run_until_cancelled_owned(leases.clone().watch(client.clone())));
+        Self { api: JsonApi(client), observer, leases, driver, status_edit: Mutex::default() }
+    }
+
+    async fn facts_of(&self, pods: &[&Value]) -> Result<Vec<PodFacts>, String> {
+        let mut facts = Vec::new();
+        for &pod in pods {
+            let name = text(&pod["metadata"]["namespace"]);
+            let namespace = self.api.get("/api/v1/namespaces", name).await?;
+            let vmi = self.kubevirt_owner(pod, VMI).await?;
+            let vm = self.kubevirt_owner(&vmi, VM).await?;
+            let target_pod = match text(&vmi["status"]["migrationState"]["targetPod"]) {
+                "" => Value::Null,
+                target => self.api.get(&format!("/api/v1/namespaces/{name}/pods"), target).await?,
+            };
+            facts.push(PodFacts { pod: pod.clone(), namespace, vmi, vm, target_pod });
+        }
+        Ok(facts)
+    }
+
+    /// The object's controller; `Null` if that is of another kind, or gone.
+    async fn kubevirt_owner(&self, object: &Value, kind: &str) -> Result<Value, String> {
+        let (reference, namespace) = (controller_of(object), text(&object["metadata"]["namespace"]));
+        if reference["kind"] != kind {
+            return Ok(Value::Null);
+        }
+        let collection = format!("/apis/kubevirt.io/v1/namespaces/{namespace}/{}s", kind.to_lowercase());
+        // Anybody may write the reference, and an invalid name must not fail the other pods' recovery.
+        let Ok(name) = NodeId::parse(text(&reference["name"])) else { return Ok(Value::Null) };
+        let owner = self.api.get(&collection, name.as_str()).await?;
+        Ok(if owner["metadata"]["uid"] == reference["uid"] { owner } else { Value::Null })
+    }
+}
+
+#[async_trait]
+impl Orchestrator for Cluster {
+    async fn lease_ages(&self) -> Result<LeaseAges, String> {
+        self.leases.ages(&self.api).await
+    }
+
+    async fn workloads(&self, node: &NodeId) -> Result<Vec<Choice>, String> {
+        let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
+        let pods = self.api.list("/api/v1/pods", &on_node).await?;
+        let namespaces = pods.iter().map(|pod| text(&pod["metadata"]["namespace"])).collect();
+        let volumes = self.observer.index().volumes_by_claim(&namespaces).map_err(|why| why.to_string())?;
+        let mut choices = Vec::new();
+        for some in groups(node, &pods, &volumes).chunks(CONCURRENT_WORKLOADS) {
+            let facts = try_join_all(Vec::from_iter(some.iter().map(|group| self.facts_of(group)))).await?;
+            choices.extend(facts.iter().map(|group| choose(group, &volumes)));
+        }
+        Ok(choices)
+    }
+
+    fn tainted_nodes(&self) -> BTreeSet<NodeId> {
+        self.observer.index().nodes_with_recovery_taint()
+    }
+
+    async fn set_taint(&self, node: &NodeId, is_tainted: bool) -> Result<(), String> {
+        let edit = |taints: &mut Vec<Value>| {
+            if !is_tainted {
+                taints.retain(|taint| taint["key"] != RECOVERY_TAINT);
+            } else if taints.iter().all(|taint| taint["key"] != RECOVERY_TAINT) {
+                taints.push(json!({"key": RECOVERY_TAINT, "effect": "NoSchedule"}));
+            }
+        };
+        self.api.edit_node(node, ["spec", "taints"], edit).await
+    }
+
+    /// Kubernetes deletes a VolumeAttachment as soon as no pod needs it and the node's status does not have it in use. It would
+    /// notice the deletion of that object only at its next check, and the out-of-service taint would free other drivers' volumes.
+    async fn release(&self, node: &NodeId, workload: &Workload) -> Result<(), String> {
+        try_join_all(Vec::from_iter(workload.pods.iter().map(|pod| self.api.delete_pod(pod)))).await?;
+        let cut = Vec::from_iter(
+            workload.volumes.iter().map(|id| json!(format!("kubernetes.io/csi/{}^{id}", self.driver))),
+        );
+        let _turn = self.status_edit.lock().await;
+        self.api
+            .edit_node(node, ["status", "volumesInUse"], |used| used.retain(|one| !cut.contains(one)))
+            .await
+    }
+}

@@ -1,0 +1,122 @@
+//! The choice of pods.
+
+use serde_json::{Value, json};
+use state_machine::{NodeId, VolumeId};
+use testkit::objects::{NAMESPACE, launcher, pod_of, vmi};
+
+use super::choice::{PodFacts, SWITCH, Volumes, choose, groups};
+
+fn volumes() -> Volumes {
+    ["one", "two", "three"]
+        .map(|claim| ((NAMESPACE.to_owned(), claim.to_owned()), VolumeId::parse(claim).unwrap()))
+        .into()
+}
+
+fn of_kind(kind: &str) -> PodFacts {
+    PodFacts { pod: pod_of(kind, "db", "dead", &["one"]), ..PodFacts::default() }
+}
+
+fn of_vm(runs_on: &str, run_strategy: &str) -> PodFacts {
+    let (pod, vmi) = (launcher("launcher", "web", "dead", &["one"]), vmi("web", runs_on, "1Gi", &["one"]));
+    PodFacts { pod, vmi, vm: json!({"spec": {"runStrategy": run_strategy}}), ..PodFacts::default() }
+}
+
+/// An empty `obstacle` expects a recovery.
+#[track_caller]
+fn expect(facts: &PodFacts, obstacle: &str) {
+    let found = choose(std::slice::from_ref(facts), &volumes()).obstacle.unwrap_or_default();
+    assert!(found.contains(obstacle) && found.is_empty() == obstacle.is_empty(), "{found:?} for {facts:?}");
+}
+
+#[test]
+fn only_what_will_be_started_again_is_recovered() {
+    for (kind, obstacle) in
+        [("StatefulSet", ""), ("ReplicaSet", ""), ("DaemonSet", "a DaemonSet"), ("Job", "a Job")]
+    {
+        expect(&of_kind(kind), obstacle);
+    }
+    for (strategy, obstacle) in
+        [("Always", ""), ("RerunOnFailure", ""), ("Manual", "runStrategy"), ("Once", "runStrategy")]
+    {
+        expect(&of_vm("dead", strategy), obstacle);
+    }
+    expect(&PodFacts { vm: Value::Null, ..of_vm("dead", "") }, "no VirtualMachine");
+    let mut vouched = of_kind("Job");
+    vouched.pod["metadata"]["labels"][SWITCH] = json!("true");
+    expect(&vouched, "");
+    vouched.pod["metadata"]["ownerReferences"].take();
+    expect(&vouched, "no controller");
+}
+
+#[test]
+fn any_value_but_true_opts_out() {
+    for (map, value) in [("labels", "false"), ("annotations", "No"), ("labels", "")] {
+        for (position, kind) in ["the pod", "the namespace", "the VMI", "the VM"].into_iter().enumerate() {
+            let mut facts = of_vm("dead", "Always");
+            let objects = [&mut facts.pod, &mut facts.namespace, &mut facts.vmi, &mut facts.vm];
+            objects[position]["metadata"][map][SWITCH] = json!(value);
+            expect(&facts, kind);
+        }
+    }
+}
+
+#[test]
+fn a_writable_volume_of_another_driver_keeps_the_pod() {
+    let (reading, writing) = (json!({"name": "x", "readOnly": true}), json!({"name": "x"}));
+    for (kind, source, mounts, obstacle) in [
+        ("persistentVolumeClaim", json!({"claimName": "foreign"}), json!([]), "volume x"),
+        ("persistentVolumeClaim", json!({"claimName": "foreign", "readOnly": true}), json!([writing]), ""),
+        ("ephemeral", json!({}), json!([writing]), "volume x"),
+        ("nfs", json!({}), json!([reading, writing]), "volume x"),
+        ("hostPath", json!({}), json!([reading]), ""),
+        ("ofTheFuture", json!({}), json!([writing]), "volume x"),
+        ("emptyDir", json!({}), json!([writing]), ""),
+    ] {
+        let mut facts = of_kind("StatefulSet");
+        facts.pod["spec"]["volumes"].as_array_mut().unwrap().push(json!({"name": "x", kind: source}));
+        facts.pod["spec"]["containers"] = json!([{"volumeMounts": mounts}]);
+        expect(&facts, obstacle);
+    }
+}
+
+#[test]
+fn the_source_of_a_migration_stays_while_the_target_may_have_the_guest() {
+    let mut source = of_vm("dead", "Always");
+    source.vmi["status"]["migrationState"] = json!({"targetNode": "alive"});
+    for (phase, obstacle) in [("Running", "migrating"), ("Failed", ""), ("", "migrating")] {
+        source.target_pod = json!({"status": {"phase": phase}});
+        expect(&source, obstacle);
+    }
+    source.vmi["status"]["migrationState"]["failed"] = json!(true);
+    expect(&source, "");
+    // A dead target, or a source that the guest has left, needs no restart.
+    expect(&of_vm("alive", "Manual"), "");
+}
+
+#[test]
+fn pods_that_share_a_volume_or_a_vm_share_their_fate() {
+    let mut hotplug = pod_of("Pod", "hotplug", "dead", &["three"]);
+    hotplug["metadata"]["labels"]["kubevirt.io"] = json!("hotplug-disk");
+    hotplug["metadata"]["ownerReferences"][0]["uid"] = json!("uid-of-launcher");
+    let mut ended = pod_of("Job", "ended", "dead", &["three"]);
+    ended["status"]["phase"] = json!("Succeeded");
+    let pods = [
+        pod_of("StatefulSet", "db", "dead", &["one"]),
+        pod_of("Job", "dump", "dead", &["two"]),
+        pod_of("ReplicaSet", "both", "dead", &["one", "two"]),
+        pod_of("ReplicaSet", "elsewhere", "alive", &["one"]),
+        pod_of("ReplicaSet", "stranger", "dead", &["foreign"]),
+        hotplug,
+        ended,
+        launcher("launcher", "web", "dead", &[]),
+    ];
+    let describe = |group: Vec<&Value>| {
+        let facts = group.into_iter().map(|pod| PodFacts { pod: pod.clone(), ..of_vm("dead", "Always") });
+        let choice = choose(&Vec::from_iter(facts), &volumes());
+        let names = Vec::from_iter(choice.workload.pods.into_iter().map(|pod| pod.name)).join(" ");
+        (names, choice.workload.volumes.len(), choice.obstacle.is_none())
+    };
+    let found =
+        Vec::from_iter(groups(&NodeId::parse("dead").unwrap(), &pods, &volumes()).into_iter().map(describe));
+    assert_eq!(found, [("both db dump".to_owned(), 2, false), ("hotplug launcher".to_owned(), 1, true)]);
+}

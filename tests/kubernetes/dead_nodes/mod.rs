@@ -1,0 +1,120 @@
+//! The recovery of dead nodes, and its benchmark: `tests/kubernetes/run --dead-nodes`.
+//!
+//! A node dies by losing its network. The server's connections are simulated, as are the guests.
+
+mod deaths;
+mod policy;
+mod workloads;
+
+use std::fs;
+
+use anyhow::{Context, Result};
+use serde_json::json;
+
+use crate::cluster::{Cluster, NAMESPACE, NODES};
+use crate::kubevirt::KubeVirt;
+use crate::linux;
+use deaths::{Death, peer};
+
+const SWITCH: &str = "rds.csi.srvlab.io/recovery";
+/// In each series, unless the environment variable `DEATHS` has another number.
+const DEATHS: usize = 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scenario {
+    Policy,
+    Migration,
+    /// This and the following ones are series of deaths.
+    Follower,
+    Leader,
+    /// The driver recovers nothing, and the node gets the out-of-service taint as soon as it is not Ready.
+    Alone,
+    /// With kubelet's default of 10 s between the reports of its volumes. Last, because the kubelets keep that.
+    SlowKubelet,
+}
+
+impl Scenario {
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Policy, Self::Migration, Self::Follower, Self::Leader, Self::Alone, Self::SlowKubelet];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Policy => "policy",
+            Self::Migration => "migration",
+            Self::Follower => "follower",
+            Self::Leader => "leader",
+            Self::Alone => "kubernetes-alone",
+            Self::SlowKubelet => "default-kubelet",
+        }
+    }
+}
+
+pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Result<()> {
+    let deaths = std::env::var("DEATHS").map_or(Ok(DEATHS), |text| text.parse()).context("DEATHS")?.max(1);
+    // The cluster has only one DNS server, so that must not die.
+    let beside_control_plane = json!({"spec": {"template": {"spec": {"nodeName": NODES[0]}}}});
+    cluster
+        .api
+        .patch("/apis/apps/v1/namespaces/kube-system/deployments/coredns", &beside_control_plane)
+        .await?;
+    let mut kubevirt = KubeVirt::start(cluster).await.context("cannot start KubeVirt")?;
+    linux::install_first(cluster, &["recovery.enabled=true", "recovery.minIntervalSeconds=0"])?;
+    let node = workloads::create(cluster).await?;
+    fs::create_dir_all(peer(cluster, node))?;
+    let mut medians = Vec::new();
+    for &scenario in scenarios {
+        cluster.print(&format!("--- {}", scenario.name()));
+        match scenario {
+            Scenario::Policy => policy::run(cluster).await,
+            Scenario::Migration => deaths::in_migrations(cluster).await,
+            Scenario::Follower | Scenario::Leader | Scenario::Alone | Scenario::SlowKubelet => {
+                series(cluster, scenario, deaths).await.map(|median| medians.push((scenario, median)))
+            }
+        }
+        .with_context(|| scenario.name())?;
+        kubevirt.expect_running()?;
+        cluster.expect_healthy()?;
+    }
+    let alone =
+        medians.iter().find(|(scenario, _)| *scenario == Scenario::Alone).map(|(_, seconds)| *seconds);
+    for (scenario, [vm, set]) in medians {
+        let shares = alone.map(|[of_vm, of_set]| {
+            format!("; {:.2} and {:.2} of Kubernetes alone", vm / of_vm, set / of_set)
+        });
+        println!(
+            "{}, medians of {deaths}: VM {vm:.1} s, StatefulSet {set:.1} s{}",
+            scenario.name(),
+            shares.unwrap_or_default()
+        );
+    }
+    Ok(())
+}
+
+/// Returns the medians for the VM and for the StatefulSet, in seconds.
+async fn series(cluster: &mut Cluster, scenario: Scenario, deaths: usize) -> Result<[f64; 2]> {
+    let is_alone = scenario == Scenario::Alone;
+    cluster.kubectl(&["label", "--overwrite", "namespace", NAMESPACE, &format!("{SWITCH}={}", !is_alone)])?;
+    if scenario == Scenario::SlowKubelet {
+        cluster
+            .machines
+            .iter_mut()
+            .filter(|one| one.name != NODES[0])
+            .try_for_each(|one| one.use_default_reports())?;
+    }
+    let mut all = Vec::new();
+    for number in 0..deaths {
+        // The moments are spread evenly over the periods of the Lease and of the keep-alive timer, in different orders.
+        let share = |step: usize| ((number * step % deaths) as f64 + 0.5) / deaths as f64;
+        let death = Death {
+            has_leader: scenario == Scenario::Leader,
+            is_alone,
+            in_lease: share(1),
+            in_keep_alive: share(7),
+        };
+        all.push(death.measure(cluster).await?);
+    }
+    Ok([0, 1].map(|workload| {
+        all.sort_by(|one, other| one[workload].total_cmp(&other[workload]));
+        f64::midpoint(all[(deaths - 1) / 2][workload], all[deaths / 2][workload])
+    }))
+}
