@@ -148,6 +148,9 @@ async fn an_operator_recovers_a_node_but_none_that_is_connected() -> Result<()> 
         scene.set_alive(A, false)?;
         scene.event(A, "RecoveryHeldBack", "kubectl rds recover node-a").await?;
         ensure!(ctl_ok(scene.lab, &["recover", A, "--dry-run"]).await?.contains("recoverable"));
+        scene.lab.set_peer("gateway", true)?;
+        scene.refuses(&["recover", A, "--yes"], "from gateway may be").await?;
+        scene.lab.set_peer("gateway", false)?;
         scene.expect_untouched()?;
         ctl_ok(scene.lab, &["recover", A, "--yes"]).await?;
         scene.counts_one("recovered").await?;
@@ -237,7 +240,7 @@ mod long_run {
             scene.set_alive(A, false)?;
             scene.counts_one("recovered").await?;
             for name in scene.lab.controllers() {
-                scene.lab.terminate(&name).await?;
+                scene.lab.kill(&name)?;
                 let path = scene.lab.config_path(&name);
                 let mut settings: toml::Table = std::fs::read_to_string(&path)?.parse()?;
                 settings.remove("recovery");

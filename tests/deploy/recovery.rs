@@ -23,6 +23,10 @@ fn each_mode_has_only_the_rights_that_it_needs() {
         let has = |kind: &str| objects.find(kind, "rds-csi-controller-recovery").is_some();
         let is_on = objects.settings("rds-csi-controller", "controller.toml").contains("[recovery]");
         assert_eq!([is_on, may("get", "virtualmachines"), has("Role")], [may_read; 3], "{flag}");
+        for pods in objects.of_kind("StatefulSet").chain(objects.of_kind("DaemonSet")) {
+            let tolerations = format!("{:?}", pods["spec"]["template"]["spec"]["tolerations"]);
+            assert_eq!(tolerations.contains("/recovering"), may_read, "{flag}");
+        }
         let may_kill = objects.settings("rds-csi-node", "node.toml").contains("recovery");
         let rights = [may("delete", "pods"), may("patch", "nodes"), may("patch", "nodes/status"), may_kill];
         assert_eq!(

@@ -20,7 +20,7 @@ const POD: &str = "db";
 const UID: &str = "0b7e3a52-6c1d-4f0e-9a44-2d5f8c91e7aa";
 const OTHER_UID: &str = "5d1c0f7e-83b2-4c6a-b1d9-7e20a4c3f655";
 /// Runs in the cgroup of the pod `$0`, and does no I/O.
-const IN_POD: &str = r#"mountpoint -q /sys/fs/cgroup || mount -t cgroup2 none /sys/fs/cgroup
+const IN_POD: &str = r#"[ -e /sys/fs/cgroup/cgroup.procs ] || mount -t cgroup2 none /sys/fs/cgroup
 mkdir -p "/sys/fs/cgroup/kubepods/pod$0"; echo $$ >"/sys/fs/cgroup/kubepods/pod$0/cgroup.procs"; echo ready; exec sleep 1000"#;
 const PLUGIN: &str = "$(pidof rds-csi)";
 /// Longer than the slowest recovery.

@@ -54,7 +54,7 @@ spec:
       nodeSelector:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.controller.tolerations }}
+      {{- with concat (.Values.controller.tolerations | default list) (include "rds-csi.recoveryTolerations" . | fromYamlArray) }}
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}

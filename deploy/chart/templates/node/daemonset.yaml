@@ -44,7 +44,7 @@ spec:
       # kubelet refuses a plugin whose topology differs from the node's labels.
       nodeSelector:
         {{- merge (dict "kubernetes.io/os" "linux") .Values.topology .Values.node.nodeSelector | toYaml | nindent 8 }}
-      {{- with .Values.node.tolerations }}
+      {{- with concat (.Values.node.tolerations | default list) (include "rds-csi.recoveryTolerations" . | fromYamlArray) }}
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}

@@ -104,7 +104,15 @@ impl<P: Platform> DeadNodes<P> {
     /// Whether the server has a connection from one of the node's addresses now.
     pub(crate) async fn is_connected(&self, node: &NodeId) -> Result<bool, String> {
         let peers = self.peers().await?;
-        Ok(self.replica.read_local(|ledger| ledger.dead_nodes().is_among(node, &peers)))
+        self.replica.read_local(|ledger| {
+            let is_connected = ledger.dead_nodes().is_among(node, &peers);
+            match witnesses::stranger(ledger, &peers) {
+                Some(address) if !is_connected => {
+                    Err(format!("the connection from {address} may be node {node}'s"))
+                }
+                _ => Ok(is_connected),
+            }
+        })
     }
 
     /// The node's workloads that are not recovered yet, with the obstacles that Kubernetes and the ledger show.

@@ -164,7 +164,12 @@ fn a_witness_that_cannot_be_trusted_holds_the_recovery_back() {
 
 #[test]
 fn a_node_gets_time_to_reach_a_witness_that_was_away() {
-    for outage in [Heard { storage: None, ..DEAD }, Heard { leases: None, ..DEAD }] {
+    for outage in [
+        only("c"),
+        Heard { storage: Some(""), ..DEAD },
+        Heard { storage: None, ..DEAD },
+        Heard { leases: None, ..DEAD },
+    ] {
         let mut scene = Scene::healthy(0);
         expect_held_back(&scene.run(MINUTE, outage), "");
         assert_eq!(scene.run(RENEWAL + 1, DEAD), Verdict::Alive);
@@ -177,7 +182,7 @@ fn a_jump_of_the_clock_and_one_incomplete_list_make_no_death() {
     let mut scene = Scene::healthy(0);
     scene.leases.unchanged_for.insert(node("a"), Duration::from_secs(86_400));
     assert_eq!(scene.run(4, DEAD), Verdict::Alive);
-    assert_eq!(scene.run(MINUTE, Heard { storage: ALL.storage, ..DEAD }), Verdict::Alive);
+    assert_eq!(scene.run(RENEWAL, Heard { storage: ALL.storage, ..DEAD }), Verdict::Alive);
     assert_eq!(scene.run(1, DEAD), Verdict::Alive);
 }
 
@@ -186,4 +191,12 @@ fn a_node_that_has_long_been_off_does_not_hold_back_the_next_one() {
     let mut scene = Scene::healthy(0);
     assert_eq!(scene.run(6 * MINUTE, only("ab")), Verdict::Alive);
     assert_eq!(scene.run(MINUTE, only("b")), Verdict::Dead);
+}
+
+#[test]
+fn a_node_that_ran_on_without_its_control_network_gets_time_to_reconnect() {
+    let mut scene = Scene::healthy(0);
+    assert_eq!(scene.run(MINUTE, Heard { storage: ALL.storage, ..DEAD }), Verdict::Alive);
+    assert_eq!(scene.run(RENEWAL, DEAD), Verdict::Alive);
+    assert_eq!(scene.run(MINUTE, DEAD), Verdict::Dead);
 }

@@ -67,7 +67,7 @@ impl<P: Platform> DeadNodes<P> {
         join_all(Vec::from_iter(commands.into_iter().map(|command| self.propose(term, command)))).await;
     }
 
-    async fn examine(&self, term: u64, ledger: &State, witnesses: &Witnesses, suspects: Vec<NodeId>) {
+    async fn examine(&self, term: u64, ledger: &State, witnesses: &mut Witnesses, suspects: Vec<NodeId>) {
         let leases = self.orchestrator.lease_ages().await;
         for node in &suspects {
             let obstacle = match witnesses.judge(ledger, node, &leases) {

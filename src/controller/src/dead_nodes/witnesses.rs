@@ -8,16 +8,19 @@ use std::time::Duration;
 use observer::recovery::LeaseAges;
 use state_machine::{Connection, HostAddress, NodeId, State};
 
+const ROUNDS_PER_SECOND: u32 = 2;
 /// The shortest pause between two rounds.
-pub(super) const ROUND: Duration = Duration::from_millis(500);
+pub(super) const ROUND: Duration = Duration::from_millis(1000 / ROUNDS_PER_SECOND as u64);
 /// Probes in a row that a dead node has not answered.
 const SILENT_ROUNDS: u32 = 8;
 /// The same for another node that may have died with it.
 const DOUBTFUL_ROUNDS: u32 = 3;
 /// Lists in a row without the node. The kernel's table of sockets is not read at one moment, so one list may miss a connection.
 const DISCONNECTED_ROUNDS: u32 = 2;
-/// The same if no list has had the node since the server last failed. It may have rebooted, and nodes reconnect every 5 s.
-const UNSEEN_ROUNDS: u32 = 40;
+/// The least time that a node gets to reconnect, where it may only have lost its connections.
+const RECONNECT_ROUNDS: u32 = 40;
+/// The server notices a death within 10 s. A connection that outlasts the session by this much was a living node's.
+const OUTLIVED_ROUNDS: u32 = 30;
 /// kubelet renews its Lease every 10 s, and adds up to 4 % at random.
 const LEASE_SILENCE: Duration = Duration::from_secs(11);
 /// A node that fell silent this much earlier is no part of the same failure. It may be off for maintenance.
@@ -38,6 +41,8 @@ struct Signs {
     disconnected_rounds: u32,
     /// Since the server last failed.
     was_connected: bool,
+    /// Left after a failure that may have been the network's. Nodes do not all return at one moment.
+    grace_rounds: u32,
 }
 
 impl Signs {
@@ -64,11 +69,11 @@ impl Witnesses {
         alive: &BTreeSet<NodeId>,
         peers: &Result<BTreeSet<HostAddress>, String>,
     ) {
-        let known = BTreeSet::from_iter(ledger.dead_nodes().addresses.values().flatten());
-        self.stranger = peers.iter().flatten().find(|peer| !known.contains(peer)).cloned();
+        self.stranger = peers.as_ref().ok().and_then(|peers| stranger(ledger, peers));
         self.server_failure = peers.as_ref().err().cloned();
         for node in ledger.nodes().keys() {
             let signs = self.nodes.entry(node.clone()).or_default();
+            signs.grace_rounds = signs.grace_rounds.saturating_sub(1);
             signs.silent_rounds =
                 if alive.contains(node) { 0 } else { signs.silent_rounds.saturating_add(1) };
             (signs.was_connected, signs.disconnected_rounds) = match peers {
@@ -103,7 +108,12 @@ impl Witnesses {
     }
 
     /// The verdict on a suspect.
-    pub(super) fn judge(&self, ledger: &State, node: &NodeId, leases: &Result<LeaseAges, String>) -> Verdict {
+    pub(super) fn judge(
+        &mut self,
+        ledger: &State,
+        node: &NodeId,
+        leases: &Result<LeaseAges, String>,
+    ) -> Verdict {
         let leases = match leases {
             Ok(leases) => leases,
             Err(why) => return Verdict::HeldBack(format!("Kubernetes does not answer: {why}")),
@@ -112,27 +122,30 @@ impl Witnesses {
             return Verdict::HeldBack("it has no Lease".to_owned());
         };
         let signs = self.signs(node);
+        let has_outlived = signs.silent_rounds.saturating_sub(signs.disconnected_rounds) > OUTLIVED_ROUNDS;
         let may_reconnect = self.server_failure.is_none()
-            && !signs.was_connected
-            && signs.disconnected_rounds < UNSEEN_ROUNDS;
+            && (has_outlived || !signs.was_connected)
+            && signs.disconnected_rounds < reconnect_rounds(ledger, node);
         if age.min(leases.reachable_for) < LEASE_SILENCE || may_reconnect {
             return Verdict::Alive;
-        }
-        if let Some(why) = self.doubt_about_server(ledger, node) {
-            return Verdict::HeldBack(why);
         }
         let others = leases.unchanged_for.iter().filter(|(other, since)| {
             *other != node && ledger.recovery(other).is_none() && **since < age + UNRELATED
         });
-        if let Some((other, _)) = others.clone().find(|(_, since)| **since >= LEASE_SILENCE) {
-            return Verdict::HeldBack(format!("node {other} is silent too, so the network may be at fault"));
+        let doubt = self.doubt_about_server(ledger, node).or_else(|| {
+            let (other, _) = others.clone().find(|(_, since)| **since >= LEASE_SILENCE)?;
+            Some(format!("node {other} is silent too, so the network may be at fault"))
+        });
+        if let Some(why) = doubt {
+            self.nodes.insert(node.clone(), Signs { grace_rounds: reconnect_rounds(ledger, node), ..signs });
+            return Verdict::HeldBack(why);
         }
         // Of two nodes that die together, one has the older Lease.
         let may_follow = |(other, since): (&NodeId, &Duration)| {
             let rounds = self.signs(other).silent_rounds;
             rounds >= DOUBTFUL_ROUNDS && *since >= ROUND * (rounds - 1)
         };
-        if others.clone().any(may_follow) { Verdict::Alive } else { Verdict::Dead }
+        if signs.grace_rounds > 0 || others.clone().any(may_follow) { Verdict::Alive } else { Verdict::Dead }
     }
 
     fn doubt_about_server(&self, ledger: &State, node: &NodeId) -> Option<String> {
@@ -155,6 +168,18 @@ impl Witnesses {
         (self.nodes.iter().any(is_expected) && !self.nodes.values().any(|signs| signs.is_connected()))
             .then(|| "the other nodes have lost the server too".to_owned())
     }
+}
+
+/// One of `peers` that is not known to be a node.
+pub(super) fn stranger(ledger: &State, peers: &BTreeSet<HostAddress>) -> Option<HostAddress> {
+    let known = BTreeSet::from_iter(ledger.dead_nodes().addresses.values().flatten());
+    peers.iter().find(|peer| !known.contains(peer)).cloned()
+}
+
+/// Enough for two attempts of the volume that reconnects most slowly.
+fn reconnect_rounds(ledger: &State, node: &NodeId) -> u32 {
+    let delays = ledger.volumes().attached_to(node).map(|volume| volume.parameters.reconnect_delay_seconds);
+    delays.map(|seconds| seconds.saturating_mul(2 * ROUNDS_PER_SECOND)).fold(RECONNECT_ROUNDS, u32::max)
 }
 
 fn may_be_connected(ledger: &State, node: &NodeId) -> bool {

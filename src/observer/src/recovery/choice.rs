@@ -67,11 +67,37 @@ pub(super) fn choose(group: &[PodFacts], volumes: &Volumes) -> Choice {
         choice.obstacle = choice.obstacle.or(obstacle.map(|why| format!("pod {name} {why}")));
         choice.workload.pods.insert(PodRef { namespace, name, uid });
         choice.workload.volumes.extend(own_volumes(&facts.pod, volumes).cloned());
+        for claim in facts.hotplugged_claims() {
+            if let Some(id) = volumes.get(&claim) {
+                choice.workload.volumes.insert(id.clone());
+            } else {
+                choice
+                    .obstacle
+                    .get_or_insert(format!("its VM has the claim {}, which this driver cannot cut", claim.1));
+            }
+        }
     }
     choice
 }
 
 impl PodFacts {
+    /// A guest keeps such a disk also when its hotplug pod is gone. The status still has one that is being removed.
+    fn hotplugged_claims(&self) -> impl Iterator<Item = Key> {
+        let wanted = items(&self.vmi["spec"]["volumes"])
+            .iter()
+            .flat_map(|volume| {
+                [(&volume["persistentVolumeClaim"], "claimName"), (&volume["dataVolume"], "name")]
+            })
+            .filter(|(source, _)| source["hotpluggable"] == true)
+            .map(|(source, field)| &source[field]);
+        let present = items(&self.vmi["status"]["volumeStatus"])
+            .iter()
+            .filter(|status| status["hotplugVolume"].is_object())
+            .map(|status| &status["persistentVolumeClaimInfo"]["claimName"]);
+        let namespace = text(&self.pod["metadata"]["namespace"]);
+        wanted.chain(present).filter_map(|claim| Some((namespace.to_owned(), claim.as_str()?.to_owned())))
+    }
+
     fn opt_out(&self) -> Option<String> {
         let objects =
             [("pod", &self.pod), ("namespace", &self.namespace), ("VMI", &self.vmi), ("VM", &self.vm)];

@@ -120,3 +120,14 @@ fn pods_that_share_a_volume_or_a_vm_share_their_fate() {
         Vec::from_iter(groups(&NodeId::parse("dead").unwrap(), &pods, &volumes()).into_iter().map(describe));
     assert_eq!(found, [("both db dump".to_owned(), 2, false), ("hotplug launcher".to_owned(), 1, true)]);
 }
+
+#[test]
+fn a_hotplugged_disk_counts_without_its_pod() {
+    let mut facts = of_vm("dead", "Always");
+    facts.vmi["spec"]["volumes"] = json!([{"dataVolume": {"name": "two", "hotpluggable": true}}]);
+    facts.vmi["status"]["volumeStatus"] =
+        json!([{"hotplugVolume": {}, "persistentVolumeClaimInfo": {"claimName": "three"}}]);
+    assert_eq!(choose(std::slice::from_ref(&facts), &volumes()).workload.volumes.len(), 3);
+    facts.vmi["spec"]["volumes"][0]["dataVolume"]["name"] = json!("foreign");
+    expect(&facts, "claim foreign");
+}

@@ -1,7 +1,7 @@
 //! The settings of a volume's block queues: no needless flushes, and at most [`MAX_TRANSFER_KB`] in one command.
 //!
 //! Linux' target always announces a volatile cache. If the export says that it has none ([`DURABLE_FIRMWARE`]), the
-//! node's kernel is told so, and completes a guest's flush without a round trip and a flush of the server's disk.
+//! node's kernel completes a guest's flush without a round trip and a flush of the server's disk.
 //!
 //! Linux' own target, which RouterOS also uses, announces no limit over TCP, so a host may send commands of
 //! many MiB. Old targets fail them while their memory is fragmented, and newer ones refuse them above 4 MiB.
