@@ -152,6 +152,8 @@ impl Fixture {
     /// A report of the node's state at this moment.
     fn report(&mut self, name: &str, echo: u64, volumes: &[VolumeReport]) -> NodeReport {
         NodeReport {
+            cleaned_up: None,
+            storage_addresses: Vec::new(),
             node_id: name.to_owned(),
             boot_id: BOOT.to_owned(),
             host_nqn: format!("nqn.2014-08.{name}"),

@@ -214,7 +214,13 @@ mod tests {
     use crate::facts::NodeFact;
 
     fn node(name: &str) -> NodeFact {
-        NodeFact { name: name.to_owned(), uid: format!("uid-{name}"), out_of_service: false, deleting: false }
+        NodeFact {
+            has_recovery_taint: false,
+            name: name.to_owned(),
+            uid: format!("uid-{name}"),
+            out_of_service: false,
+            deleting: false,
+        }
     }
 
     fn key(name: &str) -> Key {

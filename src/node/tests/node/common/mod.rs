@@ -77,6 +77,7 @@ pub(crate) fn config(directory: &Path, gateway: &gateway::Gateway) -> NodeConfig
     let kubelet_directory = directory.join("kubelet");
     std::fs::create_dir_all(&kubelet_directory).unwrap();
     NodeConfig {
+        recovery: false,
         snapshots: false,
         node_id: "node-a".to_owned(),
         csi_socket: format!("unix://{}", directory.join("csi.sock").display()),
