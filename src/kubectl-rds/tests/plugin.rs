@@ -255,7 +255,7 @@ fn complete(line: &str) -> String {
 fn commands_flags_and_values_are_completed() {
     for (line, expected) in [
         ("vol", "volume volumes :4"),
-        ("re", "rebuild replicas restore :4"),
+        ("re", "rebuild recover replicas restore :4"),
         ("--context check ch", "check :4"),
         ("explain v", "vm volume :4"),
         ("explain pvc data --n", "--namespace :4"),
