@@ -453,8 +453,10 @@ async fn without_its_backing_file_a_volume_is_unreachable() {
     refused(machine.unstage().await, Code::FailedPrecondition, &["stays connected"]);
     drop(held);
     machine.unstage().await.unwrap();
-    let name = device.trim_start_matches("/dev/");
-    assert!(!Path::new("/sys/block").join(name).join("loop").exists(), "{device} is still attached");
+    // Another test may have the device's number by now. `losetup` does not find a deleted file.
+    let file = Path::new("/sys/block").join(device.trim_start_matches("/dev/")).join("loop/backing_file");
+    let backing = fs::read_to_string(file).unwrap_or_default();
+    assert!(!backing.starts_with(machine.image.to_str().unwrap()), "{device} still has {backing}");
 }
 
 #[tokio::test]
