@@ -97,6 +97,12 @@ alerts:
     severity: warning
     summary: A node has died, and its pods were started elsewhere
     description: It gets no pods until it has returned and cleaned up. If it is only cut off from the network, its old processes still run. `rds-csi ctl nodes` names it.
+  - alert: RdsCsiRecoveryBlocked
+    expr: sum(rds_csi_recovery_blocked) > 0
+    for: 10m
+    severity: warning
+    summary: A dead node would not be recovered
+    description: The server has a connection from an address that no node has reported, so it cannot tell which nodes are connected. The leader's log names the address.
   - alert: RdsCsiDuplicateNode
     expr: sum(increase(rds_csi_node_duplicates_total[5m])) > 0
     for: 0m

@@ -70,9 +70,12 @@ impl Scene<'_> {
     }
 
     async fn counts_one(&self, state: &str) -> Result<()> {
-        let line = format!("rds_csi_dead_nodes{{state=\"{state}\"}} 1");
+        self.metrics_have(&format!("rds_csi_dead_nodes{{state=\"{state}\"}} 1")).await
+    }
+
+    async fn metrics_have(&self, line: &str) -> Result<()> {
         let metrics = async || self.lab.metrics(&self.lab.leader_name().await?).await;
-        self.until(&line, async || metrics().await.is_ok_and(|text| text.contains(&line))).await
+        self.until(line, async || metrics().await.is_ok_and(|text| text.contains(line))).await
     }
 
     async fn refuses(&self, arguments: &[&str], words: &str) -> Result<()> {
@@ -159,9 +162,39 @@ async fn an_operator_recovers_a_node_but_none_that_is_connected() -> Result<()> 
         );
         ensure!(ctl_ok(scene.lab, &["volume", "vms/node-a", "--history"]).await?.contains("operator dev"));
         scene.kubelets.api.delete(objects::node(A));
-        let has_ended =
-            async || ctl_ok(scene.lab, &["nodes"]).await.is_ok_and(|text| !text.contains("recovered"));
-        scene.until("the recovery of a deleted node ends", has_ended).await
+        scene.metrics_have(r#"rds_csi_dead_nodes{state="recovered"} 0"#).await?;
+        // The machine joins again, and still has to clean up.
+        scene.kubelets.api.put([objects::node(A)]);
+        scene.until("it has the taint", async || !scene.kubelets.taints(A).is_empty()).await?;
+        scene.set_alive(A, true)?;
+        scene.event(A, "NodeReturned", "gets pods again").await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_migrations_source_is_cut_but_not_deleted_and_a_volume_without_a_pod_is_freed() -> Result<()> {
+    run("automatic", async |scene| {
+        scene.kubelets.api.delete(objects::pod_of("StatefulSet", A, A, &[A]));
+        scene.add_pod("Job", "source", A).await?;
+        let mut vmi = objects::vmi("web", A, "1Gi", &["source"]);
+        vmi["metadata"]["ownerReferences"] =
+            json!([{"kind": "VirtualMachineInstanceReplicaSet", "controller": true}]);
+        vmi["status"]["migrationState"] = json!({"targetNode": B, "targetPod": "target"});
+        let [source, target] = [("source", A), ("target", B)]
+            .map(|(name, node)| objects::launcher(name, "web", node, &["source"]));
+        scene.kubelets.api.put([vmi.clone(), source, target]);
+        scene.set_alive(A, false)?;
+        scene.event("source", "PodNotRecovered", "may have the guest").await?;
+        let is_cut = async || server::offered(scene.lab).is_ok_and(|exports| exports.len() == 2);
+        scene.until("both volumes are cut", is_cut).await?;
+        let listed = ctl_ok(scene.lab, &["recover", A, "--dry-run"]).await?;
+        ensure!(listed.contains("none, volume pvc-") && scene.kubelets.has_pod("source"), "{listed}");
+        vmi["status"]["nodeName"] = json!(B);
+        scene.kubelets.api.put([vmi]);
+        scene.counts_one("recovered").await?;
+        ensure!(!scene.kubelets.has_pod("source") && scene.kubelets.has_pod("target"));
+        Ok(())
     })
     .await
 }
@@ -173,6 +206,8 @@ async fn the_mode_report_changes_nothing() -> Result<()> {
         scene.event(A, "PodNotRecovered", "it would be recovered").await?;
         scene.counts_one("held_back").await?;
         scene.refuses(&["recover", A, "--yes"], "manual or automatic").await?;
+        scene.lab.set_peer("gateway", true)?;
+        scene.metrics_have(r#"rds_csi_recovery_blocked{reason="unknown_host"} 1"#).await?;
         scene.expect_untouched()
     })
     .await
@@ -247,6 +282,7 @@ mod long_run {
                 std::fs::write(path, settings.to_string())?;
                 scene.lab.start_again(&name).await?;
             }
+            scene.event(A, "RecoveryAbandoned", "kubectl taint node node-a").await?;
             scene.set_alive(A, true)?;
             eventually("a volume is attached", async || scene.add_pod("Job", "later", A).await)
                 .await

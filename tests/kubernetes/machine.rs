@@ -135,10 +135,13 @@ impl Machine {
         self.start_kubelet()
     }
 
-    /// Restarts kubelet with its default intervals for the node's status.
+    /// Restarts kubelet with its default intervals for the node's status, unless it has them.
     pub(crate) fn use_default_reports(&mut self) -> Result<()> {
         let path = self.directory.join("kubelet.json");
         let mut settings: serde_json::Map<_, _> = serde_json::from_slice(&fs::read(&path)?)?;
+        if !settings.contains_key("nodeStatusUpdateFrequency") {
+            return Ok(());
+        }
         settings.retain(|name, _| !name.starts_with("nodeStatus"));
         fs::write(path, json!(settings).to_string())?;
         self.restart_kubelet()

@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use invariants::history::PodDeletion;
 use observer::recovery::{Choice, LeaseAges, Orchestrator};
-use state_machine::{HostAddress, NodeId, State, Workload};
+use state_machine::{HostAddress, NodeId, State, VolumeId, Workload};
 
 use super::network::Endpoint;
 use super::runtime::{now_micros, random, sleep_ms};
@@ -122,9 +122,9 @@ impl Orchestrator for SimOrchestrator {
         })
     }
 
-    async fn workloads(&self, node: &NodeId) -> Result<Vec<Choice>, String> {
+    async fn workloads(&self, node: &NodeId, attached: &BTreeSet<VolumeId>) -> Result<Vec<Choice>, String> {
         self.reach().await?;
-        Ok(self.world.kubernetes.workloads(node))
+        Ok(self.world.kubernetes.workloads(node, attached))
     }
 
     fn tainted_nodes(&self) -> BTreeSet<NodeId> {
@@ -142,6 +142,10 @@ impl Orchestrator for SimOrchestrator {
     }
 
     async fn release(&self, node: &NodeId, workload: &Workload) -> Result<(), String> {
+        if workload.volumes.iter().any(|volume| self.world.kubernetes.migrates_from(volume, node)) {
+            self.reach().await?;
+            return Err("it migrates".to_owned());
+        }
         let (node, workload) = (node.clone(), workload.clone());
         self.change(move |world| world.delete_pods(&node, &workload)).await
     }

@@ -263,19 +263,26 @@ impl Kubernetes {
         });
     }
 
-    /// The node's pods, by volume. The source of a migration has to wait.
-    pub(crate) fn workloads(&self, node: &NodeId) -> Vec<Choice> {
+    /// The node's pods, by volume, and the `attached` volumes without one.
+    pub(crate) fn workloads(&self, node: &NodeId, attached: &BTreeSet<VolumeId>) -> Vec<Choice> {
         let inner = self.inner();
         let choice = |volume: &VolumeId| {
             let vm = inner.present(volume)?;
             let pods =
                 BTreeSet::from_iter(vm.pods.iter().filter(|pod| pod.node == *node).map(Pod::reference));
-            let obstacle = (vm.runs_on.as_ref() == Some(node) && vm.pods.len() > pods.len())
-                .then(|| "it migrates".to_owned());
-            (!pods.is_empty())
-                .then(|| Choice { workload: Workload { pods, volumes: [volume.clone()].into() }, obstacle })
+            (!pods.is_empty() || attached.contains(volume)).then(|| Choice {
+                workload: Workload { pods, volumes: [volume.clone()].into() },
+                obstacle: None,
+            })
         };
         inner.vms.keys().filter_map(choice).collect()
+    }
+
+    /// Whether the volume's VM runs on the node, and has a pod on another one.
+    pub(crate) fn migrates_from(&self, volume: &VolumeId, node: &NodeId) -> bool {
+        let migrates =
+            |vm: &Vm| vm.runs_on.as_ref() == Some(node) && vm.pods.iter().any(|pod| pod.node != *node);
+        self.inner().present(volume).is_some_and(migrates)
     }
 
     /// Returns whether the volume's VM had one of the pods.

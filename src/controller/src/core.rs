@@ -130,7 +130,8 @@ impl<P: Platform> Core<P> {
         let evidence = Arc::new(LeaderEvidence::new(sessions.clone(), observer));
         let reaper = reaper::Shell { replica: replica.clone(), evidence, reap_after: self.reap_after };
         let (runner, leader_backend) = (StepRunner { backend, nqn_prefix }, self.leader_backend.clone());
-        let dead_nodes = dead_nodes::run(replica.clone(), self.dead_nodes.clone());
+        let dead_nodes =
+            dead_nodes::run(replica.clone(), self.service.events.clone(), self.dead_nodes.clone());
         let executor = executor::Shell { term, replica, runner, metrics, leader_backend };
         [
             sessions.run(stop.clone()).boxed(),

@@ -58,6 +58,7 @@ pub(crate) struct Metrics {
     session_cuts: IntCounterVec,
     orphans: IntGaugeVec,
     dead_nodes: IntGaugeVec,
+    recovery_blocked: IntGaugeVec,
     orphans_cleaned: IntCounter,
     pub(crate) hotplug: HotplugMetrics,
     certificates: IntGaugeVec,
@@ -205,6 +206,11 @@ impl Metrics {
                 "Silent nodes, by the state of their recovery; on the leader only.",
                 "state",
             )?,
+            recovery_blocked: gauges(
+                "rds_csi_recovery_blocked",
+                "1 while no dead node could be recovered, for a reason that does not pass by itself; on the leader only.",
+                "reason",
+            )?,
             hotplug: HotplugMetrics::new()?,
             certificates: gauges(
                 "rds_csi_certificate_expiry_timestamp_seconds",
@@ -246,6 +252,7 @@ impl Metrics {
         self.registry.register(Box::new(self.pool.clone()))?;
         self.registry.register(Box::new(self.findings.clone()))?;
         self.registry.register(Box::new(self.dead_nodes.clone()))?;
+        self.registry.register(Box::new(self.recovery_blocked.clone()))?;
         self.hotplug.register(&self.registry)
     }
 
@@ -295,6 +302,14 @@ impl Metrics {
         for (state, count) in ["held_back", "recovering", "recovered"].into_iter().zip(counts) {
             self.dead_nodes.with_label_values(&[state]).set(i64::try_from(count).unwrap_or(i64::MAX));
         }
+    }
+
+    /// Returns the former value.
+    pub(crate) fn set_recovery_blocked(&self, is_blocked: bool) -> bool {
+        let gauge = self.recovery_blocked.with_label_values(&["unknown_host"]);
+        let was_blocked = gauge.get() != 0;
+        gauge.set(is_blocked.into());
+        was_blocked
     }
 
     pub(crate) fn appliance_connect(&self, ok: bool, took: Duration) {

@@ -1,5 +1,6 @@
 //! Ends the processes of pods that Kubernetes has replaced. kubelet has a pod's UID in the name of its cgroup.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::{fs, io};
 
@@ -7,6 +8,22 @@ use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::sysfs::names_in;
+
+pub(crate) const CGROUPS: &str = "/sys/fs/cgroup";
+
+/// Those of the pods that have a cgroup below `directory`. Until kubelet has removed it, kubelet may start the pod's containers again.
+pub(crate) fn with_cgroup(directory: &Path, pod_uids: &[String]) -> io::Result<BTreeSet<String>> {
+    let mut found = BTreeSet::new();
+    for name in names_in(directory)? {
+        let path = directory.join(&name);
+        if let Some(uid) = pods_in(&name).next() {
+            found.extend(pod_uids.contains(&uid).then_some(uid));
+        } else if fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
+            found.extend(with_cgroup(&path, pod_uids)?);
+        }
+    }
+    Ok(found)
+}
 
 /// Sends SIGKILL to the processes of these pods. Returns those that had not ended before.
 pub(crate) fn kill(pod_uids: &[String]) -> io::Result<Vec<i32>> {
@@ -66,5 +83,23 @@ mod tests {
             assert_eq!(Vec::from_iter(pods_in(&cgroups)), [uid], "{cgroups}");
         }
         assert_eq!(pods_in("0::/podruntime/kubelet\n1:cpu:/system.slice/podman.service\n").count(), 0);
+    }
+
+    #[test]
+    fn a_pod_is_left_until_its_last_cgroup_is_removed() {
+        let (root, uids) =
+            (tempfile::tempdir().unwrap(), [1, 2].map(|one| uuid::Uuid::from_u128(one).to_string()));
+        let [meant, other] = &uids;
+        fs::create_dir_all(root.path().join(format!("cpu/kubepods/pod{other}"))).unwrap();
+        fs::write(root.path().join("cpu/tasks"), "").unwrap();
+        let slice = format!("kubepods.slice/kubepods-pod{}.slice", meant.replace('-', "_"));
+        let cgroups =
+            [format!("cpu/kubepods/burstable/pod{meant}"), slice].map(|path| root.path().join(path));
+        cgroups.iter().for_each(|path| fs::create_dir_all(path).unwrap());
+        for path in cgroups {
+            assert_eq!(with_cgroup(root.path(), &uids[..1]).unwrap(), [meant.clone()].into());
+            fs::remove_dir(path).unwrap();
+        }
+        assert_eq!(with_cgroup(root.path(), &uids[..1]).unwrap(), [].into());
     }
 }

@@ -75,6 +75,8 @@ pub enum EventReason {
     RecoveryHeldBack,
     /// A node that was found dead has cleaned up.
     NodeReturned,
+    /// Recovery was turned off before the node had returned.
+    RecoveryAbandoned,
     /// The pod of a dead node was deleted.
     PodRecovered,
     /// The pod of a dead node is left alone.
@@ -101,6 +103,7 @@ impl EventReason {
             Self::NodeFoundDead => "NodeFoundDead",
             Self::RecoveryHeldBack => "RecoveryHeldBack",
             Self::NodeReturned => "NodeReturned",
+            Self::RecoveryAbandoned => "RecoveryAbandoned",
             Self::PodRecovered => "PodRecovered",
             Self::PodNotRecovered => "PodNotRecovered",
         }
@@ -117,6 +120,7 @@ impl EventReason {
             | Self::DuplicateNode
             | Self::NodeFoundDead
             | Self::RecoveryHeldBack
+            | Self::RecoveryAbandoned
             | Self::PodRecovered
             | Self::PodNotRecovered
             | Self::StorageAddressDiffers => "Warning",

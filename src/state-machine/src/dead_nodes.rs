@@ -41,7 +41,8 @@ impl fmt::Display for PodRef {
     }
 }
 
-/// Pods of one node that can only be recovered together, with all their volumes of this driver.
+/// Pods of one node that can only be recovered together, with all their volumes of this driver. A volume whose pods have ended or
+/// were deleted is a workload without pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Workload {
@@ -76,6 +77,9 @@ impl Recovery {
     }
 
     pub fn includes(&self, workload: &Workload) -> bool {
+        if workload.pods.is_empty() {
+            return self.workloads.values().any(|known| known.volumes.is_superset(&workload.volumes));
+        }
         workload.pods.iter().all(|pod| self.pods().any(|known| known == pod))
     }
 

@@ -121,7 +121,8 @@ pub(super) async fn in_migrations(cluster: &Cluster) -> Result<()> {
             running_on(cluster, SET, alive).await?;
             let events =
                 cluster.in_namespace(&["get", "events", "--field-selector=reason=PodNotRecovered"])?;
-            ensure!(events.contains("was migrating"), "{events}");
+            ensure!(events.contains("cut off, but") && events.contains("was migrating"), "{events}");
+            ensure!(!pods_on(cluster, VM, dead).await?.is_empty(), "the source's pod was deleted");
             kubevirt::switch_to_target(cluster, VM).await?;
         }
         let is_gone =
@@ -177,7 +178,7 @@ async fn settle(cluster: &Cluster, node: &str) -> Result<()> {
     cluster.all_ready()
 }
 
-fn set_link(node: &str, state: &str) -> Result<()> {
+pub(super) fn set_link(node: &str, state: &str) -> Result<()> {
     network::set_link(NODES.iter().position(|one| *one == node).context("no such node")?, state)
 }
 

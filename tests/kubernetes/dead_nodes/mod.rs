@@ -3,6 +3,7 @@
 //! A node dies by losing its network. The server's connections are simulated, as are the guests.
 
 mod deaths;
+mod false_alarms;
 mod policy;
 mod workloads;
 
@@ -23,28 +24,36 @@ const DEATHS: usize = 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scenario {
     Policy,
+    FalseAlarms,
     Migration,
-    /// This and the following ones are series of deaths.
+    /// This and the following ones are series of deaths. Here kubelet reports its volumes every 2 s; afterwards it has its default.
+    QuickKubelet,
     Follower,
     Leader,
     /// The driver recovers nothing, and the node gets the out-of-service taint as soon as it is not Ready.
     Alone,
-    /// With kubelet's default of 10 s between the reports of its volumes. Last, because the kubelets keep that.
-    SlowKubelet,
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Policy, Self::Migration, Self::Follower, Self::Leader, Self::Alone, Self::SlowKubelet];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Policy,
+        Self::FalseAlarms,
+        Self::Migration,
+        Self::QuickKubelet,
+        Self::Follower,
+        Self::Leader,
+        Self::Alone,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Policy => "policy",
+            Self::FalseAlarms => "false-alarms",
             Self::Migration => "migration",
+            Self::QuickKubelet => "quick-kubelet",
             Self::Follower => "follower",
             Self::Leader => "leader",
             Self::Alone => "kubernetes-alone",
-            Self::SlowKubelet => "default-kubelet",
         }
     }
 }
@@ -66,8 +75,9 @@ pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Re
         cluster.print(&format!("--- {}", scenario.name()));
         match scenario {
             Scenario::Policy => policy::run(cluster).await,
+            Scenario::FalseAlarms => false_alarms::run(cluster).await,
             Scenario::Migration => deaths::in_migrations(cluster).await,
-            Scenario::Follower | Scenario::Leader | Scenario::Alone | Scenario::SlowKubelet => {
+            Scenario::QuickKubelet | Scenario::Follower | Scenario::Leader | Scenario::Alone => {
                 series(cluster, scenario, deaths).await.map(|median| medians.push((scenario, median)))
             }
         }
@@ -94,7 +104,7 @@ pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Re
 async fn series(cluster: &mut Cluster, scenario: Scenario, deaths: usize) -> Result<[f64; 2]> {
     let is_alone = scenario == Scenario::Alone;
     cluster.kubectl(&["label", "--overwrite", "namespace", NAMESPACE, &format!("{SWITCH}={}", !is_alone)])?;
-    if scenario == Scenario::SlowKubelet {
+    if scenario != Scenario::QuickKubelet {
         cluster
             .machines
             .iter_mut()

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use state_machine::HostAddress;
+use tests::ctl::ctl_ok;
 use tests::kubernetes::{Kubelets, objects};
 use tests::requests::eventually_within;
 use tests::server;
@@ -81,15 +82,20 @@ pub(super) async fn wakes(lab: &mut VmLab, death: Death) -> Result<()> {
             write_random(lab, other, &volume.data()).await
         };
         let written = overwritten.await;
-        let was_tainted = !kubelets.taints(node).is_empty();
         death.set(lab, node, false).await?;
         kubelets.set_running(node, true);
         let written = written?;
+        until("the pod's process is killed", async || guest.ended(UID).await.is_ok_and(|how| how.is_some()))
+            .await?;
+        eventually_within(PROGRESS_MS, "the node waits for its kubelet", async || {
+            let nodes = ctl_ok(lab.cluster(), &["nodes"]).await?;
+            nodes.contains("has not removed the pod").then_some(()).context(nodes)
+        })
+        .await?;
+        let guest = lab.guest(node)?;
+        ensure!(!kubelets.taints(node).is_empty(), "the node has no taint, but the pod's cgroup");
+        guest.sh(&format!("rmdir /sys/fs/cgroup/kubepods/pod{UID}")).await?;
         until("the taint is removed", async || kubelets.taints(node).is_empty()).await?;
-        ensure!(
-            was_tainted && guest.ended(UID).await?.is_some(),
-            "the node has no taint, but the pod's process"
-        );
         ensure!(guest.ended(OTHER_UID).await?.is_none(), "another pod's process was killed");
         guest.kill(OTHER_UID).await?;
         writer.expect_failure().await?;

@@ -60,7 +60,11 @@ fn has(reply: &RecoverNodeReply, state: &str) -> bool {
 fn render(reply: &RecoverNodeReply) -> String {
     let mut table = Table::new(["POD", "STATE", "REASON"]);
     for pod in &reply.pods {
-        table.row([format!("{}/{}", pod.namespace, pod.name), pod.state.clone(), pod.reason.clone()]);
+        let name = match pod.name.as_str() {
+            "" => format!("none, volume {}", pod.volume_ids.join(" ")),
+            name => format!("{}/{name}", pod.namespace),
+        };
+        table.row([name, pod.state.clone(), pod.reason.clone()]);
     }
     let hint = if has(reply, "pending") {
         "The leader goes on with the pending pods; `nodes` shows how far it is.\n"

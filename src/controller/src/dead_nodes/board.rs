@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use observer::recovery::Choice;
 use observer::{Event, EventReason, Events, RECOVERY_TAINT, Subject};
-use state_machine::{Generation, NodeId, Recovery, State, Workload};
+use state_machine::{Generation, HostAddress, NodeId, Recovery, State, Workload};
 
 use crate::metrics::Metrics;
 
@@ -58,21 +58,35 @@ impl Board {
     }
 
     /// Forgets the nodes that are well again, and counts the others.
-    pub(super) fn update(&self, ledger: &State, is_suspect: impl Fn(&NodeId) -> bool) {
+    pub(super) fn update(
+        &self,
+        ledger: &State,
+        is_suspect: impl Fn(&NodeId) -> bool,
+        is_retired: impl Fn(&NodeId) -> bool,
+    ) {
         let mut all = self.notes();
         all.retain(|node, notes| {
             notes.held_back.take_if(|_| !is_suspect(node));
             is_suspect(node) || ledger.recovery(node).is_some()
         });
-        let recoveries = &ledger.dead_nodes().recoveries;
-        let recovered = recoveries.values().filter(|recovery| recovery.pending.is_empty()).count();
+        let recoveries =
+            Vec::from_iter(ledger.dead_nodes().recoveries.iter().filter(|(node, _)| !is_retired(node)));
+        let recovered = recoveries.iter().filter(|(_, recovery)| recovery.pending.is_empty()).count();
         let held_back = all.values().filter(|notes| notes.held_back.is_some()).count();
         self.metrics.dead_nodes([held_back, recoveries.len() - recovered, recovered]);
     }
 
     /// Only the leader shows anything.
     pub(super) fn clear(&self) {
-        self.update(&State::default(), |_| false);
+        self.update(&State::default(), |_| false, |_| false);
+        self.show_stranger(None);
+    }
+
+    pub(super) fn show_stranger(&self, stranger: Option<&HostAddress>) {
+        let was_blocked = self.metrics.set_recovery_blocked(stranger.is_some());
+        if let Some(address) = stranger.filter(|_| !was_blocked) {
+            tracing::warn!(%address, "no node can be recovered: the server has a connection from an address that is no node's");
+        }
     }
 
     pub(super) fn hold_back(&self, node: &NodeId, why: Option<String>) {
@@ -87,6 +101,14 @@ impl Board {
         let before = std::mem::replace(&mut self.notes().entry(node.clone()).or_default().delay, why.clone());
         if why.is_some() && why != before {
             tracing::warn!(%node, why, "a step of the recovery is repeated");
+        }
+    }
+
+    /// The pods are cut off, and cannot be deleted yet.
+    pub(super) fn kept(&self, node: &NodeId, workload: &Workload, why: &str) {
+        for pod in &workload.pods {
+            let message = format!("Node {node} is dead and cut off, but this pod is not deleted yet: {why}");
+            self.post(node, Subject::Pod(pod.clone()), EventReason::PodNotRecovered, why, message);
         }
     }
 
@@ -135,4 +157,14 @@ impl Board {
             self.events.post(Event { about, reason, message, key: key.to_owned() });
         }
     }
+}
+
+/// Without a [`Board`], which exists only while recovery is on.
+pub(super) fn abandoned(events: &Events, node: &NodeId, generation: Generation) {
+    let message = format!(
+        "Recovery was turned off before this node returned. Reboot the node, and then run `kubectl taint node {node} {RECOVERY_TAINT}-`"
+    );
+    tracing::warn!(%node, what = message, "recovery of a dead node");
+    let (about, key) = (Subject::Node(node.clone()), generation.to_string());
+    events.post(Event { about, reason: EventReason::RecoveryAbandoned, message, key });
 }

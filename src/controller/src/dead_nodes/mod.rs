@@ -20,12 +20,13 @@ use std::time::Duration;
 
 use backend::Backend;
 use observer::recovery::{Choice, Orchestrator};
+use observer::{Answer, Events};
 use replica::Replica;
 use state_machine::{Command, DeathProof, HostAddress, NodeId, Response, State};
 use tokio::sync::Notify;
 
 use crate::config::{RecoveryConfig, RecoveryMode};
-use crate::platform::{Platform, before};
+use crate::platform::{Observe, Platform, before};
 use crate::sessions::NodeSessions;
 pub(crate) use board::Board;
 
@@ -46,13 +47,13 @@ pub(crate) struct DeadNodes<P: Platform> {
 }
 
 /// Runs until the replica stops. `dead_nodes` is `None` if recovery is off.
-pub(crate) async fn run<P: Platform>(replica: Replica<P>, dead_nodes: Option<DeadNodes<P>>) {
+pub(crate) async fn run<P: Platform>(replica: Replica<P>, events: Events, dead_nodes: Option<DeadNodes<P>>) {
     let mut leadership = replica.watch_leadership();
     loop {
         let term = leadership.borrow_and_update().map(|leader| leader.term);
         let leading = async {
             if let Some(term) = term {
-                lead(&replica, dead_nodes.as_ref(), term).await;
+                lead(&replica, &events, dead_nodes.as_ref(), term).await;
             }
             std::future::pending().await
         };
@@ -65,11 +66,16 @@ pub(crate) async fn run<P: Platform>(replica: Replica<P>, dead_nodes: Option<Dea
     }
 }
 
-async fn lead<P: Platform>(replica: &Replica<P>, dead_nodes: Option<&DeadNodes<P>>, term: u64) {
+async fn lead<P: Platform>(
+    replica: &Replica<P>,
+    events: &Events,
+    dead_nodes: Option<&DeadNodes<P>>,
+    term: u64,
+) {
     match dead_nodes {
-        None => abandon_recoveries(replica, term).await,
+        None => abandon_recoveries(replica, events, term).await,
         Some(on) if on.config.mode == RecoveryMode::Report => {
-            abandon_recoveries(replica, term).await;
+            abandon_recoveries(replica, events, term).await;
             on.watch(term).await;
         }
         Some(on) => _ = futures::join!(on.watch(term), on.take_steps(term)),
@@ -77,13 +83,12 @@ async fn lead<P: Platform>(replica: &Replica<P>, dead_nodes: Option<&DeadNodes<P
 }
 
 /// Without the rights for its steps a recovery would never end, and its node would never get a volume again.
-async fn abandon_recoveries<P: Platform>(replica: &Replica<P>, term: u64) {
+async fn abandon_recoveries<P: Platform>(replica: &Replica<P>, events: &Events, term: u64) {
     let first = |ledger: &State| {
         Some((ledger.dead_nodes().recoveries.keys().next()?.clone(), ledger.last_generation()))
     };
     while let Some((node, up_to)) = replica.read_local(first) {
-        let taint = observer::RECOVERY_TAINT;
-        tracing::warn!(%node, taint, "recovery was turned off before this node returned; remove its taint by hand");
+        board::abandoned(events, &node, up_to);
         let ended = replica.propose_as_leader(term, Command::EndRecovery { node, up_to }).await;
         if !matches!(ended, Ok(Response::Done)) {
             P::sleep(ANSWER_TIMEOUT).await;
@@ -99,6 +104,12 @@ impl<P: Platform> DeadNodes<P> {
             Some(answer) => answer.map_err(|error| error.to_string()),
             None => Err(format!("no answer within {ANSWER_TIMEOUT:?}")),
         }
+    }
+
+    /// Whether the node was recovered and then deleted from Kubernetes. Its record stays, in case the machine joins again.
+    fn is_retired(&self, ledger: &State, node: &NodeId) -> bool {
+        ledger.recovery(node).is_some_and(|recovery| recovery.pending.is_empty())
+            && matches!(self.observer.node(node), Answer::Absent)
     }
 
     /// Whether the server has a connection from one of the node's addresses now.
@@ -117,7 +128,10 @@ impl<P: Platform> DeadNodes<P> {
 
     /// The node's workloads that are not recovered yet, with the obstacles that Kubernetes and the ledger show.
     pub(crate) async fn choices(&self, node: &NodeId, proof: &DeathProof) -> Result<Vec<Choice>, String> {
-        let mut choices = self.orchestrator.workloads(node).await?;
+        let attached = self.replica.read_local(|ledger| {
+            ledger.volumes().attached_to(node).map(|volume| volume.id.clone()).collect()
+        });
+        let mut choices = self.orchestrator.workloads(node, &attached).await?;
         self.replica.read_local(|ledger| {
             choices.retain(|choice| {
                 ledger.recovery(node).is_none_or(|recovery| !recovery.includes(&choice.workload))

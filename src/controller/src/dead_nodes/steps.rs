@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use observer::Answer;
-use state_machine::{Command, Generation, NodeId, Recovery, State, Workload};
+use state_machine::{Command, Generation, NodeId, State, Workload};
 
 use super::{ANSWER_TIMEOUT, DeadNodes};
-use crate::platform::{Observe, Platform, before};
+use crate::platform::{Platform, before};
 
 /// Between two passes while a cut is awaited.
 const CUT_POLL: Duration = Duration::from_millis(100);
@@ -28,7 +27,9 @@ impl<P: Platform> DeadNodes<P> {
     /// Returns the pause before the next one.
     async fn pass(&self, term: u64) -> Duration {
         let tainted = self.orchestrator.tainted_nodes();
-        if tainted.is_empty() && self.replica.read_local(|ledger| ledger.dead_nodes().recoveries.is_empty()) {
+        let is_idle =
+            |ledger: &State| ledger.dead_nodes().recoveries.keys().all(|node| self.is_retired(ledger, node));
+        if tainted.is_empty() && self.replica.read_local(is_idle) {
             return PAUSE;
         }
         // With a quorum: a deposed leader would remove its successor's taints.
@@ -36,9 +37,11 @@ impl<P: Platform> DeadNodes<P> {
             return PAUSE;
         };
         let mut pause = PAUSE;
-        for (node, recovery) in &ledger.dead_nodes().recoveries {
+        for (node, recovery) in
+            ledger.dead_nodes().recoveries.iter().filter(|(node, _)| !self.is_retired(&ledger, node))
+        {
             self.board.found_dead(node, recovery);
-            let result = self.advance(term, &ledger, node, recovery, tainted.contains(node)).await;
+            let result = self.advance(term, &ledger, node, tainted.contains(node)).await;
             if result.is_ok() && !recovery.pending.is_empty() {
                 pause = CUT_POLL;
             }
@@ -59,13 +62,8 @@ impl<P: Platform> DeadNodes<P> {
         term: u64,
         ledger: &State,
         node: &NodeId,
-        recovery: &Recovery,
         is_tainted: bool,
     ) -> Result<(), String> {
-        // A node that was deleted from Kubernetes will not clean up.
-        if let (Some(up_to), Answer::Absent) = (recovery.awaited_clean_up(), self.observer.node(node)) {
-            return self.propose(term, Command::EndRecovery { node: node.clone(), up_to }).await;
-        }
         // Kubernetes takes the node for Ready much longer, and would schedule the new pods there.
         if !is_tainted {
             self.orchestrator.set_taint(node, true).await?;
@@ -87,7 +85,10 @@ impl<P: Platform> DeadNodes<P> {
         generation: Generation,
         workload: &Workload,
     ) -> Result<(), String> {
-        self.orchestrator.release(node, workload).await?;
+        self.orchestrator
+            .release(node, workload)
+            .await
+            .inspect_err(|why| self.board.kept(node, workload, why))?;
         self.board.released(node, workload);
         self.propose(term, Command::WorkloadReleased { node: node.clone(), generation }).await
     }

@@ -200,3 +200,12 @@ fn a_node_that_ran_on_without_its_control_network_gets_time_to_reconnect() {
     assert_eq!(scene.run(RENEWAL, DEAD), Verdict::Alive);
     assert_eq!(scene.run(MINUTE, DEAD), Verdict::Dead);
 }
+
+#[test]
+fn an_unknown_host_is_reported_before_a_node_dies_unless_it_is_only_new() {
+    let mut scene = Scene::healthy(0);
+    for (rounds, storage, expected) in [(4, "abcx", None), (MINUTE, "abcx", Some("x")), (1, "abc", None)] {
+        scene.run(rounds, Heard { storage: Some(storage), ..ALL });
+        assert_eq!(scene.witnesses.lasting_stranger().map(HostAddress::as_str), expected);
+    }
+}

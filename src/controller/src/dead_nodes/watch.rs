@@ -56,8 +56,10 @@ impl<P: Platform> DeadNodes<P> {
             commands
                 .extend(peers.as_ref().ok().and_then(|peers| new_addresses(&ledger, node, answers, peers)));
         }
-        let suspects = witnesses.suspects(&ledger);
-        self.board.update(&ledger, |node| suspects.contains_key(node));
+        let mut suspects = witnesses.suspects(&ledger);
+        suspects.retain(|node, _| !self.is_retired(&ledger, node));
+        self.board.update(&ledger, |node| suspects.contains_key(node), |node| self.is_retired(&ledger, node));
+        self.board.show_stranger(witnesses.lasting_stranger());
         if suspects.values().min().is_some_and(|rounds| *rounds < URGENT_ROUNDS || rounds % LATER_ROUNDS == 0)
         {
             self.examine(term, &ledger, witnesses, suspects.into_keys().collect()).await;

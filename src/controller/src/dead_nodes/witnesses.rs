@@ -21,6 +21,8 @@ const DISCONNECTED_ROUNDS: u32 = 2;
 const RECONNECT_ROUNDS: u32 = 40;
 /// The server notices a death within 10 s. A connection that outlasts the session by this much was a living node's.
 const OUTLIVED_ROUNDS: u32 = 30;
+/// A node reports a new address within a few rounds.
+const STRANGER_ROUNDS: u32 = 20;
 /// kubelet renews its Lease every 10 s, and adds up to 4 % at random.
 const LEASE_SILENCE: Duration = Duration::from_secs(11);
 /// A node that fell silent this much earlier is no part of the same failure. It may be off for maintenance.
@@ -59,6 +61,8 @@ pub(super) struct Witnesses {
     server_failure: Option<String>,
     /// An address in that list that is not known to be a node's.
     stranger: Option<HostAddress>,
+    /// Lists in a row with such an address.
+    stranger_rounds: u32,
 }
 
 impl Witnesses {
@@ -70,6 +74,7 @@ impl Witnesses {
         peers: &Result<BTreeSet<HostAddress>, String>,
     ) {
         self.stranger = peers.as_ref().ok().and_then(|peers| stranger(ledger, peers));
+        self.stranger_rounds = self.stranger.as_ref().map_or(0, |_| self.stranger_rounds.saturating_add(1));
         self.server_failure = peers.as_ref().err().cloned();
         for node in ledger.nodes().keys() {
             let signs = self.nodes.entry(node.clone()).or_default();
@@ -82,6 +87,11 @@ impl Witnesses {
                 Ok(_) => (signs.was_connected, signs.disconnected_rounds.saturating_add(1)),
             };
         }
+    }
+
+    /// An address that would hold back the recovery of any node.
+    pub(super) fn lasting_stranger(&self) -> Option<&HostAddress> {
+        self.stranger.as_ref().filter(|_| self.stranger_rounds >= STRANGER_ROUNDS)
     }
 
     fn signs(&self, node: &NodeId) -> Signs {

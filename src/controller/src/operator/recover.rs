@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use proto::operator::v1::{RecoverNodeReply, RecoverNodeRequest, RecoveredPod};
-use state_machine::{DeathProof, NodeId, State, Workload};
+use state_machine::{DeathProof, NodeId, PodRef, State, Workload};
 use tonic::Status;
 
 use super::detach::check_node;
@@ -77,11 +77,20 @@ fn check_disconnected(node: &NodeId, is_connected: Result<bool, String>) -> Resu
     Err(Status::failed_precondition(format!("{why}; nothing was changed")))
 }
 
-fn messages(workload: &Workload, state: &str, reason: &str) -> impl Iterator<Item = RecoveredPod> {
-    workload.pods.iter().map(|pod| RecoveredPod {
-        namespace: pod.namespace.clone(),
-        name: pod.name.clone(),
+fn messages(workload: &Workload, state: &str, reason: &str) -> Vec<RecoveredPod> {
+    let common = RecoveredPod {
         state: state.to_owned(),
         reason: reason.to_owned(),
-    })
+        volume_ids: workload.volumes.iter().map(ToString::to_string).collect(),
+        ..RecoveredPod::default()
+    };
+    if workload.pods.is_empty() {
+        return vec![common];
+    }
+    let message = |pod: &PodRef| RecoveredPod {
+        namespace: pod.namespace.clone(),
+        name: pod.name.clone(),
+        ..common.clone()
+    };
+    workload.pods.iter().map(message).collect()
 }

@@ -1,5 +1,6 @@
 //! Answers the leader's probes, and cleans up after this node was found dead (`docs/design.md`, "Dead nodes").
 
+use std::path::Path;
 use std::sync::Arc;
 
 use proto::node::v1::{CleanUp, CleanUpResult, Cut, NodeReport, Probe};
@@ -58,9 +59,13 @@ impl Probes {
         if !self.may_end_pods {
             return Err("its plugin does not have the setting `recovery`".to_owned());
         }
-        let killed =
-            spawn_blocking(move || pod_processes::kill(&pod_uids)).await.map_err(std::io::Error::other);
-        let running =
+        let kill = move || {
+            // In this order, no process can have started unnoticed.
+            let left = pod_processes::with_cgroup(Path::new(pod_processes::CGROUPS), &pod_uids)?;
+            Ok((left, pod_processes::kill(&pod_uids)?))
+        };
+        let killed = spawn_blocking(kill).await.map_err(std::io::Error::other);
+        let (left, running) =
             killed.flatten().map_err(|error| format!("cannot end the processes of its pods: {error}"))?;
         let fabric = &self.volumes.fabric;
         for connection in fabric.export_connections().await.map_err(|error| error.to_string())? {
@@ -70,10 +75,11 @@ impl Probes {
                 fabric.disconnect_export(&connection).await.map_err(|error| error.to_string())?;
             }
         }
-        if running.is_empty() {
-            return Ok(());
+        if !running.is_empty() {
+            tracing::warn!(?running, "this node was found dead; killed the processes of its replaced pods");
+            return Err(format!("the processes {running:?} were killed, and have not ended yet"));
         }
-        tracing::warn!(?running, "this node was found dead; killed the processes of its replaced pods");
-        Err(format!("the processes {running:?} were killed, and have not ended yet"))
+        left.first()
+            .map_or(Ok(()), |uid| Err(format!("its kubelet has not removed the pod with the UID {uid} yet")))
     }
 }

@@ -65,18 +65,19 @@ impl Index {
             .collect()
     }
 
-    /// The driver's volumes, by the namespace and the name of their existing claims, in these namespaces.
+    /// The driver's volumes, by the namespace and the name of their existing claims: those in these namespaces, and those in `also`.
     pub(crate) fn volumes_by_claim(
         &self,
         namespaces: &BTreeSet<&str>,
+        also: &BTreeSet<VolumeId>,
     ) -> Result<BTreeMap<Key, VolumeId>, UnknownReason> {
         let claims = self.claims.current()?;
         let bound = |volume: &VolumeFact| {
-            let claim =
-                volume.claim.as_ref().filter(|claim| namespaces.contains(claim.namespace.as_str()))?;
+            let (id, claim) = (VolumeId::parse(&volume.handle).ok()?, volume.claim.as_ref()?);
+            (namespaces.contains(claim.namespace.as_str()) || also.contains(&id)).then_some(())?;
             let key = (claim.namespace.clone(), claim.name.clone());
             claims.get(&key).filter(|existing| claim.uid.as_ref() == Some(&existing.uid))?;
-            Some((key, VolumeId::parse(&volume.handle).ok()?))
+            Some((key, id))
         };
         Ok(self.volumes.current()?.values().filter_map(bound).collect())
     }

@@ -57,6 +57,11 @@ impl JsonApi {
         items.ok_or_else(|| format!("GET {collection}: the answer is not a list"))
     }
 
+    /// `Null` if there is no such pod.
+    pub(super) async fn pod(&self, namespace: &str, name: &str) -> Result<Value, String> {
+        self.get(&format!("/api/v1/namespaces/{namespace}/pods"), name).await
+    }
+
     /// Spares a later pod of the same name, as a StatefulSet creates.
     pub(super) async fn delete_pod(&self, pod: &PodRef) -> Result<(), String> {
         let only_this = Preconditions { uid: Some(pod.uid.clone()), resource_version: None };

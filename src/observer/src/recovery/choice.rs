@@ -30,7 +30,7 @@ pub(super) struct PodFacts {
     /// Only of a virt-launcher, like the following ones.
     pub(super) vmi: Value,
     pub(super) vm: Value,
-    /// Of the VMI's last migration.
+    /// Of the VMI's last migration. Only [`Self::possible_successor`] needs it.
     pub(super) target_pod: Value,
 }
 
@@ -39,7 +39,7 @@ pub(super) fn controller_of(object: &Value) -> &Value {
     owners.iter().find(|owner| owner["controller"] == true).unwrap_or(&Value::Null)
 }
 
-/// The node's pods with volumes of this driver. Those that share one are a group, and so is a VM's pod with its hotplug pods.
+/// The node's pods that may have volumes of this driver. Those that share one are a group, and so is a VM's pod with its hotplug pods.
 pub(super) fn groups<'a>(node: &NodeId, pods: &'a [Value], volumes: &Volumes) -> Vec<Vec<&'a Value>> {
     let mut groups: Vec<(BTreeSet<&str>, Vec<&Value>)> = Vec::new();
     for pod in pods.iter().filter(|pod| pod["spec"]["nodeName"] == node.as_str() && !has_ended(pod)) {
@@ -53,7 +53,9 @@ pub(super) fn groups<'a>(node: &NodeId, pods: &'a [Value], volumes: &Volumes) ->
         groups.push(group);
     }
     let groups = groups.into_iter().map(|(_, pods)| pods);
-    groups.filter(|pods| pods.iter().any(|pod| own_volumes(pod, volumes).next().is_some())).collect()
+    // Only its VMI knows all hotplugged disks of a VM.
+    let matters = |pod: &&Value| is_launcher(pod) || own_volumes(pod, volumes).next().is_some();
+    groups.filter(|pods| pods.iter().any(matters)).collect()
 }
 
 /// A cut ends the I/O of a whole group, so one pod's obstacle holds for all.
@@ -78,6 +80,25 @@ pub(super) fn choose(group: &[PodFacts], volumes: &Volumes) -> Choice {
         }
     }
     choice
+}
+
+/// The `attached` volumes that none of the `choices` has, each with its claim.
+pub(super) fn without_pods<'a>(
+    attached: &BTreeSet<VolumeId>,
+    choices: &[Choice],
+    volumes: &'a Volumes,
+) -> Vec<(&'a Key, &'a VolumeId)> {
+    let needed = BTreeSet::from_iter(choices.iter().flat_map(|choice| &choice.workload.volumes));
+    volumes.iter().filter(|(_, id)| attached.contains(id) && !needed.contains(id)).collect()
+}
+
+/// Its pod has ended or was deleted by force, and the next one would wait for the dead node's kubelet.
+pub(super) fn choose_without_pod(volume: &VolumeId, claim: &Key, namespace: Value) -> Choice {
+    let opt_out = PodFacts { namespace, ..PodFacts::default() }.opt_out();
+    Choice {
+        workload: Workload { volumes: [volume.clone()].into(), ..Workload::default() },
+        obstacle: opt_out.map(|why| format!("claim {}/{} {why}", claim.0, claim.1)),
+    }
 }
 
 impl PodFacts {
@@ -129,17 +150,9 @@ impl PodFacts {
     }
 
     fn obstacle_of_vm(&self) -> Option<String> {
-        let (node, status) = (text(&self.pod["spec"]["nodeName"]), &self.vmi["status"]);
-        if ![node, ""].contains(&text(&status["nodeName"])) {
+        if self.is_elsewhere(&self.vmi["status"]["nodeName"]) {
             // The side of a migration without the guest. KubeVirt ends a VMI only if the pod on the VMI's own node goes.
             return None;
-        }
-        let migration = &status["migrationState"];
-        let target = text(&migration["targetNode"]);
-        if ![node, ""].contains(&target) && migration["failed"] != true && !has_ended(&self.target_pod) {
-            return Some(format!(
-                "was migrating its VM to {target}, which may have the guest by now; the migration has to end first"
-            ));
         }
         let spec = &self.vm["spec"];
         let restarts = ["Always", "RerunOnFailure"].contains(&text(&spec["runStrategy"]))
@@ -147,6 +160,28 @@ impl PodFacts {
             || controller_of(&self.vmi)["kind"] == "VirtualMachineInstanceReplicaSet";
         (!restarts).then(|| "has no VirtualMachine with the runStrategy Always or RerunOnFailure".to_owned())
     }
+
+    /// The node that may have taken over the guest before KubeVirt has noticed. Deleting this pod would end the guest there.
+    pub(super) fn possible_successor(&self) -> Option<&str> {
+        let migration = &self.vmi["status"]["migrationState"];
+        // Only the source reports that a begun migration has failed.
+        let is_target_gone =
+            has_ended(&self.target_pod) || self.target_pod.is_null() && migration["targetPod"].is_string();
+        let is_open = !self.is_elsewhere(&self.vmi["status"]["nodeName"])
+            && self.is_elsewhere(&migration["targetNode"])
+            && migration["failed"] != true
+            && !is_target_gone;
+        is_open.then(|| text(&migration["targetNode"]))
+    }
+
+    /// Whether this is the name of another node than the pod's.
+    fn is_elsewhere(&self, node: &Value) -> bool {
+        !["", text(&self.pod["spec"]["nodeName"])].contains(&text(node))
+    }
+}
+
+fn is_launcher(pod: &Value) -> bool {
+    controller_of(pod)["kind"] == VMI
 }
 
 fn has_ended(pod: &Value) -> bool {

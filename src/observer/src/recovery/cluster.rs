@@ -7,12 +7,12 @@ use futures::future::try_join_all;
 use kube::Client;
 use kube::api::ListParams;
 use serde_json::{Value, json};
-use state_machine::{NodeId, Workload};
+use state_machine::{NodeId, PodRef, VolumeId, Workload};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::api::{JsonApi, text};
-use super::choice::{PodFacts, VM, VMI, choose, controller_of, groups};
+use super::choice::{PodFacts, VM, VMI, choose, choose_without_pod, controller_of, groups, without_pods};
 use super::leases::Leases;
 use super::{Choice, LeaseAges, Orchestrator};
 use crate::objects::RECOVERY_TAINT;
@@ -20,6 +20,7 @@ use crate::watch::Observer;
 
 /// Workloads whose objects are read at the same time.
 const CONCURRENT_WORKLOADS: usize = 16;
+const NAMESPACES: &str = "/api/v1/namespaces";
 
 pub struct Cluster {
     api: JsonApi,
@@ -41,17 +42,30 @@ impl Cluster {
     async fn facts_of(&self, pods: &[&Value]) -> Result<Vec<PodFacts>, String> {
         let mut facts = Vec::new();
         for &pod in pods {
-            let name = text(&pod["metadata"]["namespace"]);
-            let namespace = self.api.get("/api/v1/namespaces", name).await?;
+            let namespace = self.api.get(NAMESPACES, text(&pod["metadata"]["namespace"])).await?;
             let vmi = self.kubevirt_owner(pod, VMI).await?;
             let vm = self.kubevirt_owner(&vmi, VM).await?;
-            let target_pod = match text(&vmi["status"]["migrationState"]["targetPod"]) {
-                "" => Value::Null,
-                target => self.api.get(&format!("/api/v1/namespaces/{name}/pods"), target).await?,
-            };
-            facts.push(PodFacts { pod: pod.clone(), namespace, vmi, vm, target_pod });
+            facts.push(PodFacts { pod: pod.clone(), namespace, vmi, vm, ..PodFacts::default() });
         }
         Ok(facts)
+    }
+
+    async fn check_no_successor(&self, meant: &PodRef) -> Result<(), String> {
+        let pod = self.api.pod(&meant.namespace, &meant.name).await?;
+        if pod["metadata"]["uid"] != meant.uid {
+            return Ok(());
+        }
+        let vmi = self.kubevirt_owner(&pod, VMI).await?;
+        let target_pod = match vmi["status"]["migrationState"]["targetPod"].as_str() {
+            Some(name) => self.api.pod(&meant.namespace, name).await?,
+            None => Value::Null,
+        };
+        PodFacts { pod, vmi, target_pod, ..PodFacts::default() }.possible_successor().map_or(Ok(()), |target| {
+            Err(format!(
+                "pod {meant} was migrating its VM to {target}, which may have the guest by now; the pod is deleted once the \
+                 migration has ended"
+            ))
+        })
     }
 
     /// The object's controller; `Null` if that is of another kind, or gone.
@@ -74,15 +88,20 @@ impl Orchestrator for Cluster {
         self.leases.ages(&self.api).await
     }
 
-    async fn workloads(&self, node: &NodeId) -> Result<Vec<Choice>, String> {
+    async fn workloads(&self, node: &NodeId, attached: &BTreeSet<VolumeId>) -> Result<Vec<Choice>, String> {
         let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
         let pods = self.api.list("/api/v1/pods", &on_node).await?;
         let namespaces = pods.iter().map(|pod| text(&pod["metadata"]["namespace"])).collect();
-        let volumes = self.observer.index().volumes_by_claim(&namespaces).map_err(|why| why.to_string())?;
+        let volumes =
+            self.observer.index().volumes_by_claim(&namespaces, attached).map_err(|why| why.to_string())?;
         let mut choices = Vec::new();
         for some in groups(node, &pods, &volumes).chunks(CONCURRENT_WORKLOADS) {
             let facts = try_join_all(Vec::from_iter(some.iter().map(|group| self.facts_of(group)))).await?;
             choices.extend(facts.iter().map(|group| choose(group, &volumes)));
+        }
+        choices.retain(|choice| !choice.workload.volumes.is_empty());
+        for (claim, volume) in without_pods(attached, &choices, &volumes) {
+            choices.push(choose_without_pod(volume, claim, self.api.get(NAMESPACES, &claim.0).await?));
         }
         Ok(choices)
     }
@@ -105,6 +124,7 @@ impl Orchestrator for Cluster {
     /// Kubernetes deletes a VolumeAttachment as soon as no pod needs it and the node's status does not have it in use. It would
     /// notice the deletion of that object only at its next check, and the out-of-service taint would free other drivers' volumes.
     async fn release(&self, node: &NodeId, workload: &Workload) -> Result<(), String> {
+        try_join_all(Vec::from_iter(workload.pods.iter().map(|pod| self.check_no_successor(pod)))).await?;
         try_join_all(Vec::from_iter(workload.pods.iter().map(|pod| self.api.delete_pod(pod)))).await?;
         let cut = Vec::from_iter(
             workload.volumes.iter().map(|id| json!(format!("kubernetes.io/csi/{}^{id}", self.driver))),

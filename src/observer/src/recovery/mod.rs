@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use state_machine::{NodeId, Workload};
+use state_machine::{NodeId, VolumeId, Workload};
 
 pub use cluster::Cluster;
 
@@ -37,8 +37,8 @@ pub trait Orchestrator: Send + Sync {
     /// Asks the API server now.
     async fn lease_ages(&self) -> Result<LeaseAges, String>;
 
-    /// The node's workloads that have a volume of this driver.
-    async fn workloads(&self, node: &NodeId) -> Result<Vec<Choice>, String>;
+    /// The node's workloads that have a volume of this driver, and one for each `attached` volume that no pod there needs.
+    async fn workloads(&self, node: &NodeId, attached: &BTreeSet<VolumeId>) -> Result<Vec<Choice>, String>;
 
     /// From a watch, which may lag.
     fn tainted_nodes(&self) -> BTreeSet<NodeId>;
@@ -47,5 +47,6 @@ pub trait Orchestrator: Send + Sync {
     async fn set_taint(&self, node: &NodeId, is_tainted: bool) -> Result<(), String>;
 
     /// Deletes the pods without waiting for their kubelet, and makes Kubernetes detach the volumes without waiting for it.
+    /// Fails while one of the pods is the source of a migration whose target may have the guest.
     async fn release(&self, node: &NodeId, workload: &Workload) -> Result<(), String>;
 }

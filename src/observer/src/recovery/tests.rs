@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use state_machine::{NodeId, VolumeId};
 use testkit::objects::{NAMESPACE, launcher, pod_of, vmi};
 
-use super::choice::{PodFacts, SWITCH, Volumes, choose, groups};
+use super::choice::{PodFacts, SWITCH, Volumes, choose, choose_without_pod, groups, without_pods};
 
 fn volumes() -> Volumes {
     ["one", "two", "three"]
@@ -83,12 +83,19 @@ fn a_writable_volume_of_another_driver_keeps_the_pod() {
 fn the_source_of_a_migration_stays_while_the_target_may_have_the_guest() {
     let mut source = of_vm("dead", "Always");
     source.vmi["status"]["migrationState"] = json!({"targetNode": "alive"});
-    for (phase, obstacle) in [("Running", "migrating"), ("Failed", ""), ("", "migrating")] {
+    assert_eq!(source.possible_successor(), Some("alive"), "the target's pod is unknown");
+    source.vmi["status"]["migrationState"]["targetPod"] = json!("target");
+    assert_eq!(source.possible_successor(), None, "the target's pod was deleted");
+    for (phase, successor) in [("Running", Some("alive")), ("Failed", None), ("", Some("alive"))] {
         source.target_pod = json!({"status": {"phase": phase}});
-        expect(&source, obstacle);
+        assert_eq!(source.possible_successor(), successor, "{phase}");
     }
-    source.vmi["status"]["migrationState"]["failed"] = json!(true);
+    // The cuts do not wait.
     expect(&source, "");
+    let (mut failed, mut switched) = (source.clone(), source);
+    failed.vmi["status"]["migrationState"]["failed"] = json!(true);
+    switched.vmi["status"]["nodeName"] = json!("alive");
+    assert_eq!([failed.possible_successor(), switched.possible_successor()], [None, None]);
     // A dead target, or a source that the guest has left, needs no restart.
     expect(&of_vm("alive", "Manual"), "");
 }
@@ -130,4 +137,17 @@ fn a_hotplugged_disk_counts_without_its_pod() {
     assert_eq!(choose(std::slice::from_ref(&facts), &volumes()).workload.volumes.len(), 3);
     facts.vmi["spec"]["volumes"][0]["dataVolume"]["name"] = json!("foreign");
     expect(&facts, "claim foreign");
+    let only_hotplugged = [launcher("launcher", "web", "dead", &[])];
+    assert_eq!(groups(&NodeId::parse("dead").unwrap(), &only_hotplugged, &volumes()).len(), 1);
+}
+
+#[test]
+fn an_attached_volume_that_no_pod_needs_is_recovered_unless_its_namespace_opts_out() {
+    let (volumes, attached) = (volumes(), ["one", "two", "unclaimed"].map(|id| VolumeId::parse(id).unwrap()));
+    let left_alone = choose(&[of_kind("Job")], &volumes);
+    let [(claim, volume)] = without_pods(&attached.into(), &[left_alone], &volumes)[..] else { panic!() };
+    assert_eq!(volume.as_str(), "two");
+    assert_eq!(choose_without_pod(volume, claim, json!({})).obstacle, None);
+    let opted_out = json!({"metadata": {"labels": {SWITCH: "false"}}});
+    assert!(choose_without_pod(volume, claim, opted_out).obstacle.unwrap().contains("two has opted out"));
 }

@@ -163,6 +163,19 @@ mod tests {
     }
 
     #[test]
+    fn a_volume_without_a_pod_is_cut_once_also_in_a_recovery_that_has_begun() {
+        let mut ledger = with_server();
+        publish_other(&mut ledger).generation();
+        ledger.apply(recover(&ledger, "db", &[V])).generation();
+        let workload = Workload { volumes: [volume(W)].into(), ..Workload::default() };
+        let proof = DeathProof::Operator { name: "admin".to_owned() };
+        let command = Command::RecoverWorkload { node: node("a"), workload, proof };
+        ledger.apply(command.clone()).generation();
+        assert!(ledger.state.is_being_cut(&volume(W), &node("a")));
+        assert_eq!(ledger.apply(command), Response::Done);
+    }
+
+    #[test]
     fn a_node_gets_no_volume_until_it_has_cleaned_up_after_the_last_decision() {
         let mut ledger = with_server();
         for up_to in ["one", "two"].map(|pod| ledger.apply(recover(&ledger, pod, &[V])).generation()) {

@@ -13,7 +13,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -136,11 +136,12 @@ impl Tree {
         Ok(Some(NvmeController { name, host_nqn, nqn, state }))
     }
 
-    /// The address from which it is connected. Linux shows that from 6.1 on.
+    /// The address from which it is connected. Linux shows that from 6.1 on; before that, the route to the server decides.
     pub(super) fn source_address(&self, controller: &NvmeController) -> io::Result<Option<String>> {
         let text = read_if_there(&self.directory_of(controller).join("address"))?.unwrap_or_default();
-        let source =
-            text.split(',').find_map(|pair| pair.trim().strip_prefix("src_addr=")?.parse::<IpAddr>().ok());
+        let value =
+            |key| text.split(',').find_map(|pair| pair.trim().strip_prefix(key)?.parse::<IpAddr>().ok());
+        let source = value("src_addr=").or_else(|| source_of_route(value("traddr=")?).ok());
         Ok(source.map(|address| address.to_canonical().to_string()))
     }
 
@@ -273,6 +274,14 @@ fn head_of_path(name: &str) -> Option<String> {
     let (controller, namespace) = rest.split_once('n')?;
     let all = [subsystem, controller, namespace].into_iter().all(is_digits);
     all.then(|| format!("nvme{subsystem}n{namespace}"))
+}
+
+/// Connecting a UDP socket chooses the route, and sends nothing.
+fn source_of_route(to: IpAddr) -> io::Result<IpAddr> {
+    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.connect((to, 1))?;
+    Ok(socket.local_addr()?.ip())
 }
 
 fn is_digits(text: &str) -> bool {

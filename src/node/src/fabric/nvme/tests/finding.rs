@@ -218,3 +218,13 @@ async fn devices_are_looked_up_by_number() {
     fs::remove_dir_all(fixture.machine.path("sys/dev")).unwrap();
     assert!(exists(259, 0).await.is_err());
 }
+
+#[test]
+fn the_source_address_is_that_of_the_route_on_a_kernel_that_does_not_show_it() {
+    let fixture = Fixture::new();
+    add_controller(&fixture.machine, "nvme0", &nqn(), HOST, "live");
+    let addresses = || Vec::from_iter(fixture.fabric.source_addresses(&NodeId::parse("a").unwrap()).unwrap());
+    assert_eq!(addresses(), ["10.0.0.5"]);
+    fixture.machine.write("sys/class/nvme/nvme0/address", "traddr=127.0.0.77,trsvcid=4420\n");
+    assert_eq!(addresses(), ["127.0.0.1"]);
+}
