@@ -39,6 +39,7 @@
 //! - `topology`: an appliance that not every node can reach, and StorageClass parameters
 
 mod appliance;
+mod block_lists;
 mod browser;
 mod certificates;
 mod clones;

@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use crate::linux::cluster;
 use crate::recover::lose_everything;
 
-fn file(lab: &Lab, volume: &str) -> Result<File> {
+pub(crate) fn file(lab: &Lab, volume: &str) -> Result<File> {
     let path = lab.server_config().directory.join(format!("storage-pool/rds-csi/{volume}.img"));
     Ok(File::options().read(true).write(true).open(path)?)
 }
@@ -43,7 +43,7 @@ async fn expect_restores(lab: &Lab, csi: &Csi, snapshot: &str, mark: &str) -> Re
     retry("delete", || csi.delete(delete(&volume.volume_id))).await.map(drop)
 }
 
-fn expect_refused<T: Debug>(answer: Result<T, Status>, code: Code, words: &str) -> Result<()> {
+pub(crate) fn expect_refused<T: Debug>(answer: Result<T, Status>, code: Code, words: &str) -> Result<()> {
     ensure!(
         answer.as_ref().is_err_and(|status| status.code() == code && status.message().contains(words)),
         "{answer:?}"

@@ -23,6 +23,7 @@ mod api_server;
 mod appliance;
 mod broken;
 mod build;
+mod changed_blocks;
 mod chart;
 mod custom;
 mod ledger;

@@ -75,7 +75,7 @@ pub(crate) fn fio(directory: &Path) -> Result<PathBuf> {
 }
 
 /// An image with one static program.
-fn program(directory: &Path, reference: &str, program: &Path) -> Result<PathBuf> {
+pub(crate) fn program(directory: &Path, reference: &str, program: &Path) -> Result<PathBuf> {
     let name = program.file_name().context("a program without a name")?;
     let root = directory.join("root");
     fs::create_dir_all(&root)?;

@@ -9,15 +9,17 @@ use serde_json::json;
 use tests::tools;
 
 use crate::cluster::{Cluster, create_appliance_keys};
-use crate::program::{Program, run as run_command, tree};
-use crate::{driver, images, network};
+use crate::program::{Program, built, run as run_command, tree};
+use crate::{changed_blocks, driver, images, network};
 
 const SSH_PORT: u16 = 2223;
 
 pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
     cluster.helm_uninstall()?;
     cluster.empty_ledgers()?;
-    install(cluster, &[])?;
+    cluster.apply_file(&built("snapshot-metadata-crd.yaml")?)?;
+    install(cluster, &["snapshots.changedBlocks=true"])?;
+    changed_blocks::run(cluster).await?;
     cluster.run_page("docs/snapshots.md")?;
     bench_preallocated(cluster)?;
     cluster.all_deleted().await

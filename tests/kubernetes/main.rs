@@ -12,6 +12,7 @@
 mod api;
 mod attachments;
 mod authority;
+mod changed_blocks;
 mod check;
 mod cluster;
 mod control_plane;

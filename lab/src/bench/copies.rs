@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,11 +14,12 @@ use clap::Args;
 use rustix::fs::{IFlags, OFlags, ioctl_getflags, ioctl_setflags};
 use state_machine::{AppliancePath, ByteSize, CopySource, Nqn, SnapshotId, VolumeId};
 use storage_server::{Change, Pool, ServerConfig};
+use tempfile::TempDir;
 
 use super::samples::Samples;
 
-const BLOCK_BYTES: usize = 4096;
-const FILL_BYTES: usize = 8 << 20;
+pub(super) const BLOCK_BYTES: usize = 4096;
+pub(super) const FILL_BYTES: usize = 8 << 20;
 const ROUNDS: usize = 5;
 
 /// About 1,000 writes a second.
@@ -39,29 +40,18 @@ pub(super) struct CopiesArguments {
     scattered: u32,
 }
 
-struct Bench {
-    pool: Arc<Pool>,
-    source: DiskSpec,
+/// A temporary pool with one volume, which is written all over.
+pub(super) struct Bench {
+    pub(super) pool: Arc<Pool>,
+    pub(super) source: DiskSpec,
     /// Opened as the kernel's target does it.
     file: File,
     zeros: Vec<u8>,
+    directory: TempDir,
 }
 
 pub(super) fn measure(arguments: &CopiesArguments) -> anyhow::Result<()> {
-    let directory = tempfile::tempdir_in(&arguments.directory).context("cannot create the pool")?;
-    let config = ServerConfig {
-        directory: directory.path().to_owned(),
-        capacity_bytes: Some(u64::MAX),
-        ..ServerConfig::default()
-    };
-    Pool::init(&config)?;
-    let space = rustix::fs::statvfs(directory.path())?;
-    ensure!(
-        space.f_bavail * space.f_frsize > arguments.gibibytes << 30,
-        "--gibibytes: the directory has less free space"
-    );
-    let bench = Bench::new(config, arguments.gibibytes << 30)?;
-
+    let bench = Bench::within(&arguments.directory, arguments.gibibytes)?;
     let mut rows = vec![(
         "write, without a copy".to_owned(),
         bench
@@ -92,7 +82,19 @@ pub(super) fn measure(arguments: &CopiesArguments) -> anyhow::Result<()> {
 }
 
 impl Bench {
-    fn new(config: ServerConfig, size_bytes: u64) -> anyhow::Result<Self> {
+    pub(super) fn within(parent: &Path, gibibytes: u64) -> anyhow::Result<Self> {
+        let directory = tempfile::tempdir_in(parent).context("cannot create the pool")?;
+        let config = ServerConfig {
+            directory: directory.path().to_owned(),
+            capacity_bytes: Some(u64::MAX),
+            ..ServerConfig::default()
+        };
+        Pool::init(&config)?;
+        let (space, size_bytes) = (rustix::fs::statvfs(directory.path())?, gibibytes << 30);
+        ensure!(
+            space.f_bavail * space.f_frsize > size_bytes,
+            "--gibibytes: the directory has less free space"
+        );
         let volume = VolumeId::parse("pvc-source")?;
         let source = DiskSpec {
             has_legacy_name: false,
@@ -111,21 +113,21 @@ impl Bench {
         change(&pool, &Change::Create(source.clone()))?;
         let file =
             File::options().write(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(path)?;
-        let bench = Self { pool, source, file, zeros: vec![0; FILL_BYTES + BLOCK_BYTES] };
+        let bench = Self { pool, source, file, zeros: vec![0; FILL_BYTES + BLOCK_BYTES], directory };
         (0..size_bytes).step_by(FILL_BYTES).try_for_each(|offset| bench.write(offset, FILL_BYTES))?;
         bench.set_synchronous(true)?;
         Ok(bench)
     }
 
     /// An export sets this flag, and it makes each step of a copy flush the disk. Without it, preparing the file is faster.
-    fn set_synchronous(&self, is_synchronous: bool) -> io::Result<()> {
+    pub(super) fn set_synchronous(&self, is_synchronous: bool) -> io::Result<()> {
         let mut flags = ioctl_getflags(&self.file)?;
         flags.set(IFlags::SYNC, is_synchronous);
         ioctl_setflags(&self.file, flags)?;
         self.file.sync_all()
     }
 
-    fn write(&self, offset: u64, bytes: usize) -> io::Result<()> {
+    pub(super) fn write(&self, offset: u64, bytes: usize) -> io::Result<()> {
         let aligned = &self.zeros[self.zeros.as_ptr().align_offset(BLOCK_BYTES)..];
         self.file.write_all_at(&aligned[..bytes], offset)
     }
@@ -158,19 +160,25 @@ impl Bench {
 
     fn copy(&self, is_clone: bool) -> anyhow::Result<Duration> {
         let (name, begun) = (format!("copy-{}", self.pool.fence()?.raw()), Instant::now());
-        let prepared = self.pool.prepare_copy(&[self.image()], None)?;
-        let named = if is_clone {
-            Change::CloneVolume(
-                DiskSpec { volume: VolumeId::parse(&name)?, ..self.source.clone() },
-                Some(prepared.handle()),
-            )
+        if is_clone {
+            let prepared = self.pool.prepare_copy(&[self.image()], None)?;
+            let spec = DiskSpec { volume: VolumeId::parse(&name)?, ..self.source.clone() };
+            change(&self.pool, &Change::CloneVolume(spec, Some(prepared.handle())))?;
         } else {
-            let spec =
-                SnapshotSpec { id: SnapshotId::parse(&name)?, volumes: [self.source.volume.clone()].into() };
-            Change::CreateSnapshot(spec, Some(prepared.handle()))
-        };
-        change(&self.pool, &named)?;
+            self.snapshot(&name)?;
+        }
         Ok(begun.elapsed())
+    }
+
+    pub(super) fn snapshot(&self, name: &str) -> anyhow::Result<SnapshotId> {
+        let (id, prepared) = (SnapshotId::parse(name)?, self.pool.prepare_copy(&[self.image()], None)?);
+        let spec = SnapshotSpec { id: id.clone(), volumes: [self.source.volume.clone()].into() };
+        change(&self.pool, &Change::CreateSnapshot(spec, Some(prepared.handle())))?;
+        Ok(id)
+    }
+
+    pub(super) fn file_of(&self, snapshot: &SnapshotId) -> PathBuf {
+        self.directory.path().join(format!(".rds-csi/snapshots/{snapshot}/{}.img", self.source.volume))
     }
 }
 

@@ -4,6 +4,7 @@
 //! machines and runs: compare the rows of one run, which include the disk's own fdatasync.
 
 mod appliances;
+mod block_lists;
 mod cluster;
 mod copies;
 mod disk;
@@ -84,6 +85,7 @@ pub struct BenchArguments {
 #[derive(Debug, Subcommand)]
 enum Measurement {
     Appliances(appliances::AppliancesArguments),
+    Blocks(block_lists::BlocksArguments),
     Copies(copies::CopiesArguments),
     Reap(reap::ReapArguments),
     Scale(scale::ScaleArguments),
@@ -108,6 +110,10 @@ pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(
     let work = async {
         match &arguments.measurement {
             Some(Measurement::Appliances(appliances)) => appliances::measure(appliances).await,
+            Some(Measurement::Blocks(blocks)) => {
+                let blocks = blocks.clone();
+                tokio::task::spawn_blocking(move || block_lists::measure(&blocks)).await?
+            }
             Some(Measurement::Copies(copies)) => {
                 let copies = copies.clone();
                 tokio::task::spawn_blocking(move || copies::measure(&copies)).await?

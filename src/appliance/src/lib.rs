@@ -1,6 +1,7 @@
 //! The terms in which controllers and appliances deal with each other: volumes, exports, snapshots, the fence and the pool's
 //! identity. `backend` has the clients, `storage-server` a server. There is no IO here.
 
+mod blocks;
 mod error;
 mod exports;
 mod fence;
@@ -11,6 +12,7 @@ pub mod rules;
 mod snapshots;
 mod volumes;
 
+pub use blocks::{BlockPage, BlockQuery};
 pub use error::BackendError;
 pub use exports::{ExportSpec, ExportStatus, Host, IssuedKey, KeyChange};
 pub use fence::{FenceIssuer, FenceNumber, MAX_TERM};

@@ -10,8 +10,9 @@ use state_machine::{AppliancePath, CopySource, FsType, HostAddress, NodeId, Nqn,
 use tokio::sync::watch;
 
 use crate::{
-    Backend, BackendError, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId, ExportSpec, ExportStatus,
-    Host, Inventory, IssuedKey, KeyChange, PoolIdentity, Presence, SnapshotSpec, StoredSnapshot,
+    Backend, BackendError, BlockPage, BlockQuery, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId,
+    ExportSpec, ExportStatus, Host, Inventory, IssuedKey, KeyChange, PoolIdentity, Presence, SnapshotSpec,
+    StoredSnapshot,
 };
 
 /// Returns whether an orphaned disk or file is still unneeded.
@@ -123,6 +124,13 @@ pub trait Copies: Send + Sync {
 
     /// All snapshots, sorted.
     async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, BackendError>;
+}
+
+/// Tells which blocks of a snapshot a backup has to read.
+#[async_trait]
+pub trait BlockLists: Send + Sync {
+    /// One page of the answer. Read-only. Fails with [`BackendError::Conflict`] if a snapshot is missing or damaged.
+    async fn blocks(&self, query: &BlockQuery) -> Result<BlockPage, BackendError>;
 }
 
 /// Limits a volume's one export to some hosts.

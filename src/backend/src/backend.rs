@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::{
-    AttachmentExports, BackendError, Copies, Fencing, HostKeys, HostLists, Inspection, Ownership,
+    AttachmentExports, BackendError, BlockLists, Copies, Fencing, HostKeys, HostLists, Inspection, Ownership,
     PoolIdentity, StoredSnapshot, Volumes,
 };
 
@@ -18,6 +18,7 @@ pub struct Backend {
     pub exports: Exports,
     pub ownership: Option<Arc<dyn Ownership>>,
     pub copies: Option<Arc<dyn Copies>>,
+    pub block_lists: Option<Arc<dyn BlockLists>>,
     pub keys: Option<Arc<dyn HostKeys>>,
     pub inspection: Option<Arc<dyn Inspection>>,
     /// Volumes take space only as they are written, so the pool can fill up under them.
@@ -43,6 +44,7 @@ impl Backend {
             exports: Exports::Open,
             ownership: None,
             copies: None,
+            block_lists: None,
             keys: None,
             inspection: None,
             is_thin: false,
@@ -92,6 +94,12 @@ impl Backend {
 
     pub fn require_copies(&self) -> Result<&dyn Copies, BackendError> {
         self.copies.as_deref().ok_or_else(|| BackendError::rejected("it cannot copy a volume's data"))
+    }
+
+    pub fn require_block_lists(&self) -> Result<&dyn BlockLists, BackendError> {
+        self.block_lists
+            .as_deref()
+            .ok_or_else(|| BackendError::rejected("it cannot list the blocks of a snapshot"))
     }
 
     pub fn require_attachment_exports(&self) -> Result<&dyn AttachmentExports, BackendError> {

@@ -179,7 +179,8 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
     tasks.run(|stop| EventPoster { replica: replica.clone(), observer, events, metrics }.run(stop));
     let service = core.service;
     let server = CsiServer::with_identity(PluginIdentity::new(&topology, service.can_copy()));
-    let server = server.controller(service.clone()).group_controller(service);
+    let server =
+        server.controller(service.clone()).group_controller(service.clone()).snapshot_metadata(service);
     tasks.running.spawn(async move { Ok(server.serve(socket, stop).await?) });
     tasks.run_until_shutdown(&replica, &shutdown).await
 }

@@ -18,13 +18,13 @@ pub const DRIVER_NAME: &str = "rds.csi.srvlab.io";
 pub struct PluginIdentity {
     /// Whether volumes are reachable only from a part of the cluster.
     pub has_topology: bool,
-    /// Whether the controllers serve group snapshots.
-    pub has_groups: bool,
+    /// Whether the controllers serve group snapshots, and the blocks of snapshots.
+    pub has_snapshots: bool,
 }
 
 impl PluginIdentity {
-    pub fn new(topology: &Topology, has_groups: bool) -> Self {
-        Self { has_topology: !topology.is_unrestricted(), has_groups }
+    pub fn new(topology: &Topology, has_snapshots: bool) -> Self {
+        Self { has_topology: !topology.is_unrestricted(), has_snapshots }
     }
 }
 
@@ -53,8 +53,10 @@ impl Identity for PluginIdentity {
         if self.has_topology {
             kinds.push(service(service::Type::VolumeAccessibilityConstraints));
         }
-        if self.has_groups {
-            kinds.push(service(service::Type::GroupControllerService));
+        if self.has_snapshots {
+            kinds.extend(
+                [service::Type::GroupControllerService, service::Type::SnapshotMetadataService].map(service),
+            );
         }
         let capabilities =
             kinds.into_iter().map(|kind| v1::PluginCapability { r#type: Some(kind) }).collect();

@@ -58,7 +58,7 @@ where
         Box::pin(async move {
             let _permit = permit;
             let response = answer.await?;
-            // All RPCs are unary, so an error is in the response's headers.
+            // An error is in the response's headers. A stream that fails later logs that itself.
             match Status::from_header_map(response.headers()) {
                 Some(status) => {
                     line.end(status.code(), status.message());

@@ -9,6 +9,7 @@ use proto::csi::v1::controller_server::{Controller, ControllerServer};
 use proto::csi::v1::group_controller_server::{GroupController, GroupControllerServer};
 use proto::csi::v1::identity_server::IdentityServer;
 use proto::csi::v1::node_server::{Node, NodeServer};
+use proto::csi::v1::snapshot_metadata_server::{SnapshotMetadata, SnapshotMetadataServer};
 use thiserror::Error;
 use tokio::time::sleep;
 use tokio_stream::wrappers::UnixListenerStream;
@@ -61,6 +62,11 @@ impl CsiServer {
 
     pub fn group_controller(self, service: impl GroupController) -> Self {
         let service = GroupControllerServer::new(service).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        Self { routes: self.routes.add_service(service) }
+    }
+
+    pub fn snapshot_metadata(self, service: impl SnapshotMetadata) -> Self {
+        let service = SnapshotMetadataServer::new(service).max_decoding_message_size(MAX_MESSAGE_BYTES);
         Self { routes: self.routes.add_service(service) }
     }
 

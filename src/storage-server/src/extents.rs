@@ -14,6 +14,8 @@ pub(crate) const PIECE_EXTENTS: usize = 1024;
 
 /// From `linux/fs.h` and `linux/fiemap.h`.
 const FS_IOC_FIEMAP: Opcode = opcode::read_write::<Header>(b'f', 11);
+const FIEMAP_FLAG_SYNC: u32 = 0x1;
+const FIEMAP_EXTENT_LAST: u32 = 0x1;
 const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
 const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 
@@ -30,6 +32,37 @@ pub(crate) struct Piece {
     pub(crate) extents: Extents,
     /// Allocated, but without data on the disk.
     pub(crate) unwritten: Vec<Range<u64>>,
+}
+
+/// Where a file has its data, from some position on.
+pub(crate) struct Layout {
+    /// In ascending order. The bytes in between read as zeros.
+    pub(crate) data: Vec<(Range<u64>, Place)>,
+    /// What follows has yet to be read. `u64::MAX` if nothing does.
+    pub(crate) known_until: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Place {
+    /// The position on the disk, less that in the file. It does not depend on where extents begin.
+    Shifted(u64),
+    /// Compressed, inline, or with any other flag that this program does not know.
+    Unknown,
+}
+
+/// At most [`PIECE_EXTENTS`]. The first one may begin before `start`.
+pub(crate) fn layout_from(file: &File, start: u64) -> io::Result<Layout> {
+    // Without the sync, data that is only in the page cache could pass for zeros.
+    let found = read_extents(file, start..file.metadata()?.len(), FIEMAP_FLAG_SYNC)?;
+    let place = |extent: &Extent| match extent.flags & !(FIEMAP_EXTENT_LAST | FIEMAP_EXTENT_SHARED) {
+        0 => Some(Place::Shifted(extent.physical.wrapping_sub(extent.logical))),
+        FIEMAP_EXTENT_UNWRITTEN => None,
+        _ => Some(Place::Unknown),
+    };
+    Ok(Layout {
+        data: found.iter().filter_map(|extent| Some((extent.bytes(), place(extent)?))).collect(),
+        known_until: found.get(PIECE_EXTENTS - 1).map_or(u64::MAX, |last| last.bytes().end),
+    })
 }
 
 /// Each piece is read as the iterator advances, so the file may be written meanwhile.
@@ -53,26 +86,32 @@ pub(crate) fn data_from(file: &File, position: u64) -> io::Result<Option<u64>> {
 fn piece_from(file: &File, start: u64) -> io::Result<Option<Piece>> {
     // Blocks that are allocated beyond the end are not copied.
     let end = file.metadata()?.len();
-    if start >= end {
-        return Ok(None);
+    let found = read_extents(file, start..end, 0)?;
+    let is_unshared = |extent: &&Extent| extent.flags & (FIEMAP_EXTENT_SHARED | FIEMAP_EXTENT_UNWRITTEN) == 0;
+    let extents =
+        Extents { all: found.len() as u64, unshared: found.iter().filter(is_unshared).count() as u64 };
+    let bytes = found.last().map(|last| start..last.bytes().end.min(end));
+    let unwritten = found
+        .iter()
+        .filter(|extent| extent.flags & FIEMAP_EXTENT_UNWRITTEN != 0)
+        .map(Extent::bytes)
+        .collect();
+    Ok(bytes.filter(|bytes| !bytes.is_empty()).map(|bytes| Piece { bytes, extents, unwritten }))
+}
+
+/// The first [`PIECE_EXTENTS`] that overlap `bytes`.
+fn read_extents(file: &File, bytes: Range<u64>, flags: u32) -> io::Result<Vec<Extent>> {
+    if bytes.is_empty() {
+        return Ok(Vec::new());
     }
-    let header = Header { start, length: end - start, capacity: PIECE_EXTENTS as u32, ..Header::default() };
+    let (start, length, capacity) = (bytes.start, bytes.end - bytes.start, PIECE_EXTENTS as u32);
+    let header = Header { start, length, flags, capacity, ..Header::default() };
     let mut map = Map { header, extents: [Extent::default(); PIECE_EXTENTS] };
     #[expect(unsafe_code, reason = "ioctl(2); Map has the kernel's layout, and room for `capacity` extents")]
     unsafe {
         ioctl(file, Updater::<FS_IOC_FIEMAP, Map>::new(&mut map))?;
     }
-    let found = &map.extents[..PIECE_EXTENTS.min(map.header.mapped as usize)];
-    let is_unshared = |extent: &&Extent| extent.flags & (FIEMAP_EXTENT_SHARED | FIEMAP_EXTENT_UNWRITTEN) == 0;
-    let extents =
-        Extents { all: found.len() as u64, unshared: found.iter().filter(is_unshared).count() as u64 };
-    let bytes = found.last().map(|last| start..last.logical.saturating_add(last.length).min(end));
-    let unwritten = found
-        .iter()
-        .filter(|extent| extent.flags & FIEMAP_EXTENT_UNWRITTEN != 0)
-        .map(|extent| extent.logical..extent.logical.saturating_add(extent.length))
-        .collect();
-    Ok(bytes.filter(|bytes| !bytes.is_empty()).map(|bytes| Piece { bytes, extents, unwritten }))
+    Ok(map.extents[..PIECE_EXTENTS.min(map.header.mapped as usize)].to_vec())
 }
 
 #[repr(C)]
@@ -103,4 +142,10 @@ struct Extent {
     reserved: [u64; 2],
     flags: u32,
     reserved_flags: [u32; 3],
+}
+
+impl Extent {
+    fn bytes(&self) -> Range<u64> {
+        self.logical..self.logical.saturating_add(self.length)
+    }
 }

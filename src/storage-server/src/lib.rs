@@ -5,7 +5,7 @@
 //! deposed leader's change is refused, whenever it arrives.
 //!
 //! - `pool`: the lock and the fence; volumes, copies, exports and keys
-//! - `store`, `reflink`, `extents`: what holds the data of volumes and snapshots
+//! - `store`, `reflink`, `extents`, `differences`: what holds the data of volumes and snapshots
 //! - `records`, `durable`: the pool's other files, which a power cut leaves whole
 //! - `witness`: what the machine remembers outside the pool, to notice an older copy
 //! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored or a group is copied
@@ -17,6 +17,7 @@
 
 mod check;
 mod config;
+mod differences;
 mod durable;
 mod extents;
 mod file_system;

@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 
 use appliance::messages::MAX_GROUP_CHANGES;
 use appliance::{
-    BackendError, Claimant, Disk, DiskSpec, ExportSpec, ExportStatus, FenceNumber, Host, KeyChange, Presence,
-    SnapshotSpec, StoredSnapshot, messages,
+    BackendError, BlockPage, BlockQuery, Claimant, Disk, DiskSpec, ExportSpec, ExportStatus, FenceNumber,
+    Host, KeyChange, Presence, SnapshotSpec, StoredSnapshot, messages,
 };
 use proto::storage::v1::change_request::Change as ChangeMessage;
 use proto::storage::v1::storage_server_server::{StorageServer, StorageServerServer};
@@ -198,6 +198,19 @@ impl StorageServer for Service {
         Ok(Response::new(v1::GetFileSystemReply {
             fs_type: found.map(|fs_type| fs_type.as_str().to_owned()),
         }))
+    }
+
+    async fn list_blocks(&self, request: Request<v1::ListBlocksRequest>) -> Answer<v1::ListBlocksReply> {
+        let v1::ListBlocksRequest { volume_id, target_id, base_id, start_bytes } = request.into_inner();
+        let query = BlockQuery {
+            volume: parse("volume_id", &volume_id, VolumeId::parse)?,
+            target: parse("target_id", &target_id, SnapshotId::parse)?,
+            base: base_id.map(|id| parse("base_id", &id, SnapshotId::parse)).transpose()?,
+            start_bytes,
+        };
+        let BlockPage { ranges, next_bytes } = self.run(move |pool| pool.blocks(&query)).await?;
+        let bounds = ranges.into_iter().flat_map(|bytes| [bytes.start, bytes.end]).collect();
+        Ok(Response::new(v1::ListBlocksReply { bounds, next_bytes }))
     }
 
     async fn prepare_copy(

@@ -15,6 +15,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use appliance::BlockPage;
 use state_machine::{AppliancePath, VolumeId};
 
 use crate::records::Records;
@@ -58,6 +59,9 @@ pub(crate) trait Store: Debug + Send + Sync {
     fn prepare_export(&self, path: &Path) -> io::Result<TargetIo>;
 
     fn begin_copy(&self, source: &Path) -> io::Result<Box<dyn ImageCopy>>;
+
+    /// One page of the ranges in which an image may differ from another one, or from zeros. Nothing may write to them.
+    fn differences(&self, target: &Path, base: Option<&Path>, start: u64) -> io::Result<BlockPage>;
 
     /// Keeps copies, of any process, off an image until the result is dropped. Fails if one holds back its writes for long.
     fn hold_off_copies(&self, path: &Path) -> Result<Option<File>, TryLockError>;

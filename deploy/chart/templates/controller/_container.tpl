@@ -114,6 +114,9 @@
 {{- if include "rds-csi.hasSnapshots" . }}
 {{ include "rds-csi.sidecar" (dict "root" . "name" "snapshotter" "values" "snapshotter" "port" 9814 "arguments" (list)) }}
 {{- end }}
+{{- if include "rds-csi.listsBlocks" . }}
+{{ include "rds-csi.blocksSidecar" . }}
+{{- end }}
 {{ end -}}
 - name: liveness-probe
   image: {{ include "rds-csi.imageOf" .Values.sidecars.livenessProbe.image }}

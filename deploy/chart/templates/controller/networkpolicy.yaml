@@ -34,6 +34,11 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
     {{- end }}
+    {{- if include "rds-csi.listsBlocks" . }}
+    # Backup tools, whose tokens the sidecar checks.
+    - ports:
+        - {protocol: TCP, port: changed-blocks}
+    {{- end }}
     - ports:
         - {protocol: TCP, port: metrics}
       {{- with .Values.networkPolicy.metricsFrom }}

@@ -98,6 +98,12 @@ rules:
     verbs: [update, patch]
   {{- end }}
   {{- end }}
+  {{- if include "rds-csi.listsBlocks" . }}
+  # Whether a backup tool may read the VolumeSnapshots that it asks about.
+  - apiGroups: [authorization.k8s.io]
+    resources: [subjectaccessreviews]
+    verbs: [create]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

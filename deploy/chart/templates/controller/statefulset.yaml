@@ -124,6 +124,10 @@ spec:
                     {{- end }}
               {{- end }}
               {{- end }}
+        {{- if include "rds-csi.listsBlocks" . }}
+        - name: changed-blocks
+          secret: {secretName: {{ include "rds-csi.blocks" . }}, defaultMode: 288}
+        {{- end }}
         {{- if .Values.raftData.hostPath }}
         - name: raft
           hostPath: {path: {{ .Values.raftData.hostPath | quote }}, type: DirectoryOrCreate}

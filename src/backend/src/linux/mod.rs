@@ -3,6 +3,7 @@
 //! The server makes each change whole, and compares the fence number under the same lock. So its response decides; after a lost
 //! one, the change is sent again with a higher number.
 
+mod block_lists;
 mod copies;
 mod program;
 mod queue;
@@ -245,6 +246,7 @@ impl From<LinuxServer> for Backend {
             exports: Exports::PerAttachment(client.clone()),
             ownership: Some(client.clone()),
             copies: Some(client.clone()),
+            block_lists: Some(client.clone()),
             keys: Some(client.clone()),
             inspection: Some(client.clone()),
             is_thin: true,

@@ -6,6 +6,7 @@
 
 mod address;
 mod attachments;
+mod block_lists;
 mod conflict_event;
 mod ledger_limit;
 mod observation;

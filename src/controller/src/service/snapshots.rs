@@ -226,11 +226,11 @@ impl<P: Platform> ControllerService<P> {
     }
 }
 
-fn is_ready(member: &SnapshotMember<'_>) -> bool {
+pub(super) fn is_ready(member: &SnapshotMember<'_>) -> bool {
     member.phase == SnapshotPhase::Ready
 }
 
-fn not_found(snapshot: SnapshotId) -> Status {
+pub(super) fn not_found(snapshot: SnapshotId) -> Status {
     status::of_refusal(&Refusal::SnapshotNotFound { snapshot })
 }
 

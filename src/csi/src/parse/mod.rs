@@ -5,6 +5,7 @@
 //! nor logged: the driver needs none.
 
 mod address;
+mod block_list;
 mod capability;
 mod capacity;
 mod controller;
@@ -19,6 +20,7 @@ mod volume_name;
 use thiserror::Error;
 
 pub use address::host_address;
+pub use block_list::BlockList;
 pub use capability::{Access, Capability};
 pub use capacity::{DEFAULT_VOLUME_BYTES, SizeRange};
 pub use controller::{
@@ -39,7 +41,7 @@ pub enum RequestError {
     /// A field is missing, malformed, or requests something that the driver does not support.
     #[error("{field}: {problem}")]
     Invalid { field: String, problem: String },
-    /// No volume can have this size.
+    /// No volume can have this size or offset.
     #[error("{field}: {problem}")]
     OutOfRange { field: String, problem: String },
     /// No volume can be at this path.

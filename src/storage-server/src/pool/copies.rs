@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use appliance::{BackendError, DiskSpec, ExportId, SnapshotSpec, StoredSnapshot};
+use appliance::{BackendError, BlockPage, BlockQuery, DiskSpec, ExportId, SnapshotSpec, StoredSnapshot};
 use rustix::fs::{Advice, fadvise};
 use state_machine::{ByteSize, CopySource, FsType, SnapshotContent, SnapshotId, VolumeId};
 
@@ -143,6 +143,15 @@ impl Pool {
         let start = self.path_of_image(image).and_then(read).map_err(as_final)?;
         let found = MAGIC_NUMBERS.iter().find(|(_, offset, magic)| start[*offset..].starts_with(magic));
         Ok(found.map(|(fs_type, ..)| *fs_type))
+    }
+
+    /// Without the pool's lock, like [`Pool::file_system_of`].
+    pub fn blocks(&self, query: &BlockQuery) -> Result<BlockPage, BackendError> {
+        let path = |id: &SnapshotId| {
+            self.path_of_image(&CopySource { volume: query.volume.clone(), snapshot: Some(id.clone()) })
+        };
+        let (target, base) = (path(&query.target)?, query.base.as_ref().map(path).transpose()?);
+        Ok(self.store.differences(&target, base.as_deref(), query.start_bytes)?)
     }
 
     /// A deleted member of a group needs no file.

@@ -6,12 +6,13 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use appliance::file_path;
+use appliance::{BlockPage, file_path};
 use state_machine::{AppliancePath, VolumeId};
 
 use super::allocation::{self, LockedFile};
 use super::{ImageCopy, Preallocator, Store, Stored, Survey, TargetIo, Usage};
 use crate::config::ServerConfig;
+use crate::differences;
 use crate::durable::{self, BLOCK_BYTES, at, if_there};
 use crate::file_system::{FileSystem, is_mount_point, limit_cow};
 use crate::records::Records;
@@ -123,6 +124,11 @@ impl Store for Files {
     fn begin_copy(&self, source: &Path) -> io::Result<Box<dyn ImageCopy>> {
         let source = File::open(source).map_err(at(source))?;
         Ok(Box::new(FileCopy::begin(source, &self.root, self.is_simulated)?))
+    }
+
+    fn differences(&self, target: &Path, base: Option<&Path>, start: u64) -> io::Result<BlockPage> {
+        let open = |path| File::open(path).map_err(at(path));
+        differences::page(&open(target)?, base.map(open).transpose()?.as_ref(), start).map_err(at(target))
     }
 
     fn hold_off_copies(&self, path: &Path) -> Result<Option<File>, TryLockError> {

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod allocation;
+mod block_lists;
 mod copies;
 mod damage;
 mod file_systems;
