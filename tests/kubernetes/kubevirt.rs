@@ -16,6 +16,7 @@ use crate::program::{Program, built, run};
 
 /// The namespace of KubeVirt, in which its controller has its ServiceAccount.
 const KUBEVIRT: &str = "kubevirt";
+const KUBECONFIG: &str = "virt-controller.conf";
 const ACCOUNT: &str = "kubevirt-controller";
 /// The label of a VMI with its node, and that of the nodes on which VMs may run.
 const NODE: &str = "kubevirt.io/nodeName";
@@ -48,7 +49,7 @@ impl KubeVirt {
         let token =
             cluster.kubectl(&["--namespace", KUBEVIRT, "create", "token", ACCOUNT, "--duration=5h"])?;
         let api = cluster.api.with_token(token.trim());
-        let kubeconfig = cluster.directory.join("virt-controller.conf");
+        let kubeconfig = cluster.directory.join(KUBECONFIG);
         let control_plane = &cluster.control_plane;
         write_kubeconfig(
             &kubeconfig,
@@ -56,11 +57,14 @@ impl KubeVirt {
             &control_plane.authority.certificate,
             token.trim(),
         )?;
-        let mut command = Command::new(built("virt-controller")?);
-        command.arg("--kubeconfig").arg(&kubeconfig).args(["--launcher-image", images::LAUNCHER]);
-        let controller = Program::start("virt-controller", command, &cluster.logs())?;
-        cluster.print("virt-controller is running");
-        Ok(Self { api, controller })
+        Ok(Self { api, controller: start_controller(cluster)? })
+    }
+
+    /// virt-controller exits when it cannot renew its Lease. In a real cluster, kubelet starts it again.
+    pub(crate) fn restart(&mut self, cluster: &Cluster) -> Result<()> {
+        self.controller.kill()?;
+        self.controller = start_controller(cluster)?;
+        Ok(())
     }
 
     pub(crate) fn expect_running(&mut self) -> Result<()> {
@@ -68,6 +72,17 @@ impl KubeVirt {
         ensure!(ended.is_none(), "virt-controller exited: {ended:?}\n{}", self.controller.log_end());
         Ok(())
     }
+}
+
+fn start_controller(cluster: &Cluster) -> Result<Program> {
+    let mut command = Command::new(built("virt-controller")?);
+    command
+        .arg("--kubeconfig")
+        .arg(cluster.directory.join(KUBECONFIG))
+        .args(["--launcher-image", images::LAUNCHER]);
+    let controller = Program::start("virt-controller", command, &cluster.logs())?;
+    cluster.print("virt-controller is running");
+    Ok(controller)
 }
 
 /// The path of a collection of KubeVirt objects.

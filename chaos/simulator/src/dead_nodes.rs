@@ -18,7 +18,7 @@ use super::world::{World, lock, spawn_world};
 /// Interval of kubelet's renewals of its Lease, in microseconds.
 const RENEWAL_US: u64 = 10_000_000;
 /// How long the server keeps the connections of a silent host, in microseconds.
-const KEEP_ALIVE_US: u64 = 5_000_000;
+const KEEP_ALIVE_US: u64 = 10_000_000;
 /// Duration of a request to the API server, in ms.
 const REQUEST_MS: (u64, u64) = (1, 300);
 /// Changes that time out, of a thousand, and when they still take effect, in ms.
@@ -53,10 +53,11 @@ impl World {
     }
 
     /// A node's name is its address.
-    pub(crate) fn peers(&self) -> BTreeSet<HostAddress> {
+    pub(crate) fn peers(&self) -> BTreeMap<HostAddress, Duration> {
         let connected_at = lock(&self.signs.connected_at);
         let live = connected_at.iter().filter(|(_, at)| now_micros() - **at < KEEP_ALIVE_US);
-        live.filter_map(|(node, _)| HostAddress::parse(node.as_str()).ok()).collect()
+        let silence = |at: u64| Duration::from_micros(now_micros() - at);
+        live.filter_map(|(node, at)| Some((HostAddress::parse(node.as_str()).ok()?, silence(*at)))).collect()
     }
 
     pub(crate) fn unfinished_recovery(&self, state: &State) -> Option<String> {

@@ -4,6 +4,7 @@
 //! after a lost response; a later call resolves it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use state_machine::{AppliancePath, CopySource, FsType, HostAddress, NodeId, Nqn, SnapshotContent, VolumeId};
@@ -173,8 +174,9 @@ pub trait Inspection: Send + Sync {
     /// Everything that the appliance has, at one moment. Read-only.
     async fn inventory(&self) -> Result<Inventory, BackendError>;
 
-    /// The addresses of the hosts whose storage connections live. Fails while no host could connect. Read-only.
-    async fn peers(&self) -> Result<BTreeSet<HostAddress>, BackendError>;
+    /// The addresses that have storage connections, each with the time since it last sent something. Fails while no host could
+    /// connect. Read-only.
+    async fn peers(&self) -> Result<BTreeMap<HostAddress, Duration>, BackendError>;
 
     /// Changes whenever a connection begins or ends: the appliance may have been rebooted or replaced. `None` if the
     /// client does not notice that.

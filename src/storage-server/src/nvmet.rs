@@ -2,12 +2,14 @@
 //!
 //! Subsystems of other programs are never changed: ours have the model [`MODEL`].
 
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use state_machine::{HostKey, Nqn};
 use uuid::Uuid;
@@ -285,15 +287,26 @@ impl Nvmet {
         firewall::with_port_silent(self.listen.port(), work)
     }
 
-    /// The addresses of the connected hosts. A simulated target has an entry for each in the directory `peers`.
-    pub(crate) fn peers(&self) -> io::Result<Vec<String>> {
+    /// The addresses of the connected hosts, and how long each has been silent. A simulated target has a directory for each in
+    /// `peers`; that host is silent since the file `silent` was written there.
+    pub(crate) fn peers(&self) -> io::Result<BTreeMap<String, Duration>> {
         if !self.is_listening()? {
             return Err(io::Error::other("the server exports nothing"));
         }
         if self.is_simulated {
-            return Ok(Vec::from_iter(names(&self.configfs.join("peers"))?));
+            let directory = self.configfs.join("peers");
+            let silence = |name: &str| {
+                directory.join(name).join("silent").metadata().ok()?.modified().ok()?.elapsed().ok()
+            };
+            return Ok(names(&directory)?
+                .iter()
+                .map(|name| (name.clone(), silence(name).unwrap_or_default()))
+                .collect());
         }
-        Ok(peers::connected_to(self.listen)?.iter().map(ToString::to_string).collect())
+        Ok(peers::connected_to(self.listen)?
+            .into_iter()
+            .map(|(address, silence)| (address.to_string(), silence))
+            .collect())
     }
 
     fn is_listening(&self) -> io::Result<bool> {

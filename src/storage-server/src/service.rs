@@ -168,7 +168,9 @@ impl StorageServer for Service {
     }
 
     async fn list_peers(&self, _: Request<v1::ListPeersRequest>) -> Answer<v1::ListPeersReply> {
-        Ok(Response::new(v1::ListPeersReply { addresses: self.run(Pool::peers).await? }))
+        let peers = self.run(Pool::peers).await?.into_iter();
+        let silence_ms = peers.map(|(address, silence)| (address, silence.as_millis() as u64)).collect();
+        Ok(Response::new(v1::ListPeersReply { silence_ms }))
     }
 
     async fn get_host_key(&self, request: Request<v1::Host>) -> Answer<GetHostKeyReply> {

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::workloads::{SET, VM, places, pods_on, running_on};
 use crate::cluster::{Cluster, NAMESPACE, NODES};
-use crate::driver::RELEASE;
+use crate::driver::{CONTROLLER, RELEASE};
 use crate::{kubevirt, network};
 
 /// Between two requests of a measurement, which shares the processors with what it measures.
@@ -80,16 +80,27 @@ impl Death {
     }
 
     async fn place_leader(&self, cluster: &Cluster, node: &str) -> Result<()> {
+        let is_in_place = async |pod: &str| {
+            let pod = cluster.api.get(&format!("/api/v1/namespaces/{RELEASE}/pods/{pod}")).await?;
+            anyhow::Ok((pod["spec"]["nodeName"] == node) == self.has_leader)
+        };
         let place = async || {
             let leader = cluster.leader().await?;
-            let pod = cluster.api.get(&format!("/api/v1/namespaces/{RELEASE}/pods/{}", leader.pod)).await?;
-            if (pod["spec"]["nodeName"] == node) == self.has_leader {
+            if is_in_place(&leader.pod).await? {
                 return Ok(());
             }
-            // A transfer of leadership would always choose between the same two.
-            leader.freeze()?;
-            sleep(Duration::from_secs(1)).await;
-            leader.thaw()?;
+            // A transfer of leadership would always choose between the same two. So the wanted replica gets a head start.
+            let mut rivals = Vec::new();
+            for pod in (0..NODES.len()).map(|number| format!("{RELEASE}-controller-{number}")) {
+                if pod != leader.pod && !is_in_place(&pod).await? {
+                    rivals.push(cluster.container(&pod, CONTROLLER).await?);
+                }
+            }
+            rivals.iter().chain([&leader]).try_for_each(|one| one.freeze())?;
+            for frozen in rivals.iter().chain([&leader]) {
+                sleep(Duration::from_secs(1)).await;
+                frozen.thaw()?;
+            }
             sleep(Duration::from_secs(1)).await;
             anyhow::bail!("it was {}", leader.pod)
         };
@@ -153,8 +164,10 @@ pub(super) async fn in_migrations(cluster: &Cluster) -> Result<()> {
 
 async fn die(cluster: &Cluster, node: &str, in_keep_alive: f64) -> Result<()> {
     set_link(node, "down")?;
+    // It was busy until now. An idle node has been silent for a while at its death, and is found sooner.
+    fs::write(peer(cluster, node).join("silent"), "")?;
     sleep(KEEP_ALIVE.mul_f64(1.0 + in_keep_alive)).await;
-    Ok(fs::remove_dir(peer(cluster, node))?)
+    Ok(fs::remove_dir_all(peer(cluster, node))?)
 }
 
 async fn come_back(cluster: &Cluster, node: &str) -> Result<()> {

@@ -75,7 +75,9 @@ pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Re
         cluster.print(&format!("--- {}", scenario.name()));
         match scenario {
             Scenario::Policy => policy::run(cluster).await,
-            Scenario::FalseAlarms => false_alarms::run(cluster).await,
+            Scenario::FalseAlarms => {
+                false_alarms::run(cluster).await.and_then(|()| kubevirt.restart(cluster))
+            }
             Scenario::Migration => deaths::in_migrations(cluster).await,
             Scenario::QuickKubelet | Scenario::Follower | Scenario::Leader | Scenario::Alone => {
                 series(cluster, scenario, deaths).await.map(|median| medians.push((scenario, median)))

@@ -28,6 +28,7 @@ const MODULES: &[&str] = &[
     "ext4",
     "xfs",
     "nf_tables",
+    "tcp_diag",
 ];
 
 /// The tools, by Debian package.

@@ -62,13 +62,13 @@ pub(super) async fn wakes(lab: &mut VmLab, death: Death) -> Result<()> {
         let (server, address) =
             (server::client(lab.cluster())?, HostAddress::parse(&lab.address(node)?.to_string())?);
         let server = server.require_inspection()?;
-        ensure!(server.peers().await?.contains(&address), "the server does not see {address}");
+        ensure!(server.peers().await?.contains_key(&address), "the server does not see {address}");
         let (acknowledged, died_at) = (writer.acknowledged().await?, Instant::now());
         death.set(lab, node, true).await?;
         kubelets.set_running(node, false);
         let overwritten = async {
             until("the connections end", async || {
-                !server.peers().await.is_ok_and(|peers| peers.contains(&address))
+                !server.peers().await.is_ok_and(|peers| peers.contains_key(&address))
             })
             .await?;
             let closed = died_at.elapsed();
@@ -112,7 +112,14 @@ pub(super) async fn only_control_is_lost(lab: &mut VmLab) -> Result<()> {
         writer.stop().await?;
         lab.guest(node)?.sh(&format!("kill -STOP {PLUGIN}")).await?;
         kubelets.set_running(node, false);
-        sleep(QUIET).await;
+        let (server, began) = (server::client(lab.cluster())?, Instant::now());
+        let mut longest = Duration::ZERO;
+        while began.elapsed() < QUIET {
+            longest = server.require_inspection()?.peers().await?.into_values().fold(longest, Duration::max);
+            sleep(Duration::from_millis(250)).await;
+        }
+        println!("vm: the idle node was silent for at most {longest:.1?}");
+        ensure!(longest > Duration::from_millis(500), "the server sees no pause between keep-alives");
         lab.restart_target().await?;
         sleep(QUIET).await;
         lab.guest(node)?.sh(&format!("kill -CONT {PLUGIN}")).await?;

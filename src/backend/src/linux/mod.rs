@@ -437,13 +437,13 @@ impl Inspection for LinuxServer {
         messages::inventory(found).map_err(BackendError::unavailable)
     }
 
-    async fn peers(&self) -> Result<BTreeSet<HostAddress>, BackendError> {
+    async fn peers(&self) -> Result<BTreeMap<HostAddress, Duration>, BackendError> {
         let listed = self.ask(self.client.clone().list_peers(v1::ListPeersRequest {})).await?;
         let parse = |text: &String| {
             HostAddress::parse(text)
                 .map_err(|error| BackendError::unavailable(format!("address {text:?} {error}")))
         };
-        listed.addresses.iter().map(parse).collect()
+        listed.silence_ms.iter().map(|(text, ms)| Ok((parse(text)?, Duration::from_millis(*ms)))).collect()
     }
 
     fn logins(&self) -> Option<watch::Receiver<()>> {

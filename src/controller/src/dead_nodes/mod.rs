@@ -101,7 +101,8 @@ impl<P: Platform> DeadNodes<P> {
     async fn peers(&self) -> Result<BTreeSet<HostAddress>, String> {
         let asking = async { self.backend.require_inspection()?.peers().await };
         match before::<P, _>(P::now() + ANSWER_TIMEOUT, asking).await {
-            Some(answer) => answer.map_err(|error| error.to_string()),
+            Some(Ok(peers)) => Ok(self.replica.read_local(|ledger| witnesses::living(ledger, peers))),
+            Some(Err(error)) => Err(error.to_string()),
             None => Err(format!("no answer within {ANSWER_TIMEOUT:?}")),
         }
     }

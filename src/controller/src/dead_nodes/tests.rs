@@ -6,7 +6,7 @@ use std::time::Duration;
 use observer::recovery::LeaseAges;
 use state_machine::*;
 
-use super::witnesses::{ROUND, Verdict, Witnesses};
+use super::witnesses::{ROUND, Verdict, Witnesses, living};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 /// Rounds between two renewals of a Lease.
@@ -208,4 +208,14 @@ fn an_unknown_host_is_reported_before_a_node_dies_unless_it_is_only_new() {
         scene.run(rounds, Heard { storage: Some(storage), ..ALL });
         assert_eq!(scene.witnesses.lasting_stranger().map(HostAddress::as_str), expected);
     }
+}
+
+#[test]
+fn a_connection_lives_until_its_keep_alive_timeout_has_passed_in_silence() {
+    let ledger = Scene::with_addresses_of("ab").ledger;
+    let address = |name: &str| HostAddress::parse(name).unwrap();
+    let peers = [("a", 6_000), ("b", 6_001), ("c", 60_000)];
+    let peers = peers.map(|(name, ms)| (address(name), Duration::from_millis(ms))).into();
+    // Nothing is known about the timeout of c.
+    assert_eq!(living(&ledger, peers), [address("a"), address("c")].into());
 }

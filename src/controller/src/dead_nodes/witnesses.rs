@@ -23,6 +23,10 @@ const RECONNECT_ROUNDS: u32 = 40;
 const OUTLIVED_ROUNDS: u32 = 30;
 /// A node reports a new address within a few rounds.
 const STRANGER_ROUNDS: u32 = 20;
+/// Linux sends a keep-alive after half of the timeout; older kernels may skip one that follows other traffic.
+const KEEP_ALIVE_MARGIN: Duration = Duration::from_secs(1);
+/// That of an idle host with the default timeout. Below it, the host's volumes are not looked at.
+const USUAL_SILENCE: Duration = Duration::from_secs(3);
 /// kubelet renews its Lease every 10 s, and adds up to 4 % at random.
 const LEASE_SILENCE: Duration = Duration::from_secs(11);
 /// A node that fell silent this much earlier is no part of the same failure. It may be off for maintenance.
@@ -178,6 +182,21 @@ impl Witnesses {
         (self.nodes.iter().any(is_expected) && !self.nodes.values().any(|signs| signs.is_connected()))
             .then(|| "the other nodes have lost the server too".to_owned())
     }
+}
+
+/// Those of the server's peers whose connections live. By NVMe's rules a connection has ended when its keep-alive timeout has passed in
+/// silence, but Linux's target closes it up to one more such period later.
+pub(super) fn living(ledger: &State, peers: BTreeMap<HostAddress, Duration>) -> BTreeSet<HostAddress> {
+    let has_expired = |address: &HostAddress, silence: Duration| {
+        let owners = ledger.dead_nodes().addresses.iter().filter(|(_, own)| own.contains(address));
+        let volumes = owners.flat_map(|(node, _)| ledger.volumes().attached_to(node));
+        let timeout = volumes.map(|volume| volume.parameters.keep_alive_tmo_seconds).max();
+        timeout.is_some_and(|seconds| silence > Duration::from_secs(seconds.into()) + KEEP_ALIVE_MARGIN)
+    };
+    let is_alive = |(address, silence): &(HostAddress, Duration)| {
+        *silence < USUAL_SILENCE || !has_expired(address, *silence)
+    };
+    peers.into_iter().filter(is_alive).map(|(address, _)| address).collect()
 }
 
 /// One of `peers` that is not known to be a node.

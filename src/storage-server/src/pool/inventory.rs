@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::time::Duration;
 
 use appliance::{BackendError, ExportId, ExportReport, Inventory};
 use state_machine::{Finding, Nqn, Severity, SnapshotId};
@@ -11,8 +12,8 @@ use crate::check::{self, Verdict};
 use crate::store::volume_of_file;
 
 impl Pool {
-    /// The addresses of the connected hosts. Waits for a restore of the exports, during which no host can connect.
-    pub fn peers(&self) -> Result<Vec<String>, BackendError> {
+    /// The addresses of the connected hosts, and how long each has been silent. Waits for a restore of the exports, during which no host can connect.
+    pub fn peers(&self) -> Result<BTreeMap<String, Duration>, BackendError> {
         drop(self.records.lock_for_reading()?);
         Ok(self.nvmet.peers()?)
     }

@@ -1,8 +1,9 @@
 //! A leader's backend for the simulated Linux server, as in `src/backend/src/linux`: the server's response decides, and
 //! after a lost one the change is sent again with a higher number.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use backend::{
@@ -270,7 +271,7 @@ impl Inspection for SimLinuxServer {
         self.read(Contents::inventory).await
     }
 
-    async fn peers(&self) -> Result<BTreeSet<HostAddress>, BackendError> {
+    async fn peers(&self) -> Result<BTreeMap<HostAddress, Duration>, BackendError> {
         self.ask(|world| {
             let is_listening = !world.appliance.contents().server.offered.is_empty();
             Some(is_listening.then(|| world.peers()).ok_or_else(|| unavailable("the server exports nothing")))
