@@ -103,6 +103,12 @@ alerts:
     severity: warning
     summary: A dead node would not be recovered
     description: The server has a connection from an address that no node has reported, so it cannot tell which nodes are connected. The leader's log names the address.
+  - alert: RdsCsiLedgerBackupFails
+    expr: sum(increase(rds_csi_ledger_backups_total{status="failure"}[5m])) > 0
+    for: 30m
+    severity: warning
+    summary: The ledger's backups do not reach the server
+    description: The leader tries again each minute, and its log says why it fails.
   - alert: RdsCsiDuplicateNode
     expr: sum(increase(rds_csi_node_duplicates_total[5m])) > 0
     for: 0m

@@ -28,6 +28,7 @@
 //! - `linux`: a Linux server as the appliance
 //! - `pool`: the identity of the pool, and its comparison with the ledger
 //! - `snapshots`: snapshots, groups and copies of volumes
+//! - `block_lists`: the allocated and the changed blocks of snapshots
 //! - `metrics`: the documented metrics
 //! - `clones`: machines that share a node's name or host NQN
 //! - `sessions`: reports of nodes, volumes in use, and disconnection
@@ -36,6 +37,7 @@
 //! - `off`: nodes that are off according to Kubernetes
 //! - `dead_nodes`: the recovery of dead nodes; the API server is simulated
 //! - `recover`: backup, restore, rebuild, and import from the Go driver
+//! - `ledger_backups`: the ledger's own backups on a Linux server
 //! - `topology`: an appliance that not every node can reach, and StorageClass parameters
 
 mod appliance;
@@ -54,6 +56,7 @@ mod image;
 mod input;
 mod installed_package;
 mod kubernetes;
+mod ledger_backups;
 mod linux;
 mod memory;
 mod metrics;

@@ -58,7 +58,7 @@ fn text(path: &Path) -> Result<&str> {
     path.to_str().context("the path is not UTF-8")
 }
 
-async fn holders(lab: &Lab, id: &str) -> Result<Vec<(String, u64, String)>> {
+pub(crate) async fn holders(lab: &Lab, id: &str) -> Result<Vec<(String, u64, String)>> {
     let ledger = lab.ledger().await?;
     let found = ledger
         .into_iter()

@@ -134,6 +134,16 @@ pub trait BlockLists: Send + Sync {
     async fn blocks(&self, query: &BlockQuery) -> Result<BlockPage, BackendError>;
 }
 
+/// Keeps backups of the ledger beside the volumes.
+#[async_trait]
+pub trait LedgerBackups: Send + Sync {
+    /// The time since the newest one was stored, if there is one. Read-only.
+    async fn newest_age(&self) -> Result<Option<Duration>, BackendError>;
+
+    /// Stores one durably, and then removes all but the last `keep`. Fails with [`BackendError::Foreign`] in another cluster's pool.
+    async fn store(&self, content: Vec<u8>, keep: u32) -> Result<(), BackendError>;
+}
+
 /// Limits a volume's one export to some hosts.
 #[async_trait]
 pub trait HostLists: Send + Sync {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::{
-    AttachmentExports, BackendError, BlockLists, Copies, Fencing, HostKeys, HostLists, Inspection, Ownership,
-    PoolIdentity, StoredSnapshot, Volumes,
+    AttachmentExports, BackendError, BlockLists, Copies, Fencing, HostKeys, HostLists, Inspection,
+    LedgerBackups, Ownership, PoolIdentity, StoredSnapshot, Volumes,
 };
 
 /// One client of an appliance, with the abilities that the appliance has. They follow from the settings: sidecars ask for
@@ -19,6 +19,7 @@ pub struct Backend {
     pub ownership: Option<Arc<dyn Ownership>>,
     pub copies: Option<Arc<dyn Copies>>,
     pub block_lists: Option<Arc<dyn BlockLists>>,
+    pub ledger_backups: Option<Arc<dyn LedgerBackups>>,
     pub keys: Option<Arc<dyn HostKeys>>,
     pub inspection: Option<Arc<dyn Inspection>>,
     /// Volumes take space only as they are written, so the pool can fill up under them.
@@ -45,6 +46,7 @@ impl Backend {
             ownership: None,
             copies: None,
             block_lists: None,
+            ledger_backups: None,
             keys: None,
             inspection: None,
             is_thin: false,

@@ -25,8 +25,8 @@ mod ssh;
 use std::time::Duration;
 
 pub use abilities::{
-    AttachmentExports, BlockLists, Copies, Fencing, HostKeys, HostLists, Inspection, IsUnneeded, Ownership,
-    Volumes,
+    AttachmentExports, BlockLists, Copies, Fencing, HostKeys, HostLists, Inspection, IsUnneeded,
+    LedgerBackups, Ownership, Volumes,
 };
 // The terms of the abilities, so that their callers need only this package.
 pub use appliance::*;

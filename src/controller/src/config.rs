@@ -1,6 +1,7 @@
 //! The controller's settings: one TOML file. All mistakes in it are reported together.
 
 mod hotplug;
+mod ledger_backups;
 mod limits;
 mod recovery;
 
@@ -18,6 +19,7 @@ use serde::Deserialize;
 use state_machine::{AppliancePath, HostAddress, Nqn};
 
 pub use hotplug::HotplugConfig;
+pub use ledger_backups::LedgerBackupsConfig;
 pub use limits::LimitsConfig;
 pub(crate) use limits::count;
 pub use recovery::{RecoveryConfig, RecoveryMode};
@@ -96,6 +98,9 @@ pub struct ControllerConfig {
     /// Orphaned volumes on the appliance.
     #[serde(default)]
     pub orphans: OrphansConfig,
+    /// The ledger's own backups on the appliance.
+    #[serde(default)]
+    pub ledger_backups: LedgerBackupsConfig,
     /// Limits for callers that are not authenticated yet.
     #[serde(default)]
     pub limits: LimitsConfig,
@@ -408,6 +413,7 @@ impl ControllerConfig {
         }
         found.extend(self.kubernetes.mistakes());
         found.extend(self.orphans.mistakes());
+        found.extend(self.ledger_backups.mistakes());
         if let Some(recovery) = &self.recovery {
             found.extend(recovery.mistakes(self.appliance.kind, self.kubernetes.enabled));
         }

@@ -40,8 +40,8 @@ mod view;
 
 pub use crate::core::Core;
 pub use config::{
-    ControllerConfig, HotplugConfig, KubernetesConfig, LimitsConfig, OrphansConfig, Peer, RecoveryConfig,
-    RecoveryMode, Tls, VolumeDefaults,
+    ControllerConfig, HotplugConfig, KubernetesConfig, LedgerBackupsConfig, LimitsConfig, OrphansConfig,
+    Peer, RecoveryConfig, RecoveryMode, Tls, VolumeDefaults,
 };
 pub use hand_over::hand_over;
 pub use node_callers::AdmittedNode;

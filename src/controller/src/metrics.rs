@@ -56,6 +56,7 @@ pub(crate) struct Metrics {
     sessions_active: IntGauge,
     session_reports: IntCounter,
     session_cuts: IntCounterVec,
+    ledger_backups: IntCounterVec,
     orphans: IntGaugeVec,
     dead_nodes: IntGaugeVec,
     recovery_blocked: IntGaugeVec,
@@ -192,6 +193,11 @@ impl Metrics {
                 "Disconnects: ordered from a node, held as the volume is in use, proven by a report, or unanswered.",
                 &["status"],
             )?,
+            ledger_backups: counters(
+                "rds_csi_ledger_backups_total",
+                "Attempts of this leader to store a backup of the ledger on the appliance.",
+                &["status"],
+            )?,
             orphans: gauges(
                 "rds_csi_orphans",
                 "Orphaned volumes, files and snapshots on the appliance at the last check; on the leader only.",
@@ -246,6 +252,7 @@ impl Metrics {
         self.registry.register(Box::new(self.sessions_active.clone()))?;
         self.registry.register(Box::new(self.session_reports.clone()))?;
         self.registry.register(Box::new(self.session_cuts.clone()))?;
+        self.registry.register(Box::new(self.ledger_backups.clone()))?;
         self.registry.register(Box::new(self.orphans.clone()))?;
         self.registry.register(Box::new(self.orphans_cleaned.clone()))?;
         self.registry.register(Box::new(self.certificates.clone()))?;
@@ -356,6 +363,10 @@ impl Metrics {
     /// `status` is `ordered`, `held`, `proven` or `unanswered`.
     pub(crate) fn session_cut(&self, status: &str) {
         self.session_cuts.with_label_values(&[status]).inc();
+    }
+
+    pub(crate) fn ledger_backup(&self, ok: bool) {
+        self.ledger_backups.with_label_values(&[status(ok)]).inc();
     }
 
     /// `None`: this replica does not look for orphans.

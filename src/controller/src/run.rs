@@ -151,6 +151,12 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         defaults: config.class_defaults(),
         upload: Arc::default(),
     };
+    let backing_up = recovery.clone().back_up_regularly(
+        config.ledger_backups,
+        core.leader_backend.subscribe(),
+        metrics.clone(),
+    );
+    tokio::spawn(stop.clone().run_until_cancelled_owned(backing_up));
     let operator = OperatorService {
         replica: replica.clone(),
         orphans,

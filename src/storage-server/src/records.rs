@@ -7,6 +7,7 @@
 //! .rds-csi/exports/pvc-1/5.cut    an export that was cut
 //! .rds-csi/snapshots/snapshot-1/  a snapshot: snapshot.json, and pvc-1.img
 //! .rds-csi/hosts/NQN.json         a host with exports, and its key
+//! .rds-csi/ledger/000007.backup   a backup of the ledger; `latest` links to the newest
 //! .rds-csi/fence                  the highest fence number that was accepted; also the lock
 //! .rds-csi/ballast                space that is given up when the file system is full
 //! .rds-csi/identity.json          the pool's ID, and the cluster that owns it
@@ -19,6 +20,7 @@
 
 mod ballast;
 mod identity;
+mod ledger_backups;
 mod snapshots;
 mod syncs;
 

@@ -1,6 +1,7 @@
 //! The protocol `rdscsi.storage.v1`, on one connection.
 
 use std::io;
+use std::num::NonZeroU32;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -32,6 +33,9 @@ use tonic::{Request, Response, Status};
 
 use crate::pool::{Change, Pool};
 
+/// The largest request is a backup of the ledger, and a restore accepts no larger one.
+const MAX_REQUEST_BYTES: usize = 256 << 20;
+
 type Answer<T> = Result<Response<T>, Status>;
 
 /// Serves one connection until the other side closes it. Changes that run then are completed.
@@ -44,7 +48,7 @@ where
     // The stream stays open, because the server ends with it.
     let connections = tokio_stream::once(Ok::<_, io::Error>(connection)).chain(tokio_stream::pending());
     Server::builder()
-        .add_service(StorageServerServer::new(Service { pool }))
+        .add_service(StorageServerServer::new(Service { pool }).max_decoding_message_size(MAX_REQUEST_BYTES))
         .serve_with_incoming_shutdown(connections, closed.cancelled_owned())
         .await
 }
@@ -213,6 +217,26 @@ impl StorageServer for Service {
         let BlockPage { ranges, next_bytes } = self.run(move |pool| pool.blocks(&query)).await?;
         let bounds = ranges.into_iter().flat_map(|bytes| [bytes.start, bytes.end]).collect();
         Ok(Response::new(v1::ListBlocksReply { bounds, next_bytes }))
+    }
+
+    async fn get_ledger_backup_age(
+        &self,
+        _: Request<v1::GetLedgerBackupAgeRequest>,
+    ) -> Answer<v1::GetLedgerBackupAgeReply> {
+        let age_ms = self.run(Pool::ledger_backup_age).await?.map(|age| age.as_millis() as u64);
+        Ok(Response::new(v1::GetLedgerBackupAgeReply { age_ms }))
+    }
+
+    async fn store_ledger_backup(
+        &self,
+        request: Request<v1::StoreLedgerBackupRequest>,
+    ) -> Answer<v1::StoreLedgerBackupReply> {
+        let v1::StoreLedgerBackupRequest { claimant, content, keep } = request.into_inner();
+        let keep =
+            NonZeroU32::new(keep).ok_or_else(|| Status::invalid_argument("keep: must be at least 1"))?;
+        let claimant = parse_claimant(claimant)?;
+        self.run(move |pool| pool.store_ledger_backup(claimant.as_ref(), &content, keep)).await?;
+        Ok(Response::new(v1::StoreLedgerBackupReply {}))
     }
 
     async fn prepare_copy(

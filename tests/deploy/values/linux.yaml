@@ -10,5 +10,8 @@ raftData:
   storageClassName: local-raft
 snapshots:
   enabled: true
+ledgerBackups:
+  intervalSeconds: 600
+  keep: 3
 recovery:
   enabled: true

@@ -95,6 +95,13 @@ data:
     grace_seconds = {{ int .Values.orphans.graceSeconds }}
     {{- end }}
     {{- end }}
+    {{- with .Values.ledgerBackups }}
+
+    [ledger_backups]
+    {{- range $name, $value := . }}
+    {{ snakecase $name }} = {{ int $value }}
+    {{- end }}
+    {{- end }}
     {{- if (.Values.recovery).enabled }}
 
     [recovery]

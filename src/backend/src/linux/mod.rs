@@ -5,6 +5,7 @@
 
 mod block_lists;
 mod copies;
+mod ledger_backups;
 mod program;
 mod queue;
 
@@ -247,6 +248,7 @@ impl From<LinuxServer> for Backend {
             ownership: Some(client.clone()),
             copies: Some(client.clone()),
             block_lists: Some(client.clone()),
+            ledger_backups: Some(client.clone()),
             keys: Some(client.clone()),
             inspection: Some(client.clone()),
             is_thin: true,

@@ -57,8 +57,7 @@ impl Recovery {
         if state.is_restoring() {
             return Err(Status::failed_precondition("a backup is being restored; finish the restore first"));
         }
-        let cluster_id = self.leader.replica.status().cluster_id.map(|id| id.to_string()).unwrap_or_default();
-        let file = encode(&state, cluster_id).map_err(Status::internal)?;
+        let file = encode(&state, self.cluster_id()).map_err(Status::internal)?;
         let parts: Vec<_> =
             file.into_bytes().chunks(PART_BYTES).map(|data| Ok(FilePart { data: data.to_vec() })).collect();
         Ok(stream::iter(parts).boxed())

@@ -13,6 +13,7 @@ mod import;
 mod import_rules;
 mod objects;
 mod restore;
+mod schedule;
 mod takeover;
 
 use std::sync::Arc;
@@ -65,6 +66,10 @@ impl Recovery {
         locked.map_err(|_| {
             Status::unavailable("another restore or import is running on this replica; try again")
         })
+    }
+
+    fn cluster_id(&self) -> String {
+        self.leader.replica.status().cluster_id.map(|id| id.to_string()).unwrap_or_default()
     }
 
     async fn state(&self, deadline: Instant) -> Result<State, Status> {

@@ -7,6 +7,7 @@ mod exports;
 mod identity;
 mod inventory;
 mod keys;
+mod ledger_backups;
 mod preallocation;
 mod space;
 mod strays;

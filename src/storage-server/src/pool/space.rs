@@ -12,7 +12,7 @@ use crate::records::{SnapshotRecord, VolumeRecord};
 use crate::store::{Usage, VolumeImage};
 
 /// The part of the file system that is never promised: records and the extent maps of fragmented files need it.
-const RESERVE_PERCENT: u64 = 2;
+pub(super) const RESERVE_PERCENT: u64 = 2;
 
 impl Usage {
     fn reserve_bytes(self) -> u64 {

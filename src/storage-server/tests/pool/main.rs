@@ -11,6 +11,7 @@ mod file_systems;
 mod groups;
 mod helpers;
 mod identity;
+mod ledger_backups;
 mod space;
 mod speed;
 mod target;

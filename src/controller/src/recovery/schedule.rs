@@ -1,0 +1,129 @@
+//! The leader's regular backups on the appliance. The appliance knows the age of the last one, so a change of leader neither repeats
+//! nor postpones a backup.
+
+use std::time::{Duration, Instant};
+
+use backend::LedgerBackups;
+use state_machine::State;
+use tokio::time::timeout;
+
+use super::{MAX_FILE_BYTES, Recovery};
+use crate::appliance::LeaderBackend;
+use crate::config::LedgerBackupsConfig;
+use crate::metrics::Metrics;
+
+/// The longest time between two checks whether a backup is due. It also passes before a leader's first one.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Of volumes and snapshots. A backup is made in memory, and this many may have the largest size that a restore accepts.
+const MOST_OBJECTS: usize = 40_000;
+
+impl Recovery {
+    /// Returns only if the appliance gets no backups, or when the controller stops.
+    pub(crate) async fn back_up_regularly(
+        self,
+        config: LedgerBackupsConfig,
+        mut leader_backend: LeaderBackend,
+        metrics: Metrics,
+    ) {
+        if config.interval_seconds == 0 || self.backend.ledger_backups.is_none() {
+            return;
+        }
+        let pause = CHECK_INTERVAL.min(Duration::from_secs(config.interval_seconds.into()));
+        let mut last_problem = None;
+        loop {
+            let store =
+                leader_backend.borrow_and_update().as_ref().and_then(|own| own.ledger_backups.clone());
+            if let Ok(changed) = timeout(pause, leader_backend.changed()).await {
+                if changed.is_err() {
+                    return;
+                }
+            } else if let Some(store) = store {
+                let problem = match self.back_up_if_due(&*store, config).await {
+                    Ok(false) => continue,
+                    stored => stored.err(),
+                };
+                metrics.ledger_backup(problem.is_none());
+                if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
+                    tracing::warn!(problem, "cannot store a backup of the ledger on the appliance");
+                }
+                last_problem = problem;
+            }
+        }
+    }
+
+    /// Returns whether it has stored one.
+    async fn back_up_if_due(
+        &self,
+        store: &dyn LedgerBackups,
+        config: LedgerBackupsConfig,
+    ) -> Result<bool, String> {
+        let ledger =
+            self.state(Instant::now() + READ_TIMEOUT).await.map_err(|status| status.message().to_owned())?;
+        if may_await_a_backup(&ledger) {
+            return Ok(false);
+        }
+        let age = store.newest_age().await.map_err(|error| error.to_string())?;
+        if age.is_some_and(|age| age.as_secs() < config.interval_seconds.into()) {
+            return Ok(false);
+        }
+        if ledger.volumes().len() + ledger.snapshots().values().count() > MOST_OBJECTS {
+            return Err(format!(
+                "it has more than {MOST_OBJECTS} volumes and snapshots; use `kubectl rds backup`, and set \
+                 ledger_backups.interval_seconds to 0"
+            ));
+        }
+        let cluster_id = self.cluster_id();
+        let encoded = tokio::task::spawn_blocking(move || super::backup::encode(&ledger, cluster_id)).await;
+        let file = encoded.map_err(|error| error.to_string())??;
+        if file.len() > MAX_FILE_BYTES {
+            return Err(format!("it has {} bytes, and a restore accepts only {MAX_FILE_BYTES}", file.len()));
+        }
+        store.store(file.into_bytes(), config.keep).await.map_err(|error| error.to_string())?;
+        Ok(true)
+    }
+}
+
+/// A backup of such a ledger would take the place of the one that it needs.
+fn may_await_a_backup(ledger: &State) -> bool {
+    ledger.is_restoring() || ledger.last_record() == 0 && ledger.volumes().is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use state_machine::*;
+
+    use super::*;
+
+    #[test]
+    fn a_ledger_is_backed_up_once_it_has_a_volume_and_no_restore_is_under_way() {
+        let applied = |commands: Vec<Command>| {
+            let mut ledger = State::default();
+            for command in
+                [Command::SetClusterVersion { version: CLUSTER_VERSION }].into_iter().chain(commands)
+            {
+                ledger.apply(Entry { at: LedgerTime(0), command }).into_result().unwrap();
+            }
+            ledger
+        };
+        let (path, address) =
+            (AppliancePath::parse("/pool").unwrap(), HostAddress::parse("192.0.2.1").unwrap());
+        let (name, size) = (VolumeName::parse("a").unwrap(), ByteSize::at_least(1).unwrap());
+        let volume = Volume::new(
+            VolumeId::for_name(&name),
+            name,
+            size,
+            VolumeParameters::with_defaults(path, address, 4420),
+        );
+        let in_use = applied(vec![Command::AdoptVolume { volume: Box::new(volume), from: String::new() }]);
+        let restore =
+            |piece| Command::Restore { backup: "sum".to_owned(), piece: Box::new(piece), volumes: None };
+        let half_restored = applied(in_use.pieces(|_| true).into_iter().map(restore).collect());
+
+        assert_eq!(half_restored.volumes().len(), 1);
+        assert_eq!(
+            [&applied(Vec::new()), &half_restored, &in_use].map(may_await_a_backup),
+            [true, true, false]
+        );
+    }
+}
