@@ -5,13 +5,15 @@ use crate::chart::{expect_refusal, objects_of, template_flags};
 const ON: &str = "--set=snapshots.changedBlocks=true";
 
 #[test]
-fn backup_tools_get_the_certificate_and_the_audience_of_the_sidecar_and_nothing_is_there_when_it_is_off() {
+fn backup_tools_get_the_certificate_of_the_sidecar_and_nothing_is_there_when_it_is_off() {
     let objects = objects_of(&template_flags("linux", &[ON]));
     let find = |kind, name| objects.find(kind, name).unwrap_or_else(|| panic!("no {kind} {name}"));
     let offer = &find("SnapshotMetadataService", "rds.csi.srvlab.io")["spec"];
     assert_eq!(offer["caCert"], find("Secret", "rds-csi-changed-blocks")["data"]["tls.crt"]);
-    let audience = format!("--audience={}", offer["audience"].as_str().unwrap_or_default());
-    assert!(find("StatefulSet", "rds-csi-controller").to_string().contains(&format!("{audience:?}")));
+    assert!(
+        format!("{:?}", objects.0).contains("snapshotmetadataservices"),
+        "the sidecar cannot read its audience"
+    );
 
     for flags in [&[][..], &[ON, "--set=sidecars.enabled=false"]] {
         let off = format!("{:?}", objects_of(&template_flags("linux", flags)).0);

@@ -14,7 +14,6 @@
     - --csi-address=/csi/csi.sock
     - --port=9444
     - --http-endpoint=:9815
-    - --audience={{ include "rds-csi.blocks" . }}
     - --tls-cert=/tls/tls.crt
     - --tls-key=/tls/tls.key
   ports:

@@ -103,6 +103,11 @@ rules:
   - apiGroups: [authorization.k8s.io]
     resources: [subjectaccessreviews]
     verbs: [create]
+  # It has the audience of the tools' tokens. The sidecar v1.0.0 has a flag for that, but ignores it.
+  - apiGroups: [cbt.storage.k8s.io]
+    resources: [snapshotmetadataservices]
+    resourceNames: [{{ include "rds-csi.driver" . }}]
+    verbs: [get]
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
