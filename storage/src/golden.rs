@@ -118,6 +118,7 @@ fn parameters() -> VolumeParameters {
         migration_timeout_seconds: 300,
         same_vm_check: true,
         is_preallocated: false,
+        is_read_only: false,
         trim_interval_seconds: 0,
     }
 }

@@ -90,6 +90,7 @@ fn longest_commands() -> Vec<Command> {
         migration_timeout_seconds: 300,
         same_vm_check: true,
         is_preallocated: false,
+        is_read_only: false,
         trim_interval_seconds: 0,
     };
     let mode = AttachmentMode {

@@ -56,6 +56,7 @@ async fn create_disk(backend: &RouterOs, id: &str, directory: &str) -> Result<()
         nqn: Nqn::of_volume(&Nqn::parse("nqn.2000-02.com.mikrotik")?, &volume)?,
         has_legacy_name: false,
         is_preallocated: false,
+        is_read_only: false,
         volume,
         directory: AppliancePath::parse(directory)?,
         size: ByteSize::exactly(1 << 20).context("invalid size")?,

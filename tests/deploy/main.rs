@@ -21,6 +21,7 @@
 mod alias;
 mod api_server;
 mod appliance;
+mod backups;
 mod broken;
 mod build;
 mod changed_blocks;

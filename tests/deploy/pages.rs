@@ -14,11 +14,13 @@ use crate::chart::{render_values, values_of_chart};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-const PAGES: [&str; 24] = [
+const PAGES: [&str; 26] = [
     "CHANGELOG.md",
     "README.md",
     "deploy/README.md",
+    "docs/backups.md",
     "docs/check.md",
+    "docs/disasters.md",
     "docs/hotplug.md",
     "docs/inspect.md",
     "docs/install.md",
@@ -235,7 +237,13 @@ fn helm_accepts_the_commands() {
             }
             let ways = ["--values my-values.yaml", "--reset-then-reuse-values"];
             assert!(ways.iter().any(|way| command.contains(way)), "{name}: loses the values: {command}");
-            render_values(&example_values(), &sets(command));
+            // Backups need a Linux server, in a cluster with the snapshot CRDs.
+            let needed =
+                (name == "docs/backups.md").then_some(["appliance.kind=linux", "snapshots.enabled=true"]);
+            render_values(
+                &example_values(),
+                &Vec::from_iter(sets(command).into_iter().chain(needed.into_iter().flatten())),
+            );
             tried += 1;
         }
     }

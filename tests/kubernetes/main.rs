@@ -12,6 +12,7 @@
 mod api;
 mod attachments;
 mod authority;
+mod backups;
 mod changed_blocks;
 mod check;
 mod cluster;
@@ -150,6 +151,8 @@ enum Setup {
     Suite,
     /// [`dead_nodes`]: their recovery, and its benchmark.
     DeadNodes,
+    /// [`backups`]: Velero, and the disasters.
+    Backups,
 }
 
 #[derive(Default)]
@@ -176,10 +179,11 @@ impl Arguments {
                 "--guests" => found.setup = Setup::Guests,
                 "--suite" => found.setup = Setup::Suite,
                 "--dead-nodes" => found.setup = Setup::DeadNodes,
+                "--backups" => found.setup = Setup::Backups,
                 "--hold" => found.holds = true,
                 flag if flag.starts_with('-') => {
                     anyhow::bail!(
-                        "unknown flag {flag}; use --whole, --guests, --suite, --dead-nodes, --hold or --keep-logs DIR"
+                        "unknown flag {flag}; use --whole, --guests, --suite, --dead-nodes, --backups, --hold or --keep-logs DIR"
                     )
                 }
                 _ => found.words.push(word),
@@ -255,6 +259,13 @@ async fn run() -> Result<Vec<&'static str>> {
             let result = within_limit(dead_nodes::run_all(&mut cluster, &scenarios)).await;
             finish(&cluster, &arguments, result).await?;
             Ok(scenarios.into_iter().map(dead_nodes::Scenario::name).collect())
+        }
+        Setup::Backups => {
+            let scenarios = arguments.select(&backups::Scenario::ALL, backups::Scenario::name)?;
+            let mut cluster = start().await?;
+            let result = within_limit(backups::run_all(&mut cluster, &scenarios)).await;
+            finish(&cluster, &arguments, result).await?;
+            Ok(scenarios.into_iter().map(backups::Scenario::name).collect())
         }
         Setup::Suite => {
             let mut cluster = start().await?;

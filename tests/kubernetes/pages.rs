@@ -1,5 +1,6 @@
 //! Runs the commands that a page prints.
 
+use std::collections::VecDeque;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Instant;
@@ -17,7 +18,40 @@ fn expectations(page: &str) -> Vec<(&str, &str)> {
     comments.filter_map(|comment| comment.split_once(" prints ")).collect()
 }
 
+/// The `sh` blocks below one heading of a page that have not run yet.
+pub(crate) struct Section<'a> {
+    cluster: &'a Cluster,
+    blocks: VecDeque<String>,
+}
+
+impl Section<'_> {
+    /// Returns the block's output.
+    pub(crate) fn run_next(&mut self) -> Result<String> {
+        let (block, begun) =
+            (self.blocks.pop_front().context("the section has no more commands")?, Instant::now());
+        let printed = self.cluster.shell(&block)?;
+        let first: String = block.trim_start().chars().take(60).collect();
+        self.cluster.print(&format!("`{}…` ran in {}", first.replace('\n', ";"), elapsed_since(begun)));
+        Ok(printed)
+    }
+
+    pub(crate) fn run_rest(mut self) -> Result<()> {
+        (0..self.blocks.len().max(1)).try_for_each(|_| self.run_next().map(drop))
+    }
+}
+
 impl Cluster {
+    /// With values for the section's placeholders.
+    pub(crate) fn section(&self, page: &str, heading: &str, values: &[(&str, &str)]) -> Result<Section<'_>> {
+        let text = fs::read_to_string(tree().join(page))?;
+        let section = text.split("\n## ").find_map(|section| section.strip_prefix(heading));
+        let section = section.with_context(|| format!("{page} has no section {heading:?}"))?.to_owned();
+        let section =
+            values.iter().fold(section, |text, (placeholder, value)| text.replace(placeholder, value));
+        let blocks = section.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
+        Ok(Section { cluster: self, blocks: blocks.map(str::to_owned).collect() })
+    }
+
     /// Runs each line of the page's `sh` blocks, and returns their number. A block whose fence has more words, such as
     /// `sh needs-cdi`, is left out.
     pub(crate) fn run_page(&self, page: &str) -> Result<usize> {

@@ -95,9 +95,20 @@ impl Csi {
     }
 
     pub async fn snapshot(&self, name: &str, volume: &str) -> Result<Snapshot, Status> {
+        self.snapshot_with(name, volume, &[]).await
+    }
+
+    /// With these parameters of a class.
+    pub async fn snapshot_with(
+        &self,
+        name: &str,
+        volume: &str,
+        class: &[(&str, &str)],
+    ) -> Result<Snapshot, Status> {
         let request = CreateSnapshotRequest {
             name: name.to_owned(),
             source_volume_id: volume.to_owned(),
+            parameters: class.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
             ..Default::default()
         };
         Ok(self

@@ -147,6 +147,7 @@ async fn attach_a_volume(values: &str) -> Result<()> {
     let spec = DiskSpec {
         has_legacy_name: false,
         is_preallocated: false,
+        is_read_only: false,
         volume: VolumeId::parse("pvc-1")?,
         directory: AppliancePath::parse("/csi")?,
         size: ByteSize::exactly(1 << 20).context("a size")?,

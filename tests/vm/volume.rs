@@ -62,6 +62,7 @@ impl Kind {
 pub(crate) struct Volume {
     pub(crate) id: String,
     kind: Kind,
+    capability: VolumeCapability,
     context: BTreeMap<String, String>,
     /// Publish contexts by node.
     attached: BTreeMap<String, BTreeMap<String, String>>,
@@ -103,12 +104,39 @@ impl Volume {
         .await
     }
 
+    /// Restores a snapshot as ReadOnlyMany.
+    pub(crate) async fn read_only(
+        lab: &VmLab,
+        name: &str,
+        kind: Kind,
+        source: VolumeContentSource,
+    ) -> Result<Self> {
+        let access_mode = Some(AccessMode { mode: Mode::MultiNodeReaderOnly.into() });
+        let request = CreateVolumeRequest { volume_content_source: Some(source), ..create(name, 0) };
+        Self::requested_as(lab, kind, VolumeCapability { access_mode, ..kind.capability() }, request).await
+    }
+
     async fn requested(lab: &VmLab, kind: Kind, request: CreateVolumeRequest) -> Result<Self> {
+        Self::requested_as(lab, kind, kind.capability(), request).await
+    }
+
+    async fn requested_as(
+        lab: &VmLab,
+        kind: Kind,
+        capability: VolumeCapability,
+        request: CreateVolumeRequest,
+    ) -> Result<Self> {
         let controller = lab.controller()?;
-        let request = CreateVolumeRequest { volume_capabilities: vec![kind.capability()], ..request };
+        let request = CreateVolumeRequest { volume_capabilities: vec![capability.clone()], ..request };
         let created = retry("create", || controller.create(request.clone())).await?;
         let volume = created.volume.context("the response to CreateVolume has no volume")?;
-        Ok(Self { id: volume.volume_id, kind, context: volume.volume_context, attached: BTreeMap::new() })
+        Ok(Self {
+            id: volume.volume_id,
+            kind,
+            capability,
+            context: volume.volume_context,
+            attached: BTreeMap::new(),
+        })
     }
 
     /// The staging path.
@@ -138,7 +166,7 @@ impl Volume {
         ControllerPublishVolumeRequest {
             volume_id: self.id.clone(),
             node_id: node.to_owned(),
-            volume_capability: Some(self.kind.capability()),
+            volume_capability: Some(self.capability.clone()),
             volume_context: self.context.clone(),
             ..ControllerPublishVolumeRequest::default()
         }
@@ -177,7 +205,7 @@ impl Volume {
             volume_id: self.id.clone(),
             publish_context: self.publish_context(node)?,
             staging_target_path: self.staging(),
-            volume_capability: Some(self.kind.capability()),
+            volume_capability: Some(self.capability.clone()),
             volume_context: self.context.clone(),
             ..NodeStageVolumeRequest::default()
         };
@@ -206,7 +234,7 @@ impl Volume {
             publish_context: self.publish_context(node)?,
             staging_target_path: self.staging(),
             target_path: target,
-            volume_capability: Some(self.kind.capability()),
+            volume_capability: Some(self.capability.clone()),
             volume_context: self.context.clone(),
             ..NodePublishVolumeRequest::default()
         };
@@ -315,7 +343,7 @@ impl Volume {
         let request = ControllerExpandVolumeRequest {
             volume_id: self.id.clone(),
             capacity_range: range,
-            volume_capability: Some(self.kind.capability()),
+            volume_capability: Some(self.capability.clone()),
             ..ControllerExpandVolumeRequest::default()
         };
         let expanded = retry("expand", || controller.expand(request.clone())).await?;
@@ -332,7 +360,7 @@ impl Volume {
             volume_path: self.target(),
             staging_target_path: self.staging(),
             capacity_range: range,
-            volume_capability: Some(self.kind.capability()),
+            volume_capability: Some(self.capability.clone()),
             ..NodeExpandVolumeRequest::default()
         };
         let client = lab.csi_node(node)?;

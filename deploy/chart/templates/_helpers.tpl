@@ -151,6 +151,11 @@ true
 {{- if and (include "rds-csi.hasSnapshots" .) (not .Values.sidecars.snapshotter) }}{{ fail "snapshots.enabled: the reused values lack the new defaults; upgrade with --reset-then-reuse-values" }}{{ end -}}
 {{- if and (.Values.snapshots).changedBlocks (not (include "rds-csi.hasSnapshots" .)) }}{{ fail "snapshots.changedBlocks: snapshots are off; they need a Linux server, and the snapshot CRDs or snapshots.enabled: true" }}{{ end -}}
 {{- if and (.Values.snapshots).changedBlocks (not .Values.sidecars.snapshotMetadata) }}{{ fail "snapshots.changedBlocks: the reused values lack the new defaults; upgrade with --reset-then-reuse-values" }}{{ end -}}
+{{- with (.Values.snapshots).backups }}{{ if .enabled -}}
+{{- if not (include "rds-csi.hasSnapshots" $) }}{{ fail "snapshots.backups.enabled: snapshots are off; they need a Linux server, and the snapshot CRDs or snapshots.enabled: true" }}{{ end -}}
+{{- if not (and .className (hasKey . "reservedPercent")) }}{{ fail "snapshots.backups.enabled: the reused values lack the new defaults; upgrade with --reset-then-reuse-values" }}{{ end -}}
+{{- if eq .className $.Values.snapshots.className }}{{ fail "snapshots.backups.className: must differ from snapshots.className" }}{{ end -}}
+{{- end }}{{ end -}}
 {{- if and (.Values.recovery).enabled (not (include "rds-csi.isLinux" .)) }}{{ fail "recovery.enabled: needs appliance.kind: linux. RouterOS cannot cut off a single node, so a node that only seems dead would write beside its successor" }}{{ end -}}
 {{- if has "admin" (.Values.certificates.operators | default list) }}{{ fail "certificates.operators: remove admin, who always has a certificate" }}{{ end -}}
 {{- if and .Values.certificates.certManager .Values.certificates.authorityNotBefore }}{{ fail "certificates.authorityNotBefore: does not work with cert-manager; docs/security.md says how to replace its authority" }}{{ end -}}

@@ -13,7 +13,7 @@ use backend::{DiskSpec, FenceNumber, SnapshotSpec};
 use clap::Args;
 use rustix::fs::{IFlags, OFlags, ioctl_getflags, ioctl_setflags};
 use state_machine::{AppliancePath, ByteSize, CopySource, Nqn, SnapshotId, VolumeId};
-use storage_server::{Change, Pool, ServerConfig};
+use storage_server::{Change, Pool, Purpose, ServerConfig};
 use tempfile::TempDir;
 
 use super::samples::Samples;
@@ -64,7 +64,7 @@ pub(super) fn measure(arguments: &CopiesArguments) -> anyhow::Result<()> {
     for (layout, scattered) in [("written in order", 0), ("fragmented", arguments.scattered)] {
         eprintln!("{layout}");
         // Writes fragment a file only while another one shares its blocks.
-        let _shares = bench.pool.prepare_copy(&[bench.image()], None)?;
+        let _shares = bench.pool.prepare_copy(&[bench.image()], Purpose::SNAPSHOT)?;
         bench.set_synchronous(false)?;
         (0..scattered).try_for_each(|_| bench.write_anywhere())?;
         bench.set_synchronous(true)?;
@@ -99,6 +99,7 @@ impl Bench {
         let source = DiskSpec {
             has_legacy_name: false,
             is_preallocated: false,
+            is_read_only: false,
             volume,
             directory: AppliancePath::parse("/bench")?,
             size: ByteSize::try_from(size_bytes)?,
@@ -161,7 +162,7 @@ impl Bench {
     fn copy(&self, is_clone: bool) -> anyhow::Result<Duration> {
         let (name, begun) = (format!("copy-{}", self.pool.fence()?.raw()), Instant::now());
         if is_clone {
-            let prepared = self.pool.prepare_copy(&[self.image()], None)?;
+            let prepared = self.pool.prepare_copy(&[self.image()], Purpose::SNAPSHOT)?;
             let spec = DiskSpec { volume: VolumeId::parse(&name)?, ..self.source.clone() };
             change(&self.pool, &Change::CloneVolume(spec, Some(prepared.handle())))?;
         } else {
@@ -171,8 +172,13 @@ impl Bench {
     }
 
     pub(super) fn snapshot(&self, name: &str) -> anyhow::Result<SnapshotId> {
-        let (id, prepared) = (SnapshotId::parse(name)?, self.pool.prepare_copy(&[self.image()], None)?);
-        let spec = SnapshotSpec { id: id.clone(), volumes: [self.source.volume.clone()].into() };
+        let (id, prepared) =
+            (SnapshotId::parse(name)?, self.pool.prepare_copy(&[self.image()], Purpose::SNAPSHOT)?);
+        let spec = SnapshotSpec {
+            id: id.clone(),
+            volumes: [self.source.volume.clone()].into(),
+            reserved_percent: None,
+        };
         change(&self.pool, &Change::CreateSnapshot(spec, Some(prepared.handle())))?;
         Ok(id)
     }

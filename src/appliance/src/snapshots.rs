@@ -8,6 +8,8 @@ use state_machine::{SnapshotContent, SnapshotId, VolumeId};
 pub struct SnapshotSpec {
     pub id: SnapshotId,
     pub volumes: BTreeSet<VolumeId>,
+    /// See [`state_machine::Snapshot::reserved_percent`]. Only a creation reads it.
+    pub reserved_percent: Option<u8>,
 }
 
 /// A snapshot as reported by the appliance.
@@ -20,6 +22,10 @@ pub struct StoredSnapshot {
     pub data_bytes: BTreeMap<VolumeId, u64>,
     /// Its directory in the pool.
     pub path: String,
+    /// Present if it is expendable.
+    pub reserved_percent: Option<u8>,
+    /// Its data was removed, because space ran short.
+    pub is_given_up: bool,
 }
 
 impl StoredSnapshot {

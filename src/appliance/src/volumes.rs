@@ -17,9 +17,16 @@ pub struct DiskSpec {
     pub nvme_port: u16,
     /// Each block is written before a node can use it. Only for appliances whose volumes are thin otherwise.
     pub is_preallocated: bool,
+    /// See [`state_machine::VolumeParameters::is_read_only`].
+    pub is_read_only: bool,
 }
 
 impl DiskSpec {
+    /// The space that a new disk needs.
+    pub fn reserved_bytes(&self) -> u64 {
+        if self.is_read_only { 0 } else { self.size.bytes() }
+    }
+
     pub fn file_path(&self) -> String {
         file_path(&self.directory, &self.volume)
     }

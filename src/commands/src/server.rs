@@ -58,6 +58,8 @@ enum Action {
     },
     /// Serve one controller on standard input and output; its SSH login runs this
     Serve,
+    /// Give up snapshots with `reservedPercent` whenever the pool runs short of space; the unit rds-csi-space runs this
+    GuardSpace,
     /// Create all exports again, and remove those without a record; the unit rds-csi-exports runs this at boot
     Restore {
         /// Also if the pool may be an older copy. A node that was cut off since could then write again
@@ -76,6 +78,12 @@ enum Action {
         /// The node's name
         #[arg(value_parser = NodeId::parse)]
         node: NodeId,
+    },
+    /// Remove the exports to all nodes of a lost cluster, so that a new one can attach the volumes. No data is deleted
+    CutAll {
+        /// Confirms that these nodes are off for good. The command refuses while one is connected
+        #[arg(long, required = true)]
+        nodes_are_off: bool,
     },
 }
 
@@ -115,12 +123,19 @@ impl Action {
             }
             Self::Serve => {
                 let pool = Arc::new(Pool::open(config)?.following(move || read(&path)));
+                // The unit does the same while no controller is logged in.
+                let guard = pool.clone();
+                std::thread::Builder::new().name("space".to_owned()).spawn(move || guard.guard_space())?;
                 print(&format!("{}\n", backend::GREETING))?;
                 storage_server::serve(pool, join(stdin(), stdout())).await.context("the connection failed")
             }
+            Self::GuardSpace => Pool::open(config)?.guard_space(),
             Self::Restore { unconfirmed } => restore(&Pool::open(config)?, unconfirmed),
             Self::Stop => Ok(Pool::open(config)?.stop()?),
             Self::EndLogins => print(&format!("ended {} logins\n", logins::end()?)),
+            Self::CutAll { .. } => {
+                print(&format!("ended {} exports\n", Pool::open(config)?.cut_all_by_operator()?))
+            }
             Self::Cut { volume, node } => {
                 ensure!(
                     Pool::open(config)?.cut_by_operator(&volume, &node)?,

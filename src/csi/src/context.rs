@@ -18,6 +18,7 @@ mod keys {
     pub(super) const RDS_ADDRESS: &str = "rdsAddress";
     pub(super) const NQN: &str = "nqn";
     pub(super) const IS_COPY: &str = "isCopy";
+    pub(super) const IS_READ_ONLY: &str = "isReadOnly";
     pub(super) const NVME_ADDRESS: &str = "nvme_address";
     pub(super) const NVME_PORT: &str = "nvme_port";
     pub(super) const NVME_NQN: &str = "nvme_nqn";
@@ -66,6 +67,7 @@ pub fn volume_context(
     context.remove(class::FS_TYPE);
     context.insert(keys::RDS_ADDRESS.to_owned(), appliance.to_string());
     context.insert(keys::NQN.to_owned(), nqn.to_string());
+    context.extend(parameters.is_read_only.then(|| (keys::IS_READ_ONLY.to_owned(), true.to_string())));
     context
 }
 
@@ -85,6 +87,8 @@ pub struct VolumeContext {
     pub rds_address: Option<HostAddress>,
     /// Its file system is that of another volume, and may be smaller than this one.
     pub is_copy: bool,
+    /// See [`VolumeParameters::is_read_only`].
+    pub is_read_only: bool,
 }
 
 impl VolumeContext {
@@ -101,6 +105,7 @@ impl VolumeContext {
                 keys::NQN => context.nqn = Some(nqn_of(&value_field, value, volume)?),
                 keys::RDS_ADDRESS => context.rds_address = Some(id(&value_field, value, HostAddress::parse)?),
                 keys::IS_COPY => context.is_copy = flag(&value_field, value)?,
+                keys::IS_READ_ONLY => context.is_read_only = flag(&value_field, value)?,
                 _ if context.parameters.set(field, key, value)? => {}
                 _ => ignore(&value_field, key, value)?,
             }

@@ -93,6 +93,7 @@ pub fn of_refusal(refusal: &Refusal) -> Status {
         | Refusal::OtherPool { .. }
         | Refusal::CannotCut
         | Refusal::BeingRecovered { .. }
+        | Refusal::ReadOnly { .. }
         | Refusal::PodsKeepReturning { .. }
         | Refusal::VersionTooLow { .. } => Code::FailedPrecondition,
     };

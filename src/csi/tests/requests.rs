@@ -71,6 +71,52 @@ fn a_volume_has_one_file_system() {
     assert_eq!(field_of(fs_type("", &["ext4", "xfs"])), "volume_capabilities[1].mount.fs_type");
 }
 
+#[test]
+fn read_only_many_needs_a_source_and_no_other_mode() {
+    use v1::volume_content_source::{SnapshotSource, Type, VolumeSource};
+    let readers = capability(Mode::MultiNodeReaderOnly, AccessType::Block(BlockVolume {}));
+    let parse = |source: Option<Type>, other: Option<v1::VolumeCapability>| {
+        let request = v1::CreateVolumeRequest {
+            volume_capabilities: [readers.clone()].into_iter().chain(other).collect(),
+            volume_content_source: source.map(|source| v1::VolumeContentSource { r#type: Some(source) }),
+            parameters: [("preallocated".to_owned(), "true".to_owned())].into(),
+            ..create()
+        };
+        let parsed = parse::CreateVolume::parse(&request, &defaults());
+        parsed.map(|parsed| (parsed.parameters.is_read_only, parsed.parameters.is_preallocated))
+    };
+    let snapshot = || Some(Type::Snapshot(SnapshotSource { snapshot_id: "snapshot-1".to_owned() }));
+    assert_eq!(parse(snapshot(), None), Ok((true, false)));
+    // Nothing is reserved for the blocks that the source overwrites, so a clone needs all of its space.
+    assert_eq!(
+        parse(Some(Type::Volume(VolumeSource { volume_id: "pvc-1".to_owned() })), None),
+        Ok((false, true))
+    );
+    assert_eq!(field_of(parse(None, None)), "volume_capabilities");
+    assert_eq!(field_of(parse(snapshot(), Some(mount("")))), "volume_capabilities");
+}
+
+#[test]
+fn a_snapshot_class_may_reserve_a_share() {
+    let parse = |key: &str, value: &str| {
+        let request = v1::CreateSnapshotRequest {
+            name: "nightly".to_owned(),
+            source_volume_id: "pvc-1".to_owned(),
+            parameters: [(key.to_owned(), value.to_owned())].into(),
+            ..Default::default()
+        };
+        parse::CreateSnapshot::parse(&request).map(|parsed| parsed.reserved_percent)
+    };
+    assert_eq!(
+        ["0", "99", "100"].map(|value| parse("reservedPercent", value).unwrap()),
+        [Some(0), Some(99), None]
+    );
+    for value in ["101", "-1", "10%", "0.5", ""] {
+        assert_eq!(field_of(parse("reservedPercent", value)), "parameters[reservedPercent]", "{value}");
+    }
+    assert_eq!(field_of(parse("reserved", "10")), "parameters[reserved]");
+}
+
 /// The field for which a request was refused, if it was.
 fn refused<T: std::fmt::Debug>(result: Result<T, RequestError>) -> Option<String> {
     result.is_err().then(|| field_of(result))
@@ -211,7 +257,7 @@ fn validation_distinguishes_unsupported_from_malformed_capabilities() {
     assert!(validate(mount("xfs")).unwrap().capabilities.is_ok());
     let unsupported = [
         rwx(AccessType::Mount(MountVolume::default())),
-        capability(Mode::MultiNodeReaderOnly, AccessType::Block(BlockVolume {})),
+        capability(Mode::MultiNodeSingleWriter, AccessType::Block(BlockVolume {})),
         mount("btrfs"),
     ];
     for capability in unsupported {

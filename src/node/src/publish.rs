@@ -263,7 +263,7 @@ async fn make_target_directory(target: &Path) -> Result<(), MountError> {
 }
 
 fn is_read_only(request: &NodePublish) -> bool {
-    request.read_only || request.capability.access_mode == AccessMode::SingleNodeReaderOnly
+    request.read_only || request.capability.access_mode.is_reader_only()
 }
 
 /// Fails if the volume already has another target and its access mode allows only one.
@@ -271,7 +271,9 @@ fn refuse_second_target(request: &NodePublish, other: Option<&Path>) -> Result<(
     let mode = request.capability.access_mode;
     let Some(other) = other else { return Ok(()) };
     match mode {
-        AccessMode::SingleNodeMultiWriter | AccessMode::MultiNodeMultiWriter => Ok(()),
+        AccessMode::SingleNodeMultiWriter
+        | AccessMode::MultiNodeMultiWriter
+        | AccessMode::MultiNodeReaderOnly => Ok(()),
         AccessMode::SingleNodeWriter
         | AccessMode::SingleNodeSingleWriter
         | AccessMode::SingleNodeReaderOnly => {

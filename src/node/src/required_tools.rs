@@ -12,6 +12,7 @@ const REQUIRED: &[(&str, &str)] = &[
     ("mount", "mount"),
     ("umount", "mount"),
     ("blkid", "util-linux"),
+    ("blockdev", "util-linux"),
     ("mkfs.ext4", "e2fsprogs"),
     ("e2fsck", "e2fsprogs"),
     ("resize2fs", "e2fsprogs"),

@@ -9,7 +9,7 @@
 use std::path::Path;
 
 use csi::parse::{Access, MountFlag, NodeStage, NodeUnstage};
-use state_machine::{AccessMode, AccessType, FsType, HostKey, MkfsOptions, Nqn, VolumeId};
+use state_machine::{AccessType, FsType, HostKey, MkfsOptions, Nqn, VolumeId};
 use tokio::time::Instant;
 
 use crate::fabric::{Connect, Device, Observed};
@@ -205,6 +205,9 @@ fn connect_of(request: &NodeStage, key: Option<HostKey>) -> Connect {
         keep_alive_tmo_seconds: parameters.keep_alive_tmo_seconds,
         fast_io_fail_tmo_seconds: parameters.fast_io_fail_tmo_seconds,
         nr_io_queues: parameters.nr_io_queues,
+        // A file system has to replay its journal, also for a read-only mount: without that it would lack synced data.
+        is_read_only: request.capability.access_mode.is_reader_only()
+            && request.access_type() == AccessType::Block,
     }
 }
 
@@ -223,7 +226,7 @@ fn options_of(request: &NodeStage, fs_type: FsType) -> MountOptions {
         // say that it is one. The check is against two devices of one disk, which the fabric prevents.
         flags.push("nouuid".to_owned());
     }
-    let reader = request.capability.access_mode == AccessMode::SingleNodeReaderOnly;
+    let reader = request.capability.access_mode.is_reader_only();
     MountOptions { fs_type, read_only: reader || flags.iter().any(|flag| flag == "ro"), flags }
 }
 

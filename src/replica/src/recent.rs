@@ -110,6 +110,7 @@ fn subject(command: &Command) -> Subject {
         | Command::RecordPool { .. }
         | Command::RaiseEpoch { .. } => Subject::Ledger,
         Command::CreateSnapshot { id, .. }
+        | Command::CreateExpendableSnapshot { id, .. }
         | Command::SnapshotTaken { id, .. }
         | Command::DeleteSnapshot { id }
         | Command::SnapshotDeleted { id, .. }

@@ -16,6 +16,8 @@ pub enum AccessMode {
     SingleNodeReaderOnly,
     /// Two nodes while a VM migrates between them; block volumes only.
     MultiNodeMultiWriter,
+    /// Any number of pods, but on one node at a time: a read-only mount still replays the journal. From cluster version 7 on.
+    MultiNodeReaderOnly,
 }
 
 impl AccessMode {
@@ -24,9 +26,14 @@ impl AccessMode {
             Self::SingleNodeWriter
             | Self::SingleNodeSingleWriter
             | Self::SingleNodeMultiWriter
-            | Self::SingleNodeReaderOnly => true,
+            | Self::SingleNodeReaderOnly
+            | Self::MultiNodeReaderOnly => true,
             Self::MultiNodeMultiWriter => false,
         }
+    }
+
+    pub fn is_reader_only(self) -> bool {
+        matches!(self, Self::SingleNodeReaderOnly | Self::MultiNodeReaderOnly)
     }
 
     /// The mode's name in `csi.proto`.
@@ -37,6 +44,7 @@ impl AccessMode {
             Self::SingleNodeMultiWriter => "SINGLE_NODE_MULTI_WRITER",
             Self::SingleNodeReaderOnly => "SINGLE_NODE_READER_ONLY",
             Self::MultiNodeMultiWriter => "MULTI_NODE_MULTI_WRITER",
+            Self::MultiNodeReaderOnly => "MULTI_NODE_READER_ONLY",
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::AttachmentMode;
+use crate::access::{AccessMode, AttachmentMode};
 use crate::cut::CutReason;
 use crate::dead_nodes::{DeathProof, Workload};
 use crate::format::has_released_layout;
@@ -204,6 +204,8 @@ pub enum Command {
     WorkloadReleased { node: NodeId, generation: Generation },
     /// Ends the node's recovery, unless it has a decision with a later generation.
     EndRecovery { node: NodeId, up_to: Generation },
+    /// `CreateSnapshot`, with a [`crate::Snapshot::reserved_percent`].
+    CreateExpendableSnapshot { id: SnapshotId, volumes: BTreeSet<VolumeId>, reserved_percent: u8 },
 }
 
 impl Command {
@@ -235,6 +237,11 @@ impl Command {
             | Self::Restore { .. }
             | Self::AdoptVolume { .. }
                 if !has_released_layout(self) =>
+            {
+                NAMED_VERSION
+            }
+            Self::Publish { mode, .. } | Self::PublishExported { mode, .. }
+                if mode.access_mode == AccessMode::MultiNodeReaderOnly =>
             {
                 NAMED_VERSION
             }
@@ -283,6 +290,7 @@ impl Command {
             | Self::RecoverWorkload { .. }
             | Self::WorkloadReleased { .. }
             | Self::EndRecovery { .. }
+            | Self::CreateExpendableSnapshot { .. }
             | Self::PublishReturning { .. } => POOL_VERSION,
         }
     }

@@ -78,6 +78,8 @@ pub struct SnapshotStep {
     pub volumes: BTreeSet<VolumeId>,
     pub problem: Option<Problem>,
     pub kind: SnapshotStepKind,
+    /// See [`Snapshot::reserved_percent`].
+    pub reserved_percent: Option<u8>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -157,16 +159,18 @@ fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {
                 volumes: [member.volume.clone()].into(),
                 problem: snapshot.problem.clone(),
                 kind: SnapshotStepKind::Delete,
+                reserved_percent: snapshot.reserved_percent,
             }));
         }
     };
-    let Snapshot { id, content, generation, problem, .. } = snapshot.clone();
+    let Snapshot { id, content, generation, problem, reserved_percent, .. } = snapshot.clone();
     Some(Step::Snapshot(SnapshotStep {
         id,
         generation,
         volumes: content.sizes.into_keys().collect(),
         problem,
         kind,
+        reserved_percent,
     }))
 }
 

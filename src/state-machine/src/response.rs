@@ -172,6 +172,11 @@ pub enum Refusal {
     )]
     BeingRecovered { node: NodeId },
     #[error(
+        "volume {volume} was restored as ReadOnlyMany, and has no space for writes; clone it into a claim with another \
+         access mode"
+    )]
+    ReadOnly { volume: VolumeId },
+    #[error(
         "the replacements of deleted pods keep coming to node {node}; remove their nodeName, or their toleration of its taint"
     )]
     PodsKeepReturning { node: NodeId },

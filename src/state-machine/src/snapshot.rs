@@ -79,6 +79,10 @@ pub struct Snapshot {
     pub generation: Generation,
     /// The last failure of the running operation.
     pub problem: Option<Problem>,
+    /// Makes it *expendable*: the appliance reserves only this share of its data, and gives it up when space runs short. Only
+    /// the creation reads this; afterwards the appliance knows.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reserved_percent: Option<u8>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -123,6 +123,10 @@ pub struct VolumeParameters {
     /// Seconds between two trims of the mounted file system (`trimIntervalSeconds`); 0 means never.
     #[serde(default, skip_serializing_if = "is_default")]
     pub trim_interval_seconds: u32,
+    /// Restored from a snapshot only to be read, so the appliance reserves no space for writes. The claim's access mode
+    /// decides this, not its class.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_read_only: bool,
 }
 
 impl VolumeParameters {
@@ -142,6 +146,7 @@ impl VolumeParameters {
             same_vm_check: true,
             is_preallocated: false,
             trim_interval_seconds: 0,
+            is_read_only: false,
         }
     }
 }

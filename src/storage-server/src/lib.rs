@@ -37,5 +37,5 @@ pub use check::{Finding, Verdict, check, standing_findings};
 pub use config::ServerConfig;
 pub use file_system::has_volatile_cache;
 pub use login::{PublicKey, authorized_keys};
-pub use pool::{Change, Changed, Pool, PreparedCopy, Restored};
+pub use pool::{Change, Changed, Pool, PreparedCopy, Purpose, Restored};
 pub use service::serve;

@@ -39,7 +39,7 @@ use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, PoolId, Vol
 use crate::durable::{self, at, if_there, names};
 use crate::file_system::is_written_in_place;
 use crate::store::Store;
-pub(crate) use snapshots::{SnapshotRecord, snapshot_path};
+pub(crate) use snapshots::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
 
 /// [`AppliancePath`] has no hidden components, so no volume is in it.
 const STATE_DIRECTORY: &str = ".rds-csi";
@@ -70,6 +70,9 @@ pub(crate) struct VolumeRecord {
     pub(crate) is_preallocated: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unfinished: Option<Preallocation>,
+    /// Present if the volume is a read-only restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) origin: Option<Origin>,
 }
 
 impl VolumeRecord {

@@ -31,7 +31,7 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status};
 
-use crate::pool::{Change, Pool};
+use crate::pool::{Change, Pool, Purpose};
 
 /// The largest request is a backup of the ledger, and a restore accepts no larger one.
 const MAX_REQUEST_BYTES: usize = 256 << 20;
@@ -243,13 +243,17 @@ impl StorageServer for Service {
         &self,
         request: Request<v1::PrepareCopyRequest>,
     ) -> Answer<Self::PrepareCopyStream> {
-        let v1::PrepareCopyRequest { images, volume_bytes } = request.into_inner();
+        let v1::PrepareCopyRequest { images, volume_bytes, reserved_percent } = request.into_inner();
         if !(1..=MAX_GROUP_VOLUMES).contains(&images.len()) {
             return Err(Status::invalid_argument(format!("images: must be 1 to {MAX_GROUP_VOLUMES}")));
         }
         let (pool, images) =
             (self.pool.clone(), images.into_iter().map(parse_image).collect::<Result<Vec<_>, _>>()?);
-        let copy = self.run(move |_| pool.prepare_copy(&images, volume_bytes)).await?;
+        let purpose = match volume_bytes {
+            Some(bytes) => Purpose::Volume { bytes },
+            None => Purpose::Snapshot { reserved_percent: parse_share(reserved_percent)? },
+        };
+        let copy = self.run(move |_| pool.prepare_copy(&images, purpose)).await?;
         let until_closed = tokio_stream::once(()).chain(tokio_stream::pending());
         Ok(Response::new(Box::pin(
             until_closed.map(move |()| Ok(v1::PreparedCopy { handle: copy.handle() })),
@@ -294,13 +298,16 @@ fn to_message(disk: Disk) -> Volume {
     }
 }
 
-fn snapshot_message(StoredSnapshot { id, content, data_bytes, path }: StoredSnapshot) -> v1::Snapshot {
+fn snapshot_message(stored: StoredSnapshot) -> v1::Snapshot {
+    let StoredSnapshot { id, content, data_bytes, path, reserved_percent, is_given_up } = stored;
     v1::Snapshot {
         snapshot_id: id.into(),
         taken_at_ms: content.taken_at_ms,
         size_bytes: content.sizes.into_iter().map(|(volume, size)| (volume.into(), size.bytes())).collect(),
         data_bytes: data_bytes.into_iter().map(|(volume, bytes)| (volume.into(), bytes)).collect(),
         path,
+        reserved_percent: reserved_percent.map(u32::from),
+        is_given_up,
     }
 }
 
@@ -326,6 +333,7 @@ fn parse_spec(spec: VolumeSpec) -> Result<DiskSpec, Status> {
     Ok(DiskSpec {
         has_legacy_name: false,
         is_preallocated: spec.is_preallocated,
+        is_read_only: spec.is_read_only,
         volume,
         directory,
         size: size.map_err(|error| Status::invalid_argument(format!("size_bytes: {error}")))?,
@@ -362,7 +370,14 @@ fn parse_snapshot(spec: v1::SnapshotSpec) -> Result<SnapshotSpec, Status> {
     Ok(SnapshotSpec {
         id: parse("snapshot_id", &spec.snapshot_id, SnapshotId::parse)?,
         volumes: volumes.collect::<Result<_, _>>()?,
+        reserved_percent: parse_share(spec.reserved_percent)?,
     })
+}
+
+fn parse_share(percent: Option<u32>) -> Result<Option<u8>, Status> {
+    let below_100 = |percent| u8::try_from(percent).ok().filter(|percent| *percent < 100);
+    let invalid = || Status::invalid_argument("reserved_percent: is not from 0 to 99");
+    percent.map(|percent| below_100(percent).ok_or_else(invalid)).transpose()
 }
 
 fn parse_change(change: Option<ChangeMessage>) -> Result<Change, Status> {

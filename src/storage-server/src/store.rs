@@ -18,7 +18,7 @@ use std::time::Duration;
 use appliance::BlockPage;
 use state_machine::{AppliancePath, VolumeId};
 
-use crate::records::Records;
+use crate::records::{Origin, Records};
 pub(crate) use files::Files;
 
 /// A change is durable when its method returns, unless the method says otherwise.
@@ -158,6 +158,8 @@ pub(crate) struct VolumeImage {
     pub(crate) growing_to_bytes: u64,
     /// False if a link leads out of the store, whose space the image then does not take.
     pub(crate) is_inside: bool,
+    /// Of a read-only restore.
+    pub(crate) origin: Option<Origin>,
 }
 
 #[derive(Debug, Default)]

@@ -4,9 +4,10 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use appliance::{FenceNumber, PoolIdentity};
-use state_machine::PoolId;
+use state_machine::{PoolId, SnapshotId};
 
 use crate::config::ServerConfig;
 use crate::durable::{self, at, if_there};
@@ -91,6 +92,19 @@ impl Witness {
 
     fn create_directory(&self) -> io::Result<()> {
         durable::create_directory(self.directory.parent().unwrap_or(Path::new("/")), &self.directory)
+    }
+
+    /// Remembers it beyond the snapshot's deletion, which a backup tool does at once. The pool may be too full for this.
+    pub(crate) fn note_given_up(&self, snapshot: &SnapshotId) -> io::Result<()> {
+        let path = self.path("given-up");
+        self.create_directory().and_then(|()| fs::write(&path, snapshot.as_str()).map_err(at(&path)))
+    }
+
+    /// The last snapshot that was given up, and how long ago.
+    pub(crate) fn last_given_up(&self) -> Option<(SnapshotId, Duration)> {
+        let path = self.path("given-up");
+        let age = path.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default();
+        Some((SnapshotId::parse(&fs::read_to_string(path).ok()?).ok()?, age))
     }
 
     /// Whether an operator has stopped the exports, who may be about to unmount the pool.

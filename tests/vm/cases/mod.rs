@@ -1,6 +1,7 @@
 //! The test cases. They call CSI like the sidecars and kubelet, and check the result on the machines.
 
 mod allocation;
+mod backups;
 mod copies;
 mod cuts;
 mod dead_nodes;
@@ -75,6 +76,8 @@ const LINUX: &[Case] = &[
     case!("linux_grow_online", grow::online),
     case!("linux_snapshot_of_a_file_system_in_use", copies::file_systems),
     case!("linux_snapshot_of_a_group_long", copies::group),
+    case!("linux_backup_reads_file_systems_long", backups::file_systems),
+    case!("linux_backup_is_given_up_long", backups::given_up),
     case!("linux_cut_while_writing", cuts::while_writing),
     case!("linux_silent_node_loses_its_volume", cuts::silent_node),
     case!("linux_dead_node_was_frozen", dead_nodes::wakes, dead_nodes::Death::Frozen),

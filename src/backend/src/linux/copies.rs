@@ -25,7 +25,8 @@ impl Copies for LinuxServer {
             return self.change(change(None)).await;
         }
         let images = vec![image_message(from)];
-        self.copy(PrepareCopyRequest { images, volume_bytes: Some(spec.size.bytes()) }, change).await
+        let volume_bytes = Some(spec.reserved_bytes());
+        self.copy(PrepareCopyRequest { images, volume_bytes, reserved_percent: None }, change).await
     }
 
     async fn take_snapshot(&self, spec: &SnapshotSpec) -> Result<SnapshotContent, BackendError> {
@@ -37,7 +38,8 @@ impl Copies for LinuxServer {
                 .volumes
                 .iter()
                 .map(|volume| v1::Image { volume_id: volume.to_string(), snapshot_id: None });
-            self.copy(PrepareCopyRequest { images: images.collect(), volume_bytes: None }, change).await?;
+            let (images, reserved_percent) = (images.collect(), spec.reserved_percent.map(u32::from));
+            self.copy(PrepareCopyRequest { images, volume_bytes: None, reserved_percent }, change).await?;
         } else {
             self.change(change(None)).await?;
         }
@@ -102,11 +104,20 @@ fn snapshot_message(spec: &SnapshotSpec) -> v1::SnapshotSpec {
     v1::SnapshotSpec {
         snapshot_id: spec.id.to_string(),
         volume_ids: spec.volumes.iter().map(VolumeId::to_string).collect(),
+        reserved_percent: spec.reserved_percent.map(u32::from),
     }
 }
 
 fn stored(message: v1::Snapshot) -> Result<StoredSnapshot, BackendError> {
-    let v1::Snapshot { snapshot_id, taken_at_ms, size_bytes, data_bytes, path } = message;
+    let v1::Snapshot {
+        snapshot_id,
+        taken_at_ms,
+        size_bytes,
+        data_bytes,
+        path,
+        reserved_percent,
+        is_given_up,
+    } = message;
     let invalid =
         |error| BackendError::unavailable(format!("an ID or size of snapshot {snapshot_id:?} {error}"));
     let sizes = size_bytes
@@ -118,6 +129,8 @@ fn stored(message: v1::Snapshot) -> Result<StoredSnapshot, BackendError> {
         content: SnapshotContent { sizes: sizes.collect::<Result<_, BackendError>>()?, taken_at_ms },
         data_bytes: data_bytes.collect::<Result<_, BackendError>>()?,
         path,
+        reserved_percent: reserved_percent.and_then(|percent| percent.try_into().ok()),
+        is_given_up,
     })
 }
 
@@ -131,7 +144,13 @@ mod tests {
     #[test]
     fn a_member_is_removed_by_a_change_of_its_own() {
         let group = SnapshotId::for_group_name(&VolumeName::parse("both").unwrap());
-        let of = |id| removal(&SnapshotSpec { id, volumes: [volume_id("pvc-1").unwrap()].into() });
+        let of = |id| {
+            removal(&SnapshotSpec {
+                id,
+                volumes: [volume_id("pvc-1").unwrap()].into(),
+                reserved_percent: None,
+            })
+        };
         assert!(matches!(of(group.member(0)), Change::RemoveMember(_)));
         assert!(matches!(of(group), Change::RemoveSnapshot(_)));
     }

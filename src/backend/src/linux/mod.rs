@@ -217,6 +217,7 @@ fn spec_message(spec: &DiskSpec) -> VolumeSpec {
         nqn: spec.nqn.to_string(),
         nvme_port: spec.nvme_port.into(),
         is_preallocated: spec.is_preallocated,
+        is_read_only: spec.is_read_only,
     }
 }
 

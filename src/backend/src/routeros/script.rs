@@ -329,6 +329,7 @@ mod tests {
         DiskSpec {
             has_legacy_name: false,
             is_preallocated: false,
+            is_read_only: false,
             volume,
             directory: AppliancePath::parse("/storage-pool/csi").unwrap(),
             size: ByteSize::exactly(1_649_267_441_664).unwrap(),

@@ -83,6 +83,7 @@ pub fn spec(name: &str, size_bytes: u64) -> DiskSpec {
         nqn: Nqn::of_volume(&prefix, &volume).unwrap(),
         has_legacy_name: false,
         is_preallocated: false,
+        is_read_only: false,
         volume,
         directory: directory(),
         size: ByteSize::exactly(size_bytes).unwrap(),

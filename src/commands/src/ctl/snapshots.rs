@@ -10,8 +10,9 @@ use text::units;
 pub(super) fn render(reply: &ListSnapshotsReply) -> String {
     let mut snapshots: Vec<_> = reply.snapshots.iter().collect();
     snapshots.sort_by_key(|snapshot| snapshot.taken_unix_ms.unwrap_or(u64::MAX));
-    let mut table =
-        Table::new(["SNAPSHOT", "VOLUME", "CLAIM", "VM", "TAKEN", "SIZE", "DATA", "PHASE", "PROBLEM"]);
+    let mut table = Table::new([
+        "SNAPSHOT", "VOLUME", "CLAIM", "VM", "TAKEN", "SIZE", "DATA", "RESERVED", "PHASE", "PROBLEM",
+    ]);
     for snapshot in snapshots {
         let taken =
             snapshot.taken_unix_ms.and_then(|ms| Timestamp::from_second((ms / 1_000).try_into().ok()?).ok());
@@ -23,6 +24,7 @@ pub(super) fn render(reply: &ListSnapshotsReply) -> String {
             taken.map(|time| time.to_string()).unwrap_or_default(),
             units::size(snapshot.size_bytes),
             snapshot.data_bytes.map(units::rounded_size).unwrap_or_default(),
+            snapshot.reserved_percent.map(|percent| format!("{percent}%")).unwrap_or_default(),
             snapshot.phase.clone(),
             snapshot.problem.clone(),
         ]);

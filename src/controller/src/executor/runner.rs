@@ -63,7 +63,11 @@ impl StepRunner {
             Ok(copies) => copies,
             Err(error) => return Outcome::Failed(error),
         };
-        let spec = SnapshotSpec { id: step.id.clone(), volumes: step.volumes.clone() };
+        let spec = SnapshotSpec {
+            id: step.id.clone(),
+            volumes: step.volumes.clone(),
+            reserved_percent: step.reserved_percent,
+        };
         match (action, step.kind) {
             (Action::Step, SnapshotStepKind::Take) => {
                 copies.take_snapshot(&spec).await.map_or_else(Outcome::Failed, Outcome::Taken)
@@ -217,6 +221,7 @@ impl StepRunner {
             nqn: Nqn::of_volume(&self.nqn_prefix, volume).map_err(invalid_nqn)?,
             nvme_port: parameters.nvme_port,
             is_preallocated: parameters.is_preallocated,
+            is_read_only: parameters.is_read_only,
         })
     }
 }

@@ -10,7 +10,8 @@ use state_machine::{Snapshot, SnapshotMember, SnapshotPhase};
 pub(crate) fn list(snapshots: &[Snapshot], stored: Option<&[StoredSnapshot]>) -> v1::ListSnapshotsReply {
     let by_id: BTreeMap<_, _> = stored.into_iter().flatten().map(|stored| (&stored.id, stored)).collect();
     let message = |SnapshotMember { id, snapshot, volume, size, phase, .. }| {
-        let data_bytes = by_id.get(&snapshot.id).and_then(|stored| stored.data_bytes.get(volume)).copied();
+        let found = by_id.get(&snapshot.id);
+        let data_bytes = found.and_then(|stored| stored.data_bytes.get(volume)).copied();
         let is_missing = phase == SnapshotPhase::Ready && stored.is_some() && data_bytes.is_none();
         v1::Snapshot {
             id: id.into(),
@@ -23,8 +24,12 @@ pub(crate) fn list(snapshots: &[Snapshot], stored: Option<&[StoredSnapshot]>) ->
             problem: match snapshot.problem.as_ref().filter(|_| phase != SnapshotPhase::Ready) {
                 Some(problem) => problem.message.clone(),
                 None if is_missing => "the appliance does not have it".to_owned(),
+                None if found.is_some_and(|found| found.is_given_up) => {
+                    "given up for lack of space".to_owned()
+                }
                 None => String::new(),
             },
+            reserved_percent: found.map(|found| found.reserved_percent.map_or(100, u32::from)),
             names: None,
         }
     };

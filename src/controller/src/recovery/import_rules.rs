@@ -132,7 +132,7 @@ impl Facts<'_> {
             }
         };
         let known = self.state.volume(&id);
-        let parameters = self.parameters(&context.parameters, csi, known, &mut row);
+        let parameters = self.parameters(&context, csi, known, &mut row);
         self.compare(&id, volume, &context, &parameters, disk, &mut row);
         let Some(size) = ByteSize::exactly(disk.size_bytes) else {
             row.reasons.push(format!("its size, {} bytes, is not valid for a volume", disk.size_bytes));
@@ -160,16 +160,19 @@ impl Facts<'_> {
     /// The parameters that the PersistentVolume sets, and for the others those in the ledger, or else the defaults.
     fn parameters(
         &self,
-        given: &ClassParameters,
+        context: &VolumeContext,
         csi: &CsiSource,
         known: Option<&Volume>,
         row: &mut Row,
     ) -> VolumeParameters {
+        let given = &context.parameters;
         let fs_type = FsType::parse(&csi.fs_type).filter(|_| !csi.fs_type.is_empty()).or(given.fs_type);
         let given = ClassParameters { fs_type, ..given.clone() };
         let parameters = match known {
             Some(known) => given.or(known.parameters.clone()),
-            None => given.or_defaults(self.defaults),
+            None => {
+                VolumeParameters { is_read_only: context.is_read_only, ..given.or_defaults(self.defaults) }
+            }
         };
         let stored = known.map(|known| &known.parameters.nvme_address);
         let nvme_address = self.address(&parameters.nvme_address, stored).clone();
@@ -424,8 +427,10 @@ fn mode_of(volume: &PersistentVolume, csi: &CsiSource, fs_type: FsType) -> Resul
     let modes = &volume.spec.access_modes;
     let has = |mode: &str| modes.iter().any(|given| given == mode);
     let is_block = volume.spec.volume_mode == "Block";
-    let access_mode = if has("ReadOnlyMany") {
-        return Err("ReadOnlyMany is not supported".to_owned());
+    let access_mode = if has("ReadOnlyMany") && modes.len() > 1 {
+        return Err("ReadOnlyMany cannot be combined with another access mode".to_owned());
+    } else if has("ReadOnlyMany") {
+        AccessMode::MultiNodeReaderOnly
     } else if has("ReadWriteMany") && is_block {
         AccessMode::MultiNodeMultiWriter
     } else if has("ReadWriteMany") {

@@ -166,7 +166,7 @@ fn a_difference_is_refused_with_the_reason() {
         (World::with(|w| w.disks.clear()), "the appliance does not have it"),
         (World::with(|w| w.objects.clear()), "no PersistentVolume refers to it"),
         (set("/spec/capacity/storage", json!("2Gi")), "size in bytes"),
-        (set("/spec/accessModes", json!(["ReadOnlyMany"])), "ReadOnlyMany"),
+        (set("/spec/accessModes", json!(["ReadOnlyMany", "ReadWriteOnce"])), "ReadOnlyMany"),
         (set("/spec/volumeMode", json!("Filesystem")), "destroy"),
         (
             World::with(|w| {

@@ -26,8 +26,12 @@ impl<P: Platform> ControllerService<P> {
         let volume = self.read_volume(&wanted.volume, deadline).await?;
         let unconfirmed =
             |message: String| v1::ValidateVolumeCapabilitiesResponse { confirmed: None, message };
-        if let Err(reason) = &wanted.capabilities {
-            return Ok(unconfirmed(reason.clone()));
+        let writes = match &wanted.capabilities {
+            Ok(capabilities) => capabilities.iter().any(|one| !one.access_mode.is_reader_only()),
+            Err(reason) => return Ok(unconfirmed(reason.clone())),
+        };
+        if writes && volume.parameters.is_read_only {
+            return Ok(unconfirmed(state_machine::Refusal::ReadOnly { volume: volume.id }.to_string()));
         }
         let given = [&wanted.parameters, &wanted.context.parameters];
         if let Some(key) = given.into_iter().find_map(|given| given.first_difference(&volume.parameters)) {

@@ -182,13 +182,17 @@ impl<P: Platform> ControllerService<P> {
 
     async fn take(
         &self,
-        parse::CreateSnapshot { id, volumes }: parse::CreateSnapshot,
+        parse::CreateSnapshot { id, volumes, reserved_percent }: parse::CreateSnapshot,
         deadline: Instant,
     ) -> Result<Snapshot, Status> {
         self.replica.read_local(|state| check_room(state, &Subject::Snapshot(id.clone()), MAX_VOLUMES))?;
-        let ended = self
-            .operate(&id, Command::CreateSnapshot { id: id.clone(), volumes: volumes.clone() }, deadline)
-            .await?;
+        let command = match (id.clone(), volumes.clone(), reserved_percent) {
+            (id, volumes, None) => Command::CreateSnapshot { id, volumes },
+            (id, volumes, Some(reserved_percent)) => {
+                Command::CreateExpendableSnapshot { id, volumes, reserved_percent }
+            }
+        };
+        let ended = self.operate(&id, command, deadline).await?;
         status::of_new_snapshot(&id, &ended)?;
         let taken = self.read(deadline, |state| state.snapshots().get(&id).cloned()).await?;
         let taken =

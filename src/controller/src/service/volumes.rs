@@ -207,7 +207,9 @@ impl<P: Platform> ControllerService<P> {
 
 /// The parameters of the existing volume, if it matches those that the request sets.
 fn as_existing(wanted: &parse::CreateVolume, volume: &Volume) -> Result<VolumeParameters, Refusal> {
-    match wanted.given.describe_difference(&volume.parameters) {
+    let other_mode = wanted.parameters.is_read_only != volume.parameters.is_read_only;
+    let difference = wanted.given.describe_difference(&volume.parameters);
+    match difference.or(other_mode.then(|| "access mode".to_owned())) {
         Some(difference) => Err(Refusal::VolumeDiffers { volume: volume.id.clone(), difference }),
         None => Ok(volume.parameters.clone()),
     }

@@ -179,7 +179,7 @@ fn snapshot_messages(ledger: &State, measured: &Measured) -> Vec<v1::Snapshot> {
     for (message, sized) in
         messages.iter_mut().zip(snapshots::list(&all, measured.snapshots.as_deref()).snapshots)
     {
-        message.data_bytes = sized.data_bytes;
+        (message.data_bytes, message.reserved_percent) = (sized.data_bytes, sized.reserved_percent);
     }
     messages.sort_by_key(|snapshot| Reverse(snapshot.taken_unix_ms.unwrap_or(u64::MAX)));
     messages

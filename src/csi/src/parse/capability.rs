@@ -84,6 +84,7 @@ impl Capability {
                 | AccessMode::SingleNodeSingleWriter
                 | AccessMode::SingleNodeMultiWriter
                 | AccessMode::SingleNodeReaderOnly
+                | AccessMode::MultiNodeReaderOnly
                 | AccessMode::MultiNodeMultiWriter,
                 Access::Block | Access::Mount { .. },
             ) => Ok(Self { access_mode, access }),
@@ -131,7 +132,8 @@ fn access_mode(field: &str, mode: Mode) -> Result<AccessMode, CapabilityError> {
         Mode::SingleNodeSingleWriter => Ok(AccessMode::SingleNodeSingleWriter),
         Mode::SingleNodeMultiWriter => Ok(AccessMode::SingleNodeMultiWriter),
         Mode::MultiNodeMultiWriter => Ok(AccessMode::MultiNodeMultiWriter),
-        Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter => Err(unsupported(
+        Mode::MultiNodeReaderOnly => Ok(AccessMode::MultiNodeReaderOnly),
+        Mode::MultiNodeSingleWriter => Err(unsupported(
             field,
             format!(
                 "{} is not supported; use a SINGLE_NODE mode (ReadWriteOnce, ReadWriteOncePod), \
@@ -201,7 +203,7 @@ mod tests {
             (Mode::SingleNodeMultiWriter, true, true),
             (Mode::SingleNodeReaderOnly, true, true),
             (Mode::MultiNodeMultiWriter, false, true),
-            (Mode::MultiNodeReaderOnly, false, false),
+            (Mode::MultiNodeReaderOnly, true, true),
             (Mode::MultiNodeSingleWriter, false, false),
         ];
         for (mode, filesystem, device) in rows {

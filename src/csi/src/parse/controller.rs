@@ -4,8 +4,8 @@ use std::fmt::Display;
 
 use proto::csi::v1;
 use state_machine::{
-    AppliancePath, AttachmentMode, ByteSize, FsType, IdError, MAX_VOLUME_ID_BYTES, NodeId, Source, VolumeId,
-    VolumeName, VolumeParameters,
+    AccessMode, AppliancePath, AttachmentMode, ByteSize, FsType, IdError, MAX_VOLUME_ID_BYTES, NodeId,
+    Source, VolumeId, VolumeName, VolumeParameters,
 };
 
 use super::capability::CapabilityError;
@@ -67,7 +67,13 @@ impl CreateVolume {
         // A copy has its file system already.
         let size = if source.is_some() { least } else { least.preferred(min) };
         let sufficient = least.required;
-        let (given, parameters) = (parameters.clone(), parameters.or_defaults(defaults));
+        let is_read_only = is_read_only_restore(&capabilities, source.as_ref())?;
+        if is_read_only {
+            // A backup tool restores with the class of the source.
+            parameters.is_preallocated = None;
+        }
+        let given = parameters.clone();
+        let parameters = VolumeParameters { is_read_only, ..parameters.or_defaults(defaults) };
         Ok(Self {
             volume: VolumeId::for_name(&name),
             name,
@@ -79,6 +85,23 @@ impl CreateVolume {
             source,
         })
     }
+}
+
+/// Refuses the claims with ReadOnlyMany that no pod could use.
+fn is_read_only_restore(capabilities: &[Capability], source: Option<&Source>) -> Result<bool, RequestError> {
+    let is_many_readers = |capability: &Capability| capability.access_mode == AccessMode::MultiNodeReaderOnly;
+    if !capabilities.iter().any(is_many_readers) {
+        return Ok(false);
+    }
+    let problem = match source {
+        _ if !capabilities.iter().all(is_many_readers) => "cannot be combined with another access mode",
+        None => "needs a snapshot or a volume as its dataSource: nothing could write to an empty volume",
+        Some(source) => return Ok(matches!(source, Source::Snapshot(_))),
+    };
+    Err(RequestError::invalid(
+        "volume_capabilities",
+        format!("MULTI_NODE_READER_ONLY (ReadOnlyMany) {problem}"),
+    ))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

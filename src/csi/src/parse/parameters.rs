@@ -237,6 +237,7 @@ impl ClassParameters {
             same_vm_check: self.same_vm_check.unwrap_or(own.same_vm_check),
             is_preallocated: self.is_preallocated.unwrap_or(own.is_preallocated),
             trim_interval_seconds: self.trim_interval_seconds.unwrap_or(own.trim_interval_seconds),
+            is_read_only: own.is_read_only,
         }
     }
 

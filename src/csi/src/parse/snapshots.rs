@@ -6,24 +6,30 @@ use proto::csi::v1;
 use proto::csi::v1::volume_content_source::Type;
 use state_machine::{IdError, MAX_GROUP_VOLUMES, SnapshotId, Source, VolumeId};
 
-use super::field::{check_key, id};
+use super::field::{check_key, id, number};
 use super::parameters::SIDECAR_PREFIX;
 use super::volume_name::volume_name;
 use super::{Page, RequestError};
+
+/// The only parameter of snapshot classes.
+const RESERVED_PERCENT: &str = "reservedPercent";
+const ALL_PERCENT: u8 = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreateSnapshot {
     /// Derived from the name.
     pub id: SnapshotId,
     pub volumes: BTreeSet<VolumeId>,
+    /// See [`state_machine::Snapshot::reserved_percent`].
+    pub reserved_percent: Option<u8>,
 }
 
 impl CreateSnapshot {
     pub fn parse(request: &v1::CreateSnapshotRequest) -> Result<Self, RequestError> {
         let name = volume_name("name", &request.name)?;
         let volume = id("source_volume_id", &request.source_volume_id, VolumeId::parse)?;
-        refuse_parameters(request.parameters.keys())?;
-        Ok(Self { id: SnapshotId::for_name(&name), volumes: [volume].into() })
+        let reserved_percent = reserved_percent(request.parameters.iter())?;
+        Ok(Self { id: SnapshotId::for_name(&name), volumes: [volume].into(), reserved_percent })
     }
 
     pub fn parse_group(request: &v1::CreateVolumeGroupSnapshotRequest) -> Result<Self, RequestError> {
@@ -33,8 +39,9 @@ impl CreateSnapshot {
             return Err(RequestError::required("source_volume_ids"));
         }
         // Kubernetes' storage suite repeats this field of a class among its parameters. Only the field has an effect.
-        refuse_parameters(request.parameters.keys().filter(|key| *key != "deletionPolicy"))?;
-        Ok(Self { id: SnapshotId::for_group_name(&name), volumes })
+        let reserved_percent =
+            reserved_percent(request.parameters.iter().filter(|(key, _)| *key != "deletionPolicy"))?;
+        Ok(Self { id: SnapshotId::for_group_name(&name), volumes, reserved_percent })
     }
 }
 
@@ -118,17 +125,22 @@ fn members<T: Ord>(
     Ok(members)
 }
 
-fn refuse_parameters<'a>(keys: impl Iterator<Item = &'a String>) -> Result<(), RequestError> {
-    for key in keys {
+/// Parses the parameters of a class. `None` if all data is reserved.
+fn reserved_percent<'a>(
+    parameters: impl Iterator<Item = (&'a String, &'a String)>,
+) -> Result<Option<u8>, RequestError> {
+    let mut percent = ALL_PERCENT;
+    for (key, value) in parameters {
         check_key("parameters", key)?;
-        if !key.starts_with(SIDECAR_PREFIX) {
-            return Err(RequestError::invalid(
-                format!("parameters[{key}]"),
-                "is not a parameter; snapshot classes have none",
-            ));
+        let field = format!("parameters[{key}]");
+        if key == RESERVED_PERCENT {
+            percent = number(&field, value, 0, ALL_PERCENT)?;
+        } else if !key.starts_with(SIDECAR_PREFIX) {
+            let problem = format!("is not a parameter; snapshot classes have only {RESERVED_PERCENT}");
+            return Err(RequestError::invalid(field, problem));
         }
     }
-    Ok(())
+    Ok(Some(percent).filter(|percent| *percent < ALL_PERCENT))
 }
 
 #[cfg(test)]

@@ -147,7 +147,9 @@ impl Fabric for LoopFabric {
         }
         let limit = Duration::from_millis(LOSETUP_LIMIT_MS);
         let sectors = format!("--sector-size={}", sector_bytes(&file).await);
-        let arguments = [OsStr::new("--find"), "--nooverlap".as_ref(), sectors.as_ref(), file.as_os_str()];
+        let mut arguments =
+            vec![OsStr::new("--find"), "--nooverlap".as_ref(), sectors.as_ref(), file.as_os_str()];
+        arguments.extend(connect.is_read_only.then_some(OsStr::new("--read-only")));
         tool::succeed("losetup", &arguments, limit).await?;
         match self.wait_until(volume, |seen| *seen != Observed::Absent).await? {
             Observed::Known(device) => Ok(device),

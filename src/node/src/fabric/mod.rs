@@ -124,6 +124,8 @@ pub(crate) struct Connect {
     pub(crate) fast_io_fail_tmo_seconds: Option<i32>,
     /// Number of I/O queues to request.
     pub(crate) nr_io_queues: Option<u32>,
+    /// Whether the node's kernel refuses writes to the device.
+    pub(crate) is_read_only: bool,
 }
 
 #[derive(Debug, Error)]

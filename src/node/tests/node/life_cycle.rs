@@ -296,6 +296,7 @@ async fn only_some_access_modes_allow_a_second_target() {
         (Mode::SingleNodeWriter, false),
         (Mode::SingleNodeSingleWriter, false),
         (Mode::SingleNodeReaderOnly, false),
+        (Mode::MultiNodeReaderOnly, true),
         (Mode::SingleNodeMultiWriter, true),
     ];
     for (mode, allowed) in rows {

@@ -291,6 +291,22 @@ async fn a_block_volume_is_a_device_node() {
 
 #[tokio::test]
 #[ignore = "needs root or file system tools: tests/all runs it"]
+async fn a_block_volume_for_readers_refuses_writes() {
+    let mut machine = Machine::start().await;
+    for (mode, is_writable) in [(Mode::MultiNodeReaderOnly, false), (Mode::SingleNodeWriter, true)] {
+        machine.stage(&block(mode)).await.unwrap();
+        machine.publish(&block(mode), false).await.unwrap();
+        let write = |file: File| file.write_all_at(&[1; 4096], 0).and_then(|()| file.sync_all());
+        let written = File::options().write(true).open(&machine.target).and_then(write);
+        assert_eq!(written.is_ok(), is_writable, "{mode:?}: {written:?}");
+        File::open(&machine.target).unwrap().read_exact_at(&mut [0; 4096], 0).unwrap();
+        machine.unpublish().await.unwrap();
+        machine.unstage().await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 async fn another_device_at_the_target_is_not_accepted() {
     let mut machine = Machine::start().await;
     let rwx = block(Mode::MultiNodeMultiWriter);

@@ -109,7 +109,10 @@ impl State {
             Command::CloneVolume { id, name, required, limit_bytes, parameters, source } => {
                 self.clone_volume(id, name, required, limit_bytes, parameters, source)
             }
-            Command::CreateSnapshot { id, volumes } => self.create_snapshot(id, volumes),
+            Command::CreateSnapshot { id, volumes } => self.create_snapshot(id, volumes, None),
+            Command::CreateExpendableSnapshot { id, volumes, reserved_percent } => {
+                self.create_snapshot(id, volumes, Some(reserved_percent))
+            }
             Command::SnapshotTaken { id, generation, content } => {
                 self.snapshot_taken(&id, generation, content)
             }

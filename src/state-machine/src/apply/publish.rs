@@ -103,6 +103,9 @@ impl State {
         if !mode.access_mode.is_single_node() && mode.access_type != AccessType::Block {
             return Err(Refusal::FilesystemOnManyNodes { volume: id.clone() });
         }
+        if volume.parameters.is_read_only && !mode.access_mode.is_reader_only() {
+            return Err(Refusal::ReadOnly { volume: id.clone() });
+        }
         if let Some(generation) = volume.published_already(node, mode)? {
             // A retry: the last failure is cleared, so that the caller waits for the next attempt.
             let attachment = self.attachment(id, node, generation)?;

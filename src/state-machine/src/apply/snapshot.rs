@@ -18,6 +18,7 @@ impl State {
         &mut self,
         id: SnapshotId,
         volumes: BTreeSet<VolumeId>,
+        reserved_percent: Option<u8>,
     ) -> Result<Response, Refusal> {
         if let Some(mut existing) = self.snapshots().get(&id).cloned() {
             let response = existing.create_again(&volumes);
@@ -26,8 +27,8 @@ impl State {
         }
         let sized = |volume: VolumeId| Ok((volume.clone(), self.size_of_ready(&Source::Volume(volume))?));
         let sizes = volumes.into_iter().map(sized).collect::<Result<_, Refusal>>()?;
-        let generation =
-            self.add_snapshot(id, SnapshotContent { sizes, taken_at_ms: 0 }, SnapshotPhase::Creating)?;
+        let content = SnapshotContent { sizes, taken_at_ms: 0 };
+        let generation = self.add_snapshot(id, content, SnapshotPhase::Creating, reserved_percent)?;
         Ok(Response::Pending { generation })
     }
 
@@ -37,7 +38,7 @@ impl State {
         content: SnapshotContent,
     ) -> Result<Response, Refusal> {
         if !self.snapshots().contains_key(&id) {
-            self.add_snapshot(id, content, SnapshotPhase::Ready)?;
+            self.add_snapshot(id, content, SnapshotPhase::Ready, None)?;
         }
         Ok(Response::Done)
     }
@@ -47,6 +48,7 @@ impl State {
         id: SnapshotId,
         content: SnapshotContent,
         phase: SnapshotPhase,
+        reserved_percent: Option<u8>,
     ) -> Result<Generation, Refusal> {
         let (count, most) = (content.sizes.len(), if id.is_group() { MAX_GROUP_VOLUMES } else { 1 });
         if !(1..=most).contains(&count) {
@@ -54,7 +56,15 @@ impl State {
         }
         let generation = self.next_generation();
         let appliance = ApplianceName::default();
-        self.copies.snapshots.insert(Snapshot { id, appliance, content, phase, generation, problem: None });
+        self.copies.snapshots.insert(Snapshot {
+            id,
+            appliance,
+            content,
+            phase,
+            generation,
+            problem: None,
+            reserved_percent,
+        });
         Ok(generation)
     }
 
@@ -305,6 +315,36 @@ mod tests {
             parameters: parameters(),
             source,
         }
+    }
+
+    #[test]
+    fn a_read_only_restore_is_only_read_and_by_one_node() {
+        let mut ledger = Ledger::with_volume();
+        let (id, volumes) = (single(), [volume(V)].into());
+        let create = Command::CreateExpendableSnapshot { id, volumes, reserved_percent: 10 };
+        assert_eq!(create.since_version(), 7);
+        let generation = ledger.apply(create).generation();
+        assert!(
+            matches!(&plan(&ledger.state)[..], [Step::Snapshot(step)] if step.reserved_percent == Some(10))
+        );
+        ledger.apply(taken(&single(), generation, &[V], 7));
+        let mut restore = clone(Source::Snapshot(single()), 1, None);
+        if let Command::CloneVolume { parameters, .. } = &mut restore {
+            parameters.is_read_only = true;
+        }
+        let generation = ledger.apply(restore).generation();
+        ledger.created(CLONE, generation);
+
+        let publish =
+            |name, mode| Command::publish(volume(CLONE), node(name), mode, Observed::default(), None);
+        let expand = Command::ExpandVolume { volume: volume(CLONE), required: size(2), limit_bytes: None };
+        for write in [publish("a", BLOCK_RWX), publish("a", EXT4_RWO), expand] {
+            assert_eq!(ledger.apply(write).refusal(), Refusal::ReadOnly { volume: volume(CLONE) });
+        }
+        let readers = AttachmentMode { access_mode: AccessMode::MultiNodeReaderOnly, ..EXT4_RWO };
+        assert_eq!(publish("a", readers).since_version(), 7);
+        ledger.apply(publish("a", readers)).generation();
+        assert!(matches!(ledger.apply(publish("b", readers)).refusal(), Refusal::AttachedElsewhere { .. }));
     }
 
     fn delete(ledger: &mut Ledger, id: &str) {

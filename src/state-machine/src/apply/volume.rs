@@ -105,6 +105,9 @@ impl State {
         }
         match volume.phase {
             VolumePhase::Ready if required <= volume.size => Ok(Response::Exists { size: volume.size }),
+            VolumePhase::Ready if volume.parameters.is_read_only => {
+                Err(Refusal::ReadOnly { volume: id.clone() })
+            }
             VolumePhase::Ready => {
                 volume.phase = VolumePhase::Expanding { to: required };
                 volume.generation = next;
@@ -277,7 +280,8 @@ impl Volume {
     fn can_change_to(&self, parameters: &VolumeParameters) -> bool {
         let is_same_disk = self.parameters.volume_path == parameters.volume_path
             && self.parameters.nvme_port == parameters.nvme_port
-            && self.parameters.is_preallocated == parameters.is_preallocated;
+            && self.parameters.is_preallocated == parameters.is_preallocated
+            && self.parameters.is_read_only == parameters.is_read_only;
         let is_settled_or_new = matches!(self.phase, VolumePhase::Creating { .. } | VolumePhase::Ready);
         is_same_disk && is_settled_or_new && self.is_pristine && self.attachments.is_empty()
     }

@@ -101,7 +101,7 @@ frozen! {
         phase: SnapshotPhase,
         generation: Generation,
         problem: Option<Problem>,
-    } added { appliance };
+    } added { appliance, reserved_percent };
 
     struct SnapshotContent { sizes: BTreeMap<VolumeId, ByteSize>, taken_at_ms: u64 };
 

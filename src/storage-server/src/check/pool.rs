@@ -24,6 +24,7 @@ pub(super) fn standing(pool: &Pool, has_own_disk: bool) -> Vec<(&'static str, Ou
     if has_own_disk && FileSystem::of(&pool.config.directory).is_ok_and(|kind| kind == FileSystem::Btrfs) {
         outcomes.push(("btrfs", btrfs(pool)));
     }
+    outcomes.extend(pool.recent_loss().map(|loss| ("backups", warning(loss))));
     outcomes
 }
 
@@ -188,14 +189,11 @@ pub(super) fn exports(pool: &Pool) -> Outcome {
 }
 
 pub(super) fn snapshots(pool: &Pool) -> Outcome {
-    let snapshots = pool.snapshots(None).map_err(io::Error::other)?;
+    let _lock = pool.records.lock_for_reading()?;
+    let snapshots = pool.records.snapshots()?;
     let mut problems = Vec::new();
     for snapshot in &snapshots {
-        let checked = snapshot
-            .content
-            .sizes
-            .iter()
-            .map(|(volume, size)| pool.check_snapshot_file(&snapshot.id, volume, *size));
+        let checked = snapshot.members().map(|member| pool.check_member(snapshot, &member));
         problems.extend(checked.filter_map(Result::err).map(|error| error.to_string()));
     }
     list(&problems).map_or_else(|| ok(snapshots.len()), failed)

@@ -13,12 +13,13 @@ use appliance::{BackendError, BlockPage, BlockQuery, DiskSpec, ExportId, Snapsho
 use rustix::fs::{Advice, fadvise};
 use state_machine::{ByteSize, CopySource, FsType, SnapshotContent, SnapshotId, VolumeId};
 
+use super::expendable::given_up;
 use super::space::Space;
 use super::{Change, Pool};
 use crate::durable::at;
 use crate::firewall;
 use crate::nvmet::conflict;
-use crate::records::{SnapshotRecord, snapshot_path};
+use crate::records::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
 use crate::store::{ImageCopy, Turn};
 
 /// The longest estimated time for which a copy may hold back an attached volume's writes. Nodes give up on a command after 30 s.
@@ -31,8 +32,21 @@ const MAGIC_BYTES: usize = 2048;
 
 type Copies = BTreeMap<VolumeId, Box<dyn ImageCopy>>;
 
+/// What a copy is for, which decides the space that it needs.
+#[derive(Debug, Clone, Copy)]
+pub enum Purpose {
+    Snapshot { reserved_percent: Option<u8> },
+    Volume { bytes: u64 },
+}
+
+impl Purpose {
+    /// A snapshot that reserves all of its data.
+    pub const SNAPSHOT: Self = Self::Snapshot { reserved_percent: None };
+}
+
 #[derive(Debug)]
 pub(super) struct Prepared {
+    images: Vec<CopySource>,
     files: Copies,
     taken_at_ms: u64,
 }
@@ -57,23 +71,23 @@ impl Drop for PreparedCopy {
 }
 
 impl Pool {
-    /// Copies the images at one moment, for a snapshot or for a volume of `volume_bytes`.
+    /// Copies the images at one moment.
     pub fn prepare_copy(
         self: &Arc<Self>,
         images: &[CopySource],
-        volume_bytes: Option<u64>,
+        purpose: Purpose,
     ) -> Result<PreparedCopy, BackendError> {
-        self.prepare_copy_within(images, volume_bytes, MAX_STALL)
+        self.prepare_copy_within(images, purpose, MAX_STALL)
     }
 
     /// The same, with another limit for the time that an attached volume's writes are held back.
     pub fn prepare_copy_within(
         self: &Arc<Self>,
         images: &[CopySource],
-        volume_bytes: Option<u64>,
+        purpose: Purpose,
         max_stall: Duration,
     ) -> Result<PreparedCopy, BackendError> {
-        let files = self.begin_copies(images, volume_bytes)?;
+        let files = self.begin_copies(images, purpose)?;
         let mut too_slow = BTreeMap::new();
         for (volume, copy) in &files {
             let reason = copy.prepare(max_stall).map_err(as_final)?;
@@ -88,12 +102,12 @@ impl Pool {
         files.values().try_for_each(|copy| copy.sync()).map_err(as_final)?;
         // Random, because a change may reach another process after a reconnect.
         let handle = rand::random();
-        self.prepared()
-            .insert(handle, Prepared { files, taken_at_ms: now.as_millis().try_into().unwrap_or(u64::MAX) });
+        let taken_at_ms = now.as_millis().try_into().unwrap_or(u64::MAX);
+        self.prepared().insert(handle, Prepared { images: images.to_vec(), files, taken_at_ms });
         Ok(PreparedCopy { pool: self.clone(), handle })
     }
 
-    fn begin_copies(&self, images: &[CopySource], volume_bytes: Option<u64>) -> Result<Copies, BackendError> {
+    fn begin_copies(&self, images: &[CopySource], purpose: Purpose) -> Result<Copies, BackendError> {
         let _lock = self.records.lock_for_reading()?;
         let (mut files, mut data_bytes) = (BTreeMap::new(), 0);
         for image in images {
@@ -104,7 +118,13 @@ impl Pool {
         }
         // The change decides. This only spares the source a pause at each retry while the pool is full.
         let mut space = self.space_after(self.records.fence()?);
-        self.known(&mut space).map_err(as_final)?.check(volume_bytes.unwrap_or(data_bytes))?;
+        let space = self.known(&mut space).map_err(as_final)?;
+        match purpose {
+            Purpose::Volume { bytes } => space.check(bytes)?,
+            Purpose::Snapshot { reserved_percent: percent } => {
+                space.check_snapshot(reserved_bytes(data_bytes, percent), percent.is_some())?;
+            }
+        }
         Ok(files)
     }
 
@@ -119,14 +139,17 @@ impl Pool {
                 self.file_of(&record)
             }
             Some(id) => {
-                let record =
-                    self.records.snapshot(id)?.filter(|_| !self.records.is_member_deleted(id, volume));
-                let size = record.and_then(|record| record.sizes.get(volume).copied());
-                let size = size.ok_or_else(|| conflict(format!("it has no snapshot {id} of {volume}")))?;
-                self.check_snapshot_file(id, volume, size)?;
+                self.intact_member(id, volume)?;
                 self.records.snapshot_file(id, volume)
             }
         })
+    }
+
+    fn intact_member(&self, id: &SnapshotId, volume: &VolumeId) -> io::Result<Origin> {
+        let absent = || conflict(format!("it has no snapshot {id} of {volume}"));
+        let record = self.records.snapshot(id)?.ok_or_else(absent)?;
+        let member = record.members().find(|member| member.volume == *volume).ok_or_else(absent)?;
+        self.check_member(&record, &member).map(|()| member)
     }
 
     /// The file system that an image begins with. Without the pool's lock, because a read may wait for a copy.
@@ -154,19 +177,13 @@ impl Pool {
         Ok(self.store.differences(&target, base.as_deref(), query.start_bytes)?)
     }
 
-    /// A deleted member of a group needs no file.
-    pub(crate) fn check_snapshot_file(
-        &self,
-        id: &SnapshotId,
-        volume: &VolumeId,
-        size: ByteSize,
-    ) -> io::Result<()> {
-        let path = self.records.snapshot_file(id, volume);
-        let found = self.store.find(&path)?;
-        if found.is_some_and(|found| found.is_image && found.size_bytes == size.bytes())
-            || self.records.is_member_deleted(id, volume)
-        {
-            return Ok(());
+    pub(crate) fn check_member(&self, record: &SnapshotRecord, member: &Origin) -> io::Result<()> {
+        let path = self.records.snapshot_file(&record.id, &member.volume);
+        let size_bytes = record.sizes.get(&member.volume).map(|size| size.bytes());
+        match self.store.find(&path)? {
+            Some(found) if found.is_image && Some(found.size_bytes) == size_bytes => return Ok(()),
+            None if member.is_expendable => return Err(given_up(&record.id)),
+            Some(_) | None => {}
         }
         Err(conflict(format!(
             "the file {} is missing or was changed: restore it from a backup, or delete the snapshot",
@@ -220,7 +237,7 @@ impl Pool {
     }
 
     fn files_needed_by<'a>(&self, change: &'a Change) -> Vec<(&'a VolumeId, PathBuf)> {
-        if let Change::RemoveSnapshot(SnapshotSpec { id, volumes }) = change {
+        if let Change::RemoveSnapshot(SnapshotSpec { id, volumes, .. }) = change {
             return volumes
                 .iter()
                 .map(|volume| (volume, self.records.snapshot_file(&id.whole(), volume)))
@@ -250,6 +267,13 @@ impl Pool {
             .ok_or_else(|| io::Error::other("the prepared copy is gone; the next attempt makes another one"))
     }
 
+    /// `None` unless the copy is of a snapshot. Fails if that was given up since: its blocks must not come back unreserved.
+    fn origin_of(&self, handle: Option<u64>) -> io::Result<Option<Origin>> {
+        let image = handle.and_then(|handle| self.prepared().get(&handle)?.images.first().cloned());
+        let Some(CopySource { volume, snapshot: Some(id) }) = image else { return Ok(None) };
+        self.intact_member(&id, &volume).map(Some)
+    }
+
     pub(super) fn clone_volume(
         &self,
         spec: &DiskSpec,
@@ -257,7 +281,8 @@ impl Pool {
         space: &mut Option<Space>,
     ) -> Result<(), BackendError> {
         let mut is_gone = false;
-        let created = self.create_with(spec, space, |path| {
+        let origin = self.origin_of(handle.filter(|_| spec.is_read_only)).map_err(as_final)?;
+        let created = self.create_with(spec, origin, space, |path| {
             let rejected = |message| Err(BackendError::Rejected { message });
             let Prepared { files, .. } = self.take_prepared(handle).inspect_err(|_| is_gone = true)?;
             let Ok([(source, copy)]) = <[_; 1]>::try_from(Vec::from_iter(files)) else {
@@ -294,7 +319,7 @@ impl Pool {
     fn store_snapshot(
         &self,
         spec: &SnapshotSpec,
-        Prepared { files, taken_at_ms }: Prepared,
+        Prepared { files, taken_at_ms, .. }: Prepared,
         space: &mut Option<Space>,
     ) -> Result<(), BackendError> {
         let mut record = SnapshotRecord {
@@ -302,6 +327,7 @@ impl Pool {
             taken_at_ms,
             sizes: BTreeMap::new(),
             data_bytes: BTreeMap::new(),
+            reserved_percent: spec.reserved_percent,
         };
         for (volume, copy) in &files {
             let found = copy.stored()?;
@@ -316,9 +342,10 @@ impl Pool {
             });
         }
         let space = self.known(space)?;
-        space.check(record.total_data_bytes())?;
+        let needed_bytes = record.members().map(|member| member.reserved_bytes).fold(0, u64::saturating_add);
+        space.check_snapshot(needed_bytes, spec.reserved_percent.is_some())?;
         self.records.store_snapshot(&*self.store, &record, &files)?;
-        space.promise(record.total_data_bytes());
+        space.promise(needed_bytes);
         Ok(())
     }
 
@@ -360,11 +387,11 @@ impl Pool {
             Some(id) => Vec::from_iter(self.records.snapshot(id).ok().flatten()),
             None => self.records.snapshots()?,
         };
-        let stored = |SnapshotRecord { id, taken_at_ms, sizes, data_bytes }| StoredSnapshot {
-            path: snapshot_path(&id),
-            id,
-            content: SnapshotContent { sizes, taken_at_ms },
-            data_bytes,
+        let stored = |record: SnapshotRecord| {
+            let is_given_up = record.members().any(|member| self.is_given_up(&member));
+            let SnapshotRecord { id, taken_at_ms, sizes, data_bytes, reserved_percent } = record;
+            let (path, content) = (snapshot_path(&id), SnapshotContent { sizes, taken_at_ms });
+            StoredSnapshot { id, content, data_bytes, path, reserved_percent, is_given_up }
         };
         Ok(records.into_iter().map(stored).collect())
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use appliance::rules::check_export;
 use appliance::{BackendError, DiskSpec, ExportSpec, ExportStatus};
-use state_machine::{Generation, NodeId, Nqn, VolumeId};
+use state_machine::{Generation, NodeId, Nqn, Refusal, VolumeId};
 
 use super::Pool;
 use super::identity::warn_of;
@@ -125,6 +125,12 @@ impl Pool {
         self.check_port_of(spec)?;
         check_export(spec, &self.find_and_repair(spec)?)?;
         self.check_created(&spec.volume)?;
+        // Only a ledger that was rebuilt from a PersistentVolume written by hand does not know.
+        if !spec.is_read_only
+            && self.readable_record(&spec.volume)?.is_some_and(|found| found.origin.is_some())
+        {
+            return Err(conflict(Refusal::ReadOnly { volume: spec.volume.clone() }.to_string()).into());
+        }
         let file = self.store.device_path(&spec.directory, &spec.volume);
         let export = self.export_record(spec, wanted)?;
         let present = self.records.exports_of(&spec.volume)?;
@@ -295,6 +301,21 @@ impl Pool {
         let hosts = self.cut_node(volume, node, None)?;
         hosts.iter().for_each(|host| self.release_host(host));
         Ok(!hosts.is_empty())
+    }
+
+    /// Ends all exports, for a cluster that is lost. Returns their number. Refuses while a host is connected.
+    pub fn cut_all_by_operator(&self) -> io::Result<usize> {
+        let _lock = self.records.lock()?;
+        let exports = self.records.all_exports()?;
+        if exports.iter().any(|export| self.nvmet.is_offered(&export.nqn))
+            && let Some(address) = self.nvmet.peers()?.into_keys().next()
+        {
+            return Err(conflict(format!(
+                "a node is still connected from {address}, so nothing was cut; power it off, and retry after 15 s"
+            )));
+        }
+        self.records.exported_volumes()?.iter().try_for_each(|volume| self.end_all_exports(volume))?;
+        Ok(exports.len())
     }
 
     /// Ends the exports that the records or the kernel show to be the node's, and the one called `named`. Returns their hosts.

@@ -67,10 +67,7 @@ impl Pool {
 
     fn snapshot_reports(&self) -> io::Result<BTreeMap<SnapshotId, Option<String>>> {
         let readable = self.records.snapshots()?.into_iter().map(|record| {
-            let mut members =
-                record.sizes.iter().filter(|(volume, _)| record.data_bytes.contains_key(*volume));
-            let intact =
-                members.try_for_each(|(volume, size)| self.check_snapshot_file(&record.id, volume, *size));
+            let intact = record.members().try_for_each(|member| self.check_member(&record, &member));
             (record.id.clone(), intact.err().map(|error| error.to_string()))
         });
         let damaged = self.records.damaged_snapshots()?.into_iter().map(|(id, damage)| (id, Some(damage)));

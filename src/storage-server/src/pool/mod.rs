@@ -3,6 +3,7 @@
 mod changes;
 mod chores;
 mod copies;
+mod expendable;
 mod exports;
 mod identity;
 mod inventory;
@@ -30,7 +31,7 @@ use crate::witness::Witness;
 pub use changes::{Change, Changed};
 use chores::Chores;
 use copies::Prepared;
-pub use copies::PreparedCopy;
+pub use copies::{PreparedCopy, Purpose};
 pub use exports::Restored;
 use space::Space;
 pub(crate) use space::size;

@@ -1,6 +1,6 @@
 //! The pool's space. Files are sparse, so free space is what is not promised to a volume or a snapshot yet.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::PoisonError;
 
@@ -43,7 +43,8 @@ impl Usage {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Space {
-    /// What all volumes and snapshots occupy once the volumes are full and no block is shared any more.
+    /// What all volumes and snapshots occupy once the volumes are full and no block is shared any more. Of an expendable
+    /// snapshot, only its share counts.
     promised_bytes: u64,
     /// The snapshots' part of that.
     snapshot_bytes: u64,
@@ -73,6 +74,17 @@ impl Space {
     pub(super) fn promise(&mut self, bytes: u64) {
         self.promised_bytes = self.promised_bytes.saturating_add(bytes);
         self.snapshot_bytes = self.snapshot_bytes.saturating_add(bytes);
+    }
+
+    /// [`Space::check`] for a snapshot that reserves `needed_bytes`. An expendable one must not be given up at once.
+    pub(super) fn check_snapshot(self, needed_bytes: u64, is_expendable: bool) -> Result<(), BackendError> {
+        if is_expendable && self.usage.spare_bytes().is_none() {
+            let [writable, margin] = [self.usage.writable_bytes, self.usage.margin_bytes()].map(size);
+            return Err(BackendError::full(format!(
+                "the file system has {writable} left, and a snapshot with reservedPercent needs {margin}; enlarge the pool"
+            )));
+        }
+        self.check(needed_bytes)
     }
 
     /// Fails with the figures and the remedy unless `needed_bytes` can be promised.
@@ -174,12 +186,15 @@ impl Pool {
     pub(crate) fn measure(&self) -> io::Result<Space> {
         let snapshots = self.records.snapshots()?;
         let unlisted_bytes = self.records.bytes_of_other_snapshots(&*self.store, &snapshots)?;
-        let snapshot_bytes =
-            snapshots.iter().map(SnapshotRecord::total_data_bytes).fold(unlisted_bytes, u64::saturating_add);
         let survey = self.survey()?;
+        let members = snapshots.iter().flat_map(SnapshotRecord::members).filter(|one| !self.is_given_up(one));
+        let of_restores = survey.recorded.iter().filter_map(|image| image.origin.clone());
+        let reserved = BTreeSet::from_iter(members.chain(of_restores));
+        let snapshot_bytes =
+            reserved.iter().map(|one| one.reserved_bytes).fold(unlisted_bytes, u64::saturating_add);
         let (mut promised_bytes, mut written_bytes) = (snapshot_bytes, snapshot_bytes);
         for VolumeImage { stored, growing_to_bytes, is_inside, .. } in
-            survey.recorded.iter().chain(&survey.unrecorded)
+            survey.recorded.iter().chain(&survey.unrecorded).filter(|image| image.origin.is_none())
         {
             promised_bytes = promised_bytes
                 .saturating_add(stored.size_bytes.max(stored.allocated_bytes).max(*growing_to_bytes));

@@ -10,10 +10,11 @@ use appliance::{BackendError, Disk, DiskSpec, Presence, file_path};
 use state_machine::{AppliancePath, VolumeId};
 
 use super::Pool;
+use super::expendable::given_up;
 use super::space::Space;
 use crate::durable::{self, names};
 use crate::nvmet::conflict;
-use crate::records::{Preallocation, VolumeRecord, is_damage};
+use crate::records::{Origin, Preallocation, VolumeRecord, is_damage};
 use crate::store::{Stored, Survey};
 
 /// The free space for the shared rules: [`Space::check`] decides afterwards, as it can explain a refusal.
@@ -52,12 +53,13 @@ impl Pool {
     }
 
     pub(super) fn create(&self, spec: &DiskSpec, space: &mut Option<Space>) -> Result<(), BackendError> {
-        self.create_with(spec, space, |path| Ok(self.store.create(path, spec.size.bytes())?))
+        self.create_with(spec, None, space, |path| Ok(self.store.create(path, spec.size.bytes())?))
     }
 
     pub(super) fn create_with(
         &self,
         spec: &DiskSpec,
+        origin: Option<Origin>,
         space: &mut Option<Space>,
         make_file: impl FnOnce(&Path) -> Result<(), BackendError>,
     ) -> Result<(), BackendError> {
@@ -71,20 +73,21 @@ impl Pool {
                 return Err(BackendError::Rejected { message });
             }
             let space = self.known(space)?;
-            space.check(spec.size.bytes())?;
+            let needed_bytes = if origin.is_some() { 0 } else { spec.size.bytes() };
+            space.check(needed_bytes)?;
             if spec.is_preallocated {
                 self.check_writable(spec.size.bytes())?;
             }
             durable::create_directory(&self.config.directory, &self.records.path(spec.directory.as_str()))?;
             make_file(&file)?;
-            space.promise_volume(spec.size.bytes());
+            space.promise_volume(needed_bytes);
         }
         self.store.limit_space(&file)?;
-        let unfinished = match self.readable_record(&spec.volume)? {
-            Some(record) => record.unfinished,
-            None => spec.is_preallocated.then_some(Preallocation::Creation { written_bytes: 0 }),
+        let (unfinished, origin) = match self.readable_record(&spec.volume)? {
+            Some(record) => (record.unfinished, record.origin),
+            None => (spec.is_preallocated.then_some(Preallocation::Creation { written_bytes: 0 }), origin),
         };
-        let record = VolumeRecord { unfinished, ..record_of(spec) };
+        let record = VolumeRecord { unfinished, origin, ..record_of(spec) };
         self.records.store_volume(&record)?;
         self.check_preallocated(record)?;
         self.export_again(spec)
@@ -113,7 +116,8 @@ impl Pool {
             }
         }
         self.store.grow(&self.store.device_path(&spec.directory, &spec.volume), spec.size.bytes())?;
-        Ok(self.end_growth(&record_of(spec))?)
+        let origin = self.readable_record(&spec.volume)?.and_then(|record| record.origin);
+        Ok(self.end_growth(&VolumeRecord { origin, ..record_of(spec) })?)
     }
 
     /// Stores the new size, and notifies the nodes.
@@ -131,14 +135,18 @@ impl Pool {
         if let Some(record) = self.readable_record(volume)?.filter(|record| record.directory != *directory) {
             return Err(conflict(format!("{volume} is in {}, not in {directory}", record.directory)));
         }
-        let exports = self.records.exports_of(volume)?;
-        self.withdraw_all(&self.unrecorded_of(volume, &exports)?)?;
-        self.end_exports(volume, &exports)?;
+        self.end_all_exports(volume)?;
         self.chores.take_failure(volume);
         self.records.with_room(|| {
             self.records.remove_volume(volume)?;
             self.store.remove(&self.store.device_path(directory, volume))
         })
+    }
+
+    pub(super) fn end_all_exports(&self, volume: &VolumeId) -> io::Result<()> {
+        let exports = self.records.exports_of(volume)?;
+        self.withdraw_all(&self.unrecorded_of(volume, &exports)?)?;
+        self.end_exports(volume, &exports)
     }
 
     /// `None` if the record is missing or damaged.
@@ -202,7 +210,10 @@ impl Pool {
     pub(super) fn intact_file(&self, record: &VolumeRecord) -> io::Result<Stored> {
         let file = self.file_of(record);
         let problem = match self.store.find(&file)? {
-            None => "is missing".to_owned(),
+            None => match record.origin.as_ref().filter(|origin| origin.is_expendable) {
+                Some(origin) => return Err(given_up(&origin.snapshot)),
+                None => "is missing".to_owned(),
+            },
             Some(found) if !found.is_image => "is not a regular file".to_owned(),
             Some(found) if found.size_bytes < record.size_bytes => {
                 format!("was truncated from {} to {} bytes", record.size_bytes, found.size_bytes)
@@ -243,5 +254,6 @@ fn record_of(spec: &DiskSpec) -> VolumeRecord {
         nvme_port: spec.nvme_port,
         is_preallocated: spec.is_preallocated,
         unfinished: None,
+        origin: None,
     }
 }

@@ -34,6 +34,27 @@ pub(crate) struct SnapshotRecord {
     pub(crate) sizes: BTreeMap<VolumeId, ByteSize>,
     /// As it is read: without the deleted members.
     pub(crate) data_bytes: BTreeMap<VolumeId, u64>,
+    /// Present if the snapshot is expendable. It counts as given up when a file is missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) reserved_percent: Option<u8>,
+}
+
+/// The member of a snapshot whose blocks a read-only restore has. The restore lives on what is reserved for that member, and
+/// keeps that reservation when the snapshot is deleted.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    /// Tells the snapshot from a later one with its name. First, so that origins sort by age.
+    pub(crate) taken_at_ms: u64,
+    pub(crate) snapshot: SnapshotId,
+    pub(crate) volume: VolumeId,
+    pub(crate) reserved_bytes: u64,
+    /// The restore is given up with its snapshot.
+    pub(crate) is_expendable: bool,
+}
+
+/// What a snapshot with this data reserves.
+pub(crate) fn reserved_bytes(data_bytes: u64, reserved_percent: Option<u8>) -> u64 {
+    reserved_percent.map_or(data_bytes, |percent| data_bytes.div_ceil(100).saturating_mul(percent.into()))
 }
 
 impl SnapshotRecord {
@@ -41,8 +62,15 @@ impl SnapshotRecord {
         self.sizes.keys().eq(&spec.volumes)
     }
 
-    pub(crate) fn total_data_bytes(&self) -> u64 {
-        self.data_bytes.values().copied().fold(0, u64::saturating_add)
+    /// Those that are not deleted.
+    pub(crate) fn members(&self) -> impl Iterator<Item = Origin> {
+        self.data_bytes.iter().map(|(volume, data_bytes)| Origin {
+            taken_at_ms: self.taken_at_ms,
+            snapshot: self.id.clone(),
+            volume: volume.clone(),
+            reserved_bytes: reserved_bytes(*data_bytes, self.reserved_percent),
+            is_expendable: self.reserved_percent.is_some(),
+        })
     }
 }
 

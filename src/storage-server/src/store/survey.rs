@@ -23,6 +23,7 @@ impl Files {
             stored: Stored::from(metadata),
             growing_to_bytes: 0,
             is_inside: metadata.dev() == device,
+            origin: None,
         };
         // A volume behind a link has a second path.
         let identity = |metadata: &Metadata| (metadata.dev(), metadata.ino());
@@ -31,10 +32,12 @@ impl Files {
             let path = self.device_path(&record.directory, &record.volume);
             if let Ok(metadata) = fs::metadata(&path) {
                 seen.insert(identity(&metadata));
-                let growing_to_bytes = record.growing_to_bytes();
-                survey
-                    .recorded
-                    .push(VolumeImage { growing_to_bytes, ..image(record.volume, path, &metadata) });
+                let (growing_to_bytes, origin) = (record.growing_to_bytes(), record.origin);
+                survey.recorded.push(VolumeImage {
+                    growing_to_bytes,
+                    origin,
+                    ..image(record.volume, path, &metadata)
+                });
             }
         }
         let paths: BTreeSet<&Path> = survey.recorded.iter().map(|file| file.path.as_path()).collect();

@@ -71,8 +71,12 @@ fn a_preallocated_clone_has_its_data_in_blocks_of_its_own() {
     let (pool, source) = (Arc::new(machine.open()), spec("pvc-source", 4 * MIB));
     make(&pool, &Change::Create(source.clone())).unwrap();
     write_all(machine, "pvc-source").unwrap();
-    let copy =
-        pool.prepare_copy(&[CopySource { volume: source.volume, snapshot: None }], Some(8 * MIB)).unwrap();
+    let copy = pool
+        .prepare_copy(
+            &[CopySource { volume: source.volume, snapshot: None }],
+            Purpose::Volume { bytes: 8 * MIB },
+        )
+        .unwrap();
     finish(&pool, &Change::CloneVolume(preallocated(8), Some(copy.handle())));
     assert_written(machine, 8);
     assert!(fs::read(file_of(machine, "pvc-1")).unwrap() == [7, 0].map(|byte| vec![byte; 4 << 20]).concat());

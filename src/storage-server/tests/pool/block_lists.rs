@@ -66,7 +66,7 @@ fn holds_after_random_changes(file_system: &str) {
             // A clone shares blocks with files that are no snapshots of its own.
             let source =
                 CopySource { volume: spec(&format!("pvc-{}", seed - 1), MIB).volume, snapshot: None };
-            let copy = pool.prepare_copy(&[source], None).unwrap();
+            let copy = pool.prepare_copy(&[source], Purpose::SNAPSHOT).unwrap();
             make(&pool, &Change::CloneVolume(spec(volume, 4 * MIB), Some(copy.handle()))).unwrap();
         }
         let names = Vec::from_iter((0..SNAPSHOTS).map(|number| format!("s-{seed}-{number}")));

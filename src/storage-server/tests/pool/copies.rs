@@ -21,7 +21,11 @@ const BLOCK_BYTES: u64 = 4096;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn snapshot(name: &str, volume: &str) -> SnapshotSpec {
-    SnapshotSpec { id: SnapshotId::parse(name).unwrap(), volumes: [VolumeId::parse(volume).unwrap()].into() }
+    SnapshotSpec {
+        id: SnapshotId::parse(name).unwrap(),
+        volumes: [VolumeId::parse(volume).unwrap()].into(),
+        reserved_percent: None,
+    }
 }
 
 fn image(volume: &str, snapshot: Option<&str>) -> CopySource {
@@ -32,12 +36,12 @@ fn image(volume: &str, snapshot: Option<&str>) -> CopySource {
 }
 
 fn take(pool: &Arc<Pool>, name: &str, volume: &str) -> Result<(), BackendError> {
-    let copy = pool.prepare_copy(&[image(volume, None)], None)?;
+    let copy = pool.prepare_copy(&[image(volume, None)], Purpose::SNAPSHOT)?;
     make(pool, &Change::CreateSnapshot(snapshot(name, volume), Some(copy.handle())))
 }
 
 fn clone(pool: &Arc<Pool>, from: CopySource, to: DiskSpec) -> Result<(), BackendError> {
-    let copy = pool.prepare_copy(&[from], Some(to.size.bytes()))?;
+    let copy = pool.prepare_copy(&[from], Purpose::Volume { bytes: to.reserved_bytes() })?;
     make(pool, &Change::CloneVolume(to, Some(copy.handle())))
 }
 
@@ -108,7 +112,7 @@ fn a_repeated_change_keeps_the_first_content() {
 fn without_its_copy_a_change_creates_nothing() {
     let machine = Machine::new();
     let pool = machine.open_filled(MIB);
-    let dropped = pool.prepare_copy(&[image("pvc-1", None)], None).unwrap().handle();
+    let dropped = pool.prepare_copy(&[image("pvc-1", None)], Purpose::SNAPSHOT).unwrap().handle();
     for handle in [None, Some(dropped)] {
         assert_refused(&pool, &Change::CloneVolume(spec("pvc-2", MIB), handle), "copy is gone");
         assert_refused(&pool, &Change::CreateSnapshot(snapshot("s", "pvc-1"), handle), "copy is gone");
@@ -187,7 +191,7 @@ fn a_damaged_record_stays_with_its_snapshot_which_can_be_deleted() {
 fn an_error_while_a_copy_is_named_is_final() {
     let machine = Machine::new();
     let pool = machine.open_filled(MIB);
-    let copy = pool.prepare_copy(&[image("pvc-1", None)], None).unwrap();
+    let copy = pool.prepare_copy(&[image("pvc-1", None)], Purpose::SNAPSHOT).unwrap();
     fs::remove_dir_all(machine.root.path().join(".rds-csi/volumes")).unwrap();
     assert_rejected(make(&pool, &Change::CloneVolume(spec("pvc-2", MIB), Some(copy.handle()))), "pvc-2.json");
 }
@@ -222,8 +226,9 @@ fn a_member_of_a_group_is_deleted_alone_even_if_the_pool_is_full() {
         make(&pool, &Change::Create(spec(volume, 8 * MIB))).unwrap();
         machine.fill(volume, byte);
     }
-    let copy = pool.prepare_copy(&volumes.map(|volume| image(volume, None)), None).unwrap();
+    let copy = pool.prepare_copy(&volumes.map(|volume| image(volume, None)), Purpose::SNAPSHOT).unwrap();
     let group = SnapshotSpec {
+        reserved_percent: None,
         volumes: volumes.map(|id| VolumeId::parse(id).unwrap()).into(),
         ..snapshot(GROUP, "pvc-1")
     };
@@ -296,7 +301,11 @@ fn a_fragmented_volume_is_not_copied_while_its_writes_would_wait_too_long() {
         make(&pool, &attach("pvc-1", "a", 1)).unwrap();
         machine.scatter("pvc-1", 3_000, 2 * BLOCK_BYTES);
         let within = |snapshot, limit_ms| {
-            pool.prepare_copy_within(&[image("pvc-1", snapshot)], None, Duration::from_millis(limit_ms))
+            pool.prepare_copy_within(
+                &[image("pvc-1", snapshot)],
+                Purpose::SNAPSHOT,
+                Duration::from_millis(limit_ms),
+            )
         };
         assert_rejected(within(None, 5), remedy);
         // Only the first pass, which btrfs does not have, makes this enough.
@@ -338,7 +347,7 @@ fn a_fragmented_volume_is_free_between_the_pieces_of_its_copy() {
         })
     };
     thread::scope(|scope| {
-        let copy = scope.spawn(|| pool.prepare_copy(&[image("pvc-1", None)], None).unwrap());
+        let copy = scope.spawn(|| pool.prepare_copy(&[image("pvc-1", None)], Purpose::SNAPSHOT).unwrap());
         let mut was_free = false;
         while !was_free {
             assert!(!copy.is_finished(), "the volume was locked for the whole copy");
@@ -361,7 +370,7 @@ fn the_flushes_of_a_copy_do_not_grow_with_the_size_of_its_volume() {
     make(&pool, &Change::Create(spec("pvc-1", 2_000 * 16 * MIB))).unwrap();
     machine.scatter("pvc-1", 2_000, 16 * MIB);
     let before = flushes(machine);
-    pool.prepare_copy(&[image("pvc-1", None)], None).unwrap();
+    pool.prepare_copy(&[image("pvc-1", None)], Purpose::SNAPSHOT).unwrap();
     assert!((1..500).contains(&(flushes(machine) - before)), "{}", flushes(machine) - before);
 }
 

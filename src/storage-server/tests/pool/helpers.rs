@@ -101,12 +101,18 @@ pub(crate) fn removal(volume: &str) -> Change {
 }
 
 pub(crate) fn snapshot_spec(name: &str, volume: &str) -> SnapshotSpec {
-    SnapshotSpec { id: SnapshotId::parse(name).unwrap(), volumes: [VolumeId::parse(volume).unwrap()].into() }
+    SnapshotSpec {
+        id: SnapshotId::parse(name).unwrap(),
+        volumes: [VolumeId::parse(volume).unwrap()].into(),
+        reserved_percent: None,
+    }
 }
 
 pub(crate) fn take_snapshot(pool: &Arc<Pool>, name: &str, volume: &str) -> Result<(), BackendError> {
-    let copy =
-        pool.prepare_copy(&[CopySource { volume: VolumeId::parse(volume).unwrap(), snapshot: None }], None)?;
+    let copy = pool.prepare_copy(
+        &[CopySource { volume: VolumeId::parse(volume).unwrap(), snapshot: None }],
+        Purpose::SNAPSHOT,
+    )?;
     make(pool, &Change::CreateSnapshot(snapshot_spec(name, volume), Some(copy.handle())))
 }
 

@@ -7,6 +7,7 @@ mod allocation;
 mod block_lists;
 mod copies;
 mod damage;
+mod expendable;
 mod file_systems;
 mod groups;
 mod helpers;
@@ -24,7 +25,7 @@ use std::thread;
 
 use backend::{BackendError, DiskSpec, ExportSpec, FenceNumber, Host, KeyChange, Presence};
 use state_machine::{AppliancePath, ByteSize, Generation, NodeId, Nqn, VolumeId};
-use storage_server::{Change, Pool, ServerConfig, Verdict};
+use storage_server::{Change, Pool, Purpose, ServerConfig, Verdict};
 use tempfile::TempDir;
 
 const MIB: u64 = 1 << 20;
@@ -129,6 +130,7 @@ fn spec(name: &str, size_bytes: u64) -> DiskSpec {
     DiskSpec {
         has_legacy_name: false,
         is_preallocated: false,
+        is_read_only: false,
         volume,
         directory: AppliancePath::parse("/csi").unwrap(),
         size: ByteSize::exactly(size_bytes).unwrap(),

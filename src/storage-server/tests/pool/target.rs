@@ -91,3 +91,18 @@ fn the_size_of_commands_is_limited_before_the_port_listens() {
     assert_eq!(read(&limit), "0");
     assert_found(&machine, "zeroing", Verdict::Warning, "systemctl restart");
 }
+
+#[test]
+fn all_exports_of_a_lost_cluster_are_cut_unless_a_node_is_connected() {
+    let machine = Machine::new();
+    let pool = machine.open_attached();
+    let peer = machine.configfs.path().join("peers/192.0.2.7");
+    fs::create_dir_all(&peer).unwrap();
+    let error = pool.cut_all_by_operator().unwrap_err().to_string();
+    assert!(error.contains("still connected from 192.0.2.7") && machine.subsystem(1).exists(), "{error}");
+
+    fs::remove_dir(peer).unwrap();
+    assert_eq!([1, 2].map(|_| pool.cut_all_by_operator().unwrap()), [1, 0]);
+    assert!(!machine.subsystem(1).exists());
+    make(&pool, &attach("pvc-1", "c", 2)).unwrap();
+}

@@ -1,4 +1,4 @@
-//! The tools, the kernel module, the settings, the program and its unit.
+//! The tools, the kernel module, the settings, the program and its units.
 //!
 //! A static program installs the files of the Debian package in the package's places, so that the package can replace them later.
 
@@ -14,17 +14,24 @@ use crate::server;
 
 pub(super) const MODULE: &str = "nvmet-tcp";
 pub(super) const UNIT: &str = "rds-csi-exports.service";
+/// [`UNIT`] starts and stops it.
+pub(super) const SPACE_UNIT: &str = "rds-csi-space.service";
 pub(super) const PROGRAM: &str = "/usr/bin/rds-csi";
 const THIS_PROGRAM: &str = "/proc/self/exe";
 const DEFAULT_SETTINGS: &str = include_str!("../../../../../deploy/server/storage-server.toml");
 
 /// Path, content and mode.
-const FILES: [(&str, &str, u32); 3] = [
+const FILES: [(&str, &str, u32); 4] = [
     ("/usr/lib/rds-csi/serve", include_str!("../../../../../deploy/server/serve"), 0o755),
     ("/etc/sudoers.d/rds-csi", include_str!("../../../../../deploy/server/sudoers"), 0o440),
     (
         "/usr/lib/systemd/system/rds-csi-exports.service",
         include_str!("../../../../../deploy/server/rds-csi-exports.service"),
+        0o644,
+    ),
+    (
+        "/usr/lib/systemd/system/rds-csi-space.service",
+        include_str!("../../../../../deploy/server/rds-csi-space.service"),
         0o644,
     ),
 ];
@@ -195,7 +202,8 @@ pub(super) fn examine_unit(plan: &mut Plan) {
         let wanted = ["UnitFileState=enabled", "ActiveState=active", "NeedDaemonReload=no"];
         wanted.iter().all(|wanted| state.lines().any(|line| line == *wanted))
     });
-    if !is_current || plan.steps.iter().any(|step| matches!(step, Step::Write { .. })) {
+    if !is_current || plan.steps.iter().any(|step| matches!(step, Step::Write { .. } | Step::InstallProgram))
+    {
         plan.steps.push(Step::StartUnit);
     }
 }

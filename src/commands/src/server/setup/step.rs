@@ -45,6 +45,8 @@ impl Step {
             Self::Authorize(key) => system::append(Path::new(AUTHORIZED_KEYS), &key.authorized_line()),
             Self::StartUnit => {
                 tool("systemctl", &["daemon-reload"]).run()?;
+                // For a new program. An older package does not have this unit.
+                tool("systemctl", &["try-restart", software::SPACE_UNIT]).succeeds();
                 tool("systemctl", &["enable", "--now", UNIT]).run().map(drop)
             }
         }

@@ -29,6 +29,7 @@ mod disconnect;
 mod kernel;
 mod options;
 mod queues;
+mod read_only;
 #[cfg(test)]
 mod simulated;
 #[cfg(test)]
@@ -306,6 +307,9 @@ impl Fabric for NvmeFabric {
         // An earlier plugin may have been killed between its connect and this step.
         self.machine.hide_key(connect);
         let device = self.connect_volume(connect).await?;
+        if connect.is_read_only {
+            self.make_read_only(&device).await?;
+        }
         self.tune_queues(&connect.volume).await;
         self.check_zeroing(&device);
         Ok(device)

@@ -52,6 +52,7 @@ mod tests {
             keep_alive_tmo_seconds: None,
             fast_io_fail_tmo_seconds: None,
             nr_io_queues: None,
+            is_read_only: false,
         };
         let common = |address| {
             format!(

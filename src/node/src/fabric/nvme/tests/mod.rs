@@ -102,6 +102,7 @@ fn connect() -> Connect {
         keep_alive_tmo_seconds: None,
         fast_io_fail_tmo_seconds: None,
         nr_io_queues: None,
+        is_read_only: false,
     }
 }
 

@@ -1,0 +1,218 @@
+//! Snapshots that reserve a share of their data, and read-only restores, on a real XFS.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use backend::SnapshotSpec;
+use state_machine::{CopySource, SnapshotId};
+
+use super::helpers::*;
+use super::*;
+
+const VOLUMES: [&str; 4] = ["pvc-1", "pvc-2", "pvc-3", "pvc-4"];
+const SHARE: Option<u8> = Some(10);
+const GIVEN_UP: &str = "was given up, because the pool ran short of space";
+
+fn image(volume: &str, snapshot: Option<&str>) -> CopySource {
+    CopySource {
+        volume: spec(volume, MIB).volume,
+        snapshot: snapshot.map(|id| SnapshotId::parse(id).unwrap()),
+    }
+}
+
+fn take(
+    pool: &Arc<Pool>,
+    name: &str,
+    volume: &str,
+    reserved_percent: Option<u8>,
+) -> Result<(), BackendError> {
+    let copy = pool.prepare_copy(&[image(volume, None)], Purpose::Snapshot { reserved_percent })?;
+    let spec = SnapshotSpec { reserved_percent, ..snapshot_spec(name, volume) };
+    make(pool, &Change::CreateSnapshot(spec, Some(copy.handle())))
+}
+
+fn read_only(name: &str, bytes: u64) -> DiskSpec {
+    DiskSpec { is_read_only: true, ..spec(name, bytes) }
+}
+
+fn restore(pool: &Arc<Pool>, snapshot: &str, volume: &str, to: DiskSpec) -> Result<(), BackendError> {
+    let copy =
+        pool.prepare_copy(&[image(volume, Some(snapshot))], Purpose::Volume { bytes: to.reserved_bytes() })?;
+    make(pool, &Change::CloneVolume(to, Some(copy.handle())))
+}
+
+fn attach_read_only(name: &str, generation: u64) -> Change {
+    let Change::Attach(_, export) = attach(name, "a", generation) else { unreachable!() };
+    Change::Attach(read_only(name, MIB), export)
+}
+
+fn create_written(machine: &Machine, pool: &Pool, volume: &str, bytes: u64) {
+    make(pool, &Change::Create(spec(volume, bytes))).unwrap();
+    write_all(machine, volume).unwrap();
+}
+
+/// XFS frees the blocks of deleted files in the background; a freeze waits for that.
+fn settle(machine: &Machine) {
+    shell(&machine.config.directory, "xfs_freeze -f .; xfs_freeze -u .");
+}
+
+/// Leaves less than the margin, and more than the reserve.
+fn run_short(machine: &Machine, pool: &Pool) {
+    let capacity = pool.capacity().unwrap();
+    let bytes = capacity.writable_bytes - capacity.total_bytes / 20;
+    shell(&machine.config.directory, &format!("fallocate -l {bytes} other"));
+}
+
+/// Fills 80 % of the file system with [`VOLUMES`], and does for all of them what a backup tool does.
+fn back_up_a_full_pool(machine: &Machine) -> Arc<Pool> {
+    let pool = Arc::new(machine.open());
+    let bytes = (pool.capacity().unwrap().total_bytes / 5).next_multiple_of(4096);
+    VOLUMES.iter().for_each(|volume| create_written(machine, &pool, volume, bytes));
+    let error = take(&pool, "whole", VOLUMES[0], None).unwrap_err();
+    assert!(matches!(error, BackendError::Full { .. }), "{error}");
+    for (volume, generation) in VOLUMES.into_iter().zip(1..) {
+        let (snapshot, copy) = (format!("s-{volume}"), format!("{volume}-copy"));
+        take(&pool, &snapshot, volume, SHARE).unwrap();
+        restore(&pool, &snapshot, volume, read_only(&copy, bytes)).unwrap();
+        make(&pool, &attach_read_only(&copy, generation)).unwrap();
+    }
+    pool
+}
+
+/// Overwrites all volumes as guests would, with `meanwhile` after each few MiB.
+fn overwrite(machine: &Machine, mut meanwhile: impl FnMut()) -> io::Result<()> {
+    let piece = vec![8; 4 * MIB as usize];
+    for volume in VOLUMES {
+        let file = File::options().write(true).open(file_of(machine, volume))?;
+        for index in 0..file.metadata()?.len() / piece.len() as u64 {
+            file.write_all_at(&piece, index * piece.len() as u64)?;
+            file.sync_all()?;
+            meanwhile();
+        }
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn a_pool_that_is_80_percent_full_is_backed_up_at_once_and_guests_come_first() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = back_up_a_full_pool(machine);
+    assert_eq!(pool.give_up_if_short().unwrap(), None);
+    let mut given_up = Vec::new();
+    let guard = || {
+        while let Some(snapshot) = pool.give_up_if_short().unwrap() {
+            given_up.push(snapshot.to_string());
+            settle(machine);
+        }
+        // What is still exported has the data of its snapshot.
+        for export in pool.exports(None).unwrap() {
+            let mut start = [0; 4096];
+            File::open(file_of(machine, export.volume.as_str()))
+                .unwrap()
+                .read_exact_at(&mut start, 0)
+                .unwrap();
+            assert_eq!(start, [7; 4096]);
+        }
+    };
+    overwrite(machine, guard).unwrap();
+    assert_eq!(given_up, VOLUMES.map(|volume| format!("s-{volume}")));
+    assert!(!machine.subsystem(1).exists() && pool.exports(None).unwrap().is_empty());
+
+    let pool = Arc::new(cut_power(machine));
+    assert_eq!(pool.restore().unwrap().exports, 0);
+    assert_eq!(pool.capacity().unwrap().snapshot_bytes, 0);
+    assert!(pool.snapshots(None).unwrap().iter().all(|snapshot| snapshot.is_given_up));
+    assert_refused(&pool, &attach_read_only("pvc-1-copy", 9), GIVEN_UP);
+    let error = restore(&pool, "s-pvc-1", "pvc-1", read_only("pvc-late", MIB)).unwrap_err();
+    assert!(error.to_string().contains(GIVEN_UP), "{error}");
+    let inventory = pool.inventory().unwrap();
+    assert!(inventory.snapshots.values().all(|problem| problem.as_ref().unwrap().contains(GIVEN_UP)));
+
+    for volume in VOLUMES {
+        make(&pool, &removal(&format!("{volume}-copy"))).unwrap();
+        make(&pool, &Change::RemoveSnapshot(snapshot_spec(&format!("s-{volume}"), volume))).unwrap();
+    }
+    assert_eq!((pool.volumes().unwrap().len(), pool.snapshots(None).unwrap().len()), (VOLUMES.len(), 0));
+    assert!(standing(&pool).contains(&"backups"), "the warning outlasts the backup's cleanup");
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn without_the_guard_those_writes_would_fail() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let _pool = back_up_a_full_pool(machine);
+    assert_eq!(overwrite(machine, || {}).unwrap_err().kind(), io::ErrorKind::StorageFull);
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn read_only_restores_reserve_nothing_but_keep_what_their_snapshot_had() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = Arc::new(machine.open());
+    create_written(machine, &pool, "pvc-1", 40 * MIB);
+    let reserved_mib = || (pool.capacity().unwrap().snapshot_bytes + MIB / 2) / MIB;
+    for (percent, mib) in [(None, 40), (SHARE, 4)] {
+        take(&pool, "s", "pvc-1", percent).unwrap();
+        let free_bytes = pool.capacity().unwrap().free_bytes;
+        for copy in ["pvc-a", "pvc-b"] {
+            restore(&pool, "s", "pvc-1", read_only(copy, 40 * MIB)).unwrap();
+        }
+        make(&pool, &Change::Resize(read_only("pvc-b", 41 * MIB))).unwrap();
+        assert!(pool.capacity().unwrap().free_bytes.abs_diff(free_bytes) < MIB);
+        assert_eq!(reserved_mib(), mib);
+        assert_refused(&pool, &attach("pvc-b", "a", 1), "was restored as ReadOnlyMany");
+
+        make(&pool, &Change::RemoveSnapshot(snapshot_spec("s", "pvc-1"))).unwrap();
+        make(&pool, &removal("pvc-a")).unwrap();
+        assert_eq!(reserved_mib(), mib);
+        make(&pool, &removal("pvc-b")).unwrap();
+        assert_eq!(reserved_mib(), 0);
+    }
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn only_what_is_expendable_is_given_up() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = Arc::new(machine.open());
+    create_written(machine, &pool, "pvc-1", MIB);
+    for (snapshot, percent) in [("kept", None), ("deleted", SHARE), ("last", SHARE)] {
+        take(&pool, snapshot, "pvc-1", percent).unwrap();
+        restore(&pool, snapshot, "pvc-1", read_only(&format!("pvc-of-{snapshot}"), MIB)).unwrap();
+    }
+    make(&pool, &Change::RemoveSnapshot(snapshot_spec("deleted", "pvc-1"))).unwrap();
+    restore(&pool, "last", "pvc-1", spec("pvc-writable", MIB)).unwrap();
+    let begun = pool.prepare_copy(&[image("pvc-1", Some("last"))], Purpose::Volume { bytes: 0 }).unwrap();
+
+    run_short(machine, &pool);
+    let error = take(&pool, "new", "pvc-1", Some(0)).unwrap_err().to_string();
+    assert!(error.contains("a snapshot with reservedPercent needs"), "{error}");
+    let mut given_up =
+        Vec::from_iter(std::iter::from_fn(|| pool.give_up_if_short().unwrap()).map(String::from));
+    given_up.sort();
+    assert_eq!(given_up, ["deleted", "last"]);
+    assert_refused(&pool, &Change::CloneVolume(read_only("pvc-late", MIB), Some(begun.handle())), GIVEN_UP);
+    let has_file = |volume| file_of(machine, volume).exists();
+    assert_eq!(["pvc-1", "pvc-of-kept", "pvc-writable"].map(has_file), [true; 3]);
+    assert_eq!(["pvc-of-deleted", "pvc-of-last", "pvc-late"].map(has_file), [false; 3]);
+    restore(&pool, "kept", "pvc-1", spec("pvc-again", MIB)).unwrap();
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn an_interrupted_attempt_is_completed() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = Arc::new(machine.open());
+    create_written(machine, &pool, "pvc-1", MIB);
+    take(&pool, "s", "pvc-1", SHARE).unwrap();
+    restore(&pool, "s", "pvc-1", read_only("pvc-copy", MIB)).unwrap();
+    make(&pool, &attach_read_only("pvc-copy", 1)).unwrap();
+    // The first step.
+    fs::remove_file(machine.config.directory.join(".rds-csi/snapshots/s/pvc-1.img")).unwrap();
+    run_short(machine, &pool);
+    assert!(pool.give_up_if_short().unwrap().is_some());
+    assert!(!machine.subsystem(1).exists() && !file_of(machine, "pvc-copy").exists());
+}

@@ -1,0 +1,34 @@
+//! The snapshot classes for backups. `tests/kubernetes/backups` uses them with Velero.
+
+use crate::chart::{expect_refusal, objects_of, template_flags};
+
+const ON: &str = "--set=snapshots.backups.enabled=true";
+
+#[test]
+fn only_the_classes_for_backups_have_a_share_and_veleros_labels() {
+    let objects = objects_of(&template_flags("linux", &[ON, "--set=snapshots.groups=true"]));
+    for (kind, label) in [
+        ("VolumeSnapshotClass", "velero.io/csi-volumesnapshot-class"),
+        ("VolumeGroupSnapshotClass", "velero.io/csi-volumegroupsnapshot-class"),
+    ] {
+        let [plain, backups] = ["rds", "rds-backup"]
+            .map(|name| objects.find(kind, name).unwrap_or_else(|| panic!("no {kind} {name}")));
+        assert_eq!(backups["metadata"]["labels"][label], "true");
+        assert_eq!(backups["parameters"]["reservedPercent"], "10");
+        assert!(backups["metadata"]["annotations"].is_null(), "it must not be the default");
+        assert!(plain["parameters"].is_null() && plain["metadata"]["labels"][label].is_null());
+    }
+    assert!(objects_of(&template_flags("linux", &[])).find("VolumeSnapshotClass", "rds-backup").is_none());
+}
+
+#[test]
+fn mistakes_are_named() {
+    expect_refusal(&template_flags("minimal", &[ON]), "snapshots.backups.enabled: snapshots are off");
+    for (flag, message) in [
+        ("--set=snapshots.backups.className=rds", "must differ from snapshots.className"),
+        ("--set=snapshots.backups.reservedPercent=101", "reservedPercent"),
+        (r"--set-string=snapshots.labels.velero\.io/csi-volumesnapshot-class=true", "Velero takes one class"),
+    ] {
+        expect_refusal(&template_flags("linux", &[ON, flag]), message);
+    }
+}

@@ -1,0 +1,96 @@
+//! Velero's images, and the results of its backups and restores.
+
+use std::fs;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use super::{BACKUPS, store, workload};
+use crate::cluster::{Cluster, elapsed_since};
+use crate::images;
+use crate::program::built;
+
+const PLUGIN: &str = "velero-plugin-for-aws";
+
+/// Gives the nodes the images that `docs/backups.md` installs, made of the programs that `tests/kubernetes/prepare` has built.
+pub(super) fn import_images(cluster: &Cluster) -> Result<()> {
+    let version = cluster.shell("velero version --client-only | sed -n 's/.*Version: //p'")?;
+    let page = fs::read_to_string(crate::program::tree().join(BACKUPS))?;
+    let plugin =
+        page.split_whitespace().find(|word| word.contains(PLUGIN)).context("no plugin is installed")?;
+    let mut archives = Vec::new();
+    for (program, reference, config) in [
+        ("velero", format!("velero/velero:{}", version.trim()), json!({"Env": ["PATH=/bin", "HOME=/tmp"]})),
+        (PLUGIN, plugin.to_owned(), json!({"Entrypoint": ["/bin/cp", format!("/{PLUGIN}"), "/target"]})),
+    ] {
+        let directory = cluster.directory.join(format!("image-of-{program}"));
+        images::install_busybox(&directory)?;
+        fs::copy(built(program)?, directory.join("root").join(program))?;
+        archives.push(images::archive_all(&directory, None, &[(reference, config)])?);
+    }
+    cluster.import(&archives)
+}
+
+pub(super) async fn install(cluster: &Cluster) -> Result<()> {
+    cluster.section(BACKUPS, "Install Velero", &[("https://s3.example.com", &store::url())])?.run_rest()?;
+    wait_for_phase(cluster, "backupstoragelocation/default", &["Available"]).await
+}
+
+fn get(cluster: &Cluster, what: &[&str]) -> Result<Value> {
+    Ok(serde_json::from_str(
+        &cluster.kubectl(&[&["--namespace=velero", "get", "--output=json"], what].concat())?,
+    )?)
+}
+
+pub(super) async fn wait_for_phase(cluster: &Cluster, object: &str, phases: &[&str]) -> Result<()> {
+    let has_phase = async || {
+        let status = get(cluster, &[object])?["status"].take();
+        ensure!(phases.iter().any(|phase| status["phase"] == *phase), "{status}");
+        Ok(())
+    };
+    cluster.eventually_slowly(&format!("{object} is {phases:?}"), has_phase).await
+}
+
+/// The phases of a backup's uploads.
+pub(super) fn uploads(cluster: &Cluster, backup: &str) -> Result<Vec<String>> {
+    let found = get(cluster, &["datauploads", &format!("--selector=velero.io/backup-name={backup}")])?;
+    let phase = |upload: &Value| upload["status"]["phase"].as_str().unwrap_or_default().to_owned();
+    Ok(found["items"].as_array().into_iter().flatten().map(phase).collect())
+}
+
+pub(super) async fn expect_backed_up(cluster: &Cluster, backup: &str, begun: Instant) -> Result<()> {
+    let (status, uploads) = (get(cluster, &["backup", backup])?["status"].take(), uploads(cluster, backup)?);
+    ensure!(
+        status["phase"] == "Completed" && uploads == ["Completed"; workload::COUNT],
+        "{status}: {uploads:?}"
+    );
+    cluster.print(&format!("the backup {backup} took {}", elapsed_since(begun)));
+    expect_nothing_left(cluster).await
+}
+
+/// Expects that there is one restore, that it is complete, and deletes it.
+pub(super) async fn expect_restored(cluster: &Cluster) -> Result<()> {
+    let restores = get(cluster, &["restores"])?["items"].take();
+    ensure!(restores[0]["status"]["phase"] == "Completed" && restores[1].is_null(), "{restores}");
+    cluster.kubectl(&["--namespace=velero", "delete", "restores", "--all"])?;
+    expect_nothing_left(cluster).await
+}
+
+/// Only the workload's volumes exist: in Kubernetes, in the ledger and in the pool.
+pub(super) async fn expect_nothing_left(cluster: &Cluster) -> Result<()> {
+    let is_clean = async || {
+        let kinds = "volumesnapshots,volumesnapshotcontents,volumegroupsnapshots,volumegroupsnapshotcontents";
+        let objects = cluster.kubectl(&["get", kinds, "--all-namespaces", "--output=name"])?;
+        let claims = cluster.kubectl(&["--namespace=velero", "get", "pvc", "--output=name"])?;
+        ensure!(objects.is_empty() && claims.is_empty(), "{objects}{claims}");
+        for (what, count) in [("volumes", workload::COUNT), ("snapshots", 0), ("orphans", 0)] {
+            let found = cluster.ctl(&[what], None)?;
+            ensure!(found[what].as_array().map(Vec::len) == Some(count), "{found}");
+        }
+        let files = cluster.shell("find volumes -name '*.img'")?;
+        ensure!(files.lines().count() == workload::COUNT, "{files}");
+        Ok(())
+    };
+    cluster.eventually_slowly("nothing is left", is_clean).await
+}
