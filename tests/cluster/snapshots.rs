@@ -5,12 +5,18 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Context, Result, ensure};
-use proto::csi::v1::{CreateVolumeRequest, ListSnapshotsRequest, Snapshot, VolumeGroupSnapshot};
+use proto::csi::v1::volume_capability::access_mode::Mode;
+use proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume};
+use proto::csi::v1::{
+    ControllerPublishVolumeRequest, CreateVolumeRequest, ListSnapshotsRequest, Snapshot, VolumeCapability,
+    VolumeGroupSnapshot,
+};
 use serde_json::json;
+use state_machine::AppliancePath;
 use tests::copies::{Groups, of_snapshot, of_volume};
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
-use tests::requests::{MIB, create, delete, eventually, mounted, retry, volume_id};
+use tests::requests::{MIB, create, delete, eventually, mounted, publish, retry, volume_id};
 use tests::{Csi, Lab, server};
 use tonic::{Code, Status};
 
@@ -154,6 +160,41 @@ async fn members_of_a_group_are_deleted_one_by_one() -> Result<()> {
         }
         server::expect_empty(lab, lab::dev::Appliance::Linux).await?;
         retry("delete a deleted group", || groups.delete(&group)).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_only_restore_of_a_backups_snapshot_stays_read_only_through_a_rebuild() -> Result<()> {
+    Lab::run_on(cluster(), async |lab| {
+        let csi = lab.csi("controller-1")?;
+        let source = marked(lab, &csi, "a").await?;
+        let snapshot = retry("snapshot", || csi.snapshot_with("s", &source, &[("reservedPercent", "10")])).await?;
+        let listed = ctl_ok(lab, &["snapshots"]).await?;
+        ensure!(listed.contains(" 10% "), "{listed}");
+        let readers = VolumeCapability {
+            access_mode: Some(AccessMode { mode: Mode::MultiNodeReaderOnly.into() }),
+            access_type: Some(AccessType::Block(BlockVolume {})),
+        };
+        let writable =
+            CreateVolumeRequest { volume_content_source: Some(of_snapshot(&snapshot.snapshot_id)), ..create("copy", 0) };
+        let request = CreateVolumeRequest { volume_capabilities: vec![readers.clone()], ..writable.clone() };
+        let (server, directory) = (server::client(lab)?, AppliancePath::parse("/storage-pool")?);
+        let before = server.volumes.capacity(&directory).await?;
+        let copy = retry("restore", || csi.create(request.clone())).await?.volume.context("no volume")?;
+        ensure!(server.volumes.capacity(&directory).await?.free_bytes == before.free_bytes);
+        expect_refused(csi.create(writable).await, Code::AlreadyExists, "access mode")?;
+
+        let (id, objects) = (&copy.volume_id, lab.directory().join("objects").display().to_string());
+        let object = json!({"kind": "PersistentVolume", "metadata": {"name": "copy"},
+            "spec": {"capacity": {"storage": "1Mi"}, "accessModes": ["ReadOnlyMany"], "volumeMode": "Block",
+                     "csi": {"driver": "rds.csi.srvlab.io", "volumeHandle": id, "volumeAttributes": copy.volume_context}}});
+        fs::write(&objects, json!({"kind": "List", "items": [object]}).to_string())?;
+        lose_everything(lab).await?;
+        ctl_eventually_ok(lab, &["rebuild", "--from-json", &objects, "--apply"]).await?;
+        let read = ControllerPublishVolumeRequest { volume_capability: Some(readers), ..publish(id, "node-a") };
+        eventually("it is attached", async || Ok(csi.publish(read.clone()).await?)).await?;
+        expect_refused(csi.publish(publish(id, "node-a")).await, Code::FailedPrecondition, "restored as ReadOnlyMany")
     })
     .await
 }

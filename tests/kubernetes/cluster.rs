@@ -208,10 +208,10 @@ impl Cluster {
         .await
     }
 
-    pub(crate) fn start_snapshot_controller(&mut self) -> Result<()> {
-        let mut command = Command::new(built("snapshot-controller")?);
-        command.arg("--kubeconfig").arg(self.control_plane.administrator());
-        self.services.push(Program::start("snapshot-controller", command, &self.logs())?);
+    pub(crate) fn start_snapshot_controller(&mut self, program: &str, flags: &[&str]) -> Result<()> {
+        let mut command = Command::new(built(program)?);
+        command.arg("--kubeconfig").arg(self.control_plane.administrator()).args(flags);
+        self.services.push(Program::start(program, command, &self.logs())?);
         Ok(())
     }
 

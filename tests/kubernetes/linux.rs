@@ -51,7 +51,7 @@ pub(crate) fn install_first(cluster: &mut Cluster, settings: &[&str]) -> Result<
 /// Installs the driver with a Linux server and these settings.
 fn install(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
     cluster.services.push(start_server(cluster)?);
-    cluster.start_snapshot_controller()?;
+    cluster.start_snapshot_controller("snapshot-controller", &[])?;
     let port = format!("appliance.sshPort={SSH_PORT}");
     let ours = ["appliance.sshUser=root", "snapshots.groups=true", &port];
     cluster.install_example("linux-server", &[&ours, settings].concat())?;

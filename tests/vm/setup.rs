@@ -25,6 +25,10 @@ const SETUP: &str = "./rds-csi storage-server setup --disk /dev/vdb --key rds-cs
 const STATE: &str = "ls -ilR --full-time /etc/fstab /etc/passwd /etc/rds-csi /etc/sudoers.d /usr/bin/rds-csi /usr/lib/rds-csi \
                      /var/lib/rds-csi/.ssh /var/lib/dpkg/status /srv/rds-csi 2>&1 || true; blkid -p /dev/vdb || true";
 
+/// The second unit runs the installed program, and has never failed.
+const SPACE_IS_GUARDED: &str = "test $(systemctl show --value --property NRestarts rds-csi-space) = 0
+    cmp /usr/bin/rds-csi /proc/$(systemctl show --value --property MainPID rds-csi-space)/exe";
+
 /// Makes the machine bare again, but for its tools.
 const UNDO: &str = "systemctl disable --now rds-csi-exports; rds-csi storage-server end-logins
     while ! umount /srv/rds-csi; do sleep 1; done; blkdiscard -f /dev/vdb; sed -i /rds-csi/d /etc/fstab; userdel -f rds-csi
@@ -58,6 +62,7 @@ async fn run() -> Result<()> {
     refusals(&server).await?;
     pass("another disk, an older program, a firewall");
     server.reboot().await?;
+    server.sh(SPACE_IS_GUARDED).await?;
     server
         .sh("rds-csi storage-server check; ls /sys/kernel/config/nvmet/ports/4420/subsystems/*volume")
         .await?;
@@ -179,6 +184,7 @@ async fn second_runs(server: &DebianMachine, values: &str) -> Result<()> {
         "echo >>rds-csi; echo '# old' >>/usr/lib/systemd/system/rds-csi-exports.service; {SETUP}; cmp rds-csi /usr/bin/rds-csi"
     );
     expect(server, &upgrade, 0, &["step 1 of 3: write /usr/bin/rds-csi"]).await?;
+    server.sh(SPACE_IS_GUARDED).await?;
     let leader = controller(values, "rds-csi")?;
     ensure!(leader.volumes.list().await?.iter().map(|disk| disk.exported).eq([true]));
     let ended = server.sh("rds-csi storage-server end-logins").await?;

@@ -20,6 +20,7 @@ mod config;
 mod differences;
 mod durable;
 mod extents;
+mod failing_device;
 mod file_system;
 mod firewall;
 mod login;

@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there, names};
+use crate::failing_device::FailingDevice;
 use crate::store::{Store, TargetIo};
 use crate::{firewall, peers};
 
@@ -34,6 +35,7 @@ const KEY: &str = "dhchap_key";
 const MAX_TRANSFER: &str = "param_mdts";
 /// 1 MiB.
 const MAX_TRANSFER_EXPONENT: &str = "8";
+const SIMULATED_FAILING_DEVICE: &str = "/dev/failing";
 const BUFFERED: &str = "buffered_io";
 /// An attribute of a subsystem from Linux 6.2 on.
 const FIRMWARE: &str = "attr_firmware";
@@ -131,7 +133,33 @@ impl Nvmet {
     /// Creates a subsystem for one existing host, without a port.
     pub(crate) fn make(&self, nqn: &Nqn, store: &dyn Store, file: &Path, host: &Nqn) -> io::Result<()> {
         self.withdraw(nqn)?;
-        let target_io = store.prepare_export(file)?;
+        self.make_new(nqn, file, store.prepare_export(file)?, host)
+    }
+
+    /// The same for a [`FailingDevice`] in place of a file. Nothing changes if there is none.
+    pub(crate) fn make_failing(
+        &self,
+        nqn: &Nqn,
+        scratch: &Path,
+        size_bytes: u64,
+        host: &Nqn,
+    ) -> io::Result<()> {
+        let device = self.failing_device(scratch, size_bytes)?;
+        self.withdraw(nqn)?;
+        let path = device.as_ref().map_or(Path::new(SIMULATED_FAILING_DEVICE), |device| &device.path);
+        self.make_new(nqn, path, TargetIo::Direct, host)
+    }
+
+    /// `None` for a simulated target.
+    pub(crate) fn failing_device(
+        &self,
+        scratch: &Path,
+        size_bytes: u64,
+    ) -> io::Result<Option<FailingDevice>> {
+        (!self.is_simulated).then(|| FailingDevice::create(scratch, size_bytes)).transpose()
+    }
+
+    fn make_new(&self, nqn: &Nqn, file: &Path, target_io: TargetIo, host: &Nqn) -> io::Result<()> {
         let subsystem = self.subsystem(nqn);
         create_group(&subsystem)?;
         // First, as it marks the subsystem as ours.

@@ -174,6 +174,11 @@ impl Records {
         Err(io::Error::other(format!("{} {problem}", root.display())))
     }
 
+    /// For a file that exists only while its creator has the lock.
+    pub(crate) fn scratch_path(&self) -> PathBuf {
+        self.state.join("scratch")
+    }
+
     pub(crate) fn lock(&self) -> io::Result<Lock> {
         self.locked(File::lock)
     }

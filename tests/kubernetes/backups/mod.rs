@@ -28,9 +28,10 @@ const FIRST: &str = "first";
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Scenario {
     StoreFails,
+    /// Before a restore replaces one of the volumes in the backup.
+    ClusterLost,
     OneVm,
     PoolRestored,
-    ClusterLost,
     ServerLost,
     BothLost,
 }
@@ -38,9 +39,9 @@ pub(crate) enum Scenario {
 impl Scenario {
     pub(crate) const ALL: [Self; 6] = [
         Self::StoreFails,
+        Self::ClusterLost,
         Self::OneVm,
         Self::PoolRestored,
-        Self::ClusterLost,
         Self::ServerLost,
         Self::BothLost,
     ];
@@ -62,6 +63,7 @@ pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Re
     linux::install_first(cluster, &[])?;
     losses::define_commands(cluster)?;
     velero::import_images(cluster)?;
+    velero::replace_snapshot_controller(cluster)?;
     store::create(cluster).await?;
     let saved = back_up(cluster).await.context("the first backup")?;
     for scenario in scenarios {
@@ -96,6 +98,9 @@ async fn back_up(cluster: &Cluster) -> Result<Contents> {
     cluster.section(BACKUPS, "Back up each night", &[])?.run_rest()?;
     velero::expect_backed_up(cluster, FIRST, begun).await?;
     ensure!(workload::read(cluster)? != saved, "nothing was written during the backup");
+    cluster
+        .shell("kubectl rds restore --dry-run - <volumes/.rds-csi/ledger/latest")
+        .context("the ledger's own backup")?;
     Ok(saved)
 }
 

@@ -12,6 +12,9 @@ use crate::images;
 use crate::program::built;
 
 const PLUGIN: &str = "velero-plugin-for-aws";
+/// Of the snapshot controller, as `docs/backups.md` has them for groups.
+const FLAGS: [&str; 3] =
+    ["--feature-gates=CSIVolumeGroupSnapshot=true", "--kube-api-qps=50", "--kube-api-burst=100"];
 
 /// Gives the nodes the images that `docs/backups.md` installs, made of the programs that `tests/kubernetes/prepare` has built.
 pub(super) fn import_images(cluster: &Cluster) -> Result<()> {
@@ -30,6 +33,12 @@ pub(super) fn import_images(cluster: &Cluster) -> Result<()> {
         archives.push(images::archive_all(&directory, None, &[(reference, config)])?);
     }
     cluster.import(&archives)
+}
+
+/// `tests/kubernetes/prepare` says why Velero needs this one for groups. The CRDs and the driver's sidecar stay.
+pub(super) fn replace_snapshot_controller(cluster: &mut Cluster) -> Result<()> {
+    cluster.services.retain(|program| program.name != "snapshot-controller");
+    cluster.start_snapshot_controller("older-snapshot-controller", &FLAGS)
 }
 
 pub(super) async fn install(cluster: &Cluster) -> Result<()> {

@@ -71,7 +71,7 @@ pub(crate) async fn run_all(
     scenarios: &[Scenario],
 ) -> Result<()> {
     let mut kubevirt = KubeVirt::start(cluster).await.context("cannot start KubeVirt")?;
-    cluster.start_snapshot_controller()?;
+    cluster.start_snapshot_controller("snapshot-controller", &[])?;
     installation::five_commands(cluster, system).await.context("the installation")?;
     if !scenarios.is_empty() {
         installation::secure(cluster, system).await.context("the steps after the installation")?;

@@ -1,6 +1,6 @@
 //! What a backup tool does: it restores an expendable snapshot of a volume in use as ReadOnlyMany, and reads that.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use tests::copies::of_snapshot;
 use tests::ctl::ctl_ok;
 use tests::vm::{NODES, POOL, VmLab};
@@ -55,7 +55,7 @@ pub(super) async fn file_systems(lab: &mut VmLab) -> Result<()> {
     Ok(())
 }
 
-/// A guest's writes make the pool run short. They all succeed, and the reader gets the right data until it gets an error.
+/// A guest's writes make the pool run short. They all succeed, and the reader gets an error, not an early end of its device.
 pub(super) async fn given_up(lab: &mut VmLab) -> Result<()> {
     for (writing, reading) in [(NODES[0], NODES[1]), (NODES[1], NODES[0])] {
         let mut source = Volume::create(lab, "source", Kind::Block, &[]).await?;
@@ -64,12 +64,16 @@ pub(super) async fn given_up(lab: &mut VmLab) -> Result<()> {
         let overwrite =
             format!("dd if=/dev/zero of={} bs=1M count=32 oflag=direct conv=fsync", source.data());
         guest.sh(&overwrite).await?;
-        write_random(lab, writing, &source.data()).await?;
+        let checksum = write_random(lab, writing, &source.data()).await?;
         let (snapshot, restored) = expose(lab, &source, Kind::Block, reading).await?;
-        let read = format!("dd if={} bs=1M count=2 iflag=direct | sha256sum", restored.data());
-        let checksum = reader.sh(&read).await?;
-        let again = format!("set -o pipefail; while sum=$({read}); do echo \"sum $sum\"; done");
-        reader.spawn("reader", &["sh", "-c", &again]).await?;
+        // As Velero does it: the device stays open, and is read to its end. The reader is busy while the snapshot is given up.
+        let read = format!(
+            "exec <{}; rm -f /tmp/go-on; dd bs=1M count=1 of=/dev/null; until [ -e /tmp/go-on ]; do sleep 1; done
+            dd bs=1M of=/dev/null && echo the reader saw no error",
+            restored.data()
+        );
+        expect_checksum(lab, reading, &restored.data(), &checksum).await?;
+        reader.spawn("reader", &["sh", "-c", &read]).await?;
 
         // The margin of this pool is a tenth of it. 8 MiB are left above that.
         let fill = format!(
@@ -78,13 +82,6 @@ pub(super) async fn given_up(lab: &mut VmLab) -> Result<()> {
         lab.target().sh(&fill).await?;
         ensure!(!ctl_ok(lab.cluster(), &["snapshots"]).await?.contains("given up"));
         guest.sh(&overwrite).await?;
-        reader.wait_for_end("reader").await?;
-        let log = reader.log("reader").await?;
-        let sums = Vec::from_iter(log.lines().filter_map(|line| line.strip_prefix("sum ")));
-        ensure!(
-            !sums.is_empty() && sums.iter().all(|sum| sum.trim() == checksum.trim()),
-            "{checksum}: {log}"
-        );
         let cluster = &*lab.cluster();
         let is_reported = async || {
             let status = tests::ctl::ctl(cluster, &["status"]).await?;
@@ -95,6 +92,17 @@ pub(super) async fn given_up(lab: &mut VmLab) -> Result<()> {
             Ok(())
         };
         guest.eventually("the loss is reported", PROGRESS_MS, is_reported).await?;
+        let is_refused = async || {
+            let read = reader
+                .sh(&format!("dd if={} of=/dev/null bs=4096 count=1 iflag=direct", restored.data()))
+                .await;
+            read.err().context("it can be read")
+        };
+        reader.eventually("the data is gone", PROGRESS_MS, is_refused).await?;
+        reader.sh("touch /tmp/go-on").await?;
+        reader.wait_for_end("reader").await?;
+        let log = reader.log("reader").await?;
+        ensure!(log.contains("Input/output error") && !log.contains("saw no error"), "{reading}: {log}");
         lab.target().sh(&format!("rm {POOL}/other /var/lib/rds-csi-server/given-up-*")).await?;
         clean_up(lab, &snapshot, [(restored, reading), (source, writing)]).await?;
     }

@@ -341,6 +341,9 @@ impl Pool {
                 message: "the prepared copy is of other volumes".to_owned(),
             });
         }
+        if spec.reserved_percent.is_some() {
+            self.check_can_give_up()?;
+        }
         let space = self.known(space)?;
         let needed_bytes = record.members().map(|member| member.reserved_bytes).fold(0, u64::saturating_add);
         space.check_snapshot(needed_bytes, spec.reserved_percent.is_some())?;

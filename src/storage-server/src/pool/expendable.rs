@@ -1,8 +1,8 @@
 //! Expendable snapshots reserve only a share of their data. When the file system runs short they are given up, oldest first, with
 //! their read-only restores: a backup has to fail before a guest's write does.
 //!
-//! A file is only ever unlinked, after its exports have ended. So a reader gets the right data or an error, and a copy that has
-//! begun is whole. Giving up creates nothing in the pool, and an interrupted attempt is completed by the next one.
+//! A file is only ever unlinked, after its exports were moved to a [failing device](crate::failing_device). So a reader gets the
+//! right data or an error, and a copy that has begun is whole. An interrupted attempt is completed by the next one.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,7 +17,7 @@ use super::Pool;
 use super::identity::warn_of;
 use super::space::{RESERVE_PERCENT, size};
 use crate::nvmet::conflict;
-use crate::records::{Origin, SnapshotRecord, VolumeRecord};
+use crate::records::{ExportRecord, Origin, SnapshotRecord, VolumeRecord};
 use crate::store::Usage;
 
 /// Guests go on writing while a snapshot is given up, so the margin of a small pool is this, up to [`MAX_MARGIN_PERCENT`].
@@ -28,6 +28,8 @@ const MAX_MARGIN_PERCENT: u64 = 10;
 const FASTEST_BYTES_PER_MS: u64 = 10 << 20;
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+const PROBE_BYTES: u64 = 1 << 20;
 
 /// How long the server's check warns after a snapshot was given up.
 const WARNING_LASTS: Duration = Duration::from_secs(24 * 3_600);
@@ -114,8 +116,10 @@ impl Pool {
             self.store.remove(&self.records.snapshot_file(&member.snapshot, &member.volume))?;
         }
         for restore in self.records.volumes()?.iter().filter(|one| one.origin.as_ref().is_some_and(is_same)) {
-            self.end_all_exports(&restore.volume)?;
-            self.store.remove(&self.file_of(restore))?;
+            if !self.is_restore_given_up(restore) {
+                self.fail_exports(restore)?;
+                self.store.remove(&self.file_of(restore))?;
+            }
         }
         let left = size(usage.writable_bytes);
         tracing::error!(snapshot = %oldest.snapshot, left, "gave up a snapshot, because the pool is nearly full");
@@ -123,18 +127,54 @@ impl Pool {
         Ok(())
     }
 
+    /// Hosts must not find their subsystem missing meanwhile: they would remove the device.
+    fn fail_exports(&self, restore: &VolumeRecord) -> io::Result<()> {
+        let exports = self.records.exports_of(&restore.volume)?;
+        self.withdraw_all(&self.unrecorded_of(&restore.volume, &exports)?)?;
+        for export in &exports {
+            if self.nvmet.is_offered(&export.nqn) {
+                let replace =
+                    || self.prepare_failing(export, restore).and_then(|()| self.nvmet.offer(&export.nqn));
+                self.nvmet.with_port_blocked(replace)??;
+            } else {
+                self.nvmet.withdraw(&export.nqn)?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn prepare_failing(&self, export: &ExportRecord, restore: &VolumeRecord) -> io::Result<()> {
+        self.load_host(&export.host)?;
+        self.nvmet.make_failing(&export.nqn, &self.records.scratch_path(), restore.size_bytes, &export.host)
+    }
+
+    /// Tries it for each new snapshot: when space runs short, it is too late to find out.
+    pub(super) fn check_can_give_up(&self) -> io::Result<()> {
+        self.nvmet.failing_device(&self.records.scratch_path(), PROBE_BYTES).map(drop).map_err(|error| {
+            io::Error::other(format!(
+                "reservedPercent needs losetup and the kernel module loop on the server: {error}"
+            ))
+        })
+    }
+
     /// Those that still take space, by their own files or by those of their restores.
     fn expendables(&self) -> io::Result<BTreeSet<Origin>> {
         let (snapshots, volumes) = (self.records.snapshots()?, self.records.volumes()?);
         let members = snapshots.iter().flat_map(SnapshotRecord::members).filter(|one| !self.is_given_up(one));
-        let has_file =
-            |restore: &&VolumeRecord| restore.origin.is_some() && self.has_image(&self.file_of(restore));
-        let of_restores = volumes.iter().filter(has_file).filter_map(|restore| restore.origin.clone());
+        let of_restores = volumes
+            .iter()
+            .filter(|one| !self.is_restore_given_up(one))
+            .filter_map(|restore| restore.origin.clone());
         Ok(members.chain(of_restores).filter(|one| one.is_expendable).collect())
     }
 
     pub(super) fn is_given_up(&self, member: &Origin) -> bool {
         member.is_expendable && !self.has_image(&self.records.snapshot_file(&member.snapshot, &member.volume))
+    }
+
+    pub(super) fn is_restore_given_up(&self, record: &VolumeRecord) -> bool {
+        record.origin.as_ref().is_some_and(|origin| origin.is_expendable)
+            && !self.has_image(&self.file_of(record))
     }
 
     /// In doubt it is there.

@@ -267,6 +267,11 @@ impl Pool {
 
     /// Does everything but the link to the port. The key comes first: a host without one needs no authentication.
     fn prepare(&self, export: &ExportRecord) -> io::Result<()> {
+        if let Some(restore) =
+            self.readable_record(&export.volume)?.filter(|record| self.is_restore_given_up(record))
+        {
+            return self.prepare_failing(export, &restore);
+        }
         let (file, inode) = self.file_of_export(export)?;
         if inode != export.inode {
             // The pool was copied to another disk.

@@ -48,6 +48,15 @@ fn attach_read_only(name: &str, generation: u64) -> Change {
     Change::Attach(read_only(name, MIB), export)
 }
 
+fn device_of(machine: &Machine, generation: u64) -> String {
+    read(&machine.subsystem(generation).join("namespaces/1/device_path"))
+}
+
+/// `tests/vm` reads from the real device.
+fn fails(machine: &Machine, generation: u64) -> bool {
+    device_of(machine, generation) == "/dev/failing"
+}
+
 fn create_written(machine: &Machine, pool: &Pool, volume: &str, bytes: u64) {
     make(pool, &Change::Create(spec(volume, bytes))).unwrap();
     write_all(machine, volume).unwrap();
@@ -107,22 +116,28 @@ fn a_pool_that_is_80_percent_full_is_backed_up_at_once_and_guests_come_first() {
             given_up.push(snapshot.to_string());
             settle(machine);
         }
-        // What is still exported has the data of its snapshot.
-        for export in pool.exports(None).unwrap() {
+        // Each export has the data of its snapshot, or fails.
+        for generation in (1..=4).filter(|generation| !fails(machine, *generation)) {
             let mut start = [0; 4096];
-            File::open(file_of(machine, export.volume.as_str()))
-                .unwrap()
-                .read_exact_at(&mut start, 0)
-                .unwrap();
+            File::open(device_of(machine, generation)).unwrap().read_exact_at(&mut start, 0).unwrap();
             assert_eq!(start, [7; 4096]);
         }
     };
     overwrite(machine, guard).unwrap();
     assert_eq!(given_up, VOLUMES.map(|volume| format!("s-{volume}")));
-    assert!(!machine.subsystem(1).exists() && pool.exports(None).unwrap().is_empty());
+    let all_fail = |pool: &Pool| {
+        pool.exports(None)
+            .unwrap()
+            .iter()
+            .filter(|export| export.is_offered && fails(machine, export.generation.0))
+            .count()
+            == 4
+    };
+    assert!(all_fail(&pool));
 
     let pool = Arc::new(cut_power(machine));
-    assert_eq!(pool.restore().unwrap().exports, 0);
+    pool.restore().unwrap();
+    assert!(all_fail(&pool));
     assert_eq!(pool.capacity().unwrap().snapshot_bytes, 0);
     assert!(pool.snapshots(None).unwrap().iter().all(|snapshot| snapshot.is_given_up));
     assert_refused(&pool, &attach_read_only("pvc-1-copy", 9), GIVEN_UP);
@@ -214,5 +229,5 @@ fn an_interrupted_attempt_is_completed() {
     fs::remove_file(machine.config.directory.join(".rds-csi/snapshots/s/pvc-1.img")).unwrap();
     run_short(machine, &pool);
     assert!(pool.give_up_if_short().unwrap().is_some());
-    assert!(!machine.subsystem(1).exists() && !file_of(machine, "pvc-copy").exists());
+    assert!(fails(machine, 1) && !file_of(machine, "pvc-copy").exists());
 }
