@@ -16,6 +16,9 @@ const TIMER_TICKS: Duration = Duration::from_millis(20);
 /// A host with the default `keepAliveTmo` of 5 s gives up a silent connection within twice that time.
 const HOST_TIMEOUT: Duration = Duration::from_secs(12);
 
+/// Long enough for systemd to restart a unit, which then completes the work.
+const BRIEF_BLOCK: Duration = Duration::from_secs(20);
+
 /// Runs `work` while no host learns that a command has completed; `None` if it took longer than `limit`.
 ///
 /// A write that depends on another one is sent only after that one has completed. So copies that are made meanwhile, one after
@@ -51,6 +54,21 @@ pub(crate) fn with_port_blocked<T>(port: u16, work: impl FnOnce() -> T) -> io::R
     nft(&[&rules(port)])?;
     let result = work();
     nft(&[&format!("delete table {TABLE}_{port}")])?;
+    Ok(result)
+}
+
+/// [`with_port_blocked`] for a port that is in use. If this process is killed, the kernel opens it after [`BRIEF_BLOCK`].
+pub(crate) fn with_port_blocked_briefly<T>(port: u16, work: impl FnOnce() -> T) -> io::Result<T> {
+    let (table, timeout_ms) = (format!("{TABLE}_brief_{port}"), BRIEF_BLOCK.as_millis());
+    let remove = format!("add table {table}; delete table {table}");
+    nft(&[&format!(
+        "{remove}; add table {table}; add set {table} ports {{ type inet_service; flags timeout; }}; \
+         add chain {table} input {{ type filter hook input priority filter; }}; \
+         add rule {table} input tcp dport @ports tcp flags & (syn | ack) == syn drop; \
+         add element {table} ports {{ {port} timeout {timeout_ms}ms }}"
+    )])?;
+    let result = work();
+    nft(&[&remove])?;
     Ok(result)
 }
 

@@ -307,6 +307,15 @@ impl Nvmet {
         if self.is_simulated { Ok(work()) } else { firewall::with_port_blocked(self.listen.port(), work) }
     }
 
+    /// The same for a moment, during which other exports are in use.
+    pub(crate) fn with_port_blocked_briefly<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
+        if self.is_simulated {
+            Ok(work())
+        } else {
+            firewall::with_port_blocked_briefly(self.listen.port(), work)
+        }
+    }
+
     /// Runs `work`, which ends connections, so that their hosts time out instead of finding them closed.
     pub(crate) fn with_hosts_timing_out<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
         if self.is_simulated || !self.is_listening()? {

@@ -132,10 +132,11 @@ impl Pool {
         let exports = self.records.exports_of(&restore.volume)?;
         self.withdraw_all(&self.unrecorded_of(&restore.volume, &exports)?)?;
         for export in &exports {
-            if self.nvmet.is_offered(&export.nqn) {
+            // Also if it is not offered: an attempt may have ended halfway.
+            if self.nvmet.has_port() {
                 let replace =
                     || self.prepare_failing(export, restore).and_then(|()| self.nvmet.offer(&export.nqn));
-                self.nvmet.with_port_blocked(replace)??;
+                self.nvmet.with_port_blocked_briefly(replace)??;
             } else {
                 self.nvmet.withdraw(&export.nqn)?;
             }
@@ -145,7 +146,9 @@ impl Pool {
 
     pub(super) fn prepare_failing(&self, export: &ExportRecord, restore: &VolumeRecord) -> io::Result<()> {
         self.load_host(&export.host)?;
-        self.nvmet.make_failing(&export.nqn, &self.records.scratch_path(), restore.size_bytes, &export.host)
+        let scratch = self.records.scratch_path();
+        self.records
+            .with_room(|| self.nvmet.make_failing(&export.nqn, &scratch, restore.size_bytes, &export.host))
     }
 
     /// Tries it for each new snapshot: when space runs short, it is too late to find out.

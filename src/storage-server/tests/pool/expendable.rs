@@ -225,9 +225,11 @@ fn an_interrupted_attempt_is_completed() {
     take(&pool, "s", "pvc-1", SHARE).unwrap();
     restore(&pool, "s", "pvc-1", read_only("pvc-copy", MIB)).unwrap();
     make(&pool, &attach_read_only("pvc-copy", 1)).unwrap();
-    // The first step.
+    // The first steps.
+    fs::remove_file(machine.configfs.path().join("ports/4420/subsystems").join(nqn("1").as_str())).unwrap();
     fs::remove_file(machine.config.directory.join(".rds-csi/snapshots/s/pvc-1.img")).unwrap();
     run_short(machine, &pool);
     assert!(pool.give_up_if_short().unwrap().is_some());
+    assert!(pool.exports(None).unwrap()[0].is_offered);
     assert!(fails(machine, 1) && !file_of(machine, "pvc-copy").exists());
 }
