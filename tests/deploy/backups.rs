@@ -18,7 +18,9 @@ fn only_the_classes_for_backups_have_a_share_and_veleros_labels() {
         assert!(backups["metadata"]["annotations"].is_null(), "it must not be the default");
         assert!(plain["parameters"].is_null() && plain["metadata"]["labels"][label].is_null());
     }
-    assert!(objects_of(&template_flags("linux", &[])).find("VolumeSnapshotClass", "rds-backup").is_none());
+    assert!(format!("{:?}", objects.0).contains("velero-groups"));
+    let off = format!("{:?}", objects_of(&template_flags("linux", &["--set=snapshots.groups=true"])).0);
+    assert!(!off.contains("rds-backup") && !off.contains("velero"));
 }
 
 #[test]
