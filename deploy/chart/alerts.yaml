@@ -1,5 +1,5 @@
 # Prometheus alerts; docs/troubleshooting.md has a section for each. `expr` is a Helm template. `summary` and `description`
-# are passed to Prometheus unchanged.
+# are passed to Prometheus unchanged. The label `appliance` is absent while `default` is the only appliance.
 alerts:
   - alert: RdsCsiNoLeader
     expr: sum(rds_csi_raft{fact="leader"}) != 1 or absent(rds_csi_raft{fact="leader"})
@@ -32,19 +32,19 @@ alerts:
     summary: The leader cannot reach the appliance over SSH
     description: Volumes cannot be created, expanded or newly attached; volumes in use are not affected. Check the appliance, its management address, and the user's key and the host key in the Secret.
   - alert: RdsCsiApplianceProblem
-    expr: sum by (kind) (rds_csi_appliance_findings{severity="error"}) > 0
+    expr: sum by (appliance, kind) (rds_csi_appliance_findings{severity="error"}) > 0
     for: 2m
     severity: critical
-    summary: The appliance differs from the ledger, or fails one of its own checks
+    summary: The appliance differs from the ledger or the settings, or fails one of its own checks
     description: Volumes may be unusable, or their I/O may wait. `rds-csi ctl status` shows each problem with its remedy.
   - alert: RdsCsiApplianceWarning
-    expr: sum by (kind) (rds_csi_appliance_findings{severity="warning"}) > 0
+    expr: sum by (appliance, kind) (rds_csi_appliance_findings{severity="warning"}) > 0
     for: 1h
     severity: info
     summary: The appliance works with a risk
     description: "`rds-csi ctl status` shows each warning with its remedy."
   - alert: RdsCsiPoolNearlyFull
-    expr: sum(rds_csi_pool_bytes{kind="writable"}) < 0.1 * sum(rds_csi_pool_bytes{kind="total"})
+    expr: sum by (appliance) (rds_csi_pool_bytes{kind="writable"}) < 0.1 * sum by (appliance) (rds_csi_pool_bytes{kind="total"})
     for: 2m
     severity: critical
     summary: Less than 10 % of the Linux server's pool is unwritten
@@ -104,7 +104,7 @@ alerts:
     summary: A dead node would not be recovered
     description: The server has a connection from an address that no node has reported, so it cannot tell which nodes are connected. The leader's log names the address.
   - alert: RdsCsiLedgerBackupFails
-    expr: sum(increase(rds_csi_ledger_backups_total{status="failure"}[5m])) > 0
+    expr: sum by (appliance) (increase(rds_csi_ledger_backups_total{status="failure"}[5m])) > 0
     for: 30m
     severity: warning
     summary: The ledger's backups do not reach the server
@@ -122,7 +122,7 @@ alerts:
     summary: A certificate in use expires in less than a week
     description: Once it has expired, replicas, nodes and operators refuse connections with it. Check the CronJob rds-csi-certificates or cert-manager, and the log of the process for a new file that it cannot use.
   - alert: RdsCsiOrphans
-    expr: sum(rds_csi_orphans) > 0
+    expr: sum by (appliance) (rds_csi_orphans) > 0
     for: 24h
     severity: info
     summary: Orphaned volumes on the appliance

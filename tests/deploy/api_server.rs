@@ -13,8 +13,12 @@ use crate::chart::template_flags;
 use crate::objects::text;
 
 /// The kinds that the chart looks up, with their resources, and whether they are in a namespace.
-const KINDS: [(&str, &str, bool); 3] =
-    [("Node", "nodes", false), ("PersistentVolume", "persistentvolumes", false), ("Secret", "secrets", true)];
+const KINDS: [(&str, &str, bool); 4] = [
+    ("ConfigMap", "configmaps", true),
+    ("Node", "nodes", false),
+    ("PersistentVolume", "persistentvolumes", false),
+    ("Secret", "secrets", true),
+];
 
 /// Renders the chart as in a cluster that has `objects`.
 pub(crate) fn template_in(objects: &[Value], set: &str, flags: &[&str]) -> Output {

@@ -4,6 +4,7 @@
 //! - `alias`: the values `appliance.*` under their other name
 //! - `appliance`, `ledger`: the appliance's address and keys, and the ledgers' volumes; `api_server` simulates
 //!   what Helm finds in a cluster
+//! - `appliances`: several appliances, and the classes that select them
 //! - `platforms`: CDI, Argo CD, wrapper charts and distributions
 //! - `build`: the script `deploy/build`, and the five commands of the installation
 //! - `strict`: each object fits its type in the Kubernetes API, without unknown fields; `custom` does this
@@ -21,6 +22,7 @@
 mod alias;
 mod api_server;
 mod appliance;
+mod appliances;
 mod backups;
 mod broken;
 mod build;

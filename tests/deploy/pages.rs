@@ -262,7 +262,11 @@ fn value_path<'a>(span: &'a str, values: &Value) -> Option<&'a str> {
 #[test]
 fn named_values_exist_in_the_chart() {
     let values = values_of_chart();
-    let is_there = |path: &&str| values.pointer(&format!("/{}", path.replace('.', "/"))).is_some();
+    let is_there = |path: &&str| match path.split('.').collect::<Vec<_>>()[..] {
+        ["appliances", _] | ["appliances", _, "topology" | "exclusiveVolumePaths"] => true,
+        ["appliances", _, name] => values["appliance"].get(name).is_some(),
+        _ => values.pointer(&format!("/{}", path.replace('.', "/"))).is_some(),
+    };
     let mut tried = 0;
     for name in PAGES {
         let page = Page::read(name);

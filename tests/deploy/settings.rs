@@ -1,6 +1,7 @@
 //! Tests that the driver accepts its rendered settings and command lines, with the files that the pods mount.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 
@@ -76,7 +77,7 @@ fn write_files(files: &BTreeMap<String, String>, root: &Path) {
     for (path, content) in files {
         let path = root.join(path.trim_start_matches('/'));
         fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
-        match content.as_str() {
+        match path.file_name().and_then(OsStr::to_str).expect("a name") {
             "rds-private-key" if path.exists() => {}
             "rds-private-key" => {
                 let public = generate_client_key(&path).expect("a key");
@@ -84,7 +85,7 @@ fn write_files(files: &BTreeMap<String, String>, root: &Path) {
             }
             // Written together with the private key.
             "rds-host-key" => {}
-            content => fs::write(&path, content.replace(SETTINGS, &under(root, SETTINGS))).expect("a file"),
+            _ => fs::write(&path, content.replace(SETTINGS, &under(root, SETTINGS))).expect("a file"),
         }
     }
 }
@@ -104,14 +105,14 @@ fn settings(container: &Value, root: &Path, key: &str, value: &str) -> toml::Tab
 }
 
 /// The settings of the replica `name`.
-fn controller_config(objects: &Objects, root: &Path, name: &str) -> ControllerConfig {
+pub(crate) fn controller_config(objects: &Objects, root: &Path, name: &str) -> ControllerConfig {
     let (workload, container) = container(objects, CONTROLLERS, "controller");
     write_files(&projected(objects, &workload, container), root);
     let settings = settings(container, root, "name", name).to_string();
     ControllerConfig::parse(&settings).unwrap_or_else(|mistakes| panic!("{}", mistakes.join("\n")))
 }
 
-fn node_config(objects: &Objects, root: &Path) -> NodeConfig {
+pub(crate) fn node_config(objects: &Objects, root: &Path) -> NodeConfig {
     let (workload, container) = container(objects, NODES, "node");
     write_files(&projected(objects, &workload, container), root);
     let mut settings = settings(container, root, "node_id", "worker-1");
@@ -167,7 +168,8 @@ fn controller_and_node_settings_agree() {
         assert_eq!(node.controllers, peers, "{set}");
         assert_eq!(node.topology, controller.topology, "{set}");
         let FabricConfig::Nvme { nqn_prefix, .. } = &node.fabric else { panic!("{set}: no NVMe") };
-        assert_eq!(*nqn_prefix, format!("{}:", controller.volumes.nqn_prefix.as_str()), "{set}");
+        let volumes = controller.volumes.as_ref().expect("[volumes]");
+        assert_eq!(*nqn_prefix, format!("{}:", volumes.nqn_prefix.as_str()), "{set}");
 
         let (workload, container) = container(&objects, NODES, "node");
         let tokens = controller.kubernetes.node_tokens.expect("node tokens");
@@ -265,7 +267,7 @@ fn the_appliance_is_routeros_unless_the_values_name_linux() {
     let settings = |values: &str, more: &[&str]| {
         let root = tempfile::tempdir().expect("a directory");
         let config = controller_config(&render_values(values, more), root.path(), "rds-csi-controller-0");
-        (config.appliance.kind, config.cut_after_ms)
+        (config.appliance.as_ref().expect("[appliance]").kind, config.cut_after_ms)
     };
     assert_eq!(settings(&example_values(), &[]).0, ApplianceKind::RouterOs);
     let linux = include_str!("../../examples/linux-server/values.yaml");

@@ -1,16 +1,40 @@
-{{/* The values of `appliance` as JSON, with their defaults. Each may also be given under `rds`. The defaults are here and not
-in values.yaml, where a default could not be told from a value that contradicts `rds`. */}}
+{{/* All appliances as a JSON list, with the defaults of their values: first `default`, if there is one, then the others by name. */}}
+{{- define "rds-csi.appliances" -}}
+{{- $given := .Values.appliance | default dict -}}
+{{- $default := include "rds-csi.appliance" (dict "root" . "name" "default" "section" "appliance" "given" $given "alias" .Values.rds) | fromJson -}}
+{{- $all := list -}}
+{{- range $name, $values := .Values.appliances -}}
+  {{- if or (eq $name "default") (not (regexMatch "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$" $name)) -}}
+    {{- fail (printf "appliances.%s: use a name of at most 63 lower-case letters, digits and inner hyphens, but not default, which is the name of `appliance`" $name) -}}
+  {{- end -}}
+  {{- /* null removes an entry of an earlier file of values. */ -}}
+  {{- if kindIs "map" $values -}}
+    {{- $all = append $all (include "rds-csi.appliance" (dict "root" $ "name" $name "section" (print "appliances." $name) "given" $values "default" $default) | fromJson) -}}
+  {{- end -}}
+{{- end -}}
+{{- if or $default.managementIP $default.storageIP (not $all) }}{{ $all = prepend $all $default }}{{ end -}}
+{{ toJson $all }}
+{{- end }}
+
+{{/* One entry of that list, from the values `given` in `section`. `appliance` has an `alias`; a named appliance inherits from
+`default`. The defaults are here and not in values.yaml, where a default could not be told from a value that contradicts `rds`. */}}
 {{- define "rds-csi.appliance" -}}
 {{- $values := dict "managementIP" "" "storageIP" "" "basePath" "" "sshPort" 22 "nvmePort" 4420 "sshUser" "rds-csi"
       "secretName" "rds-csi-appliance" "nqnPrefix" "nqn.2000-02.com.mikrotik" "fenceName" "rds-csi-fence"
-      "changePauseMs" 250 "allowedStorageIPs" (list) "restrictHosts" false -}}
-{{- $given := .Values.appliance | default dict -}}
-{{- $alias := .Values.rds | default dict -}}
+      "changePauseMs" 250 "allowedStorageIPs" (list) "restrictHosts" false "kind" "routeros" "address" "" "labels" (dict)
+      "closed" false "topology" .root.Values.topology "exclusiveVolumePaths" .root.Values.orphans.exclusiveVolumePaths -}}
+{{- with .default -}}
+  {{- range $name, $value := dict "kind" "linux" "nqnPrefix" .nqnPrefix "secretName" "" "exclusiveVolumePaths" (list) -}}
+    {{- $_ := set $values $name $value -}}
+  {{- end -}}
+{{- end -}}
+{{- $given := .given -}}
+{{- $alias := .alias | default dict -}}
 {{- $isSet := dict -}}
 {{- /* `helm upgrade --reuse-values` from 0.1.0 or 0.2.0 brings all their defaults under `rds`. Nobody has set those. */ -}}
 {{- $isReused := and $alias.sshPort $alias.nvmePort $alias.sshUser $alias.secretName $alias.nqnPrefix $alias.fenceName -}}
 {{- $unset := list "null" (toJson "") -}}
-{{- range $name, $default := deepCopy $values -}}
+{{- range $name, $default := $values -}}
   {{- $value := toJson (index $given $name) -}}
   {{- $other := toJson (index $alias $name) -}}
   {{- $hasOther := not (or (has $other $unset) (and $isReused (eq $other (toJson $default)))) -}}
@@ -24,76 +48,195 @@ in values.yaml, where a default could not be told from a value that contradicts 
   {{- end -}}
   {{- $_ := set $isSet $name (or $hasOther (not (has $value $unset))) -}}
 {{- end -}}
-{{- with $given.address -}}
-  {{- $_ := set $values "managementIP" ($values.managementIP | default .) -}}
-  {{- $_ := set $values "storageIP" ($values.storageIP | default .) -}}
-  {{- if not $isSet.allowedStorageIPs }}{{ $_ := set $values "allowedStorageIPs" (list $values.storageIP) }}{{ end -}}
+{{- $_ := set $values "managementIP" ($values.managementIP | default $values.address) -}}
+{{- $_ := set $values "storageIP" ($values.storageIP | default $values.address) -}}
+{{- if and (or $values.address .default) (not $isSet.allowedStorageIPs) }}{{ $_ := set $values "allowedStorageIPs" (list $values.storageIP) }}{{ end -}}
+{{- if eq $values.kind "linux" }}{{ $_ := set $values "basePath" ($values.basePath | default "/volumes") }}{{ end -}}
+{{- $_ := set $values "hasOwnTopology" (and $isSet.topology (not (empty (or $values.topology .root.Values.topology)))) -}}
+{{- $_ := set $values "name" .name -}}
+{{- $_ := set $values "section" .section -}}
+{{- $_ := set $values "directory" (replace "." "/" .section) -}}
+{{- /* A key with `data` is the `entry` of the chart's Secret. Any other is the entry `file` of the user's `secret`. */ -}}
+{{- $keys := list -}}
+{{- range $pair := list (list "rds-private-key" "privateKey") (list "rds-host-key" "hostKeys") -}}
+  {{- $file := first $pair -}}
+  {{- $data := get $given (last $pair) | b64enc -}}
+  {{- $entry := $.default | empty | ternary $file (print $.name "." $file) -}}
+  {{- $key := dict "field" (print $.section "." (last $pair)) "data" $data "entry" $entry "file" $file "secret" $values.secretName -}}
+  {{- if and (eq $file "rds-private-key") (not $data) (not $values.secretName) }}{{ $key = first $.default.keys | deepCopy }}{{ end -}}
+  {{- $keys = append $keys (set $key "path" (print $values.directory "/" $file)) -}}
 {{- end -}}
-{{- if include "rds-csi.isLinux" . }}{{ $_ := set $values "basePath" ($values.basePath | default "/volumes") }}{{ end -}}
-{{ toJson $values }}
+{{ set $values "keys" $keys | toJson }}
 {{- end }}
 
-{{/* For messages: `rds` if a value is given only there, or else `appliance`. The arguments are the root and the value's name. */}}
+{{/* Not empty if at least one appliance is a Linux server. */}}
+{{- define "rds-csi.hasLinux" -}}
+{{- range include "rds-csi.appliances" . | fromJsonArray }}{{ if eq .kind "linux" }}true{{ end }}{{ end -}}
+{{- end }}
+
+{{/* The labels that each node plugin reports from its node, as a JSON list; empty unless an appliance has its own topology. */}}
+{{- define "rds-csi.topologyKeys" -}}
+{{- $keys := list -}}
+{{- $differ := false -}}
+{{- range include "rds-csi.appliances" . | fromJsonArray -}}
+  {{- $keys = concat $keys (keys (.topology | default dict)) -}}
+  {{- $differ = or $differ .hasOwnTopology -}}
+{{- end -}}
+{{- if and $differ $keys }}{{ $keys | uniq | sortAlpha | toJson }}{{ end -}}
+{{- end }}
+
+{{/* A value's section for messages: `rds` if it is given only there. The arguments are the root, the appliance and the value's name. */}}
 {{- define "rds-csi.sectionOf" -}}
 {{- $values := (index . 0).Values -}}
-{{- $name := index . 1 -}}
-{{- if and (hasKey ($values.rds | default dict) $name) (not (index ($values.appliance | default dict) $name)) }}rds{{ else }}appliance{{ end -}}
+{{- $section := (index . 1).section -}}
+{{- $name := index . 2 -}}
+{{- if and (eq $section "appliance") (hasKey ($values.rds | default dict) $name) (not (index ($values.appliance | default dict) $name)) }}rds{{ else }}{{ $section }}{{ end -}}
 {{- end }}
 
-{{- define "rds-csi.checkAppliance" -}}
-{{- $appliance := include "rds-csi.appliance" . | fromJson -}}
-{{- $management := include "rds-csi.sectionOf" (list . "managementIP") -}}
-{{- $storage := include "rds-csi.sectionOf" (list . "storageIP") -}}
-{{- $path := include "rds-csi.sectionOf" (list . "basePath") -}}
-{{- $allowed := include "rds-csi.sectionOf" (list . "allowedStorageIPs") -}}
-{{- if not $appliance.managementIP }}{{ fail (print $management ".managementIP is required: the address of the appliance for SSH. appliance.address sets it and storageIP at once; for a Linux server, it is in the values that `rds-csi storage-server setup` prints") }}{{ end -}}
-{{- if not $appliance.storageIP }}{{ fail (print $storage ".storageIP is required: the address of the appliance for NVMe/TCP. appliance.address sets it and managementIP at once") }}{{ end -}}
-{{- if not $appliance.basePath }}{{ fail (print $path ".basePath is required: the appliance's directory for volume files, for example /storage-pool/kubernetes") }}{{ end -}}
-{{- include "rds-csi.checkAddress" (dict "name" "appliance.address" "address" ((.Values.appliance).address | default "") "port" "appliance.sshPort or appliance.nvmePort") -}}
-{{- include "rds-csi.checkAddress" (dict "name" (print $management ".managementIP") "address" $appliance.managementIP "port" (print $management ".sshPort")) -}}
-{{- include "rds-csi.checkAddress" (dict "name" (print $storage ".storageIP") "address" $appliance.storageIP "port" (print $storage ".nvmePort")) -}}
-{{- range $appliance.allowedStorageIPs -}}
-{{- include "rds-csi.checkAddress" (dict "name" (print $allowed ".allowedStorageIPs") "address" . "port" (print $allowed ".nvmePort")) -}}
+{{- define "rds-csi.checkAppliances" -}}
+{{- $all := include "rds-csi.appliances" . | fromJsonArray -}}
+{{- if gt (len $all) 64 }}{{ fail (printf "appliances: there are %d appliances in all, but at most 64 are supported" (len $all)) }}{{ end -}}
+{{- range $index, $appliance := $all -}}
+  {{- $management := include "rds-csi.sectionOf" (list $ . "managementIP") -}}
+  {{- $storage := include "rds-csi.sectionOf" (list $ . "storageIP") -}}
+  {{- $path := include "rds-csi.sectionOf" (list $ . "basePath") -}}
+  {{- $allowed := include "rds-csi.sectionOf" (list $ . "allowedStorageIPs") -}}
+  {{- if not .managementIP }}{{ fail (print $management ".managementIP is required: the address of the appliance for SSH. " .section ".address sets it and storageIP at once; for a Linux server, it is in the values that `rds-csi storage-server setup` prints") }}{{ end -}}
+  {{- if not .storageIP }}{{ fail (print $storage ".storageIP is required: the address of the appliance for NVMe/TCP. " .section ".address sets it and managementIP at once") }}{{ end -}}
+  {{- if not .basePath }}{{ fail (print $path ".basePath is required: the appliance's directory for volume files, for example /storage-pool/kubernetes") }}{{ end -}}
+  {{- include "rds-csi.checkAddress" (dict "name" (print .section ".address") "address" .address "port" (print .section ".sshPort or " .section ".nvmePort")) -}}
+  {{- include "rds-csi.checkAddress" (dict "name" (print $management ".managementIP") "address" .managementIP "port" (print $management ".sshPort")) -}}
+  {{- include "rds-csi.checkAddress" (dict "name" (print $storage ".storageIP") "address" .storageIP "port" (print $storage ".nvmePort")) -}}
+  {{- range .allowedStorageIPs -}}
+    {{- include "rds-csi.checkAddress" (dict "name" (print $allowed ".allowedStorageIPs") "address" . "port" (print $allowed ".nvmePort")) -}}
+  {{- end -}}
+  {{- range slice $all 0 $index -}}
+    {{- $isSameMachine := and (eq (lower .managementIP) (lower $appliance.managementIP)) (eq .sshPort $appliance.sshPort) -}}
+    {{- if and $isSameMachine (or (eq "routeros" .kind $appliance.kind) (eq .sshUser $appliance.sshUser)) -}}
+      {{- fail (printf "%s.managementIP: %s with sshPort %v is the same pool as %s; remove one of them. Only a Linux server can have a second pool, which has its own sshUser and nvmePort" $management $appliance.managementIP .sshPort .section) -}}
+    {{- end -}}
+    {{- if and (eq (lower .storageIP) (lower $appliance.storageIP)) (eq .nvmePort $appliance.nvmePort) -}}
+      {{- fail (printf "%s.storageIP: %s with nvmePort %v is also in %s; each pool needs its own address or port" $storage $appliance.storageIP .nvmePort .section) -}}
+    {{- end -}}
+  {{- end -}}
 {{- end -}}
+{{- end }}
+
+{{/* Refuses an upgrade that removes an appliance with volumes. */}}
+{{- define "rds-csi.checkRemoval" -}}
+{{- $installed := dig "data" "controller.toml" "" (lookup "v1" "ConfigMap" .Release.Namespace (include "rds-csi.controller" .)) -}}
+{{- $removed := list -}}
+{{- range regexFindAll "(?m)^\\[appliance(s\\.[a-z0-9-]+)?\\]$" $installed -1 -}}
+  {{- $removed = append $removed (eq . "[appliance]" | ternary "default" (trimAll "[]" . | trimPrefix "appliances.")) -}}
+{{- end -}}
+{{- range include "rds-csi.appliances" . | fromJsonArray }}{{ $removed = without $removed .name }}{{ end -}}
+{{- if $removed -}}
+  {{- $driver := include "rds-csi.driver" . -}}
+  {{- range (lookup "v1" "PersistentVolume" "" "").items -}}
+    {{- $pool := dig "spec" "csi" "volumeAttributes" "pool" "default" . -}}
+    {{- if and (eq (dig "spec" "csi" "driver" "" .) $driver) (has $pool $removed) -}}
+      {{- $section := eq $pool "default" | ternary "appliance" (print "appliances." $pool) -}}
+      {{- fail (printf "%s: the appliance %s is missing from the values, but still has volumes, such as the PersistentVolume %s; keep it with %s.closed: true until they are moved or deleted (docs/pools.md)" $section $pool .metadata.name $section) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/* The names of the appliances that a StorageClass may use, as a JSON list. The arguments are the appliances and the class. */}}
+{{- define "rds-csi.poolsOf" -}}
+{{- $all := index . 0 -}}
+{{- $place := print "storageClasses: " (index . 1).name -}}
+{{- $parameters := (index . 1).parameters | default dict -}}
+{{- $names := list -}}
+{{- range $all }}{{ $names = append $names .name }}{{ end -}}
+{{- $pools := has "default" $names | ternary (list "default") $names -}}
+{{- $selector := get $parameters "poolSelector" | trim -}}
+{{- if get $parameters "pools" | trim -}}
+  {{- if $selector }}{{ fail (print $place ": pools and poolSelector are both set; remove one of them") }}{{ end -}}
+  {{- $pools = regexSplit "\\s*,\\s*" (trim $parameters.pools) -1 | uniq -}}
+  {{- range $pools -}}
+    {{- if not (has . $names) }}{{ fail (printf "%s: pools: there is no appliance %q; use any of %s" $place . (join ", " $names)) }}{{ end -}}
+  {{- end -}}
+{{- else if $selector -}}
+  {{- $pools = $names -}}
+  {{- $wanted := dict -}}
+  {{- range splitList "," $selector -}}
+    {{- $term := regexSplit "\\s*=\\s*" (trim .) -1 -}}
+    {{- if or (ne (len $term) 2) (has "" $term) }}{{ fail (printf "%s: poolSelector: %q is not LABEL=VALUE; write for example tier=fast,site=a" $place .) }}{{ end -}}
+    {{- if hasKey $wanted (first $term) }}{{ fail (printf "%s: poolSelector: has %s twice, but an appliance has one value for it; remove one" $place (first $term)) }}{{ end -}}
+    {{- $_ := set $wanted (first $term) true -}}
+    {{- range $all -}}
+      {{- if ne (get .labels (first $term)) (last $term) }}{{ $pools = without $pools .name }}{{ end -}}
+    {{- end -}}
+  {{- end -}}
+  {{- if not $pools }}{{ fail (printf "%s: poolSelector: no appliance has the labels %s; correct the selector, or the labels of an appliance" $place $selector) }}{{ end -}}
+{{- end -}}
+{{- range list "nvmeAddress" "nvmePort" -}}
+  {{- if and (hasKey $parameters .) (gt (len $pools) 1) }}{{ fail (printf "%s: %s: applies to one appliance, but the class may use %s; remove it, or name one appliance in pools" $place . (join ", " $pools)) }}{{ end -}}
+{{- end -}}
+{{ toJson $pools }}
+{{- end }}
+
+{{/* How CDI clones into a class: on the appliance, or with pods that copy. CDI tries csi-clone from any class of the driver, and a
+clone stays in its source's pool, so the class has to accept a clone in every pool. The arguments are those of rds-csi.poolsOf. */}}
+{{- define "rds-csi.cloneStrategy" -}}
+{{- $all := index . 0 -}}
+{{- $canClone := eq (len (include "rds-csi.poolsOf" . | fromJsonArray)) (len $all) -}}
+{{- range $all -}}
+  {{- if or (ne .kind "linux") (and (gt (len $all) 1) (or .closed .hasOwnTopology)) }}{{ $canClone = false }}{{ end -}}
+{{- end -}}
+{{ ternary "csi-clone" "copy" $canClone }}
 {{- end }}
 
 {{/* The chart's Secret with the keys that are given as values. Helm would refuse to take over the user's Secret. */}}
 {{- define "rds-csi.keysSecret" -}}{{ include "rds-csi.name" . }}-appliance-keys{{- end }}
 
-{{/* The entries of a Secret that the controllers need, each with its value in `appliance`. */}}
-{{- define "rds-csi.keyEntries" -}}
-- {entry: rds-private-key, value: privateKey}
-- {entry: rds-host-key, value: hostKeys}
+{{/* The keys of all appliances as JSON: a list of those in the chart's Secret (`given`), and one for each of the user's Secrets
+(`own`). An entry that several appliances share is listed for each. */}}
+{{- define "rds-csi.keySources" -}}
+{{- $given := list -}}
+{{- $own := dict -}}
+{{- range include "rds-csi.appliances" . | fromJsonArray -}}
+  {{- range .keys -}}
+    {{- if .data }}{{ $given = append $given . }}{{ else }}{{ $_ := set $own .secret (append (get $own .secret | default list) .) }}{{ end -}}
+  {{- end -}}
+{{- end -}}
+{{ toJson (dict "given" $given "own" $own) }}
 {{- end }}
 
-{{/* The entries that the chart's Secret has (`given`), and those that the user's Secret has to have (`own`), as JSON. */}}
-{{- define "rds-csi.keySources" -}}
-{{- $sources := dict "given" (list) "own" (list) -}}
-{{- range include "rds-csi.keyEntries" . | fromYamlArray -}}
-  {{- $source := ternary "own" "given" (empty (get ($.Values.appliance | default dict) .value)) -}}
-  {{- $_ := set $sources $source (append (get $sources $source) .) -}}
-{{- end -}}
-{{ toJson $sources }}
+{{/* A source of the controllers' projected volume. The arguments are a Secret's name and its keys. */}}
+{{- define "rds-csi.keySource" -}}
+- secret:
+    name: {{ index . 0 }}
+    items:
+      {{- range index . 1 }}
+      - {key: {{ empty .data | ternary .file .entry }}, path: {{ .path }}}
+      {{- end }}
 {{- end }}
 
 {{/* The messages never contain a key. */}}
 {{- define "rds-csi.checkKeys" -}}
-{{- $key := (.Values.appliance).privateKey | default "" -}}
-{{- $hostKeys := (.Values.appliance).hostKeys | default "" -}}
-{{- range $name, $text := dict "privateKey" $key "hostKeys" $hostKeys -}}
-  {{- if contains "\x00" $text }}{{ fail (printf "appliance.%s: the file is UTF-16 or binary; save it as UTF-8" $name) }}{{ end -}}
-{{- end -}}
-{{- if and $key (not (regexMatch "-----BEGIN [A-Z ]*PRIVATE KEY" $key)) }}{{ fail "appliance.privateKey is not a private key; use --set-file, not --set, with the file whose name does not end in .pub" }}{{ end -}}
-{{- if and $key (not (regexMatch "-----END [A-Z ]*PRIVATE KEY" $key)) }}{{ fail "appliance.privateKey is cut off: its END line is missing; give the whole file with --set-file" }}{{ end -}}
-{{- if contains "PRIVATE KEY" $hostKeys }}{{ fail "appliance.hostKeys has a private key; give the appliance's public host keys, as ssh-keyscan prints them" }}{{ end -}}
-{{- if and $hostKeys (not (regexMatch "\\sAAAA" $hostKeys)) }}{{ fail "appliance.hostKeys has no key; give lines such as `ssh-ed25519 AAAA...`, or a file of them with --set-file" }}{{ end -}}
-{{- /* An upgrade that forgets --set-file would take the key away from the running controllers. */ -}}
-{{- $secretName := (include "rds-csi.appliance" . | fromJson).secretName -}}
-{{- range (include "rds-csi.keySources" . | fromJson).own -}}
-  {{- if dig "data" .entry "" (lookup "v1" "Secret" $.Release.Namespace (include "rds-csi.keysSecret" $)) -}}
-    {{- if not (dig "data" .entry "" (lookup "v1" "Secret" $.Release.Namespace $secretName)) -}}
-      {{- fail (printf "appliance.%s was set before and is missing now; set it again, upgrade with --reset-then-reuse-values, or first create the Secret %s with %s" .value $secretName .entry) -}}
-    {{- end -}}
+{{- $installed := (lookup "v1" "Secret" .Release.Namespace (include "rds-csi.keysSecret" .)).data | default dict -}}
+{{- range $appliance := include "rds-csi.appliances" . | fromJsonArray -}}
+{{- range .keys -}}
+  {{- $text := b64dec .data -}}
+  {{- if contains "\x00" $text }}{{ fail (print .field ": the file is UTF-16 or binary; save it as UTF-8") }}{{ end -}}
+  {{- if and $text (eq .file "rds-private-key") -}}
+    {{- if not (regexMatch "-----BEGIN [A-Z ]*PRIVATE KEY" $text) }}{{ fail (print .field " is not a private key; use --set-file, not --set, with the file whose name does not end in .pub") }}{{ end -}}
+    {{- if not (regexMatch "-----END [A-Z ]*PRIVATE KEY" $text) }}{{ fail (print .field " is cut off: its END line is missing; give the whole file with --set-file") }}{{ end -}}
+  {{- else if $text -}}
+    {{- if contains "PRIVATE KEY" $text }}{{ fail (print .field " has a private key; give the appliance's public host keys, as ssh-keyscan prints them") }}{{ end -}}
+    {{- if not (regexMatch "\\sAAAA" $text) }}{{ fail (print .field " has no key; give lines such as `ssh-ed25519 AAAA...`, or a file of them with --set-file") }}{{ end -}}
+  {{- else if not .secret -}}
+    {{- fail (printf "%s is required: the appliance's host keys, as ssh-keyscan prints them; or name a Secret with rds-host-key and rds-private-key in %s.secretName" .field $appliance.section) -}}
+  {{- /* An upgrade that forgets --set-file would take the key away from the running controllers. */ -}}
+  {{- else if and (get $installed .entry) (not (dig "data" .file "" (lookup "v1" "Secret" $.Release.Namespace .secret))) -}}
+    {{- fail (printf "%s was set before and is missing now; set it again, upgrade with --reset-then-reuse-values, or first create the Secret %s with %s" .field .secret .file) -}}
   {{- end -}}
+{{- end -}}
+{{- /* Here the shared key would take the place of the forgotten one. */ -}}
+{{- if and (not .secretName) (get $installed (print .name ".rds-private-key")) (not (hasKey (get $.Values.appliances .name) "privateKey")) -}}
+  {{- fail (printf "%s.privateKey was set before and is missing now; set it again, upgrade with --reset-then-reuse-values, or set it to \"\" to use the private key of `appliance`" .section) -}}
+{{- end -}}
 {{- end -}}
 {{- end }}

@@ -77,7 +77,7 @@ seccompProfile:
 
 {{/* Whether the provisioner publishes the free space. Without a topology it deletes what it publishes: it compares an empty
 map of labels with none, which the API server returns. If the CSIDriver had storageCapacity then, no pod would be scheduled. */}}
-{{- define "rds-csi.capacity" -}}{{ and .Values.sidecars.provisioner.capacity (not (empty .Values.topology)) }}{{- end }}
+{{- define "rds-csi.capacity" -}}{{ and .Values.sidecars.provisioner.capacity (not (empty (or .Values.topology (include "rds-csi.topologyKeys" .)))) }}{{- end }}
 
 {{/* The topology as a TOML table. */}}
 {{- define "rds-csi.topologyToml" -}}
@@ -89,15 +89,21 @@ map of labels with none, which the API server returns. If the CSIDriver had stor
 {{- end }}
 {{- end }}
 
+{{/* A map of strings as an inline table of TOML. */}}
+{{- define "rds-csi.inlineToml" -}}
+{{- $pairs := list -}}
+{{- range $key, $value := . }}{{ $pairs = append $pairs (printf "%s = %s" (toJson $key) (toJson $value)) }}{{ end -}}
+{{ printf "{%s}" (join ", " $pairs) }}
+{{- end }}
+
 {{/* `helm upgrade --reuse-values` from a release without these switches leaves them unset: that means enabled. */}}
 {{- define "rds-csi.hasNodes" -}}{{ ne (toString .Values.node.enabled) "false" }}{{- end }}
 {{- define "rds-csi.hasSidecars" -}}{{ ne (toString .Values.sidecars.enabled) "false" }}{{- end }}
 
-{{/* These two are empty for no. */}}
-{{- define "rds-csi.isLinux" -}}{{ if eq (toString (.Values.appliance).kind) "linux" }}true{{ end }}{{- end }}
+{{/* Empty for no. */}}
 {{- define "rds-csi.hasSnapshots" -}}
 {{- $enabled := toString (.Values.snapshots).enabled -}}
-{{- if or (eq $enabled "true") (and (eq $enabled "auto") (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1")) }}{{ include "rds-csi.isLinux" . }}{{ end -}}
+{{- if or (eq $enabled "true") (and (eq $enabled "auto") (.Capabilities.APIVersions.Has "snapshot.storage.k8s.io/v1")) }}{{ include "rds-csi.hasLinux" . }}{{ end -}}
 {{- end }}
 
 {{/* Not empty if the controllers may recover dead nodes, and not only report them. */}}
@@ -141,12 +147,22 @@ true
 {{/* Checks that a JSON schema cannot express. */}}
 {{- define "rds-csi.check" -}}
 {{- if eq (toString .Values.enabled) "false" }}{{ fail "enabled: false works only as the condition of a dependency; add `condition` to it in your Chart.yaml, or remove the value" }}{{ end -}}
-{{- include "rds-csi.checkAppliance" . -}}
+{{- include "rds-csi.checkAppliances" . -}}
+{{- include "rds-csi.checkRemoval" . -}}
 {{- include "rds-csi.checkKeys" . -}}
+{{- $appliances := include "rds-csi.appliances" . | fromJsonArray -}}
+{{- with include "rds-csi.topologyKeys" . -}}
+{{- /* The provisioner would find no node in a class's allowedTopologies. */ -}}
+{{- $reported := fromJsonArray . -}}
+{{- range $key, $_ := $.Values.topology -}}
+{{- if not (has $key $reported) }}{{ fail (printf "topology: no appliance has the label %s, as each has its own topology; remove the label here" $key) }}{{ end -}}
+{{- end -}}
+{{- end -}}
 {{- range .Values.storageClasses -}}
+{{- $_ := include "rds-csi.poolsOf" (list $appliances .) -}}
 {{- include "rds-csi.checkAddress" (dict "name" (printf "storageClasses: %s: nvmeAddress" .name) "address" ((.parameters | default dict).nvmeAddress | default "") "port" "nvmePort") -}}
 {{- end -}}
-{{- if and (eq (toString (.Values.snapshots).enabled) "true") (not (include "rds-csi.isLinux" .)) }}{{ fail "snapshots.enabled: RouterOS cannot copy a volume's data; snapshots need appliance.kind: linux" }}{{ end -}}
+{{- if and (eq (toString (.Values.snapshots).enabled) "true") (not (include "rds-csi.hasLinux" .)) }}{{ fail "snapshots.enabled: RouterOS cannot copy a volume's data; snapshots need appliance.kind: linux" }}{{ end -}}
 {{- if and (eq (toString (.Values.snapshots).groups) "true") (not (include "rds-csi.hasSnapshots" .)) }}{{ fail "snapshots.groups: snapshots are off; they need a Linux server, and the snapshot CRDs or snapshots.enabled: true" }}{{ end -}}
 {{- if and (include "rds-csi.hasSnapshots" .) (not .Values.sidecars.snapshotter) }}{{ fail "snapshots.enabled: the reused values lack the new defaults; upgrade with --reset-then-reuse-values" }}{{ end -}}
 {{- if and (.Values.snapshots).changedBlocks (not (include "rds-csi.hasSnapshots" .)) }}{{ fail "snapshots.changedBlocks: snapshots are off; they need a Linux server, and the snapshot CRDs or snapshots.enabled: true" }}{{ end -}}
@@ -156,7 +172,7 @@ true
 {{- if not (and .className (hasKey . "reservedPercent")) }}{{ fail "snapshots.backups.enabled: the reused values lack the new defaults; upgrade with --reset-then-reuse-values" }}{{ end -}}
 {{- if eq .className $.Values.snapshots.className }}{{ fail "snapshots.backups.className: must differ from snapshots.className" }}{{ end -}}
 {{- end }}{{ end -}}
-{{- if and (.Values.recovery).enabled (not (include "rds-csi.isLinux" .)) }}{{ fail "recovery.enabled: needs appliance.kind: linux. RouterOS cannot cut off a single node, so a node that only seems dead would write beside its successor" }}{{ end -}}
+{{- if and (.Values.recovery).enabled (not (include "rds-csi.hasLinux" .)) }}{{ fail "recovery.enabled: needs appliance.kind: linux. RouterOS cannot cut off a single node, so a node that only seems dead would write beside its successor" }}{{ end -}}
 {{- if has "admin" (.Values.certificates.operators | default list) }}{{ fail "certificates.operators: remove admin, who always has a certificate" }}{{ end -}}
 {{- if and .Values.certificates.certManager .Values.certificates.authorityNotBefore }}{{ fail "certificates.authorityNotBefore: does not work with cert-manager; docs/security.md says how to replace its authority" }}{{ end -}}
 {{- include "rds-csi.checkLog" (dict "name" "controller.log" "log" .Values.controller.log) -}}
@@ -172,9 +188,6 @@ true
 {{- $election := .Values.sidecarElection -}}
 {{- if not (and (lt (int $election.retryPeriodSeconds) (int $election.renewDeadlineSeconds)) (lt (int $election.renewDeadlineSeconds) (int $election.leaseDurationSeconds))) }}{{ fail "sidecarElection: must be retryPeriodSeconds < renewDeadlineSeconds < leaseDurationSeconds" }}{{ end -}}
 {{- end }}
-
-{{/* How CDI clones a volume: on the appliance, or with pods that copy it. */}}
-{{- define "rds-csi.cloneStrategy" -}}{{ if include "rds-csi.isLinux" . }}csi-clone{{ else }}copy{{ end }}{{- end }}
 
 {{/* Whether a Job applies the StorageProfiles; empty for no. `helm upgrade --reuse-values` from a release has no such values. */}}
 {{- define "rds-csi.appliesProfiles" -}}

@@ -1,11 +1,13 @@
 {{- if eq (include "rds-csi.hasNodes" .) "true" }}
+{{- $appliances := include "rds-csi.appliances" . | fromJsonArray }}
+{{- $topologyKeys := include "rds-csi.topologyKeys" . }}
 {{- range .Values.storageClasses }}
 ---
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
   name: {{ .name }}
-  {{- $annotations := dict "cdi.kubevirt.io/clone-strategy" (include "rds-csi.cloneStrategy" $) }}
+  {{- $annotations := dict "cdi.kubevirt.io/clone-strategy" (include "rds-csi.cloneStrategy" (list $appliances .)) }}
   {{- if .isDefault }}{{ $_ := set $annotations "storageclass.kubernetes.io/is-default-class" "true" }}{{ end }}
   {{- include "rds-csi.classMetadata" (dict "root" $ "name" (print "storageClasses: " .name) "given" . "annotations" $annotations) | nindent 2 }}
 provisioner: {{ include "rds-csi.driver" $ }}
@@ -20,7 +22,9 @@ mountOptions:
 allowVolumeExpansion: true
 reclaimPolicy: {{ .reclaimPolicy | default "Delete" }}
 volumeBindingMode: {{ .volumeBindingMode | default "Immediate" }}
-{{- with $.Values.topology }}
+{{- /* The pools that a class selects may be outside `topology`. */}}
+{{- $selectsPools := cat (.parameters).pools (.parameters).poolSelector | trim }}
+{{- with and (not (and $topologyKeys $selectsPools)) $.Values.topology }}
 allowedTopologies:
   - matchLabelExpressions:
       {{- range $key, $value := . }}

@@ -101,6 +101,10 @@
 {{- define "rds-csi.controllerSidecars" -}}
 {{- if eq (include "rds-csi.hasSidecars" .) "true" -}}
 {{- $provisioner := list "--extra-create-metadata" -}}
+{{- if include "rds-csi.topologyKeys" . -}}
+{{- /* The driver gets only the selected node's topology, and none if no node is selected. */ -}}
+{{- $provisioner = concat $provisioner (list "--strict-topology" "--immediate-topology=false") -}}
+{{- end -}}
 {{- if eq (include "rds-csi.capacity" .) "true" -}}
 {{- $provisioner = concat $provisioner (list "--enable-capacity" "--capacity-ownerref-level=1" "--capacity-poll-interval=1m") -}}
 {{- /* Each new volume updates the capacity of every class. At the default of one request a second, a new class's pods wait. */ -}}

@@ -1,4 +1,7 @@
-{{- $appliance := include "rds-csi.appliance" . | fromJson -}}
+{{- $appliances := include "rds-csi.appliances" . | fromJsonArray -}}
+{{- /* `default` has the short form where that suffices: replicas of the previous release know no other. */ -}}
+{{- $first := first $appliances -}}
+{{- $hasShortForm := and (eq $first.name "default") (not $first.labels) (not $first.closed) -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -34,16 +37,37 @@ data:
     ca = "/etc/rds-csi/tls/ca.crt"
     cert = "/etc/rds-csi/tls/tls.crt"
     key = "/etc/rds-csi/tls/tls.key"
+    {{- range $appliance := $appliances }}
+    {{- $isNamed := not (and $hasShortForm (eq .name "default")) }}
+    {{- if $isNamed }}
+
+    [appliances.{{ .name }}]
+    {{- if .closed }}
+    closed = true
+    {{- end }}
+    {{- with .labels }}
+    labels = {{ include "rds-csi.inlineToml" . }}
+    {{- end }}
+    {{- with .topology }}
+    topology = {{ include "rds-csi.inlineToml" . }}
+    {{- end }}
+    {{- if and $.Values.orphans.enabled .exclusiveVolumePaths }}
+    exclusive_volume_paths = {{ toJson .exclusiveVolumePaths }}
+    {{- end }}
+
+    [appliances.{{ .name }}.login]
+    {{- else }}
 
     [appliance]
-    {{- if include "rds-csi.isLinux" . }}
+    {{- end }}
+    {{- if eq $appliance.kind "linux" }}
     kind = "linux"
     {{- end }}
     address = {{ $appliance.managementIP | quote }}
     port = {{ $appliance.sshPort }}
     user = {{ $appliance.sshUser | quote }}
-    private_key_file = "/etc/rds-csi/appliance/rds-private-key"
-    host_key_file = "/etc/rds-csi/appliance/rds-host-key"
+    private_key_file = "/etc/rds-csi/{{ .directory }}/rds-private-key"
+    host_key_file = "/etc/rds-csi/{{ .directory }}/rds-host-key"
     fence_name = {{ $appliance.fenceName | quote }}
     {{- if ne (int $appliance.changePauseMs) 250 }}
     change_pause_ms = {{ $appliance.changePauseMs }}
@@ -51,14 +75,20 @@ data:
     {{- if $appliance.restrictHosts }}
     restrict_hosts = true
     {{- end }}
+    {{- if $isNamed }}
+
+    [appliances.{{ .name }}.volumes]
+    {{- else }}
 
     [volumes]
+    {{- end }}
     nvme_address = {{ $appliance.storageIP | quote }}
     nvme_port = {{ $appliance.nvmePort }}
     volume_path = {{ $appliance.basePath | quote }}
     nqn_prefix = {{ $appliance.nqnPrefix | quote }}
     {{- with $appliance.allowedStorageIPs }}
     allowed_nvme_addresses = {{ toJson . }}
+    {{- end }}
     {{- end }}
 
     [timing]
@@ -74,7 +104,7 @@ data:
     audience = {{ include "rds-csi.audience" . | quote }}
     namespace = {{ .Release.Namespace | quote }}
     service_account = {{ include "rds-csi.node" . | quote }}
-    {{- with include "rds-csi.topologyToml" . }}
+    {{- with and $hasShortForm (include "rds-csi.topologyToml" .) }}
     {{ . | nindent 4 }}
     {{- end }}
     {{- if .Values.orphans.enabled }}
@@ -84,7 +114,9 @@ data:
     dry_run = {{ .Values.orphans.dryRun }}
     interval_seconds = {{ .Values.orphans.intervalSeconds }}
     grace_seconds = {{ .Values.orphans.graceSeconds }}
+    {{- if $hasShortForm }}
     exclusive_volume_paths = {{ toJson .Values.orphans.exclusiveVolumePaths }}
+    {{- end }}
     max_per_pass = {{ .Values.orphans.maxPerPass }}
     {{- else if or (ne (int .Values.orphans.intervalSeconds) 3600) (and (include "rds-csi.hasValidGrace" .) (ne (int .Values.orphans.graceSeconds) 300)) }}
     {{- /* Orphans are listed also while none is removed. */}}

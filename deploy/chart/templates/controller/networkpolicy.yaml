@@ -1,4 +1,3 @@
-{{- $appliance := include "rds-csi.appliance" . | fromJson -}}
 {{- if .Values.networkPolicy.enabled }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -66,6 +65,7 @@ spec:
       ports:
         - {protocol: TCP, port: gateway}
     # The appliance. A policy cannot contain a host name; then only the port is restricted.
+    {{- range $appliance := include "rds-csi.appliances" . | fromJsonArray }}
     - ports:
         - {protocol: TCP, port: {{ $appliance.sshPort }}}
       {{- if regexMatch "^[0-9.]+$" $appliance.managementIP }}
@@ -75,4 +75,5 @@ spec:
       to:
         - ipBlock: {cidr: "{{ $appliance.managementIP }}/128"}
       {{- end }}
+    {{- end }}
 {{- end }}

@@ -20,6 +20,12 @@ rules:
   - apiGroups: [kubevirt.io]
     resources: [virtualmachineinstances, virtualmachineinstancemigrations, kubevirts]
     verbs: [list, watch]
+  {{- if include "rds-csi.topologyKeys" . }}
+  # The labels that a node plugin reports as its topology.
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [get]
+  {{- end }}
   # Events on claims, which are in any namespace.
   - apiGroups: [""]
     resources: [events]
@@ -79,7 +85,7 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
-  {{- if include "rds-csi.isLinux" . }}
+  {{- if include "rds-csi.hasLinux" . }}
   # The provisioner protects the source of a restore with a finalizer.
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshots]

@@ -8,7 +8,9 @@ metadata:
     {{- include "rds-csi.labels" $ | nindent 4 }}
 type: Opaque
 data:
-  {{- range . }}
-  {{ .entry }}: {{ get $.Values.appliance .value | b64enc }}
+  {{- $lines := list }}
+  {{- range . }}{{ $lines = append $lines (print .entry ": " .data) }}{{ end }}
+  {{- range uniq $lines }}
+  {{ . }}
   {{- end }}
 {{- end }}

@@ -1,4 +1,3 @@
-{{- $appliance := include "rds-csi.appliance" . | fromJson -}}
 {{- $keys := include "rds-csi.keySources" . | fromJson -}}
 {{- include "rds-csi.check" . }}
 apiVersion: apps/v1
@@ -114,15 +113,11 @@ spec:
                   items:
                     - {key: tls.crt, path: operator/tls.crt}
                     - {key: tls.key, path: operator/tls.key}
-              {{- range $source, $secret := dict "given" (include "rds-csi.keysSecret" .) "own" $appliance.secretName }}
-              {{- with get $keys $source }}
-              - secret:
-                  name: {{ $secret }}
-                  items:
-                    {{- range . }}
-                    - {key: {{ .entry }}, path: appliance/{{ .entry }}}
-                    {{- end }}
+              {{- with $keys.given }}
+              {{- include "rds-csi.keySource" (list (include "rds-csi.keysSecret" $) .) | nindent 14 }}
               {{- end }}
+              {{- range $secret, $own := $keys.own }}
+              {{- include "rds-csi.keySource" (list $secret $own) | nindent 14 }}
               {{- end }}
         {{- if include "rds-csi.listsBlocks" . }}
         - name: changed-blocks

@@ -1,4 +1,5 @@
-{{- $appliance := include "rds-csi.appliance" . | fromJson -}}
+{{- $appliance := include "rds-csi.appliances" . | fromJsonArray | first -}}
+{{- $topologyKeys := include "rds-csi.topologyKeys" . -}}
 {{- if eq (include "rds-csi.hasNodes" .) "true" }}
 apiVersion: v1
 kind: ConfigMap
@@ -15,11 +16,14 @@ data:
     metrics_address = "0.0.0.0:{{ include "rds-csi.nodePort" (dict "root" . "name" "metrics") }}"
     kubelet_directory = {{ .Values.node.kubeletDirectory | quote }}
     max_volumes = {{ .Values.node.maxVolumes }}
-    {{- if include "rds-csi.isLinux" . }}
+    {{- if include "rds-csi.hasLinux" . }}
     snapshots = true
     {{- end }}
     {{- if include "rds-csi.mayRecover" . }}
     recovery = true
+    {{- end }}
+    {{- with $topologyKeys }}
+    topology_keys = {{ . }}
     {{- end }}
 
     [tls]
@@ -30,7 +34,7 @@ data:
     kind = "nvme"
     # Node plugins of version 0.1.0 need the colon.
     nqn_prefix = "{{ $appliance.nqnPrefix }}:"
-    {{- with include "rds-csi.topologyToml" . }}
+    {{- with and (not $topologyKeys) (include "rds-csi.topologyToml" .) }}
     {{ . | nindent 4 }}
     {{- end }}
 {{- end }}

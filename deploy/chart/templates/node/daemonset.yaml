@@ -42,8 +42,19 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       # kubelet refuses a plugin whose topology differs from the node's labels.
+      {{- $topologyKeys := include "rds-csi.topologyKeys" . }}
       nodeSelector:
-        {{- merge (dict "kubernetes.io/os" "linux") .Values.topology .Values.node.nodeSelector | toYaml | nindent 8 }}
+        {{- merge (dict "kubernetes.io/os" "linux") (empty $topologyKeys | ternary .Values.topology dict) .Values.node.nodeSelector | toYaml | nindent 8 }}
+      {{- with $topologyKeys }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions:
+                  {{- range fromJsonArray . }}
+                  - {key: {{ quote . }}, operator: Exists}
+                  {{- end }}
+      {{- end }}
       {{- with concat (.Values.node.tolerations | default list) (include "rds-csi.recoveryTolerations" . | fromYamlArray) }}
       tolerations:
         {{- toYaml . | nindent 8 }}

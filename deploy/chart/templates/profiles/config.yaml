@@ -9,13 +9,14 @@ metadata:
     {{- include "rds-csi.labels" . | nindent 4 }}
 data:
   profiles: |
+    {{- $appliances := include "rds-csi.appliances" . | fromJsonArray }}
     {{- range .Values.storageClasses }}
     ---
     apiVersion: cdi.kubevirt.io/v1beta1
     kind: StorageProfile
     metadata:
       name: {{ .name }}
-      {{- $strategy := get (.annotations | default dict) "cdi.kubevirt.io/clone-strategy" | default (include "rds-csi.cloneStrategy" $) }}
+      {{- $strategy := get (.annotations | default dict) "cdi.kubevirt.io/clone-strategy" | default (include "rds-csi.cloneStrategy" (list $appliances .)) }}
       {{- if eq $strategy "copy" }}
       {{- /* CDI keeps the pods that read a golden image on one node only if the image is ReadWriteOnce. */}}
       annotations:
