@@ -172,6 +172,7 @@ fn ledger_commands() -> Vec<Command> {
             required: ByteSize::exactly(4096).unwrap(),
             limit_bytes: Some(1 << 30),
             parameters: parameters(),
+            appliance: Default::default(),
         },
         Command::OperationFailed {
             volume: volume.clone(),
@@ -242,8 +243,10 @@ fn commands_and_state_version_1() {
 
 /// One cut is confirmed, and one is pending.
 fn cut_commands(version: u32) -> Vec<Command> {
-    let mut commands =
-        vec![Command::RaiseClusterVersion { version }, Command::SetApplianceCuts { enabled: true }];
+    let mut commands = vec![
+        Command::RaiseClusterVersion { version },
+        Command::SetApplianceCuts { enabled: true, appliance: Default::default() },
+    ];
     commands.extend(
         ledger_commands()
             .into_iter()
@@ -293,6 +296,7 @@ fn copy_commands(version: u32) -> Vec<Command> {
         limit_bytes: None,
         parameters: parameters(),
         source,
+        appliance: Default::default(),
     };
     commands
         .extend((2..=4).map(|number| Command::CreateSnapshot { id: id(number), volumes: [volume()].into() }));
@@ -300,7 +304,7 @@ fn copy_commands(version: u32) -> Vec<Command> {
         Command::SnapshotTaken { id: id(2), generation: Generation(2), content: content.clone() },
         Command::SnapshotFailed { id: id(3), generation: Generation(3), problem: problem.clone() },
         Command::SnapshotAbandoned { id: id(4), generation: Generation(4), problem },
-        Command::AdoptSnapshot { id: id(5), content },
+        Command::AdoptSnapshot { id: id(5), content, appliance: Default::default() },
         Command::DeleteSnapshot { id: id(5) },
         Command::SnapshotDeleted { id: id(6), generation: Generation(6) },
         clone("pvc-2", Source::Snapshot(id(2))),
@@ -349,8 +353,16 @@ fn commands_and_state_of_cluster_version_7() {
         Some(state_machine::Finding { severity: state_machine::Severity::Error, message: "m".to_owned() });
     let (size, nvme_address) = (ByteSize::at_least(1 << 40), HostAddress::parse("192.0.2.9").ok());
     commands.extend([
-        Command::RecordPool { pool: state_machine::PoolId::parse("p").unwrap(), replaces: None },
-        Command::SetFinding { topic: state_machine::Topic::Volume(volume()), finding },
+        Command::RecordPool {
+            pool: state_machine::PoolId::parse("p").unwrap(),
+            replaces: None,
+            appliance: Default::default(),
+        },
+        Command::SetFinding {
+            topic: state_machine::Topic::Volume(volume()),
+            finding,
+            appliance: Default::default(),
+        },
         Command::UpdateVolume { volume: volume(), generation: Generation(2), size, nvme_address },
         Command::PublishReturning { volume: volume(), node, mode, observed },
     ]);
@@ -359,7 +371,8 @@ fn commands_and_state_of_cluster_version_7() {
         "a0cda298578afa98f5fa08597472aa674664283c492a6031741831b28902966b",
         "7ee29c8aa6bb22266be7a40ac9f084d0e862008d139b234acad14f3286314cbd",
     );
-    assert!(state.pool_id().is_some() && state.findings().count() == 1);
+    let appliance = state.appliance(&Default::default());
+    assert!(appliance.pool.is_some() && appliance.findings.size() == 1);
 }
 
 /// A renamed field or variant changes these hashes.

@@ -109,6 +109,7 @@ fn longest_commands() -> Vec<Command> {
             required: ByteSize::exactly(4096).expect("a text of the maximum length"),
             limit_bytes: Some(u64::MAX),
             parameters,
+            appliance: Default::default(),
         },
         Command::OperationFailed { volume: of(), generation, problem: problem.clone() },
         Command::OperationAbandoned { volume: of(), generation, problem: problem.clone() },

@@ -119,6 +119,10 @@ fn check_export(node: &str) -> CheckExportRequest {
     CheckExportRequest { node_id: node.to_owned(), volume_id: "pvc-unknown".to_owned(), generation: 1 }
 }
 
+fn labels(node: &str) -> proto::node::v1::GetLabelsRequest {
+    proto::node::v1::GetLabelsRequest { node_id: node.to_owned(), keys: Vec::new() }
+}
+
 fn refresh_key(node: &str) -> RefreshKeyRequest {
     RefreshKeyRequest { node_id: node.to_owned(), ..RefreshKeyRequest::default() }
 }
@@ -182,6 +186,8 @@ fn calls() -> Vec<Call> {
         call!(Node, NodeGatewayClient.session(session(OWN_NODE))),
         call!(Node, NodeGatewayClient.check_export(check_export(OWN_NODE))),
         call!(Node, NodeGatewayClient.refresh_key(refresh_key(OWN_NODE))),
+        call!(Node, NodeGatewayClient.get_labels(labels(OWN_NODE))),
+        call!(Nobody, NodeGatewayClient.get_labels(labels(OTHER_NODE))),
         call!(Nobody, NodeGatewayClient.check_export(check_export(OTHER_NODE))),
         call!(Nobody, NodeGatewayClient.refresh_key(refresh_key(OTHER_NODE))),
         call!(Nobody, NodeGatewayClient.register(register(OTHER_NODE))),
@@ -201,7 +207,7 @@ fn calls() -> Vec<Call> {
         call!(Operator, OperatorClient.list_migrations(ListMigrationsRequest {})),
         call!(Operator, OperatorClient.list_nodes(proto::operator::v1::ListNodesRequest {})),
         call!(Operator, OperatorClient.list_io(proto::operator::v1::ListIoRequest {})),
-        call!(Operator, OperatorClient.get_appliance(proto::operator::v1::GetApplianceRequest {})),
+        call!(Operator, OperatorClient.list_appliances(proto::operator::v1::ListAppliancesRequest {})),
         call!(Operator, OperatorClient.list_orphans(ListOrphansRequest {})),
         call!(Operator, OperatorClient.list_snapshots(ListSnapshotsRequest {})),
         call!(Operator, OperatorClient.list_hotplug_holds(ListHotplugHoldsRequest {})),

@@ -91,7 +91,7 @@ pub(crate) async fn start(world: Arc<World>, host: usize) -> Result<Arc<Replica>
     let observer = SimObserver::new(world.clone(), host);
     let orchestrator =
         world.has_recovery.then(|| Arc::new(SimOrchestrator { world: world.clone(), host }) as _);
-    let core = Core::alone(&CONFIG, raft.clone(), world.backend(host), observer.clone(), orchestrator);
+    let core = Core::alone(&CONFIG, raft.clone(), |_| world.backend(host), observer.clone(), orchestrator);
     let core = core.expect("the metrics are valid");
     // A simulated process is only ever killed.
     core.tasks(&CancellationToken::new()).into_iter().for_each(spawn);

@@ -38,15 +38,17 @@ impl World {
 
 async fn begin(backend: &Backend) -> Result<(), BackendError> {
     let mut ledger = State::default();
-    for command in
-        [Command::SetClusterVersion { version: CLUSTER_VERSION }, Command::SetApplianceCuts { enabled: true }]
-    {
+    for command in [
+        Command::SetClusterVersion { version: CLUSTER_VERSION },
+        Command::SetApplianceCuts { enabled: true, appliance: Default::default() },
+    ] {
         ledger.apply(Entry { at: ledger.clock(), command });
     }
     let member = Member {
         cluster: ClusterId::parse("second-cluster").expect("the ID is valid"),
         new_pool: PoolId::parse("pool-of-second-cluster").expect("the ID is valid"),
         term: TERM,
+        appliance: Default::default(),
     };
     member.establish(backend, &ledger).await?;
     backend.fencing.begin_term(TERM).await

@@ -49,7 +49,8 @@ impl World {
     /// Before that, the pool belongs to whichever cluster comes first.
     fn has_claimed_pool(&self) -> bool {
         let mut replicas = (0..self.hosts.len()).filter_map(|host| self.replica(host));
-        replicas.any(|replica| replica.read_local(|state| state.pool_id().is_some()))
+        replicas
+            .any(|replica| replica.read_local(|state| state.appliance(&Default::default()).pool.is_some()))
     }
 
     /// Copies the pool, and stops the server after `age_ms` to put the copy in its place. Returns whether it did.

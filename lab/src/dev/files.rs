@@ -393,7 +393,7 @@ mod tests {
             for controller in &layout.controllers {
                 let config = ControllerConfig::parse(&read(&layout, &controller.name)).unwrap();
                 assert_eq!(config.listen, controller.address());
-                backend::RouterOs::new(config.appliance).unwrap();
+                backend::RouterOs::new(config.appliance.unwrap()).unwrap();
             }
             for node in &layout.nodes {
                 let config: NodeConfig = toml::from_str(&read(&layout, &node.name)).unwrap();

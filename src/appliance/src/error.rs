@@ -1,5 +1,6 @@
 use std::io::{self, ErrorKind};
 
+use state_machine::ApplianceName;
 use thiserror::Error;
 
 /// Why an operation on an appliance failed. Callers branch on the variant; the text is for people.
@@ -69,6 +70,21 @@ impl From<io::Error> for BackendError {
 }
 
 impl BackendError {
+    /// The same error, with the appliance's name in its text.
+    pub fn of_appliance(mut self, name: &ApplianceName) -> Self {
+        match &mut self {
+            Self::Full { detail: text }
+            | Self::Unavailable { reason: text }
+            | Self::Foreign { reason: text }
+            | Self::Busy { message: text }
+            | Self::Unfinished { progress: text }
+            | Self::Conflict { reason: text }
+            | Self::Rejected { message: text } => *text = format!("appliances.{name}: {text}"),
+            Self::StaleTerm { .. } => {}
+        }
+        self
+    }
+
     pub fn full(detail: impl Into<String>) -> Self {
         Self::Full { detail: detail.into() }
     }

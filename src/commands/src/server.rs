@@ -1,5 +1,6 @@
 //! `rds-csi storage-server`: the commands on a Linux machine that stores the volumes.
 
+mod instance;
 mod logins;
 mod setup;
 
@@ -9,7 +10,7 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::{Args, Subcommand};
-use state_machine::{NodeId, VolumeId};
+use state_machine::{ApplianceName, NodeId, VolumeId};
 use storage_server::{Finding, Pool, Restored, ServerConfig, Verdict};
 use tokio::io::{join, stdin, stdout};
 
@@ -17,6 +18,7 @@ use crate::failure::Failure;
 use crate::output::print;
 use crate::settings;
 use crate::table::Table;
+use instance::Instance;
 
 /// How `setup` formats a pool (`mkfs.xfs -m`); the benchmark of the data path does the same. A reverse map, the default of newer
 /// tools, would be logged with each first write.
@@ -26,13 +28,15 @@ pub const XFS_FEATURES: &str = "reflink=1,rmapbt=0";
 pub const XFS_OPTION_WITH_CACHE: &str = "logbsize=256k";
 
 pub(crate) const SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
-const AUTHORIZED_KEYS: &str = "/var/lib/rds-csi/.ssh/authorized_keys";
 
 #[derive(Debug, Args)]
 pub struct ServerArguments {
     /// The server's settings file (TOML)
     #[arg(long, value_name = "FILE", default_value = SETTINGS, global = true)]
     config: PathBuf,
+    /// A further pool of this machine, with the settings /etc/rds-csi/pools/NAME.toml [default: the first pool]
+    #[arg(long, value_name = "NAME", value_parser = instance::parse_pool, conflicts_with = "config", global = true)]
+    pool: Option<ApplianceName>,
     #[command(subcommand)]
     command: Command,
 }
@@ -52,9 +56,9 @@ enum Action {
     Init,
     /// Check this machine, and name everything that is missing
     Check {
-        /// The file with the controllers' SSH key
-        #[arg(long, value_name = "FILE", default_value = AUTHORIZED_KEYS)]
-        authorized_keys: PathBuf,
+        /// The file with the controllers' SSH key [default: .ssh/authorized_keys of the pool's user]
+        #[arg(long, value_name = "FILE")]
+        authorized_keys: Option<PathBuf>,
     },
     /// Serve one controller on standard input and output; its SSH login runs this
     Serve,
@@ -88,11 +92,13 @@ enum Action {
 }
 
 pub async fn run(arguments: ServerArguments) -> Result<(), Failure> {
+    let instance = Instance(arguments.pool);
+    let path = if instance.0.is_some() { instance.settings() } else { arguments.config };
     match arguments.command {
-        Command::Setup(setup) => setup.run(&arguments.config).await,
+        Command::Setup(setup) => setup.run(&instance, &path).await,
         Command::Configured(action) => {
-            let config = read(&arguments.config).map_err(Failure::Usage)?;
-            Ok(action.run(config, arguments.config).await?)
+            let config = read(&path).map_err(Failure::Usage)?;
+            Ok(action.run(&instance, config, path).await?)
         }
     }
 }
@@ -108,7 +114,7 @@ fn parse(text: &str) -> Result<ServerConfig, Vec<String>> {
 }
 
 impl Action {
-    async fn run(self, config: ServerConfig, path: PathBuf) -> anyhow::Result<()> {
+    async fn run(self, instance: &Instance, config: ServerConfig, path: PathBuf) -> anyhow::Result<()> {
         ensure!(
             config.simulated_nvmet.is_some() || rustix::process::geteuid().is_root(),
             "only root can use the kernel's NVMe target; use sudo"
@@ -119,7 +125,8 @@ impl Action {
                 print(&format!("{} is a pool {when}\n", config.directory.display()))
             }
             Self::Check { authorized_keys } => {
-                report(storage_server::check(&config, &authorized_keys), print)
+                let keys = authorized_keys.unwrap_or_else(|| instance.authorized_keys());
+                report(storage_server::check(&config, &keys), print)
             }
             Self::Serve => {
                 let pool = Arc::new(Pool::open(config)?.following(move || read(&path)));
@@ -132,7 +139,7 @@ impl Action {
             Self::GuardSpace => Pool::open(config)?.guard_space(),
             Self::Restore { unconfirmed } => restore(&Pool::open(config)?, unconfirmed),
             Self::Stop => Ok(Pool::open(config)?.stop()?),
-            Self::EndLogins => print(&format!("ended {} logins\n", logins::end()?)),
+            Self::EndLogins => print(&format!("ended {} logins\n", logins::end(instance)?)),
             Self::CutAll { .. } => {
                 print(&format!("ended {} exports\n", Pool::open(config)?.cut_all_by_operator()?))
             }

@@ -23,6 +23,8 @@ const CONTROLLER_SAMPLE: &str = r#"
     tls = { ca = "/ca", cert = "/cert", key = "/key" }
     appliance = { address = "127.0.0.1", private_key_file = "/key" }
     volumes = { nvme_address = "127.0.0.1", volume_path = "/pool" }
+    appliances."*".login = { address = "127.0.0.1", private_key_file = "/key" }
+    appliances."*".volumes = { nvme_address = "127.0.0.1", volume_path = "/pool" }
     timing = {}
     topology = {}
     hotplug = {}

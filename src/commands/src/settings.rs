@@ -18,6 +18,9 @@ const PEM: &str = "-----BEGIN ";
 /// The key that selects the variant of a table.
 const VARIANT: &str = "kind";
 
+/// In a sample, the entry that stands for each one that the file has in that table.
+const ANY_NAME: &str = "*";
+
 /// Reads the settings file at `path`. `T` is the type of the file, `sample` valid settings of that type with
 /// every table, and `parse` reads and checks them. Each mistake starts with the file's name.
 pub fn read<T: DeserializeOwned, R>(
@@ -50,7 +53,13 @@ fn parse_all<T: DeserializeOwned, R>(
         Ok(file) => file,
         Err(error) => return Err(hints::for_syntax(text, &error).map_or(first, |hint| vec![hint])),
     };
-    let Ok(sample) = sample.parse::<Table>() else { return Err(first) };
+    let Ok(mut sample) = sample.parse::<Table>() else { return Err(first) };
+    for (name, table) in sample.iter_mut().filter_map(|(name, value)| Some((name, value.as_table_mut()?))) {
+        if let Some(entry) = table.remove(ANY_NAME) {
+            let given = file.get(name).and_then(Value::as_table).into_iter().flat_map(Table::keys);
+            table.extend(given.map(|key| (key.clone(), entry.clone())));
+        }
+    }
     let checker =
         Checker::<T> { sample, text, mistakes: Vec::new(), replaced: Vec::new(), form: PhantomData };
     if checker.read(file.clone()).is_ok() || checker.read(checker.sample.clone()).is_err() {

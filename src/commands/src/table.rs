@@ -8,6 +8,13 @@ pub struct Table {
     rows: Vec<Vec<String>>,
 }
 
+fn shown(cell: String) -> String {
+    match cell.as_str() {
+        "" => "-".to_owned(),
+        cell => text::printable(cell).replace('\n', " "),
+    }
+}
+
 impl Table {
     pub fn new<const N: usize>(headers: [&str; N]) -> Self {
         Self { rows: vec![headers.map(str::to_owned).to_vec()] }
@@ -20,11 +27,14 @@ impl Table {
 
     /// Adds a row. An empty cell is shown as `-`, and control characters are escaped.
     pub fn row<const N: usize>(&mut self, cells: [String; N]) {
-        let shown = |cell: String| match cell.as_str() {
-            "" => "-".to_owned(),
-            cell => text::printable(cell).replace('\n', " "),
-        };
         self.rows.push(cells.map(shown).to_vec());
+    }
+
+    /// `cells` has one for each row below the header.
+    pub fn insert_column(&mut self, position: usize, header: &str, cells: impl Iterator<Item = String>) {
+        for (row, cell) in self.rows.iter_mut().zip([header.to_owned()].into_iter().chain(cells)) {
+            row.insert(position.min(row.len()), shown(cell));
+        }
     }
 
     /// The table, or this sentence in place of headers without a row.

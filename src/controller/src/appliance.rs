@@ -1,15 +1,16 @@
-//! The appliance as the controller's services use it. The executor makes the changes that the ledger plans.
+//! An appliance as the controller's services use it. The executor makes the changes that the ledger plans.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use backend::{Backend, BackendError, ExportStatus};
 use replica::Replica;
-use state_machine::{AppliancePath, Command, Response, State, VolumeId};
+use state_machine::{Command, Response, State, VolumeId};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::Status;
 
-use crate::metrics::Metrics;
+use crate::appliances::{Appliance, roster};
 use crate::platform::{Platform, before};
 use crate::problems::problem_of;
 
@@ -23,17 +24,39 @@ const POOL_INTERVAL: Duration = Duration::from_secs(30);
 /// The executor's backend while this replica leads. Only that one has the fence numbers for changes.
 pub(crate) type LeaderBackend = watch::Receiver<Option<Backend>>;
 
+/// Fails unless the ledger has the appliance's pool, or all replicas have the appliance in their settings.
+async fn await_all_replicas<P: Platform>(
+    replica: &Replica<P>,
+    appliance: &Appliance,
+) -> Result<(), BackendError> {
+    let (mut applied, deadline) = (replica.watch_applied(), P::now() + RECORD_TIMEOUT);
+    loop {
+        let (status, name) = (replica.status(), &appliance.name);
+        let unlisted = replica.read_local(|ledger| {
+            let is_new = ledger.appliance(name).pool.is_none() && ledger.volumes().totals(name).count == 0;
+            roster::why_unlisted(&status, ledger, name).filter(|_| is_new)
+        });
+        let Some(reason) = unlisted else { return Ok(()) };
+        if !matches!(before::<P, _>(deadline, applied.changed()).await, Some(Ok(()))) {
+            return Err(BackendError::Conflict { reason });
+        }
+    }
+}
+
 /// Asks the appliance whether it cuts attachments, and records that in the ledger. This has to succeed before the ledger gets
 /// a volume of the appliance.
 pub(crate) async fn record_capabilities<P: Platform>(
     replica: &Replica<P>,
+    appliance: &Appliance,
     backend: &Backend,
 ) -> Result<(), BackendError> {
-    let enabled = backend.confirm_cuts().await?;
-    if replica.read_local(State::appliance_cuts) == enabled {
+    await_all_replicas(replica, appliance).await?;
+    let (enabled, name) = (backend.confirm_cuts().await?, &appliance.name);
+    if replica.read_local(|ledger| ledger.has_appliance(name) && ledger.appliance(name).has_cuts == enabled) {
         return Ok(());
     }
-    let (command, deadline) = (Command::SetApplianceCuts { enabled }, P::now() + RECORD_TIMEOUT);
+    let command = Command::SetApplianceCuts { enabled, appliance: name.clone() };
+    let deadline = P::now() + RECORD_TIMEOUT;
     let mut applied = replica.watch_applied();
     while replica.read_local(State::cluster_version) < command.since_version()
         && matches!(before::<P, _>(deadline, applied.changed()).await, Some(Ok(())))
@@ -70,11 +93,8 @@ pub(crate) async fn if_known<P: Platform, T>(
 }
 
 /// Keeps the metrics of a thin pool current while this replica leads.
-pub(crate) async fn measure_pool(
-    mut leader_backend: LeaderBackend,
-    directory: AppliancePath,
-    metrics: Metrics,
-) {
+pub(crate) async fn measure_pool(appliance: Arc<Appliance>) {
+    let (mut leader_backend, metrics) = (appliance.leader_backend.subscribe(), &appliance.metrics);
     loop {
         let backend = leader_backend.borrow_and_update().clone();
         let mut capacity = None;
@@ -82,9 +102,12 @@ pub(crate) async fn measure_pool(
             if !backend.is_thin {
                 return;
             }
-            let measured = backend.volumes.capacity(&directory).await;
-            metrics.appliance_reached(measured.is_ok());
-            capacity = measured.inspect_err(|error| tracing::warn!(%error, "cannot measure the pool")).ok();
+            let measured = backend.volumes.capacity(&appliance.defaults.volume_path).await;
+            metrics.reached(measured.is_ok());
+            let name = &appliance.name;
+            capacity = measured
+                .inspect_err(|error| tracing::warn!(appliance = %name, %error, "cannot measure the pool"))
+                .ok();
         }
         metrics.pool(capacity);
         tokio::select! {

@@ -1,5 +1,6 @@
 //! The controller's settings: one TOML file. All mistakes in it are reported together.
 
+mod appliances;
 mod hotplug;
 mod ledger_backups;
 mod limits;
@@ -10,14 +11,14 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use backend::ApplianceConfig;
-use csi::Topology;
-use csi::parse::{ClassDefaults, host_address};
+use backend::{ApplianceConfig, ApplianceKind};
+
 use replica::Timing;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use state_machine::{AppliancePath, HostAddress, Nqn};
+use state_machine::{ApplianceName, AppliancePath, HostAddress, Nqn};
 
+pub use appliances::NamedAppliance;
 pub use hotplug::HotplugConfig;
 pub use ledger_backups::LedgerBackupsConfig;
 pub use limits::LimitsConfig;
@@ -58,14 +59,18 @@ pub struct ControllerConfig {
     pub metrics_address: SocketAddr,
     /// Loopback address of the read-only status page. Without it, the page is off.
     pub status_page_address: Option<SocketAddr>,
-    /// The storage appliance.
-    pub appliance: ApplianceConfig,
-    /// Defaults for parameters that a StorageClass does not set.
-    pub volumes: VolumeDefaults,
+    /// The login of the appliance `default`. It is required unless there are `appliances`.
+    pub appliance: Option<ApplianceConfig>,
+    /// That appliance's defaults for parameters that a StorageClass does not set. It is required with `appliance`.
+    pub volumes: Option<VolumeDefaults>,
+    /// Further appliances, by name.
+    #[serde(default)]
+    #[schemars(with = "BTreeMap<String, NamedAppliance>")]
+    pub appliances: BTreeMap<ApplianceName, NamedAppliance>,
     /// Raft's timers.
     #[serde(default)]
     pub timing: RaftTiming,
-    /// Topology segments of the nodes that can reach the appliance. Empty: all nodes can.
+    /// Topology segments of the nodes that can reach the appliance `default`. Empty: all nodes can.
     #[serde(default)]
     pub topology: BTreeMap<String, String>,
     /// Require proof of disconnection before an attachment is removed. `false` trusts Kubernetes.
@@ -120,7 +125,7 @@ pub struct OrphansConfig {
     pub interval_seconds: u32,
     /// How long the leader must have found an orphan in every check before it is removed, in seconds.
     pub grace_seconds: u32,
-    /// Directories on the appliance that only this installation uses.
+    /// Directories on the appliance `default` that only this installation uses.
     #[schemars(with = "Vec<String>")]
     pub exclusive_volume_paths: Vec<AppliancePath>,
     /// Most orphans that are removed after one check.
@@ -331,13 +336,18 @@ impl ControllerConfig {
         Duration::from_secs(u64::from(self.call_timeout_seconds))
     }
 
-    pub(crate) fn class_defaults(&self) -> ClassDefaults {
-        ClassDefaults {
-            volume_path: self.volumes.volume_path.clone(),
-            nvme_address: self.volumes.nvme_address.clone(),
-            nvme_port: self.volumes.nvme_port,
-            allowed_nvme_addresses: self.volumes.allowed_nvme_addresses.clone(),
-        }
+    /// Linux if there is such a server.
+    fn best_kind(&self) -> ApplianceKind {
+        let mut kinds = self.all_appliances().into_values().map(|one| one.login.kind);
+        kinds.find(|kind| *kind == ApplianceKind::Linux).unwrap_or_default()
+    }
+
+    /// The same for all appliances.
+    pub(crate) fn nqn_prefix(&self) -> Nqn {
+        self.all_appliances()
+            .into_values()
+            .next()
+            .map_or_else(default_nqn_prefix, |one| one.volumes.nqn_prefix)
     }
 
     pub(crate) fn reboot_silence(&self) -> Duration {
@@ -391,31 +401,12 @@ impl ControllerConfig {
                 found.push(format!("{name}: {}: {error}", path.display()));
             }
         }
-        let allowed = self.volumes.allowed_nvme_addresses.iter();
-        let allowed = allowed.map(|address| ("volumes.allowed_nvme_addresses", address, "volumes.nvme_port"));
-        for (name, address, port) in [
-            ("appliance.address", &self.appliance.address, "appliance.port"),
-            ("volumes.nvme_address", &self.volumes.nvme_address, "volumes.nvme_port"),
-        ]
-        .into_iter()
-        .chain(allowed)
-        {
-            // The type accepts more than valid addresses, because it also has to read old ledgers.
-            if let Err(mistake) = host_address(address.as_str(), port) {
-                found.push(format!("{name}: {mistake}"));
-            }
-        }
-        if let Err(errors) = self.appliance.check() {
-            found.extend(errors.0.into_iter().map(|error| format!("appliance.{error}")));
-        }
-        if let Err(mistakes) = Topology::parse(&self.topology) {
-            found.extend(mistakes.into_iter().map(|mistake| format!("topology: {mistake}")));
-        }
+        found.extend(self.mistakes_of_appliances());
         found.extend(self.kubernetes.mistakes());
         found.extend(self.orphans.mistakes());
         found.extend(self.ledger_backups.mistakes());
         if let Some(recovery) = &self.recovery {
-            found.extend(recovery.mistakes(self.appliance.kind, self.kubernetes.enabled));
+            found.extend(recovery.mistakes(self.best_kind(), self.kubernetes.enabled));
         }
         if let Some(hotplug) = &self.hotplug {
             found.extend(hotplug.mistakes(self.kubernetes.enabled, &[self.listen, self.metrics_address]));
@@ -440,9 +431,7 @@ impl ControllerConfig {
             found
                 .push("status_page_address: must be a loopback address, as the page has no login".to_owned());
         }
-        if self.volumes.nvme_port == 0 {
-            found.push("volumes.nvme_port: must not be 0".to_owned());
-        }
+
         found
     }
 }

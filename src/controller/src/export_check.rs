@@ -3,15 +3,15 @@
 //! This is only a shortcut. Without a quick answer, or with another one than expected, the leader confirms or repairs the
 //! export after the publish is recorded, and reports what is wrong.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backend::BackendError;
 use replica::Replica;
 use state_machine::{Generation, State, VolumeId};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 
-use crate::executor::StepRunner;
-use crate::metrics::Metrics;
+use crate::appliances::Appliance;
 use crate::platform::{Platform, before};
 
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -20,27 +20,19 @@ const FENCE_INTERVAL: Duration = Duration::from_secs(30);
 /// Pause after a read that fails or shows no fence of this cluster; it doubles up to the interval.
 const FIRST_RETRY: Duration = Duration::from_millis(250);
 
-#[derive(Clone)]
 pub(crate) struct ExportCheck<P: Platform> {
-    replica: Replica<P>,
-    runner: StepRunner,
-    metrics: Metrics,
-    /// The highest term on the appliance; `None` while it is not known to answer.
-    fence: watch::Sender<Option<u64>>,
+    pub(crate) replica: Replica<P>,
+    pub(crate) appliance: Arc<Appliance>,
 }
 
 impl<P: Platform> ExportCheck<P> {
-    pub(crate) fn new(replica: Replica<P>, runner: StepRunner, metrics: Metrics) -> Self {
-        Self { replica, runner, metrics, fence: watch::Sender::new(None) }
-    }
-
     /// Never returns. This also keeps a follower logged in, so that it can start at once when it becomes the leader.
     pub(crate) async fn watch_fence(self) {
         let mut retry = FIRST_RETRY;
         loop {
-            let fence = self.runner.backend.fencing.highest_term().await;
-            self.metrics.appliance_reached(!matches!(fence, Err(BackendError::Unavailable { .. })));
-            self.fence.send_replace(fence.ok());
+            let fence = self.appliance.backend().fencing.highest_term().await;
+            self.appliance.metrics.reached(!matches!(fence, Err(BackendError::Unavailable { .. })));
+            self.appliance.fence.send_replace(fence.ok());
             if self.owns_fence() {
                 retry = FIRST_RETRY;
                 P::sleep(FENCE_INTERVAL).await;
@@ -54,25 +46,28 @@ impl<P: Platform> ExportCheck<P> {
     /// With a lower fence, the cluster from before a restore can still write; with a higher one, another cluster has taken over.
     fn owns_fence(&self) -> bool {
         let (epoch, term) = (self.replica.read_local(State::epoch), self.replica.term());
-        self.fence.borrow().is_some_and(|fence| epoch < fence && fence - epoch <= term)
+        self.appliance.fence.borrow().is_some_and(|fence| epoch < fence && fence - epoch <= term)
     }
 
     /// The generation of the volume whose export was seen during this call.
     pub(crate) async fn exported(&self, id: &VolumeId, deadline: Instant) -> Option<Generation> {
         // With lists of hosts, each attachment changes the export, which only the leader can do.
-        if self.runner.backend.restricts_hosts() || !self.owns_fence() {
+        if self.appliance.backend().restricts_hosts() || !self.owns_fence() {
             return None;
         }
-        let (generation, disk) = self.replica.read_local(|state| self.runner.disk_to_check(state, id))?;
+        let (generation, disk) = self.replica.read_local(|state| {
+            state.volume(id).filter(|volume| volume.appliance == self.appliance.name)?;
+            self.appliance.reader.disk_to_check(state, id)
+        })?;
         let limit = CHECK_TIMEOUT.min(P::until(deadline) / 2);
         // The query runs to its end: other callers share it, and it counts against the limit of SSH sessions.
-        let runner = self.runner.clone();
+        let runner = self.appliance.reader.clone();
         let (sender, answer) = oneshot::channel();
         P::spawn(async move { drop(sender.send(runner.is_exported(&disk).await)) });
         match before::<P, _>(P::now() + limit, answer).await {
             Some(Ok(Err(BackendError::Unavailable { .. })) | Err(_)) | None => {
                 // Later publishes do not wait for an appliance that is slow or down.
-                self.fence.send_replace(None);
+                self.appliance.fence.send_replace(None);
                 None
             }
             Some(Ok(answer)) => (answer == Ok(true)).then_some(generation),

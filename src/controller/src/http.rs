@@ -2,7 +2,7 @@
 //!
 //! Liveness does not depend on the quorum, the appliance or the API server, because a restart would not
 //! repair them. Readiness requires a leader with a quorum, because the replica cannot serve requests without
-//! one.
+//! one. It also requires each appliance that has volumes, which stops the rollout of settings that lack one.
 
 use std::path::{Path, PathBuf};
 
@@ -17,6 +17,7 @@ use state_machine::{MigrationOutcome, MigrationPhase, State as Ledger};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+use crate::appliances::{Appliances, roster};
 use crate::metrics::{Gauges, Metrics};
 use crate::operator::not_ready_reason;
 
@@ -25,6 +26,7 @@ pub(crate) struct Http {
     pub(crate) replica: Replica,
     pub(crate) metrics: Metrics,
     pub(crate) data_dir: PathBuf,
+    pub(crate) appliances: Appliances,
     /// `None`: the hotplug webhook is off.
     pub(crate) webhook: Option<Webhook>,
 }
@@ -43,6 +45,11 @@ impl Http {
 
 async fn ready(State(http): State<Http>) -> (StatusCode, String) {
     let status = http.replica.status();
+    if let Some(name) =
+        http.replica.read_local(|ledger| roster::missing(&http.appliances, ledger).next().cloned())
+    {
+        return (StatusCode::SERVICE_UNAVAILABLE, roster::describe_missing(&name) + "\n");
+    }
     match status.leader {
         Some(leader) if status.quorum_ok => {
             (StatusCode::OK, format!("ready; replica {leader} leads in term {}\n", status.term))
@@ -81,6 +88,18 @@ async fn metrics(State(http): State<Http>) -> Response {
             .filter_map(|hold| hold.since.elapsed().ok())
             .max()
             .unwrap_or_default(),
+        findings: http.replica.read_local(|ledger| {
+            let of_settings = roster::mistakes(&http.appliances, &status, ledger).into_iter();
+            let of_pools = ledger.appliances().flat_map(|(name, one)| {
+                one.findings
+                    .iter()
+                    .map(|(topic, found)| (name.clone(), [topic.kind(), found.severity.name()]))
+            });
+            of_settings
+                .map(|(name, found)| (name, [roster::SETTINGS, found.severity.name()]))
+                .chain(of_pools)
+                .collect()
+        }),
         ..http.replica.read_local(ledger_gauges)
     };
     match http.metrics.text(&gauges) {
@@ -104,7 +123,7 @@ fn ledger_gauges(ledger: &Ledger) -> Gauges {
     Gauges {
         volumes: ledger.volumes().len(),
         attachments: ledger.volumes().attachment_count(),
-        findings: ledger.findings().map(|(topic, found)| [topic.kind(), found.severity.name()]).collect(),
+
         migrations: migrations.clone().count(),
         overdue_migrations: migrations.filter(|migration| migration.phase != MigrationPhase::Active).count(),
         migrations_ended: [MigrationOutcome::Success, MigrationOutcome::Failed, MigrationOutcome::Timeout]

@@ -5,6 +5,7 @@
 //! events. At shutdown, [`run`] transfers leadership before it stops serving. A fatal storage error ends the process.
 
 mod appliance;
+mod appliances;
 mod comparison;
 mod config;
 mod core;
@@ -40,8 +41,8 @@ mod view;
 
 pub use crate::core::Core;
 pub use config::{
-    ControllerConfig, HotplugConfig, KubernetesConfig, LedgerBackupsConfig, LimitsConfig, OrphansConfig,
-    Peer, RecoveryConfig, RecoveryMode, Tls, VolumeDefaults,
+    ControllerConfig, HotplugConfig, KubernetesConfig, LedgerBackupsConfig, LimitsConfig, NamedAppliance,
+    OrphansConfig, Peer, RecoveryConfig, RecoveryMode, Tls, VolumeDefaults,
 };
 pub use hand_over::hand_over;
 pub use node_callers::AdmittedNode;

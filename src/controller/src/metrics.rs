@@ -3,18 +3,20 @@
 //! Each replica has its own counters. Gauges of the ledger are computed at each scrape and exported only by
 //! the leader, so that a sum over the replicas counts everything once.
 
+mod appliance;
 mod hotplug;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use backend::Capacity;
 use prometheus::{
-    Encoder, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
-    IntGaugeVec, Opts, Registry, TextEncoder,
+    Encoder, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
+    Registry, TextEncoder,
 };
-use state_machine::MigrationOutcome;
+use state_machine::{ApplianceName, HostAddress, MigrationOutcome};
 
+pub(crate) use appliance::ApplianceMetrics;
+use appliance::Families;
 pub(crate) use hotplug::HotplugMetrics;
 
 const DURATION_BUCKETS_SECONDS: [f64; 12] =
@@ -37,13 +39,8 @@ pub(crate) struct Metrics {
     conflicts: IntCounter,
     duplicate_nodes: IntCounter,
     attachment_seconds: HistogramVec,
-    appliance: GaugeVec,
-    appliance_connects: IntCounterVec,
-    appliance_connect_seconds: Histogram,
-    pool: IntGaugeVec,
-    findings: IntGaugeVec,
+    appliances: Arc<Families>,
     storage: IntGauge,
-    appliance_address: String,
     ledger: IntGaugeVec,
     active_migrations: IntGauge,
     overdue_migrations: IntGauge,
@@ -56,11 +53,8 @@ pub(crate) struct Metrics {
     sessions_active: IntGauge,
     session_reports: IntCounter,
     session_cuts: IntCounterVec,
-    ledger_backups: IntCounterVec,
-    orphans: IntGaugeVec,
     dead_nodes: IntGaugeVec,
     recovery_blocked: IntGaugeVec,
-    orphans_cleaned: IntCounter,
     pub(crate) hotplug: HotplugMetrics,
     certificates: IntGaugeVec,
 }
@@ -78,8 +72,8 @@ pub(crate) struct Gauges {
     pub(crate) attachments: usize,
     pub(crate) migrations: usize,
     pub(crate) overdue_migrations: usize,
-    /// The kind and the severity of each finding about the appliance.
-    pub(crate) findings: Vec<[&'static str; 2]>,
+    /// The appliance, the kind and the severity of each finding.
+    pub(crate) findings: Vec<(ApplianceName, [&'static str; 2])>,
     /// Attachment pods whose deletion is denied.
     pub(crate) hotplug_held: usize,
     /// The age of the oldest of these holds.
@@ -90,8 +84,8 @@ pub(crate) struct Gauges {
 }
 
 impl Metrics {
-    /// Registers all metrics. `appliance_address` is the label of the connection state.
-    pub(crate) fn new(appliance_address: &str) -> Result<Self, prometheus::Error> {
+    /// Registers all metrics. `has_names` gives those of an appliance its name as a label.
+    pub(crate) fn new(has_names: bool) -> Result<Self, prometheus::Error> {
         let metrics = Self {
             registry: Registry::new(),
             scrape: Arc::default(),
@@ -111,35 +105,7 @@ impl Metrics {
                 "rds_csi_attachment_operation_duration_seconds",
                 "Duration of publishes and unpublishes.",
             )?,
-            appliance: GaugeVec::new(
-                Opts::new(
-                    "rds_csi_rds_connection_state",
-                    "1 if the appliance responded to the last command, else 0.",
-                ),
-                &["address"],
-            )?,
-            appliance_address: appliance_address.to_owned(),
-            appliance_connects: counters(
-                "rds_csi_rds_reconnect_total",
-                "Attempts to connect to the appliance over SSH, including the first one.",
-                &["status"],
-            )?,
-            appliance_connect_seconds: Histogram::with_opts(
-                HistogramOpts::new("rds_csi_rds_reconnect_duration_seconds", "Duration of these attempts.")
-                    .buckets(DURATION_BUCKETS_SECONDS.to_vec()),
-            )?,
-            pool: gauges(
-                "rds_csi_pool_bytes",
-                "Space of a pool with thin volumes; on the leader only.",
-                "kind",
-            )?,
-            findings: IntGaugeVec::new(
-                Opts::new(
-                    "rds_csi_appliance_findings",
-                    "Problems on the appliance that the leader cannot repair; on the leader only.",
-                ),
-                &["kind", "severity"],
-            )?,
+            appliances: Arc::new(Families::new(has_names)?),
             storage: IntGauge::new(
                 "rds_csi_storage_bytes",
                 "Disk space used by Raft's log, vote and snapshots on this replica.",
@@ -193,20 +159,6 @@ impl Metrics {
                 "Disconnects: ordered from a node, held as the volume is in use, proven by a report, or unanswered.",
                 &["status"],
             )?,
-            ledger_backups: counters(
-                "rds_csi_ledger_backups_total",
-                "Attempts of this leader to store a backup of the ledger on the appliance.",
-                &["status"],
-            )?,
-            orphans: gauges(
-                "rds_csi_orphans",
-                "Orphaned volumes, files and snapshots on the appliance at the last check; on the leader only.",
-                "verdict",
-            )?,
-            orphans_cleaned: IntCounter::new(
-                "rds_csi_orphans_cleaned_total",
-                "Orphaned volumes and files on the appliance that this leader removed.",
-            )?,
             dead_nodes: gauges(
                 "rds_csi_dead_nodes",
                 "Silent nodes, by the state of their recovery; on the leader only.",
@@ -236,9 +188,7 @@ impl Metrics {
         self.registry.register(Box::new(self.conflicts.clone()))?;
         self.registry.register(Box::new(self.duplicate_nodes.clone()))?;
         self.registry.register(Box::new(self.attachment_seconds.clone()))?;
-        self.registry.register(Box::new(self.appliance.clone()))?;
-        self.registry.register(Box::new(self.appliance_connects.clone()))?;
-        self.registry.register(Box::new(self.appliance_connect_seconds.clone()))?;
+
         self.registry.register(Box::new(self.storage.clone()))?;
         self.registry.register(Box::new(self.ledger.clone()))?;
         self.registry.register(Box::new(self.active_migrations.clone()))?;
@@ -252,15 +202,17 @@ impl Metrics {
         self.registry.register(Box::new(self.sessions_active.clone()))?;
         self.registry.register(Box::new(self.session_reports.clone()))?;
         self.registry.register(Box::new(self.session_cuts.clone()))?;
-        self.registry.register(Box::new(self.ledger_backups.clone()))?;
-        self.registry.register(Box::new(self.orphans.clone()))?;
-        self.registry.register(Box::new(self.orphans_cleaned.clone()))?;
+
         self.registry.register(Box::new(self.certificates.clone()))?;
-        self.registry.register(Box::new(self.pool.clone()))?;
-        self.registry.register(Box::new(self.findings.clone()))?;
+
         self.registry.register(Box::new(self.dead_nodes.clone()))?;
         self.registry.register(Box::new(self.recovery_blocked.clone()))?;
+        self.appliances.register(&self.registry)?;
         self.hotplug.register(&self.registry)
+    }
+
+    pub(crate) fn of_appliance(&self, name: &ApplianceName, address: &HostAddress) -> ApplianceMetrics {
+        ApplianceMetrics::new(self.appliances.clone(), name.clone(), address.clone())
     }
 
     pub(crate) fn operation(&self, operation: &str, took: Duration, ok: bool) {
@@ -319,39 +271,6 @@ impl Metrics {
         was_blocked
     }
 
-    pub(crate) fn appliance_connect(&self, ok: bool, took: Duration) {
-        self.appliance_connects.with_label_values(&[status(ok)]).inc();
-        self.appliance_connect_seconds.observe(took.as_secs_f64());
-    }
-
-    pub(crate) fn appliance_reached(&self, reached: bool) {
-        self.appliance.with_label_values(&[&self.appliance_address]).set(f64::from(u8::from(reached)));
-    }
-
-    /// Whether the last attempt to reach the appliance failed. Does not create the gauge, whose 0 raises an alert.
-    pub(crate) fn is_appliance_unreached(&self) -> bool {
-        let families = prometheus::core::Collector::collect(&self.appliance);
-        families
-            .iter()
-            .flat_map(|family| family.get_metric())
-            .any(|metric| metric.get_gauge().get_value() == 0.0)
-    }
-
-    /// `None`: this replica does not know the pool's space.
-    pub(crate) fn pool(&self, capacity: Option<Capacity>) {
-        let Some(Capacity { total_bytes, free_bytes, writable_bytes, snapshot_bytes }) = capacity else {
-            return self.pool.reset();
-        };
-        for (kind, bytes) in [
-            ("total", total_bytes),
-            ("free", free_bytes),
-            ("writable", writable_bytes),
-            ("snapshots", snapshot_bytes),
-        ] {
-            self.pool.with_label_values(&[kind]).set(i64::try_from(bytes).unwrap_or(i64::MAX));
-        }
-    }
-
     pub(crate) fn sessions_active(&self, count: usize) {
         self.sessions_active.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
@@ -363,24 +282,6 @@ impl Metrics {
     /// `status` is `ordered`, `held`, `proven` or `unanswered`.
     pub(crate) fn session_cut(&self, status: &str) {
         self.session_cuts.with_label_values(&[status]).inc();
-    }
-
-    pub(crate) fn ledger_backup(&self, ok: bool) {
-        self.ledger_backups.with_label_values(&[status(ok)]).inc();
-    }
-
-    /// `None`: this replica does not look for orphans.
-    pub(crate) fn orphans(&self, kept_and_removable: Option<(usize, usize)>) {
-        self.orphans.reset();
-        if let Some((kept, removable)) = kept_and_removable {
-            for (verdict, count) in [("kept", kept), ("removable", removable)] {
-                self.orphans.with_label_values(&[verdict]).set(i64::try_from(count).unwrap_or(i64::MAX));
-            }
-        }
-    }
-
-    pub(crate) fn orphan_cleaned(&self) {
-        self.orphans_cleaned.inc();
     }
 
     /// All metrics in Prometheus' text format.
@@ -400,13 +301,15 @@ impl Metrics {
         }
         self.storage.set(i64::try_from(now.storage_bytes).unwrap_or(i64::MAX));
         self.ledger.reset();
-        self.findings.reset();
+        self.appliances.findings.reset();
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         if now.is_leader {
             self.ledger.with_label_values(&["volumes"]).set(gauge(now.volumes));
             self.ledger.with_label_values(&["snapshots"]).set(gauge(now.snapshots));
             self.ledger.with_label_values(&["attachments"]).set(gauge(now.attachments));
-            now.findings.iter().for_each(|labels| self.findings.with_label_values(labels).inc());
+            for (name, labels) in &now.findings {
+                self.appliances.findings.with_label_values(&self.appliances.labels(name, labels)).inc();
+            }
         }
         self.active_migrations.set(if now.is_leader { gauge(now.migrations) } else { 0 });
         self.overdue_migrations.set(if now.is_leader { gauge(now.overdue_migrations) } else { 0 });
@@ -446,7 +349,7 @@ mod tests {
 
     #[test]
     fn only_the_leader_exports_the_ledgers_gauges() {
-        let metrics = Metrics::new("127.0.0.1").unwrap();
+        let metrics = Metrics::new(false).unwrap();
         let text = |is_leader| {
             let gauges = Gauges { is_leader, volumes: 3, migrations: 1, ..Gauges::default() };
             String::from_utf8(metrics.text(&gauges).unwrap()).unwrap()
@@ -459,10 +362,12 @@ mod tests {
 
     #[test]
     fn metrics_keep_the_go_drivers_names() {
-        let metrics = Metrics::new("127.0.0.1").unwrap();
+        let metrics = Metrics::new(false).unwrap();
         metrics.operation("create_volume", Duration::from_millis(3), true);
         metrics.attach(Duration::from_millis(3), false, true);
-        metrics.appliance_reached(true);
+        metrics
+            .of_appliance(&ApplianceName::default(), &HostAddress::parse("127.0.0.1").unwrap())
+            .reached(true);
         let ended = [MigrationOutcome::Success, MigrationOutcome::Failed, MigrationOutcome::Timeout];
         let gauges = Gauges {
             is_leader: true,

@@ -14,17 +14,18 @@ use proto::node::v1;
 use proto::node::v1::node_gateway_server::NodeGateway;
 use replica::Replica;
 use state_machine::{
-    AttachmentPhase, BootId, Command, Generation, HostKey, IdError, NodeId, NodeMoment, Nqn, Refusal, State,
-    VolumeId,
+    ApplianceName, AttachmentPhase, BootId, Command, Generation, HostKey, IdError, NodeId, NodeMoment, Nqn,
+    Refusal, State, VolumeId,
 };
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::appliance;
+use crate::appliances::{Appliance, Appliances, roster};
 use crate::deadline;
 use crate::metrics::Metrics;
 use crate::node_callers::{AdmittedNode, NodeCallers, check_own_node};
-use crate::node_keys::NodeKeys;
-use crate::platform::{Observe, Platform};
+
+use crate::platform::{Observe, Platform, before};
 use crate::service::refusal_beside_holder;
 use crate::sessions::{LeaderQueries, SessionStream};
 
@@ -36,7 +37,9 @@ pub struct Gateway<P: Platform> {
     pub(crate) replica: Replica<P>,
     pub(crate) leader: LeaderQueries<P>,
     pub(crate) callers: NodeCallers,
-    pub(crate) keys: NodeKeys,
+    pub(crate) appliances: Appliances,
+    /// `None`: Kubernetes is not watched.
+    pub(crate) kubernetes: Option<observer::Client>,
     pub(crate) events: Events,
     pub(crate) observer: P::Observer,
     pub(crate) metrics: Metrics,
@@ -93,12 +96,37 @@ impl<P: Platform> Gateway<P> {
         }
     }
 
+    /// Another replica may have it, so the node is told to try again.
+    fn appliance(&self, name: &ApplianceName) -> Result<&Appliance, Status> {
+        let found =
+            self.appliances.get(name).ok_or_else(|| Status::unavailable(roster::describe_missing(name)))?;
+        Ok(found)
+    }
+
+    /// The volume's appliance, if it has an export and a key for each node.
+    async fn server_of(&self, volume: &VolumeId, deadline: Instant) -> Result<Option<ApplianceName>, Status> {
+        let find = |state: &State| {
+            let name = || state.volume(volume).map(|known| known.appliance.clone()).unwrap_or_default();
+            state.is_freed_by_cuts(volume).then(name)
+        };
+        if self.appliances.only_default().is_some() {
+            return Ok(self.replica.read_local(find));
+        }
+        self.replica.read(deadline, find).await.map_err(|error| status::no_quorum(&error.to_string()))
+    }
+
     /// The node as the appliance knows it. A second machine with the node's name is refused.
-    async fn host(&self, node: &NodeId, boot: &str, deadline: Instant) -> Result<Host, Status> {
+    async fn host(
+        &self,
+        node: &NodeId,
+        boot: &str,
+        on: &ApplianceName,
+        deadline: Instant,
+    ) -> Result<Host, Status> {
         let known = self.replica.read(deadline, |state| state.nodes().get(node).cloned()).await;
         match known.map_err(|error| status::no_quorum(&error.to_string()))? {
             Some(known) if known.boot.as_str() == boot => {
-                Ok(Host { node: node.clone(), nqn: known.host_nqn })
+                Ok(Host { node: node.clone(), nqn: known.host_nqn.as_host_on(on) })
             }
             Some(_) | None => Err(status::of_refusal(&Refusal::StaleReport { node: node.clone() })),
         }
@@ -209,16 +237,39 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         let term = self.replica.term();
         let generation = generation.0;
         tracing::info!(%volume, %node, generation, term, stands, reason, "node requested to connect");
-        let mut key = None;
-        if stands && self.replica.read_local(State::appliance_cuts) {
-            let host = self.host(&node, &message.boot_id, deadline).await?;
-            key = self.keys.for_connect(&host, message.can_authenticate).await?;
+        let mut reply = v1::PermitConnectReply { stands, reason, ..Default::default() };
+        if stands && let Some(name) = self.server_of(&volume, deadline).await? {
+            if !name.is_default() && !message.knows_appliances {
+                let reason =
+                    format!("this node plugin is too old for volumes on the appliance {name}; upgrade it");
+                return Ok(Response::new(v1::PermitConnectReply { reason, ..Default::default() }));
+            }
+            let host = self.host(&node, &message.boot_id, &name, deadline).await?;
+            let key = self.appliance(&name)?.key_for_connect(&host, message.can_authenticate).await?;
+            reply.key = key.map(|key| key.secret().to_owned());
+            reply.appliance = if name.is_default() { String::new() } else { name.to_string() };
         }
-        Ok(Response::new(v1::PermitConnectReply {
-            stands,
-            reason,
-            key: key.map(|key| key.secret().to_owned()),
-        }))
+        Ok(Response::new(reply))
+    }
+
+    async fn get_labels(
+        &self,
+        request: Request<v1::GetLabelsRequest>,
+    ) -> Result<Response<v1::GetLabelsReply>, Status> {
+        let message = request.get_ref();
+        let node = own_node(&request, &message.node_id)?;
+        let client = self.kubernetes.as_ref().ok_or_else(|| {
+            Status::failed_precondition(
+                "a node's topology_keys need the controllers' setting kubernetes.enabled",
+            )
+        })?;
+        let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
+        let read = before::<P, _>(deadline, observer::node_labels(client, &node)).await;
+        let mut labels = read
+            .unwrap_or_else(|| Err("no answer in time".to_owned()))
+            .map_err(|why| Status::unavailable(format!("cannot read the labels of node {node}: {why}")))?;
+        labels.retain(|key, _| message.keys.contains(key));
+        Ok(Response::new(v1::GetLabelsReply { labels }))
     }
 
     async fn refresh_key(
@@ -227,12 +278,15 @@ impl<P: Platform> NodeGateway for Gateway<P> {
     ) -> Result<Response<v1::RefreshKeyReply>, Status> {
         let message = request.get_ref();
         let node = own_node(&request, &message.node_id)?;
-        let host =
-            self.host(&node, &message.boot_id, deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT)).await?;
+        let name = Some(message.appliance.as_str()).filter(|name| !name.is_empty());
+        let name = field("appliance", name.map(ApplianceName::parse).transpose())?.unwrap_or_default();
+        let appliance = self.appliance(&name)?;
+        let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
+        let host = self.host(&node, &message.boot_id, &name, deadline).await?;
         if let Some(old) = &message.replaces {
-            self.keys.change(&host, &KeyChange::Renew(field("replaces", HostKey::parse(old))?)).await?;
+            appliance.change_key(&host, &KeyChange::Renew(field("replaces", HostKey::parse(old))?)).await?;
         }
-        let issued = self.keys.present(&host).await?;
+        let issued = appliance.present_key(&host).await?;
         let reply = issued.map(|issued| v1::RefreshKeyReply {
             key: Some(issued.key.secret().to_owned()),
             is_due: issued.is_due,
@@ -249,20 +303,22 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         let node = own_node(&request, &message.node_id)?;
         let volume = field("volume_id", VolumeId::parse(&message.volume_id))?;
         let generation = Generation(message.generation);
-        let may_be_cut = |state: &State| {
-            state.volume(&volume).is_some_and(|known| {
-                known.attachments.get(&node).is_none_or(|held| held.generation != generation)
-            })
+        let if_may_be_cut = |state: &State| {
+            let known = state.volume(&volume)?;
+            let is_gone = known.attachments.get(&node).is_none_or(|held| held.generation != generation);
+            is_gone.then(|| known.appliance.clone())
         };
-        let may_be_cut =
-            self.replica.read(deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT), may_be_cut).await;
-        let is_cut = may_be_cut.map_err(|error| status::no_quorum(&error.to_string()))? && {
-            let exports = appliance::read_exports(&self.keys.backend, Some(&volume))
-                .await
-                .map_err(|error| appliance::status_of(&error))?;
-            exports.iter().all(|export| export.generation != generation)
+        let found =
+            self.replica.read(deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT), if_may_be_cut).await;
+        let Some(name) = found.map_err(|error| status::no_quorum(&error.to_string()))? else {
+            return Ok(Response::new(v1::CheckExportReply { is_cut: false }));
         };
-        Ok(Response::new(v1::CheckExportReply { is_cut }))
+        let appliance = self.appliance(&name)?;
+        let exports = appliance::read_exports(appliance.backend(), Some(&volume)).await;
+        let exports = exports.map_err(|error| appliance.status_of(error))?;
+        Ok(Response::new(v1::CheckExportReply {
+            is_cut: exports.iter().all(|export| export.generation != generation),
+        }))
     }
 
     async fn report_disconnected(
@@ -427,6 +483,7 @@ mod tests {
                 required: ByteSize::at_least(1 << 30).unwrap(),
                 limit_bytes: None,
                 parameters: parsed.parameters,
+                appliance: Default::default(),
             };
             let LedgerResponse::Pending { generation } = apply(&mut state, create) else {
                 panic!("not created")

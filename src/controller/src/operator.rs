@@ -13,11 +13,10 @@ use observer::Webhook;
 use proto::operator::v1;
 use proto::operator::v1::operator_server::Operator;
 use replica::{MemberStatus, MembershipError, PeerAddress, Replica, ReplicaRole, ReplicaStatus, Role};
-use state_machine::{IdError, LedgerTime, NodeId, State, VolumeId};
+use state_machine::{ApplianceName, IdError, LedgerTime, NodeId, State, VolumeId};
 use storage::TypeConfig;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::appliance;
 use crate::dead_nodes::DeadNodes;
 use crate::operator_messages::{add_exports, all_migrations, findings, history, usage_text, volume_message};
 use crate::orphans::Orphans;
@@ -48,14 +47,6 @@ impl OperatorService {
         answer.map_err(|error| status::no_quorum(&error.to_string()))
     }
 
-    async fn add_exports(&self, volumes: &mut [v1::Volume], only: Option<&VolumeId>) {
-        let are_attached = volumes.iter().any(|volume| !volume.attachments.is_empty());
-        if are_attached && self.replica.read_local(State::appliance_cuts) {
-            let exports = appliance::exports::<TypeConfig>(&self.recovery.backend, only).await;
-            add_exports(volumes, exports.as_deref());
-        }
-    }
-
     /// After this error, `ctl` asks the next replica.
     fn require_sessions(&self) -> Result<(), Status> {
         self.view
@@ -65,11 +56,22 @@ impl OperatorService {
     }
 
     /// Adds what Kubernetes and the appliance know of the volumes.
-    async fn complete(&self, volumes: &mut [v1::Volume], only: Option<&VolumeId>, with_space: bool) {
+    async fn complete(
+        &self,
+        ledger: &State,
+        volumes: &mut [v1::Volume],
+        only: Option<&VolumeId>,
+        with_space: bool,
+    ) {
         let wants_space = with_space && !volumes.is_empty();
-        let written =
-            async { if wants_space { self.view.written_bytes(only).await } else { Default::default() } };
-        let (written, ()) = tokio::join!(written, self.add_exports(volumes, only));
+        let written = async {
+            if wants_space { self.view.written_bytes(ledger, only).await } else { Default::default() }
+        };
+        let are_attached = volumes.iter().any(|volume| !volume.attachments.is_empty());
+        let exports =
+            async { if are_attached { self.view.exports(ledger, only).await } else { Default::default() } };
+        let (written, exports) = tokio::join!(written, exports);
+        add_exports(volumes, ledger, &exports);
         add_written(volumes, &written);
         self.view.add_names(volumes);
     }
@@ -143,8 +145,8 @@ impl Operator for OperatorService {
         };
         let reply = self.replica.read_local(|state| v1::StatusReply {
             cluster_version: state.cluster_version(),
-            pool_id: state.pool_id().map(ToString::to_string),
-            findings: findings(state),
+            pool_id: state.appliance(&ApplianceName::default()).pool.map(String::from),
+            findings: findings(&self.view.appliances, &replica, state),
             ledger_time_ms: state.clock().0,
             volumes: state.volumes().len() as u64,
             attachments: state.volumes().attachment_count() as u64,
@@ -182,7 +184,7 @@ impl Operator for OperatorService {
         let page = state.volumes().after(after).take(limit);
         let mut volumes: Vec<v1::Volume> = page.map(|volume| volume_message(&state, volume)).collect();
         let next = volumes.get(limit - 1).map(|last| last.id.clone());
-        self.complete(&mut volumes, None, *with_space).await;
+        self.complete(&state, &mut volumes, None, *with_space).await;
         Ok(Response::new(v1::ListVolumesReply { volumes, next }))
     }
 
@@ -215,7 +217,13 @@ impl Operator for OperatorService {
             found.ok_or_else(|| Status::not_found(format!("volume {id} does not exist")))?;
         let (ledger_time_ms, by_leader) = self.time(clock);
         let with_usage = request.get_ref().with_usage;
-        self.complete(std::slice::from_mut(&mut volume), Some(&id), with_usage).await;
+        self.complete(
+            &self.replica.read_local(State::clone),
+            std::slice::from_mut(&mut volume),
+            Some(&id),
+            with_usage,
+        )
+        .await;
         if with_usage {
             self.add_usage(&id, &mut volume.attachments).await;
         }
@@ -227,8 +235,7 @@ impl Operator for OperatorService {
         request: Request<v1::ListSnapshotsRequest>,
     ) -> Result<Response<v1::ListSnapshotsReply>, Status> {
         let all: Vec<_> = self.read(&request, |state| state.snapshots().values().cloned().collect()).await?;
-        let stored = appliance::if_known::<TypeConfig, _>(self.recovery.backend.snapshots()).await;
-        let mut reply = snapshots::list(&all, stored.as_deref());
+        let mut reply = snapshots::list(&all, &self.view.snapshots().await);
         self.view.add_names(&mut reply.snapshots);
         Ok(Response::new(reply))
     }
@@ -239,15 +246,16 @@ impl Operator for OperatorService {
     ) -> Result<Response<v1::ListNodesReply>, Status> {
         self.require_sessions()?;
         let state = self.read(&request, State::clone).await?;
-        let exports = self.view.exports(&state).await;
-        Ok(Response::new(v1::ListNodesReply { nodes: self.view.nodes(&state, exports.as_deref()) }))
+        let exports = self.view.exports(&state, None).await;
+        Ok(Response::new(v1::ListNodesReply { nodes: self.view.nodes(&state, &exports) }))
     }
 
-    async fn get_appliance(
+    async fn list_appliances(
         &self,
-        _: Request<v1::GetApplianceRequest>,
-    ) -> Result<Response<v1::Appliance>, Status> {
-        Ok(Response::new(self.view.appliance(&self.replica.read_local(State::clone)).await))
+        _: Request<v1::ListAppliancesRequest>,
+    ) -> Result<Response<v1::ListAppliancesReply>, Status> {
+        let appliances = self.view.appliances(&self.replica.read_local(State::clone)).await;
+        Ok(Response::new(v1::ListAppliancesReply { appliances }))
     }
 
     async fn list_io(&self, _: Request<v1::ListIoRequest>) -> Result<Response<v1::ListIoReply>, Status> {

@@ -5,19 +5,23 @@ use std::collections::BTreeMap;
 
 use backend::ExportStatus;
 use proto::operator::v1;
+use replica::ReplicaStatus;
 use state_machine::{
-    Attachment, Connection, EndedMigration, Fact, Finding, Migration, MigrationId, MigrationPhase, NodeId,
-    Problem, Record, State, Topic, Volume, VolumeId,
+    ApplianceName, Attachment, Connection, EndedMigration, Fact, Finding, Migration, MigrationId,
+    MigrationPhase, NodeId, Problem, Record, State, Topic, Volume, VolumeId,
 };
 
+use crate::appliances::{Appliances, roster};
 use crate::comparison::NOT_SERVING;
 use crate::sessions::{ConnectionState, Usage};
+use crate::view::Answers;
 
 /// A volume without its history.
 pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
     v1::Volume {
         id: volume.id.to_string(),
         name: volume.name.to_string(),
+        appliance: volume.appliance.to_string(),
         size_bytes: volume.size.bytes(),
         phase: volume.phase.name().to_owned(),
         generation: volume.generation.0,
@@ -36,19 +40,25 @@ pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
 }
 
 /// Errors first.
-pub(crate) fn findings(state: &State) -> Vec<v1::Finding> {
-    let mut found = Vec::from_iter(state.findings());
-    found.sort_by_key(|(_, finding)| Reverse(finding.severity));
+pub(crate) fn findings(own: &Appliances, status: &ReplicaStatus, state: &State) -> Vec<v1::Finding> {
     let subject = |topic: &Topic| match topic {
         Topic::Server(check) => format!("{} {check}", topic.kind()),
         Topic::Volume(id) => format!("{} {id}", topic.kind()),
         Topic::Snapshot(id) => format!("{} {id}", topic.kind()),
         Topic::Identity | Topic::Exports | Topic::Comparison => topic.kind().to_owned(),
     };
-    let message = |(topic, finding): (&Topic, &Finding)| v1::Finding {
+    let of_settings = roster::mistakes(own, status, state);
+    let of_settings = of_settings.iter().map(|(name, finding)| (name, roster::SETTINGS.to_owned(), finding));
+    let of_pools = state.appliances().flat_map(|(name, one)| {
+        one.findings.iter().map(move |(topic, finding)| (name, subject(topic), finding))
+    });
+    let mut found = Vec::from_iter(of_settings.chain(of_pools));
+    found.sort_by_key(|(_, _, finding)| Reverse(finding.severity));
+    let message = |(name, subject, finding): (&ApplianceName, String, &Finding)| v1::Finding {
         severity: finding.severity.name().to_owned(),
-        subject: subject(topic),
+        subject,
         message: finding.message.clone(),
+        appliance: name.to_string(),
     };
     found.into_iter().map(message).collect()
 }
@@ -83,20 +93,24 @@ pub(crate) fn usage_text(connection: &ConnectionState) -> String {
     }
 }
 
-/// Adds who can connect to each attachment's own export. `exports` is `None` if the appliance does not respond.
-pub(crate) fn add_exports(volumes: &mut [v1::Volume], exports: Option<&[ExportStatus]>) {
+/// Adds who can connect to each attachment's own export.
+pub(crate) fn add_exports(volumes: &mut [v1::Volume], ledger: &State, exports: &Answers<ExportStatus>) {
     let found = exports
-        .into_iter()
+        .values()
         .flatten()
         .filter(|export| export.is_offered)
         .map(|export| ((export.volume.as_str(), export.generation.0), export.is_authenticated));
     let found: BTreeMap<(&str, u64), bool> = found.collect();
     for volume in volumes {
+        let name = ApplianceName::parse(&volume.appliance).unwrap_or_default();
+        if !ledger.appliance(&name).has_cuts {
+            continue;
+        }
         for attachment in &mut volume.attachments {
             let export = match found.get(&(volume.id.as_str(), attachment.generation)) {
                 Some(true) => "authenticated",
                 Some(false) => "open",
-                None if exports.is_some() => "missing",
+                None if exports.contains_key(&name) => "missing",
                 None => "unknown",
             };
             attachment.export = Some(export.to_owned());

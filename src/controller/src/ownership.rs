@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use backend::{Backend, BackendError, Claim, Claimant, PoolIdentity};
 use replica::Replica;
-use state_machine::{ClusterId, POOL_VERSION, PoolId, State, VolumeId, VolumePhase};
+use state_machine::{ApplianceName, ClusterId, POOL_VERSION, PoolId, State, VolumeId, VolumePhase};
 
 use crate::platform::Platform;
 
@@ -12,6 +12,8 @@ use crate::platform::Platform;
 #[derive(Debug, Clone)]
 pub struct Member {
     pub cluster: ClusterId,
+    /// The ledger's name for the pool.
+    pub appliance: ApplianceName,
     /// For a pool that has no ID yet.
     pub new_pool: PoolId,
     /// The leader's term, with the ledger's epoch.
@@ -28,11 +30,16 @@ pub enum Standing {
 }
 
 impl Member {
-    pub(crate) fn of<P: Platform>(replica: &Replica<P>, term: u64) -> Result<Self, BackendError> {
+    pub(crate) fn of<P: Platform>(
+        replica: &Replica<P>,
+        appliance: &ApplianceName,
+        term: u64,
+    ) -> Result<Self, BackendError> {
         let unknown = || BackendError::Unavailable { reason: "this replica has no cluster yet".to_owned() };
         let cluster = replica.status().cluster_id.and_then(|id| ClusterId::parse(&id.to_string()).ok());
         Ok(Self {
             cluster: cluster.ok_or_else(unknown)?,
+            appliance: appliance.clone(),
             new_pool: PoolId::parse(&P::random_id().to_string()).map_err(|_| unknown())?,
             term: replica.read_local(State::epoch).saturating_add(term),
         })
@@ -41,13 +48,30 @@ impl Member {
     /// Checks the pool against the ledger, and claims it if it has no owner. From then on, the backend's changes name this
     /// cluster and its pool.
     pub async fn establish(&self, backend: &Backend, ledger: &State) -> Result<Standing, BackendError> {
+        match self.find_standing(backend, ledger).await? {
+            // Only its ID shows that a further pool is not one that the ledger has under another name.
+            Standing::Unclaimed(why) if !self.appliance.is_default() && backend.ownership.is_some() => {
+                Err(BackendError::foreign(format!(
+                    "its pool cannot be claimed, so nothing is changed there: {why}"
+                )))
+            }
+            standing @ (Standing::Owner(_) | Standing::Unclaimed(_)) => Ok(standing),
+        }
+    }
+
+    async fn find_standing(&self, backend: &Backend, ledger: &State) -> Result<Standing, BackendError> {
         let claimant =
             |pool: Option<&PoolId>| Claimant { cluster: self.cluster.clone(), pool: pool.cloned() };
-        let known = claimant(ledger.pool_id());
+        let known = claimant(ledger.appliance(&self.appliance).pool.as_ref());
         if let Some(ownership) = &backend.ownership {
             ownership.act_for(known.clone());
         }
         let found = backend.identity().await?;
+        if let Some(pool) = found.as_ref().and_then(|found| found.pool.as_ref()) {
+            ledger
+                .check_one_name(&self.appliance, pool)
+                .map_err(|twice| BackendError::foreign(twice.to_string()))?;
+        }
         found.clone().unwrap_or_default().admit(Some(&known))?;
         let Some(mut found) = found else {
             let reason = "rds-csi on the server is older than the controllers; upgrade it";
@@ -96,9 +120,9 @@ impl Member {
     /// A pool without an owner may be in use by a cluster of an earlier release, or stand in for this ledger's own.
     async fn check_is_ours(&self, backend: &Backend, ledger: &State) -> Result<(), BackendError> {
         // Other appliances may have the volumes of several installations.
-        if ledger.appliance_cuts() {
+        if ledger.appliance(&self.appliance).has_cuts {
             let volumes = backend.volumes.list().await?.into_iter().map(|disk| disk.volume).collect();
-            check_volumes(&self.cluster, ledger, &volumes)?;
+            check_volumes(self, ledger, &volumes)?;
         }
         match backend.fencing.highest_term().await? {
             highest if highest > self.term => Err(BackendError::StaleTerm { highest }),
@@ -109,14 +133,11 @@ impl Member {
 
 /// Without IDs, a common volume shows that a ledger and a pool belong together.
 fn check_volumes(
-    cluster: &ClusterId,
+    Member { cluster, appliance, .. }: &Member,
     ledger: &State,
     in_pool: &BTreeSet<VolumeId>,
 ) -> Result<(), BackendError> {
-    let made = ledger
-        .volumes()
-        .values()
-        .filter(|volume| volume.phase != VolumePhase::Creating { slot_was_free: false });
+    let made = ledger.volumes().on(appliance).filter(|volume| !volume.is_unstarted());
     let mut expected = None;
     for volume in made {
         if in_pool.contains(&volume.id) {
@@ -135,6 +156,10 @@ fn check_volumes(
             "the appliance's pool has volumes of another cluster, such as {volume}, and this cluster, {cluster}, never had one, \
              so nothing is changed there; check the appliance's address, or, if that cluster is gone, take the pool over with \
              `rds-csi ctl restore` or `rds-csi ctl rebuild`"
+        ))),
+        (None, Some(volume)) if !appliance.is_default() => Err(BackendError::foreign(format!(
+            "the appliance's pool has no owner, and volumes of another cluster, such as {volume}, so nothing is changed \
+             there; check the appliance's address, or, if that cluster is gone, run `rds-csi ctl rebuild --appliance {appliance}`"
         ))),
         (None, _) => Ok(()),
     }

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use csi::{CsiServer, PluginIdentity, Socket, SocketPath, Topology};
@@ -21,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::appliance::measure_pool;
+use crate::appliances::Appliances;
 use crate::config::{ControllerConfig, LimitsConfig, count};
 use crate::core::{Core, Surroundings};
 use crate::event_poster::EventPoster;
@@ -30,7 +30,7 @@ use crate::kubernetes::Kubernetes;
 use crate::metrics::Metrics;
 use crate::node_callers::AdmitNodes;
 use crate::operator::{CsiCaller, OperatorService};
-use crate::orphans;
+use crate::orphans::{self, Orphans};
 use crate::port::Port;
 use crate::recovery::Recovery;
 use crate::status_page;
@@ -83,11 +83,12 @@ pub fn run(
 }
 
 async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<(), RunError> {
-    let metrics = Metrics::new(config.appliance.address.as_str())?;
-    let counted = metrics.clone();
-    let count_connect = move |ok, took| counted.appliance_connect(ok, took);
-    let backend = backend::open(config.appliance.clone(), count_connect)?;
-    let topology = Topology::parse(&config.topology).map_err(RunError::Topology)?;
+    let metrics = Metrics::new(config.has_named_appliances())?;
+    let appliances = Appliances::open(&config, &metrics, |_, settings, metrics| {
+        let counted = metrics.clone();
+        let backend = backend::open(settings.login.clone(), move |ok, took| counted.connect(ok, took))?;
+        Ok::<_, RunError>((backend, Topology::parse(&settings.topology).map_err(RunError::Topology)?))
+    })?;
     let socket_path = SocketPath::parse(&config.csi_socket)?;
     let socket = Socket::bind(&socket_path).await?;
     let csi = CsiCaller::new(&socket_path).map_err(csi::ServeError::from)?;
@@ -102,27 +103,26 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
     let stop = tasks.stop.clone();
     let kubernetes = Kubernetes::start(&config.kubernetes, metrics.clone(), &stop)?;
     let surroundings = Surroundings {
-        backend: backend.clone(),
+        appliances: appliances.clone(),
         observer: kubernetes.observer.clone(),
         events: kubernetes.events.clone(),
         orchestrator: config.recovery.and_then(|_| kubernetes.orchestrator(&stop)),
         callers: kubernetes.node_callers.clone(),
-        topology: topology.clone(),
+        kubernetes: kubernetes.client.clone(),
         metrics: metrics.clone(),
     };
     let core = Core::new(&config, replica.clone(), surroundings);
-    let (orphans, orphan_shell) = orphans::Shell::new(
-        orphans::LeaderLookup {
+    let mut orphans = Orphans::default();
+    for appliance in appliances.iter() {
+        let lookup = orphans::LeaderLookup {
             replica: replica.clone(),
             sessions: core.leader.sessions.clone(),
             observer: kubernetes.observer.clone(),
-            volume_path: config.volumes.volume_path.clone(),
-        },
-        kubernetes.client.clone(),
-        config.orphans.clone(),
-        core.leader_backend.subscribe(),
-        metrics.clone(),
-    );
+            appliance: appliance.clone(),
+        };
+        let shell = orphans.add(lookup, kubernetes.client.clone(), &config.orphans);
+        tasks.run(|stop| shell.run(stop));
+    }
     let webhook = match &config.hotplug {
         Some(hotplug) => {
             let webhook = hotplug::webhook(hotplug, &kubernetes, &metrics);
@@ -137,26 +137,15 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
     let view = View {
         observer: kubernetes.observer.clone(),
         sessions: core.leader.sessions.clone(),
-        backend: backend.clone(),
+        appliances: appliances.clone(),
         dead_nodes: core.dead_nodes.as_ref().map(|on| on.board.clone()),
-        kind: config.appliance.kind,
-        address: config.appliance.address.to_string(),
-        volume_path: config.volumes.volume_path.clone(),
-        capacity: Default::default(),
     };
-    let recovery = Recovery {
-        leader: core.service.leader.clone(),
-        backend,
-        nqn_prefix: config.volumes.nqn_prefix.clone(),
-        defaults: config.class_defaults(),
-        upload: Arc::default(),
-    };
-    let backing_up = recovery.clone().back_up_regularly(
-        config.ledger_backups,
-        core.leader_backend.subscribe(),
-        metrics.clone(),
-    );
-    tokio::spawn(stop.clone().run_until_cancelled_owned(backing_up));
+    let recovery = Recovery::new(core.service.leader.clone(), appliances.clone());
+    for appliance in appliances.iter() {
+        let backing_up = recovery.clone().back_up_regularly(config.ledger_backups, appliance.clone());
+        tokio::spawn(stop.clone().run_until_cancelled_owned(backing_up));
+        tokio::spawn(stop.clone().run_until_cancelled_owned(measure_pool(appliance.clone())));
+    }
     let operator = OperatorService {
         replica: replica.clone(),
         orphans,
@@ -171,20 +160,19 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         replica: replica.clone(),
         metrics: metrics.clone(),
         data_dir: config.data_dir.clone(),
+        appliances: appliances.clone(),
         webhook,
     };
     tasks.serve_http(&config, http, view, http_listener).await?;
-    tasks.run(|stop| orphan_shell.run(stop));
+
     for task in core.tasks(&stop) {
         tasks.run(|_| task);
     }
-    let measuring =
-        measure_pool(core.leader_backend.subscribe(), config.volumes.volume_path.clone(), metrics.clone());
-    tokio::spawn(stop.clone().run_until_cancelled_owned(measuring));
     let Kubernetes { observer, events, .. } = kubernetes;
     tasks.run(|stop| EventPoster { replica: replica.clone(), observer, events, metrics }.run(stop));
     let service = core.service;
-    let server = CsiServer::with_identity(PluginIdentity::new(&topology, service.can_copy()));
+    let has_topology = appliances.iter().any(|one| !one.topology.is_unrestricted());
+    let server = CsiServer::with_identity(PluginIdentity { has_topology, has_snapshots: service.can_copy() });
     let server =
         server.controller(service.clone()).group_controller(service.clone()).snapshot_metadata(service);
     tasks.running.spawn(async move { Ok(server.serve(socket, stop).await?) });
@@ -222,7 +210,7 @@ impl Tasks {
         let connections = count(config.limits.http_connections);
         if let Some(address) = config.status_page_address {
             let listener = TcpListener::bind(address).await.map_err(RunError::StatusPage)?;
-            let page = status_page::router(http.replica.clone(), http.metrics.clone(), view);
+            let page = status_page::router(http.replica.clone(), view);
             self.run(|stop| bounded_http::serve(listener, page, connections, stop));
         }
         self.run(|stop| http.serve(listener, connections, stop));

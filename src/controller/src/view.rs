@@ -2,21 +2,22 @@
 //! appliance's space. Nothing here decides anything, and each part that is unknown is left out.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backend::{ApplianceKind, Backend, BackendError, Capacity, ExportStatus};
+use backend::{Capacity, ExportStatus, StoredSnapshot};
 use futures::future::join_all;
 use observer::Observer;
 use proto::node::v1 as node;
 use proto::operator::v1;
-use state_machine::{AppliancePath, Generation, NodeId, State, VolumeId};
+use state_machine::{ApplianceName, Generation, NodeId, State, VolumeId};
 use storage::TypeConfig;
 
 use crate::appliance::{self, OPTIONAL_READ_TIMEOUT};
+use crate::appliances::{Appliance, Appliances};
 use crate::dead_nodes::Board;
 use crate::platform::before;
 use crate::sessions::{NodeSessions, SESSION_TIMEOUT};
-use crate::shared_read::SharedRead;
 
 /// How long the nodes may take to send their I/O counters.
 const IO_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,14 +26,12 @@ const IO_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct View {
     pub(crate) observer: Observer,
     pub(crate) sessions: NodeSessions<TypeConfig>,
-    pub(crate) backend: Backend,
+    pub(crate) appliances: Appliances,
     pub(crate) dead_nodes: Option<Board>,
-    pub(crate) kind: ApplianceKind,
-    pub(crate) address: String,
-    /// A directory of the pool whose space is shown.
-    pub(crate) volume_path: AppliancePath,
-    pub(crate) capacity: SharedRead<Result<Capacity, BackendError>>,
 }
+
+/// The lists of those appliances that have answered.
+pub(crate) type Answers<T> = BTreeMap<ApplianceName, Vec<T>>;
 
 /// A message about one volume.
 pub(crate) trait Named {
@@ -65,38 +64,51 @@ impl View {
         }
     }
 
-    /// Empty if it is unknown.
-    pub(crate) async fn written_bytes(&self, only: Option<&VolumeId>) -> BTreeMap<VolumeId, u64> {
-        appliance::if_known::<TypeConfig, _>(self.backend.volumes.written_bytes(only))
-            .await
-            .unwrap_or_default()
+    /// All appliances, or the one of a volume.
+    fn appliances_of(&self, ledger: &State, only: Option<&VolumeId>) -> Vec<Arc<Appliance>> {
+        let name = only.and_then(|id| ledger.volume(id)).map(|volume| &volume.appliance);
+        self.appliances.iter().filter(|one| name.is_none_or(|name| one.name == *name)).cloned().collect()
     }
 
-    /// `None` if they are unknown. An appliance with one export for each volume has none.
-    pub(crate) async fn exports(&self, ledger: &State) -> Option<Vec<ExportStatus>> {
-        if !ledger.appliance_cuts() {
-            return Some(Vec::new());
-        }
-        appliance::exports::<TypeConfig>(&self.backend, None).await
-    }
-
-    pub(crate) async fn appliance(&self, ledger: &State) -> v1::Appliance {
-        let space = |capacity: Capacity| v1::Space {
-            total_bytes: capacity.total_bytes,
-            volume_bytes: ledger.volumes().values().map(|one| one.size.bytes()).fold(0, u64::saturating_add),
-            snapshot_bytes: capacity.snapshot_bytes,
-            free_bytes: capacity.free_bytes,
-            writable_bytes: self.backend.is_thin.then_some(capacity.writable_bytes),
+    /// Without the volumes for which it is unknown.
+    pub(crate) async fn written_bytes(
+        &self,
+        ledger: &State,
+        only: Option<&VolumeId>,
+    ) -> BTreeMap<VolumeId, u64> {
+        let ask = |one: Arc<Appliance>| async move {
+            let written = one.backend().volumes.written_bytes(only);
+            let mut written = appliance::if_known::<TypeConfig, _>(written).await.unwrap_or_default();
+            written.retain(|id, _| ledger.volume(id).is_none_or(|volume| volume.appliance == one.name));
+            written
         };
-        let (volumes, directory) = (self.backend.volumes.clone(), self.volume_path.clone());
-        let measured = self.capacity.join(Box::pin(async move { volumes.capacity(&directory).await }));
-        let (space, problem) =
-            match before::<TypeConfig, _>(Instant::now() + OPTIONAL_READ_TIMEOUT, measured).await.flatten() {
-                Some(Ok(capacity)) => (Some(space(capacity)), String::new()),
-                Some(Err(error)) => (None, error.to_string()),
-                None => (None, format!("no answer within {} s", OPTIONAL_READ_TIMEOUT.as_secs())),
-            };
-        v1::Appliance { kind: self.kind.name().to_owned(), address: self.address.clone(), problem, space }
+        join_all(self.appliances_of(ledger, only).into_iter().map(ask)).await.into_iter().flatten().collect()
+    }
+
+    /// Of the appliances with one export for each attachment.
+    pub(crate) async fn exports(&self, ledger: &State, only: Option<&VolumeId>) -> Answers<ExportStatus> {
+        let mut servers = self.appliances_of(ledger, only);
+        servers.retain(|one| ledger.appliance(&one.name).has_cuts);
+        let ask = |one: Arc<Appliance>| async move {
+            Some((one.name.clone(), appliance::exports::<TypeConfig>(one.backend(), only).await?))
+        };
+        join_all(servers.into_iter().map(ask)).await.into_iter().flatten().collect()
+    }
+
+    pub(crate) async fn snapshots(&self) -> Answers<StoredSnapshot> {
+        let ask = |one: Arc<Appliance>| async move {
+            Some((one.name.clone(), appliance::if_known::<TypeConfig, _>(one.backend().snapshots()).await?))
+        };
+        join_all(Vec::from_iter(self.appliances.iter().cloned()).into_iter().map(ask))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    pub(crate) async fn appliances(&self, ledger: &State) -> Vec<v1::Appliance> {
+        let describe = |one: Arc<Appliance>| async move { describe(&one, ledger).await };
+        join_all(self.appliances_of(ledger, None).into_iter().map(describe)).await
     }
 
     /// Only the leader has them.
@@ -105,10 +117,10 @@ impl View {
     }
 
     /// `exports` is a result of [`View::exports`].
-    pub(crate) fn nodes(&self, ledger: &State, exports: Option<&[ExportStatus]>) -> Vec<v1::Node> {
+    pub(crate) fn nodes(&self, ledger: &State, exports: &Answers<ExportStatus>) -> Vec<v1::Node> {
         let by_leader = self.has_sessions();
         let by_attachment = |export: &ExportStatus| (export.generation, export.is_authenticated);
-        let exports: Option<BTreeMap<_, _>> = exports.map(|all| all.iter().map(by_attachment).collect());
+        let exports: BTreeMap<_, _> = exports.values().flatten().map(by_attachment).collect();
         let message = |(id, node): (&NodeId, &state_machine::Node)| {
             let silent_for = self.sessions.silent_for(id);
             let session = match silent_for {
@@ -121,7 +133,7 @@ impl View {
                 id: id.to_string(),
                 session: session.to_owned(),
                 last_report_ms: silent_for.and_then(|time| time.as_millis().try_into().ok()),
-                authentication: authentication(ledger, id, exports.as_ref()).to_owned(),
+                authentication: authentication(ledger, id, &exports).to_owned(),
                 volume_ids: ledger.volumes().attached_to(id).map(|volume| volume.id.to_string()).collect(),
                 max_volumes: node.max_volumes,
                 storage_addresses: ledger
@@ -168,21 +180,52 @@ impl View {
     }
 }
 
+/// Asks the appliance for its space.
+async fn describe(appliance: &Appliance, ledger: &State) -> v1::Appliance {
+    let Appliance { name, settings, .. } = appliance;
+    let totals = ledger.volumes().totals(name);
+    let space = |capacity: Capacity| v1::Space {
+        total_bytes: capacity.total_bytes,
+        volume_bytes: totals.bytes.try_into().unwrap_or(u64::MAX),
+        snapshot_bytes: capacity.snapshot_bytes,
+        free_bytes: capacity.free_bytes,
+        writable_bytes: appliance.backend().is_thin.then_some(capacity.writable_bytes),
+    };
+    let (volumes, directory) = (appliance.backend().volumes.clone(), appliance.defaults.volume_path.clone());
+    let measured = appliance.capacity.join(Box::pin(async move { volumes.capacity(&directory).await }));
+    let (space, problem) =
+        match before::<TypeConfig, _>(Instant::now() + OPTIONAL_READ_TIMEOUT, measured).await.flatten() {
+            Some(Ok(capacity)) => (Some(space(capacity)), String::new()),
+            Some(Err(error)) => (None, error.to_string()),
+            None => (None, format!("no answer within {} s", OPTIONAL_READ_TIMEOUT.as_secs())),
+        };
+    let snapshots = ledger.snapshots().values().filter(|snapshot| snapshot.appliance == *name);
+    v1::Appliance {
+        kind: settings.login.kind.name().to_owned(),
+        address: settings.login.address.to_string(),
+        problem,
+        space,
+        name: name.to_string(),
+        closed: settings.closed,
+        labels: settings.labels.clone(),
+        topology: settings.topology.clone(),
+        pool_id: ledger.appliance(name).pool.map(String::from),
+        volumes: totals.count as u64,
+        snapshots: snapshots.map(|snapshot| snapshot.members().count() as u64).sum(),
+    }
+}
+
 /// `exports` says for each generation whether its export needs a key.
-fn authentication(
-    ledger: &State,
-    node: &NodeId,
-    exports: Option<&BTreeMap<Generation, bool>>,
-) -> &'static str {
-    let attachments =
-        Vec::from_iter(ledger.volumes().attached_to(node).filter_map(|one| one.attachments.get(node)));
-    if attachments.is_empty() {
+fn authentication(ledger: &State, node: &NodeId, exports: &BTreeMap<Generation, bool>) -> &'static str {
+    let volumes = Vec::from_iter(ledger.volumes().attached_to(node));
+    if volumes.is_empty() {
         return "";
     }
-    if !ledger.appliance_cuts() {
+    if volumes.iter().any(|volume| !ledger.is_freed_by_cuts(&volume.id)) {
         return "open";
     }
-    match attachments.iter().filter_map(|attachment| exports?.get(&attachment.generation)).min() {
+    let attachments = volumes.iter().filter_map(|volume| volume.attachments.get(node));
+    match attachments.filter_map(|attachment| exports.get(&attachment.generation)).min() {
         Some(true) => "authenticated",
         Some(false) => "open",
         None => "unknown",

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZero;
 
-use state_machine::{FsType, Generation, HostAddress, Nqn, VolumeId, VolumeParameters};
+use state_machine::{ApplianceName, FsType, Generation, HostAddress, Nqn, VolumeId, VolumeParameters};
 
 use crate::parse::{
     ClassParameters, RequestError, check_ignored_value, check_key, flag, id, number, parameter_keys as class,
@@ -17,6 +17,7 @@ mod keys {
     //! Keys that are not parameters of a StorageClass.
     pub(super) const RDS_ADDRESS: &str = "rdsAddress";
     pub(super) const NQN: &str = "nqn";
+    pub(super) const POOL: &str = "pool";
     pub(super) const IS_COPY: &str = "isCopy";
     pub(super) const IS_READ_ONLY: &str = "isReadOnly";
     pub(super) const NVME_ADDRESS: &str = "nvme_address";
@@ -69,6 +70,18 @@ pub fn volume_context(
     context.insert(keys::NQN.to_owned(), nqn.to_string());
     context.extend(parameters.is_read_only.then(|| (keys::IS_READ_ONLY.to_owned(), true.to_string())));
     context
+}
+
+/// Adds the appliance that has the volume, unless it is the default one.
+pub fn name_pool(volume_context: &mut BTreeMap<String, String>, appliance: &ApplianceName) {
+    volume_context.extend((!appliance.is_default()).then(|| (keys::POOL.to_owned(), appliance.to_string())));
+}
+
+/// The appliance that [`name_pool`] has added; `None` for an invalid name.
+pub fn pool_of(volume_context: &BTreeMap<String, String>) -> Option<ApplianceName> {
+    volume_context
+        .get(keys::POOL)
+        .map_or(Some(ApplianceName::default()), |name| ApplianceName::parse(name).ok())
 }
 
 /// Adds that the volume began as a copy of a volume or snapshot.

@@ -5,8 +5,6 @@ use proto::csi::v1::identity_server::Identity;
 use proto::csi::v1::plugin_capability::{Service, Type, VolumeExpansion, service, volume_expansion};
 use tonic::{Request, Response, Status};
 
-use crate::topology::Topology;
-
 /// The driver's name in the CSIDriver object, in StorageClasses and in PersistentVolumes.
 pub const DRIVER_NAME: &str = "rds.csi.srvlab.io";
 
@@ -20,12 +18,6 @@ pub struct PluginIdentity {
     pub has_topology: bool,
     /// Whether the controllers serve group snapshots, and the blocks of snapshots.
     pub has_snapshots: bool,
-}
-
-impl PluginIdentity {
-    pub fn new(topology: &Topology, has_snapshots: bool) -> Self {
-        Self { has_topology: !topology.is_unrestricted(), has_snapshots }
-    }
 }
 
 #[tonic::async_trait]

@@ -74,7 +74,10 @@ pub fn of_refusal(refusal: &Refusal) -> Status {
             Code::AlreadyExists
         }
         Refusal::SourceTooLarge { .. } | Refusal::LimitExceeded { .. } => Code::OutOfRange,
-        Refusal::InGroup { .. } | Refusal::FilesystemOnManyNodes { .. } => Code::InvalidArgument,
+        Refusal::InGroup { .. }
+        | Refusal::FilesystemOnManyNodes { .. }
+        | Refusal::SourceElsewhere { .. }
+        | Refusal::GroupAcrossPools { .. } => Code::InvalidArgument,
         Refusal::NodeFull { .. } => Code::ResourceExhausted,
         Refusal::StillAttached { .. }
         | Refusal::ForceDetached { .. }
@@ -91,6 +94,8 @@ pub fn of_refusal(refusal: &Refusal) -> Status {
         | Refusal::Unsound { .. }
         | Refusal::OtherAppliance { .. }
         | Refusal::OtherPool { .. }
+        | Refusal::PoolHasName { .. }
+        | Refusal::ApplianceInUse { .. }
         | Refusal::CannotCut
         | Refusal::BeingRecovered { .. }
         | Refusal::ReadOnly { .. }

@@ -1,7 +1,7 @@
 //! The part of the cluster from which volumes are reachable: CSI 1.12, "Topology" in "CreateVolume" and
 //! "NodeGetInfo".
 //!
-//! There is one appliance with one configured topology. Without it, volumes are reachable from every node.
+//! Each appliance has one configured topology. Without it, its volumes are reachable from every node.
 //! The topologies in requests are compared without validation, because the cluster may use labels that the
 //! driver would not accept.
 
@@ -79,7 +79,6 @@ impl Topology {
     }
 
     /// Checks that a volume would be reachable from one of the requisite topologies, if there are any.
-    /// Preferred topologies are ignored, because there is only one appliance.
     pub fn check(&self, requirement: Option<&v1::TopologyRequirement>) -> Result<(), RequestError> {
         let requisite = requirement.map(|requirement| requirement.requisite.as_slice()).unwrap_or_default();
         if requisite.is_empty() || requisite.iter().any(|topology| self.is_reached_from(topology)) {

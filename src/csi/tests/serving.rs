@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use csi::{CsiServer, DRIVER_NAME, Socket, SocketPath, Topology};
+use csi::{CsiServer, DRIVER_NAME, Socket, SocketPath};
 use proto::csi::v1;
 use proto::csi::v1::controller_client::ControllerClient;
 use proto::csi::v1::controller_server::Controller;
@@ -88,12 +88,8 @@ fn has_topology(answer: &v1::GetPluginCapabilitiesResponse) -> bool {
 
 #[tokio::test]
 async fn a_plugin_with_a_topology_has_the_capability() {
-    let segments = [("topology.kubernetes.io/zone".to_owned(), "a".to_owned())].into();
-    let running = start(CsiServer::with_identity(csi::PluginIdentity::new(
-        &Topology::parse(&segments).unwrap(),
-        false,
-    )))
-    .await;
+    let identity = csi::PluginIdentity { has_topology: true, has_snapshots: false };
+    let running = start(CsiServer::with_identity(identity)).await;
     let mut identity = IdentityClient::new(connect(running.path.as_path()).await);
     let capabilities = identity.get_plugin_capabilities(v1::GetPluginCapabilitiesRequest {}).await.unwrap();
     assert!(has_topology(&capabilities.into_inner()));

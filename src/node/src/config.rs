@@ -65,7 +65,10 @@ pub struct NodeConfig {
     /// is no restriction.
     #[serde(default)]
     pub topology: BTreeMap<String, String>,
-    /// The appliance has snapshots. Only for the plugin's capabilities, which CSI requires to equal those of the controllers.
+    /// In place of `topology`, if appliances have different ones: the keys of the node's labels in Kubernetes that are its topology.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub topology_keys: Vec<String>,
+    /// An appliance has snapshots. Only for the plugin's capabilities, which CSI requires to equal those of the controllers.
     #[serde(default)]
     pub snapshots: bool,
     /// Let the leader have the processes of pods ended that it has recovered from this node. Without it, a node that was found
@@ -260,6 +263,9 @@ impl NodeConfig {
         let max_volumes = mistakes.take("max_volumes", self.max_volumes());
         let topology = Topology::parse(&self.topology)
             .map_err(|problems| problems.iter().for_each(|problem| mistakes.add("topology", problem)));
+        if !self.topology.is_empty() && !self.topology_keys.is_empty() {
+            mistakes.add("topology_keys", "cannot be combined with topology");
+        }
         let step = self.die_after_step.as_deref().map(Step::parse).transpose();
         let die_after_step = mistakes.take("die_after_step", step).flatten();
         match (node, socket, metrics_address, boot, host_nqn, fabric, max_volumes, topology) {

@@ -1,8 +1,10 @@
 //! Connections to exports that belong to one attachment each: their keys, and their end after a cut.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use state_machine::{Generation, VolumeId};
+use futures::future::join_all;
+use state_machine::{ApplianceName, Generation, VolumeId};
 use tokio::time::{Instant, sleep};
 
 use crate::fabric::ExportConnection;
@@ -15,7 +17,7 @@ const POLL: Duration = Duration::from_secs(2);
 const ASK_LIMIT: Duration = Duration::from_secs(10);
 
 impl NodeVolumes {
-    /// Runs for ever. The key is refreshed at the start, and then after each `key_interval`.
+    /// Runs for ever. The keys are refreshed at the start, and then after each `key_interval`.
     pub(crate) async fn maintain_exports(self, key_interval: Duration) {
         self.gateway.wait_until_registered().await;
         let cuts = async {
@@ -31,7 +33,7 @@ impl NodeVolumes {
         let keys = async {
             loop {
                 let refreshed = self
-                    .refresh_key()
+                    .refresh_keys()
                     .await
                     .inspect_err(|error| tracing::warn!(%error, "cannot refresh the key for the appliance"));
                 sleep(if refreshed.is_ok() { key_interval } else { POLL }).await;
@@ -64,34 +66,52 @@ impl NodeVolumes {
     ) -> Result<(), NodeError> {
         let mut suspects = self.fabric.export_connections().await?;
         suspects.retain(is_suspect);
-        for connection in suspects {
-            let ExportConnection { volume, generation, .. } = &connection;
-            if self.gateway.is_cut(volume, *generation, until).await? {
-                tracing::warn!(%volume, %generation, "the appliance cut this attachment; ending its connection, and its I/O fails");
-                self.fabric.disconnect_export(&connection).await?;
-            }
+        // At once, as the answer about one may wait for a server that hangs.
+        join_all(Vec::from_iter(suspects.iter().map(|one| self.end_if_cut(one, until))))
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    async fn end_if_cut(&self, connection: &ExportConnection, until: Instant) -> Result<(), NodeError> {
+        let ExportConnection { volume, generation, .. } = connection;
+        if self.gateway.is_cut(volume, *generation, until).await? {
+            tracing::warn!(%volume, %generation, "the appliance cut this attachment; ending its connection, and its I/O fails");
+            self.fabric.disconnect_export(connection).await?;
         }
         Ok(())
     }
 
-    /// Gives all connections the key that the appliance expects, after having it renewed there if it is due. In the other order,
+    /// One appliance that fails does not keep the others' keys from being refreshed.
+    async fn refresh_keys(&self) -> Result<(), NodeError> {
+        let connections = self.fabric.export_connections().await?.into_iter();
+        let appliances =
+            BTreeSet::from_iter(connections.filter(|one| one.key.is_some()).map(|one| one.appliance));
+        join_all(Vec::from_iter(appliances.iter().map(|one| self.refresh_key(one))))
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    /// Gives the connections to an appliance the key that it expects, after having it renewed there if it is due. In the other order,
     /// I/O would hang for a minute.
-    async fn refresh_key(&self) -> Result<(), NodeError> {
-        if self.authenticated_connections().await?.is_empty() {
-            return Ok(());
-        }
-        let Some((key, is_due)) = self.gateway.refresh_key(None, Instant::now() + ASK_LIMIT).await? else {
+    async fn refresh_key(&self, appliance: &ApplianceName) -> Result<(), NodeError> {
+        let Some((key, is_due)) =
+            self.gateway.refresh_key(appliance, None, Instant::now() + ASK_LIMIT).await?
+        else {
             return Ok(());
         };
         let is_current = |connection: &ExportConnection| connection.key.as_ref() == Some(&key);
-        if !is_due && self.authenticated_connections().await?.iter().all(is_current) {
+        if !is_due && self.authenticated_connections(appliance).await?.iter().all(is_current) {
             return Ok(());
         }
         let _no_connects = self.key_lock.write().await;
-        let connections = self.authenticated_connections().await?;
+        let connections = self.authenticated_connections(appliance).await?;
         // A connection that reconnects between the two changes is refused for good.
         let replaces = (is_due && connections.iter().all(|connection| connection.live)).then_some(&key);
-        let Some((key, _)) = self.gateway.refresh_key(replaces, Instant::now() + ASK_LIMIT).await? else {
+        let Some((key, _)) =
+            self.gateway.refresh_key(appliance, replaces, Instant::now() + ASK_LIMIT).await?
+        else {
             return Ok(());
         };
         for connection in connections.iter().filter(|connection| connection.key.as_ref() != Some(&key)) {
@@ -101,9 +121,12 @@ impl NodeVolumes {
         Ok(())
     }
 
-    async fn authenticated_connections(&self) -> Result<Vec<ExportConnection>, NodeError> {
+    async fn authenticated_connections(
+        &self,
+        to: &ApplianceName,
+    ) -> Result<Vec<ExportConnection>, NodeError> {
         let mut connections = self.fabric.export_connections().await?;
-        connections.retain(|connection| connection.key.is_some());
+        connections.retain(|connection| connection.key.is_some() && connection.appliance == *to);
         Ok(connections)
     }
 }

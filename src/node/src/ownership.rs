@@ -3,11 +3,11 @@
 //! A host's own disks can have names under the driver's prefix too, so only a volume that is in the ledger
 //! may be disconnected. Each disconnect is reported.
 
-use state_machine::{Generation, HostKey, VolumeId};
+use state_machine::{Generation, VolumeId};
 use tokio::time::Instant;
 
 use crate::fabric::Observed;
-use crate::gateway::{GatewayError, InLedger, Permission};
+use crate::gateway::{GatewayError, InLedger, Login, Permission};
 use crate::outcome::NodeError;
 use crate::volumes::NodeVolumes;
 
@@ -40,9 +40,9 @@ impl NodeVolumes {
         volume: &VolumeId,
         generation: Generation,
         until: Instant,
-    ) -> Result<Option<HostKey>, NodeError> {
+    ) -> Result<Login, NodeError> {
         if planted::is(planted::Bug::NoPermission) {
-            return Ok(None);
+            return Ok(Login::default());
         }
         let mut rejected = String::new();
         for _ in 0..MAX_TRIES {
@@ -52,7 +52,7 @@ impl NodeVolumes {
                 .permit_connect(volume, generation, &moment, self.fabric.can_authenticate(), until)
                 .await
             {
-                Ok(Permission::Granted { key }) => return Ok(key),
+                Ok(Permission::Granted(login)) => return Ok(login),
                 Ok(Permission::Refused { reason }) => {
                     let node = &self.identity.node;
                     tracing::warn!(%volume, %node, %generation, reason, "permission to connect refused");

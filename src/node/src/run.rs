@@ -85,7 +85,9 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
     let identity = settings.identity.clone();
     let gateway = Arc::new(Gateway::new(identity.clone(), &config.controllers, &config.tls)?);
     let operations = Arc::new(Operations::new(identity.node.clone(), metrics.clone()));
-    let server = CsiServer::with_identity(csi::PluginIdentity::new(&settings.topology, settings.snapshots));
+    let has_topology = !settings.topology.is_unrestricted() || !config.topology_keys.is_empty();
+    let server =
+        CsiServer::with_identity(csi::PluginIdentity { has_topology, has_snapshots: settings.snapshots });
     let volumes = NodeVolumes {
         identity,
         fabric: fabric.clone(),
@@ -114,6 +116,7 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
         operations: operations.clone(),
         controllers_limit: settings.controllers_limit,
         topology: settings.topology,
+        topology_keys: config.topology_keys.clone(),
     };
     let address = settings.metrics_address;
     let http = TcpListener::bind(address).await.map_err(|source| RunError::Listen { address, source })?;

@@ -35,9 +35,27 @@ pub(crate) struct NodeService {
     /// Time limit for the controllers' answers if the caller has no earlier deadline.
     pub(crate) controllers_limit: Duration,
     pub(crate) topology: Topology,
+    /// The labels that take the place of `topology`.
+    pub(crate) topology_keys: Vec<String>,
 }
 
 impl NodeService {
+    async fn topology(&self, until: Instant) -> Result<Option<v1::Topology>, Status> {
+        if self.topology_keys.is_empty() {
+            return Ok(self.topology.to_proto());
+        }
+        let labels = self.volumes.gateway.labels(&self.topology_keys, until).await;
+        let segments = labels.map_err(|error| Status::unavailable(format!("topology_keys: {error}")))?;
+        // The provisioner expects the same keys on all nodes.
+        if let Some(key) = self.topology_keys.iter().find(|key| !segments.contains_key(*key)) {
+            let node = &self.volumes.identity.node;
+            return Err(Status::failed_precondition(format!(
+                "topology_keys: node {node} has no label {key}; add it"
+            )));
+        }
+        Ok(Some(v1::Topology { segments }))
+    }
+
     /// The deadline for the controllers' answers.
     fn until(&self, metadata: &MetadataMap) -> Instant {
         let margin = Duration::from_millis(ANSWER_MARGIN_MS);
@@ -140,13 +158,13 @@ impl Node for NodeService {
 
     async fn node_get_info(
         &self,
-        _: Request<v1::NodeGetInfoRequest>,
+        request: Request<v1::NodeGetInfoRequest>,
     ) -> Result<Response<v1::NodeGetInfoResponse>, Status> {
         let identity = &self.volumes.identity;
         Ok(Response::new(v1::NodeGetInfoResponse {
             node_id: identity.node.to_string(),
             max_volumes_per_node: i64::from(identity.max_volumes),
-            accessible_topology: self.topology.to_proto(),
+            accessible_topology: self.topology(self.until(request.metadata())).await?,
         }))
     }
 }

@@ -9,10 +9,11 @@
 use std::path::Path;
 
 use csi::parse::{Access, MountFlag, NodeStage, NodeUnstage};
-use state_machine::{AccessType, FsType, HostKey, MkfsOptions, Nqn, VolumeId};
+use state_machine::{AccessType, FsType, MkfsOptions, Nqn, VolumeId};
 use tokio::time::Instant;
 
 use crate::fabric::{Connect, Device, Observed};
+use crate::gateway::Login;
 use crate::mounts::{Content, MountEntry, MountOptions};
 use crate::outcome::NodeError;
 use crate::steps::Step;
@@ -42,8 +43,8 @@ impl NodeVolumes {
         let same_key = self.key_lock.read().await;
         // Also for a connected volume: the permission records in the ledger that this node has it connected.
         let asked = self.ask_permission(volume, generation, until);
-        let key = self.steps.take(Step::Permitted, volume, asked).await?;
-        let connect = connect_of(request, key);
+        let login = self.steps.take(Step::Permitted, volume, asked).await?;
+        let connect = connect_of(request, login);
         let device = match observed {
             // The fabric checks that the existing connection has the right target and works.
             Observed::Known(_) => self.fabric.connect(&connect).await?,
@@ -191,12 +192,13 @@ fn other_file_system(found: FsType, wanted: FsType, is_copy: bool) -> String {
     format!("it has {found}, but {wanted} was requested; {advice}")
 }
 
-fn connect_of(request: &NodeStage, key: Option<HostKey>) -> Connect {
+fn connect_of(request: &NodeStage, Login { appliance, key }: Login) -> Connect {
     let parameters = &request.context.parameters;
     Connect {
         volume: request.volume.clone(),
         nqn: request.publish.nvme_nqn.clone(),
         key,
+        appliance,
         address: request.publish.nvme_address.clone(),
         port: request.publish.nvme_port,
         volume_path: parameters.volume_path.clone(),

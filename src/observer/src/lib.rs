@@ -11,6 +11,7 @@ mod events;
 mod facts;
 pub mod hotplug;
 mod index;
+mod labels;
 mod objects;
 mod permits;
 mod quantity;
@@ -29,6 +30,7 @@ pub use index::{
     UNLIMITED_COMPLETION_SECONDS, Users, VmSeen,
 };
 pub use kube::Client;
+pub use labels::node_labels;
 pub use objects::{RECOVERY_TAINT, RecordedError};
 pub use quantity::bytes as quantity_bytes;
 pub use secrets::{Secrets, StoredSecret, WriteError, trust_webhooks};

@@ -5,7 +5,7 @@
 //! the term's first entry. Each write is bound to the term, so that nothing that was stamped in one
 //! term is appended in another.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use planted::Bug;
-use state_machine::{Command, Entry, LedgerTime, Refusal, Response, State};
+use state_machine::{ApplianceName, Command, Entry, LedgerTime, Refusal, Response, State};
 use storage::{Proposal, ReplicaNode};
 
 use crate::clock::{LedgerClock, MonotonicClock};
@@ -94,7 +94,8 @@ pub(crate) struct Leadership<P: Platform> {
     leader: Watched<P, Leader>,
     leader_term: Watched<P, Option<LeaderTerm>>,
     recent: Mutex<RecentProposals>,
-    confirms_exports: AtomicBool,
+    /// The appliances on which a proposer's check of an export does not count.
+    confirms_exports: Mutex<BTreeSet<ApplianceName>>,
     pub(crate) read_rounds: ReadRounds,
 }
 
@@ -106,7 +107,7 @@ impl<P: Platform> Leadership<P> {
             leader: Watched::new(Leader::Unknown),
             leader_term: Watched::new(None),
             recent: Mutex::default(),
-            confirms_exports: AtomicBool::new(false),
+            confirms_exports: Mutex::default(),
             read_rounds: ReadRounds::default(),
         }
     }
@@ -139,8 +140,16 @@ impl<P: Platform> Leadership<P> {
         self.leader_term().map(|leader| leader.ledger_time(&*self.clock))
     }
 
-    pub(crate) fn confirm_exports_itself(&self, is_needed: bool) {
-        self.confirms_exports.store(is_needed, Ordering::Relaxed);
+    pub(crate) fn confirm_exports_itself(&self, on: BTreeSet<ApplianceName>) {
+        *self.confirms_exports.lock().unwrap_or_else(PoisonError::into_inner) = on;
+    }
+
+    /// A volume that the leader has not applied yet may be on any appliance.
+    fn must_confirm_export(&self, command: &Command) -> bool {
+        let Command::PublishExported { volume, .. } = command else { return false };
+        let appliance = self.local.machine.read(|state| Some(state.volume(volume)?.appliance.clone()));
+        let on = self.confirms_exports.lock().unwrap_or_else(PoisonError::into_inner);
+        appliance.map_or(!on.is_empty(), |appliance| on.contains(&appliance))
     }
 
     /// Advances the ledger's time while a deadline is pending, until the replica stops.
@@ -254,8 +263,7 @@ impl<P: Platform> Leadership<P> {
         since: Option<Since>,
     ) -> Attempt<Applied> {
         // If the leader must confirm the export itself, the proposer's check does not count.
-        let command =
-            if self.confirms_exports.load(Ordering::Relaxed) { command.without_export() } else { command };
+        let command = if self.must_confirm_export(&command) { command.without_export() } else { command };
         let needed = command.since_version();
         let current = self.local.machine.read(State::cluster_version);
         if needed > current {
@@ -368,7 +376,7 @@ mod tests {
         );
         assert_eq!(leadership.await_writable(term + 1, &Command::Tick).now_or_never(), Some(None));
 
-        let newer = Command::SetApplianceCuts { enabled: true };
+        let newer = Command::SetApplianceCuts { enabled: true, appliance: Default::default() };
         assert_eq!(leadership.await_writable(term, &newer).now_or_never(), None);
         leadership.begin_term(term);
         assert_eq!(leadership.await_writable(term, &newer).now_or_never(), Some(leadership.leader_term()));

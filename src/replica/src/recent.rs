@@ -108,6 +108,8 @@ fn subject(command: &Command) -> Subject {
         | Command::Restore { .. }
         | Command::SetApplianceCuts { .. }
         | Command::RecordPool { .. }
+        | Command::ListAppliances { .. }
+        | Command::ForgetAppliance { .. }
         | Command::RaiseEpoch { .. } => Subject::Ledger,
         Command::CreateSnapshot { id, .. }
         | Command::CreateExpendableSnapshot { id, .. }

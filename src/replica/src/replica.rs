@@ -1,5 +1,6 @@
 //! The handle of a replica: start, stop, proposals and reads.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,7 @@ use openraft::AsyncRuntime;
 use openraft::alias::{AsyncRuntimeOf, InstantOf};
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
-use state_machine::{Command, LedgerTime, Response, State};
+use state_machine::{ApplianceName, Command, LedgerTime, Response, State};
 use storage::TypeConfig;
 use tls::Tls;
 use tokio_util::task::TaskTracker;
@@ -170,9 +171,9 @@ impl<P: Platform> Replica<P> {
         }
     }
 
-    /// While this is set and this replica leads, it ignores the proposers' export checks and confirms each export.
-    pub fn confirm_exports_itself(&self, is_needed: bool) {
-        self.parts.leadership.confirm_exports_itself(is_needed);
+    /// While this replica leads, it ignores the proposers' export checks on these appliances, and confirms each export.
+    pub fn confirm_exports_itself(&self, on: BTreeSet<ApplianceName>) {
+        self.parts.leadership.confirm_exports_itself(on);
     }
 
     /// A linearizable read: of a state with everything that was decided before the call. `read` must be quick, and not

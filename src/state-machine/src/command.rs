@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{AccessMode, AttachmentMode};
+use crate::appliance::ApplianceName;
 use crate::cut::CutReason;
 use crate::dead_nodes::{DeathProof, Workload};
 use crate::format::has_released_layout;
 use crate::ids::{BootId, ByteSize, HostAddress, NodeId, Nqn, VolumeId, VolumeName};
+use crate::is_default;
 use crate::migration::{MigrationId, ReapDecision};
 use crate::observed::{Observed, OffProof};
 use crate::pool::{Finding, PoolId, Topic};
@@ -42,6 +44,8 @@ pub enum Command {
         required: ByteSize,
         limit_bytes: Option<u64>,
         parameters: VolumeParameters,
+        #[serde(default, skip_serializing_if = "is_default")]
+        appliance: ApplianceName,
     },
     /// The slot on the appliance was empty, so the driver owns what it creates there.
     SlotWasFree { volume: VolumeId, generation: Generation },
@@ -138,7 +142,11 @@ pub enum Command {
     /// one has ended.
     DuplicateNodeSeen { node: NodeId, boot: BootId },
     /// Records whether the appliance has one export for each attachment.
-    SetApplianceCuts { enabled: bool },
+    SetApplianceCuts {
+        enabled: bool,
+        #[serde(default, skip_serializing_if = "is_default")]
+        appliance: ApplianceName,
+    },
     /// Records the intent to cut an attachment whose node may still be connected.
     Cut { volume: VolumeId, node: NodeId, generation: Generation, reason: CutReason },
     /// The attachment's export is gone, and no write through it is in flight.
@@ -153,6 +161,9 @@ pub enum Command {
         limit_bytes: Option<u64>,
         parameters: VolumeParameters,
         source: Source,
+        /// That of the source.
+        #[serde(default, skip_serializing_if = "is_default")]
+        appliance: ApplianceName,
     },
     /// Records the intent to take a snapshot of one volume or of a group, or finds that it exists already.
     CreateSnapshot { id: SnapshotId, volumes: BTreeSet<VolumeId> },
@@ -167,7 +178,12 @@ pub enum Command {
     /// The creation was abandoned, and the appliance is as it was before.
     SnapshotAbandoned { id: SnapshotId, generation: Generation, problem: Problem },
     /// Imports a snapshot that is on the appliance.
-    AdoptSnapshot { id: SnapshotId, content: SnapshotContent },
+    AdoptSnapshot {
+        id: SnapshotId,
+        content: SnapshotContent,
+        #[serde(default, skip_serializing_if = "is_default")]
+        appliance: ApplianceName,
+    },
     /// `Publish` and `ExportConfirmed` in one: the proposer has just seen the export of the volume's generation `exported`.
     /// If the volume has changed since, this is a `Publish`.
     PublishExported {
@@ -184,9 +200,16 @@ pub enum Command {
         pool: PoolId,
         /// The pool that a rebuild gives up. Without it, a ledger that knows another pool refuses.
         replaces: Option<PoolId>,
+        #[serde(default, skip_serializing_if = "is_default")]
+        appliance: ApplianceName,
     },
     /// Records what the leader found wrong about a topic, or that nothing is wrong any more.
-    SetFinding { topic: Topic, finding: Option<Finding> },
+    SetFinding {
+        topic: Topic,
+        finding: Option<Finding>,
+        #[serde(default, skip_serializing_if = "is_default")]
+        appliance: ApplianceName,
+    },
     /// Corrects a ready volume whose last operation has `generation`: the appliance has a larger size, or another address.
     UpdateVolume {
         volume: VolumeId,
@@ -206,6 +229,10 @@ pub enum Command {
     EndRecovery { node: NodeId, up_to: Generation },
     /// `CreateSnapshot`, with a [`crate::Snapshot::reserved_percent`].
     CreateExpendableSnapshot { id: SnapshotId, volumes: BTreeSet<VolumeId>, reserved_percent: u8 },
+    /// Records the appliances in a replica's settings.
+    ListAppliances { replica: String, names: BTreeSet<ApplianceName> },
+    /// Drops what is known about an appliance without volumes and snapshots, so that its name can be given to another pool.
+    ForgetAppliance { appliance: ApplianceName },
 }
 
 impl Command {
@@ -236,6 +263,8 @@ impl Command {
             | Self::CloneVolume { .. }
             | Self::Restore { .. }
             | Self::AdoptVolume { .. }
+            | Self::AdoptSnapshot { .. }
+            | Self::SetApplianceCuts { .. }
                 if !has_released_layout(self) =>
             {
                 NAMED_VERSION
@@ -291,6 +320,8 @@ impl Command {
             | Self::WorkloadReleased { .. }
             | Self::EndRecovery { .. }
             | Self::CreateExpendableSnapshot { .. }
+            | Self::ListAppliances { .. }
+            | Self::ForgetAppliance { .. }
             | Self::PublishReturning { .. } => POOL_VERSION,
         }
     }

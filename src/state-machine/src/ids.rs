@@ -9,6 +9,11 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use uuid::Uuid;
 
+use crate::appliance::ApplianceName;
+
+/// The start of the host NQNs that are derived for appliances. Servers store them, so it never changes.
+const HOST_PREFIX: &str = "nqn.2026-12.io.srvlab.csi.rds:host";
+
 use crate::volume::Generation;
 
 /// Longest volume id and CSI volume name, in bytes (CSI 1.12, "Size Limits").
@@ -232,6 +237,27 @@ impl Nqn {
     /// cannot reach a later attachment with its old writes.
     pub fn of_attachment(prefix: &Nqn, volume: &VolumeId, generation: Generation) -> Result<Self, IdError> {
         Self::parse(&format!("{prefix}:{ATTACHMENT_MARK}{generation}:{volume}"))
+    }
+
+    /// The name under which this host connects to a Linux server. A machine keeps one key for each name, also if it has several
+    /// pools, so each appliance but the default one gets a name of its own.
+    pub fn as_host_on(&self, appliance: &ApplianceName) -> Self {
+        if appliance.is_default() {
+            return self.clone();
+        }
+        Self(format!("{}{appliance}", self.start_of_host_names()).into())
+    }
+
+    /// The appliance for which [`Nqn::as_host_on`] gives `host`; `None` for the name of another host.
+    pub fn appliance_of_host(&self, host: &str) -> Option<ApplianceName> {
+        if host == self.as_str() {
+            return Some(ApplianceName::default());
+        }
+        ApplianceName::parse(host.strip_prefix(&self.start_of_host_names())?).ok()
+    }
+
+    fn start_of_host_names(&self) -> String {
+        format!("{HOST_PREFIX}:{}:", Uuid::new_v5(&Uuid::NAMESPACE_OID, self.as_str().as_bytes()))
     }
 
     /// The volume of the subsystem `nqn`: `None` for another prefix, an error if the rest is not a volume ID.

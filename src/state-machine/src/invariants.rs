@@ -37,6 +37,12 @@ impl State {
                 self.size_of_ready(&source).err().map(|why| format!("{copy} is not complete, but {why}")),
             );
         }
+        let misplaced = self.snapshots().values().filter(|snapshot| !self.has_appliance(&snapshot.appliance));
+        found.extend(misplaced.map(|snapshot| format!("snapshot {}: on an unknown appliance", snapshot.id)));
+        let mut pools = BTreeSet::new();
+        let twice =
+            self.appliances().filter_map(|(_, one)| one.pool.as_ref()).filter(|id| !pools.insert(*id));
+        found.extend(twice.map(|pool| format!("pool {pool} has two names")));
         for (node, recovery) in &self.dead_nodes.recoveries {
             let has = |id| self.volume(id).is_some_and(|volume| volume.attachments.contains_key(node));
             let volumes = recovery.workloads.values().flat_map(|workload| &workload.volumes);

@@ -35,7 +35,7 @@ mod volume;
 mod volumes;
 
 pub use access::{AccessMode, AccessType, AttachmentMode, FsType};
-pub use appliance::ApplianceName;
+pub use appliance::{Appliance, ApplianceName, MAX_APPLIANCES};
 pub use command::{Command, Entry};
 pub use conflict::{Conflict, ReplacedBoot};
 pub use cut::CutReason;
@@ -70,7 +70,7 @@ pub use volume::{
     DEFAULT_KEEP_ALIVE_TMO_SECONDS, DEFAULT_RECONNECT_DELAY_SECONDS, ForceDetachCause, Generation,
     LedgerTime, NodeMoment, Problem, ProblemKind, Republish, Volume, VolumeParameters, VolumePhase,
 };
-pub use volumes::Volumes;
+pub use volumes::{Totals, Volumes};
 
 /// For `skip_serializing_if`.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {

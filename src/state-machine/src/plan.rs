@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use crate::appliance::ApplianceName;
 use crate::ids::{ByteSize, NodeId, Nqn, VolumeId};
 use crate::snapshot::{CopySource, Snapshot, SnapshotId, SnapshotPhase};
 use crate::state::State;
@@ -37,6 +38,13 @@ impl Step {
         match self {
             Self::Volume(step) => Subject::Volume(step.volume.clone()),
             Self::Snapshot(step) => Subject::Snapshot(step.id.whole()),
+        }
+    }
+
+    pub fn appliance(&self) -> &ApplianceName {
+        match self {
+            Self::Volume(step) => &step.appliance,
+            Self::Snapshot(step) => &step.appliance,
         }
     }
 
@@ -74,6 +82,7 @@ impl From<VolumeStep> for Step {
 pub struct SnapshotStep {
     /// A deletion may be of one member of a group.
     pub id: SnapshotId,
+    pub appliance: ApplianceName,
     pub generation: Generation,
     pub volumes: BTreeSet<VolumeId>,
     pub problem: Option<Problem>,
@@ -91,6 +100,7 @@ pub enum SnapshotStepKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeStep {
     pub volume: VolumeId,
+    pub appliance: ApplianceName,
     /// The generation of the operation or the attachment.
     pub generation: Generation,
     /// A new disk needs the name that release 0.1.0 gives it, as a leader of that release finds no other.
@@ -155,6 +165,7 @@ fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {
             let member = snapshot.members().find(|member| member.phase == SnapshotPhase::Deleting)?;
             return Some(Step::Snapshot(SnapshotStep {
                 id: member.id,
+                appliance: snapshot.appliance.clone(),
                 generation: snapshot.generation,
                 volumes: [member.volume.clone()].into(),
                 problem: snapshot.problem.clone(),
@@ -163,9 +174,10 @@ fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {
             }));
         }
     };
-    let Snapshot { id, content, generation, problem, reserved_percent, .. } = snapshot.clone();
+    let Snapshot { id, appliance, content, generation, problem, reserved_percent, .. } = snapshot.clone();
     Some(Step::Snapshot(SnapshotStep {
         id,
+        appliance,
         generation,
         volumes: content.sizes.into_keys().collect(),
         problem,
@@ -181,6 +193,7 @@ pub(crate) fn volume_steps(state: &State) -> impl Iterator<Item = VolumeStep> {
 fn steps_of(state: &State, volume: &Volume) -> Vec<VolumeStep> {
     let step = |generation: Generation, problem: &Option<Problem>, kind: StepKind| VolumeStep {
         volume: volume.id.clone(),
+        appliance: volume.appliance.clone(),
         generation,
         has_legacy_name: !state.has_version_6_rules(),
         parameters: volume.parameters.clone(),
@@ -205,9 +218,9 @@ fn steps_of(state: &State, volume: &Volume) -> Vec<VolumeStep> {
     for (node, attachment) in &volume.attachments {
         let kind = match attachment.phase {
             AttachmentPhase::Granting if state.is_freed_by_cuts(&volume.id) => {
-                let Some(known) = state.nodes().get(node) else { continue };
+                let Some(host) = state.host_on(node, &volume.appliance) else { continue };
                 let attached = volume.attachments.keys().cloned().collect();
-                StepKind::Attach { node: node.clone(), host: known.host_nqn.clone(), attached }
+                StepKind::Attach { node: node.clone(), host, attached }
             }
             AttachmentPhase::Granting => {
                 let nodes = volume.attachments.keys().filter_map(|node| state.nodes().get(node));

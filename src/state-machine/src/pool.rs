@@ -1,4 +1,4 @@
-//! What the ledger knows about the default appliance's pool: its ID, and what the leader found wrong there.
+//! What the ledger knows about an appliance's pool: its ID, and what the leader found wrong there.
 
 use std::fmt;
 
@@ -77,26 +77,13 @@ pub struct Finding {
 }
 
 impl State {
-    /// The pool that has the ledger's volumes; `None` until a leader has claimed one.
-    pub fn pool_id(&self) -> Option<&PoolId> {
-        self.default_appliance()?.pool.as_ref()
-    }
-
-    /// Those about the whole appliance come first.
-    pub fn findings(&self) -> impl Iterator<Item = (&Topic, &Finding)> {
-        self.default_appliance().into_iter().flat_map(|appliance| &appliance.findings)
-    }
-
-    pub fn finding(&self, topic: &Topic) -> Option<&Finding> {
-        self.default_appliance()?.findings.get(topic)
-    }
-
     /// The error that affects this volume most.
     pub fn finding_for(&self, id: &VolumeId) -> Option<&Finding> {
-        let is_attached = self.volume(id).is_some_and(|volume| !volume.attachments.is_empty());
-        let identity = self.finding(&Topic::Identity).filter(|found| found.severity == Severity::Error);
+        let volume = self.volume(id)?;
+        let findings = &self.appliances.get(&volume.appliance)?.findings;
+        let identity = findings.get(&Topic::Identity).filter(|found| found.severity == Severity::Error);
         identity
-            .or_else(|| self.finding(&Topic::Volume(id.clone())))
-            .or_else(|| self.finding(&Topic::Exports).filter(|_| is_attached))
+            .or_else(|| findings.get(&Topic::Volume(id.clone())))
+            .or_else(|| findings.get(&Topic::Exports).filter(|_| !volume.attachments.is_empty()))
     }
 }

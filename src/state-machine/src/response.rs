@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::appliance::ApplianceName;
 use crate::ids::{BootId, ByteSize, NodeId, Nqn, VolumeId};
 use crate::pool::PoolId;
 use crate::snapshot::{SnapshotId, Source};
@@ -180,6 +181,23 @@ pub enum Refusal {
         "the replacements of deleted pods keep coming to node {node}; remove their nodeName, or their toleration of its taint"
     )]
     PodsKeepReturning { node: NodeId },
+    #[error(
+        "pool {pool} is already the appliance {known}, so nothing is changed there under another name; correct the address \
+         or the user of this appliance, or remove it from the settings"
+    )]
+    PoolHasName { pool: PoolId, known: ApplianceName },
+    #[error("the appliance {appliance} still has volumes or snapshots")]
+    ApplianceInUse { appliance: ApplianceName },
+    #[error(
+        "{of} is in the pool {appliance}, and a copy stays in the pool of its source; use a StorageClass that includes this \
+         pool. To get the data into another pool, copy it from there, as CDI's clone strategy `copy` does (docs/pools.md)"
+    )]
+    SourceElsewhere { of: Source, appliance: ApplianceName },
+    #[error(
+        "the volumes of a group snapshot have to be in one pool, but these are in {one} and {other}; move them into one \
+         (docs/pools.md), or take a snapshot of each while nothing writes to them"
+    )]
+    GroupAcrossPools { one: ApplianceName, other: ApplianceName },
 }
 
 fn two_machines(node: &NodeId, boots: &[BootId]) -> String {

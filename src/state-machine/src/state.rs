@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::appliance::Appliances;
+use crate::appliance::{ApplianceName, Appliances, Lists};
 use crate::conflict::Machines;
 use crate::dead_nodes::DeadNodes;
 use crate::ids::{BootId, NodeId, Nqn, VolumeId};
@@ -33,6 +33,8 @@ pub struct Node {
 #[serde(deny_unknown_fields)]
 pub struct Failure {
     pub volume: VolumeId,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub appliance: ApplianceName,
     pub generation: Generation,
     pub problem: Problem,
 }
@@ -88,6 +90,8 @@ pub struct State {
     pub(crate) restore: RestoreProgress,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) dead_nodes: DeadNodes,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) lists: Lists,
 }
 
 impl Default for State {
@@ -109,6 +113,7 @@ impl Default for State {
             appliances: Appliances::default(),
             restore: RestoreProgress::None,
             dead_nodes: DeadNodes::default(),
+            lists: Lists::new(),
         }
     }
 }
@@ -220,9 +225,10 @@ impl State {
     /// Whether the driver began to create this volume in an empty slot, and abandoned it. Only the last abandoned operations
     /// are known. One with a conflict found something else in the slot, and a superseded one had not begun: what is on the
     /// appliance then is not the driver's.
-    pub fn has_abandoned_creation(&self, volume: &VolumeId) -> bool {
+    pub fn has_abandoned_creation(&self, volume: &VolumeId, on: &ApplianceName) -> bool {
         let began = |problem: &Problem| matches!(problem.kind, ProblemKind::Full | ProblemKind::Rejected);
-        let gave_up = self.failures.iter().any(|f| f.volume == *volume && began(&f.problem));
+        let gave_up =
+            self.failures.iter().any(|f| f.volume == *volume && f.appliance == *on && began(&f.problem));
         gave_up && !self.volumes.contains_key(volume)
     }
 

@@ -104,6 +104,7 @@ impl Ledger {
             required: size(gibibytes),
             limit_bytes: None,
             parameters: parameters(),
+            appliance: Default::default(),
         })
     }
 

@@ -9,6 +9,7 @@ use std::ops::{Bound, Index};
 
 use rpds::{RedBlackTreeMapSync as Map, RedBlackTreeSetSync as Set};
 
+use crate::appliance::ApplianceName;
 use crate::ids::{NodeId, VolumeId};
 use crate::volume::{Attachment, AttachmentPhase, Volume, VolumePhase};
 
@@ -26,6 +27,25 @@ struct Indexes {
     unsettled: Set<VolumeId>,
     by_node: Map<NodeId, Set<VolumeId>>,
     by_last_record: Set<(u64, Option<VolumeId>)>,
+    by_appliance: Map<ApplianceName, Totals>,
+}
+
+/// The volumes of one appliance, also those that are being created or deleted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Totals {
+    pub count: usize,
+    /// The sum of their sizes.
+    pub bytes: u128,
+}
+
+impl Totals {
+    fn with(self, volume: &Volume) -> Self {
+        Self { count: self.count + 1, bytes: self.bytes + u128::from(volume.size.bytes()) }
+    }
+
+    fn without(self, volume: &Volume) -> Self {
+        Self { count: self.count - 1, bytes: self.bytes - u128::from(volume.size.bytes()) }
+    }
 }
 
 impl Indexes {
@@ -40,6 +60,10 @@ impl Indexes {
             }
         }
         self.by_last_record.insert_mut((volume.last_record(), Some(id.clone())));
+        match self.by_appliance.get_mut(&volume.appliance) {
+            Some(totals) => *totals = totals.with(volume),
+            None => self.by_appliance.insert_mut(volume.appliance.clone(), Totals::default().with(volume)),
+        }
     }
 
     fn remove(&mut self, id: &VolumeId, volume: &Volume) {
@@ -50,6 +74,9 @@ impl Indexes {
             }
         }
         self.by_last_record.remove_mut(&(volume.last_record(), Some(id.clone())));
+        if let Some(totals) = self.by_appliance.get_mut(&volume.appliance) {
+            *totals = totals.without(volume);
+        }
     }
 }
 
@@ -115,6 +142,17 @@ impl Volumes {
         self.select(indexed, |volume| volume.attachments.contains_key(node)).into_iter()
     }
 
+    /// Reads all volumes.
+    pub fn on<'a>(&'a self, appliance: &'a ApplianceName) -> impl Iterator<Item = &'a Volume> {
+        self.values().filter(move |volume| volume.appliance == *appliance)
+    }
+
+    pub fn totals(&self, appliance: &ApplianceName) -> Totals {
+        let indexed = self.indexes.by_appliance.get(appliance).copied().unwrap_or_default();
+        let changed = self.changed.iter().filter_map(|id| self.get(id));
+        changed.filter(|volume| volume.appliance == *appliance).fold(indexed, Totals::with)
+    }
+
     pub fn attachment_count(&self) -> usize {
         let changed =
             self.changed.iter().filter_map(|id| self.get(id)).map(|volume| volume.attachments.len());
@@ -160,8 +198,13 @@ impl Volumes {
 
     /// Collects decoded volumes until `next` has no more.
     pub(crate) fn read<E>(mut next: impl FnMut() -> Result<Option<Volume>, E>) -> Result<Self, E> {
-        let mut volumes = Self::default();
+        let (mut volumes, mut names) = (Self::default(), BTreeSet::<ApplianceName>::new());
         while let Some(mut volume) = next()? {
+            // As in `store`, which has no index yet.
+            match names.get(&volume.appliance) {
+                Some(name) => volume.appliance = name.clone(),
+                None => drop(names.insert(volume.appliance.clone())),
+            }
             if planted::is(planted::Bug::SnapshotWithoutTombstones) {
                 volume.force_detached.clear();
             }
@@ -188,6 +231,9 @@ impl Volumes {
         }
         share(&mut volume.id, &id);
         share(&mut volume.name, &id.to_name());
+        if let Some((name, _)) = self.indexes.by_appliance.get_key_value(&volume.appliance) {
+            volume.appliance = name.clone();
+        }
         if let Some(first) = self.first() {
             share(&mut volume.parameters.volume_path, &first.parameters.volume_path);
             share(&mut volume.parameters.nvme_address, &first.parameters.nvme_address);
@@ -228,6 +274,8 @@ impl Volumes {
         self.unsettled().count() == self.values().filter(|volume| volume.is_unsettled()).count()
             && self.attachment_count() == self.values().map(|volume| volume.attachments.len()).sum::<usize>()
             && self.values().all(|volume| volume.attachments.keys().all(|node| is_found(volume, node)))
+            && (self.indexes.by_appliance.keys())
+                .all(|name| self.totals(name) == self.on(name).fold(Totals::default(), Totals::with))
             && self.with_records_after(0).count()
                 == self.values().filter(|volume| volume.last_record() > 0).count()
     }

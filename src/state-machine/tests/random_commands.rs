@@ -191,6 +191,7 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
             required: size(gibibytes),
             limit_bytes: None,
             parameters: parameters(),
+            appliance: Default::default(),
         },
         Draft::Expand { volume: v, gibibytes } => {
             Command::ExpandVolume { volume: volume(v), required: size(gibibytes), limit_bytes: None }
@@ -290,6 +291,7 @@ fn copy(v: usize, what: usize) -> Command {
         limit_bytes: None,
         parameters: parameters(),
         source,
+        appliance: Default::default(),
     }
 }
 
@@ -418,7 +420,7 @@ fn check_step(
             && before.cluster_version() >= 6;
         let was_cut = matches!(command, Command::CutConfirmed { generation, .. } if *generation == old[key])
             && before.is_being_cut(&key.0, &key.1);
-        let allowed = if before.appliance_cuts() { was_cut } else { allowed || moved };
+        let allowed = if before.appliance(&Default::default()).has_cuts { was_cut } else { allowed || moved };
         assert!(allowed, "{command:?} detached {key:?}");
         if let Command::NodeIsOff { node, up_to, message_count, .. } = command {
             let counted = before.nodes()[node].message_count;
@@ -537,7 +539,7 @@ proptest! {
             state.apply(log[name].clone());
         }
         if appliance_cuts {
-            for command in [Command::SetClusterVersion { version: version_of_cuts }, Command::SetApplianceCuts { enabled: true }] {
+            for command in [Command::SetClusterVersion { version: version_of_cuts }, Command::SetApplianceCuts { enabled: true, appliance: Default::default(),}] {
                 let entry = Entry { at: LedgerTime(0), command };
                 prop_assert_eq!(state.apply(entry.clone()), Response::Done);
                 log.push(entry);

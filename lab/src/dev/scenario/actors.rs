@@ -72,8 +72,8 @@ impl Actors {
         let text = fs::read_to_string(cluster.config_path(&first)).context("cannot read a settings file")?;
         let config =
             ControllerConfig::parse(&text).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
-        let appliance =
-            backend::open(config.appliance, |_, _| ()).context("cannot connect to the appliance")?;
+        let appliance = backend::open(config.appliance.context("the settings have no appliance")?, |_, _| ())
+            .context("cannot connect to the appliance")?;
         let can_cut = appliance.confirm_cuts().await.context("cannot read the appliance's capabilities")?;
         Ok(Self { cluster, appliance, can_cut })
     }

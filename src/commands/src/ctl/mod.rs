@@ -4,6 +4,7 @@
 //! replica after the other until one answers, and `render` prints the reply.
 
 mod access;
+mod appliances;
 mod call;
 mod confirm;
 mod dead_node;
@@ -169,7 +170,7 @@ impl CtlArguments {
             return Ok(None);
         }
         let Action::View(view) = &self.action else {
-            let mistake = "--watch is for status, volumes, volume, snapshots, migrations, nodes, top, orphans and hotplug";
+            let mistake = "--watch is for status, appliances, volumes, volume, snapshots, migrations, nodes, top, orphans and hotplug";
             return Err(Failure::Usage(vec![mistake.to_owned()]));
         };
         Ok(Some(view))

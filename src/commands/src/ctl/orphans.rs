@@ -26,7 +26,10 @@ pub(super) fn render(reply: &ListOrphansReply) -> String {
         "dry run" => "Nothing is removed: it is a dry run (orphans.dry_run).",
         _ => "The leader removes the removable ones in its next pass.",
     };
-    format!("{}{removal}\n", table.render_or("No orphans."))
+    let table = table.with_appliances(reply.orphans.iter().map(|orphan| &orphan.appliance));
+    let unknown =
+        reply.problems.iter().map(|(name, why)| format!("The orphans of {name} are unknown: {why}\n"));
+    format!("{}{}{removal}\n", table.render_or("No orphans."), String::from_iter(unknown))
 }
 
 #[cfg(test)]
@@ -44,13 +47,18 @@ mod tests {
             seen_for_ms: 61_000,
             verdict: "kept".to_owned(),
             reason: "connected on node-a".to_owned(),
+            appliance: Default::default(),
         };
         let expected = "\
 VOLUME  FORM  FILE             SIZE   EXPORTED  SEEN FOR   VERDICT  REASON
 pvc-1   disk  /pool/pvc-1.img  1 GiB  yes       1 min 1 s  kept     connected on node-a
 Nothing is removed: it is a dry run (orphans.dry_run).
 ";
-        let reply = ListOrphansReply { orphans: vec![orphan], removal: "dry run".to_owned() };
+        let reply = ListOrphansReply {
+            orphans: vec![orphan],
+            removal: "dry run".to_owned(),
+            problems: Default::default(),
+        };
         assert_eq!(render(&reply), expected);
     }
 }

@@ -54,6 +54,9 @@ pub(super) struct Import {
     /// Change the ledger; without this flag, only show the plan
     #[arg(long)]
     apply: bool,
+    /// Only this appliance and its volumes; the others need not answer [default: all]
+    #[arg(long, value_name = "NAME", value_parser = state_machine::ApplianceName::parse)]
+    appliance: Option<state_machine::ApplianceName>,
 }
 
 impl Backup {
@@ -168,8 +171,10 @@ impl Import {
         let apply = self.apply;
         let file = read_json(&self.from_json)?.into_bytes();
         let request = async |client: &mut call::Client, parts: call::Parts| {
+            let appliance = self.appliance.clone().map(String::from).unwrap_or_default();
+            let first = TakeInPart { apply, rebuild, data: Vec::new(), appliance };
             let parts =
-                [Vec::new()].into_iter().chain(parts).map(move |data| TakeInPart { apply, rebuild, data });
+                [first].into_iter().chain(parts.map(|data| TakeInPart { data, ..TakeInPart::default() }));
             client.take_in(tokio_stream::iter(parts)).await
         };
         call::send_file(access, deadline.max(MIN_DEADLINE), file, request).await
@@ -221,7 +226,7 @@ pub(super) fn render_import(reply: &TakeInReply) -> String {
     } else {
         "\nNothing was changed. Use --apply to carry out the verdicts `adopt` and `update`.\n"
     };
-    format!("{warnings}{}{note}", table.render())
+    format!("{warnings}{}{note}", table.with_appliances(reply.rows.iter().map(|row| &row.appliance)).render())
 }
 
 #[cfg(test)]

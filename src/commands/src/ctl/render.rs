@@ -7,6 +7,7 @@ use proto::operator::v1::{
     ReplicaStatus, Space, Volume,
 };
 
+use super::appliances::{self, is_named};
 use super::select;
 use super::status::Report;
 use crate::table::Table;
@@ -28,17 +29,18 @@ fn name_of(replicas: &[ReplicaStatus], id: u64) -> String {
 }
 
 pub(super) fn status(report: &Report) -> String {
-    let Report { reply, answers, appliance } = report;
+    let Report { reply, answers, appliances } = report;
+    let has_names = appliances.iter().any(|one| is_named(&one.name));
     let leader = match reply.leader_id {
         Some(id) => name_of(&reply.replicas, id),
         None => "none known".to_owned(),
     };
     let mut facts = Table::without_headers();
     facts.row(["cluster".to_owned(), reply.cluster_id.clone()]);
-    if let Some(pool) = &reply.pool_id {
+    if let Some(pool) = reply.pool_id.as_ref().filter(|_| !has_names) {
         facts.row(["pool".to_owned(), pool.clone()]);
     }
-    if let Some(appliance) = appliance {
+    if let Some(appliance) = appliances.first().filter(|_| !has_names) {
         facts.row(["appliance".to_owned(), health(appliance, &reply.findings)]);
         appliance.space.iter().flat_map(space_rows).for_each(|row| facts.row(row));
     }
@@ -62,10 +64,15 @@ pub(super) fn status(report: &Report) -> String {
     });
     let errors: String = errors.collect();
     let end = if errors.is_empty() { "" } else { "\n" };
-    format!("{}\n{}{errors}{end}{}", facts.render(), status_table(report), findings(&reply.findings))
+    let pools = if has_names { appliances::render(appliances) + "\n" } else { String::new() };
+    format!("{}\n{pools}{}{errors}{end}{}", facts.render(), status_table(report), findings(&reply.findings))
 }
 
-fn health(Appliance { kind, address, problem, space }: &Appliance, findings: &[Finding]) -> String {
+fn health(
+    Appliance { kind, address, problem, space, closed, .. }: &Appliance,
+    findings: &[Finding],
+) -> String {
+    let kind = if *closed { format!("closed {kind}") } else { kind.clone() };
     match (space, findings.len()) {
         (None, _) => format!("{kind} at {address} does NOT answer: {problem}"),
         (Some(_), 0) => format!("{kind} at {address} answers"),
@@ -97,6 +104,7 @@ fn findings(findings: &[Finding]) -> String {
     for finding in findings.iter().take(FINDINGS_SHOWN) {
         table.row([finding.severity.clone(), finding.subject.clone(), finding.message.clone()]);
     }
+    let table = table.with_appliances(findings.iter().take(FINDINGS_SHOWN).map(|finding| &finding.appliance));
     let more = findings.len().saturating_sub(FINDINGS_SHOWN);
     let rest = if more > 0 { format!("and {more} more; `-o json` has all\n") } else { String::new() };
     format!("\n{}{rest}", table.render())
@@ -174,6 +182,7 @@ pub(crate) fn volumes(reply: &ListVolumesReply) -> String {
             volume.problem.clone(),
         ]);
     }
+    let table = table.with_appliances(reply.volumes.iter().map(|volume| &volume.appliance));
     table.render_or("No volumes.") + &open_exports(&reply.volumes)
 }
 
@@ -202,6 +211,9 @@ pub(crate) fn volume(volume: &Volume) -> String {
     let mut facts = Table::without_headers();
     facts.row(["volume".to_owned(), volume.id.clone()]);
     facts.row(["name".to_owned(), volume.name.clone()]);
+    if is_named(&volume.appliance) {
+        facts.row(["appliance".to_owned(), volume.appliance.clone()]);
+    }
     facts.row(["claim".to_owned(), select::claim(volume.names.as_ref())]);
     facts.row(["VM".to_owned(), select::vms(volume.names.as_ref())]);
     facts.row([
@@ -365,7 +377,7 @@ controller-22  22  127.0.0.1:22  unreachable  yes    -        -
         let replicas = vec![replica(1, "leader", Some(0)), replica(2, "follower", Some(0))];
         let reply = StatusReply { leader_id: Some(1), responder_id: 1, replicas, ..Default::default() };
         let answers = vec![answer(Some(1), "127.0.0.1:1", None), answer(Some(2), "127.0.0.1:2", None)];
-        let text = status(&Report { reply, answers, appliance: None });
+        let text = status(&Report { reply, answers, appliances: Vec::new() });
         assert!(
             text.contains("leader             controller-1 (1)\n") && !text.contains("trouble"),
             "{text}"
@@ -382,7 +394,7 @@ controller-22  22  127.0.0.1:22  unreachable  yes    -        -
             answer(Some(1), "127.0.0.1:1", None),
             answer(None, "127.0.0.1:2", Some("UNAVAILABLE: refused")),
         ];
-        let text = status(&Report { reply, answers, appliance: None });
+        let text = status(&Report { reply, answers, appliances: Vec::new() });
         for part in [
             "leader             none known\n",
             "trouble            no quorum: 1 of 2 members answer\n",

@@ -13,7 +13,7 @@ pub(super) fn render(reply: &ListSnapshotsReply) -> String {
     let mut table = Table::new([
         "SNAPSHOT", "VOLUME", "CLAIM", "VM", "TAKEN", "SIZE", "DATA", "RESERVED", "PHASE", "PROBLEM",
     ]);
-    for snapshot in snapshots {
+    for snapshot in &snapshots {
         let taken =
             snapshot.taken_unix_ms.and_then(|ms| Timestamp::from_second((ms / 1_000).try_into().ok()?).ok());
         table.row([
@@ -29,5 +29,5 @@ pub(super) fn render(reply: &ListSnapshotsReply) -> String {
             snapshot.problem.clone(),
         ]);
     }
-    table.render_or("No snapshots.")
+    table.with_appliances(snapshots.iter().map(|snapshot| &snapshot.appliance)).render_or("No snapshots.")
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use proto::operator::v1::{Appliance, GetApplianceRequest, StatusReply, StatusRequest};
+use proto::operator::v1::{Appliance, ListAppliancesRequest, StatusReply, StatusRequest};
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -22,9 +22,9 @@ pub(super) struct Report {
     pub(super) reply: StatusReply,
     /// One for each endpoint, in the same order.
     pub(super) answers: Vec<Answer>,
-    /// As the replica of `reply` finds it. Absent if that replica is of release 0.2.0, or does not answer again.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) appliance: Option<Appliance>,
+    /// As the replica of `reply` finds them. Absent if that replica is of release 0.2.0, or does not answer again.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) appliances: Vec<Appliance>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -38,7 +38,7 @@ pub(super) struct Answer {
     pub(super) error: Option<String>,
 }
 
-/// The appliance is a request of its own, so that a slow one does not make a replica look unreachable.
+/// The appliances are a request of their own, so that a slow one does not make a replica look unreachable.
 pub(super) async fn fetch_with_appliance(access: &Access, deadline: Duration) -> Result<Report, Failure> {
     let end = Instant::now() + deadline;
     let mut report = fetch(access, deadline).await?;
@@ -46,8 +46,9 @@ pub(super) async fn fetch_with_appliance(access: &Access, deadline: Duration) ->
         report.answers.iter().position(|answer| answer.replica_id == Some(report.reply.responder_id));
     if let Some((_, channel)) = responder.and_then(|index| access.channels().nth(index)) {
         let mut client = call::client(channel, deadline);
-        let reply = timeout_at(end, client.get_appliance(GetApplianceRequest {})).await;
-        report.appliance = reply.ok().and_then(Result::ok).map(tonic::Response::into_inner);
+        let reply = timeout_at(end, client.list_appliances(ListAppliancesRequest {})).await;
+        report.appliances =
+            reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().appliances).unwrap_or_default();
     }
     Ok(report)
 }
@@ -93,7 +94,11 @@ fn report(results: Vec<(String, Result<StatusReply, Status>)>) -> Result<Report,
             error: result.as_ref().err().map(call::describe),
         }
     };
-    Ok(Report { reply: preferred.clone(), answers: results.iter().map(answer).collect(), appliance: None })
+    Ok(Report {
+        reply: preferred.clone(),
+        answers: results.iter().map(answer).collect(),
+        appliances: Vec::new(),
+    })
 }
 
 #[cfg(test)]

@@ -4,21 +4,25 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use proto::operator::v1::{
-    GetVolumeRequest, ListHotplugHoldsRequest, ListMigrationsReply, ListMigrationsRequest, ListNodesRequest,
-    ListOrphansRequest, ListSnapshotsRequest, ListVolumesRequest, Volume,
+    GetVolumeRequest, ListAppliancesRequest, ListHotplugHoldsRequest, ListMigrationsReply,
+    ListMigrationsRequest, ListNodesRequest, ListOrphansRequest, ListSnapshotsRequest, ListVolumesRequest,
+    Volume,
 };
 
 use super::call::{Client, any_replica, preferred_replica};
 use super::select::Selection;
 use super::{
-    Access, OutputFormat, format_as, hotplug, nodes, orphans, render, snapshots, status, top, volumes,
+    Access, OutputFormat, appliances, format_as, hotplug, nodes, orphans, render, snapshots, status, top,
+    volumes,
 };
 use crate::failure::Failure;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum View {
-    /// Show the appliance with its space and problems, and the replicas with their lag and state hashes
+    /// Show the appliances with their space and problems, and the replicas with their lag and state hashes
     Status,
+    /// List the appliances with their labels, space and number of volumes
+    Appliances,
     /// List volumes with their claims, VMs, space, attachments and problems
     Volumes(Selection),
     /// Show one volume with its attachments and their problems
@@ -57,6 +61,12 @@ impl View {
         match self {
             Self::Status => {
                 format_as(output, &status::fetch_with_appliance(access, deadline).await?, render::status)
+            }
+            Self::Appliances => {
+                let list = async |client: &mut Client| client.list_appliances(ListAppliancesRequest {}).await;
+                format_as(output, &any_replica(access, deadline, list).await?, |reply| {
+                    appliances::render(&reply.appliances)
+                })
             }
             Self::Volumes(selection) => {
                 let request = ListVolumesRequest { with_space: true, ..Default::default() };

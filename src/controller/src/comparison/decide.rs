@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use backend::{ExportId, ExportReport, Inventory};
-use state_machine::{AttachmentPhase, ByteSize, Generation, State, Topic, Volume, VolumeId, VolumePhase};
+use state_machine::{
+    ApplianceName, AttachmentPhase, ByteSize, Generation, State, Topic, Volume, VolumeId, VolumePhase,
+};
 
 use super::{Findings, error};
 
@@ -75,15 +77,20 @@ pub(crate) struct Differences {
 }
 
 /// `before` and `after` are the leader's states before the inventory was requested and after it arrived.
-pub(crate) fn compare(before: &State, inventory: &Inventory, after: &State) -> Differences {
+pub(crate) fn compare(
+    name: &ApplianceName,
+    before: &State,
+    inventory: &Inventory,
+    after: &State,
+) -> Differences {
     let mut found = Differences::default();
     if before.is_restoring() || after.is_restoring() {
         return found;
     }
     let of_server = inventory.findings.iter();
     found.findings.extend(of_server.map(|(name, finding)| (Topic::Server(name.clone()), finding.clone())));
-    found.compare_exports(inventory, after);
-    for volume in after.volumes().values().filter(|volume| volume.phase == VolumePhase::Ready) {
+    found.compare_exports(name, inventory, after);
+    for volume in after.volumes().on(name).filter(|volume| volume.phase == VolumePhase::Ready) {
         let earlier = before.volume(&volume.id);
         if let Some(earlier) =
             earlier.filter(|it| (it.phase, it.generation) == (volume.phase, volume.generation))
@@ -92,7 +99,7 @@ pub(crate) fn compare(before: &State, inventory: &Inventory, after: &State) -> D
             found.compare_attachments(earlier, volume, inventory);
         }
     }
-    found.compare_snapshots(before, inventory, after);
+    found.compare_snapshots(name, before, inventory, after);
     found
 }
 
@@ -102,12 +109,13 @@ impl Differences {
         self.findings.entry(Topic::Volume(volume.clone())).or_insert(error(message));
     }
 
-    fn compare_exports(&mut self, inventory: &Inventory, ledger: &State) {
+    fn compare_exports(&mut self, name: &ApplianceName, inventory: &Inventory, ledger: &State) {
         let mut kept = BTreeSet::new();
         let is_held_back = inventory.needs_confirmation && !inventory.is_serving;
         for (id, export) in &inventory.exports {
-            let mut attachments =
-                ledger.volume(&id.volume).into_iter().flat_map(|volume| &volume.attachments);
+            // A volume of that name on another appliance says nothing about this export.
+            let known = ledger.volume(&id.volume).filter(|volume| volume.appliance == *name);
+            let mut attachments = known.into_iter().flat_map(|volume| &volume.attachments);
             let is_counted = attachments.any(|(node, attachment)| {
                 // The server may have confirmed this cut before it was rolled back, with the result still on its way.
                 let may_be_cut = is_held_back && ledger.is_being_cut(&id.volume, node);
@@ -116,7 +124,7 @@ impl Differences {
             });
             match &export.node {
                 _ if is_counted || is_held_back && planted::is(planted::Bug::CutExportReturns) => {}
-                Some(node) if !is_held_back && may_be_of_lost_ledger(id, export, ledger) => {
+                Some(node) if !is_held_back && may_be_of_lost_ledger(id, export, known, ledger) => {
                     let volume = &id.volume;
                     let message = format!(
                         "the server exports {volume} to node {node} for a ledger that was lost, and to no other node meanwhile; \
@@ -190,8 +198,15 @@ impl Differences {
         }
     }
 
-    fn compare_snapshots(&mut self, before: &State, inventory: &Inventory, after: &State) {
-        for snapshot in after.snapshots().values().filter(|snapshot| snapshot.has_ready_members()) {
+    fn compare_snapshots(
+        &mut self,
+        name: &ApplianceName,
+        before: &State,
+        inventory: &Inventory,
+        after: &State,
+    ) {
+        let own = after.snapshots().values().filter(|snapshot| snapshot.appliance == *name);
+        for snapshot in own.filter(|snapshot| snapshot.has_ready_members()) {
             let id = &snapshot.id;
             let message = match inventory.snapshots.get(id) {
                 _ if before.snapshots().get(id) != Some(snapshot) => continue,
@@ -207,9 +222,12 @@ impl Differences {
 }
 
 /// Whether this ledger cannot know that the export has ended: an earlier ledger made it, and a VM may be running on it.
-fn may_be_of_lost_ledger(id: &ExportId, export: &ExportReport, ledger: &State) -> bool {
+fn may_be_of_lost_ledger(
+    id: &ExportId,
+    export: &ExportReport,
+    known: Option<&Volume>,
+    ledger: &State,
+) -> bool {
     id.generation > ledger.last_generation()
-        || ledger
-            .volume(&id.volume)
-            .is_none_or(|volume| volume.departures.may_have_earlier_export(export.node.as_ref()))
+        || known.is_none_or(|volume| volume.departures.may_have_earlier_export(export.node.as_ref()))
 }

@@ -9,7 +9,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use backend::{BackendError, DiskSpec, Inventory};
-use state_machine::{Command, Finding, Severity, State, Topic, VolumeId};
+use state_machine::{ApplianceName, Command, Finding, Severity, State, Topic, VolumeId};
 
 use crate::executor::StepRunner;
 use crate::ownership::{Member, Standing};
@@ -34,12 +34,12 @@ pub(crate) async fn compare_and_repair(
     member: &Member,
     ledger: impl Fn() -> State,
 ) -> Result<Vec<Command>, BackendError> {
-    let before = ledger();
+    let (before, name) = (ledger(), &member.appliance);
     let (mut commands, mut findings) = (Vec::new(), Findings::new());
     match member.establish(&runner.backend, &before).await? {
         Standing::Owner(pool) => {
-            if before.pool_id().is_none() {
-                commands.push(Command::RecordPool { pool, replaces: None });
+            if before.appliance(name).pool.is_none() {
+                commands.push(Command::RecordPool { pool, replaces: None, appliance: name.clone() });
             }
         }
         Standing::Unclaimed(reason) => {
@@ -51,15 +51,15 @@ pub(crate) async fn compare_and_repair(
         match inspection.inventory().await {
             // A server of 0.2.0 has none, and the finding above says so.
             Err(BackendError::Rejected { .. }) if !findings.is_empty() => {}
-            read => findings.extend(repair_all(runner, &before, &read?, &ledger, &mut commands).await?),
+            read => findings.extend(repair_all(runner, name, &before, &read?, &ledger, &mut commands).await?),
         }
     }
-    commands.extend(record(&ledger(), findings));
+    commands.extend(record(&ledger(), name, findings));
     Ok(commands)
 }
 
 /// What the ledger has to learn when no comparison was possible. Earlier findings about single objects stay.
-pub(crate) fn after_failure(ledger: &State, failure: &BackendError) -> Vec<Command> {
+pub(crate) fn after_failure(ledger: &State, name: &ApplianceName, failure: &BackendError) -> Vec<Command> {
     let (topic, message) = if matches!(failure, BackendError::Foreign { .. } | BackendError::StaleTerm { .. })
     {
         (Topic::Identity, failure.to_string())
@@ -67,22 +67,23 @@ pub(crate) fn after_failure(ledger: &State, failure: &BackendError) -> Vec<Comma
         (Topic::Comparison, format!("the leader cannot compare the ledger with the appliance: {failure}"))
     };
     let mut findings: Findings =
-        ledger.findings().map(|(topic, found)| (topic.clone(), found.clone())).collect();
+        ledger.appliance(name).findings.iter().map(|(topic, found)| (topic.clone(), found.clone())).collect();
     findings.remove(&Topic::Comparison);
     findings.insert(topic, error(message));
-    record(ledger, findings)
+    record(ledger, name, findings)
 }
 
 /// Returns what is still wrong afterwards.
 async fn repair_all(
     runner: &StepRunner,
+    name: &ApplianceName,
     before: &State,
     inventory: &Inventory,
     ledger: impl Fn() -> State,
     commands: &mut Vec<Command>,
 ) -> Result<Findings, BackendError> {
     let after = ledger();
-    let Differences { repairs, mut findings } = compare(before, inventory, &after);
+    let Differences { repairs, mut findings } = compare(name, before, inventory, &after);
     for repair in repairs {
         let topic = repair.topic();
         // An export that should have ended may still be recorded, and must not be offered.
@@ -133,21 +134,22 @@ async fn make(runner: &StepRunner, ledger: &State, repair: &Repair) -> Result<Op
     Ok(None)
 }
 
-/// The commands after which the ledger has exactly these findings.
-fn record(ledger: &State, mut findings: Findings) -> Vec<Command> {
+/// The commands after which the ledger has exactly these findings about the appliance.
+fn record(ledger: &State, name: &ApplianceName, mut findings: Findings) -> Vec<Command> {
     if let Some(first_left_out) = findings.keys().nth(MAX_FINDINGS).cloned() {
         let more = findings.split_off(&first_left_out).len();
         let message =
             format!("{more} more findings are not listed; run `rds-csi storage-server check` on the server");
         findings.entry(Topic::Comparison).or_insert(error(message));
     }
-    let gone = ledger.findings().filter(|(topic, _)| !findings.contains_key(topic));
-    let gone: Vec<_> =
-        gone.map(|(topic, _)| Command::SetFinding { topic: topic.clone(), finding: None }).collect();
+    let known = ledger.appliance(name).findings;
+    let set = |topic, finding| Command::SetFinding { topic, finding, appliance: name.clone() };
+    let gone = Vec::from_iter(
+        known.keys().filter(|topic| !findings.contains_key(topic)).map(|topic| set(topic.clone(), None)),
+    );
     let new = findings.into_iter().filter_map(|(topic, mut finding)| {
         finding.message.truncate(finding.message.floor_char_boundary(MAX_MESSAGE_BYTES));
-        (ledger.finding(&topic) != Some(&finding))
-            .then_some(Command::SetFinding { topic, finding: Some(finding) })
+        (known.get(&topic) != Some(&finding)).then(|| set(topic, Some(finding)))
     });
     new.chain(gone).collect()
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use backend::BackendError;
 use replica::Replica;
-use state_machine::{Command, POOL_VERSION, State, Topic};
+use state_machine::{ApplianceName, Command, POOL_VERSION, State, Topic};
 use tokio::sync::watch;
 
 use super::{after_failure, compare_and_repair};
@@ -33,6 +33,7 @@ pub(crate) struct Term {
 
 pub(crate) struct Shell<P: Platform> {
     pub(crate) replica: Replica<P>,
+    pub(crate) appliance: ApplianceName,
     /// `None` while another replica leads.
     pub(crate) term: watch::Receiver<Option<Term>>,
 }
@@ -77,8 +78,9 @@ impl<P: Platform> Shell<P> {
     }
 
     async fn compare(&self, term: &Term) -> Result<Vec<Command>, BackendError> {
-        let (member, ledger) =
-            (Member::of(&self.replica, term.number)?, || self.replica.read_local(State::clone));
+        let (member, ledger) = (Member::of(&self.replica, &self.appliance, term.number)?, || {
+            self.replica.read_local(State::clone)
+        });
         match &term.result {
             Ok(()) => compare_and_repair(&term.runner, &member, ledger).await,
             // A restore or a rebuild may have taken the pool over since the executor's attempt.
@@ -93,25 +95,28 @@ impl<P: Platform> Shell<P> {
     async fn round(&self, term: &Term) -> Duration {
         let (commands, has_failed) = match self.compare(term).await {
             Ok(commands) => (commands, false),
-            Err(failure) => (self.replica.read_local(|ledger| after_failure(ledger, &failure)), true),
+            Err(failure) => {
+                (self.replica.read_local(|ledger| after_failure(ledger, &self.appliance, &failure)), true)
+            }
         };
         for command in commands {
             if let Command::SetFinding { finding: Some(finding), .. } = &command {
-                tracing::warn!(finding = finding.message, "found a problem on the appliance");
+                tracing::warn!(appliance = %self.appliance, finding =  finding.message, "found a problem on the appliance");
             }
             if self.replica.propose_as_leader(term.number, command).await.is_err() {
                 return RETRY;
             }
         }
-        if has_failed { RETRY } else { self.replica.read_local(interval) }
+        if has_failed { RETRY } else { self.replica.read_local(|ledger| interval(ledger, &self.appliance)) }
     }
 }
 
-fn interval(ledger: &State) -> Duration {
-    if !ledger.appliance_cuts() {
+fn interval(ledger: &State, name: &ApplianceName) -> Duration {
+    let known = ledger.appliance(name);
+    if !known.has_cuts {
         return OWNER_INTERVAL;
     }
-    let volumes = u32::try_from(ledger.volumes().len()).unwrap_or(u32::MAX);
-    let shortest = if ledger.finding(&Topic::Exports).is_some() { RETRY } else { INTERVAL };
+    let volumes = u32::try_from(ledger.volumes().totals(name).count).unwrap_or(u32::MAX);
+    let shortest = if known.findings.contains_key(&Topic::Exports) { RETRY } else { INTERVAL };
     shortest.max(INTERVAL_PER_VOLUME * volumes)
 }

@@ -27,7 +27,7 @@ fn apply(state: &mut State, command: Command) {
 fn empty() -> State {
     let mut state = State::default();
     apply(&mut state, Command::SetClusterVersion { version: CLUSTER_VERSION });
-    apply(&mut state, Command::SetApplianceCuts { enabled: true });
+    apply(&mut state, Command::SetApplianceCuts { enabled: true, appliance: Default::default() });
     for name in ["a", "b"] {
         let (boot, host_nqn) = (BootId::parse("boot").unwrap(), Nqn::parse(&format!("nqn.{name}")).unwrap());
         apply(
@@ -48,6 +48,7 @@ fn ledger() -> State {
         required: ByteSize::exactly(8 * MIB).unwrap(),
         limit_bytes: None,
         parameters: VolumeParameters::with_defaults(path, address, 4420),
+        appliance: Default::default(),
     };
     apply(&mut state, create);
     let generation = state.last_generation();
@@ -88,7 +89,7 @@ fn held_back(inventory: Inventory) -> Inventory {
 }
 
 fn expect(state: &State, inventory: &Inventory, repairs: &[Repair], findings: &[&str]) {
-    let found = compare(state, inventory, state);
+    let found = compare(&ApplianceName::default(), state, inventory, state);
     assert_eq!(found.repairs, repairs);
     assert_eq!(found.findings.len(), findings.len(), "{found:?}");
     for (finding, words) in found.findings.values().zip(findings) {
@@ -157,9 +158,12 @@ fn what_changes_while_the_inventory_is_read_is_no_difference() {
     let (before, mut after) = (ledger(), ledger());
     let export = attach(&mut after, "a");
     for inventory in [serving(&[]), serving(&[(&export, "a")])] {
-        assert_eq!(compare(&before, &inventory, &after), Differences::default());
+        assert_eq!(compare(&ApplianceName::default(), &before, &inventory, &after), Differences::default());
     }
-    assert_eq!(compare(&empty(), &Inventory::default(), &before), Differences::default());
+    assert_eq!(
+        compare(&ApplianceName::default(), &empty(), &Inventory::default(), &before),
+        Differences::default()
+    );
 }
 
 #[test]
@@ -182,17 +186,38 @@ fn findings_are_bounded_recorded_once_and_outlast_a_failed_comparison() {
     let mut state = ledger();
     let many =
         (0..MAX_FINDINGS + 5).map(|number| (Topic::Server(number.to_string()), error("é".repeat(2_000))));
-    record(&state, many.clone().collect()).into_iter().for_each(|command| apply(&mut state, command));
-    assert_eq!(state.findings().count(), MAX_FINDINGS + 1);
-    assert!(state.finding(&Topic::Comparison).unwrap().message.starts_with("5 more"));
-    assert!(state.findings().all(|(_, finding)| finding.message.len() <= MAX_MESSAGE_BYTES));
-    assert_eq!(record(&state, many.collect()), []);
+    record(&state, &ApplianceName::default(), many.clone().collect())
+        .into_iter()
+        .for_each(|command| apply(&mut state, command));
+    assert_eq!(state.appliance(&ApplianceName::default()).findings.size(), MAX_FINDINGS + 1);
+    assert!(
+        state
+            .appliance(&ApplianceName::default())
+            .findings
+            .get(&Topic::Comparison)
+            .unwrap()
+            .message
+            .starts_with("5 more")
+    );
+    assert!(
+        state
+            .appliance(&ApplianceName::default())
+            .findings
+            .iter()
+            .all(|(_, finding)| finding.message.len() <= MAX_MESSAGE_BYTES)
+    );
+    assert_eq!(record(&state, &ApplianceName::default(), many.collect()), []);
 
     let one = Findings::from([(Topic::Exports, error("stopped"))]);
-    record(&state, one).into_iter().for_each(|command| apply(&mut state, command));
+    record(&state, &ApplianceName::default(), one).into_iter().for_each(|command| apply(&mut state, command));
     let failure = BackendError::foreign("another pool");
-    after_failure(&state, &failure).into_iter().for_each(|command| apply(&mut state, command));
-    assert_eq!(Vec::from_iter(state.findings().map(|(topic, _)| topic)), [&Topic::Identity, &Topic::Exports]);
+    after_failure(&state, &ApplianceName::default(), &failure)
+        .into_iter()
+        .for_each(|command| apply(&mut state, command));
+    assert_eq!(
+        Vec::from_iter(state.appliance(&ApplianceName::default()).findings.iter().map(|(topic, _)| topic)),
+        [&Topic::Identity, &Topic::Exports]
+    );
 }
 
 #[test]
@@ -201,9 +226,9 @@ fn a_lost_snapshot_is_reported_unless_it_is_newer_than_the_inventory() {
     let mut after = before.clone();
     let content =
         SnapshotContent { sizes: [(volume(), ByteSize::exactly(8 * MIB).unwrap())].into(), taken_at_ms: 1 };
-    apply(&mut after, Command::AdoptSnapshot { id: id.clone(), content });
+    apply(&mut after, Command::AdoptSnapshot { id: id.clone(), content, appliance: Default::default() });
     expect(&after, &serving(&[]), &[], &["the server does not have snapshot snapshot-1"]);
     expect(&after, &Inventory { snapshots: [(id, None)].into(), ..serving(&[]) }, &[], &[]);
-    let found = compare(&before, &serving(&[]), &after);
+    let found = compare(&ApplianceName::default(), &before, &serving(&[]), &after);
     assert!(found.findings.is_empty(), "{found:?}");
 }

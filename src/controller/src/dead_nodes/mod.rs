@@ -3,28 +3,29 @@
 //! | file | subject |
 //! |---|---|
 //! | `witnesses` | whether a node is dead, without IO or a clock |
+//! | `peers` | who is connected to the servers |
 //! | `watch` | asks the witnesses, and records the decisions and the nodes' returns in the ledger |
 //! | `steps` | does in Kubernetes what follows from the ledger |
 //! | `board` | what operators see: events, metrics, and the text in `ctl nodes` |
 
 mod board;
+mod peers;
 mod steps;
 #[cfg(test)]
 mod tests;
 mod watch;
 mod witnesses;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backend::Backend;
 use observer::recovery::{Choice, Orchestrator};
 use observer::{Answer, Events};
 use replica::Replica;
-use state_machine::{Command, DeathProof, HostAddress, NodeId, Response, State};
+use state_machine::{Command, DeathProof, NodeId, Response, State};
 use tokio::sync::Notify;
 
+use crate::appliances::Appliances;
 use crate::config::{RecoveryConfig, RecoveryMode};
 use crate::platform::{Observe, Platform, before};
 use crate::sessions::NodeSessions;
@@ -38,7 +39,7 @@ pub(crate) struct DeadNodes<P: Platform> {
     pub(crate) config: RecoveryConfig,
     pub(crate) replica: Replica<P>,
     pub(crate) sessions: NodeSessions<P>,
-    pub(crate) backend: Backend,
+    pub(crate) appliances: Appliances,
     pub(crate) observer: P::Observer,
     pub(crate) orchestrator: Arc<dyn Orchestrator>,
     pub(crate) board: Board,
@@ -97,28 +98,19 @@ async fn abandon_recoveries<P: Platform>(replica: &Replica<P>, events: &Events, 
 }
 
 impl<P: Platform> DeadNodes<P> {
-    /// The addresses whose storage connections live.
-    async fn peers(&self) -> Result<BTreeSet<HostAddress>, String> {
-        let asking = async { self.backend.require_inspection()?.peers().await };
-        match before::<P, _>(P::now() + ANSWER_TIMEOUT, asking).await {
-            Some(Ok(peers)) => Ok(self.replica.read_local(|ledger| witnesses::living(ledger, peers))),
-            Some(Err(error)) => Err(error.to_string()),
-            None => Err(format!("no answer within {ANSWER_TIMEOUT:?}")),
-        }
-    }
-
     /// Whether the node was recovered and then deleted from Kubernetes. Its record stays, in case the machine joins again.
     fn is_retired(&self, ledger: &State, node: &NodeId) -> bool {
         ledger.recovery(node).is_some_and(|recovery| recovery.pending.is_empty())
             && matches!(self.observer.node(node), Answer::Absent)
     }
 
-    /// Whether the server has a connection from one of the node's addresses now.
+    /// Whether a server has a connection from one of the node's addresses now.
     pub(crate) async fn is_connected(&self, node: &NodeId) -> Result<bool, String> {
-        let peers = self.peers().await?;
+        let peers = self.peers().await;
         self.replica.read_local(|ledger| {
-            let is_connected = ledger.dead_nodes().is_among(node, &peers);
-            match witnesses::stranger(ledger, &peers) {
+            let peers = peers.for_node(ledger, node)?;
+            let is_connected = ledger.dead_nodes().is_among(node, peers);
+            match witnesses::stranger(ledger, peers) {
                 Some(address) if !is_connected => {
                     Err(format!("the connection from {address} may be node {node}'s"))
                 }

@@ -103,7 +103,10 @@ impl Scene {
         let addresses =
             |nodes| BTreeSet::from_iter(letters(nodes).map(|name| HostAddress::parse(&name).unwrap()));
         let alive = letters(heard.sessions).map(|name| node(&name)).collect();
-        self.witnesses.hear(&self.ledger, &alive, &heard.storage.map(addresses).ok_or_else(String::new));
+        let answer = (ApplianceName::default(), heard.storage.map(addresses).ok_or_else(String::new));
+        // It has no volumes, so its failure must not matter.
+        let other = (ApplianceName::parse("other").unwrap(), Err(String::new()));
+        self.witnesses.hear(&self.ledger, &alive, &[answer, other].into_iter().collect());
         if !self.witnesses.suspects(&self.ledger).contains_key(&node("a")) {
             return Verdict::Alive;
         }

@@ -54,7 +54,7 @@ impl<P: Platform> DeadNodes<P> {
             );
             commands.extend(self.end_of_recovery(&ledger, node, &answers));
             commands
-                .extend(peers.as_ref().ok().and_then(|peers| new_addresses(&ledger, node, answers, peers)));
+                .extend(peers.living.as_ref().and_then(|peers| new_addresses(&ledger, node, answers, peers)));
         }
         let mut suspects = witnesses.suspects(&ledger);
         suspects.retain(|node, _| !self.is_retired(&ledger, node));

@@ -8,6 +8,8 @@ use std::time::Duration;
 use observer::recovery::LeaseAges;
 use state_machine::{Connection, HostAddress, NodeId, State};
 
+use super::peers::Peers;
+
 const ROUNDS_PER_SECOND: u32 = 2;
 /// The shortest pause between two rounds.
 pub(super) const ROUND: Duration = Duration::from_millis(1000 / ROUNDS_PER_SECOND as u64);
@@ -61,9 +63,9 @@ impl Signs {
 #[derive(Debug, Default)]
 pub(super) struct Witnesses {
     nodes: BTreeMap<NodeId, Signs>,
-    /// Why the server's last list is missing.
-    server_failure: Option<String>,
-    /// An address in that list that is not known to be a node's.
+    /// Why the last list of one of a node's servers is missing.
+    server_failures: BTreeMap<NodeId, String>,
+    /// An address in the last lists that is not known to be a node's.
     stranger: Option<HostAddress>,
     /// Lists in a row with such an address.
     stranger_rounds: u32,
@@ -71,22 +73,20 @@ pub(super) struct Witnesses {
 
 impl Witnesses {
     /// Ends a round, in which the nodes `alive` have sent something.
-    pub(super) fn hear(
-        &mut self,
-        ledger: &State,
-        alive: &BTreeSet<NodeId>,
-        peers: &Result<BTreeSet<HostAddress>, String>,
-    ) {
-        self.stranger = peers.as_ref().ok().and_then(|peers| stranger(ledger, peers));
+    pub(super) fn hear(&mut self, ledger: &State, alive: &BTreeSet<NodeId>, peers: &Peers) {
+        self.stranger = peers.living.as_ref().and_then(|peers| stranger(ledger, peers));
         self.stranger_rounds = self.stranger.as_ref().map_or(0, |_| self.stranger_rounds.saturating_add(1));
-        self.server_failure = peers.as_ref().err().cloned();
+        self.server_failures.clear();
         for node in ledger.nodes().keys() {
             let signs = self.nodes.entry(node.clone()).or_default();
             signs.grace_rounds = signs.grace_rounds.saturating_sub(1);
             signs.silent_rounds =
                 if alive.contains(node) { 0 } else { signs.silent_rounds.saturating_add(1) };
-            (signs.was_connected, signs.disconnected_rounds) = match peers {
-                Err(_) => (false, 0),
+            (signs.was_connected, signs.disconnected_rounds) = match peers.for_node(ledger, node) {
+                Err(why) => {
+                    self.server_failures.insert(node.clone(), why);
+                    (false, 0)
+                }
                 Ok(peers) if ledger.dead_nodes().is_among(node, peers) => (true, 0),
                 Ok(_) => (signs.was_connected, signs.disconnected_rounds.saturating_add(1)),
             };
@@ -137,7 +137,7 @@ impl Witnesses {
         };
         let signs = self.signs(node);
         let has_outlived = signs.silent_rounds.saturating_sub(signs.disconnected_rounds) > OUTLIVED_ROUNDS;
-        let may_reconnect = self.server_failure.is_none()
+        let may_reconnect = !self.server_failures.contains_key(node)
             && (has_outlived || !signs.was_connected)
             && signs.disconnected_rounds < reconnect_rounds(ledger, node);
         if age.min(leases.reachable_for) < LEASE_SILENCE || may_reconnect {
@@ -163,7 +163,7 @@ impl Witnesses {
     }
 
     fn doubt_about_server(&self, ledger: &State, node: &NodeId) -> Option<String> {
-        if let Some(why) = &self.server_failure {
+        if let Some(why) = self.server_failures.get(node) {
             return Some(format!("the server cannot tell who is connected: {why}"));
         }
         if let Some(address) = &self.stranger {

@@ -51,6 +51,7 @@ fn create() -> Command {
         required: ByteSize::exactly(GIB).unwrap(),
         limit_bytes: None,
         parameters: parameters(),
+        appliance: Default::default(),
     }
 }
 
@@ -217,6 +218,7 @@ async fn a_missing_disk_is_reported_and_not_recreated() {
             node: state_machine::NodeId::parse("a").unwrap(),
             hosts: std::collections::BTreeSet::new(),
         },
+        appliance: Default::default(),
     };
     let outcome = runner.run(&confirm.into(), &Action::Step).await;
     assert!(matches!(outcome, Outcome::Failed(BackendError::Conflict { .. })), "{outcome:?}");

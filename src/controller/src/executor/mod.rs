@@ -155,10 +155,6 @@ impl Executor {
         }
     }
 
-    pub(crate) fn is_leading(&self) -> bool {
-        self.term.is_some()
-    }
-
     /// Whether the appliance has refused this term, or could not be reached.
     pub(crate) fn has_term_failed(&self) -> bool {
         self.term_failure.is_some()

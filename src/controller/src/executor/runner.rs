@@ -61,6 +61,8 @@ impl StepRunner {
     async fn change_snapshot(&self, step: &SnapshotStep, action: &Action) -> Outcome {
         let copies = match self.backend.require_copies() {
             Ok(copies) => copies,
+            // An appliance that cannot copy has nothing of a refused snapshot.
+            Err(_) if *action != Action::Step => return Outcome::Done,
             Err(error) => return Outcome::Failed(error),
         };
         let spec = SnapshotSpec {

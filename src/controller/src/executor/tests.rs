@@ -28,6 +28,7 @@ fn step(kind: StepKind, generation: u64) -> Step {
         size: ByteSize::at_least(1 << 30).unwrap(),
         problem: None,
         kind,
+        appliance: Default::default(),
     })
 }
 

@@ -99,7 +99,7 @@ impl Order<'_> {
 
     fn not_confirmed(&self, state: &State) -> String {
         let Self { volume, node, .. } = self;
-        if state.appliance_cuts() {
+        if state.is_freed_by_cuts(volume) {
             return format!(
                 "add --cut to have the appliance cut node {node} off from volume {volume}. Whatever still uses the volume \
                  there gets I/O errors"

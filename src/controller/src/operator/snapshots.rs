@@ -6,13 +6,17 @@ use backend::StoredSnapshot;
 use proto::operator::v1;
 use state_machine::{Snapshot, SnapshotMember, SnapshotPhase};
 
-/// `stored` is `None` if the appliance does not respond. It has to be newer than `snapshots`.
-pub(crate) fn list(snapshots: &[Snapshot], stored: Option<&[StoredSnapshot]>) -> v1::ListSnapshotsReply {
-    let by_id: BTreeMap<_, _> = stored.into_iter().flatten().map(|stored| (&stored.id, stored)).collect();
+use crate::view::Answers;
+
+/// `stored` has to be newer than `snapshots`.
+pub(crate) fn list(snapshots: &[Snapshot], stored: &Answers<StoredSnapshot>) -> v1::ListSnapshotsReply {
+    let all = stored.iter().flat_map(|(name, list)| list.iter().map(move |one| ((name, &one.id), one)));
+    let by_id: BTreeMap<_, _> = all.collect();
     let message = |SnapshotMember { id, snapshot, volume, size, phase, .. }| {
-        let found = by_id.get(&snapshot.id);
+        let found = by_id.get(&(&snapshot.appliance, &snapshot.id));
         let data_bytes = found.and_then(|stored| stored.data_bytes.get(volume)).copied();
-        let is_missing = phase == SnapshotPhase::Ready && stored.is_some() && data_bytes.is_none();
+        let is_missing =
+            phase == SnapshotPhase::Ready && stored.contains_key(&snapshot.appliance) && data_bytes.is_none();
         v1::Snapshot {
             id: id.into(),
             group_id: snapshot.id.is_group().then(|| snapshot.id.to_string()),
@@ -31,6 +35,7 @@ pub(crate) fn list(snapshots: &[Snapshot], stored: Option<&[StoredSnapshot]>) ->
             },
             reserved_percent: found.map(|found| found.reserved_percent.map_or(100, u32::from)),
             names: None,
+            appliance: snapshot.appliance.to_string(),
         }
     };
     v1::ListSnapshotsReply { snapshots: snapshots.iter().flat_map(Snapshot::members).map(message).collect() }

@@ -1,6 +1,7 @@
 //! Who uses a volume, as the leader knows it from the ledger, Kubernetes and the node sessions.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use observer::{Answer, Observer, UnknownReason};
 use replica::Replica;
@@ -9,14 +10,14 @@ use storage::TypeConfig;
 
 use super::decide::{NodeConnections, PersistentVolume};
 use super::reconciler::{Lookup, References};
+use crate::appliances::Appliance;
 use crate::sessions::{ConnectionState, NodeSessions};
 
 pub(crate) struct LeaderLookup {
     pub(crate) replica: Replica,
     pub(crate) sessions: NodeSessions<TypeConfig>,
     pub(crate) observer: Observer,
-    /// The default directory for volumes, if their StorageClass has none.
-    pub(crate) volume_path: AppliancePath,
+    pub(crate) appliance: Arc<Appliance>,
 }
 
 impl Lookup for LeaderLookup {
@@ -27,10 +28,13 @@ impl Lookup for LeaderLookup {
             Answer::Unknown(UnknownReason::NoKubernetes) => PersistentVolume::NotWatched,
             Answer::Unknown(why) => PersistentVolume::Unknown { why: why.to_string() },
         };
-        let (in_ledger, created_here) = self
-            .replica
-            .read_local(|state| (state.volume(volume).is_some(), state.has_abandoned_creation(volume)));
-        References { in_ledger, created_here, persistent_volume }
+        let own = &self.appliance.name;
+        self.replica.read_local(|state| References {
+            in_ledger: state.volume(volume).is_some(),
+            elsewhere: state.volume(volume).map(|known| known.appliance.clone()).filter(|name| name != own),
+            created_here: state.has_abandoned_creation(volume, own),
+            persistent_volume,
+        })
     }
 
     fn connections(&self, volume: &VolumeId) -> NodeConnections {
@@ -56,11 +60,12 @@ impl Lookup for LeaderLookup {
     fn directories(&self) -> BTreeSet<AppliancePath> {
         // A copy, so that writes do not wait for the scan.
         let state = self.replica.read_local(Clone::clone);
-        let of_volumes = state.volumes().values().map(|volume| volume.parameters.volume_path.clone());
-        std::iter::once(self.volume_path.clone()).chain(of_volumes).collect()
+        let of_volumes =
+            state.volumes().on(&self.appliance.name).map(|volume| volume.parameters.volume_path.clone());
+        std::iter::once(self.appliance.defaults.volume_path.clone()).chain(of_volumes).collect()
     }
 
     fn volume_count(&self) -> usize {
-        self.replica.read_local(|state| state.volumes().len())
+        self.replica.read_local(|state| state.volumes().totals(&self.appliance.name).count)
     }
 }

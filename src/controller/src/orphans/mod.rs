@@ -1,5 +1,5 @@
 //! Orphans: volumes on the appliance that neither the ledger nor a PersistentVolume has. The leader lists
-//! them regularly and, if configured, removes some.
+//! them regularly and, if configured, removes some. Each appliance has its own passes.
 //!
 //! Only disks in slots `pvc-...`, and files named like a volume's, are considered. If several installations
 //! share an appliance, each sees the others' volumes as orphans. So an orphan is removable only if this
@@ -27,4 +27,4 @@ mod snapshots;
 mod tests;
 
 pub(crate) use lookup::LeaderLookup;
-pub(crate) use shell::{Orphans, Shell};
+pub(crate) use shell::Orphans;

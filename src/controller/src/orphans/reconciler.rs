@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use backend::{Backend, BackendError, Disk};
-use state_machine::{AppliancePath, VolumeId};
+use state_machine::{ApplianceName, AppliancePath, VolumeId};
 
 use super::decide::{FOREIGN_FILE_NAME, Facts, NodeConnections, PersistentVolume, Verdict, decide};
 use super::first_seen::{FirstSeen, Key};
@@ -22,7 +22,7 @@ pub(crate) trait Lookup: Send + Sync {
     fn connections(&self, volume: &VolumeId) -> NodeConnections;
     /// The directories of the ledger's volumes, and the default one.
     fn directories(&self) -> BTreeSet<AppliancePath>;
-    /// The number of volumes in the ledger.
+    /// The number of the ledger's volumes on this appliance.
     fn volume_count(&self) -> usize;
 }
 
@@ -30,6 +30,8 @@ pub(crate) trait Lookup: Send + Sync {
 #[derive(Debug, Clone)]
 pub(crate) struct References {
     pub(crate) in_ledger: bool,
+    /// The other appliance on which the ledger has it.
+    pub(crate) elsewhere: Option<ApplianceName>,
     /// The ledger has a record of creating it, and no longer has the volume.
     pub(crate) created_here: bool,
     pub(crate) persistent_volume: PersistentVolume,
@@ -218,6 +220,12 @@ impl<L: Lookup> Reconciler<L> {
         seen_for: Duration,
         is_ledger_complete: bool,
     ) -> Verdict {
+        // Two names may lead to one pool, and then this is the volume itself.
+        if let Some(other) = references.elsewhere {
+            return Verdict::Kept {
+                why: format!("the ledger has a volume of this name on the appliance {other}"),
+            };
+        }
         let is_exclusive = self.is_exclusive(object);
         let may_be_removable = references.created_here || is_exclusive;
         let connections = if object.is_exported() && may_be_removable {
@@ -262,6 +270,6 @@ impl<L: Lookup> Reconciler<L> {
 
 impl References {
     fn is_needed(&self) -> bool {
-        self.in_ledger || self.persistent_volume == PersistentVolume::Present
+        self.elsewhere.is_none() && (self.in_ledger || self.persistent_volume == PersistentVolume::Present)
     }
 }

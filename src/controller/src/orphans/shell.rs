@@ -1,10 +1,13 @@
 //! Runs passes regularly and on request, with the clock, the log and the metrics.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use backend::{Backend, BackendError};
+use futures::future::join_all;
 use proto::operator::v1;
 use replica::{MonotonicClock, SystemClock};
+use state_machine::ApplianceName;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -15,7 +18,7 @@ use super::reconciler::{ApplianceObject, Lookup, Orphan, Reconciler, Removal};
 use super::snapshots::OrphanedSnapshots;
 use crate::appliance::LeaderBackend;
 use crate::config::OrphansConfig;
-use crate::metrics::Metrics;
+use crate::metrics::ApplianceMetrics;
 
 /// The longest delay of a new leader's first pass. More urgent work after a failover comes first.
 const MAX_FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
@@ -25,55 +28,83 @@ const REQUEST_QUEUE_SIZE: usize = 16;
 type Answer = Result<v1::ListOrphansReply, String>;
 
 /// Handle for requests to list the orphans.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Orphans {
-    requests: mpsc::Sender<oneshot::Sender<Answer>>,
+    requests: BTreeMap<ApplianceName, mpsc::Sender<oneshot::Sender<Answer>>>,
 }
 
 impl Orphans {
-    /// Lists the orphans now. Fails unless this replica is the leader.
-    pub(crate) async fn look(&self, deadline: Instant) -> Answer {
-        let (sender, answer) = oneshot::channel();
-        let stopping = || "this controller is shutting down".to_owned();
-        let request = async {
-            self.requests.send(sender).await.map_err(|_| stopping())?;
-            answer.await.map_err(|_| stopping())?
+    /// Returns the task for one more appliance.
+    pub(crate) fn add(
+        &mut self,
+        lookup: LeaderLookup,
+        kubernetes: Option<observer::Client>,
+        settings: &OrphansConfig,
+    ) -> Shell<LeaderLookup> {
+        let (appliance, (sender, requests)) = (lookup.appliance.clone(), mpsc::channel(REQUEST_QUEUE_SIZE));
+        self.requests.insert(appliance.name.clone(), sender);
+        let snapshots = OrphanedSnapshots {
+            replica: lookup.replica.clone(),
+            appliance: appliance.name.clone(),
+            kubernetes,
+            grace: Duration::from_secs(settings.grace_seconds.into()),
+            seen: FirstSeen::default(),
         };
-        let timed_out = || "timeout while listing the orphans on the appliance".to_owned();
-        tokio::time::timeout_at(deadline.into(), request).await.unwrap_or_else(|_| Err(timed_out()))
+        let exclusive_volume_paths = appliance.settings.exclusive_volume_paths.clone();
+        Shell {
+            appliance: appliance.name.clone(),
+            reconciler: Reconciler::new(OrphansConfig { exclusive_volume_paths, ..settings.clone() }, lookup),
+            snapshots,
+            leader_backend: appliance.leader_backend.subscribe(),
+            requests,
+            metrics: appliance.metrics.clone(),
+            clock: SystemClock::new(),
+        }
+    }
+
+    /// Lists the orphans now. Fails unless this replica is the leader, and at least one appliance answers.
+    pub(crate) async fn look(&self, mut deadline: Instant) -> Answer {
+        if self.requests.len() > 1 {
+            // The answers of the others have to arrive in time if one hangs.
+            deadline -= deadline.saturating_duration_since(Instant::now()) / 2;
+        }
+        let answers = join_all(Vec::from_iter(self.requests.values().map(|one| ask(one, deadline)))).await;
+        let mut all = v1::ListOrphansReply::default();
+        for (name, answer) in self.requests.keys().zip(answers) {
+            match answer {
+                Ok(reply) => {
+                    all.orphans.extend(reply.orphans);
+                    all.removal = reply.removal;
+                }
+                Err(why) => drop(all.problems.insert(name.to_string(), why)),
+            }
+        }
+        if all.problems.len() == self.requests.len() {
+            return Err(all.problems.into_values().next().unwrap_or_default());
+        }
+        Ok(all)
     }
 }
 
+async fn ask(requests: &mpsc::Sender<oneshot::Sender<Answer>>, deadline: Instant) -> Answer {
+    let (sender, answer) = oneshot::channel();
+    let stopping = || "this controller is shutting down".to_owned();
+    let request = async {
+        requests.send(sender).await.map_err(|_| stopping())?;
+        answer.await.map_err(|_| stopping())?
+    };
+    let timed_out = || "timeout while listing the orphans on the appliance".to_owned();
+    tokio::time::timeout_at(deadline.into(), request).await.unwrap_or_else(|_| Err(timed_out()))
+}
+
 pub(crate) struct Shell<L> {
+    appliance: ApplianceName,
     reconciler: Reconciler<L>,
     snapshots: OrphanedSnapshots,
     leader_backend: LeaderBackend,
     requests: mpsc::Receiver<oneshot::Sender<Answer>>,
-    metrics: Metrics,
+    metrics: ApplianceMetrics,
     clock: SystemClock,
-}
-
-impl Shell<LeaderLookup> {
-    pub(crate) fn new(
-        lookup: LeaderLookup,
-        kubernetes: Option<observer::Client>,
-        settings: OrphansConfig,
-        leader_backend: LeaderBackend,
-        metrics: Metrics,
-    ) -> (Orphans, Self) {
-        let (sender, requests) = mpsc::channel(REQUEST_QUEUE_SIZE);
-        let grace = Duration::from_secs(settings.grace_seconds.into());
-        let snapshots = OrphanedSnapshots {
-            replica: lookup.replica.clone(),
-            kubernetes,
-            grace,
-            seen: FirstSeen::default(),
-        };
-        let reconciler = Reconciler::new(settings, lookup);
-        let shell =
-            Self { reconciler, snapshots, leader_backend, requests, metrics, clock: SystemClock::new() };
-        (Orphans { requests: sender }, shell)
-    }
 }
 
 impl<L: Lookup> Shell<L> {
@@ -127,7 +158,9 @@ impl<L: Lookup> Shell<L> {
     async fn pass(&mut self) {
         let (backend, orphans, _) = match self.find_orphans().await {
             Ok(found) => found,
-            Err(why) => return tracing::warn!(why, "cannot list the orphans, none are removed"),
+            Err(why) => {
+                return tracing::warn!(appliance = %self.appliance, why, "cannot list the orphans, none are removed");
+            }
         };
         for Orphan { object, verdict, .. } in &orphans {
             if let Verdict::Kept { why } = verdict {
@@ -141,6 +174,7 @@ impl<L: Lookup> Shell<L> {
 
     fn log(&self, object: &ApplianceObject, because: &str, removal: &Removal) {
         let ApplianceObject { volume, file_path: file, .. } = object;
+        let _span = tracing::error_span!("orphans", appliance = %self.appliance).entered();
         match removal {
             Removal::Removed => {
                 self.metrics.orphan_cleaned();
@@ -161,8 +195,9 @@ impl<L: Lookup> Shell<L> {
             (true, true) => "dry run",
             (true, false) => "on",
         };
-        let orphans = orphans.into_iter().map(message).chain(snapshots).collect();
-        Ok(v1::ListOrphansReply { orphans, removal: removal.to_owned() })
+        let named = |orphan| v1::Orphan { appliance: self.appliance.to_string(), ..orphan };
+        let orphans = orphans.into_iter().map(message).chain(snapshots).map(named).collect();
+        Ok(v1::ListOrphansReply { orphans, removal: removal.to_owned(), problems: BTreeMap::new() })
     }
 }
 
@@ -182,5 +217,6 @@ fn message(orphan: Orphan) -> v1::Orphan {
         seen_for_ms: u64::try_from(seen_for.as_millis()).unwrap_or(u64::MAX),
         verdict: verdict.to_owned(),
         reason,
+        ..v1::Orphan::default()
     }
 }

@@ -7,7 +7,7 @@ use backend::{Backend, BackendError, StoredSnapshot};
 use observer::Client;
 use proto::operator::v1;
 use replica::Replica;
-use state_machine::{SnapshotId, State};
+use state_machine::{ApplianceName, SnapshotId, State};
 
 use super::first_seen::FirstSeen;
 
@@ -17,6 +17,7 @@ const NO_CONTENT: &str =
 
 pub(super) struct OrphanedSnapshots {
     pub(super) replica: Replica,
+    pub(super) appliance: ApplianceName,
     pub(super) kubernetes: Option<Client>,
     pub(super) grace: Duration,
     pub(super) seen: FirstSeen<SnapshotId>,
@@ -31,8 +32,9 @@ impl OrphanedSnapshots {
         let stored: BTreeMap<_, _> =
             backend.snapshots().await?.into_iter().map(|one| (one.id.clone(), one)).collect();
         // A restored ledger also has those that were deleted after its backup.
-        let all: BTreeSet<_> =
-            self.replica.read_local(|state| state.snapshots().keys().chain(stored.keys()).cloned().collect());
+        let known = self.replica.read_local(|state| state.snapshots().clone());
+        let own = known.values().filter(|one| one.appliance == self.appliance).map(|one| &one.id);
+        let all: BTreeSet<_> = own.chain(stored.keys()).cloned().collect();
         let handles = if all.is_empty() { None } else { self.handles().await };
         let orphans: Vec<_> = self.replica.read_local(|state| {
             all.into_iter().flat_map(|id| orphans_in(id, state, handles.as_ref())).collect()
@@ -51,6 +53,7 @@ impl OrphanedSnapshots {
                 seen_for_ms: u64::try_from(seen_for.as_millis()).unwrap_or(u64::MAX),
                 verdict: "kept".to_owned(),
                 reason: String::from(reason),
+                ..v1::Orphan::default()
             })
         };
         Ok(orphans.into_iter().filter_map(message).collect())
@@ -103,7 +106,7 @@ mod tests {
         let mut state = State::default();
         for command in [
             Command::RaiseClusterVersion { version: CLUSTER_VERSION },
-            Command::AdoptSnapshot { id: group.clone(), content },
+            Command::AdoptSnapshot { id: group.clone(), content, appliance: Default::default() },
         ] {
             state.apply(Entry { at: LedgerTime(0), command });
         }

@@ -52,6 +52,7 @@ impl Lookup for FakeLookup {
                     .get(volume)
                     .cloned()
                     .unwrap_or(PersistentVolume::Absent),
+                elsewhere: Default::default(),
             }
         })
     }

@@ -66,7 +66,10 @@ impl Ledger {
     pub(super) fn with_cuts(volumes: usize, nodes: &[&str]) -> Self {
         let mut ledger = Self::default();
         ledger.commit(Command::SetClusterVersion { version: state_machine::CLUSTER_VERSION });
-        assert_eq!(ledger.commit(Command::SetApplianceCuts { enabled: true }), Response::Done);
+        assert_eq!(
+            ledger.commit(Command::SetApplianceCuts { enabled: true, appliance: Default::default() }),
+            Response::Done
+        );
         ledger.and(volumes, nodes)
     }
 
@@ -86,8 +89,14 @@ impl Ledger {
             let id = volume(number);
             let name = VolumeName::parse(id.as_str()).unwrap();
             let required = ByteSize::exactly(1 << 30).unwrap();
-            let create =
-                Command::CreateVolume { id: id.clone(), name, required, limit_bytes: None, parameters };
+            let create = Command::CreateVolume {
+                id: id.clone(),
+                name,
+                required,
+                limit_bytes: None,
+                parameters,
+                appliance: Default::default(),
+            };
             let Response::Pending { generation } = ledger.commit(create) else { panic!("no intent") };
             ledger.commit(Command::SlotWasFree { volume: id.clone(), generation });
             ledger.commit(Command::VolumeCreated { volume: id, generation });

@@ -1,13 +1,15 @@
 //! The format of a backup: lines of text. First the format's name and version, then a header, the ledger's
 //! pieces as JSON, and the SHA-256 of all previous lines.
 
+use std::collections::BTreeMap;
+
 use futures::StreamExt;
 use futures::stream;
 use proto::operator::v1::FilePart;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use state_machine::{
-    Command, Entry, NAMED_VERSION, NamedPiece, PoolId, Refusal, ReleasedPiece, State, truncate,
+    ApplianceName, Command, Entry, NAMED_VERSION, NamedPiece, PoolId, Refusal, ReleasedPiece, State, truncate,
 };
 use tonic::Status;
 
@@ -32,13 +34,22 @@ const MAX_LINE_BYTES: usize = 16 * storage::MAX_ENTRY_BYTES as usize;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) cluster_id: String,
-    /// The pool that has the volumes. 0.2.0 neither writes nor reads it.
+    /// The pool of the default appliance. 0.2.0 neither writes nor reads it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) pool_id: Option<PoolId>,
+    /// Those of the others.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) pools: BTreeMap<ApplianceName, PoolId>,
     pub(super) ledger_time_ms: u64,
     /// The number of lines with pieces.
     pub(super) pieces: u64,
     pub(super) volumes: u64,
+}
+
+impl Header {
+    pub(super) fn pool_of(&self, name: &ApplianceName) -> Option<&PoolId> {
+        if name.is_default() { self.pool_id.as_ref() } else { self.pools.get(name) }
+    }
 }
 
 /// A backup whose checksum is correct.
@@ -72,9 +83,13 @@ pub(super) fn encode(state: &State, cluster_id: String) -> Result<String, String
             Vec::from_iter(piece.volumes().keys())
         ));
     }
+    let mut pools = BTreeMap::from_iter(
+        state.appliances().filter_map(|(name, one)| Some((name.clone(), one.pool.clone()?))),
+    );
     let header = Header {
         cluster_id,
-        pool_id: state.pool_id().cloned(),
+        pool_id: pools.remove(&ApplianceName::default()),
+        pools,
         ledger_time_ms: state.clock().0,
         pieces: pieces.len() as u64,
         volumes: state.volumes().len() as u64,

@@ -2,16 +2,26 @@
 //! verdicts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Instant;
 
-use backend::StoredSnapshot;
+use backend::{Disk, StoredSnapshot};
 use proto::operator::v1::{TakeInPart, TakeInReply, TakeInRow};
-use state_machine::{Command, NodeId, State, VolumeId, truncate};
+use state_machine::{ApplianceName, Command, NodeId, State, VolumeId, truncate};
 use tonic::{Code, Status, Streaming};
 
 use super::import_rules::{Facts, NodeReports, Row, Verdict, evaluate};
-use super::objects::Objects;
+use super::objects::{Objects, PersistentVolume};
 use super::{Recovery, collect, unreached};
+use crate::appliances::Appliance;
+
+/// What was read from one appliance.
+struct Survey {
+    appliance: Arc<Appliance>,
+    foreign_term: Option<u64>,
+    other_identity: Option<String>,
+    disks: Vec<Disk>,
+}
 
 impl Recovery {
     /// Evaluates all volumes, and imports the accepted ones if the first part has `apply`. Can be repeated
@@ -27,64 +37,151 @@ impl Recovery {
             .await?
             .ok_or_else(|| Status::invalid_argument("the request has no Kubernetes objects"))?;
         let (apply, rebuild) = (first.apply, first.rebuild);
+        let chosen = self.chosen(&first.appliance)?;
         let file = collect(&mut parts, first.data, |part| part.data).await?;
         let objects = Objects::parse(&file, csi::DRIVER_NAME);
         let objects =
             objects.map_err(|why| Status::invalid_argument(format!("the Kubernetes objects: {why}")))?;
         let state = self.state(deadline).await?;
-        let foreign = self.foreign_term(&state).await?;
-        let other_identity = self.other_identity(&state).await?;
-        let disks = self.backend.volumes.list().await.map_err(|error| unreached(&error))?;
-        let reports = self.node_reports(&objects, &disks, rebuild, deadline).await?;
-        let rows = evaluate(&Facts {
-            disks: &disks,
-            objects: &objects,
-            reports: &reports,
-            state: &state,
-            nqn_prefix: &self.nqn_prefix,
-            defaults: &self.defaults,
-            rebuild,
-        });
-        if apply {
-            self.record_capabilities().await?;
+        let mut surveys = Vec::new();
+        for appliance in chosen {
+            surveys.push(self.survey(appliance, &state).await?);
         }
-        if apply && rebuild {
-            self.fence_off_lost_cluster(&state, foreign, deadline).await?;
-            self.take_pool(&state, deadline).await?;
+        let mut planned = Vec::new();
+        for Survey { appliance, disks, .. } in &surveys {
+            let is_here = |volume: &&PersistentVolume| {
+                self.place_of(volume, &state, &surveys).as_ref() == Some(&appliance.name)
+            };
+            let volumes = objects.volumes.iter().filter(is_here).cloned().collect();
+            let objects = Objects { volumes, attachments: objects.attachments.clone() };
+            let reports = self.node_reports(&objects, disks, rebuild, deadline).await?;
+            planned.push(evaluate(&Facts {
+                disks,
+                objects: &objects,
+                reports: &reports,
+                state: &state,
+                nqn_prefix: &appliance.reader.nqn_prefix,
+                defaults: &appliance.defaults,
+                rebuild,
+            }));
+        }
+        if apply {
+            self.take_over(&surveys, &state, rebuild, deadline).await?;
         }
         let from = truncate(format!("the appliance and Kubernetes, requested by {operator}"));
-        let mut results = Vec::new();
-        for row in rows {
-            results.push(self.apply(row, apply, &from, deadline).await?);
+        let mut reply = TakeInReply { applied: apply, ..TakeInReply::default() };
+        for (Survey { appliance, foreign_term, other_identity, .. }, rows) in surveys.into_iter().zip(planned)
+        {
+            for row in rows {
+                reply.rows.push(self.apply(&appliance, row, apply, &from, deadline).await?);
+            }
+            // The fence admits one cluster to a pool, so all snapshots there are of the cluster that has it.
+            if rebuild || foreign_term.is_none() {
+                reply.rows.extend(self.import_snapshots(&appliance, &state, apply, deadline).await?);
+            }
+            let found = other_identity
+                .filter(|_| !(apply && rebuild))
+                .into_iter()
+                .chain(warnings(foreign_term, rebuild));
+            reply.warnings.extend(found.map(|warning| appliance.about(warning)));
         }
-        // The fence admits one cluster to a pool, so all snapshots there are of the cluster that has it.
-        if rebuild || foreign.is_none() {
-            results.extend(self.import_snapshots(&state, apply, deadline).await?);
+        Ok(reply)
+    }
+
+    /// The appliance with this name, or all for an empty one.
+    fn chosen(&self, name: &str) -> Result<Vec<Arc<Appliance>>, Status> {
+        let chosen = Vec::from_iter(
+            self.appliances.iter().filter(|one| name.is_empty() || one.name.as_str() == name).cloned(),
+        );
+        if chosen.is_empty() {
+            let (name, known) = (truncate(name.to_owned()), self.appliances.names());
+            return Err(Status::invalid_argument(format!(
+                "--appliance: there is no {name:?}; the appliances are {known}"
+            )));
         }
-        let warnings = other_identity
-            .filter(|_| !(apply && rebuild))
-            .into_iter()
-            .chain(warnings(foreign, rebuild))
-            .collect();
-        Ok(TakeInReply { applied: apply, rows: results, warnings })
+        Ok(chosen)
+    }
+
+    async fn survey(&self, appliance: Arc<Appliance>, state: &State) -> Result<Survey, Status> {
+        Ok(Survey {
+            foreign_term: self.foreign_term(&appliance, state).await?,
+            other_identity: self.other_identity(&appliance, state).await?,
+            disks: appliance.backend().volumes.list().await.map_err(|error| unreached(&appliance, &error))?,
+            appliance,
+        })
+    }
+
+    /// The appliance that the ledger names for a volume, or else its PersistentVolume. If that name is not in the settings, the
+    /// appliance may have got another one: then it is the only one with the volume's disk.
+    fn place_of(
+        &self,
+        volume: &PersistentVolume,
+        state: &State,
+        surveys: &[Survey],
+    ) -> Option<ApplianceName> {
+        let csi = volume.csi()?;
+        let known = VolumeId::parse(&csi.volume_handle).ok().and_then(|id| state.volume(&id));
+        let named = known
+            .map(|known| known.appliance.clone())
+            .or_else(|| csi::context::pool_of(&csi.volume_attributes));
+        if let Some(name) = named.filter(|name| self.appliances.get(name).is_some()) {
+            return Some(name);
+        }
+        let has_disk =
+            |survey: &&Survey| survey.disks.iter().any(|disk| disk.volume.as_str() == csi.volume_handle);
+        match Vec::from_iter(surveys.iter().filter(has_disk))[..] {
+            // There it gets its refusal.
+            [] => self.appliances.main().map(|main| main.name.clone()),
+            [only] if known.is_none() => Some(only.appliance.name.clone()),
+            // Each of them lists its disk as refused.
+            _ => None,
+        }
+    }
+
+    async fn take_over(
+        &self,
+        surveys: &[Survey],
+        state: &State,
+        rebuild: bool,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        for survey in surveys {
+            self.record_capabilities(&survey.appliance).await?;
+        }
+        if rebuild {
+            let highest = surveys.iter().filter_map(|survey| survey.foreign_term).max();
+            self.fence_off_lost_cluster(state, highest, deadline).await?;
+            for survey in surveys {
+                self.take_pool(&survey.appliance, state, deadline).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn import_snapshots(
         &self,
+        on: &Appliance,
         state: &State,
         apply: bool,
         deadline: Instant,
     ) -> Result<Vec<TakeInRow>, Status> {
         let mut rows = Vec::new();
-        for stored in self.backend.snapshots().await.map_err(|error| unreached(&error))? {
+        for stored in on.backend().snapshots().await.map_err(|error| unreached(on, &error))? {
             let deleted = stored.deleted_members();
             let StoredSnapshot { id, content, .. } = stored;
-            let is_same = state.snapshots().get(&id).is_none_or(|known| known.content == content);
+            let is_same = state
+                .snapshots()
+                .get(&id)
+                .is_none_or(|known| known.content == content && known.appliance == on.name);
             let size_bytes = content.sizes.values().map(|size| size.bytes()).fold(0, u64::saturating_add);
             let verdict = if state.snapshots().contains_key(&id) {
                 "known"
             } else if apply {
-                self.propose(Command::AdoptSnapshot { id: id.clone(), content }, deadline).await?;
+                self.propose(
+                    Command::AdoptSnapshot { id: id.clone(), content, appliance: on.name.clone() },
+                    deadline,
+                )
+                .await?;
                 "adopted"
             } else {
                 "adopt"
@@ -97,6 +194,7 @@ impl Recovery {
                 volume_id: id.into(),
                 verdict: verdict.to_owned(),
                 size_bytes,
+                appliance: on.name.to_string(),
                 ..TakeInRow::default()
             });
         }
@@ -121,12 +219,20 @@ impl Recovery {
         self.raise_epoch(above, deadline).await
     }
 
-    async fn apply(&self, row: Row, apply: bool, from: &str, deadline: Instant) -> Result<TakeInRow, Status> {
+    async fn apply(
+        &self,
+        on: &Appliance,
+        row: Row,
+        apply: bool,
+        from: &str,
+        deadline: Instant,
+    ) -> Result<TakeInRow, Status> {
         let Row { id, verdict, size_bytes, nodes, mut reasons, warnings } = row;
         let (planned, done, command) = match verdict {
             Verdict::Known => ("known", "known", None),
             Verdict::Refused => ("refused", "refused", None),
-            Verdict::Adopt(volume) => {
+            Verdict::Adopt(mut volume) => {
+                volume.appliance = on.name.clone();
                 ("adopt", "adopted", Some(Command::AdoptVolume { volume, from: from.to_owned() }))
             }
             Verdict::Update { volume, generation, size, nvme_address } => {
@@ -146,7 +252,15 @@ impl Recovery {
             },
         };
         let node_ids = nodes.iter().map(ToString::to_string).collect();
-        Ok(TakeInRow { volume_id: id, verdict: verdict.to_owned(), size_bytes, node_ids, reasons, warnings })
+        Ok(TakeInRow {
+            volume_id: id,
+            verdict: verdict.to_owned(),
+            size_bytes,
+            node_ids,
+            reasons,
+            warnings,
+            appliance: on.name.to_string(),
+        })
     }
 
     /// Reports about every volume on the appliance: from all nodes that are connected to it, and, for a
@@ -154,7 +268,7 @@ impl Recovery {
     async fn node_reports(
         &self,
         objects: &Objects,
-        disks: &[backend::Disk],
+        disks: &[Disk],
         rebuild: bool,
         deadline: Instant,
     ) -> Result<NodeReports, Status> {

@@ -19,19 +19,19 @@ mod takeover;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use backend::{Backend, BackendError};
-use csi::parse::ClassDefaults;
+use backend::BackendError;
 use csi::status;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use proto::operator::v1::FilePart;
-use state_machine::{Command, Nqn, State};
+use state_machine::{Command, State};
 use storage::TypeConfig;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{timeout, timeout_at};
 use tonic::Status;
 
 use crate::appliance;
+use crate::appliances::{Appliance, Appliances};
 use crate::sessions::LeaderQueries;
 
 /// Largest backup, and largest list of Kubernetes objects.
@@ -52,14 +52,18 @@ pub(crate) type BackupStream = BoxStream<'static, Result<FilePart, Status>>;
 #[derive(Clone)]
 pub(crate) struct Recovery {
     pub(crate) leader: LeaderQueries<TypeConfig>,
-    pub(crate) backend: Backend,
-    pub(crate) nqn_prefix: Nqn,
-    pub(crate) defaults: ClassDefaults,
+    appliances: Appliances,
     /// Locked while a file is in memory.
-    pub(crate) upload: Arc<Mutex<()>>,
+    upload: Arc<Mutex<()>>,
+    /// The same for the regular backups, of which each server gets one.
+    storing: Arc<Mutex<()>>,
 }
 
 impl Recovery {
+    pub(crate) fn new(leader: LeaderQueries<TypeConfig>, appliances: Appliances) -> Self {
+        Self { leader, appliances, upload: Arc::default(), storing: Arc::default() }
+    }
+
     /// Waits until no other request has a file in memory. Until then, the caller's file stays unread.
     pub(crate) async fn begin_upload(&self, deadline: Instant) -> Result<MutexGuard<'_, ()>, Status> {
         let locked = timeout_at(deadline.into(), self.upload.lock()).await;
@@ -85,16 +89,16 @@ impl Recovery {
     }
 
     /// The leader may not have reached the appliance yet, and it cannot do this once the ledger has volumes.
-    async fn record_capabilities(&self) -> Result<(), Status> {
-        let recorded = appliance::record_capabilities(&self.leader.replica, &self.backend).await;
-        recorded.map_err(|error| appliance::status_of(&error))
+    async fn record_capabilities(&self, on: &Appliance) -> Result<(), Status> {
+        let recorded = appliance::record_capabilities(&self.leader.replica, on, on.backend()).await;
+        recorded.map_err(|error| on.status_of(error))
     }
 
     /// The highest term on the appliance, if it belongs to another cluster: it is above this cluster's terms, or the IDs differ.
-    async fn foreign_term(&self, state: &State) -> Result<Option<u64>, Status> {
-        let highest = self.backend.fencing.highest_term().await.map_err(|error| unreached(&error))?;
+    async fn foreign_term(&self, on: &Appliance, state: &State) -> Result<Option<u64>, Status> {
+        let highest = on.backend().fencing.highest_term().await.map_err(|error| unreached(on, &error))?;
         let own = state.epoch().saturating_add(self.leader.replica.term());
-        Ok((highest > own || self.other_identity(state).await?.is_some()).then_some(highest))
+        Ok((highest > own || self.other_identity(on, state).await?.is_some()).then_some(highest))
     }
 
     /// Raises the ledger's epoch above all terms and generations that the lost cluster may have used.
@@ -106,8 +110,10 @@ impl Recovery {
     }
 }
 
-fn unreached(error: &BackendError) -> Status {
-    Status::unavailable(format!("the appliance is unreachable: {error}; try again when it responds"))
+fn unreached(on: &Appliance, error: &BackendError) -> Status {
+    Status::unavailable(
+        on.about(format!("the appliance is unreachable: {error}; try again when it responds")),
+    )
 }
 
 /// Joins the parts of a file, up to [`MAX_FILE_BYTES`].

@@ -1,13 +1,15 @@
 //! Restores a backup into an empty ledger.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use proto::operator::v1::{RestorePart, RestoreReply};
-use state_machine::State;
+use state_machine::{ApplianceName, State};
 use tonic::{Status, Streaming};
 
-use super::backup::{Backup, decode};
+use super::backup::{Backup, Header, decode};
 use super::{Recovery, collect};
+use crate::appliances::Appliance;
 use crate::operator_messages::volume_message;
 
 /// The most volumes in a reply. A volume takes more memory there than in the ledger.
@@ -29,11 +31,14 @@ impl Recovery {
         let backup = decode(&file).map_err(invalid)?;
         let restored = backup.rehearse().map_err(invalid)?;
         let (content, epoch) = (content(&backup, &restored), restored.epoch());
+        let used = Vec::from_iter(
+            restored.appliances().map(|(name, _)| name.clone()).filter(|name| restored.is_in_use(name)),
+        );
         // The real ledger needs this memory.
         drop(restored);
         let present = self.state(deadline).await?;
         let allowed = match refuse_if_in_use(&present) {
-            Ok(()) => self.check_pool_of(backup.header.pool_id.as_ref()).await,
+            Ok(()) => self.check_pools(&backup.header, &used).await,
             refused => refused,
         };
         let refusal = match allowed {
@@ -43,18 +48,45 @@ impl Recovery {
         };
         if apply {
             backup.check_version(&present).map_err(|refusal| csi::status::of_refusal(&refusal))?;
-            self.record_capabilities().await?;
+            let (involved, mut highest) = (self.involved(&backup.header, &used), epoch);
+            for appliance in &involved {
+                self.record_capabilities(appliance).await?;
+                highest = highest.max(self.foreign_term(appliance, &present).await?.unwrap_or(0));
+            }
             // The epoch has to be raised first, above the generations and terms in the backup.
-            let highest = self.foreign_term(&present).await?.unwrap_or(0).max(epoch);
+
             if !present.is_restoring() {
                 self.raise_epoch(highest, deadline).await?;
-                self.take_pool(&present, deadline).await?;
+                for appliance in &involved {
+                    self.take_pool(appliance, &present, deadline).await?;
+                }
             }
             for command in backup.commands() {
                 self.propose(command.map_err(invalid)?, deadline).await?;
             }
         }
         Ok(RestoreReply { applied: apply, refusal, ..content })
+    }
+
+    /// The appliances that the lost cluster had. One that it had not may be in use by another cluster, and is not taken over.
+    fn involved(&self, header: &Header, used: &[ApplianceName]) -> Vec<Arc<Appliance>> {
+        let was_known = |one: &&Arc<Appliance>| {
+            used.contains(&one.name) || header.pool_of(&one.name).is_some() || !self.appliances.are_several()
+        };
+        self.appliances.iter().filter(was_known).cloned().collect()
+    }
+
+    async fn check_pools(&self, header: &Header, used: &[ApplianceName]) -> Result<(), Status> {
+        if let Some(name) = used.iter().find(|name| self.appliances.get(name).is_none()) {
+            return Err(Status::failed_precondition(format!(
+                "appliances.{name}: is missing from the settings, but the backup has volumes or snapshots there; add it under \
+             this name, or use `rds-csi ctl rebuild`"
+            )));
+        }
+        for appliance in self.involved(header, used) {
+            self.check_pool_of(&appliance, header.pool_of(&appliance.name)).await?;
+        }
+        Ok(())
     }
 }
 

@@ -1,6 +1,7 @@
-//! The leader's regular backups on the appliance. The appliance knows the age of the last one, so a change of leader neither repeats
+//! The leader's regular backups on each Linux server. A server knows the age of its last one, so a change of leader neither repeats
 //! nor postpones a backup.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backend::LedgerBackups;
@@ -8,9 +9,8 @@ use state_machine::State;
 use tokio::time::timeout;
 
 use super::{MAX_FILE_BYTES, Recovery};
-use crate::appliance::LeaderBackend;
+use crate::appliances::Appliance;
 use crate::config::LedgerBackupsConfig;
-use crate::metrics::Metrics;
 
 /// The longest time between two checks whether a backup is due. It also passes before a leader's first one.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -20,13 +20,9 @@ const MOST_OBJECTS: usize = 40_000;
 
 impl Recovery {
     /// Returns only if the appliance gets no backups, or when the controller stops.
-    pub(crate) async fn back_up_regularly(
-        self,
-        config: LedgerBackupsConfig,
-        mut leader_backend: LeaderBackend,
-        metrics: Metrics,
-    ) {
-        if config.interval_seconds == 0 || self.backend.ledger_backups.is_none() {
+    pub(crate) async fn back_up_regularly(self, config: LedgerBackupsConfig, appliance: Arc<Appliance>) {
+        let mut leader_backend = appliance.leader_backend.subscribe();
+        if config.interval_seconds == 0 || appliance.backend().ledger_backups.is_none() {
             return;
         }
         let pause = CHECK_INTERVAL.min(Duration::from_secs(config.interval_seconds.into()));
@@ -43,9 +39,9 @@ impl Recovery {
                     Ok(false) => continue,
                     stored => stored.err(),
                 };
-                metrics.ledger_backup(problem.is_none());
+                appliance.metrics.ledger_backup(problem.is_none());
                 if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
-                    tracing::warn!(problem, "cannot store a backup of the ledger on the appliance");
+                    tracing::warn!(appliance = %appliance.name, problem, "cannot store a backup of the ledger on the appliance");
                 }
                 last_problem = problem;
             }
@@ -73,6 +69,7 @@ impl Recovery {
                  ledger_backups.interval_seconds to 0"
             ));
         }
+        let _one_in_memory = self.storing.lock().await;
         let cluster_id = self.cluster_id();
         let encoded = tokio::task::spawn_blocking(move || super::backup::encode(&ledger, cluster_id)).await;
         let file = encoded.map_err(|error| error.to_string())??;

@@ -7,53 +7,64 @@ use state_machine::{Command, POOL_VERSION, PoolId, State};
 use tonic::Status;
 
 use super::{Recovery, unreached};
-use crate::appliance::status_of;
+use crate::appliances::Appliance;
 use crate::ownership::Member;
 
 impl Recovery {
-    fn member(&self) -> Result<Member, Status> {
-        Member::of(&self.leader.replica, self.leader.replica.term()).map_err(|error| status_of(&error))
+    fn member(&self, on: &Appliance) -> Result<Member, Status> {
+        Member::of(&self.leader.replica, &on.name, self.leader.replica.term())
+            .map_err(|error| on.status_of(error))
     }
 
-    async fn identity(&self) -> Result<Option<PoolIdentity>, Status> {
-        self.backend.identity().await.map_err(|error| unreached(&error))
+    async fn identity(&self, on: &Appliance) -> Result<Option<PoolIdentity>, Status> {
+        on.backend().identity().await.map_err(|error| unreached(on, &error))
     }
 
     /// Why this cluster may not change the pool; `None` if the IDs allow it.
-    pub(super) async fn other_identity(&self, state: &State) -> Result<Option<String>, Status> {
-        let claimant = Claimant { cluster: self.member()?.cluster, pool: state.pool_id().cloned() };
-        let found = self.identity().await?.unwrap_or_default();
+    pub(super) async fn other_identity(
+        &self,
+        on: &Appliance,
+        state: &State,
+    ) -> Result<Option<String>, Status> {
+        let claimant = Claimant { cluster: self.member(on)?.cluster, pool: state.appliance(&on.name).pool };
+        let found = self.identity(on).await?.unwrap_or_default();
         Ok(found.admit(Some(&claimant)).err().map(|error| error.to_string()))
     }
 
     /// Refuses a backup whose volumes are in another pool.
-    pub(super) async fn check_pool_of(&self, backup: Option<&PoolId>) -> Result<(), Status> {
-        let found = self.identity().await?.and_then(|identity| identity.pool);
+    pub(super) async fn check_pool_of(&self, on: &Appliance, backup: Option<&PoolId>) -> Result<(), Status> {
+        let found = self.identity(on).await?.and_then(|identity| identity.pool);
         match backup.zip(found) {
-            Some((of_backup, found)) if *of_backup != found => Err(Status::failed_precondition(format!(
+            Some((of_backup, found)) if *of_backup != found => Err(Status::failed_precondition(on.about(format!(
                 "the backup's volumes are in pool {of_backup}, but the appliance has pool {found}; mount the right disk, and \
                  check the appliance's address. To continue with this pool, use `rds-csi ctl rebuild`"
-            ))),
+)))),
             Some(_) | None => Ok(()),
         }
     }
 
     /// The epoch has to be raised first: the leader starts to change the pool as soon as this returns.
-    pub(super) async fn take_pool(&self, state: &State, deadline: Instant) -> Result<(), Status> {
-        let Some(found) = self.identity().await? else { return Ok(()) };
+    pub(super) async fn take_pool(
+        &self,
+        on: &Appliance,
+        state: &State,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let Some(found) = self.identity(on).await? else { return Ok(()) };
         if self.leader.replica.read_local(State::cluster_version) < POOL_VERSION {
-            return match self.other_identity(state).await? {
+            return match self.other_identity(on, state).await? {
                 None => Ok(()),
                 Some(_) => Err(Status::failed_precondition(
                     "the pool has an owner, which only a cluster of version 7 can replace; upgrade every replica first",
                 )),
             };
         }
-        let (member, before) = (self.member()?, found.owner.clone());
-        let pool = member.take_over(&self.backend, found).await.map_err(|error| status_of(&error))?;
+        let (member, before) = (self.member(on)?, found.owner.clone());
+        let pool = member.take_over(on.backend(), found).await.map_err(|error| on.status_of(error))?;
         if let Some(before) = before.filter(|before| *before != member.cluster) {
-            tracing::warn!(%pool, from = %before, "took the pool over from another cluster");
+            tracing::warn!(appliance = %on.name, %pool, from = %before, "took the pool over from another cluster");
         }
-        self.propose(Command::RecordPool { pool, replaces: state.pool_id().cloned() }, deadline).await
+        let (replaces, appliance) = (state.appliance(&on.name).pool, on.name.clone());
+        self.propose(Command::RecordPool { pool, replaces, appliance }, deadline).await
     }
 }

@@ -19,8 +19,8 @@ impl<P: Platform> ControllerService<P> {
         wanted: &parse::ControllerPublish,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let given = wanted.context.parameters.nvme_address.as_ref();
-        let Some(address) = given.filter(|address| self.defaults.names_address(address)) else {
+        let given = wanted.context.parameters.nvme_address.as_ref().zip(self.appliance_of(&wanted.volume)?);
+        let Some((address, _)) = given.filter(|(address, on)| on.defaults.names_address(address)) else {
             return Ok(());
         };
         let volume = &wanted.volume;
@@ -47,17 +47,20 @@ impl<P: Platform> ControllerService<P> {
 
     /// Warns, also on the claim, if a node is sent to an address that the settings do not name.
     pub(super) fn report_unknown_address(&self, volume: &VolumeId, address: &HostAddress) {
-        if self.defaults.names_address(address) {
+        let Ok(Some(appliance)) = self.appliance_of(volume) else { return };
+        let defaults = &appliance.defaults;
+        if defaults.names_address(address) {
             return;
         }
-        let message = format!("volume {volume}: {}", self.defaults.describe_unknown_address(address));
+        let message =
+            format!("volume {volume}: {}", appliance.about(defaults.describe_unknown_address(address)));
         tracing::warn!("{message}");
         let Answer::Known(claim) = self.observer.index_of(volume).claim(volume) else { return };
         self.events.post(Event {
             about: claim.into(),
             reason: EventReason::StorageAddressDiffers,
             message,
-            key: format!("{address} {}", self.defaults.nvme_address),
+            key: format!("{address} {}", defaults.nvme_address),
         });
     }
 }

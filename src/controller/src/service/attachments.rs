@@ -15,6 +15,7 @@ use tonic::Status;
 use super::ControllerService;
 use super::second_node::{migration_unknown, wait_for_pod};
 use super::wait::{accepted, wait_for};
+use crate::export_check::ExportCheck;
 use crate::platform::Platform;
 use crate::sessions::{ConnectionState, Usage};
 
@@ -56,7 +57,7 @@ impl PublishError {
 /// The progress of a new attachment.
 enum Grant {
     /// The appliance exports the volume to the node.
-    Granted(VolumeParameters),
+    Granted { parameters: VolumeParameters, has_own_export: bool },
     /// The export failed, and the leader retries it.
     Retrying(Problem),
     /// The attachment was revoked or replaced.
@@ -96,8 +97,8 @@ impl<P: Platform> ControllerService<P> {
         self.follow_address(wanted, deadline).await?;
         let (generation, index) = self.propose_publish(id, node, mode, deadline).await?;
         let ended = |state: &State| grant_of(state, id, node, generation);
-        let parameters = match wait_for(&self.replica, index, deadline, ended).await? {
-            Some(Grant::Granted(parameters)) => parameters,
+        let (parameters, has_own_export) = match wait_for(&self.replica, index, deadline, ended).await? {
+            Some(Grant::Granted { parameters, has_own_export }) => (parameters, has_own_export),
             Some(Grant::Retrying(problem)) => return Err(status::of_problem(&problem).into()),
             Some(Grant::Gone) => {
                 return Err(Status::aborted(format!(
@@ -122,7 +123,7 @@ impl<P: Platform> ControllerService<P> {
         let context = PublishContext {
             nvme_address: parameters.nvme_address,
             nvme_port: parameters.nvme_port,
-            nvme_nqn: self.attachment_nqn(id, generation)?,
+            nvme_nqn: self.attachment_nqn(id, generation, has_own_export)?,
             fs_type,
             generation,
         };
@@ -146,7 +147,8 @@ impl<P: Platform> ControllerService<P> {
         if self.one_publish_per_vm || self.replica.read_local(is_repeated) {
             return None;
         }
-        self.export_check.exported(id, deadline).await
+        let appliance = self.appliance_of(id).ok()??.clone();
+        ExportCheck { replica: self.replica.clone(), appliance }.exported(id, deadline).await
     }
 
     /// Proposes the publish, and again each time that another volume of the same VM had to be granted first. The sidecar
@@ -241,6 +243,7 @@ impl<P: Platform> ControllerService<P> {
     }
 
     async fn detach(&self, wanted: &parse::ControllerUnpublish, deadline: Instant) -> Result<(), Status> {
+        self.appliance_of(&wanted.volume)?;
         let Decided { response, index, .. } = accepted(self.propose_unpublish(wanted, deadline).await?)?;
         let Response::Revoking { nodes } = response else {
             // Catch up, or the next publish through this replica looks like a retry and skips the export check.
@@ -366,7 +369,10 @@ fn grant_of(state: &State, id: &VolumeId, node: &NodeId, generation: Generation)
     let (Some(volume), Some(attachment)) = (volume, attachment) else { return Some(Grant::Gone) };
     match (attachment.phase, &attachment.problem) {
         _ if attachment.generation != generation => Some(Grant::Gone),
-        (AttachmentPhase::Granted, _) => Some(Grant::Granted(volume.parameters.clone())),
+        (AttachmentPhase::Granted, _) => Some(Grant::Granted {
+            parameters: volume.parameters.clone(),
+            has_own_export: state.is_freed_by_cuts(id),
+        }),
         (AttachmentPhase::Revoking, _) => Some(Grant::Gone),
         (AttachmentPhase::Granting, Some(problem)) => Some(Grant::Retrying(problem.clone())),
         (AttachmentPhase::Granting, None) => None,

@@ -6,24 +6,24 @@
 use std::ops::Range;
 
 use backend::{BlockPage, BlockQuery};
-use csi::{parse, status};
+use csi::parse;
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::csi::v1;
 use proto::csi::v1::snapshot_metadata_server::SnapshotMetadata;
-use state_machine::{SnapshotId, State, VolumeId};
+use state_machine::{ApplianceName, SnapshotId, State, VolumeId};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::ControllerService;
 use super::snapshots::{is_ready, not_found};
 use crate::platform::{Platform, before};
-use crate::problems::problem_of;
 
 const VARIABLE_LENGTH: i32 = v1::BlockMetadataType::VariableLength as i32;
 
 /// What the ledger has of a snapshot of one volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Image {
+    appliance: ApplianceName,
     volume: VolumeId,
     size_bytes: u64,
     /// Also tells it from a later snapshot of the same name.
@@ -115,7 +115,8 @@ impl<P: Platform> Listing<P> {
             base: wanted.base.as_ref().map(SnapshotId::whole),
             start_bytes,
         };
-        let asking = async { service.backend.require_block_lists()?.blocks(&query).await };
+        let appliance = service.appliances.require(&expected.0.appliance)?;
+        let asking = async { appliance.backend().require_block_lists()?.blocks(&query).await };
         let page = before::<P, _>(P::now() + service.call_timeout, asking).await;
         // Afterwards, so that the page was not of other snapshots under the same names.
         if service.read(P::now() + service.call_timeout, |state| images(state, wanted)).await?? != *expected {
@@ -124,7 +125,7 @@ impl<P: Platform> Listing<P> {
         page.ok_or_else(|| {
             Status::unavailable("the appliance has not answered in time; resume at the last offset")
         })?
-        .map_err(|error| status::of_problem(&problem_of(&error)))
+        .map_err(|error| appliance.status_of(error))
     }
 }
 
@@ -132,7 +133,8 @@ fn images(state: &State, wanted: &parse::BlockList) -> Result<(Image, Option<Ima
     let image = |id: &SnapshotId| {
         let member = state.snapshot_member(id).filter(is_ready).ok_or_else(|| not_found(id.clone()))?;
         let (size_bytes, taken_at_ms) = (member.size.bytes(), member.snapshot.content.taken_at_ms);
-        Ok::<_, Status>(Image { volume: member.volume.clone(), size_bytes, taken_at_ms })
+        let appliance = member.snapshot.appliance.clone();
+        Ok::<_, Status>(Image { appliance, volume: member.volume.clone(), size_bytes, taken_at_ms })
     };
     Ok((image(&wanted.target)?, wanted.base.as_ref().map(image).transpose()?))
 }

@@ -10,17 +10,16 @@ mod block_lists;
 mod conflict_event;
 mod ledger_limit;
 mod observation;
+mod placement;
 mod queries;
 mod second_node;
 mod snapshots;
 mod volumes;
 mod wait;
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use backend::Backend;
-use csi::Topology;
-use csi::parse::ClassDefaults;
 use observer::Events;
 use proto::csi::v1;
 use proto::csi::v1::controller_server::Controller;
@@ -28,11 +27,11 @@ use proto::csi::v1::controller_service_capability::{Rpc, Type, rpc};
 use proto::csi::v1::group_controller_server::GroupController;
 use proto::csi::v1::{group_controller_service_capability as group, volume_content_source as content};
 use replica::Replica;
-use state_machine::{Generation, HostAddress, IdError, Nqn, Source, State, Volume, VolumeId};
+use state_machine::{Generation, IdError, Nqn, Source, Volume, VolumeId};
 use tonic::{Request, Response, Status};
 
+use crate::appliances::{Appliance, Appliances};
 use crate::deadline;
-use crate::export_check::ExportCheck;
 use crate::metrics::Metrics;
 use crate::platform::Platform;
 use crate::sessions::LeaderQueries;
@@ -50,14 +49,9 @@ pub struct ControllerService<P: Platform> {
     pub(crate) events: Events,
     /// Attach the volumes of one VM one after the other.
     pub(crate) one_publish_per_vm: bool,
-    pub(crate) backend: Backend,
-    pub(crate) export_check: ExportCheck<P>,
-    pub(crate) defaults: ClassDefaults,
-    /// The nodes that can reach the appliance.
-    pub(crate) topology: Topology,
+    pub(crate) appliances: Appliances,
     pub(crate) nqn_prefix: Nqn,
-    /// The appliance's management address, for the volume context.
-    pub(crate) appliance: HostAddress,
+
     pub(crate) require_detach_proof: bool,
     pub(crate) call_timeout: Duration,
     pub(crate) metrics: Metrics,
@@ -68,17 +62,33 @@ impl<P: Platform> ControllerService<P> {
         Nqn::of_volume(&self.nqn_prefix, volume).map_err(|error| invalid_nqn(volume, &error))
     }
 
+    /// The appliance of a volume that this replica knows. Fails if it is missing from the settings: a leader with the same
+    /// settings would never do what the request asks for.
+    fn appliance_of(&self, volume: &VolumeId) -> Result<Option<&Arc<Appliance>>, Status> {
+        let name = self.replica.read_local(|state| Some(state.volume(volume)?.appliance.clone()));
+        name.map(|name| self.appliances.require(&name)).transpose()
+    }
+
     /// The subsystem that the node of this attachment connects to.
-    fn attachment_nqn(&self, volume: &VolumeId, generation: Generation) -> Result<Nqn, Status> {
-        if !self.replica.read_local(State::appliance_cuts) {
+    fn attachment_nqn(
+        &self,
+        volume: &VolumeId,
+        generation: Generation,
+        has_own: bool,
+    ) -> Result<Nqn, Status> {
+        if !has_own {
             return self.nqn(volume);
         }
         Nqn::of_attachment(&self.nqn_prefix, volume, generation).map_err(|error| invalid_nqn(volume, &error))
     }
 
     fn volume_message(&self, volume: &Volume, source: Option<&Source>) -> Result<v1::Volume, Status> {
+        // Lists have to be complete, also with settings that lack an appliance.
+        let appliance = self.appliances.get(&volume.appliance);
+        let address = appliance.map_or(&volume.parameters.nvme_address, |one| &one.settings.login.address);
         let mut volume_context =
-            csi::context::volume_context(&volume.parameters, &self.nqn(&volume.id)?, &self.appliance);
+            csi::context::volume_context(&volume.parameters, &self.nqn(&volume.id)?, address);
+        csi::context::name_pool(&mut volume_context, &volume.appliance);
         if source.is_some() {
             csi::context::mark_as_copy(&mut volume_context);
         }
@@ -86,7 +96,7 @@ impl<P: Platform> ControllerService<P> {
             volume_id: volume.id.to_string(),
             capacity_bytes: i64::try_from(volume.size.bytes()).unwrap_or(i64::MAX),
             volume_context,
-            accessible_topology: self.topology.to_proto().into_iter().collect(),
+            accessible_topology: appliance.and_then(|one| one.topology.to_proto()).into_iter().collect(),
             content_source: source.map(source_message),
         })
     }

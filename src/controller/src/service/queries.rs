@@ -10,7 +10,7 @@ use state_machine::{LedgerTime, Refusal, Volume, VolumePhase};
 use tonic::Status;
 
 use super::ControllerService;
-use crate::appliance;
+
 use crate::platform::{Platform, before};
 
 /// The largest page of a list, so that it fits into one message.
@@ -32,6 +32,11 @@ impl<P: Platform> ControllerService<P> {
         };
         if writes && volume.parameters.is_read_only {
             return Ok(unconfirmed(state_machine::Refusal::ReadOnly { volume: volume.id }.to_string()));
+        }
+        if parse::Pools::parse(&request.parameters)? != parse::Pools::Unset
+            && self.class(&request.parameters)?.get(&volume.appliance).is_none()
+        {
+            return Ok(unconfirmed(format!("volume {} is in another pool, {}", volume.id, volume.appliance)));
         }
         let given = [&wanted.parameters, &wanted.context.parameters];
         if let Some(key) = given.into_iter().find_map(|given| given.first_difference(&volume.parameters)) {
@@ -96,20 +101,32 @@ impl<P: Platform> ControllerService<P> {
         request: v1::GetCapacityRequest,
         deadline: Instant,
     ) -> Result<v1::GetCapacityResponse, Status> {
-        let wanted = parse::GetCapacity::parse(&request, &self.defaults)?;
-        if request.accessible_topology.is_some_and(|place| !self.topology.is_reached_from(&place)) {
-            // No node there can use the free space.
-            return Ok(v1::GetCapacityResponse::default());
+        let class = self.class(&request.parameters)?;
+        let wanted = parse::GetCapacity::parse(&request, &class.first.defaults)?;
+        let (status, place) = (self.status_if_named(), request.accessible_topology.as_ref());
+        let mut usable = class.all.clone();
+        usable.retain(|one| {
+            place.is_none_or(|place| one.topology.is_reached_from(place))
+                && self.check_is_open(one, status.as_ref(), false).is_ok()
+        });
+        let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+        // The provisioner asks for one class after the other, so an appliance that hangs must not keep it waiting.
+        let is_measured = class.all.len() > 1 || wanted.volume_path == class.first.defaults.volume_path;
+        if self.appliances.are_several() && is_measured {
+            let rooms = Vec::from_iter(self.rooms(&usable).into_iter().map(|(_, free_bytes)| free_bytes));
+            return Ok(v1::GetCapacityResponse {
+                available_capacity: signed(rooms.iter().copied().fold(0, u64::saturating_add)),
+                maximum_volume_size: rooms.into_iter().max().map(signed),
+                ..Default::default()
+            });
         }
-        let answer = self.backend.volumes.capacity(&wanted.volume_path);
-        let answer = before::<P, _>(deadline, answer).await;
+        let Some(appliance) = usable.first() else { return Ok(v1::GetCapacityResponse::default()) };
+        let answer =
+            before::<P, _>(deadline, appliance.backend().volumes.capacity(&wanted.volume_path)).await;
         let capacity = answer
             .ok_or_else(|| Status::unavailable("the appliance did not respond in time; try again"))?
-            .map_err(|error| appliance::status_of(&error))?;
-        Ok(v1::GetCapacityResponse {
-            available_capacity: i64::try_from(capacity.free_bytes).unwrap_or(i64::MAX),
-            ..Default::default()
-        })
+            .map_err(|error| appliance.status_of(error))?;
+        Ok(v1::GetCapacityResponse { available_capacity: signed(capacity.free_bytes), ..Default::default() })
     }
 }
 

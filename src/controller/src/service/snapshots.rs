@@ -1,5 +1,6 @@
 //! Snapshots of one volume and of groups. A request waits until the snapshot is taken, so every returned one is ready to use.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -11,7 +12,7 @@ use proto::csi::v1::list_snapshots_response::Entry;
 use replica::Decided;
 use state_machine::{
     Command, OperationStatus, Refusal, Response, Snapshot, SnapshotId, SnapshotMember, SnapshotPhase, State,
-    Subject,
+    Subject, VolumeId,
 };
 use tonic::Status;
 
@@ -19,15 +20,34 @@ use super::ControllerService;
 use super::ledger_limit::{MAX_VOLUMES, check_room};
 use super::queries::take_page;
 use super::wait::{accepted, wait_for};
+use crate::appliances::Appliance;
 use crate::platform::{Platform, before};
-use crate::problems::problem_of;
 
 pub(super) const CANNOT_COPY: &str =
     "RouterOS cannot copy a volume's data; snapshots and clones need a Linux server as the appliance";
 
 impl<P: Platform> ControllerService<P> {
+    /// Whether one of the appliances can.
     pub(crate) fn can_copy(&self) -> bool {
-        self.backend.copies.is_some()
+        self.appliances.iter().any(|one| one.backend().copies.is_some())
+    }
+
+    /// Refuses a snapshot of a volume whose own appliance cannot take one.
+    async fn check_can_take(&self, volumes: &BTreeSet<VolumeId>, deadline: Instant) -> Result<(), Status> {
+        if self.appliances.only_default().is_some() {
+            return Ok(());
+        }
+        let places = |state: &State| {
+            Vec::from_iter(volumes.iter().filter_map(|id| Some((id, state.volume(id)?.appliance.clone()))))
+        };
+        for (id, name) in self.read(deadline, places).await? {
+            if self.appliances.require(&name)?.backend().copies.is_none() {
+                return Err(Status::invalid_argument(format!(
+                    "volume {id} is in the pool {name}: {CANNOT_COPY}; docs/pools.md shows how to move it"
+                )));
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn check_can_copy(&self) -> Result<(), Status> {
@@ -42,12 +62,13 @@ impl<P: Platform> ControllerService<P> {
     /// its class says nothing about a block volume, or about a volume that was never used.
     pub(super) async fn check_file_system_of_source(
         &self,
+        appliance: &Appliance,
         wanted: &parse::CreateVolume,
         deadline: Instant,
     ) -> Result<(), Status> {
         let is_mounted = wanted.capabilities.iter().all(|capability| capability.access != Access::Block);
         let Some(source) = wanted.source.as_ref().filter(|_| is_mounted) else { return Ok(()) };
-        let Some(copies) = &self.backend.copies else { return Ok(()) };
+        let Some(copies) = &appliance.backend().copies else { return Ok(()) };
         // The ledger answers a repeated request, and one whose source does not exist.
         let image = |state: &State| state.image_of(source).filter(|_| state.volume(&wanted.volume).is_none());
         let Some(image) = self.read(deadline, image).await? else { return Ok(()) };
@@ -64,7 +85,7 @@ impl<P: Platform> ControllerService<P> {
             }
             // An older server cannot tell, and the copy itself reports a damaged source.
             Ok(_) | Err(BackendError::Rejected { .. }) => Ok(()),
-            Err(error) => Err(status::of_problem(&problem_of(&error))),
+            Err(error) => Err(appliance.status_of(error)),
         }
     }
 
@@ -186,6 +207,7 @@ impl<P: Platform> ControllerService<P> {
         deadline: Instant,
     ) -> Result<Snapshot, Status> {
         self.replica.read_local(|state| check_room(state, &Subject::Snapshot(id.clone()), MAX_VOLUMES))?;
+        self.check_can_take(&volumes, deadline).await?;
         let command = match (id.clone(), volumes.clone(), reserved_percent) {
             (id, volumes, None) => Command::CreateSnapshot { id, volumes },
             (id, volumes, Some(reserved_percent)) => {
@@ -205,6 +227,9 @@ impl<P: Platform> ControllerService<P> {
     }
 
     async fn remove(&self, id: SnapshotId, deadline: Instant) -> Result<(), Status> {
+        let name =
+            self.replica.read_local(|state| Some(state.snapshots().get(&id.whole())?.appliance.clone()));
+        name.map(|name| self.appliances.require(&name)).transpose()?;
         let ended = self.operate(&id, Command::DeleteSnapshot { id: id.clone() }, deadline).await?;
         if ended != OperationStatus::Gone {
             return status::of_operation_on(&Subject::Snapshot(id), &ended);

@@ -8,16 +8,18 @@ use csi::{parse, status};
 use proto::csi::v1;
 use replica::Decided;
 use state_machine::{
-    ByteSize, Command, OperationStatus, ProblemKind, Refusal, Response, State, Subject, Volume, VolumeId,
-    VolumeParameters, VolumePhase,
+    ApplianceName, ByteSize, Command, OperationStatus, ProblemKind, Refusal, Response, State, Subject,
+    Volume, VolumeId, VolumeParameters, VolumePhase,
 };
 use tonic::Status;
 
 use super::ControllerService;
 use super::ledger_limit::{MAX_VOLUMES, check_room};
+use super::placement::Class;
 use super::snapshots::CANNOT_COPY;
 use super::wait::accepted;
 use crate::appliance;
+use crate::appliances::Appliance;
 use crate::platform::{Platform, before};
 use crate::sessions::ConnectionState;
 
@@ -36,29 +38,34 @@ impl<P: Platform> ControllerService<P> {
                 "volume_content_source: is not supported: {CANNOT_COPY}"
             )));
         }
-        let wanted = parse::CreateVolume::parse(&request, &self.defaults)?;
-        if wanted.parameters.is_preallocated && !self.backend.is_thin {
-            return Err(Status::invalid_argument(
-                "parameters[preallocated]: needs a Linux server as the appliance",
-            ));
+        let class = self.class(&request.parameters)?;
+        let mut wanted = parse::CreateVolume::parse(&request, &class.first.defaults)?;
+        let appliance =
+            self.place(&class, &wanted, request.accessibility_requirements.as_ref(), deadline).await?;
+        if appliance.name != class.first.name {
+            wanted = parse::CreateVolume::parse(&request, &appliance.defaults)?;
         }
-        self.topology.check(request.accessibility_requirements.as_ref())?;
         let id = wanted.volume.clone();
         self.replica.read_local(|state| check_room(state, &Subject::Volume(id.clone()), MAX_VOLUMES))?;
-        self.check_file_system_of_source(&wanted, deadline).await?;
-        let Decided { response, index, .. } = self.propose_creation(&wanted, deadline).await?;
+        self.check_file_system_of_source(appliance, &wanted, deadline).await?;
+        let Decided { response, index, .. } =
+            self.propose_creation(&class, &appliance.name, &wanted, deadline).await?;
         if let Response::Pending { generation } = response {
             let ended = self.wait_for_operation(&id, generation, index, deadline).await?;
+            let is_unstarted = |state: &State| state.volume(&id).is_some_and(Volume::is_unstarted);
+            if matches!(ended, OperationStatus::Abandoned(_)) || self.replica.read_local(is_unstarted) {
+                appliance.room.doubt();
+            }
             if matches!(&ended, OperationStatus::Abandoned(problem) if problem.kind == ProblemKind::Rejected)
             {
-                self.refuse_without_pool(&wanted, deadline).await?;
+                self.refuse_without_pool(appliance, &wanted, deadline).await?;
             }
             status::of_operation(&id, &ended)?;
         }
         let volume = self.read_volume(&id, deadline).await?;
         let term = self.replica.term();
         let (generation, bytes) = (volume.generation.0, volume.size.bytes());
-        tracing::info!(volume = %id, generation, bytes, term, "volume created");
+        tracing::info!(volume = %id, generation, bytes, term, appliance = %volume.appliance, "volume created");
         Ok(v1::CreateVolumeResponse { volume: Some(self.volume_message(&volume, wanted.source.as_ref())?) })
     }
 
@@ -66,18 +73,23 @@ impl<P: Platform> ControllerService<P> {
     /// the existing volume: a default or a minimum size that has changed since must not make a repeated request fail.
     async fn propose_creation(
         &self,
+        class: &Class<'_>,
+        chosen: &ApplianceName,
         wanted: &parse::CreateVolume,
         deadline: Instant,
     ) -> Result<Decided, Status> {
-        let with = |required: ByteSize, parameters: VolumeParameters| {
+        let with = |required: ByteSize, parameters: VolumeParameters, appliance: ApplianceName| {
             let (id, name) = (wanted.volume.clone(), wanted.name.clone());
             let limit_bytes = wanted.size.limit_bytes;
             match wanted.source.clone() {
-                None => Command::CreateVolume { id, name, required, limit_bytes, parameters },
-                Some(source) => Command::CloneVolume { id, name, required, limit_bytes, parameters, source },
+                None => Command::CreateVolume { id, name, required, limit_bytes, parameters, appliance },
+                Some(source) => {
+                    Command::CloneVolume { id, name, required, limit_bytes, parameters, source, appliance }
+                }
             }
         };
-        let decided = self.propose(with(wanted.size.required, wanted.parameters.clone()), deadline).await?;
+        let command = with(wanted.size.required, wanted.parameters.clone(), chosen.clone());
+        let decided = self.propose(command, deadline).await?;
         if !matches!(&decided.response, Response::Refused(Refusal::VolumeDiffers { .. })) {
             return accepted(decided);
         }
@@ -85,22 +97,26 @@ impl<P: Platform> ControllerService<P> {
         let Some(volume) = self.read(deadline, |state| state.volume(id).cloned()).await? else {
             return Err(Status::aborted(format!("volume {id} was deleted during this request; try again")));
         };
+        if class.get(&volume.appliance).is_none() {
+            return accepted(decided);
+        }
         let parameters = as_existing(wanted, &volume).map_err(|refusal| status::of_refusal(&refusal))?;
         let required = wanted.size.required.min(volume.size).max(wanted.sufficient);
-        accepted(self.propose(with(required, parameters), deadline).await?)
+        accepted(self.propose(with(required, parameters, volume.appliance), deadline).await?)
     }
 
     /// Fails if the appliance has no pool for the volume's directory. The creation itself fails only with
     /// "invalid parameter" then.
     async fn refuse_without_pool(
         &self,
+        appliance: &Appliance,
         wanted: &parse::CreateVolume,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let capacity = self.backend.volumes.capacity(&wanted.parameters.volume_path);
+        let capacity = appliance.backend().volumes.capacity(&wanted.parameters.volume_path);
         match before::<P, _>(deadline, capacity).await {
             Some(Err(BackendError::Rejected { message })) => {
-                Err(without_pool(&message, wanted.given.volume_path.is_some()))
+                Err(without_pool(&appliance.about(message), wanted.given.volume_path.is_some()))
             }
             // The caller returns the original error.
             Some(Ok(_) | Err(_)) | None => Ok(()),
@@ -130,13 +146,18 @@ impl<P: Platform> ControllerService<P> {
     /// Fails if a node reports a connection to the volume. The ledger alone is not enough: it removes an
     /// attachment without a report if an operator or Kubernetes declares the node off.
     async fn refuse_while_connected(&self, id: &VolumeId, deadline: Instant) -> Result<(), Status> {
-        let is_not_deleting = |volume: &Volume| volume.phase != VolumePhase::Deleting;
-        if !self.read(deadline, |state| state.volume(id).is_some_and(is_not_deleting)).await? {
+        let place = |state: &State| {
+            let volume = state.volume(id)?;
+            Some((volume.appliance.clone(), volume.phase, state.is_freed_by_cuts(id)))
+        };
+        let Some((name, phase, has_cuts)) = self.read(deadline, place).await? else { return Ok(()) };
+        let appliance = self.appliances.require(&name)?;
+        if phase == VolumePhase::Deleting {
             return Ok(());
         }
         // A node that was cut off may never report again, and without an export it cannot be connected.
-        if self.replica.read_local(State::appliance_cuts)
-            && appliance::exports::<P>(&self.backend, Some(id))
+        if has_cuts
+            && appliance::exports::<P>(appliance.backend(), Some(id))
                 .await
                 .is_some_and(|exports| exports.is_empty())
         {
@@ -175,6 +196,7 @@ impl<P: Platform> ControllerService<P> {
     ) -> Result<v1::ControllerExpandVolumeResponse, Status> {
         let wanted = parse::ControllerExpand::parse(&request)?;
         let id = wanted.volume;
+        self.appliance_of(&id)?;
         let command = Command::ExpandVolume {
             volume: id.clone(),
             required: wanted.size.required,
@@ -272,6 +294,7 @@ mod tests {
             required: first.size.required,
             limit_bytes: None,
             parameters: first.parameters.clone(),
+            appliance: Default::default(),
         };
         state.apply(Entry { at: LedgerTime(0), command });
         let volume = state.volume(&first.volume).unwrap();

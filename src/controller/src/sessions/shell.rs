@@ -268,7 +268,10 @@ impl<P: Platform> NodeSessions<P> {
             if observation.answers(order) || now >= deadline {
                 return observation;
             }
-            if self.shared.replica.read_local(|state| self.lock().core.is_silent(node, state, self.now())) {
+            let is_silent = |state: &State| {
+                state.is_freed_by_cuts(volume) && self.lock().core.is_silent(node, state, self.now())
+            };
+            if self.shared.replica.read_local(is_silent) {
                 return Observation::unknown(format!("node {node} does not answer"));
             }
             let wake_at = if now < silent_at { silent_at.min(deadline) } else { deadline };

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use state_machine::{Command, CutReason, Generation, NodeId, State};
+use state_machine::{Command, CutReason, Generation, NodeId, State, VolumeId};
 
 use super::core::{SESSION_TIMEOUT, Sessions};
 
@@ -31,7 +31,7 @@ impl Silence {
 }
 
 impl Sessions {
-    /// Whether the node would be cut off from a volume that is revoked there.
+    /// Whether the node would be cut off from a volume that is revoked there, if its appliance can cut.
     ///
     /// With no disconnect pending, the node must report within one session timeout, which it may need to find a new leader.
     pub(crate) fn is_silent(&mut self, node: &NodeId, state: &State, now: Duration) -> bool {
@@ -42,7 +42,7 @@ impl Sessions {
         let due_at = self.silence.awaited_since.get(node).map_or(expires_at, |since| expires_at.min(*since));
         // These nodes do answer, but their reports are refused.
         let is_refused = state.conflict(node).is_some() || self.clock_went_back.contains(node);
-        state.appliance_cuts() && !is_refused && now >= due_at.max(receiving_since) + cut_after
+        !is_refused && now >= due_at.max(receiving_since) + cut_after
     }
 
     /// The commands that cut the revoked attachments of silent nodes.
@@ -52,7 +52,9 @@ impl Sessions {
         revoking.retain(|node, _| self.is_silent(node, state, now));
         let mut cuts = Vec::new();
         for (node, volumes) in revoking {
-            for volume in volumes.into_iter().filter(|volume| !state.is_being_cut(volume, &node)) {
+            let is_due =
+                |volume: &VolumeId| state.is_freed_by_cuts(volume) && !state.is_being_cut(volume, &node);
+            for volume in volumes.into_iter().filter(is_due) {
                 let attachment = state.volume(&volume).and_then(|known| known.attachments.get(&node));
                 if let Some(generation) = attachment.map(|attachment| attachment.generation)
                     && !self.silence.proposed_at.contains_key(&generation)

@@ -57,7 +57,7 @@ impl Fixture {
         let mut state = State::default();
         for command in [
             Command::SetClusterVersion { version: state_machine::CLUSTER_VERSION },
-            Command::SetApplianceCuts { enabled: true },
+            Command::SetApplianceCuts { enabled: true, appliance: Default::default() },
         ] {
             state.apply(LedgerEntry { at: LedgerTime(0), command });
         }
@@ -87,6 +87,7 @@ impl Fixture {
             required: ByteSize::at_least(1 << 30).unwrap(),
             limit_bytes: None,
             parameters,
+            appliance: Default::default(),
         };
         let Response::Pending { generation } = leader.apply(create) else { panic!("not created") };
         leader.apply(Command::SlotWasFree { volume: volume(), generation });

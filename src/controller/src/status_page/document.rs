@@ -10,14 +10,12 @@ use proto::operator::v1;
 use replica::{Replica, ReplicaStatus};
 use serde_json::{Value, json};
 use state_machine::{AttachmentPhase, MigrationPhase, Refusal, State, Volume, VolumeId};
-use storage::TypeConfig;
+
 use tokio::sync::Mutex;
 
-use crate::appliance::if_known;
-use crate::metrics::Metrics;
 use crate::operator::{members, not_ready_reason, snapshots};
 use crate::operator_messages::{all_migrations, findings, volume_message};
-use crate::view::{Named, View, add_written, names_of};
+use crate::view::{Answers, Named, View, add_written, names_of};
 
 /// The most entries of each list.
 const MAX_ROWS: usize = 200;
@@ -26,23 +24,22 @@ const MEASUREMENT_VALID: Duration = Duration::from_secs(5);
 
 pub(super) struct Page {
     replica: Replica,
-    metrics: Metrics,
     view: View,
     measured: Mutex<Option<Arc<Measured>>>,
 }
 
-/// What the appliance has answered.
+/// What the appliances have answered.
 struct Measured {
     at: Instant,
-    appliance: v1::Appliance,
+    appliances: Vec<v1::Appliance>,
     written: BTreeMap<VolumeId, u64>,
-    exports: Option<Vec<ExportStatus>>,
-    snapshots: Option<Vec<StoredSnapshot>>,
+    exports: Answers<ExportStatus>,
+    snapshots: Answers<StoredSnapshot>,
 }
 
 impl Page {
-    pub(super) fn new(replica: Replica, metrics: Metrics, view: View) -> Self {
-        Self { replica, metrics, view, measured: Mutex::default() }
+    pub(super) fn new(replica: Replica, view: View) -> Self {
+        Self { replica, view, measured: Mutex::default() }
     }
 
     /// The lists have only what contains `search` in its ID, claim, VM or node.
@@ -53,8 +50,8 @@ impl Page {
         add_written(&mut volumes, &measured.written);
         let (snapshot_count, snapshots) = self.select(snapshot_messages(&ledger, &measured), search);
         let (migration_count, migrations) = self.select(all_migrations(&ledger), search);
-        let mut nodes = self.view.nodes(&ledger, measured.exports.as_deref());
-        let problems = self.problems(&status, &ledger, &measured.appliance, &nodes);
+        let mut nodes = self.view.nodes(&ledger, &measured.exports);
+        let problems = self.problems(&status, &ledger, &measured.appliances, &nodes);
         nodes.retain(|node| node.id.contains(search));
         nodes.sort_by_key(|node| node.session == "connected");
         let mut replicas = members(&status);
@@ -64,7 +61,7 @@ impl Page {
             "term": status.term,
             "leads": status.leader == Some(status.id),
             "problems": problems,
-            "appliance": measured.appliance,
+            "appliances": measured.appliances,
             "replicas": replicas,
             "node_count": nodes.len(),
             "nodes": Vec::from_iter(nodes.into_iter().take(MAX_ROWS)),
@@ -83,13 +80,14 @@ impl Page {
             return current.clone();
         }
         let (view, ledger) = (&self.view, self.replica.read_local(State::clone));
-        let (appliance, written, exports, snapshots) = tokio::join!(
-            view.appliance(&ledger),
-            view.written_bytes(None),
-            view.exports(&ledger),
-            if_known::<TypeConfig, _>(view.backend.snapshots()),
+        let (appliances, written, exports, snapshots) = tokio::join!(
+            view.appliances(&ledger),
+            view.written_bytes(&ledger, None),
+            view.exports(&ledger, None),
+            view.snapshots()
         );
-        last.insert(Arc::new(Measured { at: Instant::now(), appliance, written, exports, snapshots })).clone()
+        last.insert(Arc::new(Measured { at: Instant::now(), appliances, written, exports, snapshots }))
+            .clone()
     }
 
     /// The number of volumes that match, and the first of them: those that are changing, then attached ones, by claim.
@@ -102,6 +100,7 @@ impl Page {
         };
         found.retain(|(volume, names)| {
             has_name(volume.id.as_str(), names.as_ref(), search)
+                || volume.appliance.as_str() == search
                 || volume.attachments.keys().any(|node| node.as_str().contains(search))
         });
         found.sort_by_cached_key(|(volume, names)| {
@@ -128,21 +127,30 @@ impl Page {
         &self,
         status: &ReplicaStatus,
         ledger: &State,
-        appliance: &v1::Appliance,
+        appliances: &[v1::Appliance],
         nodes: &[v1::Node],
     ) -> Vec<String> {
         let mut problems = Vec::from_iter(not_ready_reason(status));
         problems.extend(ledger.is_restoring().then(|| Refusal::Restoring.to_string()));
         let silent = status.members.iter().filter(|member| member.answering == Some(false));
         problems.extend(silent.map(|member| format!("{} does not answer the leader", member.name)));
-        if appliance.space.is_none() {
-            problems.push(format!("the appliance does not answer {}: {}", status.name, appliance.problem));
-        } else if status.leader == Some(status.id) && self.metrics.is_appliance_unreached() {
-            problems.push("the appliance does not answer the leader".to_owned());
+        for (own, appliance) in self.view.appliances.iter().zip(appliances) {
+            if appliance.space.is_none() {
+                problems.push(
+                    own.about(format!(
+                        "the appliance does not answer {}: {}",
+                        status.name, appliance.problem
+                    )),
+                );
+            } else if status.leader == Some(status.id) && own.metrics.is_unreached() {
+                problems.push(own.about("the appliance does not answer the leader".to_owned()));
+            }
         }
-        let found = findings(ledger).into_iter().take(MAX_ROWS);
-        problems
-            .extend(found.map(|found| format!("{} ({}): {}", found.subject, found.severity, found.message)));
+        let is_plain = self.view.appliances.only_default().is_some();
+        for found in findings(&self.view.appliances, status, ledger).into_iter().take(MAX_ROWS) {
+            let place = if is_plain { String::new() } else { format!(" on {}", found.appliance) };
+            problems.push(format!("{}{place} ({}): {}", found.subject, found.severity, found.message));
+        }
         problems.extend(ledger.conflicts().keys().map(|node| format!("two machines have the name {node}")));
         let is_lost =
             |node: &&v1::Node| matches!(&*node.session, "none" | "silent") && !node.volume_ids.is_empty();
@@ -175,10 +183,8 @@ fn has_name(volume: &str, names: Option<&v1::Names>, search: &str) -> bool {
 /// Newest first. The measurement may be older than a snapshot, so it gives only the space, never a problem.
 fn snapshot_messages(ledger: &State, measured: &Measured) -> Vec<v1::Snapshot> {
     let all = Vec::from_iter(ledger.snapshots().values().cloned());
-    let mut messages = snapshots::list(&all, None).snapshots;
-    for (message, sized) in
-        messages.iter_mut().zip(snapshots::list(&all, measured.snapshots.as_deref()).snapshots)
-    {
+    let mut messages = snapshots::list(&all, &Answers::new()).snapshots;
+    for (message, sized) in messages.iter_mut().zip(snapshots::list(&all, &measured.snapshots).snapshots) {
         (message.data_bytes, message.reserved_percent) = (sized.data_bytes, sized.reserved_percent);
     }
     messages.sort_by_key(|snapshot| Reverse(snapshot.taken_unix_ms.unwrap_or(u64::MAX)));

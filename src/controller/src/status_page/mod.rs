@@ -16,14 +16,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use replica::Replica;
 
-use crate::metrics::Metrics;
 use crate::view::View;
 use document::Page;
 
 const POLICY: &str =
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; frame-ancestors 'none'";
 
-pub(crate) fn router(replica: Replica, metrics: Metrics, view: View) -> Router {
+pub(crate) fn router(replica: Replica, view: View) -> Router {
     let file =
         |kind: &'static str, text: &'static str| get(async move || ([(header::CONTENT_TYPE, kind)], text));
     Router::new()
@@ -32,7 +31,7 @@ pub(crate) fn router(replica: Replica, metrics: Metrics, view: View) -> Router {
         .route("/page.js", file("text/javascript", include_str!("page.js")))
         .route("/status.json", get(status))
         .layer(middleware::from_fn(guard))
-        .with_state(Arc::new(Page::new(replica, metrics, view)))
+        .with_state(Arc::new(Page::new(replica, view)))
 }
 
 async fn guard(request: Request, next: Next) -> Response {

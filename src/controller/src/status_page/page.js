@@ -88,16 +88,20 @@ function renderVerdict({ problems, replicas, leads }) {
   }
 }
 
-/** @type {(appliance: any) => void} */
-function renderAppliance({ kind, address, space }) {
-  const title = element("h2", `${kind === "linux" ? "Linux server" : "RouterOS"} ${address}`);
-  if (!space) return show("appliance", title, element("p", "It does not answer."));
+/** @type {(status: any) => boolean} */
+const hasNames = ({ appliances }) => appliances.some(({ name }) => name !== "default");
+
+/** @type {(appliance: any, isNamed: boolean) => HTMLElement[]} */
+function describeAppliance({ name, kind, address, space, closed }, isNamed) {
+  const machine = `${kind === "linux" ? "Linux server" : "RouterOS"} ${address}${closed ? " (closed)" : ""}`;
+  const title = element("h2", isNamed ? `${name}: ${machine}` : machine);
+  if (!space) return [title, element("p", "It does not answer.")];
   const assigned = space.volume_bytes + space.snapshot_bytes;
   const meter = Object.assign(element("meter"), { max: 1, high: 0.85, optimum: 0, value: assigned / (space.total_bytes || 1) });
   const writable = space.writable_bytes === null ? "" : ` ${size(space.writable_bytes)} of the disk are free.`;
-  show("appliance", title, meter,
+  return [title, meter,
     element("p", `Of ${size(space.total_bytes)}, volumes have ${size(space.volume_bytes)} and snapshots ${size(space.snapshot_bytes)}.`),
-    element("p", `New volumes can get ${size(space.free_bytes)}.${writable}`));
+    element("p", `New volumes can get ${size(space.free_bytes)}.${writable}`)];
 }
 
 /** @type {(status: any) => void} */
@@ -105,6 +109,7 @@ function renderLists(status) {
   list("volumes", "Volumes", status.volumes, status.volume_count, {
     "Claim": (volume) => (volume.names ? [claim(volume.names), element("small", volume.id)] : volume.id),
     "VM": vms,
+    ...(hasNames(status) ? { "Pool": (volume) => volume.appliance } : {}),
     "Size": (volume) => size(volume.size_bytes),
     "Used": (volume) => size(volume.written_bytes),
     "Phase": (volume) => volume.phase,
@@ -139,7 +144,7 @@ function render(status) {
   latest = status;
   show("source", `As seen by ${status.name} in term ${status.term}, at ${new Date().toLocaleTimeString()}`);
   renderVerdict(status);
-  renderAppliance(status.appliance);
+  show("appliance", ...status.appliances.flatMap((one) => describeAppliance(one, hasNames(status))));
   show("replicas", element("h2", "Replicas"), table(status.replicas, {
     "Name": (replica) => replica.name,
     "Role": (replica) => replica.role,

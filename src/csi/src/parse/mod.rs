@@ -14,6 +14,7 @@ mod mount_flag;
 mod node;
 mod node_path;
 mod parameters;
+mod pools;
 mod snapshots;
 mod volume_name;
 
@@ -33,6 +34,7 @@ pub use node::{NodeExpand, NodePublish, NodeStage, NodeStats, NodeUnpublish, Nod
 pub use node_path::NodePath;
 pub(crate) use parameters::keys as parameter_keys;
 pub use parameters::{ClassDefaults, ClassParameters};
+pub use pools::{Pools, is_label_text};
 pub use snapshots::{CreateSnapshot, GroupReference, ListSnapshots, snapshot_id};
 
 /// Why a request is refused. [`crate::status`] has the gRPC codes.

@@ -42,6 +42,10 @@ pub(crate) mod keys {
     pub(crate) const PREALLOCATED: &str = "preallocated";
     pub(crate) const TRIM_INTERVAL: &str = "trimIntervalSeconds";
 
+    /// These two choose the appliance, and are no property of the volume.
+    pub(crate) const POOLS: &str = "pools";
+    pub(crate) const POOL_SELECTOR: &str = "poolSelector";
+
     pub(super) const ALL: [&str; 14] = [
         VOLUME_PATH,
         NVME_ADDRESS,
@@ -127,10 +131,16 @@ impl ClassParameters {
                 host_address(value, keys::NVME_PORT)
                     .map_err(|problem| RequestError::invalid(format!("{field}[{key}]"), problem))?;
             }
-            if key.starts_with(SIDECAR_PREFIX) || parameters.set(field, key, value)? {
+            let is_choice = [keys::POOLS, keys::POOL_SELECTOR].contains(&key.as_str());
+            if is_choice || key.starts_with(SIDECAR_PREFIX) || parameters.set(field, key, value)? {
                 continue;
             }
-            let problem = format!("is not a parameter; parameters are {}", keys::ALL.join(", "));
+            let problem = format!(
+                "is not a parameter; parameters are {}, {}, {}",
+                keys::ALL.join(", "),
+                keys::POOLS,
+                keys::POOL_SELECTOR
+            );
             return Err(RequestError::invalid(format!("{field}[{key}]"), problem));
         }
         if parameters.is_preallocated == Some(true)

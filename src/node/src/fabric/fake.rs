@@ -192,6 +192,7 @@ impl Fabric for FakeFabric {
                 self.read(&volume).await?.and_then(|connection| Nqn::attachment_of(&connection.nqn));
             exports.extend(generation.map(|generation| ExportConnection {
                 volume,
+                appliance: Default::default(),
                 generation,
                 live,
                 key: None,

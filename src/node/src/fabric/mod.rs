@@ -14,7 +14,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use state_machine::{AppliancePath, Generation, HostAddress, HostKey, NodeId, Nqn, VolumeId};
+use state_machine::{ApplianceName, AppliancePath, Generation, HostAddress, HostKey, NodeId, Nqn, VolumeId};
 use thiserror::Error;
 
 #[cfg(feature = "fake")]
@@ -79,6 +79,8 @@ pub(crate) struct Connection {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ExportConnection {
     pub(crate) volume: VolumeId,
+    /// As its host NQN shows. Each has its own key.
+    pub(crate) appliance: ApplianceName,
     pub(crate) generation: Generation,
     /// Whether I/O is possible now.
     pub(crate) live: bool,
@@ -108,6 +110,8 @@ pub(crate) struct Connect {
     pub(crate) nqn: Nqn,
     /// From the permission to connect.
     pub(crate) key: Option<HostKey>,
+    /// From the permission too. It gives the host NQN.
+    pub(crate) appliance: ApplianceName,
     /// The appliance's storage address.
     pub(crate) address: HostAddress,
     pub(crate) port: u16,
@@ -205,7 +209,7 @@ pub(crate) trait Fabric: Send + Sync + 'static {
         true
     }
 
-    /// The addresses from which the live connections come. May block. In a simulated fabric, the node's name is its address.
+    /// The addresses from which the live connections to Linux servers come. May block. In a simulated fabric, the node's name is its address.
     fn source_addresses(&self, node: &NodeId) -> std::io::Result<BTreeSet<String>> {
         Ok([node.to_string()].into())
     }

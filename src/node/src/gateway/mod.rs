@@ -6,16 +6,17 @@
 mod description;
 mod registration;
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
 use proto::node::v1::{
-    CheckExportRequest, DescribeVolumesRequest, PermitConnectRequest, RefreshKeyRequest,
+    CheckExportRequest, DescribeVolumesRequest, GetLabelsRequest, PermitConnectRequest, RefreshKeyRequest,
     ReportDisconnectedRequest,
 };
-use state_machine::{BootId, Generation, HostKey, NodeId, NodeMoment, VolumeId};
+use state_machine::{ApplianceName, BootId, Generation, HostKey, NodeId, NodeMoment, VolumeId};
 use thiserror::Error;
 use tls::{Expiry, Files, OwnFiles, Tls, TlsError};
 use tokio::sync::watch;
@@ -74,8 +75,15 @@ pub struct ChannelError(#[from] TlsError);
 /// The answer to a node that asks whether it may connect a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Permission {
-    Granted { key: Option<HostKey> },
+    Granted(Login),
     Refused { reason: String },
+}
+
+/// How the node presents itself to a volume's appliance.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Login {
+    pub(crate) appliance: ApplianceName,
+    pub(crate) key: Option<HostKey>,
 }
 
 /// A client of one replica.
@@ -138,6 +146,7 @@ impl Gateway {
             volume_id: volume.to_string(),
             generation: generation.0,
             can_authenticate,
+            knows_appliances: true,
             since_boot_ns: moment.since_boot_ns,
         };
         let asked = self.ask(until, |mut client, limit| {
@@ -146,7 +155,10 @@ impl Gateway {
         });
         let answer = asked.await?;
         Ok(if answer.stands {
-            Permission::Granted { key: parse_key(answer.key)? }
+            Permission::Granted(Login {
+                appliance: parse_appliance(&answer.appliance)?,
+                key: parse_key(answer.key)?,
+            })
         } else {
             Permission::Refused { reason: answer.reason }
         })
@@ -174,6 +186,7 @@ impl Gateway {
     /// The key that the appliance expects, and whether it is due for renewal. It is renewed first if it is `replaces`.
     pub(crate) async fn refresh_key(
         &self,
+        appliance: &ApplianceName,
         replaces: Option<&HostKey>,
         until: Instant,
     ) -> Result<Option<(HostKey, bool)>, GatewayError> {
@@ -181,6 +194,7 @@ impl Gateway {
             node_id: self.identity.node.to_string(),
             boot_id: self.identity.boot.to_string(),
             replaces: replaces.map(|key| key.secret().to_owned()),
+            appliance: appliance.to_string(),
         };
         let asked = self.ask(until, |mut client, limit| {
             let request = with_limit(request.clone(), limit);
@@ -188,6 +202,20 @@ impl Gateway {
         });
         let answer = asked.await?;
         Ok(parse_key(answer.key)?.map(|key| (key, answer.is_due)))
+    }
+
+    /// Those of these labels that this node has in Kubernetes.
+    pub(crate) async fn labels(
+        &self,
+        keys: &[String],
+        until: Instant,
+    ) -> Result<BTreeMap<String, String>, GatewayError> {
+        let request = GetLabelsRequest { node_id: self.identity.node.to_string(), keys: keys.to_vec() };
+        let asked = self.ask(until, |mut client, limit| {
+            let request = with_limit(request.clone(), limit);
+            async move { client.get_labels(request).await }
+        });
+        Ok(asked.await?.labels)
     }
 
     /// Reports that at `moment` this node was neither connected to the volume nor connecting.
@@ -321,6 +349,12 @@ fn classify<T>(answer: Result<Response<T>, Status>) -> Verdict<T> {
 fn parse_key(text: Option<String>) -> Result<Option<HostKey>, GatewayError> {
     let key = text.map(HostKey::try_from).transpose();
     key.map_err(|error| GatewayError::NoAnswer { last: format!("invalid answer: the key {error}") })
+}
+
+fn parse_appliance(name: &str) -> Result<ApplianceName, GatewayError> {
+    let name = (!name.is_empty()).then(|| ApplianceName::parse(name)).transpose();
+    let invalid = |error| GatewayError::NoAnswer { last: format!("invalid answer: the appliance {error}") };
+    Ok(name.map_err(invalid)?.unwrap_or_default())
 }
 
 fn with_limit<T>(message: T, limit: Duration) -> Request<T> {

@@ -102,6 +102,7 @@ fn create() -> Command {
         required: ByteSize::at_least(1).unwrap(),
         limit_bytes: None,
         parameters: VolumeParameters::with_defaults(path, address, 4420),
+        appliance: Default::default(),
     }
 }
 

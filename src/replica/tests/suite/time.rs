@@ -49,6 +49,7 @@ pub(crate) async fn volume_on_two_nodes(cluster: &Cluster) -> VolumeId {
                 4420,
             )
         },
+        appliance: Default::default(),
     };
     let Response::Pending { generation } = propose(cluster, create).await else { panic!("not created") };
     let volume = id.clone();

@@ -15,14 +15,18 @@ const NOT_BEING_CUT: &str = "it is not being cut";
 
 impl State {
     /// The kind of exports cannot change once the appliance has a volume: a cut would prove nothing about a shared export.
-    pub(super) fn set_appliance_cuts(&mut self, enabled: bool) -> Result<Response, Refusal> {
+    pub(super) fn set_appliance_cuts(
+        &mut self,
+        name: &ApplianceName,
+        enabled: bool,
+    ) -> Result<Response, Refusal> {
         let untouched = VolumePhase::Creating { slot_was_free: false };
-        if self.appliance_cuts() != enabled
-            && let Some(volume) = self.volumes.values().find(|volume| volume.phase != untouched)
+        if self.appliance(name).has_cuts != enabled
+            && let Some(volume) = self.volumes.on(name).find(|volume| volume.phase != untouched)
         {
             return Err(Refusal::OtherAppliance { volume: volume.id.clone() });
         }
-        self.appliances.update(&ApplianceName::default(), |appliance| appliance.has_cuts = enabled);
+        self.appliances.update(name, |appliance| appliance.has_cuts = enabled);
         Ok(Response::Done)
     }
 
@@ -113,7 +117,10 @@ mod tests {
 
     fn ledger() -> Ledger {
         let mut ledger = Ledger::of_new_version();
-        assert_eq!(ledger.apply(Command::SetApplianceCuts { enabled: true }), Response::Done);
+        assert_eq!(
+            ledger.apply(Command::SetApplianceCuts { enabled: true, appliance: Default::default() }),
+            Response::Done
+        );
         ledger.and_volume()
     }
 
@@ -250,7 +257,9 @@ mod tests {
     fn shared_exports_are_never_cut() {
         let mut ledger = Ledger::with_volume();
         let generation = ledger.connect("a", EXT4_RWO);
-        let refusal = ledger.apply(Command::SetApplianceCuts { enabled: true }).refusal();
+        let refusal = ledger
+            .apply(Command::SetApplianceCuts { enabled: true, appliance: Default::default() })
+            .refusal();
         assert_eq!(refusal, Refusal::OtherAppliance { volume: volume(V) });
         assert_eq!(ledger.apply(cut("a", generation, operator())).refusal(), Refusal::CannotCut);
     }

@@ -110,7 +110,7 @@ mod tests {
 
     fn with_server() -> Ledger {
         let mut ledger = Ledger::of_new_version();
-        ledger.apply(Command::SetApplianceCuts { enabled: true });
+        ledger.apply(Command::SetApplianceCuts { enabled: true, appliance: Default::default() });
         let generation = ledger.create(W, 1).generation();
         ledger.created(W, generation);
         ledger.and_volume()

@@ -17,7 +17,7 @@ mod volume;
 use crate::command::{Command, Entry};
 use crate::response::{Refusal, Response};
 use crate::state::State;
-use crate::volume::LedgerTime;
+use crate::volume::{LedgerTime, Volume};
 
 impl State {
     /// Applies a committed entry.
@@ -27,8 +27,13 @@ impl State {
         if needed > self.cluster_version {
             return Response::Refused(Refusal::VersionTooLow { needed, current: self.cluster_version });
         }
-        let waits =
-            !matches!(entry.command, Command::Tick | Command::Restore { .. } | Command::RegisterNode { .. });
+        let waits = !matches!(
+            entry.command,
+            Command::Tick
+                | Command::Restore { .. }
+                | Command::RegisterNode { .. }
+                | Command::ListAppliances { .. }
+        );
         if waits && self.is_restoring() {
             return Response::Refused(Refusal::Restoring);
         }
@@ -45,9 +50,12 @@ impl State {
                 self.cluster_version = self.cluster_version.max(version);
                 Ok(Response::Done)
             }
-            Command::CreateVolume { id, name, required, limit_bytes, parameters } => {
+            Command::CreateVolume { id, name, required, limit_bytes, parameters, appliance } => {
                 self.check_same_source(&id, None)?;
-                self.create_volume(id, name, required, limit_bytes, parameters)
+                self.create_volume(
+                    Volume { appliance, ..Volume::new(id, name, required, parameters) },
+                    limit_bytes,
+                )
             }
             Command::SlotWasFree { volume, generation } => self.slot_was_free(&volume, generation),
             Command::VolumeCreated { volume, generation } => self.volume_created(&volume, generation),
@@ -96,7 +104,7 @@ impl State {
             Command::RaiseEpoch { epoch } => Ok(self.raise_epoch(epoch)),
             Command::AdoptVolume { volume, from } => self.adopt_volume(*volume, from),
             Command::DuplicateNodeSeen { node, boot } => self.duplicate_node_seen(&node, boot),
-            Command::SetApplianceCuts { enabled } => self.set_appliance_cuts(enabled),
+            Command::SetApplianceCuts { enabled, appliance } => self.set_appliance_cuts(&appliance, enabled),
             Command::Cut { volume, node, generation, reason } => {
                 self.cut(&volume, &node, generation, &reason)
             }
@@ -106,8 +114,9 @@ impl State {
             Command::CutFailed { volume, node, generation, problem } => {
                 self.cut_failed(&volume, &node, generation, problem)
             }
-            Command::CloneVolume { id, name, required, limit_bytes, parameters, source } => {
-                self.clone_volume(id, name, required, limit_bytes, parameters, source)
+            Command::CloneVolume { id, name, required, limit_bytes, parameters, source, appliance } => {
+                let wanted = Volume { appliance, ..Volume::new(id, name, required, parameters) };
+                self.clone_volume(wanted, limit_bytes, source)
             }
             Command::CreateSnapshot { id, volumes } => self.create_snapshot(id, volumes, None),
             Command::CreateExpendableSnapshot { id, volumes, reserved_percent } => {
@@ -124,15 +133,21 @@ impl State {
             Command::SnapshotAbandoned { id, generation, problem } => {
                 self.snapshot_abandoned(&id, generation, problem)
             }
-            Command::RecordPool { pool, replaces } => self.record_pool(pool, replaces.as_ref()),
-            Command::SetFinding { topic, finding } => Ok(self.set_finding(topic, finding)),
+            Command::RecordPool { pool, replaces, appliance } => {
+                self.record_pool(&appliance, pool, replaces.as_ref())
+            }
+            Command::SetFinding { topic, finding, appliance } => {
+                Ok(self.set_finding(&appliance, topic, finding))
+            }
+            Command::ListAppliances { replica, names } => Ok(self.list_appliances(replica, names)),
+            Command::ForgetAppliance { appliance } => self.forget_appliance(appliance),
             Command::UpdateVolume { volume, generation, size, nvme_address } => {
                 self.update_volume(&volume, generation, size, nvme_address)
             }
             Command::PublishReturning { volume, node, mode, observed } => {
                 self.publish_returning(&volume, &node, mode, observed)
             }
-            Command::AdoptSnapshot { id, content } => self.adopt_snapshot(id, content),
+            Command::AdoptSnapshot { id, content, appliance } => self.adopt_snapshot(id, appliance, content),
             Command::RecordAddresses { node, addresses } => {
                 self.dead_nodes.addresses.insert(node, addresses);
                 Ok(Response::Done)

@@ -1,4 +1,6 @@
-//! The pool's ID, the findings about the appliance, and corrections of a volume that follow the appliance.
+//! The appliances with their pools' IDs and findings, and corrections of a volume that follow its appliance.
+
+use std::collections::BTreeSet;
 
 use crate::appliance::ApplianceName;
 use crate::history::Fact;
@@ -10,23 +12,56 @@ use crate::state::State;
 use crate::volume::{Generation, VolumePhase};
 
 impl State {
+    pub(super) fn list_appliances(&mut self, replica: String, names: BTreeSet<ApplianceName>) -> Response {
+        self.lists.remove(&replica);
+        if self.list_of(&replica) != names {
+            self.lists.insert(replica, names);
+        }
+        Response::Done
+    }
+
+    pub(super) fn forget_appliance(&mut self, appliance: ApplianceName) -> Result<Response, Refusal> {
+        if self.is_in_use(&appliance) {
+            return Err(Refusal::ApplianceInUse { appliance });
+        }
+        self.appliances.forget(&appliance);
+        Ok(Response::Done)
+    }
+
+    /// Refuses a pool that another appliance of the ledger has.
+    pub fn check_one_name(&self, name: &ApplianceName, pool: &PoolId) -> Result<(), Refusal> {
+        match self.appliances().find(|(other, known)| *other != name && known.pool.as_ref() == Some(pool)) {
+            Some((known, _)) => Err(Refusal::PoolHasName { pool: pool.clone(), known: known.clone() }),
+            None => Ok(()),
+        }
+    }
+
     pub(super) fn record_pool(
         &mut self,
+        name: &ApplianceName,
         pool: PoolId,
         replaces: Option<&PoolId>,
     ) -> Result<Response, Refusal> {
-        if let Some(known) = self.pool_id().filter(|known| **known != pool && Some(*known) != replaces) {
-            return Err(Refusal::OtherPool { known: known.clone(), found: pool });
+        if let Some(known) =
+            self.appliance(name).pool.filter(|known| *known != pool && Some(known) != replaces)
+        {
+            return Err(Refusal::OtherPool { known, found: pool });
         }
-        self.appliances.update(&ApplianceName::default(), |appliance| {
+        self.check_one_name(name, &pool)?;
+        self.appliances.update(name, |appliance| {
             appliance.pool = Some(pool);
             appliance.findings.remove_mut(&Topic::Identity);
         });
         Ok(Response::Done)
     }
 
-    pub(super) fn set_finding(&mut self, topic: Topic, finding: Option<Finding>) -> Response {
-        self.appliances.update(&ApplianceName::default(), |appliance| match finding {
+    pub(super) fn set_finding(
+        &mut self,
+        name: &ApplianceName,
+        topic: Topic,
+        finding: Option<Finding>,
+    ) -> Response {
+        self.appliances.update(name, |appliance| match finding {
             Some(finding) => appliance.findings.insert_mut(topic, finding),
             None => drop(appliance.findings.remove_mut(&topic)),
         });
@@ -69,14 +104,18 @@ mod tests {
 
     fn set(ledger: &mut Ledger, topic: Topic, message: &str) {
         let finding = Finding { severity: Severity::Error, message: message.to_owned() };
-        ledger.apply(Command::SetFinding { topic, finding: Some(finding) });
+        ledger.apply(Command::SetFinding { topic, finding: Some(finding), appliance: Default::default() });
     }
 
     #[test]
     fn the_pool_changes_only_if_the_command_names_the_known_one() {
         let mut ledger = Ledger::of_new_version();
         let mut record = |id, replaces: Option<&str>| {
-            ledger.apply(Command::RecordPool { pool: pool(id), replaces: replaces.map(pool) })
+            ledger.apply(Command::RecordPool {
+                pool: pool(id),
+                replaces: replaces.map(pool),
+                appliance: Default::default(),
+            })
         };
         assert_eq!([record("a", None), record("a", None)], [Response::Done, Response::Done]);
         for replaces in [None, Some("c")] {
@@ -86,7 +125,7 @@ mod tests {
             );
         }
         assert_eq!(record("b", Some("a")), Response::Done);
-        assert_eq!(ledger.state.pool_id(), Some(&pool("b")));
+        assert_eq!(ledger.state.appliance(&ApplianceName::default()).pool, Some(pool("b")));
     }
 
     #[test]
@@ -103,8 +142,12 @@ mod tests {
         ledger.unpublish("a");
         let generation = ledger.apply(Command::DeleteVolume { volume: volume(V) }).generation();
         ledger.apply(Command::VolumeDeleted { volume: volume(V), generation });
-        ledger.apply(Command::SetFinding { topic: Topic::Exports, finding: None });
-        assert_eq!(ledger.state.findings().count(), 0);
+        ledger.apply(Command::SetFinding {
+            topic: Topic::Exports,
+            finding: None,
+            appliance: Default::default(),
+        });
+        assert_eq!(ledger.state.appliance(&ApplianceName::default()).findings.size(), 0);
     }
 
     #[test]

@@ -442,7 +442,7 @@ mod tests {
             ledger.created(V, generation);
         };
         let mut with_cuts = Ledger::of_new_version();
-        with_cuts.apply(Command::SetApplianceCuts { enabled: true });
+        with_cuts.apply(Command::SetApplianceCuts { enabled: true, appliance: Default::default() });
         assert_eq!(phase_after(Ledger::with_volume(), |_| ()), Some("Granted"));
         assert_eq!(phase_after(Ledger::with_volume(), create_again), Some("Granting"));
         assert_eq!(phase_after(with_cuts.and_volume(), |_| ()), Some("Granting"));
@@ -809,7 +809,7 @@ mod tests {
         let response = publish(ledger);
         assert_eq!(
             matches!(response, Response::Revoking { .. }),
-            ledger.state.appliance_cuts(),
+            ledger.state.appliance(&Default::default()).has_cuts,
             "{response:?}"
         );
         let Response::Revoking { nodes } = response else { return response };
@@ -822,7 +822,7 @@ mod tests {
     /// The volume has moved from a to b, and Kubernetes has not detached it from a.
     fn moved_to_b(cuts: bool) -> Ledger {
         let mut ledger = Ledger::of_new_version();
-        ledger.apply(Command::SetApplianceCuts { enabled: cuts });
+        ledger.apply(Command::SetApplianceCuts { enabled: cuts, appliance: Default::default() });
         let mut ledger = ledger.and_volume();
         use_and_leave(&mut ledger, "a");
         through_cut(&mut ledger, |ledger| {

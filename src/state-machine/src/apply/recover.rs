@@ -51,11 +51,13 @@ impl State {
                 attachment.cut = self.volume(&id).and_then(|known| known.attachments.get(node)?.cut.clone());
             }
             volume.problem = Some(Problem { kind: ProblemKind::Restoring, message: backup.clone() });
+            self.appliances.add(&volume.appliance);
             self.volumes.insert(id, volume);
             self.restore = RestoreProgress::Running { backup: backup.clone() };
         }
         for snapshot in piece.copies.snapshots.values() {
             if !self.snapshots().contains_key(&snapshot.id) {
+                self.appliances.add(&snapshot.appliance);
                 self.copies.snapshots.insert(snapshot.clone());
             }
         }
@@ -99,6 +101,9 @@ impl State {
     pub(super) fn adopt_volume(&mut self, mut volume: Volume, from: String) -> Result<Response, Refusal> {
         let (id, size) = (volume.id.clone(), volume.size);
         if let Some(known) = self.volumes.get_mut(&id) {
+            if known.appliance != volume.appliance {
+                return Err(known.elsewhere());
+            }
             return known.create_again(&volume.name, size, Some(size.bytes()), &volume.parameters);
         }
         self.assume_connected(&mut volume);

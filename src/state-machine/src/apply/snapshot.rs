@@ -4,14 +4,14 @@
 use std::collections::BTreeSet;
 
 use crate::appliance::ApplianceName;
-use crate::ids::{ByteSize, VolumeId, VolumeName};
+use crate::ids::{ByteSize, VolumeId};
 use crate::response::{Refusal, Response};
 use crate::snapshot::{
     MAX_GROUP_VOLUMES, Positions, Snapshot, SnapshotContent, SnapshotId, SnapshotPhase, Source,
 };
 use crate::state::{FAILURES_KEPT, State};
 use crate::version::POOL_VERSION;
-use crate::volume::{Generation, Problem, VolumeParameters, VolumePhase};
+use crate::volume::{Generation, Problem, Volume, VolumePhase};
 
 impl State {
     pub(super) fn create_snapshot(
@@ -25,20 +25,33 @@ impl State {
             self.copies.snapshots.insert(existing);
             return response;
         }
+        let appliance = self.common_appliance(&volumes)?;
         let sized = |volume: VolumeId| Ok((volume.clone(), self.size_of_ready(&Source::Volume(volume))?));
         let sizes = volumes.into_iter().map(sized).collect::<Result<_, Refusal>>()?;
         let content = SnapshotContent { sizes, taken_at_ms: 0 };
-        let generation = self.add_snapshot(id, content, SnapshotPhase::Creating, reserved_percent)?;
+        let generation =
+            self.add_snapshot(id, appliance, content, SnapshotPhase::Creating, reserved_percent)?;
         Ok(Response::Pending { generation })
+    }
+
+    /// The appliance that has those of the volumes that exist. Only one pool can be copied at one moment.
+    fn common_appliance(&self, volumes: &BTreeSet<VolumeId>) -> Result<ApplianceName, Refusal> {
+        let mut all = volumes.iter().filter_map(|id| self.volume(id)).map(|volume| &volume.appliance);
+        let one = all.next().cloned().unwrap_or_default();
+        match all.find(|other| **other != one) {
+            Some(other) => Err(Refusal::GroupAcrossPools { one, other: other.clone() }),
+            None => Ok(one),
+        }
     }
 
     pub(super) fn adopt_snapshot(
         &mut self,
         id: SnapshotId,
+        appliance: ApplianceName,
         content: SnapshotContent,
     ) -> Result<Response, Refusal> {
         if !self.snapshots().contains_key(&id) {
-            self.add_snapshot(id, content, SnapshotPhase::Ready, None)?;
+            self.add_snapshot(id, appliance, content, SnapshotPhase::Ready, None)?;
         }
         Ok(Response::Done)
     }
@@ -46,6 +59,7 @@ impl State {
     fn add_snapshot(
         &mut self,
         id: SnapshotId,
+        appliance: ApplianceName,
         content: SnapshotContent,
         phase: SnapshotPhase,
         reserved_percent: Option<u8>,
@@ -55,7 +69,7 @@ impl State {
             return Err(Refusal::Unsound { reason: format!("snapshot {id} cannot have {count} volumes") });
         }
         let generation = self.next_generation();
-        let appliance = ApplianceName::default();
+        self.appliances.add(&appliance);
         self.copies.snapshots.insert(Snapshot {
             id,
             appliance,
@@ -186,13 +200,11 @@ impl State {
 
     pub(super) fn clone_volume(
         &mut self,
-        id: VolumeId,
-        name: VolumeName,
-        required: ByteSize,
+        wanted: Volume,
         limit_bytes: Option<u64>,
-        parameters: VolumeParameters,
         source: Source,
     ) -> Result<Response, Refusal> {
+        let (id, required) = (wanted.id.clone(), wanted.size);
         self.check_same_source(&id, Some(&source))?;
         // A repeated request has to succeed when the source is gone.
         let size = match self.size_of_ready(&source) {
@@ -202,12 +214,18 @@ impl State {
             {
                 required
             }
-            size => size?.max(required),
+            size => {
+                if let Some(appliance) = self.appliance_of(&source).filter(|name| **name != wanted.appliance)
+                {
+                    return Err(Refusal::SourceElsewhere { appliance: appliance.clone(), of: source });
+                }
+                size?.max(required)
+            }
         };
         if let Some(limit_bytes) = limit_bytes.filter(|limit| *limit < size.bytes()) {
             return Err(Refusal::SourceTooLarge { of: source, size, limit_bytes });
         }
-        let response = self.create_volume(id.clone(), name, size, limit_bytes, parameters)?;
+        let response = self.create_volume(Volume { size, ..wanted }, limit_bytes)?;
         if let Some(volume) = self.volumes.get_mut(&id) {
             volume.source = Some(source);
         }
@@ -314,6 +332,7 @@ mod tests {
             limit_bytes,
             parameters: parameters(),
             source,
+            appliance: Default::default(),
         }
     }
 

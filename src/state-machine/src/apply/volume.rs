@@ -9,18 +9,21 @@ use crate::state::{Failure, State};
 use crate::volume::{Generation, Problem, ProblemKind, Volume, VolumeParameters, VolumePhase};
 
 impl State {
+    /// `wanted` is a new volume with the least size that will do.
     pub(super) fn create_volume(
         &mut self,
-        id: VolumeId,
-        name: VolumeName,
-        required: ByteSize,
+        wanted: Volume,
         limit_bytes: Option<u64>,
-        parameters: VolumeParameters,
     ) -> Result<Response, Refusal> {
+        let Volume { id, name, size: required, parameters, appliance, .. } = wanted;
         let may_replace = self.has_version_6_rules();
         if let Some(existing) = self.volumes.get_mut(&id) {
             let is_same = existing.other_name_or_size(&name, required, limit_bytes).is_none();
-            if !(may_replace && is_same && existing.parameters != parameters) {
+            let is_elsewhere = existing.appliance != appliance;
+            if is_elsewhere && !(is_same && existing.is_unstarted()) {
+                return Err(existing.elsewhere());
+            }
+            if !(may_replace && is_same && (is_elsewhere || existing.parameters != parameters)) {
                 return existing.create_again(&name, required, limit_bytes, &parameters);
             }
             match existing.phase {
@@ -43,7 +46,9 @@ impl State {
             return Err(Refusal::LimitExceeded { volume: id, size: required, limit_bytes });
         }
         let generation = self.next_generation();
+        self.appliances.add(&appliance);
         let volume = Volume {
+            appliance,
             phase: VolumePhase::Creating { slot_was_free: false },
             generation,
             created_at: self.clock,
@@ -210,6 +215,7 @@ impl State {
         problem: Problem,
     ) -> Result<Response, Refusal> {
         let volume = self.running_operation(id, generation)?;
+        let appliance = volume.appliance.clone();
         match volume.phase {
             VolumePhase::Creating { .. } => {
                 self.remove_volume(id);
@@ -217,7 +223,7 @@ impl State {
             VolumePhase::Expanding { .. } => volume.settle(),
             VolumePhase::Ready | VolumePhase::Deleting => return Err(stale(id, generation)),
         }
-        self.record_failure(Failure { volume: id.clone(), generation, problem });
+        self.record_failure(Failure { volume: id.clone(), appliance, generation, problem });
         Ok(Response::Done)
     }
 
@@ -226,7 +232,8 @@ impl State {
     fn abandon_unstarted(&mut self, id: &VolumeId, message: String) {
         let Some(volume) = self.remove_volume(id) else { return };
         let problem = Problem { kind: ProblemKind::Superseded, message };
-        self.record_failure(Failure { volume: volume.id, generation: volume.generation, problem });
+        let Volume { id, appliance, generation, .. } = volume;
+        self.record_failure(Failure { volume: id, appliance, generation, problem });
     }
 
     fn remove_volume(&mut self, id: &VolumeId) -> Option<Volume> {
@@ -251,6 +258,19 @@ impl State {
 }
 
 impl Volume {
+    /// Nothing of it exists on its appliance yet, so a later request may still place it on another one.
+    pub fn is_unstarted(&self) -> bool {
+        self.phase == VolumePhase::Creating { slot_was_free: false }
+    }
+
+    /// The answer to a request for this volume on another appliance.
+    pub(super) fn elsewhere(&self) -> Refusal {
+        if self.phase == VolumePhase::Deleting {
+            return self.busy();
+        }
+        Refusal::VolumeDiffers { volume: self.id.clone(), difference: format!("pool, {}", self.appliance) }
+    }
+
     fn settle(&mut self) {
         self.phase = VolumePhase::Ready;
         self.problem = None;
@@ -373,6 +393,7 @@ mod tests {
             required: ByteSize::at_least(1).unwrap(),
             limit_bytes,
             parameters,
+            appliance: Default::default(),
         }
     }
 
@@ -471,9 +492,16 @@ mod tests {
             let generation = ledger.create(V, 1).generation();
             let problem = problem(kind);
             ledger.apply(Command::OperationAbandoned { volume: volume(V), generation, problem });
-            assert_eq!(ledger.state.has_abandoned_creation(&volume(V)), expected, "{kind:?}");
+            assert_eq!(
+                ledger.state.has_abandoned_creation(&volume(V), &Default::default()),
+                expected,
+                "{kind:?}"
+            );
             ledger.create(V, 1);
-            assert!(!ledger.state.has_abandoned_creation(&volume(V)), "it is being created again");
+            assert!(
+                !ledger.state.has_abandoned_creation(&volume(V), &Default::default()),
+                "it is being created again"
+            );
         }
     }
 
@@ -562,6 +590,7 @@ mod tests {
             required: size(1),
             limit_bytes: None,
             parameters: VolumeParameters { is_preallocated: true, ..parameters() },
+            appliance: Default::default(),
         };
         assert_eq!(create.since_version(), 7);
         assert!(matches!(Ledger::with_volume().apply(create).refusal(), Refusal::VolumeDiffers { .. }));

@@ -50,7 +50,7 @@ fn moved(version: u32) -> Ledger {
 /// With a migration, a pending cut, a snapshot, a clone, a replaced boot, a failure and a finding.
 fn eventful(version: u32) -> Ledger {
     let mut ledger = at_version(version);
-    ledger.apply(Command::SetApplianceCuts { enabled: true });
+    ledger.apply(Command::SetApplianceCuts { enabled: true, appliance: Default::default() });
     let mut ledger = ledger.and_volume();
     let generation = ledger.connect("a", BLOCK_RWX);
     ledger.connect("b", BLOCK_RWX);
@@ -66,11 +66,12 @@ fn eventful(version: u32) -> Ledger {
         limit_bytes: None,
         parameters: parameters(),
         source: Source::Volume(volume(V)),
+        appliance: Default::default(),
     });
     ledger.create("pvc-gone", 1);
     ledger.apply(Command::DeleteVolume { volume: volume("pvc-gone") });
     let finding = Some(Finding { severity: Severity::Error, message: "m".to_owned() });
-    ledger.apply(Command::SetFinding { topic: Topic::Exports, finding });
+    ledger.apply(Command::SetFinding { topic: Topic::Exports, finding, appliance: Default::default() });
     ledger
 }
 
@@ -141,8 +142,15 @@ fn a_command_is_named_exactly_if_it_needs_version_7() {
     };
     let rows = [
         (Command::Tick, 1),
-        (Command::SetApplianceCuts { enabled: true }, 6),
-        (Command::RecordPool { pool: PoolId::parse("p").unwrap(), replaces: None }, 7),
+        (Command::SetApplianceCuts { enabled: true, appliance: Default::default() }, 6),
+        (
+            Command::RecordPool {
+                pool: PoolId::parse("p").unwrap(),
+                replaces: None,
+                appliance: Default::default(),
+            },
+            7,
+        ),
         (adopt(None), 2),
         (adopt(Some(Source::Volume(volume(V)))), 7),
         (restore(moved(7)), 2),

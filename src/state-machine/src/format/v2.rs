@@ -208,7 +208,7 @@ frozen! {
         message_count: u64,
     };
 
-    struct Failure { volume: VolumeId, generation: Generation, problem: Problem };
+    struct Failure { volume: VolumeId, generation: Generation, problem: Problem } added { appliance };
 }
 
 /// The nodes, without the causes.

@@ -33,7 +33,8 @@ struct Copies {
 
 impl State {
     pub(super) fn freeze(state: &live::State) -> Option<Self> {
-        let mut cuts = Cuts { enabled: state.appliance_cuts(), pending: BTreeMap::new() };
+        let mut cuts =
+            Cuts { enabled: state.appliance(&Default::default()).has_cuts, pending: BTreeMap::new() };
         let mut copies = Copies::default();
         for (id, volume) in &state.volumes {
             if let Some(source) = &volume.source {

@@ -193,7 +193,8 @@ impl World {
         if !lost.is_empty() && self.records().history.rollbacks.is_empty() {
             return Some(format!("the server has lost something of {lost:?}"));
         }
-        let reported: BTreeSet<Topic> = state.findings().map(|(topic, _)| topic.clone()).collect();
+        let reported: BTreeSet<Topic> =
+            state.appliance(&Default::default()).findings.keys().cloned().collect();
         (reported != lost).then(|| format!("the ledger has findings about {reported:?}, expected {lost:?}"))
     }
 }

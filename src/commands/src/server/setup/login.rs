@@ -6,12 +6,10 @@ use anyhow::{Context, Result, anyhow, ensure};
 use backend::{GREETING, SERVE_COMMAND};
 use storage_server::{Finding, PublicKey, Verdict};
 
+use super::Plan;
 use super::step::Step;
 use super::system::{self, tool};
-use super::{AUTHORIZED_KEYS, Plan};
-
-pub(super) const USER: &str = "rds-csi";
-const HOME: &str = "/var/lib/rds-csi";
+use crate::server::instance::Instance;
 
 pub(super) struct Sshd {
     pub(super) port: u16,
@@ -25,40 +23,43 @@ pub(super) fn read_key(path: &Path) -> Result<PublicKey> {
     key.map_err(|problem| anyhow!("--key {}: {problem}", path.display()))
 }
 
-pub(super) fn examine(plan: &mut Plan, key: &PublicKey) {
-    match tool("getent", &["passwd", USER]).run() {
-        Err(_) => plan.steps.push(Step::CreateUser),
-        Ok(entry) if entry.split(':').nth(5) == Some(HOME) => {}
+pub(super) fn examine(plan: &mut Plan, instance: &Instance, key: &PublicKey) {
+    let (user, home, keys) = (instance.user(), instance.home(), instance.authorized_keys());
+    match tool("getent", &["passwd", &user]).run() {
+        Err(_) => plan.steps.push(Step::CreateUser(instance.clone())),
+        Ok(entry) if entry.split(':').nth(5) == Some(&home) => {}
         Ok(_) => plan.problems.push(format!(
-            "the user {USER} exists with another home directory than {HOME}; remove or rename that user"
+            "the user {user} exists with another home directory than {home}; remove or rename that user"
         )),
     }
-    let Some(content) = plan.accept(system::read(AUTHORIZED_KEYS)) else { return };
+    let Some(content) = plan.accept(system::read(&keys)) else { return };
     let lines = storage_server::authorized_keys(&content.unwrap_or_default());
     let known: Vec<_> = lines.into_iter().filter_map(|(_, key)| key.ok()).collect();
     if !known.contains(key) {
-        plan.steps.push(Step::Authorize(key.clone()));
+        plan.steps.push(Step::Authorize(keys.clone(), key.clone()));
     }
     // Running controllers may still use it.
     for other in known.iter().filter(|other| *other != key) {
         plan.warnings.push(format!(
-            "the key {} stays authorized too; remove its line from {AUTHORIZED_KEYS} once no controller uses it",
-            other.fingerprint()
+            "the key {} stays authorized too; remove its line from {} once no controller uses it",
+            other.fingerprint(),
+            keys.display()
         ));
     }
 }
 
 /// The same user as that of `deploy/server/postinst`, which has the reasons.
-pub(super) fn create_user() -> Result<()> {
+pub(super) fn create_user(instance: &Instance) -> Result<()> {
+    let (user, home) = (instance.user(), instance.home());
     let options =
-        ["--system", "--no-create-home", "--home-dir", HOME, "--shell", "/bin/sh", "--password", "*"];
-    let has_group = tool("getent", &["group", USER]).succeeds();
-    let group = if has_group { format!("--gid={USER}") } else { "--user-group".to_owned() };
-    tool("useradd", &options).with(group).with(USER).run().map(drop)
+        ["--system", "--no-create-home", "--home-dir", &home, "--shell", "/bin/sh", "--password", "*"];
+    let has_group = tool("getent", &["group", &user]).succeeds();
+    let group = if has_group { format!("--gid={user}") } else { "--user-group".to_owned() };
+    tool("useradd", &options).with(group).with(user).run().map(drop)
 }
 
-pub(super) fn examine_sshd(plan: &mut Plan) -> Option<Sshd> {
-    let settings = tool("sshd", &["-T", "-C", &format!("user={USER},host=localhost,addr=127.0.0.1")]).run();
+pub(super) fn examine_sshd(plan: &mut Plan, user: &str) -> Option<Sshd> {
+    let settings = tool("sshd", &["-T", "-C", &format!("user={user},host=localhost,addr=127.0.0.1")]).run();
     let settings =
         plan.accept(settings.context("the controllers need OpenSSH's server; install and start it"))?;
     let values = |name: &str| -> Vec<&str> {
@@ -67,8 +68,8 @@ pub(super) fn examine_sshd(plan: &mut Plan) -> Option<Sshd> {
     };
     // Only warnings, as patterns and other sources of keys may admit the user all the same.
     for (name, needed) in [
-        ("AllowUsers", USER),
-        ("AllowGroups", USER),
+        ("AllowUsers", user),
+        ("AllowGroups", user),
         ("PubkeyAuthentication", "yes"),
         ("AuthorizedKeysFile", ".ssh/authorized_keys"),
     ] {
@@ -95,18 +96,18 @@ fn host_keys(paths: &[&str]) -> Result<Vec<PublicKey>> {
 }
 
 /// Runs the login's command as its user, which shows whether sudo admits it.
-pub(super) fn try_out() -> Finding {
+pub(super) fn try_out(user: &str) -> Finding {
     let as_user =
-        ["--reuid", USER, "--regid", USER, "--clear-groups", "--reset-env", "sh", "-c", SERVE_COMMAND];
+        ["--reuid", user, "--regid", user, "--clear-groups", "--reset-env", "sh", "-c", SERVE_COMMAND];
     let (verdict, detail) = match tool("setpriv", &as_user).run() {
         Ok(printed) if printed.starts_with(GREETING) => {
-            (Verdict::Ok, format!("{USER} can run `{SERVE_COMMAND}`"))
+            (Verdict::Ok, format!("{user} can run `{SERVE_COMMAND}`"))
         }
         Ok(_) => (Verdict::Failed, format!("`{SERVE_COMMAND}` is of another version; upgrade the package")),
         Err(error) => (
             Verdict::Failed,
             format!(
-                "{USER} cannot run `{SERVE_COMMAND}`: {error:#}. /etc/sudoers has to include /etc/sudoers.d"
+                "{user} cannot run `{SERVE_COMMAND}`: {error:#}. /etc/sudoers has to include /etc/sudoers.d"
             ),
         ),
     };

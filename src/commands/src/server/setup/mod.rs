@@ -3,7 +3,7 @@
 //! Everything is examined before anything is changed. What is left to do is read from the machine, never remembered, so a run
 //! completes one that was killed, and a second run has no steps.
 //!
-//! - `software`, `login`, `pool`: each examines its part, and adds its steps to the [`Plan`]
+//! - `software`, `settings`, `login`, `pool`: each examines its part, and adds its steps to the [`Plan`]
 //! - `disk`, `fstab`: whether the disk may be erased; where it is mounted at boot
 //! - `step`, `system`: the changes; this machine's tools and files
 //! - `values`: what the cluster needs to know
@@ -12,6 +12,7 @@ mod disk;
 mod fstab;
 mod login;
 mod pool;
+mod settings;
 mod software;
 mod step;
 mod system;
@@ -24,10 +25,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use rustix::fs::Mode;
-use state_machine::HostAddress;
+use state_machine::{ApplianceName, HostAddress};
 use storage_server::ServerConfig;
 
-use super::{AUTHORIZED_KEYS, SETTINGS};
+use super::SETTINGS;
+use super::instance::{self, Instance};
 use crate::failure::Failure;
 use crate::output::print;
 use step::Step;
@@ -46,6 +48,9 @@ pub(super) struct SetupArguments {
     /// This machine's address for the cluster [default: the one that this SSH connection came in on]
     #[arg(long, value_parser = HostAddress::parse)]
     address: Option<HostAddress>,
+    /// Print the values of a further appliance with this name [default: that of --pool, or else the first appliance]
+    #[arg(long, value_parser = instance::parse_name)]
+    name: Option<ApplianceName>,
     /// Show the plan and the values, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -72,13 +77,13 @@ impl Plan {
 }
 
 impl SetupArguments {
-    pub(super) async fn run(self, settings: &Path) -> Result<(), Failure> {
+    pub(super) async fn run(self, instance: &Instance, settings: &Path) -> Result<(), Failure> {
         let refuse = |mut problems: Vec<String>| {
             problems.push("nothing was changed".to_owned());
             Failure::Usage(problems)
         };
-        let _lock = self.begin(settings).map_err(|error| refuse(vec![format!("{error:#}")]))?;
-        let (plan, config, values) = self.examine().await.map_err(refuse)?;
+        let _lock = self.begin(instance, settings).map_err(|error| refuse(vec![format!("{error:#}")]))?;
+        let (plan, config, values) = self.examine(instance).await.map_err(refuse)?;
         show(&plan);
         if self.dry_run {
             say("dry run: nothing was changed");
@@ -89,8 +94,8 @@ impl SetupArguments {
             let done = step.apply(&config).await;
             done.with_context(|| format!("step {number} failed; correct the cause, and run setup again"))?;
         }
-        let mut findings = storage_server::check(&config, Path::new(AUTHORIZED_KEYS));
-        findings.push(login::try_out());
+        let mut findings = storage_server::check(&config, &instance.authorized_keys());
+        findings.push(login::try_out(&instance.user()));
         // Also after a failed check: the values are right, and the shell has already emptied their file.
         print(&values.to_string())?;
         Ok(super::report(findings, |table| {
@@ -100,13 +105,13 @@ impl SetupArguments {
     }
 
     /// Returns the lock that keeps a second run out.
-    fn begin(&self, settings: &Path) -> Result<Option<File>> {
+    fn begin(&self, instance: &Instance, settings: &Path) -> Result<Option<File>> {
         ensure!(
             rustix::process::geteuid().is_root(),
             "only root can set up a server; use sudo, with --address"
         );
         ensure!(
-            settings == Path::new(SETTINGS),
+            settings == instance.settings(),
             "--config: the unit and the login read {SETTINGS}; leave the flag out"
         );
         if self.dry_run {
@@ -122,23 +127,23 @@ impl SetupArguments {
         }
     }
 
-    async fn examine(&self) -> Result<(Plan, ServerConfig, Values), Vec<String>> {
+    async fn examine(&self, instance: &Instance) -> Result<(Plan, ServerConfig, Values), Vec<String>> {
         let mut plan = Plan::default();
         let key = plan.accept(login::read_key(&self.key));
         let endpoint = plan.accept(Endpoint::find(self.address.as_ref()));
         let is_ipv6 = endpoint.as_ref().is_some_and(Endpoint::is_ipv6);
         software::examine_system(&mut plan);
-        let Some(config) = software::examine_settings(&mut plan, is_ipv6) else { return Err(plan.problems) };
-        software::examine_files(&mut plan, &config);
+        let Some(config) = settings::examine(&mut plan, instance, is_ipv6) else { return Err(plan.problems) };
+        software::examine_files(&mut plan, instance, &config);
         plan.add(pool::examine(&self.disk, &config).await);
         if let Some(key) = key {
-            login::examine(&mut plan, &key);
+            login::examine(&mut plan, instance, &key);
         }
-        software::examine_unit(&mut plan);
-        let sshd = login::examine_sshd(&mut plan);
+        software::examine_unit(&mut plan, instance);
+        let sshd = login::examine_sshd(&mut plan, &instance.user());
         match endpoint.zip(sshd) {
             Some((endpoint, sshd)) if plan.problems.is_empty() => {
-                let values = Values::new(endpoint, sshd, &config);
+                let values = Values::new(self.name.clone(), instance, endpoint, sshd, &config);
                 plan.warnings.extend(values.doubt(&config));
                 Ok((plan, config, values))
             }

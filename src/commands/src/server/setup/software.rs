@@ -1,4 +1,4 @@
-//! The tools, the kernel module, the settings, the program and its units.
+//! The tools, the kernel module, the program and its units.
 //!
 //! A static program installs the files of the Debian package in the package's places, so that the package can replace them later.
 
@@ -7,23 +7,31 @@ use std::path::Path;
 use anyhow::{Context, Result, anyhow, ensure};
 use storage_server::ServerConfig;
 
+use super::Plan;
 use super::step::Step;
 use super::system::{self, has, tool};
-use super::{Plan, SETTINGS};
-use crate::server;
+use crate::server::instance::Instance;
 
 pub(super) const MODULE: &str = "nvmet-tcp";
-pub(super) const UNIT: &str = "rds-csi-exports.service";
-/// [`UNIT`] starts and stops it.
-pub(super) const SPACE_UNIT: &str = "rds-csi-space.service";
+
 pub(super) const PROGRAM: &str = "/usr/bin/rds-csi";
 const THIS_PROGRAM: &str = "/proc/self/exe";
-const DEFAULT_SETTINGS: &str = include_str!("../../../../../deploy/server/storage-server.toml");
+const SUDOERS: &str = include_str!("../../../../../deploy/server/sudoers");
 
 /// Path, content and mode.
-const FILES: [(&str, &str, u32); 4] = [
+const FILES: [(&str, &str, u32); 6] = [
     ("/usr/lib/rds-csi/serve", include_str!("../../../../../deploy/server/serve"), 0o755),
-    ("/etc/sudoers.d/rds-csi", include_str!("../../../../../deploy/server/sudoers"), 0o440),
+    ("/etc/sudoers.d/rds-csi", SUDOERS, 0o440),
+    (
+        "/usr/lib/systemd/system/rds-csi-exports@.service",
+        include_str!("../../../../../deploy/server/rds-csi-exports@.service"),
+        0o644,
+    ),
+    (
+        "/usr/lib/systemd/system/rds-csi-space@.service",
+        include_str!("../../../../../deploy/server/rds-csi-space@.service"),
+        0o644,
+    ),
     (
         "/usr/lib/systemd/system/rds-csi-exports.service",
         include_str!("../../../../../deploy/server/rds-csi-exports.service"),
@@ -125,33 +133,28 @@ fn module() -> Result<Vec<Step>> {
     Ok(vec![Step::LoadModule])
 }
 
-/// Returns the settings that the server will have. An existing file is never changed.
-pub(super) fn examine_settings(plan: &mut Plan, is_ipv6: bool) -> Option<ServerConfig> {
-    let read = if Path::new(SETTINGS).exists() {
-        server::read(Path::new(SETTINGS))
-    } else {
-        let text = DEFAULT_SETTINGS.replace("0.0.0.0:", if is_ipv6 { "[::]:" } else { "0.0.0.0:" });
-        plan.steps.push(Step::Write { path: SETTINGS.into(), content: text.clone().into(), mode: 0o644 });
-        server::parse(&text)
-    };
-    let config = read.map_err(|mistakes| plan.problems.extend(mistakes)).ok()?;
-    if is_ipv6 && config.listen.is_ipv4() && config.listen.ip().is_unspecified() {
-        plan.problems.push(format!(
-            "{SETTINGS}: listen has only IPv4, but the address is IPv6; set `listen = \"[::]:{}\"`, or pass another --address",
-            config.listen.port()
-        ));
+pub(super) fn examine_files(plan: &mut Plan, instance: &Instance, config: &ServerConfig) {
+    if let Some(name) = &instance.0 {
+        let content =
+            SUDOERS.replace(&format!("{} ", Instance::default().user()), &format!("{} ", instance.user()));
+        let content =
+            content.replace(&format!("{}:", Instance::default().user()), &format!("{}:", instance.user()));
+        plan.add(file(&format!("/etc/sudoers.d/rds-csi-pool-{name}"), content.into(), 0o440));
     }
-    Some(config)
-}
-
-pub(super) fn examine_files(plan: &mut Plan, config: &ServerConfig) {
-    if config.directory != ServerConfig::default().directory {
+    if config.directory != instance.usual_directory() {
         let content = format!("[Unit]\nRequiresMountsFor={}\n", config.directory.display());
-        plan.add(file(&format!("/etc/systemd/system/{UNIT}.d/pool.conf"), content.into(), 0o644));
+        plan.add(file(
+            &format!("/etc/systemd/system/{}.d/pool.conf", instance.exports_unit()),
+            content.into(),
+            0o644,
+        ));
     }
     let Some(is_installed) = plan.accept(is_this_program_installed()) else { return };
     if tool("dpkg-query", &["--search", PROGRAM]).succeeds() {
-        if !is_installed {
+        if !is_installed && instance.0.is_some() {
+            // An older package would serve its first pool to the new user.
+            plan.problems.push(format!("--pool: {PROGRAM} belongs to a package of another version; run setup with {PROGRAM}, after an upgrade of the package"));
+        } else if !is_installed {
             plan.warnings
                 .push(format!("{PROGRAM} belongs to a package, and stays; upgrade it with a new package"));
         }
@@ -195,15 +198,16 @@ fn refuse_downgrade() -> Result<()> {
 }
 
 /// Has to be last, because it looks at the other steps.
-pub(super) fn examine_unit(plan: &mut Plan) {
+pub(super) fn examine_unit(plan: &mut Plan, instance: &Instance) {
+    let unit = instance.exports_unit();
     let state =
-        tool("systemctl", &["show", "--property=UnitFileState,ActiveState,NeedDaemonReload", UNIT]).run();
+        tool("systemctl", &["show", "--property=UnitFileState,ActiveState,NeedDaemonReload", &unit]).run();
     let is_current = state.is_ok_and(|state| {
         let wanted = ["UnitFileState=enabled", "ActiveState=active", "NeedDaemonReload=no"];
         wanted.iter().all(|wanted| state.lines().any(|line| line == *wanted))
     });
     if !is_current || plan.steps.iter().any(|step| matches!(step, Step::Write { .. } | Step::InstallProgram))
     {
-        plan.steps.push(Step::StartUnit);
+        plan.steps.push(Step::StartUnit(instance.clone()));
     }
 }

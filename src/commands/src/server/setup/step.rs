@@ -9,10 +9,11 @@ use uuid::Uuid;
 
 use super::disk::Disk;
 use super::fstab::FSTAB;
-use super::login::{self, USER};
-use super::software::{self, Installer, MODULE, PROGRAM, UNIT};
+use super::login;
+use super::pool;
+use super::software::{self, Installer, MODULE, PROGRAM};
 use super::system::{self, tool};
-use super::{AUTHORIZED_KEYS, pool};
+use crate::server::instance::Instance;
 
 pub(super) enum Step {
     Install(Installer, Vec<&'static str>),
@@ -24,9 +25,9 @@ pub(super) enum Step {
     AddToFstab(String),
     Mount(Disk),
     Init,
-    CreateUser,
-    Authorize(PublicKey),
-    StartUnit,
+    CreateUser(Instance),
+    Authorize(PathBuf, PublicKey),
+    StartUnit(Instance),
 }
 
 impl Step {
@@ -41,13 +42,13 @@ impl Step {
             Self::AddToFstab(line) => system::append(Path::new(FSTAB), line),
             Self::Mount(disk) => pool::mount(disk, &config.directory),
             Self::Init => Ok(Pool::init(config).map(drop)?),
-            Self::CreateUser => login::create_user(),
-            Self::Authorize(key) => system::append(Path::new(AUTHORIZED_KEYS), &key.authorized_line()),
-            Self::StartUnit => {
+            Self::CreateUser(instance) => login::create_user(instance),
+            Self::Authorize(file, key) => system::append(file, &key.authorized_line()),
+            Self::StartUnit(instance) => {
                 tool("systemctl", &["daemon-reload"]).run()?;
-                // For a new program. An older package does not have this unit.
-                tool("systemctl", &["try-restart", software::SPACE_UNIT]).succeeds();
-                tool("systemctl", &["enable", "--now", UNIT]).run().map(drop)
+                // For a new program, which all pools share.
+                tool("systemctl", &["try-restart", "rds-csi-space*.service"]).succeeds();
+                tool("systemctl", &["enable", "--now", &instance.exports_unit()]).run().map(drop)
             }
         }
     }
@@ -69,9 +70,11 @@ impl fmt::Display for Step {
             Self::AddToFstab(line) => write!(f, "add to {FSTAB}: {line}"),
             Self::Mount(disk) => write!(f, "mount {disk}"),
             Self::Init => write!(f, "create the pool, unless the disk has one"),
-            Self::CreateUser => write!(f, "create the user {USER}"),
-            Self::Authorize(key) => write!(f, "authorize the key {}", key.fingerprint()),
-            Self::StartUnit => write!(f, "enable and start {UNIT}; existing exports stay"),
+            Self::CreateUser(instance) => write!(f, "create the user {}", instance.user()),
+            Self::Authorize(_, key) => write!(f, "authorize the key {}", key.fingerprint()),
+            Self::StartUnit(instance) => {
+                write!(f, "enable and start {}; existing exports stay", instance.exports_unit())
+            }
         }
     }
 }

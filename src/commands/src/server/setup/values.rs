@@ -4,10 +4,11 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
 use anyhow::{Context, Result};
-use state_machine::HostAddress;
+use state_machine::{ApplianceName, HostAddress};
 use storage_server::{PublicKey, ServerConfig};
 
 use super::login::Sshd;
+use crate::server::instance::Instance;
 
 /// The chart's default.
 const SSH_PORT: u16 = 22;
@@ -39,6 +40,10 @@ impl Endpoint {
 }
 
 pub(super) struct Values {
+    /// `None` for the first appliance of a cluster.
+    name: Option<ApplianceName>,
+    /// `None` for the chart's default.
+    user: Option<String>,
     address: String,
     ssh_port: u16,
     nvme_port: u16,
@@ -46,8 +51,16 @@ pub(super) struct Values {
 }
 
 impl Values {
-    pub(super) fn new(endpoint: Endpoint, sshd: Sshd, config: &ServerConfig) -> Self {
+    pub(super) fn new(
+        name: Option<ApplianceName>,
+        instance: &Instance,
+        endpoint: Endpoint,
+        sshd: Sshd,
+        config: &ServerConfig,
+    ) -> Self {
         Self {
+            name: name.or_else(|| instance.0.clone()),
+            user: instance.0.is_some().then(|| instance.user()),
             address: endpoint.address,
             ssh_port: endpoint.port.unwrap_or(sshd.port),
             nvme_port: config.listen.port(),
@@ -59,7 +72,7 @@ impl Values {
         let listen = config.listen.ip();
         (!listen.is_unspecified() && listen.to_string() != self.address).then(|| {
             format!(
-                "the nodes have to connect to {listen}, not {}: set appliance.storageIP in the values",
+                "the nodes have to connect to {listen}, not {}: set storageIP in the values",
                 self.address
             )
         })
@@ -68,14 +81,22 @@ impl Values {
 
 impl fmt::Display for Values {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "appliance:\n  kind: linux\n  address: \"{}\"", self.address)?;
+        let (heading, indent) = match &self.name {
+            None => ("appliance:".to_owned(), "  "),
+            // Quoted, as YAML would take `no` or `1` for something else.
+            Some(name) => (format!("appliances:\n  \"{name}\":"), "    "),
+        };
+        writeln!(f, "{heading}\n{indent}kind: linux\n{indent}address: \"{}\"", self.address)?;
         if self.ssh_port != SSH_PORT {
-            writeln!(f, "  sshPort: {}", self.ssh_port)?;
+            writeln!(f, "{indent}sshPort: {}", self.ssh_port)?;
+        }
+        if let Some(user) = &self.user {
+            writeln!(f, "{indent}sshUser: {user}")?;
         }
         if self.nvme_port != ServerConfig::default().listen.port() {
-            writeln!(f, "  nvmePort: {}", self.nvme_port)?;
+            writeln!(f, "{indent}nvmePort: {}", self.nvme_port)?;
         }
-        writeln!(f, "  hostKeys: |")?;
-        self.host_keys.iter().try_for_each(|key| writeln!(f, "    {key}"))
+        writeln!(f, "{indent}hostKeys: |")?;
+        self.host_keys.iter().try_for_each(|key| writeln!(f, "{indent}  {key}"))
     }
 }

@@ -24,11 +24,13 @@ impl Machine {
 
     pub(super) fn export_connections(&self) -> io::Result<Vec<ExportConnection>> {
         let mut connections = Vec::new();
-        for controller in self.tree.controllers()?.iter().filter(|controller| self.is_own(controller)) {
+        for controller in &self.tree.controllers()? {
+            let Some(appliance) = self.host_nqn.appliance_of_host(&controller.host_nqn) else { continue };
             if let Some((volume, generation)) = self.volume_of(controller).zip(controller.attachment()) {
                 let key = read_if_there(&self.tree.directory_of(controller).join(KEY))?
                     .and_then(|text| HostKey::parse(&text).ok());
-                connections.push(ExportConnection { volume, generation, live: controller.is_live(), key });
+                let live = controller.is_live();
+                connections.push(ExportConnection { volume, appliance, generation, live, key });
             }
         }
         Ok(connections)

@@ -117,7 +117,10 @@ impl NvmeFabric {
         let volume = &connect.volume;
         let failed = |reason: String| unreachable(volume, reason);
         let mark = self.connecting.begin(volume.clone()).ok_or_else(|| failed(CONNECT_PENDING.to_owned()))?;
-        let options = options(connect, address, &self.machine.host_nqn, self.host_id);
+        // The kernel refuses one ID under two names.
+        let host = self.machine.host_nqn.as_host_on(&connect.appliance);
+        let id = if connect.appliance.is_default() { self.host_id } else { crate::identity::host_id(&host) };
+        let options = options(connect, address, &host, id);
         let begun = Instant::now();
         // The mark stays set until the kernel returns, even after the timeout.
         let work = {

@@ -140,7 +140,7 @@ impl Machine {
     }
 
     fn is_own(&self, controller: &NvmeController) -> bool {
-        controller.host_nqn == self.host_nqn.as_str()
+        self.host_nqn.appliance_of_host(&controller.host_nqn).is_some()
     }
 
     fn trigger(&self, controller: &NvmeController, attribute: &str) -> io::Result<()> {
@@ -394,7 +394,7 @@ impl Fabric for NvmeFabric {
     fn source_addresses(&self, _: &NodeId) -> io::Result<BTreeSet<String>> {
         let machine = &self.machine;
         let live = machine.tree.controllers()?.into_iter().filter(|one| machine.is_own(one) && one.is_live());
-        let to_server = live.filter(|one| machine.volume_of(one).is_some());
+        let to_server = live.filter(|one| machine.volume_of(one).is_some() && one.attachment().is_some());
         to_server.filter_map(|one| machine.tree.source_address(&one).transpose()).collect()
     }
 

@@ -53,6 +53,7 @@ mod tests {
             fast_io_fail_tmo_seconds: None,
             nr_io_queues: None,
             is_read_only: false,
+            appliance: Default::default(),
         };
         let common = |address| {
             format!(

@@ -10,9 +10,9 @@ use node::TlsFiles;
 use proto::node::v1::node_gateway_server::{NodeGateway, NodeGatewayServer};
 use proto::node::v1::{
     AttachmentPhase, CheckExportReply, CheckExportRequest, DescribeVolumesReply, DescribeVolumesRequest,
-    LeaderOrder, NodeAttachment, NodeReport, PermitConnectReply, PermitConnectRequest, RefreshKeyReply,
-    RefreshKeyRequest, RegisterReply, RegisterRequest, ReportDisconnectedReply, ReportDisconnectedRequest,
-    VolumeDescription,
+    GetLabelsReply, GetLabelsRequest, LeaderOrder, NodeAttachment, NodeReport, PermitConnectReply,
+    PermitConnectRequest, RefreshKeyReply, RefreshKeyRequest, RegisterReply, RegisterRequest,
+    ReportDisconnectedReply, ReportDisconnectedRequest, VolumeDescription,
 };
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -261,12 +261,18 @@ impl NodeGateway for ScriptedGateway {
         let answer = self.record(Received::Permit(request.into_inner()));
         self.permit_gate.acquire().await.unwrap().forget();
         match answer {
-            Some(Answer::Accept) | None => {
-                Ok(Response::new(PermitConnectReply { stands: true, reason: String::new(), key: None }))
-            }
-            Some(Answer::Refused(reason)) => {
-                Ok(Response::new(PermitConnectReply { stands: false, reason: reason.to_owned(), key: None }))
-            }
+            Some(Answer::Accept) | None => Ok(Response::new(PermitConnectReply {
+                stands: true,
+                reason: String::new(),
+                key: None,
+                appliance: Default::default(),
+            })),
+            Some(Answer::Refused(reason)) => Ok(Response::new(PermitConnectReply {
+                stands: false,
+                reason: reason.to_owned(),
+                key: None,
+                appliance: Default::default(),
+            })),
             Some(Answer::OtherBoot(_)) => panic!("this is not an answer to a permit"),
             Some(Answer::Error(code, reason)) => Err(Status::new(code, reason)),
         }
@@ -313,6 +319,10 @@ impl NodeGateway for ScriptedGateway {
         _: Request<CheckExportRequest>,
     ) -> Result<Response<CheckExportReply>, Status> {
         Err(Status::unimplemented("this appliance has shared exports"))
+    }
+
+    async fn get_labels(&self, _: Request<GetLabelsRequest>) -> Result<Response<GetLabelsReply>, Status> {
+        Err(Status::unimplemented("these tests have no Kubernetes"))
     }
 
     async fn refresh_key(&self, _: Request<RefreshKeyRequest>) -> Result<Response<RefreshKeyReply>, Status> {

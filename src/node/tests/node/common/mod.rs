@@ -94,6 +94,7 @@ pub(crate) fn config(directory: &Path, gateway: &gateway::Gateway) -> NodeConfig
         reconcile_interval_seconds: 300,
         session_interval_seconds: 10,
         kubelet_directory,
+        topology_keys: Default::default(),
     }
 }
 

@@ -103,6 +103,7 @@ fn connect() -> Connect {
         fast_io_fail_tmo_seconds: None,
         nr_io_queues: None,
         is_read_only: false,
+        appliance: Default::default(),
     }
 }
 

@@ -1,0 +1,135 @@
+//! The appliances in this replica's settings. Each has its own client and its own loops, so none waits for another one.
+//!
+//! - `roster`: whether the replicas have the same appliances, and all that the ledger needs
+//! - `room`: each appliance's free space, for the choice between them
+
+pub(crate) mod room;
+pub(crate) mod roster;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use backend::{Backend, BackendError, Capacity};
+use csi::Topology;
+use csi::parse::ClassDefaults;
+use state_machine::ApplianceName;
+use tokio::sync::watch;
+use tonic::Status;
+
+use crate::config::{ControllerConfig, NamedAppliance};
+use crate::executor::StepRunner;
+use crate::metrics::{ApplianceMetrics, Metrics};
+use crate::shared_read::SharedRead;
+use room::Room;
+
+pub(crate) struct Appliance {
+    pub(crate) name: ApplianceName,
+    pub(crate) settings: NamedAppliance,
+    pub(crate) defaults: ClassDefaults,
+    /// The nodes that can reach it.
+    pub(crate) topology: Topology,
+    /// For reads on any replica: no term begins in its client.
+    pub(crate) reader: StepRunner,
+    /// The executor's client while this replica leads. Other writers to the appliance must use it too, because it numbers the
+    /// commands of the term.
+    pub(crate) leader_backend: watch::Sender<Option<Backend>>,
+    /// The highest term on the appliance; `None` while it is not known to answer.
+    pub(crate) fence: watch::Sender<Option<u64>>,
+    pub(crate) room: Room,
+    /// The measurement that operators wait for.
+    pub(crate) capacity: SharedRead<Result<Capacity, BackendError>>,
+    pub(crate) metrics: ApplianceMetrics,
+    /// Messages have to say which appliance they mean.
+    is_named: bool,
+}
+
+impl Appliance {
+    pub(crate) fn backend(&self) -> &Backend {
+        &self.reader.backend
+    }
+
+    pub(crate) fn named(&self, error: BackendError) -> BackendError {
+        if self.is_named { error.of_appliance(&self.name) } else { error }
+    }
+
+    /// A message that begins with the appliance's name, if there is a need.
+    pub(crate) fn about(&self, message: String) -> String {
+        if self.is_named { format!("appliances.{}: {message}", self.name) } else { message }
+    }
+
+    pub(crate) fn status_of(&self, error: BackendError) -> Status {
+        crate::appliance::status_of(&self.named(error))
+    }
+}
+
+/// Clones share the appliances. There is at least one.
+#[derive(Clone)]
+pub(crate) struct Appliances(Arc<BTreeMap<ApplianceName, Arc<Appliance>>>);
+
+impl Appliances {
+    /// `open` returns a client for an appliance, which connects on demand.
+    pub(crate) fn open<E>(
+        config: &ControllerConfig,
+        metrics: &Metrics,
+        open: impl Fn(&ApplianceName, &NamedAppliance, &ApplianceMetrics) -> Result<(Backend, Topology), E>,
+    ) -> Result<Self, E> {
+        let is_named = config.has_named_appliances();
+        let one = |(name, settings): (ApplianceName, NamedAppliance)| {
+            let metrics = metrics.of_appliance(&name, &settings.login.address);
+            let (backend, topology) = open(&name, &settings, &metrics)?;
+            let appliance = Appliance {
+                name: name.clone(),
+                defaults: settings.class_defaults(),
+                topology,
+                reader: StepRunner { backend, nqn_prefix: settings.volumes.nqn_prefix.clone() },
+                leader_backend: watch::Sender::new(None),
+                fence: watch::Sender::new(None),
+                room: Room::default(),
+                capacity: SharedRead::default(),
+                metrics,
+                settings,
+                is_named,
+            };
+            Ok((name, Arc::new(appliance)))
+        };
+        Ok(Self(Arc::new(config.all_appliances().into_iter().map(one).collect::<Result<_, E>>()?)))
+    }
+
+    /// In the order of their names.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Appliance>> + Clone {
+        self.0.values()
+    }
+
+    pub(crate) fn get(&self, name: &ApplianceName) -> Option<&Arc<Appliance>> {
+        self.0.get(name)
+    }
+
+    /// For a request about a volume or a snapshot of that appliance.
+    pub(crate) fn require(&self, name: &ApplianceName) -> Result<&Arc<Appliance>, Status> {
+        self.get(name).ok_or_else(|| Status::failed_precondition(roster::describe_missing(name)))
+    }
+
+    pub(crate) fn are_several(&self) -> bool {
+        self.0.len() > 1
+    }
+
+    /// The default appliance, if there is no other one. Then a volume's appliance is known without a look at the ledger.
+    pub(crate) fn only_default(&self) -> Option<&Arc<Appliance>> {
+        self.get(&ApplianceName::default()).filter(|_| !self.are_several())
+    }
+
+    /// The default appliance, or else the first one.
+    pub(crate) fn main(&self) -> Option<&Arc<Appliance>> {
+        self.get(&ApplianceName::default()).or_else(|| self.iter().next())
+    }
+
+    /// For messages.
+    pub(crate) fn names(&self) -> String {
+        join(self.iter())
+    }
+}
+
+/// The names of some appliances, for messages.
+pub(crate) fn join<'a>(appliances: impl IntoIterator<Item = &'a Arc<Appliance>>) -> String {
+    Vec::from_iter(appliances.into_iter().map(|one| one.name.as_str())).join(", ")
+}

@@ -1,0 +1,166 @@
+//! The metrics of one appliance. They have the label `appliance` unless the default one is the only one.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use backend::Capacity;
+use prometheus::{
+    GaugeVec, Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry,
+};
+use state_machine::{ApplianceName, HostAddress};
+
+use super::{DURATION_BUCKETS_SECONDS, counters, status};
+
+const POOL_KINDS: [&str; 4] = ["total", "free", "writable", "snapshots"];
+const VERDICTS: [&str; 2] = ["kept", "removable"];
+
+/// The series of all appliances.
+#[derive(Debug)]
+pub(super) struct Families {
+    has_names: bool,
+    reached: GaugeVec,
+    connects: IntCounterVec,
+    connect_seconds: Histogram,
+    pool: IntGaugeVec,
+    pub(super) findings: IntGaugeVec,
+    ledger_backups: IntCounterVec,
+    orphans: IntGaugeVec,
+    orphans_cleaned: IntCounter,
+}
+
+impl Families {
+    pub(super) fn new(has_names: bool) -> Result<Self, prometheus::Error> {
+        let labels = |own: &[&'static str]| with_first(has_names.then_some("appliance"), own);
+        let gauges = |name, help, own| IntGaugeVec::new(Opts::new(name, help), &labels(own));
+        Ok(Self {
+            has_names,
+            reached: GaugeVec::new(
+                Opts::new(
+                    "rds_csi_rds_connection_state",
+                    "1 if the appliance responded to the last command, else 0.",
+                ),
+                &labels(&["address"]),
+            )?,
+            connects: counters(
+                "rds_csi_rds_reconnect_total",
+                "Attempts to connect to the appliance over SSH, including the first one.",
+                &labels(&["status"]),
+            )?,
+            connect_seconds: Histogram::with_opts(
+                HistogramOpts::new("rds_csi_rds_reconnect_duration_seconds", "Duration of these attempts.")
+                    .buckets(DURATION_BUCKETS_SECONDS.to_vec()),
+            )?,
+            pool: gauges(
+                "rds_csi_pool_bytes",
+                "Space of a pool with thin volumes; on the leader only.",
+                &["kind"],
+            )?,
+            findings: gauges(
+                "rds_csi_appliance_findings",
+                "Problems on the appliance that the leader cannot repair; on the leader only.",
+                &["kind", "severity"],
+            )?,
+            ledger_backups: counters(
+                "rds_csi_ledger_backups_total",
+                "Attempts of this leader to store a backup of the ledger on the appliance.",
+                &labels(&["status"]),
+            )?,
+            orphans: gauges(
+                "rds_csi_orphans",
+                "Orphaned volumes, files and snapshots on the appliance at the last check; on the leader only.",
+                &["verdict"],
+            )?,
+            orphans_cleaned: IntCounter::new(
+                "rds_csi_orphans_cleaned_total",
+                "Orphaned volumes and files on the appliance that this leader removed.",
+            )?,
+        })
+    }
+
+    pub(super) fn register(&self, registry: &Registry) -> Result<(), prometheus::Error> {
+        registry.register(Box::new(self.reached.clone()))?;
+        registry.register(Box::new(self.connects.clone()))?;
+        registry.register(Box::new(self.connect_seconds.clone()))?;
+        registry.register(Box::new(self.pool.clone()))?;
+        registry.register(Box::new(self.findings.clone()))?;
+        registry.register(Box::new(self.ledger_backups.clone()))?;
+        registry.register(Box::new(self.orphans.clone()))?;
+        registry.register(Box::new(self.orphans_cleaned.clone()))
+    }
+
+    /// The values of a series' labels.
+    pub(super) fn labels<'a>(&self, appliance: &'a ApplianceName, own: &[&'a str]) -> Vec<&'a str> {
+        with_first(self.has_names.then_some(appliance.as_str()), own)
+    }
+}
+
+fn with_first<'a>(first: Option<&'a str>, rest: &[&'a str]) -> Vec<&'a str> {
+    first.into_iter().chain(rest.iter().copied()).collect()
+}
+
+/// Clones share the metrics.
+#[derive(Debug, Clone)]
+pub(crate) struct ApplianceMetrics {
+    all: Arc<Families>,
+    name: ApplianceName,
+    address: HostAddress,
+    is_unreached: Arc<AtomicBool>,
+}
+
+impl ApplianceMetrics {
+    pub(super) fn new(all: Arc<Families>, name: ApplianceName, address: HostAddress) -> Self {
+        Self { all, name, address, is_unreached: Arc::default() }
+    }
+
+    fn labels<'a>(&'a self, own: &'a str) -> Vec<&'a str> {
+        self.all.labels(&self.name, &[own])
+    }
+
+    pub(crate) fn connect(&self, ok: bool, took: Duration) {
+        self.all.connects.with_label_values(&self.labels(status(ok))).inc();
+        self.all.connect_seconds.observe(took.as_secs_f64());
+    }
+
+    pub(crate) fn reached(&self, reached: bool) {
+        self.is_unreached.store(!reached, Ordering::Relaxed);
+        let gauge = self.all.reached.with_label_values(&self.labels(self.address.as_str()));
+        gauge.set(f64::from(u8::from(reached)));
+    }
+
+    /// Whether the last attempt to reach the appliance failed.
+    pub(crate) fn is_unreached(&self) -> bool {
+        self.is_unreached.load(Ordering::Relaxed)
+    }
+
+    /// `None`: this replica does not know the pool's space.
+    pub(crate) fn pool(&self, capacity: Option<Capacity>) {
+        let bytes = capacity.map(|it| [it.total_bytes, it.free_bytes, it.writable_bytes, it.snapshot_bytes]);
+        self.set(&self.all.pool, POOL_KINDS, bytes);
+    }
+
+    pub(crate) fn ledger_backup(&self, ok: bool) {
+        self.all.ledger_backups.with_label_values(&self.labels(status(ok))).inc();
+    }
+
+    /// `None`: this replica does not look for orphans.
+    pub(crate) fn orphans(&self, kept_and_removable: Option<(usize, usize)>) {
+        let counts = kept_and_removable.map(|(kept, removable)| [kept as u64, removable as u64]);
+        self.set(&self.all.orphans, VERDICTS, counts);
+    }
+
+    pub(crate) fn orphan_cleaned(&self) {
+        self.all.orphans_cleaned.inc();
+    }
+
+    /// Sets this appliance's series, or removes them.
+    fn set<const N: usize>(&self, family: &IntGaugeVec, kinds: [&str; N], values: Option<[u64; N]>) {
+        let Some(values) = values else {
+            // It fails only for a series that does not exist.
+            return kinds.into_iter().for_each(|kind| drop(family.remove_label_values(&self.labels(kind))));
+        };
+        for (kind, value) in kinds.into_iter().zip(values) {
+            family.with_label_values(&self.labels(kind)).set(i64::try_from(value).unwrap_or(i64::MAX));
+        }
+    }
+}
