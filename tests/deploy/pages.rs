@@ -14,7 +14,7 @@ use crate::chart::{render_values, values_of_chart};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-const PAGES: [&str; 26] = [
+const PAGES: [&str; 27] = [
     "CHANGELOG.md",
     "README.md",
     "deploy/README.md",
@@ -31,6 +31,7 @@ const PAGES: [&str; 26] = [
     "docs/network-policy.md",
     "docs/orphans.md",
     "docs/performance.md",
+    "docs/pools.md",
     "docs/recover.md",
     "docs/routeros.md",
     "docs/security.md",
