@@ -110,7 +110,7 @@ impl Bundle {
             Ok(controller) => controller,
             Err(error) => return self.add("ctl/", "", Err(error)),
         };
-        for command in ["status", "volumes", "snapshots", "migrations", "orphans", "hotplug"] {
+        for command in ["status", "appliances", "volumes", "snapshots", "migrations", "orphans", "hotplug"] {
             let what = format!("the output of `ctl {command}`");
             self.add(&format!("ctl/{command}.json"), &what, controller.ctl(&[command]).map(pretty))?;
         }

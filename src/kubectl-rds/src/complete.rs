@@ -10,8 +10,9 @@ const WITH_FILES: &str = ":0\n";
 const WITHOUT_FILES: &str = ":4\n";
 
 /// The commands of `rds-csi ctl`. `tests/plugin.rs` compares them with its help.
-const CTL: [(&str, &str); 17] = [
+const CTL: [(&str, &str); 18] = [
     ("status", "Show the replicas and the leader"),
+    ("appliances", "List the appliances"),
     ("volumes", "List the volumes"),
     ("volume", "Show one volume"),
     ("snapshots", "List the snapshots"),

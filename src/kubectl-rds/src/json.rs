@@ -2,6 +2,8 @@
 
 use serde_json::Value;
 
+use crate::DEFAULT_APPLIANCE;
+
 /// Fields by their JSON pointers. A missing one is empty.
 pub(crate) trait Fields {
     fn text(&self, pointer: &str) -> &str;
@@ -18,6 +20,12 @@ pub(crate) trait Fields {
 
     fn is_being_deleted(&self) -> bool {
         !self.text("/metadata/deletionTimestamp").is_empty()
+    }
+
+    /// Of a PersistentVolume, or of a volume, finding or orphan from `ctl`. Those of 0.2.0 name none.
+    fn appliance(&self) -> &str {
+        let names = [self.text("/appliance"), self.text("/spec/csi/volumeAttributes/pool")];
+        names.into_iter().find(|name| !name.is_empty()).unwrap_or(DEFAULT_APPLIANCE)
     }
 
     /// Of a pod or a node.

@@ -24,6 +24,8 @@ use kubectl::Kubectl;
 
 /// The name of the CSI driver.
 const DRIVER: &str = "rds.csi.srvlab.io";
+/// The name of the appliance of an installation that names none.
+const DEFAULT_APPLIANCE: &str = "default";
 
 /// Inspect and operate the CSI driver rds-csi
 #[derive(Debug, Parser)]
@@ -37,6 +39,7 @@ Examples:
   kubectl rds explain pvc my-disk -n my-vms
   kubectl rds bench rds-vm
   kubectl rds status
+  kubectl rds appliances
   kubectl rds volumes -o json
   kubectl rds backup - > ledger.backup"
 )]

@@ -43,7 +43,7 @@ impl Cluster {
         self.write(&format!("{kind}.json"), &json!({"items": items}).to_string());
     }
 
-    fn probes(&self, states: [Value; 2]) {
+    fn probes<const N: usize>(&self, states: [Value; N]) {
         let pod = |(index, state)| json!({"metadata": {"name": format!("probe-{index}")}, "status": {"containerStatuses": [{"state": state}]}});
         self.list("probes", states.into_iter().enumerate().map(pod).collect());
     }
@@ -142,6 +142,24 @@ fn all_failures_are_named_at_once_with_status_1() {
         .filter(|one| one["status"] == "failed" && one["nodes"] == json!(["a"]));
     assert_eq!(Vec::from_iter(failed.map(|one| &one["check"])), ["modules", "machine-id"]);
     assert!(status == 1 && report["failed"] == true);
+}
+
+#[test]
+fn appliances_that_do_not_fit_into_one_probe_get_another() {
+    let cluster = Cluster::new();
+    let on_host = |name: &str| format!("port-storage.{name} 0\n");
+    let in_pod = |name: &str| format!("port-storage.{name} 143\nport-ssh.{name} 0\n");
+    cluster.probes([
+        ended(&[on_host("x").as_str(), on_host("y").as_str(), ON_HOST].concat()),
+        ended(&[in_pod("x").as_str(), in_pod("y").as_str(), IN_POD].concat()),
+        ended(&(on_host("z") + "end\n")),
+        ended(&(in_pod("z") + "end\n")),
+    ]);
+    let set = "appliances.x.address=192.0.2.3,appliances.y.address=192.0.2.4,appliances.z.address=192.0.2.5";
+    let (status, text) = cluster.run(&format!("{CHECK},{set},snapshots.enabled=false"));
+    assert!(status == 0 && text.ends_with("Nothing is missing.\n"), "{text}");
+    assert!(text.contains("appliance z: a: port 4420 of 192.0.2.5 is open"), "{text}");
+    assert!(cluster.read("created").contains(r#""value":"storage.z 192.0.2.5 4420\n""#));
 }
 
 #[test]
@@ -254,6 +272,7 @@ fn complete(line: &str) -> String {
 #[test]
 fn commands_flags_and_values_are_completed() {
     for (line, expected) in [
+        ("app", "appliances :4"),
         ("vol", "volume volumes :4"),
         ("re", "rebuild recover replicas restore :4"),
         ("--context check ch", "check :4"),

@@ -1,17 +1,17 @@
 //! Collects the facts, and derives from them which node has which role.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::Options;
 use super::pods::{self, Pods};
-use super::probe::{Answer, Probe};
-use super::settings::{self, Settings};
-use crate::DRIVER;
+use super::probe::{APPLIANCES_PER_PROBE, Answer, Probe};
+use super::settings::{self, Appliance, Settings, is_selected};
 use crate::json::Fields;
 use crate::kubectl::{Kubectl, OF_DRIVER};
+use crate::{DEFAULT_APPLIANCE, DRIVER};
 
 /// A fact, or why it is unknown.
 pub(super) type Known<T> = Result<T, String>;
@@ -44,8 +44,12 @@ pub(super) struct Installation {
     pub(super) objects: Vec<Value>,
     /// From `ctl status`.
     pub(super) status: Known<Value>,
-    pub(super) leader_reaches_appliance: bool,
-    pub(super) has_attachments: Known<bool>,
+    /// The names in its settings. The given values may add others.
+    pub(super) appliances: Vec<String>,
+    /// From `ctl orphans`; `None` if the leader reaches no appliance.
+    pub(super) orphans: Option<Value>,
+    /// The names of the PersistentVolumes that are attached.
+    pub(super) attached: Known<BTreeSet<String>>,
 }
 
 fn known<T>(result: Result<T>) -> Known<T> {
@@ -58,6 +62,11 @@ impl Installation {
             one["kind"] == kind && one["metadata"]["labels"]["app.kubernetes.io/component"] == component
         };
         self.objects.iter().filter(is_it)
+    }
+
+    pub(super) fn leader_reaches(&self, appliance: &str) -> bool {
+        self.appliances.iter().any(|name| name == appliance)
+            && self.orphans.as_ref().is_some_and(|reply| reply["problems"][appliance].is_null())
     }
 
     /// With its values.
@@ -75,10 +84,12 @@ impl Installation {
         let has_leader = status.as_ref().is_ok_and(|status| !status["leader_id"].is_null());
         let is_attached =
             |one: &Value| one["spec"]["attacher"] == DRIVER && one["status"]["attached"] == true;
-        let has_attachments =
-            known(kubectl.list(&["volumeattachments"], is_attached)).map(|all| !all.is_empty());
-        let leader_reaches_appliance = has_leader && ctl("orphans").is_ok();
-        Ok(Some((Self { objects, status, leader_reaches_appliance, has_attachments }, values)))
+        let attached = known(kubectl.list(&["volumeattachments"], is_attached)).map(|all| {
+            all.iter().map(|one| one.text("/spec/source/persistentVolumeName").to_owned()).collect()
+        });
+        let orphans = if has_leader { ctl("orphans").ok() } else { None };
+        let appliances = settings::appliance_names(&values);
+        Ok(Some((Self { objects, status, appliances, orphans, attached }, values)))
     }
 }
 
@@ -112,9 +123,7 @@ impl Facts {
             crds,
             kubevirt_namespaces: kubevirts
                 .map(|all| all.iter().map(|one| one.namespace().to_owned()).collect()),
-            persistent_volumes: known(
-                kubectl.list(&["persistentvolumes"], |one| one["spec"]["csi"]["driver"] != DRIVER),
-            ),
+            persistent_volumes: known(kubectl.list(&["persistentvolumes"], |_| true)),
             refusal: Err("it was not tried".to_owned()),
             has_namespace: !kubectl.get(&["namespace", &namespace])?.is_null(),
             namespace,
@@ -131,28 +140,52 @@ impl Facts {
         } else {
             pods.as_ref().map_err(Clone::clone).and_then(|pods| known(pods.refusal_in_new_namespace()))
         };
-        let mut run = |probes: Vec<Probe>| {
+        let mut run = |probes: Vec<Probe>, all: &mut BTreeMap<String, Known<Answer>>| {
             let answers = match &mut pods {
                 Ok(pods) => pods.run(&probes),
                 Err(error) => vec![Err(error.clone()); probes.len()],
             };
-            probes.into_iter().map(|probe| probe.node).zip(answers).collect()
+            for (probe, answer) in probes.into_iter().zip(answers) {
+                add_answer(all, probe.node, answer);
+            }
         };
         let ledgers = self.ledgers();
         let has_role = |node: &&Value| {
             self.has_plugin(node) || self.may_have_controller(node) || ledgers.contains_key(node.name())
         };
         let nodes = Vec::from_iter(self.nodes.iter().filter(has_role).filter(|node| node.is_ready()));
-        let on_host = |node: &&Value| {
-            Probe::on_host(node.name(), node, &self.settings, ledgers.get(node.name()).map(String::as_str))
-        };
-        let on_hosts: BTreeMap<_, Known<Answer>> = run(nodes.iter().map(on_host).collect());
-        // Only now is it known which directory exists on the ledger's disk.
-        let in_pod = |(node, answer): (&String, &Known<Answer>)| {
-            Some(Probe::in_pod(node, &self.settings, answer.as_ref().ok()?.first("ledger")))
-        };
-        self.in_pods = run(on_hosts.iter().filter_map(in_pod).collect());
-        self.on_hosts = on_hosts;
+        let (mut on_hosts, mut in_pods) = (BTreeMap::<String, Known<Answer>>::new(), BTreeMap::new());
+        for (round, appliances) in self.settings.appliances.chunks(APPLIANCES_PER_PROBE).enumerate() {
+            let on_host = |node: &&Value| {
+                let ledger = ledgers.get(node.name()).map(String::as_str);
+                let has_failed = on_hosts.get(node.name()).is_some_and(Result::is_err);
+                (!has_failed).then(|| Probe::on_host(node, &self.settings, appliances, ledger))
+            };
+            let probes = Vec::from_iter(nodes.iter().filter_map(on_host));
+            run(probes, &mut on_hosts);
+            // Only now is it known which directory exists on the ledger's disk.
+            let in_pod = |node: &&Value| {
+                let disk = on_hosts.get(node.name())?.as_ref().ok()?.first("ledger");
+                Some(Probe::in_pod(node, appliances, disk.filter(|_| round == 0)))
+            };
+            run(nodes.iter().filter_map(in_pod).collect(), &mut in_pods);
+        }
+        (self.on_hosts, self.in_pods) = (on_hosts, in_pods);
+    }
+
+    /// Whether results have to name their appliance.
+    pub(super) fn has_named_appliances(&self) -> bool {
+        self.settings.appliances.iter().any(|one| one.name != DEFAULT_APPLIANCE)
+    }
+
+    pub(super) fn has_attachments(&self, appliance: &Appliance) -> Known<bool> {
+        let Some(installation) = &self.installation else { return Ok(false) };
+        let attached = installation.attached.as_ref().map_err(Clone::clone)?;
+        if attached.is_empty() || !self.has_named_appliances() {
+            return Ok(!attached.is_empty());
+        }
+        let volumes = self.persistent_volumes.as_ref().map_err(Clone::clone)?;
+        Ok(volumes.iter().any(|one| attached.contains(one.name()) && one.appliance() == appliance.name))
     }
 
     pub(super) fn on_host(&self, node: &str) -> Known<&Answer> {
@@ -177,7 +210,8 @@ impl Facts {
     }
 
     pub(super) fn has_plugin(&self, node: &Value) -> bool {
-        is_selected(node, &self.settings.node_selector)
+        let has_label = |key: &String| !node["metadata"]["labels"][key].is_null();
+        is_selected(node, &self.settings.node_selector) && self.settings.topology_keys.iter().all(has_label)
     }
 
     fn has_controller(&self, node: &Value) -> bool {
@@ -222,7 +256,8 @@ impl Facts {
                 .map(|node| place(node.name(), ledger_host_path))
                 .collect();
         }
-        let volumes = self.persistent_volumes.as_deref().unwrap_or_default();
+        let all = self.persistent_volumes.as_deref().unwrap_or_default();
+        let volumes = || all.iter().filter(|one| one["spec"]["csi"]["driver"] != DRIVER);
         let is_claimed = |volume: &&Value| {
             volume.text("/spec/claimRef/namespace") == self.namespace
                 && volume.text("/spec/claimRef/name").starts_with("raft-")
@@ -233,7 +268,7 @@ impl Facts {
                 && volume.text("/spec/storageClassName") == ledger_class
                 && volume["spec"]["claimRef"].is_null()
         };
-        let has_all = volumes.iter().filter(is_claimed).count() as u64 >= self.settings.replicas;
+        let has_all = volumes().filter(is_claimed).count() as u64 >= self.settings.replicas;
         let of_volume = |volume: &Value| {
             let term = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0];
             let node = ["matchExpressions", "matchFields"]
@@ -244,18 +279,16 @@ impl Facts {
                 ["local", "hostPath"].iter().find_map(|kind| volume["spec"][kind]["path"].as_str())?,
             ))
         };
-        volumes
-            .iter()
-            .filter(|one| is_claimed(one) || !has_all && is_free(one))
-            .filter_map(of_volume)
-            .collect()
+        volumes().filter(|one| is_claimed(one) || !has_all && is_free(one)).filter_map(of_volume).collect()
     }
 }
 
-fn is_selected(node: &Value, selector: &Map<String, Value>) -> bool {
-    let labels = &node["metadata"]["labels"];
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    labels["kubernetes.io/os"] == "linux" && selector.iter().all(|(name, value)| labels[name] == text(value))
+/// If a later probe of a node fails, only its ports stay unknown.
+fn add_answer(all: &mut BTreeMap<String, Known<Answer>>, node: String, answer: Known<Answer>) {
+    if let (Some(Ok(earlier)), Ok(later)) = (all.get_mut(&node), &answer) {
+        earlier.append(later);
+    }
+    all.entry(node).or_insert(answer);
 }
 
 fn tolerates(toleration: &Value, taint: &Value) -> bool {

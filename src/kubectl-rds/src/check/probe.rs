@@ -3,7 +3,9 @@
 use serde_json::Value;
 
 use super::runtime::Runtime;
-use super::settings::Settings;
+use super::settings::{Appliance, Settings};
+use crate::DEFAULT_APPLIANCE;
+use crate::json::Fields;
 
 pub(super) const SCRIPT: &str = include_str!("probe.sh");
 /// The module without which no volume can be connected.
@@ -12,6 +14,8 @@ pub(super) const FABRIC_MODULE: &str = "nvme-tcp";
 pub(super) const OTHER_KUBELET_DIRECTORIES: [&str; 2] =
     ["/var/lib/k0s/kubelet", "/var/snap/microk8s/common/var/lib/kubelet"];
 const CONNECT_SECONDS: &str = "5";
+/// A probe tries its ports in turn. With more, appliances that do not answer would use up its time.
+pub(super) const APPLIANCES_PER_PROBE: usize = 3;
 
 /// A run of the script on a node.
 #[derive(Debug)]
@@ -36,7 +40,14 @@ pub(super) fn modules(settings: &Settings) -> Vec<&str> {
 }
 
 impl Probe {
-    pub(super) fn on_host(name: &str, node: &Value, settings: &Settings, ledger: Option<&str>) -> Self {
+    pub(super) fn on_host(
+        node: &Value,
+        settings: &Settings,
+        appliances: &[Appliance],
+        ledger: Option<&str>,
+    ) -> Self {
+        let storage = |one: &Appliance| port("storage", one, &one.storage_address, one.nvme_port);
+        let ports: String = appliances.iter().filter(|one| one.serves(node)).map(storage).collect();
         let kubelet =
             [&OTHER_KUBELET_DIRECTORIES[..], &[settings.kubelet_directory.as_str(), "/var/lib/kubelet"]]
                 .concat();
@@ -45,27 +56,36 @@ impl Probe {
             ("KUBELET", kubelet.join("\n")),
             ("RUNTIME", Runtime::of(node).map(|runtime| runtime.files.join("\n")).unwrap_or_default()),
             ("LEDGER", ledger.unwrap_or_default().to_owned()),
-            ("PORTS", port("storage", &settings.storage_address, settings.nvme_port)),
+            ("PORTS", ports),
             ("CONNECT_SECONDS", CONNECT_SECONDS.to_owned()),
         ];
-        Self { node: name.to_owned(), place: Place::Host, variables }
+        Self { node: node.name().to_owned(), place: Place::Host, variables }
     }
 
-    pub(super) fn in_pod(name: &str, settings: &Settings, disk: Option<&str>) -> Self {
-        let Settings { storage_address, management_address, .. } = settings;
-        let mut ports = port("storage", storage_address, settings.nvme_port)
-            + &port("ssh", management_address, settings.ssh_port);
-        // By default the appliance exports on all of its addresses.
-        if management_address != storage_address {
-            ports += &port("other", management_address, settings.nvme_port);
+    pub(super) fn in_pod(node: &Value, appliances: &[Appliance], disk: Option<&str>) -> Self {
+        let mut ports = String::new();
+        for one in appliances {
+            ports += &port("ssh", one, &one.management_address, one.ssh_port);
+            if one.serves(node) {
+                ports += &port("storage", one, &one.storage_address, one.nvme_port);
+                // By default the appliance exports on all of its addresses.
+                if one.management_address != one.storage_address {
+                    ports += &port("other", one, &one.management_address, one.nvme_port);
+                }
+            }
         }
         let variables = vec![("PORTS", ports), ("CONNECT_SECONDS", CONNECT_SECONDS.to_owned())];
-        Self { node: name.to_owned(), place: Place::Pod { disk: disk.map(str::to_owned) }, variables }
+        Self { node: node.name().to_owned(), place: Place::Pod { disk: disk.map(str::to_owned) }, variables }
     }
 }
 
-fn port(name: &str, address: &str, number: u64) -> String {
+fn port(role: &str, appliance: &Appliance, address: &str, number: u64) -> String {
+    let name = port_name(role, appliance);
     if address.is_empty() { String::new() } else { format!("{name} {address} {number}\n") }
+}
+
+fn port_name(role: &str, Appliance { name, .. }: &Appliance) -> String {
+    if name == DEFAULT_APPLIANCE { role.to_owned() } else { format!("{role}.{name}") }
 }
 
 /// The complete output of the script.
@@ -92,12 +112,21 @@ impl Answer {
         }
     }
 
+    pub(super) fn append(&mut self, later: &Self) {
+        self.0.push('\n');
+        self.0.push_str(&later.0);
+    }
+
     pub(super) fn all(&self, key: &str) -> Vec<&str> {
         self.0.lines().filter_map(|line| line.strip_prefix(key)?.strip_prefix(' ')).collect()
     }
 
     pub(super) fn first(&self, key: &str) -> Option<&str> {
         self.all(key).first().copied()
+    }
+
+    pub(super) fn port_of(&self, role: &str, appliance: &Appliance) -> Port {
+        self.port(&port_name(role, appliance))
     }
 
     pub(super) fn port(&self, name: &str) -> Port {

@@ -47,6 +47,8 @@ pub(super) struct Verdict {
 #[derive(Debug)]
 pub(super) struct Row {
     pub(super) check: &'static str,
+    /// `None` if it is about no appliance, or the default one is the only one.
+    pub(super) appliance: Option<String>,
     pub(super) verdict: Verdict,
     /// Empty if it is about the cluster.
     pub(super) nodes: Vec<String>,
@@ -60,11 +62,22 @@ pub(crate) struct Report {
 
 impl Report {
     /// Nodes with the same verdict share a row.
-    pub(super) fn add(&mut self, check: &'static str, node: Option<&str>, verdict: Verdict) {
+    pub(super) fn add(
+        &mut self,
+        check: &'static str,
+        appliance: Option<&str>,
+        node: Option<&str>,
+        verdict: Verdict,
+    ) {
         let nodes = Vec::from_iter(node.map(str::to_owned));
-        match self.rows.iter_mut().find(|row| row.check == check && row.verdict == verdict) {
+        let appliance = appliance.map(str::to_owned);
+        match self
+            .rows
+            .iter_mut()
+            .find(|row| row.check == check && row.appliance == appliance && row.verdict == verdict)
+        {
             Some(row) => row.nodes.extend(nodes),
-            None => self.rows.push(Row { check, verdict, nodes }),
+            None => self.rows.push(Row { check, appliance, verdict, nodes }),
         }
     }
 
@@ -116,12 +129,17 @@ impl Row {
         let line = |status: &str, check: &str, text: &str| {
             format!("{status:8} {check:19} {}\n", text.trim().replace('\n', " "))
         };
-        let first = line(status.name(), self.check, &(nodes + message));
+        let appliance = self.appliance.as_ref().map(|name| format!("appliance {name}: ")).unwrap_or_default();
+        let first = line(status.name(), self.check, &format!("{appliance}{nodes}{message}"));
         if remedy.is_empty() { first } else { first + &line("", "", remedy) }
     }
 
     fn json(&self) -> Value {
         let Verdict { status, message, remedy } = &self.verdict;
-        json!({"check": self.check, "status": status.name(), "nodes": self.nodes, "message": message, "remedy": remedy})
+        let mut row = json!({"check": self.check, "status": status.name(), "nodes": self.nodes, "message": message, "remedy": remedy});
+        if let Some(name) = &self.appliance {
+            row["appliance"] = json!(name);
+        }
+        row
     }
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::{Map, Value, json};
 
+use crate::DEFAULT_APPLIANCE;
 use crate::json::Fields;
 
 const DEFAULTS: &str = include_str!("../../../../deploy/chart/values.yaml");
@@ -12,13 +13,24 @@ const SCHEMA: &str = include_str!("../../../../deploy/chart/values.schema.json")
 const CHART: &str = include_str!("../../../../deploy/chart/Chart.yaml");
 
 #[derive(Debug)]
-pub(super) struct Settings {
+pub(super) struct Appliance {
+    pub(super) name: String,
+    /// Where the chart has its values.
+    pub(super) section: String,
     pub(super) is_linux: bool,
     /// This and the next one are empty if they are not set.
     pub(super) management_address: String,
     pub(super) storage_address: String,
     pub(super) ssh_port: u64,
     pub(super) nvme_port: u64,
+    /// The labels of the nodes that reach it.
+    pub(super) topology: Map<String, Value>,
+}
+
+#[derive(Debug)]
+pub(super) struct Settings {
+    /// At least one.
+    pub(super) appliances: Vec<Appliance>,
     pub(super) replicas: u64,
     pub(super) election_min_ms: u64,
     pub(super) controller_selector: Map<String, Value>,
@@ -27,8 +39,10 @@ pub(super) struct Settings {
     pub(super) ledger_directory: String,
     pub(super) ledger_class: String,
     pub(super) ledger_host_path: String,
-    /// With the topology.
+    /// With the topology, unless an appliance has its own.
     pub(super) node_selector: Map<String, Value>,
+    /// Once an appliance has its own topology, the node plugin needs these labels, with any values.
+    pub(super) topology_keys: Vec<String>,
     pub(super) kubelet_directory: String,
     pub(super) modprobe: bool,
     pub(super) modules: Vec<String>,
@@ -40,28 +54,80 @@ pub(super) struct Settings {
     pub(super) oldest_kubernetes: (u64, u64),
 }
 
+impl Appliance {
+    fn new(values: &Values, name: &str) -> Result<Self> {
+        let section =
+            if name == DEFAULT_APPLIANCE { "appliance".to_owned() } else { format!("appliances.{name}") };
+        let field = |name: &str| format!("{section}.{name}");
+        let kind = values.text(&field("kind"))?;
+        ensure!(
+            ["linux", "routeros"].contains(&kind.as_str()),
+            "{section}.kind is {kind}; use linux or routeros"
+        );
+        let topology = if values.has_own_topology(name) { field("topology") } else { "topology".to_owned() };
+        Ok(Self {
+            name: name.to_owned(),
+            is_linux: kind == "linux",
+            management_address: values.address(&field("managementIP"))?,
+            storage_address: values.address(&field("storageIP"))?,
+            ssh_port: values.number(&field("sshPort"))?,
+            nvme_port: values.number(&field("nvmePort"))?,
+            topology: values.table(&topology)?,
+            section,
+        })
+    }
+
+    pub(super) fn serves(&self, node: &Value) -> bool {
+        is_selected(node, &self.topology)
+    }
+}
+
+pub(super) fn is_selected(node: &Value, selector: &Map<String, Value>) -> bool {
+    let labels = &node["metadata"]["labels"];
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    labels["kubernetes.io/os"] == "linux" && selector.iter().all(|(name, value)| labels[name] == text(value))
+}
+
+/// As in the chart, there is no default appliance if there are others and it has no address.
+pub(super) fn appliance_names(values: &Value) -> Vec<String> {
+    let mut names = Vec::from_iter(values["appliances"].as_object().into_iter().flat_map(Map::keys).cloned());
+    let addresses = [values.text("/appliance/managementIP"), values.text("/appliance/storageIP")];
+    if names.is_empty() || addresses != ["", ""] {
+        names.insert(0, DEFAULT_APPLIANCE.to_owned());
+    }
+    names
+}
+
 impl Settings {
     pub(super) fn new(installed: &Value, given: &Value) -> Result<Self> {
         let mut values = Values(defaults()?);
+        let default = &values.0["appliance"];
+        let of_named =
+            json!({"kind": "linux", "sshPort": default["sshPort"], "nvmePort": default["nvmePort"]});
+        for layer in [installed, given] {
+            for name in layer["appliances"].as_object().into_iter().flat_map(Map::keys) {
+                values.0["appliances"][name] = of_named.clone();
+            }
+        }
         merge(&mut values.0, installed);
         merge(&mut values.0, given);
+        let names = appliance_names(&values.0);
+        let appliances =
+            names.iter().map(|name| Appliance::new(&values, name)).collect::<Result<Vec<_>>>()?;
+        let mut topology_keys = Vec::new();
+        if names.iter().any(|name| values.has_own_topology(name)) {
+            topology_keys.extend(appliances.iter().flat_map(|one| one.topology.keys()).cloned());
+        }
         let mut node_selector = values.table("node.nodeSelector")?;
-        node_selector.extend(values.table("topology")?);
-        let kind = values.text("appliance.kind")?;
-        ensure!(
-            ["linux", "routeros"].contains(&kind.as_str()),
-            "appliance.kind is {kind}; use linux or routeros"
-        );
+        if topology_keys.is_empty() {
+            node_selector.extend(values.table("topology")?);
+        }
         let snapshots = values.read("snapshots.enabled", "auto, true or false", |value| {
             value.as_bool().map(Some).or((value == "auto").then_some(None))
         })?;
         let chart: Value = serde_saphyr::from_str(CHART)?;
         Ok(Self {
-            is_linux: kind == "linux",
-            management_address: values.address("appliance.managementIP")?,
-            storage_address: values.address("appliance.storageIP")?,
-            ssh_port: values.number("appliance.sshPort")?,
-            nvme_port: values.number("appliance.nvmePort")?,
+            appliances,
             replicas: values.number("controller.replicas")?,
             election_min_ms: values.number("controller.raft.electionMinMs")?,
             controller_selector: values.table("controller.nodeSelector")?,
@@ -71,6 +137,7 @@ impl Settings {
             ledger_class: values.text("raftData.storageClassName")?,
             ledger_host_path: values.path("raftData.hostPath")?,
             node_selector,
+            topology_keys,
             kubelet_directory: values.path("node.kubeletDirectory")?,
             modprobe: values.switch("node.modprobe")?,
             modules: values.names("node.modules")?,
@@ -95,7 +162,7 @@ fn defaults() -> Result<Value> {
     Ok(serde_saphyr::from_str(&["sshPort", "nvmePort"].iter().fold(DEFAULTS.to_owned(), uncomment))?)
 }
 
-/// The values of `--values` and `--set`, with the alias `rds` and `appliance.address` resolved.
+/// The values of `--values` and `--set`, with the alias `rds` and each appliance's `address` resolved.
 pub(super) fn given(files: &[PathBuf], assignments: &[String]) -> Result<Value> {
     let mut values = json!({});
     for file in files {
@@ -116,7 +183,9 @@ pub(super) fn given(files: &[PathBuf], assignments: &[String]) -> Result<Value> 
     {
         bail!("the chart has no value {name}; `helm show values` lists them");
     }
-    values["appliance"] = appliance(&Values(values.clone()))?;
+    let unresolved = Values(values.clone());
+    values["appliance"] = appliance(&unresolved)?;
+    values["appliances"] = named_appliances(&unresolved)?;
     Ok(values)
 }
 
@@ -132,11 +201,34 @@ fn appliance(values: &Values) -> Result<Value> {
     }
     if appliance.contains_key("address") {
         let address = Values(json!({"appliance": appliance})).address("appliance.address")?;
-        for name in ["managementIP", "storageIP"] {
-            appliance.entry(name).or_insert_with(|| json!(address));
-        }
+        fill_addresses(&mut appliance, &address);
     }
     Ok(appliance.into())
+}
+
+fn named_appliances(values: &Values) -> Result<Value> {
+    let mut all = values.table("appliances")?;
+    for (name, one) in &mut all {
+        let is_label = is_name(name) && !name.contains(|c: char| c.is_ascii_uppercase() || "_.".contains(c));
+        ensure!(
+            is_label && name.as_str() != DEFAULT_APPLIANCE,
+            "appliances.{name}: use a name of lower-case letters, digits and hyphens, but not default, which is the name \
+             of `appliance`"
+        );
+        let mut appliance = values.table(&format!("appliances.{name}"))?;
+        appliance.retain(|_, value| value != "");
+        if appliance.contains_key("address") {
+            fill_addresses(&mut appliance, &values.address(&format!("appliances.{name}.address"))?);
+        }
+        *one = appliance.into();
+    }
+    Ok(all.into())
+}
+
+fn fill_addresses(appliance: &mut Map<String, Value>, address: &str) {
+    for name in ["managementIP", "storageIP"] {
+        appliance.entry(name).or_insert_with(|| json!(address));
+    }
 }
 
 /// `a.b=c` as a table.
@@ -188,12 +280,23 @@ pub(super) fn installed(controllers: &Value, plugins: &Value, config_map: &Value
     let modules = modprobe["command"]
         .as_array()
         .map(|words| Vec::from_iter(words.iter().skip(1).filter(|word| !word.text("").starts_with('-'))));
+    let mut others = config["appliances"].as_object().cloned().unwrap_or_default();
+    let default = others.remove(DEFAULT_APPLIANCE).unwrap_or_else(|| {
+        json!({"login": config["appliance"], "volumes": config["volumes"], "topology": config["topology"]})
+    });
+    let topology = default["topology"].as_object().cloned().unwrap_or_default();
+    for one in others.values_mut() {
+        let own = one["topology"].as_object().cloned().unwrap_or_default();
+        *one = installed_appliance(one);
+        if own != topology {
+            one["topology"] = own.into();
+        }
+    }
+    // The chart adds `topology` to the selector, until an appliance gets its own.
+    let mut node_selector = plugin["nodeSelector"].as_object().cloned().unwrap_or_default();
+    node_selector.retain(|name, value| topology.get(name) != Some(&*value));
     Ok(json!({
-        "appliance": {
-            "kind": config["appliance"]["kind"].as_str().unwrap_or("routeros"),
-            "managementIP": config["appliance"]["address"], "sshPort": config["appliance"]["port"],
-            "storageIP": config["volumes"]["nvme_address"], "nvmePort": config["volumes"]["nvme_port"],
-        },
+        "appliance": installed_appliance(&default), "appliances": others, "topology": topology,
         "controller": {
             "replicas": controllers["spec"]["replicas"], "raft": {"electionMinMs": config["timing"]["election_min_ms"]},
             "nodeSelector": controller["nodeSelector"], "tolerations": controller.list("/tolerations"),
@@ -205,11 +308,21 @@ pub(super) fn installed(controllers: &Value, plugins: &Value, config_map: &Value
         "node": {
             "kubeletDirectory": named(plugin, "/volumes", "kubelet")["hostPath"]["path"],
             "modprobe": plugin.is_object().then_some(modprobe.is_object()), "modules": modules,
-            "nodeSelector": plugin["nodeSelector"],
+            "nodeSelector": node_selector,
         },
         "hotplug": {"enabled": config["hotplug"].is_object(), "kubevirtNamespace": config["hotplug"]["kubevirt_namespace"]},
         "snapshots": {"enabled": controller.list("/containers").iter().any(|one| one.text("/name").ends_with("snapshotter")).then_some(true)},
     }))
+}
+
+/// The values of a table `[appliances.NAME]` in the controllers' settings.
+fn installed_appliance(table: &Value) -> Value {
+    let (login, volumes) = (&table["login"], &table["volumes"]);
+    json!({
+        "kind": login["kind"].as_str().unwrap_or("routeros"),
+        "managementIP": login["address"], "sshPort": login["port"],
+        "storageIP": volumes["nvme_address"], "nvmePort": volumes["nvme_port"],
+    })
 }
 
 /// Tables are merged, `Null` changes nothing, and everything else replaces.
@@ -232,6 +345,10 @@ fn merge(values: &mut Value, other: &Value) {
 struct Values(Value);
 
 impl Values {
+    fn has_own_topology(&self, appliance: &str) -> bool {
+        !self.0["appliances"][appliance]["topology"].is_null()
+    }
+
     fn read<T>(&self, name: &str, expected: &str, parse: impl Fn(&Value) -> Option<T>) -> Result<T> {
         let value = name.split('.').fold(&self.0, |value, part| &value[part]);
         parse(value).ok_or_else(|| anyhow!("{name} is {value}, but has to be {expected}"))

@@ -6,8 +6,8 @@ use serde_json::Value;
 use text::units;
 
 use super::{Facts, is_about, user_name, vm_of};
-use crate::DRIVER;
 use crate::json::Fields;
+use crate::{DEFAULT_APPLIANCE, DRIVER};
 
 #[derive(Debug)]
 pub(super) struct Finding {
@@ -79,20 +79,24 @@ impl Facts {
         )
     }
 
-    /// The errors that concern this volume or all. Warnings are left to `kubectl rds status`.
-    fn appliance_errors(&self) -> impl Iterator<Item = &str> {
+    /// The errors that concern this volume or all on its appliance. Warnings are left to `kubectl rds status`.
+    fn appliance_errors(&self) -> impl Iterator<Item = &Value> {
         let concerns = |found: &&Value| match found.text("/subject").split_once(' ') {
             Some(("volume" | "snapshot", id)) => id == self.id,
             _ => found["subject"] != "exports" || !self.volume.list("/attachments").is_empty(),
         };
         let errors = self.appliance_findings.iter().filter(|found| found["severity"] == "error");
-        errors.filter(concerns).map(|found| found.text("/message"))
+        errors.filter(concerns).filter(|found| self.may_be_on(found.appliance()))
     }
 
     fn of_appliance(&self) -> impl Iterator<Item = Option<Finding>> {
-        self.appliance_errors().map(|message| {
+        self.appliance_errors().map(|found| {
+            let name = match found.appliance() {
+                DEFAULT_APPLIANCE => String::new(),
+                name => format!(" {name}"),
+            };
             finding(
-                format!("The leader reports a problem on the appliance: {message}"),
+                format!("The leader reports a problem on the appliance{name}: {}", found.text("/message")),
                 "Do what the message says; the leader looks again within 30 s. See \
                  docs/troubleshooting.md#rdscsiapplianceproblem.",
             )
@@ -190,7 +194,7 @@ impl Facts {
                 finding(format!("The volume is {phase}, and waits for the appliance."), "Wait.")
             }
             "" if is_resizing => reported("The expansion is not complete", self.last_warning(&self.claim)),
-            problem if self.appliance_errors().any(|message| message == problem) => None,
+            problem if self.appliance_errors().any(|found| found.text("/message") == problem) => None,
             problem => reported(&format!("The volume stays {phase}"), problem),
         }
     }

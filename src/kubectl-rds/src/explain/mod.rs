@@ -12,9 +12,9 @@ use clap::Subcommand;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::DRIVER;
 use crate::json::Fields;
 use crate::kubectl::Kubectl;
+use crate::{DEFAULT_APPLIANCE, DRIVER};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Subject {
@@ -57,8 +57,10 @@ struct Facts {
     nodes: Vec<Value>,
     /// From the ledger.
     volume: Value,
-    /// From `ctl status`: what the leader found wrong on the appliance.
+    /// From `ctl status`: what the leader found wrong on the appliances.
     appliance_findings: Vec<Value>,
+    /// From `ctl status`. Empty if they are unknown.
+    appliances: Vec<Value>,
     /// From `ctl nodes`.
     ledger_nodes: Vec<Value>,
     /// From `ctl orphans`.
@@ -193,6 +195,7 @@ impl Facts {
         let status = controller.ctl(&["status"])?;
         ensure!(!status["leader_id"].is_null(), "{}", status.text("/trouble"));
         self.appliance_findings = status.list("/findings").to_vec();
+        self.appliances = status.list("/appliances").to_vec();
         match controller.ctl(&["volume", "--history", "--", &self.id]) {
             Ok(volume) => self.volume = volume,
             Err(error)
@@ -202,17 +205,44 @@ impl Facts {
         // Controllers of 0.2.0 do not have this command.
         self.ledger_nodes = controller.ctl(&["nodes"]).unwrap_or_default().list("/nodes").to_vec();
         match controller.ctl(&["orphans"]) {
-            Ok(reply) => {
-                self.orphan = reply
-                    .list("/orphans")
-                    .iter()
-                    .find(|one| one["volume_id"] == self.id)
-                    .cloned()
-                    .unwrap_or_default();
-            }
+            Ok(reply) => self.add_orphans(&reply),
             Err(error) => self.appliance_error = Some(error.to_string()),
         }
         Ok(())
+    }
+
+    fn add_orphans(&mut self, reply: &Value) {
+        let orphan = reply.list("/orphans").iter().find(|one| one["volume_id"] == self.id);
+        self.orphan = orphan.cloned().unwrap_or_default();
+        let problems = reply["problems"].as_object().into_iter().flatten();
+        let own = problems.filter(|(name, _)| self.may_be_on(name));
+        let own = Vec::from_iter(own.map(|(name, why)| format!("{name}: {}", why.text(""))));
+        self.appliance_error = (!own.is_empty()).then(|| own.join("; "));
+    }
+
+    /// `None` while the volume does not exist.
+    fn appliance(&self) -> Option<&str> {
+        let sources = [&self.volume, &self.persistent_volume, &self.orphan];
+        sources.into_iter().find(|one| !one.is_null()).map(Fields::appliance)
+    }
+
+    /// Whether the volume is on this appliance, or its class may create it there.
+    fn may_be_on(&self, name: &str) -> bool {
+        if let Some(own) = self.appliance() {
+            return own == name;
+        }
+        let find = |name: &str| self.appliances.iter().find(|one| one["name"] == name);
+        let has_label = |term: &str| match (find(name), term.split_once('=')) {
+            (Some(one), Some((key, value))) => one["labels"][key.trim()] == value.trim(),
+            _ => self.appliances.is_empty(),
+        };
+        match ["/parameters/pools", "/parameters/poolSelector"].map(|field| self.class.text(field).trim()) {
+            ["", ""] => {
+                self.class.is_null() || name == DEFAULT_APPLIANCE || find(DEFAULT_APPLIANCE).is_none()
+            }
+            ["", selector] => selector.split(',').all(has_label),
+            [pools, _] => pools.split(',').any(|pool| pool.trim() == name),
+        }
     }
 
     fn pods_on(&self, node: &str) -> impl Iterator<Item = &Value> {

@@ -5,6 +5,7 @@ use serde_json::Value;
 use text::units;
 
 use super::{Facts, time_of, user_name};
+use crate::DEFAULT_APPLIANCE;
 use crate::json::Fields;
 
 /// Lines of each history.
@@ -41,6 +42,9 @@ fn summary(facts: &Facts, now: Timestamp) -> String {
         None => "not in the ledger".to_owned(),
     };
     rows += &row("Volume", &format!("{}, {state}", facts.id));
+    if let Some(name) = facts.appliance().filter(|name| *name != DEFAULT_APPLIANCE) {
+        rows += &row("Appliance", name);
+    }
     let attachments = volume.list("/attachments");
     if !volume.is_null() && attachments.is_empty() {
         rows += &row("Held by", "no node");

@@ -99,3 +99,36 @@ fn a_recovery_is_named_only_if_it_concerns_the_volume() {
         assert_eq!(text.contains("recovery is held back"), is_named, "{text}");
     }
 }
+
+#[test]
+fn only_the_problems_of_the_volumes_appliance_are_causes() {
+    for (appliance, is_affected) in [("fast", true), ("large", false), ("default", false)] {
+        let mut facts = attached("True", "in use");
+        facts.volume["appliance"] = json!(appliance);
+        facts.appliance_findings = vec![
+            json!({"severity": "error", "subject": "identity", "message": "other pool", "appliance": "fast"}),
+        ];
+        facts.add_orphans(&json!({"problems": {"fast": "timeout"}}));
+        let text = text(&facts);
+        for cause in ["appliance fast: other pool", "fast: timeout"] {
+            assert_eq!(text.contains(cause), is_affected, "{text}");
+        }
+        assert_eq!(text.contains(&format!("Appliance  {appliance}")), appliance != "default", "{text}");
+    }
+}
+
+#[test]
+fn a_claim_without_a_volume_depends_on_the_appliances_of_its_class() {
+    for (parameters, expected) in [
+        (json!({}), [true, false]),
+        (json!({"pools": "default, fast"}), [true, true]),
+        (json!({"poolSelector": "tier = fast"}), [false, true]),
+    ] {
+        let facts = Facts {
+            class: json!({"parameters": parameters}),
+            appliances: vec![json!({"name": "default"}), json!({"name": "fast", "labels": {"tier": "fast"}})],
+            ..Facts::default()
+        };
+        assert_eq!(["default", "fast"].map(|name| facts.may_be_on(name)), expected, "{parameters}");
+    }
+}

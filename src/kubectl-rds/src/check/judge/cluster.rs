@@ -1,5 +1,7 @@
 //! Rules for the cluster as a whole, and for the installed driver.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use super::ok;
@@ -52,7 +54,7 @@ pub(super) fn controller_nodes(facts: &Facts) -> Known<Verdict> {
 }
 
 pub(super) fn snapshot_crds(facts: &Facts) -> Known<Verdict> {
-    if !facts.settings.is_linux || facts.settings.snapshots == Some(false) {
+    if !facts.settings.appliances.iter().any(|one| one.is_linux) || facts.settings.snapshots == Some(false) {
         return Ok(ok("not needed: this appliance or these values have no snapshots"));
     }
     let mut missing = Vec::new();
@@ -111,31 +113,48 @@ pub(super) fn driver_pods(facts: &Facts, installation: &Installation) -> Verdict
     }
 }
 
-pub(super) fn driver_status(installation: &Installation) -> Vec<Known<Verdict>> {
+/// Each verdict with the appliance that it is about.
+pub(super) fn driver_status(installation: &Installation) -> Vec<(Option<&str>, Known<Verdict>)> {
     let status = match &installation.status {
         Ok(status) => status,
-        Err(why) => return vec![Err(why.clone())],
+        Err(why) => return vec![(None, Err(why.clone()))],
     };
     if status["leader_id"].is_null() {
-        return vec![Ok(Failed.with(
+        let verdict = Failed.with(
             format!("there is no leader: {}", status.text("/trouble")),
             "Get a majority of the controllers running: docs/troubleshooting.md#rdscsinoleader.",
-        ))];
+        );
+        return vec![(None, Ok(verdict))];
     }
+    let findings = status.list("/findings");
+    // A finding may be about an appliance that is missing from the settings.
+    let mut names = BTreeSet::from_iter(findings.iter().map(Fields::appliance));
+    names.extend(installation.appliances.iter().map(String::as_str));
+    let mut all = Vec::new();
+    for name in names {
+        let verdicts = appliance_status(installation, findings, name);
+        all.extend(verdicts.into_iter().map(|verdict| (Some(name), Ok(verdict))));
+    }
+    all
+}
+
+fn appliance_status(installation: &Installation, findings: &[Value], name: &str) -> Vec<Verdict> {
     let of_finding = |finding: &Value| {
         let status = if finding["severity"] == "warning" { Warning } else { Failed };
         let message = format!("{}: {}", finding.text("/subject"), finding.text("/message"));
         status.with(message, "See `kubectl rds status` and docs/troubleshooting.md.")
     };
-    let mut verdicts = Vec::from_iter(status.list("/findings").iter().map(of_finding));
-    if !installation.leader_reaches_appliance {
+    let mut verdicts = Vec::from_iter(findings.iter().filter(|one| one.appliance() == name).map(of_finding));
+    if installation.appliances.iter().any(|one| one == name) && !installation.leader_reaches(name) {
+        let why = installation.orphans.as_ref().and_then(|reply| reply["problems"][name].as_str());
+        let why = why.map(|why| format!(": {why}")).unwrap_or_default();
         verdicts.push(Failed.with(
-            "the leader cannot list the appliance's volumes",
+            format!("the leader cannot list the appliance's volumes{why}"),
             "`kubectl rds orphans` shows why; see docs/troubleshooting.md#rdscsiapplianceunreachable.",
         ));
     }
     if verdicts.is_empty() {
         verdicts.push(ok("a leader that reaches the appliance, and no findings"));
     }
-    verdicts.into_iter().map(Ok).collect()
+    verdicts
 }

@@ -8,10 +8,13 @@ use serde_json::Value;
 
 use super::facts::{Facts, Known};
 use super::report::{Report, Status, Verdict};
+use super::settings::Appliance;
+use crate::DEFAULT_APPLIANCE;
 use crate::json::Fields;
 
 type ClusterRule = fn(&Facts) -> Known<Verdict>;
 type NodeRule = fn(&Facts, &Value) -> Known<Verdict>;
+type StorageRule = fn(&Facts, &Appliance, &Value) -> Known<Verdict>;
 
 const OF_CLUSTER: [(&str, ClusterRule); 5] = [
     ("kubernetes", cluster::version),
@@ -22,14 +25,16 @@ const OF_CLUSTER: [(&str, ClusterRule); 5] = [
 ];
 
 /// For each node that runs the node plugin.
-const OF_NODES: [(&str, NodeRule); 6] = [
+const OF_NODES: [(&str, NodeRule); 4] = [
     ("modules", nodes::modules),
     ("machine-id", nodes::machine_id),
     ("kubelet-directory", nodes::kubelet_directory),
     ("device-ownership", nodes::device_ownership),
-    ("storage-from-nodes", network::storage_from_node),
-    ("storage-from-pods", network::storage_from_pod),
 ];
+
+/// For each of these nodes and each appliance in its topology.
+const OF_STORAGE: [(&str, StorageRule); 2] =
+    [("storage-from-nodes", network::storage_from_node), ("storage-from-pods", network::storage_from_pod)];
 
 fn ok(message: impl Into<String>) -> Verdict {
     Status::Ok.with(message, "")
@@ -37,37 +42,52 @@ fn ok(message: impl Into<String>) -> Verdict {
 
 pub(super) fn all(facts: &Facts) -> Report {
     let mut report = Report { is_installed: facts.installation.is_some(), ..Report::default() };
-    let mut add = |check, node: Option<&str>, verdict: Known<Verdict>| {
-        report.add(check, node, verdict.unwrap_or_else(|why| unknown(&why)));
-    };
+    let mut add =
+        |check: &'static str, appliance: Option<&str>, node: Option<&str>, verdict: Known<Verdict>| {
+            let appliance =
+                appliance.filter(|name| *name != DEFAULT_APPLIANCE || facts.has_named_appliances());
+            report.add(check, appliance, node, verdict.unwrap_or_else(|why| unknown(&why)));
+        };
     for (check, rule) in OF_CLUSTER {
-        add(check, None, rule(facts));
+        add(check, None, None, rule(facts));
     }
+    let appliances = &facts.settings.appliances;
     let with_plugin = Vec::from_iter(facts.nodes.iter().filter(|node| facts.has_plugin(node)));
-    if with_plugin.is_empty() {
+    for one in appliances.iter().filter(|one| !with_plugin.iter().any(|node| one.serves(node))) {
         let remedy = "Label the nodes that reach the appliance, or correct topology and node.nodeSelector.";
-        add("plugin-nodes", None, Ok(Status::Failed.with("no node would run the node plugin", remedy)));
+        let verdict = Status::Failed.with("no node would run the node plugin", remedy);
+        add("plugin-nodes", Some(one.name.as_str()), None, Ok(verdict));
     }
     for (check, rule) in OF_NODES {
         for node in &with_plugin {
-            add(check, Some(node.name()), rule(facts, node));
+            add(check, None, Some(node.name()), rule(facts, node));
         }
     }
     let ledgers = facts.ledgers();
     let has_ledger = |node: &&Value| ledgers.is_empty() || ledgers.contains_key(node.name());
-    for node in facts.nodes.iter().filter(has_ledger).filter(|node| facts.may_have_controller(node)) {
-        add("ssh-from-pods", Some(node.name()), network::ssh_from_pod(facts, node));
+    let with_controller =
+        Vec::from_iter(facts.nodes.iter().filter(has_ledger).filter(|node| facts.may_have_controller(node)));
+    for one in appliances {
+        let name = Some(one.name.as_str());
+        for (check, rule) in OF_STORAGE {
+            for node in with_plugin.iter().filter(|node| one.serves(node)) {
+                add(check, name, Some(node.name()), rule(facts, one, node));
+            }
+        }
+        for node in &with_controller {
+            add("ssh-from-pods", name, Some(node.name()), network::ssh_from_pod(facts, one, node));
+        }
     }
     if ledgers.is_empty() {
-        add("ledger-disk", None, nodes::no_ledgers(facts));
+        add("ledger-disk", None, None, nodes::no_ledgers(facts));
     }
     for (node, directory) in &ledgers {
-        add("ledger-disk", Some(node), nodes::ledger_disk(facts, node, directory));
+        add("ledger-disk", None, Some(node), nodes::ledger_disk(facts, node, directory));
     }
     if let Some(installation) = &facts.installation {
-        add("driver-pods", None, Ok(cluster::driver_pods(facts, installation)));
-        for verdict in cluster::driver_status(installation) {
-            add("driver-status", None, verdict);
+        add("driver-pods", None, None, Ok(cluster::driver_pods(facts, installation)));
+        for (appliance, verdict) in cluster::driver_status(installation) {
+            add("driver-status", appliance, None, verdict);
         }
     }
     report

@@ -61,8 +61,9 @@ fn install(facts: &mut Facts) -> &mut Installation {
             object("DaemonSet", "node"),
         ],
         status: Ok(json!({"leader_id": 1, "findings": []})),
-        leader_reaches_appliance: true,
-        has_attachments: Ok(true),
+        appliances: vec!["default".to_owned()],
+        orphans: Some(json!({})),
+        attached: Ok(["pvc-1".to_owned()].into()),
     })
 }
 
@@ -113,7 +114,7 @@ fn nothing_is_named_on_a_healthy_cluster() {
         |f| f.nodes.push(json!({"metadata": {"name": "w", "labels": {"kubernetes.io/os": "windows"}}})),
         |f| f.kubevirt_namespaces = Ok(Vec::new()),
         |f| {
-            (f.crds, f.settings.is_linux) = (Ok(Vec::new()), false);
+            (f.crds, f.settings.appliances[0].is_linux) = (Ok(Vec::new()), false);
             host(f, "ownership true", "ownership false");
         },
         |f| {
@@ -170,11 +171,11 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| { install(f); host(f, "port-storage 0", REFUSED) }, "storage-from-nodes", Failed, "are attached", "storage-server check"),
     (|f| pod(f, "storage 143", "storage 0"), "storage-from-pods", Warning, "pods reach", "Block"),
     (|f| { host(f, "port-storage 0", REFUSED); pod(f, "port-storage 143", REFUSED) }, "storage-from-pods", Warning, "pods reach", "Block"),
-    (|f| { f.settings.management_address = "other".to_owned(); pod(f, "end", "port-other 0\nend") },
+    (|f| { f.settings.appliances[0].management_address = "other".to_owned(); pod(f, "end", "port-other 0\nend") },
         "storage-from-pods", Warning, "4420 of other", "Block"),
     (|f| pod(f, "ssh 0", "ssh 143"), "ssh-from-pods", Failed, "cannot reach port 22", "network policies"),
     (|f| pod(f, "ssh 0", "ssh 1 icmp=no Connection refused"), "ssh-from-pods", Failed, "nothing listens", "sshPort"),
-    (|f| f.settings.management_address.clear(), "ssh-from-pods", Unknown, "not known", "appliance.address"),
+    (|f| f.settings.appliances[0].management_address.clear(), "ssh-from-pods", Unknown, "not known", "appliance.address"),
     (|f| pod(f, "ms 10", "ms 150"), "ledger-disk", Failed, "150 ms", "electionMinMs"),
     (|f| pod(f, "sync-ms 0", "disk-error mktemp: Read-only file system"), "ledger-disk", Failed, "Read-only", "raftData.directory"),
     (|f| f.settings.ledger_nodes.clear(), "ledger-disk", Unknown, "not known", "raftData.nodes"),
@@ -184,7 +185,7 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| install(f).status = Ok(json!({"trouble": "no quorum"})), "driver-status", Failed, "no quorum", "majority"),
     (|f| install(f).status = Ok(json!({"leader_id": 1, "findings": [{"severity": "error", "message": "lost"}]})),
         "driver-status", Failed, "lost", "kubectl rds status"),
-    (|f| install(f).leader_reaches_appliance = false, "driver-status", Failed, "cannot list", "kubectl rds orphans"),
+    (|f| install(f).orphans = None, "driver-status", Failed, "cannot list", "kubectl rds orphans"),
     (|f| install(f).status = Err("Forbidden".to_owned()), "driver-status", Unknown, "Forbidden", "administrator"),
 ];
 
@@ -218,4 +219,61 @@ fn nothing_is_ok_on_a_node_that_was_not_examined() {
         );
         assert!(report.render(Format::Table).ends_with("could not be checked: 8.\n"));
     }
+}
+
+/// Installed, with the appliance `fast` in the zone of node b. Nothing is attached there.
+fn add_fast(facts: &mut Facts) {
+    let set = [
+        "appliance.address=192.0.2.2,raftData.nodes={a,b,c}",
+        "appliances.fast.address=192.0.2.3,appliances.fast.topology.zone=b",
+    ];
+    facts.settings = Settings::new(&Value::Null, &given(&[], &set.map(str::to_owned)).unwrap()).unwrap();
+    for (node, zone) in facts.nodes.iter_mut().zip(NODES) {
+        node["metadata"]["labels"]["zone"] = json!(zone);
+    }
+    facts.persistent_volumes = Ok(vec![json!({"metadata": {"name": "pvc-1"}})]);
+    host(facts, "\nend", "\nport-storage.fast 1 icmp=no Connection refused\nend");
+    facts.in_pods = answers(&format!("port-storage.fast 143\nport-ssh.fast 0\n{IN_POD}"));
+    install(facts).appliances.push("fast".to_owned());
+}
+
+/// The change, the check that fails for `fast` alone, and words of its message or remedy.
+#[rustfmt::skip]
+const BROKEN_ON_FAST: &[(Change, &str, &str)] = &[
+    (|f| f.nodes[1]["metadata"]["labels"]["zone"] = json!("a"), "plugin-nodes", "no node"),
+    (|f| f.persistent_volumes.as_mut().unwrap()[0]["spec"] = json!({"csi": {"volumeAttributes": {"pool": "fast"}}}),
+        "storage-from-nodes", "appliances.fast.nvmePort"),
+    (|f| pod(f, "end", "port-storage.fast 143\nport-ssh.fast 1 icmp=no Connection refused\nend"),
+        "ssh-from-pods", "22 of 192.0.2.3"),
+    (|f| f.installation.as_mut().unwrap().orphans = Some(json!({"problems": {"fast": "timeout"}})),
+        "driver-status", "volumes: timeout"),
+    (|f| f.installation.as_mut().unwrap().status = Ok(json!({"leader_id": 1, "findings": [{"appliance": "fast", "message": "lost"}]})),
+        "driver-status", "lost"),
+];
+
+#[test]
+fn a_broken_appliance_is_named_and_does_not_hide_the_others() {
+    let rows = named(add_fast);
+    assert!(rows.is_empty(), "{rows:#?}");
+    for (change, check, words) in BROKEN_ON_FAST {
+        let mut facts = before_installation();
+        add_fast(&mut facts);
+        change(&mut facts);
+        let report = judge::all(&facts);
+        let broken = Vec::from_iter(report.rows.iter().filter(|row| row.verdict.status != Status::Ok));
+        let found = Vec::from_iter(broken.iter().map(|row| (row.check, row.appliance.as_deref())));
+        assert_eq!(found, [(*check, Some("fast"))], "{broken:#?}");
+        let text = report.render(Format::Table);
+        assert!(text.contains(*words) && text.contains("appliance default: a leader that reaches"), "{text}");
+        assert!(report.render(Format::Json).contains(r#""appliance": "fast""#));
+    }
+}
+
+#[test]
+fn the_default_appliance_alone_is_not_named() {
+    let mut facts = before_installation();
+    install(&mut facts);
+    let report = judge::all(&facts);
+    assert!(!report.render(Format::Table).contains("appliance default"));
+    assert!(!report.render(Format::Json).contains(r#""appliance":"#));
 }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::Result;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::check::settings::{Settings, given, installed};
 
@@ -17,9 +17,16 @@ fn read(files: &[&[u8]], set: &str, installed: &Value) -> Result<Settings> {
 #[test]
 fn the_defaults_are_the_charts() {
     let found = read(&[b"# nothing\n"], "", &Value::Null).unwrap();
-    assert_eq!((found.ssh_port, found.nvme_port, found.election_min_ms, found.replicas), (22, 4420, 150, 3));
+    assert_eq!(
+        (found.appliances[0].ssh_port, found.appliances[0].nvme_port, found.election_min_ms, found.replicas),
+        (22, 4420, 150, 3)
+    );
     assert_eq!([found.kubelet_directory, found.ledger_directory], ["/var/lib/kubelet", "/var/lib/rds-csi"]);
-    assert!(found.modprobe && found.storage_address.is_empty() && found.oldest_kubernetes >= (1, 32));
+    assert!(
+        found.modprobe
+            && found.appliances[0].storage_address.is_empty()
+            && found.oldest_kubernetes >= (1, 32)
+    );
 }
 
 #[test]
@@ -31,8 +38,11 @@ fn later_values_take_precedence_and_the_address_is_only_a_default() {
     );
     let set = r"appliance.sshPort=2,raftData.nodes={a,b} topology.example\.com/zone=x";
     let found = read(&[b"\xEF\xBB\xBFrds: {storageIP: 192.0.2.3}", &utf16], set, &Value::Null).unwrap();
-    assert_eq!([found.management_address, found.storage_address], ["192.0.2.2", "192.0.2.3"]);
-    assert_eq!((found.ssh_port, found.ledger_nodes.join(" ").as_str()), (2, "a b"));
+    assert_eq!(
+        [&found.appliances[0].management_address, &found.appliances[0].storage_address],
+        ["192.0.2.2", "192.0.2.3"]
+    );
+    assert_eq!((found.appliances[0].ssh_port, found.ledger_nodes.join(" ").as_str()), (2, "a b"));
     assert_eq!(found.node_selector["example.com/zone"], "x");
 }
 
@@ -46,6 +56,9 @@ fn a_wrong_value_is_named() {
         ("appliance: {sshPort: 1}\nrds: {sshPort: 2}", "", "its alias rds.sshPort"),
         ("", "appliance.address=192.0.2.2:22", "appliance.address is \"192.0.2.2:22\""),
         ("", "appliance.nvmePort=many", "appliance.nvmePort"),
+        ("", "appliances.fast.nvmePort=many", "appliances.fast.nvmePort"),
+        ("", "appliances.fast.address=a:22", "appliances.fast.address"),
+        ("appliances: {a b: {}}", "", "appliances.a b: use a name"),
         ("", "raftData.nodes=a", "{a,b} after --set"),
         ("", "raftData.nodes[0]=a", "indexes are not supported"),
         ("", "node.kubeletDirectory=var", "an absolute path"),
@@ -76,9 +89,36 @@ fn the_values_are_found_in_what_the_chart_renders() {
     )
     .unwrap();
     let found = read(&[], "", &values).unwrap();
-    assert_eq!([found.management_address, found.storage_address], ["192.0.2.10", "192.0.2.20"]);
-    assert_eq!((found.ssh_port, found.nvme_port, found.election_min_ms), (2222, 4421, 400));
+    assert_eq!(
+        [&found.appliances[0].management_address, &found.appliances[0].storage_address],
+        ["192.0.2.10", "192.0.2.20"]
+    );
+    assert_eq!(
+        (found.appliances[0].ssh_port, found.appliances[0].nvme_port, found.election_min_ms),
+        (2222, 4421, 400)
+    );
     assert_eq!([found.kubelet_directory, found.kubevirt_namespace.unwrap()], ["/data/kubelet", "vms"]);
     assert!(found.modprobe && found.modules == ["nvme-tcp", "ext4"] && !found.ledger_class.is_empty());
-    assert_eq!(read(&[], "appliance.address=192.0.2.9", &values).unwrap().storage_address, "192.0.2.9");
+    assert_eq!(
+        read(&[], "appliance.address=192.0.2.9", &values).unwrap().appliances[0].storage_address,
+        "192.0.2.9"
+    );
+}
+
+#[test]
+fn named_appliances_are_found_in_the_installed_settings_and_the_given_values() {
+    let config = r#"
+        [appliances.old]
+        login = {address = "192.0.2.3", port = 2222}
+        volumes = {nvme_address = "192.0.2.4", nvme_port = 4421}
+        topology = {zone = "a"}
+    "#;
+    let values =
+        installed(&Value::Null, &Value::Null, &json!({"data": {"controller.toml": config}})).unwrap();
+    let found = read(&[], "appliances.new.address=192.0.2.5", &values).unwrap();
+    let [new, old] = &found.appliances[..] else { panic!("{found:?}") };
+    assert_eq!([&new.storage_address, &old.storage_address], ["192.0.2.5", "192.0.2.4"]);
+    assert_eq!((new.is_linux, new.ssh_port, new.nvme_port), (true, 22, 4420));
+    assert_eq!((old.is_linux, old.ssh_port, old.nvme_port), (false, 2222, 4421));
+    assert!(new.topology.is_empty() && old.topology["zone"] == "a" && found.topology_keys == ["zone"]);
 }
