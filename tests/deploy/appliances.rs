@@ -146,3 +146,19 @@ fn an_upgrade_cannot_remove_an_appliance_with_volumes() {
     objects_of(&template_in(&on_fast, SET, &[NO_DEFAULT]));
     expect_refusal(&template_in(&on_fast, "minimal", &[]), "such as the PersistentVolume pvc-1");
 }
+
+#[test]
+fn a_new_topology_key_cannot_take_the_plugin_from_a_node() {
+    let render = |driver: &str, labels: Value| {
+        let annotations = json!({"csi.volume.kubernetes.io/nodeid": json!({driver: "n1"}).to_string()});
+        let metadata = json!({"name": "n1", "annotations": annotations, "labels": labels});
+        template_in(
+            &[json!({"apiVersion": "v1", "kind": "Node", "metadata": metadata})],
+            SET,
+            &[OWN_TOPOLOGY],
+        )
+    };
+    expect_refusal(&render("rds.csi.srvlab.io", json!({"zone": "a"})), "node n1 has no label rack");
+    objects_of(&render("rds.csi.srvlab.io", json!({"zone": "a", "rack": "r2"})));
+    objects_of(&render("another.driver", json!({})));
+}

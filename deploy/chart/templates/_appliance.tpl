@@ -142,6 +142,23 @@
 {{- end -}}
 {{- end }}
 
+{{/* Refuses topology keys that would take the node plugin from a node that has it. */}}
+{{- define "rds-csi.checkLabels" -}}
+{{- $driver := include "rds-csi.driver" . -}}
+{{- with include "rds-csi.topologyKeys" . -}}
+  {{- $keys := fromJsonArray . -}}
+  {{- range $node := (lookup "v1" "Node" "" "").items -}}
+    {{- if contains (quote $driver) (dig "metadata" "annotations" "csi.volume.kubernetes.io/nodeid" "" $node) -}}
+      {{- range $keys -}}
+        {{- if not (hasKey ($node.metadata.labels | default dict) .) -}}
+          {{- fail (printf "topology: node %s has no label %s, so it would lose the node plugin; give it that label, with any value (docs/pools.md)" $node.metadata.name .) -}}
+        {{- end -}}
+      {{- end -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- end }}
+
 {{/* The names of the appliances that a StorageClass may use, as a JSON list. The arguments are the appliances and the class. */}}
 {{- define "rds-csi.poolsOf" -}}
 {{- $all := index . 0 -}}

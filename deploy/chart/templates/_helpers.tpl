@@ -149,6 +149,7 @@ true
 {{- if eq (toString .Values.enabled) "false" }}{{ fail "enabled: false works only as the condition of a dependency; add `condition` to it in your Chart.yaml, or remove the value" }}{{ end -}}
 {{- include "rds-csi.checkAppliances" . -}}
 {{- include "rds-csi.checkRemoval" . -}}
+{{- include "rds-csi.checkLabels" . -}}
 {{- include "rds-csi.checkKeys" . -}}
 {{- $appliances := include "rds-csi.appliances" . | fromJsonArray -}}
 {{- with include "rds-csi.topologyKeys" . -}}

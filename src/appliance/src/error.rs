@@ -1,6 +1,5 @@
 use std::io::{self, ErrorKind};
 
-use state_machine::ApplianceName;
 use thiserror::Error;
 
 /// Why an operation on an appliance failed. Callers branch on the variant; the text is for people.
@@ -70,8 +69,8 @@ impl From<io::Error> for BackendError {
 }
 
 impl BackendError {
-    /// The same error, with the appliance's name in its text.
-    pub fn of_appliance(mut self, name: &ApplianceName) -> Self {
+    /// The same error, with a changed text.
+    pub fn reworded(mut self, change: impl FnOnce(&str) -> String) -> Self {
         match &mut self {
             Self::Full { detail: text }
             | Self::Unavailable { reason: text }
@@ -79,7 +78,7 @@ impl BackendError {
             | Self::Busy { message: text }
             | Self::Unfinished { progress: text }
             | Self::Conflict { reason: text }
-            | Self::Rejected { message: text } => *text = format!("appliances.{name}: {text}"),
+            | Self::Rejected { message: text } => *text = change(text),
             Self::StaleTerm { .. } => {}
         }
         self

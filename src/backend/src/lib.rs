@@ -16,6 +16,7 @@ mod abilities;
 mod acting;
 mod backend;
 mod config;
+mod further_pool;
 mod linux;
 #[cfg(feature = "fake")]
 mod memory;
@@ -31,6 +32,7 @@ pub use abilities::{
 // The terms of the abilities, so that their callers need only this package.
 pub use appliance::*;
 pub use config::{ApplianceConfig, ApplianceKind, ConfigErrors};
+pub use further_pool::{POOL_USER_PREFIX, for_pool};
 pub use linux::LinuxServer;
 #[cfg(feature = "fake")]
 pub use memory::{Memory, MemoryAppliance};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use clap::{Args, Subcommand};
 use state_machine::{ApplianceName, NodeId, VolumeId};
 use storage_server::{Finding, Pool, Restored, ServerConfig, Verdict};
@@ -98,7 +98,8 @@ pub async fn run(arguments: ServerArguments) -> Result<(), Failure> {
         Command::Setup(setup) => setup.run(&instance, &path).await,
         Command::Configured(action) => {
             let config = read(&path).map_err(Failure::Usage)?;
-            Ok(action.run(&instance, config, path).await?)
+            let done = action.run(&instance, config, path).await;
+            Ok(done.map_err(|error| anyhow!(instance.with_own_commands(&format!("{error:#}"))))?)
         }
     }
 }
@@ -126,7 +127,7 @@ impl Action {
             }
             Self::Check { authorized_keys } => {
                 let keys = authorized_keys.unwrap_or_else(|| instance.authorized_keys());
-                report(storage_server::check(&config, &keys), print)
+                report(storage_server::check(&config, &keys), |text| print(&instance.with_own_commands(text)))
             }
             Self::Serve => {
                 let pool = Arc::new(Pool::open(config)?.following(move || read(&path)));
@@ -137,7 +138,7 @@ impl Action {
                 storage_server::serve(pool, join(stdin(), stdout())).await.context("the connection failed")
             }
             Self::GuardSpace => Pool::open(config)?.guard_space(),
-            Self::Restore { unconfirmed } => restore(&Pool::open(config)?, unconfirmed),
+            Self::Restore { unconfirmed } => restore(instance, &Pool::open(config)?, unconfirmed),
             Self::Stop => Ok(Pool::open(config)?.stop()?),
             Self::EndLogins => print(&format!("ended {} logins\n", logins::end(instance)?)),
             Self::CutAll { .. } => {
@@ -154,7 +155,7 @@ impl Action {
     }
 }
 
-fn restore(pool: &Pool, unconfirmed: bool) -> anyhow::Result<()> {
+fn restore(instance: &Instance, pool: &Pool, unconfirmed: bool) -> anyhow::Result<()> {
     let begun = Instant::now();
     let Restored { exports, withdrawn, problems, is_held_back } =
         if unconfirmed { pool.restore_unconfirmed() } else { pool.restore() }?;
@@ -162,15 +163,16 @@ fn restore(pool: &Pool, unconfirmed: bool) -> anyhow::Result<()> {
     for nqn in withdrawn {
         eprintln!("warning: removed the export {nqn}, which has no record");
     }
+    let warn = |text: &str| eprintln!("warning: {}", instance.with_own_commands(text));
     if is_held_back {
-        eprintln!(
-            "warning: the pool may be an older copy, with exports that were cut since; the controllers compare them with the \
-             ledger and restore them within seconds. Without controllers: `rds-csi storage-server restore --unconfirmed`"
+        warn(
+            "the pool may be an older copy, with exports that were cut since; the controllers compare them with the \
+             ledger and restore them within seconds. Without controllers: `rds-csi storage-server restore --unconfirmed`",
         );
     }
     // Not a failure: systemd would not stop the other exports with a unit that has failed.
     for problem in problems {
-        eprintln!("warning: an export was not restored: {problem}");
+        warn(&format!("an export was not restored: {problem}"));
     }
     Ok(())
 }

@@ -130,8 +130,12 @@ impl<P: Platform> Core<P> {
         let mut executor = executor::Shell::new(replica.clone());
         let mut endless = vec![dead_nodes::run(replica.clone(), events, self.dead_nodes.clone()).boxed()];
         for appliance in appliances.iter() {
-            let (name, term) = (appliance.name.clone(), executor.add(appliance));
-            endless.push(comparison::Shell { replica: replica.clone(), appliance: name, term }.run().boxed());
+            let term = executor.add(appliance);
+            endless.push(
+                comparison::Shell { replica: replica.clone(), appliance: appliance.clone(), term }
+                    .run()
+                    .boxed(),
+            );
             endless.push(
                 ExportCheck { replica: replica.clone(), appliance: appliance.clone() }.watch_fence().boxed(),
             );

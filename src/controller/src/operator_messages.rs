@@ -118,7 +118,7 @@ pub(crate) fn add_exports(volumes: &mut [v1::Volume], ledger: &State, exports: &
         // This answer is newer than the leader's last comparison.
         let is_offered =
             |attachment: &v1::Attachment| found.contains_key(&(volume.id.as_str(), attachment.generation));
-        if volume.problem == NOT_SERVING && volume.attachments.iter().any(is_offered) {
+        if volume.problem.starts_with(NOT_SERVING) && volume.attachments.iter().any(is_offered) {
             volume.problem.clear();
         }
     }

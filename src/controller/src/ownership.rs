@@ -157,7 +157,7 @@ fn check_volumes(
              so nothing is changed there; check the appliance's address, or, if that cluster is gone, take the pool over with \
              `rds-csi ctl restore` or `rds-csi ctl rebuild`"
         ))),
-        (None, Some(volume)) if !appliance.is_default() => Err(BackendError::foreign(format!(
+        (None, Some(volume)) if ledger.appliances().nth(1).is_some() => Err(BackendError::foreign(format!(
             "the appliance's pool has no owner, and volumes of another cluster, such as {volume}, so nothing is changed \
              there; check the appliance's address, or, if that cluster is gone, run `rds-csi ctl rebuild --appliance {appliance}`"
         ))),

@@ -102,6 +102,8 @@ pub struct VolumeContext {
     pub is_copy: bool,
     /// See [`VolumeParameters::is_read_only`].
     pub is_read_only: bool,
+    /// See [`pool_of`]. The ledger may know better.
+    pub pool: ApplianceName,
 }
 
 impl VolumeContext {
@@ -111,7 +113,7 @@ impl VolumeContext {
         map: &BTreeMap<String, String>,
         volume: &VolumeId,
     ) -> Result<Self, RequestError> {
-        let mut context = Self::default();
+        let mut context = Self { pool: pool_of(map).unwrap_or_default(), ..Self::default() };
         for (key, value) in map {
             let value_field = entry(field, key)?;
             match key.as_str() {

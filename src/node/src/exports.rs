@@ -105,7 +105,7 @@ impl NodeVolumes {
         if !is_due && self.authenticated_connections(appliance).await?.iter().all(is_current) {
             return Ok(());
         }
-        let _no_connects = self.key_lock.write().await;
+        let _no_connects = self.key_lock(appliance).write_owned().await;
         let connections = self.authenticated_connections(appliance).await?;
         // A connection that reconnects between the two changes is refused for good.
         let replaces = (is_due && connections.iter().all(|connection| connection.live)).then_some(&key);

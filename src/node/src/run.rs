@@ -95,7 +95,7 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
         gateway: gateway.clone(),
         metrics: metrics.clone(),
         steps: Steps::new(metrics.clone(), settings.die_after_step),
-        key_lock: Arc::default(),
+        key_locks: Arc::default(),
     };
     let exports = volumes.clone().maintain_exports(settings.reconcile_interval);
     let reconciler = Reconciler::new(

@@ -40,10 +40,16 @@ impl NodeVolumes {
             self.end_earlier_connection(volume, generation, until).await?;
         }
         let observed = self.fabric.find(volume).await?;
-        let same_key = self.key_lock.read().await;
+        let mut same_key = self.key_lock(&request.context.pool).read_owned().await;
         // Also for a connected volume: the permission records in the ledger that this node has it connected.
         let asked = self.ask_permission(volume, generation, until);
-        let login = self.steps.take(Step::Permitted, volume, asked).await?;
+        let mut login = self.steps.take(Step::Permitted, volume, asked).await?;
+        if login.key.is_some() && login.appliance != request.context.pool {
+            // The PersistentVolume names another pool, so this key was not locked.
+            drop(same_key);
+            same_key = self.key_lock(&login.appliance).read_owned().await;
+            login = self.ask_permission(volume, generation, until).await?;
+        }
         let connect = connect_of(request, login);
         let device = match observed {
             // The fabric checks that the existing connection has the right target and works.

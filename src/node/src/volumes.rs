@@ -2,13 +2,14 @@
 //!
 //! There is no record of them. Each operation reads the connections and mounts from the system.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use csi::parse::NodePath;
-use state_machine::{Generation, Nqn, VolumeId};
+use state_machine::{ApplianceName, Generation, Nqn, VolumeId};
 use tokio::fs;
 use tokio::sync::RwLock;
 
@@ -28,12 +29,17 @@ pub(crate) struct NodeVolumes {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) metrics: Metrics,
     pub(crate) steps: Steps,
-    /// Read-locked from the permission until the connect; write-locked while the key is renewed. A connect with a wrong key can
-    /// block all connects of the machine for a minute.
-    pub(crate) key_lock: Arc<RwLock<()>>,
+    /// See [`Self::key_lock`].
+    pub(crate) key_locks: Arc<Mutex<BTreeMap<ApplianceName, Arc<RwLock<()>>>>>,
 }
 
 impl NodeVolumes {
+    /// Read-locked from the permission until the connect; write-locked while the appliance's key is renewed. A connect with a wrong
+    /// key can block all connects of the machine for a minute.
+    pub(crate) fn key_lock(&self, of: &ApplianceName) -> Arc<RwLock<()>> {
+        self.key_locks.lock().unwrap_or_else(PoisonError::into_inner).entry(of.clone()).or_default().clone()
+    }
+
     /// Connects the volume. The caller has the controllers' permission.
     pub(crate) async fn connect(
         &self,

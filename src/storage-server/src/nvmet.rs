@@ -45,6 +45,8 @@ const FIRMWARE: &str = "attr_firmware";
 #[derive(Debug)]
 pub(crate) struct Nvmet {
     configfs: PathBuf,
+    /// The pool.
+    directory: PathBuf,
     listen: SocketAddr,
     is_simulated: bool,
     /// Locked during the probe: two threads of this process would remove each other's.
@@ -78,7 +80,13 @@ impl Nvmet {
             return Err(io::Error::other(format!("{CONFIGFS} does not exist; mount configfs")));
         }
         let configfs = configfs.unwrap_or_else(|| CONFIGFS.into());
-        Ok(Self { configfs, listen, is_simulated, can_authenticate: Mutex::default() })
+        Ok(Self {
+            configfs,
+            directory: config.directory.clone(),
+            listen,
+            is_simulated,
+            can_authenticate: Mutex::default(),
+        })
     }
 
     /// Whether hosts can connect. The link is created last, and cannot exist without the subsystem.
@@ -128,6 +136,25 @@ impl Nvmet {
             return Err(conflict(format!("the subsystem {nqn} belongs to another program")));
         }
         Ok(())
+    }
+
+    /// A copy of a pool has the same records, and must not end the exports of the original on the same machine.
+    fn check_pool_of(&self, nqn: &Nqn) -> io::Result<()> {
+        let file = PathBuf::from(read(&self.subsystem(nqn).join(NAMESPACE).join("device_path"))?);
+        if self.is_offered(nqn) || file.starts_with(&self.directory) || file.starts_with("/dev") {
+            return Ok(());
+        }
+        let ports = self.configfs.join("ports");
+        match names(&ports)?
+            .into_iter()
+            .find(|port| ports.join(port).join("subsystems").join(nqn.as_str()).is_symlink())
+        {
+            Some(port) => Err(conflict(format!(
+                "another pool exports {} as {nqn} on port {port}; this pool may be a copy of it",
+                file.display()
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Creates a subsystem for one existing host, without a port.
@@ -205,6 +232,7 @@ impl Nvmet {
             return Ok(());
         }
         self.check_owner(nqn)?;
+        self.check_pool_of(nqn)?;
         let ports = self.configfs.join("ports");
         for port in names(&ports)? {
             unlink(&ports.join(port).join("subsystems").join(nqn.as_str()))?;

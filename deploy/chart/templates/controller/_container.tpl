@@ -113,10 +113,12 @@
 {{ include "rds-csi.sidecar" (dict "root" . "name" "provisioner" "values" "provisioner" "port" 9811 "arguments" $provisioner) }}
 {{- /* A detach from an unreachable node blocks a worker for seconds: a failed node with many VMs must not block the others. */}}
 {{ include "rds-csi.sidecar" (dict "root" . "name" "attacher" "values" "attacher" "port" 9812 "arguments" (list "--worker-threads=100")) }}
+{{- /* Calls to an appliance that is away must not take all of the 10 workers that these two have by default. */}}
+{{- $areSeveral := gt (include "rds-csi.appliances" . | fromJsonArray | len) 1 }}
 {{- /* Volumes can be expanded while in use, so the resizer does not need to watch pods. */}}
-{{ include "rds-csi.sidecar" (dict "root" . "name" "resizer" "values" "resizer" "port" 9813 "arguments" (list "--resize-timeout=60s" "--handle-volume-inuse-error=false")) }}
+{{ include "rds-csi.sidecar" (dict "root" . "name" "resizer" "values" "resizer" "port" 9813 "arguments" (compact (list "--resize-timeout=60s" "--handle-volume-inuse-error=false" (ternary "--workers=100" "" $areSeveral)))) }}
 {{- if include "rds-csi.hasSnapshots" . }}
-{{ include "rds-csi.sidecar" (dict "root" . "name" "snapshotter" "values" "snapshotter" "port" 9814 "arguments" (list)) }}
+{{ include "rds-csi.sidecar" (dict "root" . "name" "snapshotter" "values" "snapshotter" "port" 9814 "arguments" (ternary (list "--worker-threads=100") (list) $areSeveral)) }}
 {{- end }}
 {{- if include "rds-csi.listsBlocks" . }}
 {{ include "rds-csi.blocksSidecar" . }}

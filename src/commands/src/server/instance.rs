@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use backend::POOL_USER_PREFIX;
 use state_machine::ApplianceName;
 
 use super::SETTINGS;
@@ -12,7 +13,7 @@ pub(super) const POOLS_DIRECTORY: &str = "/etc/rds-csi/pools";
 const USER: &str = "rds-csi";
 const HOME: &str = "/var/lib/rds-csi";
 /// A user's name has at most 32 bytes.
-const MAX_NAME_BYTES: usize = 32 - USER.len() - 1;
+const MAX_NAME_BYTES: usize = 32 - POOL_USER_PREFIX.len();
 
 /// One pool of this machine: a named one, or the first.
 #[derive(Debug, Clone, Default)]
@@ -43,7 +44,11 @@ impl Instance {
 
     /// `deploy/server/serve` takes the pool from this name.
     pub(super) fn user(&self) -> String {
-        self.0.as_ref().map_or(USER.to_owned(), |name| format!("{USER}-{name}"))
+        self.0.as_ref().map_or(USER.to_owned(), |name| format!("{POOL_USER_PREFIX}{name}"))
+    }
+
+    pub(super) fn with_own_commands(&self, message: &str) -> String {
+        backend::for_pool(message, self.0.as_ref().map(ApplianceName::as_str))
     }
 
     pub(super) fn home(&self) -> String {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use backend::{Backend, BackendError, Capacity};
 use csi::Topology;
 use csi::parse::ClassDefaults;
-use state_machine::ApplianceName;
+use state_machine::{ApplianceName, Severity, State, Topic};
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -49,12 +49,26 @@ impl Appliance {
     }
 
     pub(crate) fn named(&self, error: BackendError) -> BackendError {
-        if self.is_named { error.of_appliance(&self.name) } else { error }
+        error.reworded(|text| self.about(text.to_owned()))
     }
 
     /// A message that begins with the appliance's name, if there is a need.
     pub(crate) fn about(&self, message: String) -> String {
+        let message = self.with_own_commands(&message);
         if self.is_named { format!("appliances.{}: {message}", self.name) } else { message }
+    }
+
+    /// A message whose remedies act on this pool, also if its server has others.
+    pub(crate) fn with_own_commands(&self, message: &str) -> String {
+        let pool = self.settings.login.user.strip_prefix(backend::POOL_USER_PREFIX);
+        backend::for_pool(message, pool.filter(|_| self.is_named))
+    }
+
+    /// The first of the leader's errors about these topics.
+    pub(crate) fn error_about(&self, ledger: &State, topics: &[Topic]) -> Option<String> {
+        let findings = ledger.appliance(&self.name).findings;
+        let mut found = topics.iter().filter_map(|topic| findings.get(topic));
+        found.find(|finding| finding.severity == Severity::Error).map(|finding| finding.message.clone())
     }
 
     pub(crate) fn status_of(&self, error: BackendError) -> Status {

@@ -13,8 +13,7 @@ use state_machine::{
 
 use super::{Findings, error};
 
-pub(crate) const NOT_SERVING: &str = "the server exports nothing, so I/O to all attached volumes waits; run `systemctl restart \
-    rds-csi-exports` there, and `rds-csi storage-server check` if that fails";
+pub(crate) const NOT_SERVING: &str = "the server exports nothing, so I/O to all attached volumes waits";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Repair {
@@ -143,7 +142,8 @@ impl Differences {
         if inventory.needs_confirmation {
             self.repairs.push(Repair::Confirm(kept));
         } else if !inventory.is_serving && !kept.is_empty() {
-            self.findings.insert(Topic::Exports, error(NOT_SERVING));
+            let remedy = "run `systemctl restart rds-csi-exports` there, and `rds-csi storage-server check` if that fails";
+            self.findings.insert(Topic::Exports, error(format!("{NOT_SERVING}; {remedy}")));
         }
     }
 

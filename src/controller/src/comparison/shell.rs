@@ -1,5 +1,6 @@
 //! Compares when a term has begun, after each login to the appliance, and regularly.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use backend::BackendError;
@@ -8,6 +9,7 @@ use state_machine::{ApplianceName, Command, POOL_VERSION, State, Topic};
 use tokio::sync::watch;
 
 use super::{after_failure, compare_and_repair};
+use crate::appliances::Appliance;
 use crate::executor::StepRunner;
 use crate::ownership::Member;
 use crate::platform::Platform;
@@ -33,7 +35,7 @@ pub(crate) struct Term {
 
 pub(crate) struct Shell<P: Platform> {
     pub(crate) replica: Replica<P>,
-    pub(crate) appliance: ApplianceName,
+    pub(crate) appliance: Arc<Appliance>,
     /// `None` while another replica leads.
     pub(crate) term: watch::Receiver<Option<Term>>,
 }
@@ -78,7 +80,7 @@ impl<P: Platform> Shell<P> {
     }
 
     async fn compare(&self, term: &Term) -> Result<Vec<Command>, BackendError> {
-        let (member, ledger) = (Member::of(&self.replica, &self.appliance, term.number)?, || {
+        let (member, ledger) = (Member::of(&self.replica, &self.appliance.name, term.number)?, || {
             self.replica.read_local(State::clone)
         });
         match &term.result {
@@ -95,19 +97,30 @@ impl<P: Platform> Shell<P> {
     async fn round(&self, term: &Term) -> Duration {
         let (commands, has_failed) = match self.compare(term).await {
             Ok(commands) => (commands, false),
-            Err(failure) => {
-                (self.replica.read_local(|ledger| after_failure(ledger, &self.appliance, &failure)), true)
-            }
+            Err(failure) => (
+                self.replica.read_local(|ledger| after_failure(ledger, &self.appliance.name, &failure)),
+                true,
+            ),
         };
-        for command in commands {
-            if let Command::SetFinding { finding: Some(finding), .. } = &command {
-                tracing::warn!(appliance = %self.appliance, finding =  finding.message, "found a problem on the appliance");
+        for mut command in commands {
+            if let Command::SetFinding { topic, finding: Some(finding), appliance } = &mut command {
+                finding.message = self.appliance.with_own_commands(&finding.message);
+                if self.replica.read_local(|ledger| ledger.appliance(appliance)).findings.get(topic)
+                    == Some(finding)
+                {
+                    continue;
+                }
+                tracing::warn!(%appliance, finding = finding.message, "found a problem on the appliance");
             }
             if self.replica.propose_as_leader(term.number, command).await.is_err() {
                 return RETRY;
             }
         }
-        if has_failed { RETRY } else { self.replica.read_local(|ledger| interval(ledger, &self.appliance)) }
+        if has_failed {
+            RETRY
+        } else {
+            self.replica.read_local(|ledger| interval(ledger, &self.appliance.name))
+        }
     }
 }
 

@@ -130,6 +130,13 @@ impl ControllerConfig {
                          second pool on a Linux server has its own user"
                     ));
                 }
+                let are_routeros = [one, known].iter().all(|it| it.login.kind == ApplianceKind::RouterOs);
+                if are_routeros && one.login.fence_name != known.login.fence_name {
+                    found.push(format!(
+"appliances.{name}.login.fence_name: differs from that of the appliance {other}, so two addresses of one \
+                         RouterOS would pass for two pools; use the same"
+));
+                }
                 if one.volumes.nqn_prefix != known.volumes.nqn_prefix {
                     found.push(format!(
                         "appliances.{name}.volumes.nqn_prefix: differs from that of the appliance {other}; nodes know one prefix"

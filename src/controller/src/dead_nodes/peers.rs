@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use state_machine::{ApplianceName, HostAddress, NodeId, Severity, State, Topic};
+use state_machine::{ApplianceName, HostAddress, NodeId, State, Topic};
 
 use super::{ANSWER_TIMEOUT, DeadNodes, witnesses};
 use crate::appliances::Appliance;
@@ -57,16 +57,13 @@ impl<P: Platform> DeadNodes<P> {
     }
 
     async fn peers_of(&self, server: &Appliance) -> Result<BTreeSet<HostAddress>, String> {
-        // Time is counted in rounds, so waiting for this server in each would slow the recoveries on the others.
+        // Time is counted in rounds, so waiting for this server in each would slow the recoveries on the others. And the
+        // clients of another cluster's pool would look like strangers.
+        let topics = [Topic::Comparison, Topic::Identity];
         if self.appliances.are_several()
-            && let Some(found) = self
-                .replica
-                .read_local(|ledger| ledger.appliance(&server.name))
-                .findings
-                .get(&Topic::Comparison)
-            && found.severity == Severity::Error
+            && let Some(error) = self.replica.read_local(|ledger| server.error_about(ledger, &topics))
         {
-            return Err(found.message.clone());
+            return Err(error);
         }
         let asking = async { server.backend().require_inspection()?.peers().await };
         match before::<P, _>(P::now() + ANSWER_TIMEOUT, asking).await {

@@ -189,7 +189,7 @@ impl Witnesses {
 pub(super) fn living(ledger: &State, peers: BTreeMap<HostAddress, Duration>) -> BTreeSet<HostAddress> {
     let has_expired = |address: &HostAddress, silence: Duration| {
         let owners = ledger.dead_nodes().addresses.iter().filter(|(_, own)| own.contains(address));
-        let volumes = owners.flat_map(|(node, _)| ledger.volumes().attached_to(node));
+        let volumes = owners.flat_map(|(node, _)| on_servers(ledger, node));
         let timeout = volumes.map(|volume| volume.parameters.keep_alive_tmo_seconds).max();
         timeout.is_some_and(|seconds| silence > Duration::from_secs(seconds.into()) + KEEP_ALIVE_MARGIN)
     };
@@ -207,12 +207,16 @@ pub(super) fn stranger(ledger: &State, peers: &BTreeSet<HostAddress>) -> Option<
 
 /// Enough for two attempts of the volume that reconnects most slowly.
 fn reconnect_rounds(ledger: &State, node: &NodeId) -> u32 {
-    let delays = ledger.volumes().attached_to(node).map(|volume| volume.parameters.reconnect_delay_seconds);
+    let delays = on_servers(ledger, node).map(|volume| volume.parameters.reconnect_delay_seconds);
     delays.map(|seconds| seconds.saturating_mul(2 * ROUNDS_PER_SECOND)).fold(RECONNECT_ROUNDS, u32::max)
 }
 
+/// The node's volumes on Linux servers. RouterOS does not say who is connected.
+fn on_servers<'a>(ledger: &'a State, node: &'a NodeId) -> impl Iterator<Item = &'a state_machine::Volume> {
+    ledger.volumes().attached_to(node).filter(|volume| ledger.is_freed_by_cuts(&volume.id))
+}
+
 fn may_be_connected(ledger: &State, node: &NodeId) -> bool {
-    let mut attachments =
-        ledger.volumes().attached_to(node).filter_map(|volume| volume.attachments.get(node));
+    let mut attachments = on_servers(ledger, node).filter_map(|volume| volume.attachments.get(node));
     attachments.any(|attachment| attachment.connection != Connection::Disconnected)
 }

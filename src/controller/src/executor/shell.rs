@@ -22,10 +22,12 @@ use crate::platform::{Platform, timer};
 /// Capacity of the event queue. Each volume has at most one running action, so senders rarely have to wait.
 const EVENT_QUEUE_LENGTH: usize = 1024;
 
+type LaneEvent = (ApplianceName, Event);
+
 pub(crate) struct Shell<P: Platform> {
     replica: Replica<P>,
     lanes: BTreeMap<ApplianceName, Lane<P>>,
-    events: (mpsc::Sender<(ApplianceName, Event)>, mpsc::Receiver<(ApplianceName, Event)>),
+    events: (mpsc::Sender<LaneEvent>, mpsc::Receiver<LaneEvent>),
     begun: Instant,
 }
 
@@ -43,7 +45,7 @@ struct Performer<P: Platform> {
     runner: StepRunner,
     /// For the comparison, which needs a term that has begun.
     term: watch::Sender<Option<Term>>,
-    events: mpsc::Sender<(ApplianceName, Event)>,
+    events: mpsc::Sender<LaneEvent>,
     begun: Instant,
 }
 

@@ -80,7 +80,9 @@ impl Orphans {
             }
         }
         if all.problems.len() == self.requests.len() {
-            return Err(all.problems.into_values().next().unwrap_or_default());
+            let is_named = all.problems.len() > 1;
+            let named = |(name, why)| if is_named { format!("appliances.{name}: {why}") } else { why };
+            return Err(Vec::from_iter(all.problems.into_iter().map(named)).join("; "));
         }
         Ok(all)
     }

@@ -23,6 +23,17 @@ struct Survey {
     disks: Vec<Disk>,
 }
 
+impl Survey {
+    /// Whether the pool is or was another cluster's, and nothing shows that this cluster is the successor.
+    fn may_be_in_other_use(&self, objects: &Objects) -> bool {
+        let handles = BTreeSet::from_iter(
+            objects.volumes.iter().filter_map(|volume| Some(volume.csi()?.volume_handle.as_str())),
+        );
+        (self.other_identity.is_some() || self.foreign_term.is_some())
+            && !self.disks.iter().any(|disk| handles.contains(disk.volume.as_str()))
+    }
+}
+
 impl Recovery {
     /// Evaluates all volumes, and imports the accepted ones if the first part has `apply`. Can be repeated
     /// safely.
@@ -47,6 +58,18 @@ impl Recovery {
         for appliance in chosen {
             surveys.push(self.survey(appliance, &state).await?);
         }
+        let mut reply = TakeInReply { applied: apply, ..TakeInReply::default() };
+        if rebuild && surveys.len() > 1 {
+            for Survey { appliance, .. } in
+                surveys.extract_if(.., |survey| survey.may_be_in_other_use(&objects))
+            {
+                let name = &appliance.name;
+                reply.warnings.push(format!(
+"appliances.{name}: is left alone, as its pool is not this ledger's and has none of the PersistentVolumes; \
+                     check its address. To take it over, repeat this with `--appliance {name}`"
+));
+            }
+        }
         let mut planned = Vec::new();
         for Survey { appliance, disks, .. } in &surveys {
             let is_here = |volume: &&PersistentVolume| {
@@ -69,7 +92,6 @@ impl Recovery {
             self.take_over(&surveys, &state, rebuild, deadline).await?;
         }
         let from = truncate(format!("the appliance and Kubernetes, requested by {operator}"));
-        let mut reply = TakeInReply { applied: apply, ..TakeInReply::default() };
         for (Survey { appliance, foreign_term, other_identity, .. }, rows) in surveys.into_iter().zip(planned)
         {
             for row in rows {

@@ -97,22 +97,23 @@ impl<P: Platform> ControllerService<P> {
         self.follow_address(wanted, deadline).await?;
         let (generation, index) = self.propose_publish(id, node, mode, deadline).await?;
         let ended = |state: &State| grant_of(state, id, node, generation);
-        let (parameters, has_own_export) = match wait_for(&self.replica, index, deadline, ended).await? {
-            Some(Grant::Granted { parameters, has_own_export }) => (parameters, has_own_export),
-            Some(Grant::Retrying(problem)) => return Err(status::of_problem(&problem).into()),
-            Some(Grant::Gone) => {
-                return Err(Status::aborted(format!(
-                    "volume {id} was unpublished from node {node} during this request; try again"
-                ))
-                .into());
-            }
-            None => {
-                return Err(Status::aborted(format!(
-                    "the appliance has not confirmed the export of volume {id} yet; try again"
-                ))
-                .into());
-            }
-        };
+        let (parameters, has_own_export) =
+            match wait_for(&self.replica, index, self.patience_for(id, deadline), ended).await? {
+                Some(Grant::Granted { parameters, has_own_export }) => (parameters, has_own_export),
+                Some(Grant::Retrying(problem)) => return Err(status::of_problem(&problem).into()),
+                Some(Grant::Gone) => {
+                    return Err(Status::aborted(format!(
+                        "volume {id} was unpublished from node {node} during this request; try again"
+                    ))
+                    .into());
+                }
+                None => {
+                    return Err(Status::aborted(format!(
+                        "the appliance has not confirmed the export of volume {id} yet; try again"
+                    ))
+                    .into());
+                }
+            };
         let term = self.replica.term();
         tracing::info!(volume = %id, %node, generation = generation.0, term, %mode, "volume attached");
         self.report_unknown_address(id, &parameters.nvme_address);

@@ -10,7 +10,7 @@ use csi::parse::{self, Pools};
 use csi::status;
 use proto::csi::v1;
 use replica::ReplicaStatus;
-use state_machine::{ApplianceName, Refusal, Severity, Source, State, Topic};
+use state_machine::{ApplianceName, Refusal, Source, State, Topic};
 use tonic::Status;
 
 use super::ControllerService;
@@ -164,8 +164,8 @@ impl<P: Platform> ControllerService<P> {
         let name = &appliance.name;
         if appliance.settings.closed && !may_be_closed {
             return Err(Status::resource_exhausted(format!(
-                "appliances.{name}.closed: this pool gets no new volumes; use a StorageClass with another pool, and copy \
-                 what is in this one (docs/pools.md)"
+                "appliances.{name}.closed: this pool gets no new volumes; use a StorageClass with another pool. A clone or a \
+                 restore stays in this pool, so copy its source instead (docs/pools.md)"
             )));
         }
         let unlisted = self.replica.read_local(|ledger| roster::why_unlisted(status?, ledger, name));
@@ -175,13 +175,7 @@ impl<P: Platform> ControllerService<P> {
     /// The free bytes of those appliances that answer this replica, and that the leader finds in order.
     pub(super) fn rooms<'a>(&self, appliances: &[&'a Arc<Appliance>]) -> Vec<(&'a Arc<Appliance>, u64)> {
         self.replica.read_local(|ledger| {
-            let is_usable = |one: &&&Arc<Appliance>| {
-                let findings = ledger.appliance(&one.name).findings;
-                DISABLING
-                    .iter()
-                    .filter_map(|topic| findings.get(topic))
-                    .all(|it| it.severity != Severity::Error)
-            };
+            let is_usable = |one: &&&Arc<Appliance>| one.error_about(ledger, &DISABLING).is_none();
             appliances
                 .iter()
                 .filter(is_usable)

@@ -112,8 +112,8 @@ impl<P: Platform> ControllerService<P> {
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         // The provisioner asks for one class after the other, so an appliance that hangs must not keep it waiting.
         let is_measured = class.all.len() > 1 || wanted.volume_path == class.first.defaults.volume_path;
-        if self.appliances.are_several() && is_measured {
-            let rooms = Vec::from_iter(self.rooms(&usable).into_iter().map(|(_, free_bytes)| free_bytes));
+        let rooms = Vec::from_iter(self.rooms(&usable).into_iter().map(|(_, free_bytes)| free_bytes));
+        if self.appliances.are_several() && (is_measured || rooms.is_empty()) {
             return Ok(v1::GetCapacityResponse {
                 available_capacity: signed(rooms.iter().copied().fold(0, u64::saturating_add)),
                 maximum_volume_size: rooms.into_iter().max().map(signed),

@@ -1,14 +1,16 @@
 //! Proposes commands and waits for their effect in the replicated state, within the caller's deadline.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use csi::status;
 use replica::{Decided, Replica};
-use state_machine::{Command, Generation, OperationStatus, Response, State, VolumeId};
+use state_machine::{Command, Generation, OperationStatus, Response, State, Topic, VolumeId};
 use tonic::Status;
 
 use super::ControllerService;
 use crate::platform::{Platform, before};
+
+const PATIENCE_WITH_ABSENT: Duration = Duration::from_secs(1);
 
 impl<P: Platform> ControllerService<P> {
     /// Proposes `command`. A refusal is returned as a response; see [`accepted`].
@@ -26,6 +28,15 @@ impl<P: Platform> ControllerService<P> {
         self.replica.read(deadline, read).await.map_err(|error| status::no_quorum(&error.to_string()))
     }
 
+    /// The sidecars' workers are shared, so they do not wait long for one of several appliances that is known to be away.
+    pub(super) fn patience_for(&self, volume: &VolumeId, deadline: Instant) -> Instant {
+        let error = |ledger: &State| {
+            self.appliances.get(&ledger.volume(volume)?.appliance)?.error_about(ledger, &[Topic::Comparison])
+        };
+        let is_away = self.appliances.are_several() && self.replica.read_local(error).is_some();
+        if is_away { deadline.min(P::now() + PATIENCE_WITH_ABSENT) } else { deadline }
+    }
+
     /// Waits until the operation that the log entry `index` started has ended or failed an attempt; `Running` after
     /// the deadline.
     pub(super) async fn wait_for_operation(
@@ -35,6 +46,7 @@ impl<P: Platform> ControllerService<P> {
         index: u64,
         deadline: Instant,
     ) -> Result<OperationStatus, Status> {
+        let deadline = self.patience_for(volume, deadline);
         let not_running = |state: &State| {
             Some(state.operation(volume, generation)).filter(|status| *status != OperationStatus::Running)
         };

@@ -284,6 +284,21 @@ fn a_subsystem_of_another_program_is_not_changed() {
 }
 
 #[test]
+fn a_copy_of_a_pool_on_the_same_machine_leaves_the_exports_of_the_original_alone() {
+    let (machine, directory) = (Machine::new(), tempfile::tempdir().unwrap());
+    let original = machine.open_attached();
+    let (from, to) = (machine.root.path().join("."), directory.path());
+    assert!(std::process::Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+    let listen = ([0, 0, 0, 0], 4421).into();
+    let copy =
+        Pool::open(ServerConfig { directory: to.to_owned(), listen, ..machine.config.clone() }).unwrap();
+    for answer in [format!("{:?}", copy.restore()), format!("{:?}", copy.stop())] {
+        assert!(answer.contains("another pool exports"), "{answer}");
+        assert!(original.exports(None).unwrap().iter().map(|export| export.is_offered).eq([true]));
+    }
+}
+
+#[test]
 fn hosts_and_ports_of_another_program_are_not_changed() {
     let machine = Machine::new();
     let pool = machine.open_attached();

@@ -99,7 +99,7 @@ impl SetupArguments {
         // Also after a failed check: the values are right, and the shell has already emptied their file.
         print(&values.to_string())?;
         Ok(super::report(findings, |table| {
-            say(table.trim_end());
+            say(&instance.with_own_commands(table.trim_end()));
             Ok(())
         })?)
     }

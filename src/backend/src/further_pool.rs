@@ -1,0 +1,27 @@
+//! Messages quote the commands and the unit of a Linux server's first pool. Followed for a further pool, they would act on the wrong one.
+
+/// What the name of a further pool's user has before the pool's name.
+pub const POOL_USER_PREFIX: &str = "rds-csi-";
+
+/// The message with the commands and the unit of this further pool, if there is one.
+pub fn for_pool(message: &str, pool: Option<&str>) -> String {
+    let Some(pool) = pool else { return message.to_owned() };
+    message
+        .replace("`rds-csi storage-server ", &format!("`rds-csi storage-server --pool {pool} "))
+        .replace("rds-csi-exports`", &format!("rds-csi-exports@{pool}`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remedies_name_a_further_pool() {
+        let message = "run `systemctl restart rds-csi-exports`, or `rds-csi storage-server check`";
+        assert_eq!(for_pool(message, None), message);
+        assert_eq!(
+            for_pool(message, Some("fast")),
+            "run `systemctl restart rds-csi-exports@fast`, or `rds-csi storage-server --pool fast check`"
+        );
+    }
+}
