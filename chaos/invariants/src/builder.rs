@@ -182,7 +182,15 @@ impl Run {
     pub(super) fn mutate(mut self, fence: Option<(u64, u64)>, volume: &str, change: ApplianceChange) -> Self {
         let at = self.0.appliance.len() as u64 * MICROS_PER_MS;
         let (term, sequence) = (fence.map(|fence| fence.0), fence.map(|fence| fence.1));
-        self.0.appliance.push(Mutation { at, term, sequence, volume: volume.to_owned(), change });
+        self.0.appliance.push(Mutation { on: 0, at, term, sequence, volume: volume.to_owned(), change });
+        self
+    }
+
+    /// Assigns the last mutation to this appliance.
+    pub(super) fn on(mut self, appliance: usize) -> Self {
+        if let Some(last) = self.0.appliance.last_mut() {
+            last.on = appliance;
+        }
         self
     }
 
@@ -201,7 +209,11 @@ impl Run {
     }
 
     pub(super) fn rolled_back(mut self, copied_at: u64, at: u64) -> Self {
-        self.0.rollbacks.push(Rollback { copied_at: copied_at * MICROS_PER_MS, at: at * MICROS_PER_MS });
+        self.0.rollbacks.push(Rollback {
+            on: 0,
+            copied_at: copied_at * MICROS_PER_MS,
+            at: at * MICROS_PER_MS,
+        });
         self
     }
 

@@ -107,6 +107,9 @@ pub struct VolumeRead {
 /// A change in the appliance's own log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mutation {
+    /// The number of the appliance.
+    #[serde(default)]
+    pub on: usize,
     /// When it took effect.
     pub at: Micros,
     /// The term in the command's fence; none if the command had no fence.
@@ -150,6 +153,9 @@ pub enum Export {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollback {
+    /// The number of the appliance.
+    #[serde(default)]
+    pub on: usize,
     /// When the copy was taken.
     pub copied_at: Micros,
     pub at: Micros,

@@ -1,19 +1,26 @@
-//! I4: in the appliance's own log, no mutation has a lower term than an earlier one, and the sequence numbers
+//! I4: in each appliance's own log, no mutation has a lower term than an earlier one, and the sequence numbers
 //! within a term increase. So neither a deposed leader nor a late copy of a command changes anything.
 //!
 //! One command may cause several mutations of its volume, each of another kind, with the same number. A rollback
 //! of the pool takes the fence back too, so the order starts again there.
+
+use std::collections::BTreeSet;
 
 use crate::history::{ApplianceChange, History, Mutation};
 
 use super::queries::time;
 
 pub(super) fn check(history: &History) -> Vec<String> {
+    let appliances = BTreeSet::from_iter(history.appliance.iter().map(|mutation| mutation.on));
+    appliances.into_iter().flat_map(|on| check_appliance(history, on)).collect()
+}
+
+fn check_appliance(history: &History, on: usize) -> Vec<String> {
     let mut found = Vec::new();
     let mut last: Option<((u64, u64), &Mutation)> = None;
     let mut of_last: Vec<&ApplianceChange> = Vec::new();
-    let mut rollbacks = history.rollbacks.iter().peekable();
-    for mutation in &history.appliance {
+    let mut rollbacks = history.rollbacks.iter().filter(|rollback| rollback.on == on).peekable();
+    for mutation in history.appliance.iter().filter(|mutation| mutation.on == on) {
         while rollbacks.next_if(|rollback| rollback.at <= mutation.at).is_some() {
             last = None;
         }
@@ -80,6 +87,13 @@ mod tests {
     fn a_fence_is_used_by_one_command_only() {
         assert_one(check(&run().mutate(Some((1, 1)), V, Created).history()), "reused fence");
         assert_one(check(&run().mutate(Some((1, 1)), "other", Grown).history()), "reused fence");
+    }
+
+    #[test]
+    fn each_appliance_has_its_own_order() {
+        let run = run().mutate(Some((2, 1)), V, Grown).mutate(Some((1, 7)), "other", Created).on(1);
+        assert_none(check(&run.clone().history()));
+        assert_one(check(&run.mutate(Some((1, 6)), "other", Grown).on(1).history()), "(1, 6) after (1, 7)");
     }
 
     #[test]

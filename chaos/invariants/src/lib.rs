@@ -23,6 +23,7 @@
 //! | I15 | The export of an attachment is gone when it is freed, and never returns |
 //! | I16 | No cluster changes the pool of another one |
 //! | I17 | No pod of a dead node is deleted before its cuts are proven |
+//! | I18 | No volume is on two appliances at once |
 
 #[cfg(test)]
 mod builder;
@@ -44,6 +45,7 @@ mod i13_copies;
 mod i15_cuts;
 mod i16_owner;
 mod i17_recovery;
+mod i18_one_pool;
 mod linearization;
 mod node_limit;
 mod queries;
@@ -55,7 +57,7 @@ use crate::history::History;
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The invariant's name, `I1` to `I17`.
+    /// The invariant's name, `I1` to `I18`.
     pub invariant: &'static str,
     /// A sentence that describes the violation.
     pub what: String,
@@ -98,6 +100,7 @@ const CHECKS: &[(&str, Check)] = &[
     ("I15", i15_cuts::check),
     ("I16", i16_owner::check),
     ("I17", i17_recovery::check),
+    ("I18", i18_one_pool::check),
 ];
 
 /// Checks all invariants against a finished run.

@@ -43,7 +43,7 @@ impl History {
             self.appliance.iter().any(|mutation| {
                 (rollback.copied_at..=rollback.at).contains(&mutation.at)
                     && matches!(mutation.change, ApplianceChange::Created | ApplianceChange::Removed)
-                    && mutation.volume == name
+                    && (mutation.on, mutation.volume.as_str()) == (rollback.on, name)
             })
         })
     }

@@ -28,7 +28,7 @@ const SEED_LIST: &str = include_str!("../../seeds.txt");
 
 #[derive(Debug, Clone, Args)]
 pub struct SimArguments {
-    /// What stores the volumes [default: routeros with --first, otherwise both]
+    /// What stores the volumes [default: routeros with --first, otherwise each in turn]
     #[arg(long, value_enum)]
     appliance: Option<ApplianceKind>,
     /// Number of seeds [default: 100, or unlimited with --minutes or --hours]
@@ -141,8 +141,9 @@ impl SimArguments {
 
     /// The appliance of the run with this position. A seed that is named alone has always meant RouterOS.
     fn appliance_at(&self, position: u64) -> ApplianceKind {
-        let is_routeros = self.first.is_some() || position.is_multiple_of(2);
-        self.appliance.unwrap_or(if is_routeros { ApplianceKind::RouterOs } else { ApplianceKind::Linux })
+        let kinds = ApplianceKind::value_variants();
+        let in_turn = kinds[usize::try_from(position % kinds.len() as u64).unwrap_or(0)];
+        self.appliance.unwrap_or(if self.first.is_some() { ApplianceKind::RouterOs } else { in_turn })
     }
 }
 

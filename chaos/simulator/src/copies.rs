@@ -166,7 +166,7 @@ impl Copier {
 
     fn write_all(&self) {
         for (block, image) in (now_ns() * NAMES..).zip(self.live_images()) {
-            if self.client.world.appliance.write(&image.volume, block) {
+            if self.client.world.appliances.iter().any(|one| one.write(&image.volume, block)) {
                 self.record(DataEvent::Written { image: name_of(&image), block });
             }
         }
@@ -174,7 +174,7 @@ impl Copier {
 
     fn read_all(&self) {
         for (_, image) in self.images() {
-            let blocks = self.client.world.appliance.read(&image);
+            let blocks = self.client.world.appliances.iter().find_map(|one| one.read(&image));
             self.record(DataEvent::Read {
                 image: name_of(&image),
                 is_snapshot: image.snapshot.is_some(),

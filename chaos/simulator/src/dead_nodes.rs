@@ -29,14 +29,15 @@ const LATE_MS: (u64, u64) = (1, 60_000);
 pub(crate) struct SignsOfLife {
     /// When each node last renewed its Lease.
     renewed_at: Mutex<BTreeMap<NodeId, u64>>,
-    /// When each node last reached the server through an export.
-    connected_at: Mutex<BTreeMap<NodeId, u64>>,
+    /// When each node last reached each server through an export.
+    connected_at: Mutex<BTreeMap<(usize, NodeId), u64>>,
     tainted: Mutex<BTreeSet<NodeId>>,
 }
 
 impl World {
+    /// A node reaches all appliances or none.
     pub(crate) fn reaches_server(&self, node: usize) -> bool {
-        !self.network().blocked.contains(&(Endpoint::Node(node), Endpoint::Appliance))
+        !self.network().blocked.contains(&(Endpoint::Node(node), Endpoint::Appliance(0)))
     }
 
     /// A node that is cut off from the controllers has lost the API server too.
@@ -47,17 +48,21 @@ impl World {
             let renew = |at: &mut u64| *at = if now - *at >= RENEWAL_US { now } else { *at };
             lock(&self.signs.renewed_at).entry(machine.id.clone()).and_modify(renew).or_insert(now);
         }
-        if self.reaches_server(node) && machine.connected().values().any(|used| !used.is_lost) {
-            lock(&self.signs.connected_at).insert(machine.id.clone(), now);
+        for (volume, _) in
+            machine.connected().iter().filter(|(_, used)| !used.is_lost && self.reaches_server(node))
+        {
+            lock(&self.signs.connected_at).insert((self.place_of(volume), machine.id.clone()), now);
         }
     }
 
     /// A node's name is its address.
-    pub(crate) fn peers(&self) -> BTreeMap<HostAddress, Duration> {
+    pub(crate) fn peers(&self, on: usize) -> BTreeMap<HostAddress, Duration> {
         let connected_at = lock(&self.signs.connected_at);
-        let live = connected_at.iter().filter(|(_, at)| now_micros() - **at < KEEP_ALIVE_US);
+        let live =
+            connected_at.iter().filter(|((of, _), at)| *of == on && now_micros() - **at < KEEP_ALIVE_US);
         let silence = |at: u64| Duration::from_micros(now_micros() - at);
-        live.filter_map(|(node, at)| Some((HostAddress::parse(node.as_str()).ok()?, silence(*at)))).collect()
+        live.filter_map(|((_, node), at)| Some((HostAddress::parse(node.as_str()).ok()?, silence(*at))))
+            .collect()
     }
 
     pub(crate) fn unfinished_recovery(&self, state: &State) -> Option<String> {

@@ -1,7 +1,7 @@
 //! Simulates a cluster in one thread and in simulated time. A seed reproduces its run exactly.
 //!
 //! It runs the shipped replica (`src/replica` with openraft), the ledger, and the shipped controller's core. The async
-//! runtime, clocks, network, disks, appliance, sidecars, nodes with their plugins, and Kubernetes are simulated.
+//! runtime, clocks, network, disks, appliances, sidecars, nodes with their plugins, and Kubernetes are simulated.
 //!
 //! Not covered: operators' requests, the search for orphans, TLS and file systems.
 

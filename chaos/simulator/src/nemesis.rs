@@ -60,7 +60,7 @@ enum Undo {
     AllowStart(Vec<usize>),
     ClockRate(ProcessId),
     Disk(usize),
-    Appliance,
+    Appliance(usize),
     PowerOn(usize),
     ReturnToService(usize),
     ReleaseDevices(usize),
@@ -86,7 +86,7 @@ impl Nemesis {
         let spares_replicas = rng.per_mille(SPARES_REPLICAS_PER_MILLE);
         let possible = || {
             let kinds = KINDS.iter().map(|(kind, _)| *kind);
-            let kinds = kinds.filter(|kind| world.appliance.is_linux() || !kind.needs_linux());
+            let kinds = kinds.filter(|kind| world.kind.has_linux() || !kind.needs_linux());
             kinds.filter(|kind| !(spares_replicas && affects_replicas(*kind)))
         };
         let mut kinds: Vec<Kind> = possible().filter(|_| rng.per_mille(KINDS_PER_MILLE)).collect();
@@ -307,7 +307,8 @@ impl Nemesis {
     }
 
     fn appliance(&mut self, what: ApplianceFault, host: usize) -> (Option<Undo>, String, Option<usize>) {
-        let appliance = &self.world.appliance;
+        let on = self.rng.index(self.world.appliances.len());
+        let appliance = &self.world.appliances[on];
         let per_mille = self.rng.between(100, 800);
         match what {
             ApplianceFault::Hang => appliance.set_faults(|faults| faults.hangs = true),
@@ -318,13 +319,13 @@ impl Nemesis {
             ApplianceFault::Twice => appliance.set_faults(|faults| faults.twice_per_mille = per_mille),
             ApplianceFault::Late => appliance.set_faults(|faults| faults.late_per_mille = per_mille),
             ApplianceFault::CutOff => {
-                let links = both_ways(Endpoint::Replica(host), Endpoint::Appliance);
+                let links = both_ways(Endpoint::Replica(host), Endpoint::Appliance(on));
                 self.world.network().blocked.extend(links);
                 return (Some(Undo::Unblock(links.to_vec())), host_name(host), Some(host));
             }
-            ApplianceFault::Restart => self.world.stop_appliance(),
+            ApplianceFault::Restart => self.world.stop_appliance(on),
         }
-        (Some(Undo::Appliance), "the appliance".to_owned(), None)
+        (Some(Undo::Appliance(on)), format!("appliance {on}"), None)
     }
 
     fn node(&mut self, what: NodeFault) -> (Option<Undo>, String, Option<usize>) {
@@ -360,7 +361,7 @@ impl Nemesis {
                 Undo::Nothing
             }),
             NodeFault::CutOff => Some(cut_off(&self.world, node, None)),
-            NodeFault::Frozen => Some(cut_off(&self.world, node, Some(Endpoint::Appliance))),
+            NodeFault::Frozen => Some(cut_off(&self.world, node, Some(Endpoint::Appliance(0)))),
             NodeFault::Cloned => {
                 self.world.start_clone(node);
                 Some(Undo::StopClone(node))
@@ -475,7 +476,7 @@ fn undo_fault(world: &Arc<World>, undo: Undo, fault: Option<usize>) {
             let installed = if cancel_kill(process) { Installed::Skipped } else { Installed::Yes };
             fault.into_iter().for_each(|fault| world.set_installed(fault, installed));
         }
-        Undo::Appliance => world.heal_appliance(),
+        Undo::Appliance(on) => world.heal_appliance(on),
         Undo::PowerOn(node) => boot(world, node),
         Undo::ReturnToService(node) => {
             world.set_out_of_service(&world.nodes[node].id, false);
@@ -538,7 +539,7 @@ pub(crate) fn heal_all(world: &Arc<World>) {
             freeze(process, false);
         }
     }
-    world.heal_appliance();
+    (0..world.appliances.len()).for_each(|on| world.heal_appliance(on));
     world.kubernetes.break_in_publish(false);
     (0..world.hosts.len()).for_each(|host| world.kubernetes.repair_watches(host));
     for node in 0..world.node_count {

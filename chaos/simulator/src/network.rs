@@ -28,7 +28,7 @@ pub(crate) enum Endpoint {
     /// The replica on this host.
     Replica(usize),
     Node(usize),
-    Appliance,
+    Appliance(usize),
     /// The leader of another cluster with the same settings.
     SecondCluster,
 }

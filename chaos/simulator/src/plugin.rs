@@ -29,7 +29,7 @@ pub(crate) async fn run(world: Arc<World>, node: usize) {
     while !world.register(node).await {
         sleep_ms(random(|rng| rng.between(PAUSE_MS.0, PAUSE_MS.1))).await;
     }
-    if world.appliance.is_linux() {
+    if world.kind.has_linux() {
         spawn(world.clone().end_cut_connections(node));
     }
     let mut pause_ms = PAUSE_MS.0;

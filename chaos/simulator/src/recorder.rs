@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bincode::Options;
 use state_machine::{
-    AttachmentPhase, Command, CutReason, Generation, Migration, MigrationId, MigrationOutcome,
+    ApplianceName, AttachmentPhase, Command, CutReason, Generation, Migration, MigrationId, MigrationOutcome,
     MigrationPhase, NodeId, Response, State, Volume, VolumeId,
 };
 use storage::LogId;
@@ -100,6 +100,8 @@ pub(crate) struct Recorder {
     pub(crate) history: History,
     pub(crate) violations: Vec<Violation>,
     pub(crate) situations: BTreeMap<&'static str, u64>,
+    /// The appliance of each volume that the ledger has, or had.
+    pub(crate) places: BTreeMap<VolumeId, ApplianceName>,
     events: VecDeque<String>,
     digest: Digest,
     ledger: BTreeMap<VolumeId, KnownVolume>,
@@ -234,6 +236,9 @@ impl Recorder {
         }
         self.ledger.retain(|id, _| state.volumes().contains_key(id));
         for (id, volume) in state.volumes() {
+            if self.places.get(id) != Some(&volume.appliance) {
+                self.places.insert(id.clone(), volume.appliance.clone());
+            }
             let before = self.ledger.get(id);
             if before.is_some_and(|seen| seen.matches(volume)) {
                 continue;
@@ -258,8 +263,8 @@ impl Recorder {
 }
 
 fn describe(command: &Command) -> String {
-    if let Command::CreateVolume { id, .. } = command {
-        format!("CreateVolume {id}")
+    if let Command::CreateVolume { id, appliance, .. } = command {
+        format!("CreateVolume {id} on {appliance}")
     } else {
         format!("{command:?}")
     }

@@ -1,7 +1,7 @@
 //! The process of a controller: the shipped replica, and the shipped core around it.
 
 use std::convert::Infallible;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use controller::{ControllerConfig, Core};
@@ -35,8 +35,8 @@ const TIMEOUT_FACTOR: u64 = 4;
 const SNAPSHOT_EVERY: u64 = 150;
 
 /// The settings of each controller. What is not here has the default of production; files and addresses are not used.
-pub(crate) static CONFIG: LazyLock<ControllerConfig> = LazyLock::new(|| {
-    let text = format!(
+fn config(world: &World) -> ControllerConfig {
+    let mut text = format!(
         r#"
         data_dir = ""
         listen = "192.0.2.2:1"
@@ -49,8 +49,18 @@ pub(crate) static CONFIG: LazyLock<ControllerConfig> = LazyLock::new(|| {
         recovery = {{ min_interval_seconds = 30 }}
         "#
     );
+    for name in world.appliances.iter().map(|one| &one.name).filter(|name| !name.is_default()) {
+        text += &format!(
+            r#"
+            [appliances.{name}]
+            login = {{ kind = "linux", address = "{name}", private_key_file = "" }}
+            volumes = {{ nvme_address = "{name}", volume_path = "/csi" }}
+            labels = {{ kind = "linux" }}
+            "#
+        );
+    }
     ControllerConfig::parse_unchecked(&text).expect("the settings are valid")
-});
+}
 
 type WatchOf = <SimRuntime as AsyncRuntime>::Watch;
 pub(crate) type Sender<T> = <WatchOf as Watch>::Sender<T>;
@@ -91,7 +101,13 @@ pub(crate) async fn start(world: Arc<World>, host: usize) -> Result<Arc<Replica>
     let observer = SimObserver::new(world.clone(), host);
     let orchestrator =
         world.has_recovery.then(|| Arc::new(SimOrchestrator { world: world.clone(), host }) as _);
-    let core = Core::alone(&CONFIG, raft.clone(), |_| world.backend(host), observer.clone(), orchestrator);
+    let core = Core::alone(
+        &config(&world),
+        raft.clone(),
+        |name| world.backend(host, name),
+        observer.clone(),
+        orchestrator,
+    );
     let core = core.expect("the metrics are valid");
     // A simulated process is only ever killed.
     core.tasks(&CancellationToken::new()).into_iter().for_each(spawn);

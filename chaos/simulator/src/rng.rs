@@ -41,6 +41,11 @@ impl SimRng {
         items.get(usize::try_from(index).unwrap_or(0))
     }
 
+    /// An index below `count`. Nothing is drawn if there is no choice.
+    pub(crate) fn index(&mut self, count: usize) -> usize {
+        if count > 1 { usize::try_from(self.below(count as u64)).unwrap_or(0) } else { 0 }
+    }
+
     /// A new stream with its own seed.
     pub(crate) fn fork(&mut self) -> Self {
         Self::new(self.number())

@@ -7,7 +7,7 @@ use std::time::Duration;
 use replica::ReplicaRole;
 use state_machine::{AttachmentPhase, State, Step, StepKind, plan};
 
-use super::appliance::ApplianceKind;
+use super::appliance::{Appliance, ApplianceKind};
 use super::client::{Client, read_of};
 use super::hosts::host_name;
 use super::nemesis::{Nemesis, heal_all};
@@ -124,7 +124,7 @@ async fn run(world: Arc<World>) {
         world.nodes[node].power_on();
         spawn_world(world.clone().supervise_plugin(node));
     }
-    if world.appliance.is_linux() {
+    if world.kind.has_linux() {
         spawn_world(world.clone().run_io());
     }
     let clients = random(|rng| rng.between(CLIENTS.0, CLIENTS.1));
@@ -215,7 +215,7 @@ fn pending_in_ledger(world: &World, state: &State) -> Option<String> {
         return Some(format!("{:?} of {} is pending", step.kind(), step.subject()));
     }
     if !state.snapshots().is_empty()
-        || !world.appliance.snapshots().iter().all(|id| was_rolled_back(id.as_str()))
+        || !world.appliances.iter().flat_map(Appliance::snapshots).all(|id| was_rolled_back(id.as_str()))
     {
         return Some("a snapshot exists after all were deleted".to_owned());
     }
@@ -228,7 +228,7 @@ fn pending_in_ledger(world: &World, state: &State) -> Option<String> {
             return Some(format!("{volume} is being revoked from {node}"));
         }
     }
-    let difference = || world.appliance.is_linux().then(|| world.difference_from_server(state)).flatten();
+    let difference = || world.servers().find_map(|on| world.difference_from_server(on, state));
     world.unfinished_recovery(state).or_else(difference)
 }
 
@@ -239,7 +239,7 @@ fn pending_on_nodes(world: &World, state: &State) -> Option<String> {
             match (is_attached, used.is_lost) {
                 // A cut connection stays if its volume was deleted before the node learned of the cut.
                 (Some(true), false) | (None, true) => {}
-                (Some(true), true) if !world.appliance.exports(&volume, used.generation()) => {}
+                (Some(true), true) if !world.appliance_of(&volume).exports(&volume, used.generation()) => {}
                 (Some(true), true) => return Some(format!("{} has not reconnected to {volume}", node.id)),
                 (Some(false), _) | (None, false) => {
                     return Some(format!("{} is connected to {volume} without an attachment", node.id));
@@ -280,7 +280,7 @@ async fn record_end(world: &Arc<World>) {
     let end = FinalRead {
         at: now_micros(),
         ledger,
-        appliance: world.appliance.volumes(),
+        appliance: world.appliances.iter().flat_map(Appliance::volumes).collect(),
         connected: connected.collect(),
         clusters: clusters.map(|cluster| cluster.to_string()).collect(),
     };

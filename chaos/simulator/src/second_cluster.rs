@@ -22,8 +22,8 @@ const RELEASED_PER_MILLE: u64 = 300;
 
 impl World {
     /// Tries to begin a term on the server for `ms`.
-    pub(crate) async fn run_second_cluster(self: &Arc<Self>, ms: u64, rng: &mut SimRng) {
-        let backend = Backend::from(SimLinuxServer::new(self.clone(), Endpoint::SecondCluster));
+    pub(crate) async fn run_second_cluster(self: &Arc<Self>, on: usize, ms: u64, rng: &mut SimRng) {
+        let backend = Backend::from(SimLinuxServer::new(self.clone(), Endpoint::SecondCluster, on));
         let (is_released, until) = (rng.per_mille(RELEASED_PER_MILLE), now_micros() + ms * 1_000);
         while now_micros() < until && self.phase() == RunPhase::Chaos {
             let begun =

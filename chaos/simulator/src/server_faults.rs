@@ -20,24 +20,26 @@ impl World {
     /// Injects the fault, and heals it after `ms`.
     pub(crate) async fn disturb_server(self: Arc<Self>, what: ServerFault, ms: u64, mut rng: SimRng) {
         let kind = Kind::Server(what).name();
+        let servers = Vec::from_iter(self.servers());
+        let on = servers[rng.index(servers.len())];
         let record = |is_installed: bool| {
             let installed = if is_installed { Installed::Yes } else { Installed::Skipped };
-            self.record_fault(kind, "the server".to_owned(), installed, None)
+            self.record_fault(kind, format!("appliance {on}"), installed, None)
         };
         let fault = match what {
-            ServerFault::ExportsCleared => record(self.withdraw_all_exports()),
+            ServerFault::ExportsCleared => record(self.withdraw_all_exports(on)),
             ServerFault::RolledBack => {
-                let is_installed = self.roll_back_later(rng.between(COPY_AGE_MS.0, COPY_AGE_MS.1)).await;
+                let is_installed = self.roll_back_later(on, rng.between(COPY_AGE_MS.0, COPY_AGE_MS.1)).await;
                 let fault = record(is_installed);
                 if is_installed {
                     sleep_ms(ms).await;
-                    self.heal_appliance();
+                    self.heal_appliance(on);
                 }
                 fault
             }
-            ServerFault::SecondCluster if self.has_claimed_pool() => {
+            ServerFault::SecondCluster if self.has_claimed_pool(on) => {
                 let fault = record(true);
-                self.run_second_cluster(ms, &mut rng).await;
+                self.run_second_cluster(on, ms, &mut rng).await;
                 fault
             }
             ServerFault::SecondCluster => record(false),
@@ -47,19 +49,22 @@ impl World {
     }
 
     /// Before that, the pool belongs to whichever cluster comes first.
-    fn has_claimed_pool(&self) -> bool {
+    fn has_claimed_pool(&self, on: usize) -> bool {
         let mut replicas = (0..self.hosts.len()).filter_map(|host| self.replica(host));
-        replicas
-            .any(|replica| replica.read_local(|state| state.appliance(&Default::default()).pool.is_some()))
+        replicas.any(|replica| {
+            replica.read_local(|state| state.appliance(&self.appliances[on].name).pool.is_some())
+        })
     }
 
     /// Copies the pool, and stops the server after `age_ms` to put the copy in its place. Returns whether it did.
-    async fn roll_back_later(&self, age_ms: u64) -> bool {
-        let Some(copy) = self.has_claimed_pool().then(|| self.copy_pool()).flatten() else { return false };
+    async fn roll_back_later(&self, on: usize, age_ms: u64) -> bool {
+        let Some(copy) = self.has_claimed_pool(on).then(|| self.copy_pool(on)).flatten() else {
+            return false;
+        };
         sleep_ms(age_ms).await;
         let is_possible = self.phase() == RunPhase::Chaos;
         if is_possible {
-            self.roll_back_pool(copy);
+            self.roll_back_pool(on, copy);
         }
         is_possible
     }

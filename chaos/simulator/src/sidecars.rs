@@ -20,6 +20,10 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(10);
 /// The shortest migration timeout that is allowed, so that migrations become overdue soon.
 const MIGRATION_TIMEOUT_SECONDS: u32 = 30;
 
+/// The StorageClasses of a run with several appliances. A volume's name decides, so a retry has the same one.
+const CLASSES: [(&str, &str); 3] =
+    [("pools", "default,fast,large"), ("poolSelector", "kind=linux"), ("pools", "default,fast")];
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Published {
     pub(crate) generation: Generation,
@@ -91,12 +95,17 @@ impl Replica {
         shared: bool,
         source: Option<Source>,
     ) -> Result<(), Status> {
+        let mut parameters =
+            BTreeMap::from([("migrationTimeoutSeconds".to_owned(), MIGRATION_TIMEOUT_SECONDS.to_string())]);
+        if self.world.appliances.len() > 1 {
+            let (key, value) = CLASSES[name.bytes().map(usize::from).sum::<usize>() % CLASSES.len()];
+            parameters.insert(key.to_owned(), value.to_owned());
+        }
         let message = v1::CreateVolumeRequest {
             name,
             capacity_range: capacity(size_bytes),
             volume_capabilities: vec![capability(shared)],
-            parameters: [("migrationTimeoutSeconds".to_owned(), MIGRATION_TIMEOUT_SECONDS.to_string())]
-                .into(),
+            parameters,
             volume_content_source: source.map(content_source),
             ..Default::default()
         };

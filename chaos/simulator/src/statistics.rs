@@ -7,7 +7,6 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-use super::appliance::ApplianceKind;
 use super::faults::KINDS;
 use super::run::SeedResult;
 use super::situations::SITUATIONS;
@@ -78,7 +77,7 @@ impl Statistics {
     pub(crate) fn add(&mut self, result: &SeedResult) {
         use invariants::history::LedgerFact;
         self.seeds += 1;
-        self.linux_seeds += u64::from(result.seed.appliance == ApplianceKind::Linux);
+        self.linux_seeds += u64::from(result.seed.appliance.has_linux());
         for (name, count) in &result.situations {
             *self.situations.entry((*name).to_owned()).or_default() += count;
         }

@@ -21,7 +21,7 @@ const UNREACHABLE_MS: (u64, u64) = (8_000, 50_000);
 impl Client {
     /// Restarts the VM on another node while it still runs on `at`. Returns its node in the end.
     pub(super) async fn restart_elsewhere(&mut self, volume: &Volume, at: usize) -> usize {
-        let unreachable_until = self.make_unreachable(at);
+        let unreachable_until = self.make_unreachable(volume, at);
         sleep_ms(self.rng.between(SILENT_MS.0, SILENT_MS.1)).await;
         if !self.faults_active() {
             return at;
@@ -60,8 +60,8 @@ impl Client {
     }
 
     /// Sometimes separates the node from the controllers. Returns until when, in microseconds.
-    fn make_unreachable(&mut self, node: usize) -> Option<u64> {
-        if !self.world.appliance.is_linux() || !self.rng.per_mille(UNREACHABLE_PER_MILLE) {
+    fn make_unreachable(&mut self, volume: &Volume, node: usize) -> Option<u64> {
+        if !self.world.appliance_of(&volume.id).is_linux || !self.rng.per_mille(UNREACHABLE_PER_MILLE) {
             return None;
         }
         let ms = self.rng.between(UNREACHABLE_MS.0, UNREACHABLE_MS.1);

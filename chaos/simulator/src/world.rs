@@ -1,4 +1,4 @@
-//! The simulated cluster: replicas, appliance, nodes, Kubernetes and network, and the record of the run.
+//! The simulated cluster: replicas, appliances, nodes, Kubernetes and network, and the record of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -46,7 +46,8 @@ pub(crate) struct World {
     /// Whether the controllers recover dead nodes.
     pub(crate) has_recovery: bool,
     pub(crate) signs: SignsOfLife,
-    pub(crate) appliance: Appliance,
+    pub(crate) kind: ApplianceKind,
+    pub(crate) appliances: Vec<Appliance>,
     network: Mutex<Network>,
     records: Mutex<Recorder>,
     armed: Mutex<Option<(usize, CrashPoint)>>,
@@ -64,7 +65,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl World {
-    pub(crate) fn new(nodes: usize, appliance: ApplianceKind) -> Arc<Self> {
+    pub(crate) fn new(nodes: usize, kind: ApplianceKind) -> Arc<Self> {
         let node = |(machine, index): (u32, usize)| {
             let id = NodeId::parse(&format!("node-{index}")).expect("the node ID is valid");
             let nqn = Nqn::parse(&format!("nqn.2014-08.org.example:node-{index}"));
@@ -77,9 +78,10 @@ impl World {
             node_count: nodes,
             kubernetes: Kubernetes::default(),
             kubevirt_judges_migrations: random(|rng| rng.per_mille(500)),
-            has_recovery: appliance == ApplianceKind::Linux && random(|rng| rng.per_mille(500)),
+            has_recovery: kind.has_linux() && random(|rng| rng.per_mille(500)),
             signs: SignsOfLife::default(),
-            appliance: Appliance::new(appliance),
+            kind,
+            appliances: kind.appliances(),
             network: Mutex::default(),
             records: Mutex::default(),
             armed: Mutex::default(),
@@ -218,14 +220,20 @@ impl World {
         records.log_event(&line);
     }
 
-    pub(crate) fn record_mutation(&self, number: FenceNumber, volume: &str, change: ApplianceChange) {
+    pub(crate) fn record_mutation(
+        &self,
+        on: usize,
+        number: FenceNumber,
+        volume: &str,
+        change: ApplianceChange,
+    ) {
         let term = number.term();
         let sequence = number.raw() & u64::from(u32::MAX);
         let mut records = self.records();
-        records.log_event(&format!("appliance: {volume} {change:?} by {term}/{sequence}"));
+        records.log_event(&format!("appliance {on}: {volume} {change:?} by {term}/{sequence}"));
         let (term, sequence) = (Some(term), Some(sequence));
         let (at, volume) = (now_micros(), volume.to_string());
-        records.history.appliance.push(Mutation { at, term, sequence, volume, change });
+        records.history.appliance.push(Mutation { on, at, term, sequence, volume, change });
     }
 
     pub(crate) fn record_export(&self, volume: &VolumeId, generation: Generation, change: Export) {

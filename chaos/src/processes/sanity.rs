@@ -108,6 +108,7 @@ async fn run_once(
         access_type: access.name(),
         paths: cluster.directory().to_owned(),
         directory: cluster.directory().to_owned(),
+        pools: None,
         path_commands: None,
         limit_s: RUN_LIMIT_S,
     };

@@ -1,4 +1,4 @@
-//! The simulated appliance: what RouterOS and a Linux server have in common, and the way of a request to them.
+//! The simulated appliances: what RouterOS and a Linux server have in common, and the way of a request to them.
 
 mod copies;
 mod linux;
@@ -9,9 +9,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use backend::{Backend, BackendError, Disk, DiskSpec, Presence};
+use backend::{Backend, BackendError, Capacity, Disk, DiskSpec, Presence};
 use clap::ValueEnum;
-use state_machine::{Generation, Nqn, SnapshotId, VolumeId};
+use state_machine::{ApplianceName, Generation, Nqn, SnapshotId, VolumeId};
 use tokio::sync::{oneshot, watch};
 
 use self::linux::Server;
@@ -39,6 +39,26 @@ pub enum ApplianceKind {
     RouterOs,
     /// One export for each attachment, which the server can cut.
     Linux,
+    /// RouterOS and two Linux servers.
+    Several,
+}
+
+impl ApplianceKind {
+    pub(crate) fn has_linux(self) -> bool {
+        self != Self::RouterOs
+    }
+
+    pub(crate) fn appliances(self) -> Vec<Appliance> {
+        let one = |name: &str, is_linux| Appliance {
+            name: ApplianceName::parse(name).expect("the name is valid"),
+            is_linux,
+            contents: Mutex::default(),
+        };
+        match self {
+            Self::RouterOs | Self::Linux => vec![one("default", self.has_linux())],
+            Self::Several => vec![one("default", false), one("fast", true), one("large", true)],
+        }
+    }
 }
 
 impl fmt::Display for ApplianceKind {
@@ -46,6 +66,7 @@ impl fmt::Display for ApplianceKind {
         f.write_str(match self {
             Self::RouterOs => "routeros",
             Self::Linux => "linux",
+            Self::Several => "several",
         })
     }
 }
@@ -105,19 +126,12 @@ struct Contents {
 
 #[derive(Debug)]
 pub(crate) struct Appliance {
-    kind: ApplianceKind,
+    pub(crate) name: ApplianceName,
+    pub(crate) is_linux: bool,
     contents: Mutex<Contents>,
 }
 
 impl Appliance {
-    pub(crate) fn new(kind: ApplianceKind) -> Self {
-        Self { kind, contents: Mutex::default() }
-    }
-
-    pub(crate) fn is_linux(&self) -> bool {
-        self.kind == ApplianceKind::Linux
-    }
-
     fn contents(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -129,7 +143,7 @@ impl Appliance {
     /// Whether the node of this attachment can connect now.
     pub(crate) fn exports(&self, volume: &VolumeId, generation: Generation) -> bool {
         let contents = self.contents();
-        if self.is_linux() {
+        if self.is_linux {
             return contents.server.offers(volume, generation);
         }
         let is_up = !contents.faults.hangs && !contents.faults.is_down;
@@ -145,6 +159,13 @@ impl Appliance {
 }
 
 impl Contents {
+    fn capacity(&self) -> Capacity {
+        Capacity::allocated(
+            TOTAL_BYTES,
+            TOTAL_BYTES - self.disks.values().map(|disk| disk.size_bytes).sum::<u64>(),
+        )
+    }
+
     fn end_connections(&mut self) {
         self.starts += 1;
         self.logins.retain(|client| client.send(()).is_ok());
@@ -172,28 +193,47 @@ fn unavailable(reason: &str) -> BackendError {
 
 impl World {
     /// A replica's backend, in which no term has begun.
-    pub(crate) fn backend(self: &Arc<Self>, host: usize) -> Backend {
-        match self.appliance.kind {
-            ApplianceKind::RouterOs => SimRouterOs::new(self.clone(), host).into(),
-            ApplianceKind::Linux => SimLinuxServer::new(self.clone(), Endpoint::Replica(host)).into(),
+    pub(crate) fn backend(self: &Arc<Self>, host: usize, name: &ApplianceName) -> Backend {
+        let on =
+            self.appliances.iter().position(|one| one.name == *name).expect("the settings have only these");
+        if self.appliances[on].is_linux {
+            SimLinuxServer::new(self.clone(), Endpoint::Replica(host), on).into()
+        } else {
+            SimRouterOs::new(self.clone(), host, on).into()
         }
+    }
+
+    /// The numbers of the Linux servers.
+    pub(crate) fn servers(&self) -> impl Iterator<Item = usize> {
+        (0..self.appliances.len()).filter(|on| self.appliances[*on].is_linux)
+    }
+
+    /// The number of the appliance that the ledger has chosen for the volume, which a node learns from the publish.
+    pub(crate) fn place_of(&self, volume: &VolumeId) -> usize {
+        let records = self.records();
+        let name = records.places.get(volume);
+        self.appliances.iter().position(|one| Some(&one.name) == name).unwrap_or(0)
+    }
+
+    pub(crate) fn appliance_of(&self, volume: &VolumeId) -> &Appliance {
+        &self.appliances[self.place_of(volume)]
     }
 
     /// Takes the appliance down until it is healed. It loses the running requests, and a Linux server its exports.
-    pub(crate) fn stop_appliance(&self) {
+    pub(crate) fn stop_appliance(&self, on: usize) {
         {
-            let mut contents = self.appliance.contents();
+            let mut contents = self.appliances[on].contents();
             contents.end_connections();
             contents.faults.is_down = true;
         }
-        self.stop_server();
+        self.stop_server(on);
     }
 
     /// Ends all faults of the appliance.
-    pub(crate) fn heal_appliance(&self) {
-        let faults = std::mem::take(&mut self.appliance.contents().faults);
-        if faults.is_down && self.appliance.is_linux() {
-            self.boot_server();
+    pub(crate) fn heal_appliance(&self, on: usize) {
+        let faults = std::mem::take(&mut self.appliances[on].contents().faults);
+        if faults.is_down && self.appliances[on].is_linux {
+            self.boot_server(on);
         }
     }
 
@@ -209,27 +249,28 @@ impl World {
     async fn ask_appliance<T: Send + 'static>(
         self: &Arc<Self>,
         from: Endpoint,
+        on: usize,
         serve: impl Fn(&Self) -> Option<T> + Clone + Send + 'static,
     ) -> Result<T, BackendError> {
         let (sender, answer) = oneshot::channel();
         let world = self.clone();
-        let faults = world.appliance.contents().faults;
+        let faults = world.appliances[on].contents().faults;
         if random(|rng| rng.per_mille(faults.twice_per_mille)) {
             let (world, serve) = (world.clone(), serve.clone());
             spawn_in(WORLD, async move {
                 sleep_ms(random(|rng| rng.below(LATE_EXECUTION_MS))).await;
-                world.deliver(from, serve).await;
+                world.deliver(from, on, serve).await;
             });
         }
         spawn_in(WORLD, async move {
             if random(|rng| rng.per_mille(faults.late_per_mille)) {
                 sleep_ms(random(|rng| rng.below(LATE_EXECUTION_MS))).await;
             }
-            let answer = world.deliver(from, serve).await;
-            let lost_per_mille = world.appliance.contents().faults.answer_lost_per_mille;
+            let answer = world.deliver(from, on, serve).await;
+            let lost_per_mille = world.appliances[on].contents().faults.answer_lost_per_mille;
             let is_lost = random(|rng| rng.per_mille(lost_per_mille));
             if let Some(answer) = answer.filter(|_| !is_lost)
-                && world.transmit(Endpoint::Appliance, from).await
+                && world.transmit(Endpoint::Appliance(on), from).await
             {
                 let _ = sender.send(answer);
             } else {
@@ -243,17 +284,17 @@ impl World {
     }
 
     /// Delivers a request to the appliance and runs it; none if it is lost.
-    async fn deliver<T>(&self, from: Endpoint, serve: impl Fn(&Self) -> Option<T>) -> Option<T> {
-        if !self.transmit(from, Endpoint::Appliance).await {
+    async fn deliver<T>(&self, from: Endpoint, on: usize, serve: impl Fn(&Self) -> Option<T>) -> Option<T> {
+        if !self.transmit(from, Endpoint::Appliance(on)).await {
             return None;
         }
-        let starts = self.appliance.contents().starts;
+        let starts = self.appliances[on].contents().starts;
         sleep_ms(random(|rng| rng.between(REQUEST_MS.0, REQUEST_MS.1))).await;
-        while self.appliance.contents().faults.hangs {
+        while self.appliances[on].contents().faults.hangs {
             sleep_ms(REQUEST_MS.1).await;
         }
         {
-            let contents = self.appliance.contents();
+            let contents = self.appliances[on].contents();
             if contents.faults.is_down || contents.starts != starts {
                 return None;
             }

@@ -16,7 +16,7 @@ use invariants::history::ApplianceChange;
 use state_machine::{AppliancePath, CopySource, FsType, SnapshotContent, VolumeId};
 
 use super::copies::CopyScript;
-use super::{Contents, SimDisk, TOTAL_BYTES, unavailable};
+use super::{Contents, SimDisk, unavailable};
 use crate::faults::CrashPoint;
 use crate::network::Endpoint;
 use crate::runtime::{random, sleep_ms};
@@ -52,8 +52,8 @@ enum Answer {
 
 impl World {
     /// Runs a script, and records its changes.
-    fn execute(&self, script: &Script) -> Answer {
-        let mut contents = self.appliance.contents();
+    fn execute(&self, on: usize, script: &Script) -> Answer {
+        let mut contents = self.appliances[on].contents();
         let number = match script {
             Script::Read(volume) => return Answer::Found(contents.presence(volume)),
             Script::BeginTerm(number) => {
@@ -100,7 +100,7 @@ impl World {
             Script::BeginTerm(_) => return answer,
         };
         for change in changes {
-            self.record_mutation(number, volume, change);
+            self.record_mutation(on, number, volume, change);
         }
         answer
     }
@@ -156,6 +156,8 @@ fn resize(contents: &mut Contents, spec: &DiskSpec, changes: &mut Vec<ApplianceC
 pub(super) struct SimRouterOs {
     world: Arc<World>,
     host: usize,
+    /// The number of the appliance.
+    on: usize,
     fence: FenceIssuer,
     change_lock: tokio::sync::Mutex<()>,
 }
@@ -168,14 +170,15 @@ enum Verdict {
 }
 
 impl SimRouterOs {
-    pub(super) fn new(world: Arc<World>, host: usize) -> Self {
-        Self { world, host, fence: FenceIssuer::default(), change_lock: tokio::sync::Mutex::default() }
+    pub(super) fn new(world: Arc<World>, host: usize, on: usize) -> Self {
+        Self { world, host, on, fence: FenceIssuer::default(), change_lock: tokio::sync::Mutex::default() }
     }
 
     /// Sends a script. An error means that there is no answer.
     async fn send(&self, script: Script) -> Result<Answer, BackendError> {
+        let on = self.on;
         self.world
-            .ask_appliance(Endpoint::Replica(self.host), move |world| Some(world.execute(&script)))
+            .ask_appliance(Endpoint::Replica(self.host), on, move |world| Some(world.execute(on, &script)))
             .await
     }
 
@@ -266,7 +269,7 @@ impl From<SimRouterOs> for Backend {
 #[async_trait]
 impl Fencing for SimRouterOs {
     fn for_another_term(&self) -> Backend {
-        Backend::from(Self::new(self.world.clone(), self.host))
+        Backend::from(Self::new(self.world.clone(), self.host, self.on))
     }
 
     async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
@@ -372,7 +375,9 @@ impl Volumes for SimRouterOs {
     }
 
     async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {
-        Ok(Capacity::allocated(TOTAL_BYTES, TOTAL_BYTES))
+        let on = self.on;
+        let measure = move |world: &World| Some(world.appliances[on].contents().capacity());
+        self.world.ask_appliance(Endpoint::Replica(self.host), on, measure).await
     }
 }
 

@@ -34,7 +34,8 @@ impl World {
     fn reconnect_and_write(&self, node: usize) {
         for (volume, used) in self.nodes[node].connected() {
             let generation = used.generation();
-            if !self.appliance.exports(&volume, generation) {
+            let appliance = self.appliance_of(&volume);
+            if !appliance.is_linux || !appliance.exports(&volume, generation) {
                 continue;
             }
             if used.is_lost {
@@ -91,7 +92,7 @@ impl World {
         generation: Generation,
     ) -> Result<(), NodeError> {
         let connected = self.nodes[node].inner().connected.get(volume).map(|used| used.generation());
-        match connected.filter(|earlier| self.appliance.is_linux() && *earlier != generation) {
+        match connected.filter(|earlier| self.appliance_of(volume).is_linux && *earlier != generation) {
             Some(earlier) if !self.end_if_cut(node, volume, earlier).await => {
                 Err(NodeError::Unavailable("an earlier attachment is still connected".to_owned()))
             }

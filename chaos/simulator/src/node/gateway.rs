@@ -108,7 +108,7 @@ impl World {
             volume_id: volume.to_string(),
             generation: generation.0,
             can_authenticate: true,
-            knows_appliances: Default::default(),
+            knows_appliances: true,
         };
         let permit: Method<v1::PermitConnectRequest, _> = |to, asked| {
             to.before_admission(&asked.get_ref().volume_id, &asked.get_ref().node_id);

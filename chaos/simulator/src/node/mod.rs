@@ -293,7 +293,7 @@ impl World {
         let give_up = SimInstant::now() + Duration::from_millis(CONNECT_LIMIT_MS);
         while !machine.is_connected(volume) {
             sleep_ms(random(|rng| rng.between(CONNECT_MS.0, CONNECT_MS.1))).await;
-            if self.reaches_server(node) && self.appliance.exports(volume, generation) {
+            if self.reaches_server(node) && self.appliance_of(volume).exports(volume, generation) {
                 let unused = DeviceUse { generation: generation.0, ..DeviceUse::default() };
                 machine.inner().connected.insert(volume.clone(), unused);
                 self.record_connection(node, volume, Connection::Connected, None);

@@ -78,6 +78,17 @@ fn a_wiped_replica_that_reuses_its_id_is_detected() {
 }
 
 #[test]
+fn a_run_with_several_appliances_uses_each_and_is_reproduced() {
+    let seed = Seed { appliance: ApplianceKind::Several, number: 2 };
+    let result = run_seed(seed);
+    assert_eq!(
+        BTreeSet::from_iter(result.history.appliance.iter().map(|mutation| mutation.on)),
+        [0, 1, 2].into()
+    );
+    assert_eq!(run_seed(seed).digest, result.digest);
+}
+
+#[test]
 fn a_run_records_everything() {
     let result = run_seed(routeros(3));
     let history = &result.history;

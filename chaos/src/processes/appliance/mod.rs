@@ -75,5 +75,5 @@ impl Appliance {
 
 fn mutation(at: Micros, fence: Option<u64>, volume: String, change: ApplianceChange) -> Mutation {
     let (term, sequence) = fence.map(|fence| (fence >> TERM_SHIFT, fence & ((1 << TERM_SHIFT) - 1))).unzip();
-    Mutation { at, term, sequence, volume, change }
+    Mutation { on: 0, at, term, sequence, volume, change }
 }

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::machine::Caller;
 use super::{Change, Reply, export_id};
 use crate::appliance::copies::CopyScript;
-use crate::appliance::{Contents, TOTAL_BYTES, unavailable};
+use crate::appliance::{Contents, unavailable};
 use crate::faults::CrashPoint;
 use crate::network::Endpoint;
 use crate::runtime::sleep_ms;
@@ -32,6 +32,8 @@ const RETRY_PAUSE_MS: u64 = 50;
 pub(crate) struct SimLinuxServer {
     world: Arc<World>,
     from: Endpoint,
+    /// The number of the appliance.
+    on: usize,
     claimant: Mutex<Option<Claimant>>,
     fence: FenceIssuer,
     /// Locked while a change is sent.
@@ -39,33 +41,34 @@ pub(crate) struct SimLinuxServer {
 }
 
 impl SimLinuxServer {
-    pub(crate) fn new(world: Arc<World>, from: Endpoint) -> Self {
+    pub(crate) fn new(world: Arc<World>, from: Endpoint, on: usize) -> Self {
         let (claimant, changes) = Default::default();
-        Self { world, from, claimant, fence: FenceIssuer::default(), changes }
+        Self { world, from, on, claimant, fence: FenceIssuer::default(), changes }
     }
 
     fn caller(&self) -> Caller {
-        Caller { from: self.from, claimant: lock(&self.claimant).clone() }
+        Caller { from: self.from, on: self.on, claimant: lock(&self.claimant).clone() }
     }
 
     /// However late a request is, it ends with its connection when the server stops.
     async fn ask<T: Send + 'static>(
         &self,
-        serve: impl Fn(&World) -> Option<Result<T, BackendError>> + Clone + Send + 'static,
+        serve: impl Fn(&World, usize) -> Option<Result<T, BackendError>> + Clone + Send + 'static,
     ) -> Result<T, BackendError> {
-        let starts = self.world.appliance.contents().starts;
+        let on = self.on;
+        let starts = self.world.appliances[on].contents().starts;
         let serve = move |world: &World| {
-            let is_connected = world.appliance.contents().starts == starts;
-            is_connected.then(|| serve(world)).flatten()
+            let is_connected = world.appliances[on].contents().starts == starts;
+            is_connected.then(|| serve(world, on)).flatten()
         };
-        self.world.ask_appliance(self.from, serve).await?
+        self.world.ask_appliance(self.from, on, serve).await?
     }
 
     async fn read<T: Send + 'static>(
         &self,
         read: impl Fn(&Contents) -> T + Clone + Send + 'static,
     ) -> Result<T, BackendError> {
-        self.ask(move |world| Some(Ok(read(&world.appliance.contents())))).await
+        self.ask(move |world, on| Some(Ok(read(&world.appliances[on].contents())))).await
     }
 
     async fn change(&self, change: Change) -> Result<(), BackendError> {
@@ -92,7 +95,7 @@ impl SimLinuxServer {
             }
             let (caller, change) = (self.caller(), change.clone());
             self.world.crash_at(self.from, CrashPoint::BeforeStep).await;
-            let reply = self.ask(move |world| world.change_pool(&caller, number, &change)).await;
+            let reply = self.ask(move |world, _| world.change_pool(&caller, number, &change)).await;
             self.world.crash_at(self.from, CrashPoint::AfterStep).await;
             match reply {
                 Ok(Reply::Done(content)) => return Ok(content),
@@ -125,12 +128,12 @@ impl From<SimLinuxServer> for Backend {
 #[async_trait]
 impl Fencing for SimLinuxServer {
     fn for_another_term(&self) -> Backend {
-        Backend::from(Self::new(self.world.clone(), self.from))
+        Backend::from(Self::new(self.world.clone(), self.from, self.on))
     }
 
     async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
         let (first, caller) = (self.fence.suspend(term)?, self.caller());
-        let stored = self.ask(move |world| Some(world.raise_fence(&caller, first))).await?;
+        let stored = self.ask(move |world, _| Some(world.raise_fence(&caller, first))).await?;
         self.fence.begin(term, stored)
     }
 
@@ -147,7 +150,7 @@ impl Ownership for SimLinuxServer {
 
     async fn claim(&self, claim: &Claim) -> Result<PoolIdentity, BackendError> {
         let (from, claim) = (self.from, claim.clone());
-        self.ask(move |world| Some(Ok(world.claim_pool(from, &claim)))).await
+        self.ask(move |world, on| Some(Ok(world.claim_pool(from, on, &claim)))).await
     }
 
     fn act_for(&self, mut claimant: Claimant) {
@@ -201,7 +204,7 @@ impl Volumes for SimLinuxServer {
     }
 
     async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {
-        Ok(Capacity::allocated(TOTAL_BYTES, TOTAL_BYTES))
+        self.read(Contents::capacity).await
     }
 }
 
@@ -272,16 +275,20 @@ impl Inspection for SimLinuxServer {
     }
 
     async fn peers(&self) -> Result<BTreeMap<HostAddress, Duration>, BackendError> {
-        self.ask(|world| {
-            let is_listening = !world.appliance.contents().server.offered.is_empty();
-            Some(is_listening.then(|| world.peers()).ok_or_else(|| unavailable("the server exports nothing")))
+        self.ask(|world, on| {
+            let is_listening = !world.appliances[on].contents().server.offered.is_empty();
+            Some(
+                is_listening
+                    .then(|| world.peers(on))
+                    .ok_or_else(|| unavailable("the server exports nothing")),
+            )
         })
         .await
     }
 
     fn logins(&self) -> Option<watch::Receiver<()>> {
         let (sender, logins) = watch::channel(());
-        self.world.appliance.contents().logins.push(sender);
+        self.world.appliances[self.on].contents().logins.push(sender);
         Some(logins)
     }
 

@@ -26,14 +26,16 @@ pub(crate) struct PoolCopy {
 #[derive(Clone)]
 pub(super) struct Caller {
     pub(super) from: Endpoint,
+    /// The number of the appliance that gets it.
+    pub(super) on: usize,
     pub(super) claimant: Option<Claimant>,
 }
 
 impl World {
     /// Runs `change`, and passes on what it did to the kernel's exports. Also returns, for each export that it withdrew,
     /// whether a VM was writing through it.
-    fn with_server<T>(&self, change: impl FnOnce(&mut Contents) -> T) -> (T, Vec<bool>) {
-        let mut contents = self.appliance.contents();
+    fn with_server<T>(&self, on: usize, change: impl FnOnce(&mut Contents) -> T) -> (T, Vec<bool>) {
+        let mut contents = self.appliances[on].contents();
         let before = contents.server.offered.clone();
         let result = change(&mut contents);
         let after = contents.server.offered.clone();
@@ -50,8 +52,8 @@ impl World {
     }
 
     /// Returns the identity that the pool has afterwards.
-    pub(super) fn claim_pool(&self, from: Endpoint, claim: &Claim) -> PoolIdentity {
-        let identity = &mut self.appliance.contents().server.records.identity;
+    pub(super) fn claim_pool(&self, from: Endpoint, on: usize, claim: &Claim) -> PoolIdentity {
+        let identity = &mut self.appliances[on].contents().server.records.identity;
         if *identity == claim.found {
             *identity = claim.result();
             self.record_sender(from, "claimed the pool");
@@ -61,7 +63,7 @@ impl World {
 
     /// Returns the number that the fence has afterwards.
     pub(super) fn raise_fence(&self, caller: &Caller, to: FenceNumber) -> Result<FenceNumber, BackendError> {
-        let mut contents = self.appliance.contents();
+        let mut contents = self.appliances[caller.on].contents();
         contents.admit(caller.claimant.as_ref())?;
         if to.raw() > contents.fence {
             contents.fence = to.raw();
@@ -77,8 +79,9 @@ impl World {
         number: FenceNumber,
         change: &Change,
     ) -> Option<Result<Reply, BackendError>> {
+        let on = caller.on;
         let (stored, faults) = {
-            let mut contents = self.appliance.contents();
+            let mut contents = self.appliances[on].contents();
             if let Err(refusal) = contents.admit(caller.claimant.as_ref()) {
                 return Some(Err(refusal));
             }
@@ -90,13 +93,13 @@ impl World {
         }
         self.record_sender(caller.from, "changed a volume");
         let stops = random(|rng| rng.per_mille(faults.half_done_per_mille));
-        let ((result, log), had_writers) = self.with_server(|contents| {
+        let ((result, log), had_writers) = self.with_server(on, |contents| {
             contents.fence = number.raw();
             let mut changing = Changing { contents, stops, log: Vec::new() };
             (changing.make(change), changing.log)
         });
         for entry in log {
-            self.record_mutation(number, change.subject(), entry);
+            self.record_mutation(on, number, change.subject(), entry);
         }
         let cuts = had_writers.iter().map(|_| Situation::Cut);
         let of_writers = had_writers.iter().filter(|had| **had).map(|_| Situation::CutOfWriter);
@@ -115,17 +118,17 @@ impl World {
     }
 
     /// Returns whether the kernel had any.
-    pub(crate) fn withdraw_all_exports(&self) -> bool {
-        !self.with_server(|contents| contents.server.offered.clear()).1.is_empty()
+    pub(crate) fn withdraw_all_exports(&self, on: usize) -> bool {
+        !self.with_server(on, |contents| contents.server.offered.clear()).1.is_empty()
     }
 
-    pub(in crate::appliance) fn stop_server(&self) {
-        self.appliance.contents().server.is_serving = false;
-        self.withdraw_all_exports();
+    pub(in crate::appliance) fn stop_server(&self, on: usize) {
+        self.appliances[on].contents().server.is_serving = false;
+        self.withdraw_all_exports(on);
     }
 
-    pub(in crate::appliance) fn boot_server(&self) {
-        let (situation, _) = self.with_server(|contents| {
+    pub(in crate::appliance) fn boot_server(&self, on: usize) {
+        let (situation, _) = self.with_server(on, |contents| {
             contents.end_connections();
             let Contents { server, fence, .. } = contents;
             if !server.witness.vouches_for(*fence) && !server.records.exports.is_empty() {
@@ -135,14 +138,14 @@ impl World {
             (!server.offered.is_empty()).then_some(Situation::ExportsRestored)
         });
         self.log_event(|| {
-            format!("appliance: has booted; {}", situation.map_or("no exports", Situation::name))
+            format!("appliance {on}: has booted; {}", situation.map_or("no exports", Situation::name))
         });
         situation.into_iter().for_each(|situation| self.count(situation));
     }
 
     /// None while another copy waits for [`Self::roll_back_pool`].
-    pub(crate) fn copy_pool(&self) -> Option<PoolCopy> {
-        let mut contents = self.appliance.contents();
+    pub(crate) fn copy_pool(&self, on: usize) -> Option<PoolCopy> {
+        let mut contents = self.appliances[on].contents();
         if std::mem::replace(&mut contents.server.is_rollback_pending, true) {
             return None;
         }
@@ -152,26 +155,27 @@ impl World {
     }
 
     /// Stops the server, and replaces its pool.
-    pub(crate) fn roll_back_pool(&self, copy: PoolCopy) {
-        self.stop_appliance();
-        let mut contents = self.appliance.contents();
+    pub(crate) fn roll_back_pool(&self, on: usize, copy: PoolCopy) {
+        self.stop_appliance(on);
+        let mut contents = self.appliances[on].contents();
         if copy.records.exports.keys().any(|id| contents.server.records.cuts.contains(id)) {
             self.count(Situation::CutExportInPool);
         }
         (contents.fence, contents.disks, contents.snapshots) = (copy.fence, copy.disks, copy.snapshots);
         (contents.server.records, contents.server.is_rollback_pending) = (copy.records, false);
         let history = &mut self.records().history;
-        history.rollbacks.push(Rollback { copied_at: copy.at, at: now_micros() });
+        history.rollbacks.push(Rollback { on, copied_at: copy.at, at: now_micros() });
         history.data.push(DataEvent::RolledBack);
     }
 
     /// What the leader still has to repair or report, found without the shipped comparison. A volume or an export may be
     /// missing only after a rollback, and the ledger then has to say so.
-    pub(crate) fn difference_from_server(&self, state: &State) -> Option<String> {
-        let contents = self.appliance.contents();
+    pub(crate) fn difference_from_server(&self, on: usize, state: &State) -> Option<String> {
+        let name = &self.appliances[on].name;
+        let contents = self.appliances[on].contents();
         let mut lost = BTreeSet::new();
         let mut recorded = contents.server.records.exports.clone();
-        for (id, volume) in state.volumes() {
+        for (id, volume) in state.volumes().iter().filter(|(_, volume)| volume.appliance == *name) {
             match contents.disks.get(id).filter(|disk| disk.nqn.is_some()).map(|disk| disk.size_bytes) {
                 Some(bytes) if bytes == volume.size.bytes() => {}
                 Some(bytes) => {
@@ -190,11 +194,10 @@ impl World {
         if let Some(ExportId { volume, generation }) = recorded.keys().next() {
             return Some(format!("export {generation} of {volume} has no attachment"));
         }
-        if !lost.is_empty() && self.records().history.rollbacks.is_empty() {
+        if !lost.is_empty() && self.records().history.rollbacks.iter().all(|rollback| rollback.on != on) {
             return Some(format!("the server has lost something of {lost:?}"));
         }
-        let reported: BTreeSet<Topic> =
-            state.appliance(&Default::default()).findings.keys().cloned().collect();
+        let reported: BTreeSet<Topic> = state.appliance(name).findings.keys().cloned().collect();
         (reported != lost).then(|| format!("the ledger has findings about {reported:?}, expected {lost:?}"))
     }
 }
