@@ -27,6 +27,7 @@
 //! - `detach`: an operator force-detaches a volume
 //! - `linux`: a Linux server as the appliance
 //! - `pool`: the identity of the pool, and its comparison with the ledger
+//! - `several`: several appliances
 //! - `snapshots`: snapshots, groups and copies of volumes
 //! - `block_lists`: the allocated and the changed blocks of snapshots
 //! - `metrics`: the documented metrics
@@ -75,6 +76,7 @@ mod roles;
 mod rotation;
 mod sessions;
 mod setup;
+mod several;
 mod snapshots;
 mod status_page;
 mod topology;

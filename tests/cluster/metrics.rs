@@ -7,7 +7,8 @@ use tests::Lab;
 use tests::requests::{MIB, create, retry};
 
 const DOCS: &str = include_str!("../../docs/metrics.md");
-const SOURCES: [&str; 3] = [
+const SOURCES: [&str; 4] = [
+    include_str!("../../src/controller/src/metrics/appliance.rs"),
     include_str!("../../src/controller/src/metrics.rs"),
     include_str!("../../src/controller/src/metrics/hotplug.rs"),
     include_str!("../../src/node/src/metrics.rs"),

@@ -14,7 +14,7 @@ use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, create, delete, eventually, publish, retry, unpublish};
 use tests::{Lab, server};
 
-const DRIVER: &str = "rds.csi.srvlab.io";
+pub(crate) const DRIVER: &str = "rds.csi.srvlab.io";
 const NODE: &str = "node-a";
 
 /// Deletes the data of all replicas, which then form a new cluster.

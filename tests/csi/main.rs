@@ -15,7 +15,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, Result, ensure};
-use lab::dev::{Appliance, Cluster, Fabric};
+use lab::dev::{Appliance, Cluster, ClusterBuilder, Fabric, Server};
 use tests::sanity::{self, Sanity};
 use tests::{Lab, server, tools};
 
@@ -67,14 +67,30 @@ async fn block_on_a_linux_server() -> Result<()> {
     run(Appliance::Linux, "block", Through::Leader).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn mount_on_two_servers() -> Result<()> {
+    run_on(Appliance::Linux, Some("second"), "mount", Through::Follower).await
+}
+
 async fn run(appliance: Appliance, access_type: &'static str, through: Through) -> Result<()> {
+    run_on(appliance, None, access_type, through).await
+}
+
+/// With a `second` server, the class has both pools.
+async fn run_on(
+    appliance: Appliance,
+    second: Option<&str>,
+    access_type: &'static str,
+    through: Through,
+) -> Result<()> {
     // Root is required for the node plugin's loop devices and mounts.
     ensure!(
         fs::metadata("/proc/self")?.uid() == 0,
         "loop devices and mounts require root: run tests/all as root"
     );
     let program = tools::csi_sanity()?;
-    Lab::run_on(Cluster::builder().appliance(appliance).fabric(Fabric::Loop), async |lab| {
+    let builder = Cluster::builder().appliance(appliance).fabric(Fabric::Loop);
+    Lab::run_on(second.map(Server::named).into_iter().fold(builder, ClusterBuilder::server), async |lab| {
         limit_volumes(lab).await?;
         let leftovers = Leftovers::below(lab.directory());
         let controller = match through {
@@ -96,6 +112,7 @@ async fn run(appliance: Appliance, access_type: &'static str, through: Through) 
             paths: lab.directory().to_owned(),
             directory: lab.directory().to_owned(),
             path_commands: None,
+            pools: second.map(|name| format!("default,{name}")),
             limit_s: RUN_LIMIT_S,
         };
         let report = sanity.run().await?;
@@ -107,6 +124,18 @@ async fn run(appliance: Appliance, access_type: &'static str, through: Through) 
         );
         report.expect_good(&advertised)?;
         server::expect_empty(lab, appliance).await?;
+        if let Some(name) = second {
+            // A pool has a directory of volumes from its first one on.
+            for directory in [
+                lab.server_config().directory.join("storage-pool/rds-csi"),
+                lab.named_server_config(name).directory.join(name),
+            ] {
+                ensure!(
+                    fs::read_dir(&directory).context("a pool got no volume")?.count() == 0,
+                    "{directory:?} is not empty"
+                );
+            }
+        }
         leftovers.expect_none()
     })
     .await

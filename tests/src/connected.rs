@@ -6,6 +6,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use lab::dev::requests::{Context, stage, with_timeout};
 
+use proto::csi::v1::CreateVolumeRequest;
+
 use crate::requests::{MIB, create, publish, retry};
 use crate::{Csi, Lab};
 
@@ -26,7 +28,11 @@ pub struct ConnectedVolume {
 impl ConnectedVolume {
     /// Creates the volume `name`, publishes it to `node` and stages it there.
     pub async fn create(lab: &Lab, csi: &Csi, name: &str, node: &str) -> Result<Self> {
-        let created = retry("create", || csi.create(create(name, MIB))).await?.volume.context("no volume")?;
+        Self::requested(lab, csi, create(name, MIB), node).await
+    }
+
+    pub async fn requested(lab: &Lab, csi: &Csi, request: CreateVolumeRequest, node: &str) -> Result<Self> {
+        let created = retry("create", || csi.create(request.clone())).await?.volume.context("no volume")?;
         let (id, context) = (created.volume_id, created.volume_context);
         let published = retry("publish", || csi.publish(publish(&id, node))).await?.publish_context;
         let volume = Self { id, node: node.to_owned(), published, context };

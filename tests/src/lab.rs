@@ -122,10 +122,15 @@ impl Lab {
 
     /// The metrics of the process.
     pub async fn metrics(&self, name: &str) -> Result<String> {
+        self.page(name, "/metrics").await
+    }
+
+    /// A page at the metrics address of the process.
+    pub async fn page(&self, name: &str, path: &str) -> Result<String> {
         let settings: toml::Table = fs::read_to_string(self.config_path(name))?.parse()?;
         let address =
             settings.get("metrics_address").and_then(toml::Value::as_str).context("no metrics_address")?;
-        Ok(http::get(address, "/metrics").await?.text())
+        Ok(http::get(address, path).await?.text())
     }
 
     /// Waits until all volumes are complete, and the ledger and the appliance agree.

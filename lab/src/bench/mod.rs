@@ -12,6 +12,7 @@ mod disk;
 mod etcd;
 mod failover;
 mod hotplug_cluster;
+mod pools;
 mod reap;
 mod reconnect;
 mod samples;
@@ -48,6 +49,7 @@ use samples::Samples;
     after_long_help = "Examples:
   cargo run --profile image -- bench
   cargo run --profile image -- bench appliances
+  cargo run --profile image -- bench pools
   cargo run --profile image -- bench reap
   cargo run --profile image -- bench --kills 100
   cargo run --profile image -- bench scale --volumes 100000
@@ -87,6 +89,7 @@ enum Measurement {
     Appliances(appliances::AppliancesArguments),
     Blocks(block_lists::BlocksArguments),
     Copies(copies::CopiesArguments),
+    Pools(pools::PoolsArguments),
     Reap(reap::ReapArguments),
     Scale(scale::ScaleArguments),
     Sessions(sessions::SessionsArguments),
@@ -118,6 +121,7 @@ pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(
                 let copies = copies.clone();
                 tokio::task::spawn_blocking(move || copies::measure(&copies)).await?
             }
+            Some(Measurement::Pools(pools)) => pools::measure(pools).await,
             Some(Measurement::Scale(scale)) => scale::measure(scale).await,
             Some(Measurement::Timers(timers)) => timers::measure(timers).await,
             Some(Measurement::Reap(reap)) => reap::measure(reap).await,

@@ -27,7 +27,7 @@ use commands::table::Table;
 
 const FEW: u64 = 100;
 /// A million of them fit into the simulated pool.
-const SMALL_VOLUME_BYTES: i64 = 4 << 20;
+pub(super) const SMALL_VOLUME_BYTES: i64 = 4 << 20;
 const VOLUMES_PER_NODE: u32 = 20;
 const PAGE_VOLUMES: i32 = 500;
 const LIST_LIMIT: Duration = Duration::from_secs(300);
@@ -120,19 +120,22 @@ async fn measure_rest(
 
 /// The publishes of one client.
 #[derive(Default)]
-struct Publishes {
-    samples: Samples,
+pub(super) struct Publishes {
+    pub(super) samples: Samples,
     leader_cpu_seconds: f64,
 }
 
 impl Publishes {
     /// The leader's CPU time for a publish and an unpublish.
-    fn cpu_ms(&self) -> f64 {
+    pub(super) fn cpu_ms(&self) -> f64 {
         self.leader_cpu_seconds * 1000.0 / self.samples.len() as f64
     }
 }
 
-async fn publishes_in_turns(mut benches: [&mut Bench; 2], seconds: u64) -> anyhow::Result<[Publishes; 2]> {
+pub(super) async fn publishes_in_turns(
+    mut benches: [&mut Bench; 2],
+    seconds: u64,
+) -> anyhow::Result<[Publishes; 2]> {
     eprintln!("publish and unpublish, {seconds} turns of 1 s on each cluster");
     let mut totals: [Publishes; 2] = Default::default();
     for _ in 0..seconds {

@@ -24,6 +24,7 @@ use super::files;
 use super::layout::{Appliance, Fabric, Layout, LayoutOptions, SIMULATOR};
 use super::process::Process;
 use super::readiness::Probe;
+use super::servers::{self, Server};
 use crate::freshness::ensure_current;
 use crate::http;
 use crate::simulator::SimulatedLatencies;
@@ -78,6 +79,12 @@ impl ClusterBuilder {
 
     pub fn appliance(mut self, appliance: Appliance) -> Self {
         self.layout.appliance = Some(appliance);
+        self
+    }
+
+    /// Adds a Linux server beside the default appliance.
+    pub fn server(mut self, server: Server) -> Self {
+        self.settings.servers.push(server);
         self
     }
 
@@ -208,7 +215,8 @@ impl ClusterBuilder {
         // The lock comes first, because the next steps overwrite the files of a running cluster.
         let lock = lock(&directory)?;
         let layout = Layout::open_or_create(&directory, &self.layout)?;
-        files::write_all(&layout, self.settings.clone(), self.server_program.as_ref().unwrap_or(&binary))?;
+        let server_program = self.server_program.unwrap_or_else(|| binary.clone());
+        files::write_all(&layout, self.settings.clone(), &server_program)?;
         let mut processes = processes(&layout, &binary, self.log_filter.as_deref().unwrap_or("info"));
         if self.settings.external_appliance.is_some() || layout.appliance == Appliance::Linux {
             processes.retain(|process| process.name() != SIMULATOR);
@@ -223,7 +231,7 @@ impl ClusterBuilder {
                 process.with_environment(environment)
             })
             .collect();
-        let mut cluster = Cluster { processes, layout, _lock: lock, _temporary: temporary };
+        let mut cluster = Cluster { processes, layout, server_program, _lock: lock, _temporary: temporary };
         cluster.start_all().await?;
         Ok(cluster)
     }
@@ -289,6 +297,7 @@ pub struct Cluster {
     // Dropped in this order: the processes have to be killed before the directory is deleted.
     processes: Vec<Process>,
     layout: Layout,
+    server_program: PathBuf,
     _lock: File,
     _temporary: Option<TempDir>,
 }
@@ -321,6 +330,25 @@ impl Cluster {
     /// The settings of the Linux server that the controllers start.
     pub fn server_config(&self) -> ServerConfig {
         files::server_config(&self.layout)
+    }
+
+    /// The settings of a [`Server`], without its capacity.
+    pub fn named_server_config(&self, name: &str) -> ServerConfig {
+        servers::config(&self.layout, name)
+    }
+
+    /// Creates a server's pool, and returns its `[appliances.NAME]` for [`Self::change_appliances`].
+    pub fn create_server(&self, server: &Server) -> anyhow::Result<toml::Table> {
+        server.create(&self.layout, &self.server_program)
+    }
+
+    /// Changes a controller's `[appliances]`, from its next start on.
+    pub fn change_appliances(
+        &self,
+        controller: &str,
+        change: impl FnOnce(&mut toml::Table),
+    ) -> anyhow::Result<()> {
+        servers::change_appliances(&self.config_path(controller), change)
     }
 
     /// The names of the controllers.

@@ -11,6 +11,7 @@ use storage_server::{Pool, ServerConfig};
 
 use super::external_appliance::ExternalAppliance;
 use super::layout::{Appliance, ControllerLayout, Fabric, Layout, NodeLayout, SIMULATOR, STORAGE_SERVER};
+use super::servers::Server;
 use crate::simulator::{SimulatedLatencies, SimulatedPool, SimulatorSettings};
 use commands::certificates::{Authority, CertificateFiles, Owner};
 use commands::ctl::AccessFile;
@@ -41,6 +42,8 @@ struct ControllerFile {
     tls: TlsSection,
     appliance: ApplianceSection,
     volumes: VolumesSection,
+    #[serde(skip_serializing_if = "toml::Table::is_empty")]
+    appliances: toml::Table,
     #[serde(skip_serializing_if = "Option::is_none")]
     kubernetes: Option<KubernetesSection>,
     recovery: Option<toml::Table>,
@@ -150,6 +153,8 @@ pub(crate) struct Settings {
     /// Keeps the existing settings files of controllers and nodes.
     pub(crate) keep_existing: bool,
     pub(crate) reboot_silence_seconds: u32,
+    /// Beside the default appliance.
+    pub(crate) servers: Vec<Server>,
 }
 
 impl Default for Settings {
@@ -165,6 +170,7 @@ impl Default for Settings {
             max_volumes: None,
             keep_existing: false,
             reboot_silence_seconds: REBOOT_SILENCE_SECONDS,
+            servers: Vec::new(),
         }
     }
 }
@@ -197,8 +203,10 @@ pub(crate) fn write_all(layout: &Layout, settings: Settings, server_program: &Pa
     if settings.keep_existing {
         return writer.operator();
     }
+    let create = |server: &Server| Ok((server.name.clone(), server.create(layout, server_program)?.into()));
+    let appliances = settings.servers.iter().map(create).collect::<anyhow::Result<_>>()?;
     for controller in &layout.controllers {
-        writer.controller(controller, &command)?;
+        writer.controller(controller, &command, &appliances)?;
     }
     for node in &layout.nodes {
         writer.node(node)?;
@@ -248,7 +256,12 @@ impl<'a> Writer<'a> {
         write_toml(&self.layout.config_path(SIMULATOR), &settings)
     }
 
-    fn controller(&self, controller: &ControllerLayout, command: &[PathBuf]) -> anyhow::Result<()> {
+    fn controller(
+        &self,
+        controller: &ControllerLayout,
+        command: &[PathBuf],
+        appliances: &toml::Table,
+    ) -> anyhow::Result<()> {
         let files = self.authority.files(&Owner::Replica(controller.name.clone()), &controller.name)?;
         let peer = |peer: &ControllerLayout| PeerSection {
             name: peer.name.clone(),
@@ -288,6 +301,7 @@ impl<'a> Writer<'a> {
                 nvme_address: appliance.nvme_address.to_string(),
                 volume_path: VOLUME_PATH.to_owned(),
             },
+            appliances: appliances.clone(),
             kubernetes: self.settings.api_server.map(|address| KubernetesSection {
                 enabled: true,
                 simulated_api_server: format!("http://{address}"),
@@ -312,7 +326,7 @@ impl<'a> Writer<'a> {
             host_nqn: node.host_nqn.clone(),
             max_volumes: self.settings.max_volumes,
             recovery: self.settings.recovery.is_some(),
-            snapshots: self.layout.appliance == Appliance::Linux,
+            snapshots: self.layout.appliance == Appliance::Linux || !self.settings.servers.is_empty(),
             metrics_address: node.metrics_address().to_string(),
             kubelet_directory: create_directory(&state_directory.join("kubelet"))?,
             session_interval_seconds: (self.settings.reboot_silence_seconds / 3).clamp(1, 10),
@@ -360,12 +374,12 @@ impl<'a> Writer<'a> {
     }
 }
 
-fn create_directory(path: &Path) -> anyhow::Result<PathBuf> {
+pub(super) fn create_directory(path: &Path) -> anyhow::Result<PathBuf> {
     fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
     Ok(path.to_owned())
 }
 
-fn write_toml(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
+pub(super) fn write_toml(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
     let text = toml::to_string(value).with_context(|| format!("cannot write {}", path.display()))?;
     fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }

@@ -17,6 +17,7 @@ mod readiness;
 pub mod requests;
 mod samples;
 mod scenario;
+mod servers;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -31,6 +32,8 @@ pub use environment::ProcessEnvironment;
 pub use external_appliance::ExternalAppliance;
 pub use layout::{Appliance, Fabric, STORAGE_SERVER};
 pub use scenario::Scenario;
+pub(crate) use scenario::overdue::poll_until;
+pub use servers::Server;
 
 use commands::Failure;
 use commands::choice::Choice;

@@ -46,6 +46,8 @@ pub struct Sanity {
     pub directory: PathBuf,
     /// Programs that manage paths on a node that is not this machine.
     pub path_commands: Option<PathCommands>,
+    /// The parameter `pools` of the volumes' class.
+    pub pools: Option<String>,
     /// Time limit in seconds.
     pub limit_s: u64,
 }
@@ -65,7 +67,13 @@ impl Sanity {
     /// Runs csi-sanity, and prints its output.
     pub async fn run(&self) -> Result<Report> {
         let report = self.directory.join("csi-sanity.json");
-        let child = Command::new(&self.program)
+        let mut command = Command::new(&self.program);
+        if let Some(pools) = &self.pools {
+            let class = self.directory.join("class.yaml");
+            fs::write(&class, format!("pools: {pools}\n"))?;
+            command.arg("--csi.testvolumeparameters").arg(class);
+        }
+        let child = command
             .args(self.arguments(&report))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

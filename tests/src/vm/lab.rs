@@ -3,15 +3,12 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use commands::certificates::{Authority, Owner};
 use lab::dev::{Appliance, Cluster, ExternalAppliance};
 use proto::csi::v1::node_client::NodeClient;
-use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
+
 use tonic::transport::{Channel, Endpoint};
 
 use super::alarms::Alarms;
@@ -31,7 +28,7 @@ pub const NODES: [&str; 2] = ["node-a", "node-b"];
 const HOST_FROM_GUEST: &str = "10.0.2.2";
 
 /// How long a program in a guest may take to become ready.
-const READY_MS: u64 = 60_000;
+pub(super) const READY_MS: u64 = 60_000;
 
 /// CSI socket of a node plugin, in its guest.
 const CSI_SOCKET: &str = "/run/csi.sock";
@@ -61,8 +58,9 @@ pub struct VmLab {
     cluster: Cluster,
     ssh: SocketAddr,
     alarms: Alarms,
-    // Dropped last, because another lab may use the directory as soon as it is unlocked.
-    _directory: LabDirectory,
+    artifacts: Artifacts,
+    segment_port: u16, // Dropped last, because another lab may use the directory as soon as it is unlocked.
+    directory: LabDirectory,
 }
 
 impl VmLab {
@@ -97,7 +95,8 @@ impl VmLab {
             .start()
             .await?;
         let alarms = Alarms::default();
-        let mut lab = Self { appliance, target, nodes, cluster, ssh, alarms, _directory: directory };
+        let mut lab =
+            Self { appliance, target, nodes, cluster, ssh, alarms, artifacts, segment_port, directory };
         if let Err(error) = lab.start_programs().await {
             lab.print_logs().await;
             return Err(error);
@@ -112,6 +111,21 @@ impl VmLab {
             self.start_node(name, &NodeOptions::default()).await?;
         }
         Ok(())
+    }
+
+    /// For more machines beside a Linux server.
+    pub(super) fn maker(&self) -> Maker<'_> {
+        let directory = self.directory.path();
+        Maker {
+            artifacts: &self.artifacts,
+            directory,
+            segment_port: self.segment_port,
+            extras: Some(extras::disk_path(directory)),
+        }
+    }
+
+    pub(super) async fn cut_power_of(&mut self, vm: &mut Vm) -> Result<()> {
+        cut_power(vm, &mut self.alarms).await
     }
 
     pub fn cluster(&mut self) -> &mut Cluster {
@@ -176,22 +190,7 @@ impl VmLab {
                 target::start_server(&guest, &client_key).await?;
             }
         }
-        let ssh = self.ssh;
-        let limit = Duration::from_secs(5);
-        let ready = guest.eventually("SSH is served", READY_MS, async || {
-            // The emulator accepts connections before the guest does, so the server's greeting is needed.
-            let greeting = async {
-                let mut greeting = [0; 4];
-                TcpStream::connect(ssh).await?.read_exact(&mut greeting).await?;
-                std::io::Result::Ok(greeting)
-            };
-            ensure!(
-                timeout(limit, greeting).await?? == *b"SSH-",
-                "the greeting is not that of an SSH server"
-            );
-            Ok(())
-        });
-        self.target.wait_until_ready(ready).await?;
+        self.target.wait_for_ssh(self.ssh).await?;
         self.target.join_segment().await
     }
 

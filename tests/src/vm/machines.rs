@@ -2,15 +2,20 @@
 
 use std::fs::File;
 use std::future::Future;
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use lab::dev::Appliance;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::artifacts::{Artifacts, Kernel};
 use super::guest::{Guest, Relay};
+use super::lab::READY_MS;
 use super::machine::{GUEST_ADDRESS, Link, Machine, MachineSettings};
 use super::protocol::AGENT_PORT;
 use super::target;
@@ -62,6 +67,25 @@ impl Vm {
         self.while_on(work).await
     }
 
+    /// Waits until the main program serves SSH at this address of the host.
+    pub(super) async fn wait_for_ssh(&mut self, ssh: SocketAddr) -> Result<()> {
+        let (guest, limit) = (self.guest.clone(), Duration::from_secs(5));
+        let ready = guest.eventually("SSH is served", READY_MS, async || {
+            // The emulator accepts connections before the guest does, so the server's greeting is needed.
+            let greeting = async {
+                let mut greeting = [0; 4];
+                TcpStream::connect(ssh).await?.read_exact(&mut greeting).await?;
+                std::io::Result::Ok(greeting)
+            };
+            ensure!(
+                timeout(limit, greeting).await?? == *b"SSH-",
+                "the greeting is not that of an SSH server"
+            );
+            Ok(())
+        });
+        self.wait_until_ready(ready).await
+    }
+
     /// Gives the machine its address on the network between the machines.
     pub(super) async fn join_segment(&self) -> Result<()> {
         let script = format!("ip addr replace {}/24 dev eth1; ip link set eth1 mtu 9000 up", self.address);
@@ -109,6 +133,20 @@ impl Maker<'_> {
         let settings = self.settings("target", 1, Kernel::New);
         let forwards = vec![forward(ssh_port, target::SSH_PORT)];
         self.with(MachineSettings { disks, forwards, ..settings }, target::PROGRAM)
+    }
+
+    /// A Linux server with a disk for a further pool.
+    pub(super) fn second_server(&self, ssh_port: u16) -> Result<Vm> {
+        let disks = vec![
+            self.disk("second.img", target::DISK_BYTES, "mkfs.xfs")?,
+            self.disk("second-state.img", target::STATE_DISK_BYTES, "mkfs.ext4")?,
+            self.disk("further.img", target::DISK_BYTES, "mkfs.xfs")?,
+        ];
+        let forwards = vec![forward(ssh_port, target::SSH_PORT)];
+        self.with(
+            MachineSettings { disks, forwards, ..self.settings("second", 2, Kernel::New) },
+            target::PROGRAM,
+        )
     }
 
     fn disk(&self, name: &str, size_bytes: u64, mkfs: &str) -> Result<PathBuf> {

@@ -14,6 +14,7 @@
 //! - `machine`, `clock`: QEMU
 //! - `machines`: creates the machines of a lab
 //! - `target`: the two kinds of appliance
+//! - `second_server`: one more Linux server, for single cases
 //! - `protocol`, `guest`: communication with the agent
 //! - `alarms`: signs of failures in the logs
 //! - `lab`: the complete lab
@@ -38,6 +39,7 @@ mod machines;
 mod modules;
 pub mod nbd;
 pub mod protocol;
+mod second_server;
 mod target;
 
 pub use artifacts::{Artifacts, Kernel};
@@ -48,4 +50,5 @@ pub use initrd::Contents;
 pub use isolated::run_isolated;
 pub use lab::{NODES, NodeOptions, VmLab};
 pub use machines::free_port;
+pub use second_server::{SECOND_POOLS, SecondServer};
 pub use target::{POOL, SERVER_SETTINGS};

@@ -18,6 +18,10 @@ pub(super) const STATE_DISK_BYTES: u64 = 16 << 20;
 const STATE_DIRECTORY: &str = "/var/lib/rds-csi-server";
 /// Mount point of the first disk: the Linux server's pool, or the simulated appliance's root directory.
 pub const POOL: &str = "/srv/rds-csi";
+/// The name and the NVMe/TCP port of a server's second pool.
+pub(super) const FURTHER_POOL: &str = "further";
+pub(super) const FURTHER_PORT: u16 = 4421;
+
 pub const SERVER_SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
 
 /// Copies the host key from the cluster's directory `keys`, and returns the controllers' public key.
@@ -63,4 +67,20 @@ pub(super) async fn start_server(guest: &Guest, client_key: &str) -> Result<()> 
     let sshd =
         "/usr/sbin/sshd -Der -f /dev/null -h /etc/host_key -o KexAlgorithms=diffie-hellman-group14-sha256";
     guest.spawn(PROGRAM, &sshd.split(' ').collect::<Vec<_>>()).await
+}
+
+/// Adds a pool on the third disk to a running server. The login sets the variable that sudo would.
+pub(super) async fn start_further_pool(guest: &Guest, client_key: &str) -> Result<()> {
+    let user = format!("rds-csi-{FURTHER_POOL}");
+    let (directory, home) = (format!("/srv/{user}"), format!("/var/lib/rds-csi/pools/{FURTHER_POOL}"));
+    let script = format!(
+        r#"mkdir -p {directory} {home}/.ssh /etc/rds-csi/pools
+        printf 'directory = "{directory}"\nlisten = "0.0.0.0:{FURTHER_PORT}"\n' >/etc/rds-csi/pools/{FURTHER_POOL}.toml
+        mount /dev/vdc {directory}
+        [ -d {directory}/.rds-csi ] || rds-csi storage-server --pool {FURTHER_POOL} init
+        rds-csi storage-server --pool {FURTHER_POOL} restore
+        echo '{user}:*:0:0::{home}:/bin/sh' >>/etc/passwd
+        echo 'restrict,command="SUDO_USER={user} /usr/lib/rds-csi/serve" {client_key}' >{home}/.ssh/authorized_keys"#
+    );
+    guest.sh(&script).await.map(drop)
 }

@@ -17,6 +17,7 @@ mod power_cuts;
 mod refusals;
 mod sanity;
 mod server;
+mod several;
 mod signals;
 mod zeroing;
 
@@ -83,6 +84,7 @@ const LINUX: &[Case] = &[
     case!("linux_dead_node_was_frozen", dead_nodes::wakes, dead_nodes::Death::Frozen),
     case!("linux_dead_node_was_cut_off_long", dead_nodes::wakes, dead_nodes::Death::CutOff),
     case!("linux_dead_node_has_only_lost_control_long", dead_nodes::only_control_is_lost),
+    case!("linux_one_of_two_servers_dies_long", several::one_server_dies),
     case!("linux_deposed_leader", cuts::deposed_leader),
     case!("linux_unflushed_write_survives", server::unflushed_write),
     case!("linux_guest_migrates_there_and_back", migration::there_and_back),

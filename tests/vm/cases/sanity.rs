@@ -49,6 +49,7 @@ pub(super) async fn run(lab: &mut VmLab, access_type: &'static str) -> Result<()
         access_type,
         paths: PATHS.into(),
         directory: directory.path().to_owned(),
+        pools: None,
         path_commands: Some(path_commands(directory.path(), &tools::vm_agent()?, &guest)?),
         limit_s: RUN_LIMIT_S,
     }
