@@ -1,13 +1,15 @@
 //! The recovery of dead nodes with real controllers, plugins and the server's program. Kubernetes and the connections are simulated.
 
+use std::fs;
+
 use anyhow::{Context, Result, ensure};
-use lab::dev::{Appliance, Cluster};
+use lab::dev::{Appliance, Cluster, Server};
 use serde_json::json;
 use tests::Lab;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_ok};
 use tests::kubernetes::{Kubelets, objects};
-use tests::requests::{eventually, eventually_within};
+use tests::requests::{MIB, create, eventually, eventually_within};
 use tests::server::{self, HungDisk};
 
 use crate::program::run_scenario;
@@ -42,7 +44,14 @@ async fn run(mode: &str, test: impl AsyncFnOnce(&mut Scene<'_>) -> Result<()>) -
 impl Scene<'_> {
     /// Returns its volume's name in a node's status.
     async fn add_pod(&self, kind: &str, name: &str, node: &str) -> Result<String> {
-        let volume = ConnectedVolume::create(self.lab, &self.lab.csi("controller-0")?, name, node).await?;
+        self.add_pod_in("", kind, name, node).await
+    }
+
+    async fn add_pod_in(&self, pools: &str, kind: &str, name: &str, node: &str) -> Result<String> {
+        let mut request = create(name, MIB);
+        request.parameters.insert("pools".to_owned(), pools.to_owned());
+        let volume =
+            ConnectedVolume::requested(self.lab, &self.lab.csi("controller-0")?, request, node).await?;
         self.lab.open_device(node, &volume.id)?;
         self.kubelets.api.put(objects::bound_claim(&volume.id, name));
         self.kubelets.api.put([objects::pod_of(kind, name, node, &[name])]);
@@ -139,6 +148,31 @@ async fn pods_wait_for_their_cuts_the_next_leader_finishes_and_a_second_death_wa
         scene.nodes_show("less than 600 s ago").await?;
         ensure!(server::offered(scene.lab)?.len() == 3 && scene.kubelets.has_pod(B));
         Ok(())
+    })
+    .await
+}
+
+/// The living node has only a volume on RouterOS, so the Linux server has no connection at all after the death.
+#[tokio::test(flavor = "multi_thread")]
+async fn beside_routeros_only_the_pods_on_a_linux_server_are_recovered() -> Result<()> {
+    let kubelets = Kubelets::start(&NODES).await?;
+    let builder =
+        Cluster::builder().nodes(3).server(Server::named("linux")).api_server(kubelets.api.address());
+    Lab::run_on(builder.recovery(toml::toml! { mode = "automatic" }), async |lab| {
+        let peer = lab.state_directory("server-linux").join("peers").join(A);
+        let mut scene = Scene { lab, kubelets };
+        for (pool, name, node) in [("linux", "cut", A), ("default", "kept", A), ("default", B, B)] {
+            scene.add_pod_in(pool, "StatefulSet", name, node).await?;
+        }
+        fs::create_dir_all(&peer)?;
+        eventually("the address is known", async || scene.lab.expect_storage_address(A).await).await?;
+        fs::remove_dir(&peer)?;
+        scene.kubelets.set_running(A, false);
+        scene.lab.suspend(A)?;
+        scene.event("kept", "PodNotRecovered", "appliance default").await?;
+        scene.counts_one("recovered").await?;
+        ensure!(["cut", "kept"].map(|pod| scene.kubelets.has_pod(pod)) == [false, true]);
+        scene.lab.resume(A)
     })
     .await
 }

@@ -7,11 +7,14 @@ use std::fs;
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::{join_all, try_join_all};
 use lab::dev::{Cluster, Server};
-use proto::csi::v1::{CreateVolumeRequest, GetCapacityRequest, Topology, TopologyRequirement, Volume};
+use proto::csi::v1::{
+    CreateVolumeRequest, GetCapacityRequest, NodeGetInfoRequest, Topology, TopologyRequirement, Volume,
+};
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
 use tests::copies::{Groups, of_snapshot, of_volume};
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
+use tests::kubernetes::{Kubelets, objects};
 use tests::requests::{MIB, create, delete, eventually, publish, retry, unpublish};
 use tests::{Csi, Lab, server};
 use tonic::{Code, Status};
@@ -219,7 +222,7 @@ async fn each_kind_keeps_its_own_rules_on_one_node() -> Result<()> {
         lab.open_device(NODE, &shared.id)?;
         lab.open_device(NODE, &own.id)?;
         let refused = csi.snapshot("none", &shared.id).await;
-        ensure!(refused.is_err_and(|status| status.message().contains("appliances.default")));
+        expect_refused(refused, Code::InvalidArgument, &["is in the pool default"])?;
         retry("snapshot", || csi.snapshot("one", &own.id)).await?;
 
         lab.suspend(NODE)?;
@@ -322,7 +325,7 @@ async fn an_appliance_is_added_closed_and_removed_once_it_is_empty() -> Result<(
         roll_out(lab, &replicas[1..], toml::Table::clear).await?;
         eventually("nothing of it is left", async || {
             let shown = ctl_ok(lab, &["status"]).await? + &ctl_ok(lab, &["appliances"]).await?;
-            ensure!(!shown.contains("new"), "{shown}");
+            ensure!(!shown.contains("appliances.new") && !shown.contains("\nnew "), "{shown}");
             Ok(())
         })
         .await
@@ -345,11 +348,7 @@ async fn a_pool_has_one_name_and_a_name_has_one_pool() -> Result<()> {
         roll_out(lab, &replicas, put("second", &settings)).await?;
         expect_in_status(lab, "is already the appliance first").await?;
         let refused = csi.create(in_pools("twice", "second")).await;
-        expect_refused(
-            refused,
-            Code::FailedPrecondition,
-            &["appliances.second", "is already the appliance first"],
-        )?;
+        expect_refused(refused, Code::Unavailable, &["appliances.second", "is already the appliance first"])?;
         ensure!(pool_of(&created(&csi, in_pools("twice", "first,second")).await?) == "first");
 
         fs::write(&first, empty_pool)?;
@@ -357,7 +356,7 @@ async fn a_pool_has_one_name_and_a_name_has_one_pool() -> Result<()> {
         expect_in_status(lab, "keep the claims").await?;
         expect_refused(
             csi.delete(delete(&kept)).await,
-            Code::FailedPrecondition,
+            Code::Unavailable,
             &["appliances.first", "keep the claims"],
         )?;
         ensure!(
@@ -380,6 +379,30 @@ async fn a_pool_has_one_name_and_a_name_has_one_pool() -> Result<()> {
         eventually("the lost volume is deleted", async || Ok(csi.delete(delete(&kept)).await?))
             .await
             .map(drop)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_topology_keys_reports_its_labels() -> Result<()> {
+    let kubelets = Kubelets::start(&[NODE]).await?;
+    Lab::run_on(cluster().controllers(1).nodes(1).api_server(kubelets.api.address()), async |lab| {
+        let file = lab.config_path(NODE);
+        lab.terminate(NODE).await?;
+        fs::write(&file, format!("topology_keys = [{ZONE:?}]\n{}", fs::read_to_string(&file)?))?;
+        lab.start_again(NODE).await?;
+        let mut plugin = lab.csi_node(NODE)?;
+        expect_refused(
+            plugin.node_get_info(NodeGetInfoRequest {}).await,
+            Code::FailedPrecondition,
+            &["topology_keys", ZONE],
+        )?;
+        let mut node = objects::node(NODE);
+        node["metadata"]["labels"] = json!({ZONE: "a", "private": "yes"});
+        kubelets.api.put([node]);
+        let info = plugin.node_get_info(NodeGetInfoRequest {}).await?.into_inner();
+        ensure!(info.accessible_topology == Some(zone("a")), "{info:?}");
+        Ok(())
     })
     .await
 }

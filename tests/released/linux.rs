@@ -8,8 +8,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use lab::dev::{Appliance, Cluster, ClusterBuilder, STORAGE_SERVER};
+use lab::dev::{Appliance, Cluster, ClusterBuilder, STORAGE_SERVER, Server};
 use tests::callers::Callers;
+use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, create, delete, eventually, retry, unpublish};
 use tests::{Lab, server, tools};
@@ -74,7 +75,7 @@ async fn the_ledger_and_the_pool_open_whole_and_get_their_ids() -> Result<()> {
         expect_owned(lab).await?;
         expect_output(lab, RECORDED, "snapshots").await?;
         expect_content(lab)?;
-
+        ensure!(lab.ledger().await?.iter().all(|volume| volume.appliance == "default"));
         let csi = lab.csi("controller-0")?;
         let listed: serde_json::Value =
             serde_json::from_str(&ctl_ok(lab, &["snapshots", "-o", "json"]).await?)?;
@@ -121,6 +122,24 @@ async fn a_new_ledger_gets_the_pool_only_by_a_restore() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_volume_on_another_appliance_gives_a_new_ledger_no_claim_to_the_pool() -> Result<()> {
+    let directory = unpack(RECORDED)?;
+    (0..3)
+        .try_for_each(|number| fs::remove_dir_all(directory.path().join(format!("controller-{number}"))))?;
+    Lab::run_on(cluster(directory.path()).server(Server::named("own")), async |lab| {
+        let (csi, mut request) = (lab.csi("controller-0")?, create("new", MIB));
+        request.parameters.insert("pools".to_owned(), "own".to_owned());
+        retry("create", || csi.create(request.clone())).await?;
+        eventually("the pool is still refused", async || {
+            ensure!(ctl_ok(lab, &["status"]).await?.contains("has no owner, and volumes of another cluster"));
+            Ok(())
+        })
+        .await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_empty_pool_is_not_claimed_at_the_upgrade() -> Result<()> {
     let directory = unpack(RECORDED)?;
     fs::remove_dir_all(directory.path().join("appliance"))?;
@@ -134,6 +153,28 @@ async fn an_empty_pool_is_not_claimed_at_the_upgrade() -> Result<()> {
         Ok(())
     })
     .await
+}
+
+/// Node c has the new plugin, node a the old one.
+async fn add_a_server(lab: &mut Lab, callers: &mut Callers) -> Result<()> {
+    let settings = lab.create_server(&Server::named("new"))?;
+    for name in lab.controllers() {
+        callers.wait_for_progress().await?;
+        lab.terminate(&name).await?;
+        lab.change_appliances(&name, |all| drop(all.insert("new".to_owned(), settings.clone().into())))?;
+        lab.start_again(&name).await?;
+    }
+    let (csi, mut answers) = (lab.csi("controller-0")?, Vec::new());
+    for node in ["node-c", "node-a"] {
+        let mut request = create(&format!("on-{node}"), MIB);
+        request.parameters.insert("pools".to_owned(), "new".to_owned());
+        answers.push(ConnectedVolume::requested(lab, &csi, request, node).await);
+    }
+    ensure!(
+        matches!(&answers[..], [Ok(_), Err(refusal)] if refusal.to_string().contains("plugin is too old")),
+        "{answers:?}"
+    );
+    Ok(())
 }
 
 /// Replaces the controllers and the node plugins under load, with the server's program before or after them.
@@ -182,6 +223,9 @@ async fn upgrade(is_server_first: bool) -> Result<()> {
         expect_node_works(lab, &controllers[0], "node-c").await?;
         replace(lab, "node-c", &new).await?;
         expect_node_works(lab, &controllers[0], "node-c").await?;
+        if is_server_first {
+            add_a_server(lab, &mut callers).await?;
+        }
         callers.wait_for_progress().await?;
         let slowest = callers.finish().await?;
         ensure!(slowest < Duration::from_millis(CALL_MS), "a call took {slowest:?}");

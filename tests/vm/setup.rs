@@ -19,6 +19,7 @@ const PORT: Port =
 const NAMESPACE: &str = r#"ip link set lo up; ip link add storage up type bridge; ip address add 10.0.0.1/24 dev storage
     exec "$0" --in-namespace"#;
 const MANUAL: &str = include_str!("../../docs/linux-server.md");
+const POOLS_MANUAL: &str = include_str!("../../docs/pools.md");
 const SETUP: &str = "./rds-csi storage-server setup --disk /dev/vdb --key rds-csi.pub";
 
 /// Prints what a run could change, with inodes and times.
@@ -55,7 +56,7 @@ async fn run() -> Result<()> {
     pass("boot");
     let values = as_in_the_manual(&server).await?;
     pass("from a bare system, as in the manual");
-    attach_a_volume(&values).await?;
+    attach_a_volume(&values, 4420).await?;
     pass("a controller's login with the printed host keys");
     second_runs(&server, &values).await?;
     pass("a second run, a second key, an upgrade");
@@ -68,6 +69,8 @@ async fn run() -> Result<()> {
         .await?;
     ensure!(controller(&values, "rds-csi")?.fencing.highest_term().await? == 7);
     pass("a reboot");
+    a_further_pool(&mut server, &values).await?;
+    pass("a further pool, and a reboot with both");
     server.sh(UNDO).await?;
     disks_in_use(&server).await?;
     pass("disks in use");
@@ -130,14 +133,15 @@ async fn as_in_the_manual(server: &DebianMachine) -> Result<String> {
 
 fn controller(values: &str, key: &str) -> Result<Backend> {
     let values: Value = serde_saphyr::from_str(values)?;
-    let field =
-        |name: &str| values["appliance"][name].as_str().with_context(|| format!("no {name}: {values}"));
+    let appliance = values.get("appliance").unwrap_or(&values["appliances"]["large"]);
+    let field = |name: &str| appliance[name].as_str().with_context(|| format!("no {name}: {values}"));
     ensure!(field("kind")? == "linux");
     let host_keys = field("hostKeys")?.lines().map(str::to_owned).collect();
     let config = ApplianceConfig::new(HostAddress::parse(field("address")?)?, key.into(), host_keys);
     // The machine is emulated, and its host may be busy.
     let patient = ApplianceConfig {
         kind: ApplianceKind::Linux,
+        user: field("sshUser").unwrap_or("rds-csi").to_owned(),
         connect_timeout_ms: 200_000,
         read_timeout_ms: 200_000,
         change_timeout_ms: 200_000,
@@ -147,8 +151,8 @@ fn controller(values: &str, key: &str) -> Result<Backend> {
     Ok(backend::open(patient, |_, _| ())?)
 }
 
-async fn attach_a_volume(values: &str) -> Result<()> {
-    let nqn = |name: &str| Nqn::parse(&format!("nqn.2000-02.com.example:{name}"));
+async fn attach_a_volume(values: &str, nvme_port: u16) -> Result<()> {
+    let nqn = |name: &str| Nqn::parse(&format!("nqn.2000-02.com.example:{nvme_port}:{name}"));
     let spec = DiskSpec {
         has_legacy_name: false,
         is_preallocated: false,
@@ -157,7 +161,7 @@ async fn attach_a_volume(values: &str) -> Result<()> {
         directory: AppliancePath::parse("/csi")?,
         size: ByteSize::exactly(1 << 20).context("a size")?,
         nqn: nqn("pvc-1")?,
-        nvme_port: 4420,
+        nvme_port,
     };
     let node = NodeId::parse("node-a")?;
     let host = Host { node: node.clone(), nqn: nqn("node-a")? };
@@ -193,6 +197,32 @@ async fn second_runs(server: &DebianMachine, values: &str) -> Result<()> {
     let _ = leader.fencing.highest_term().await;
     ensure!(leader.fencing.highest_term().await? == 7);
     Ok(())
+}
+
+/// Undoes its changes at the end.
+async fn a_further_pool(server: &mut DebianMachine, first: &str) -> Result<()> {
+    let setup = POOLS_MANUAL
+        .lines()
+        .find(|line| line.contains("--pool large setup"))
+        .context("the manual has no command")?;
+    here(server, &setup.replace("10.0.0.3", &PORT.address.to_string()))?;
+    let values = std::fs::read_to_string("large.yaml")?;
+    ensure!(values.contains("nvmePort: 4421"), "{values}");
+    ensure!(
+        controller(&values, "rds-csi")?.volumes.list().await?.is_empty(),
+        "the login leads to the first pool"
+    );
+    attach_a_volume(&values, 4421).await?;
+    expect_unchanged(server, SETUP, 0, &["nothing to change"]).await?;
+    server.reboot().await?;
+    server
+        .sh("systemctl is-active rds-csi-space@large; rds-csi storage-server --pool large check
+        cd /sys/kernel/config/nvmet/ports; ls 4420/subsystems/*volume 4421/subsystems/*volume
+        systemctl disable --now rds-csi-exports@large; ls 4420/subsystems/*volume; test ! -e 4421")
+        .await?;
+    ensure!(controller(first, "rds-csi")?.volumes.list().await?.iter().map(|disk| disk.exported).eq([true]));
+    server.sh("rds-csi storage-server --pool large end-logins; while ! umount /srv/rds-csi-large; do sleep 1; done
+        userdel -f rds-csi-large; rm /etc/sudoers.d/rds-csi-pool-large").await.map(drop)
 }
 
 async fn refusals(server: &DebianMachine) -> Result<()> {

@@ -146,7 +146,7 @@ mod tests {
         let mut names: Vec<_> = CHECKS.iter().map(|(name, _)| *name).collect();
         names.push("I7");
         names.sort_by_key(|name| name[1..].parse::<u8>().unwrap());
-        let expected: Vec<_> = (1..=17).map(|number| format!("I{number}")).collect();
+        let expected: Vec<_> = (1..=18).map(|number| format!("I{number}")).collect();
         assert_eq!(names, expected);
     }
 }

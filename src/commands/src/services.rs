@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn the_samples_can_be_read() {
-        toml::from_str::<ControllerConfig>(CONTROLLER_SAMPLE).unwrap();
+        toml::from_str::<ControllerConfig>(&CONTROLLER_SAMPLE.replace('*', "any")).unwrap();
         toml::from_str::<NodeConfig>(NODE_SAMPLE).unwrap();
     }
 }

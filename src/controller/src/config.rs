@@ -59,11 +59,11 @@ pub struct ControllerConfig {
     pub metrics_address: SocketAddr,
     /// Loopback address of the read-only status page. Without it, the page is off.
     pub status_page_address: Option<SocketAddr>,
-    /// The login of the appliance `default`. It is required unless there are `appliances`.
+    /// The login of the appliance `default`. Required unless there is an `[appliances.NAME]`.
     pub appliance: Option<ApplianceConfig>,
-    /// That appliance's defaults for parameters that a StorageClass does not set. It is required with `appliance`.
+    /// Defaults of the appliance `default` for parameters that a StorageClass does not set. Required with `[appliance]`.
     pub volumes: Option<VolumeDefaults>,
-    /// Further appliances, by name.
+    /// Further appliances, by name. Chart: `appliances`.
     #[serde(default)]
     #[schemars(with = "BTreeMap<String, NamedAppliance>")]
     pub appliances: BTreeMap<ApplianceName, NamedAppliance>,
@@ -536,6 +536,43 @@ mod tests {
             let is_it = |mistake: &String| mistake.starts_with(setting) && mistake.contains(port);
             assert!(mistakes.iter().any(is_it), "{setting}: {mistakes:#?}");
         }
+    }
+
+    #[test]
+    fn mistakes_of_named_appliances_name_their_setting() {
+        let named = |name: &str, login: &str, volumes: &str| {
+            format!(
+                "[appliances.{name}]\nlogin = {{ private_key_file = '/key', {login} }}\n\
+                 volumes = {{ nvme_address = 'a', volume_path = '/csi', {volumes} }}\n"
+            )
+        };
+        let server = |name, user| named(name, &format!("kind = 'linux', address = 'a', user = '{user}'"), "");
+        let too_many =
+            String::from_iter((0..64).map(|at| named(&format!("n{at}"), &format!("address = 'a{at}'"), "")));
+        for (tables, expected) in [
+            (
+                server("a", "one") + &server("b", "one"),
+                "appliances.b.login: leads to the pool of the appliance a",
+            ),
+            (
+                named("a", "address = '127.0.0.1', port = 0, user = 'other'", ""),
+                "appliances.a.login: leads to the pool of the appliance default",
+            ),
+            (named("a", "address = 'a', fence_name = 'other'", ""), "appliances.a.login.fence_name: differs"),
+            (
+                named("a", "address = 'a'", "nqn_prefix = 'nqn.2000-01.org.example'"),
+                "appliances.a.volumes.nqn_prefix: differs",
+            ),
+            (server("a", "one") + "labels = { 'a b' = 'c' }", "appliances.a.labels: \"a b\""),
+            (server("default", "one"), "appliances.default: [appliance] has this name"),
+            (server("Fast", "one"), "must be in lower case"),
+            (too_many, "appliances: there are 65"),
+        ] {
+            let mistakes = ControllerConfig::parse(&config(&tables, "peers = []")).unwrap_err().join("\n");
+            assert!(mistakes.contains(expected), "{expected}: {mistakes}");
+        }
+        let two_pools = config(&(server("a", "one") + &server("b", "two")), "peers = []");
+        assert!(!ControllerConfig::parse(&two_pools).unwrap_err().join("").contains("leads to the pool"));
     }
 
     #[test]

@@ -83,7 +83,9 @@ impl Reference {
             let is_required =
                 schema["required"].as_array().is_some_and(|names| names.contains(&name.as_str().into()));
             let path = if section.is_empty() { name.clone() } else { format!("{section}.{name}") };
-            if let Some(found) = subtable(&path, &resolved, &self.resolve(&resolved["items"])) {
+            let [items, entries] =
+                ["items", "additionalProperties"].map(|inner| self.resolve(&resolved[inner]));
+            if let Some(found) = subtable(&path, &resolved, &items, &entries) {
                 let note = if is_required { "Required. " } else { "" };
                 sections.push((found, format!("{note}{}", description(property))));
                 continue;
@@ -139,13 +141,15 @@ impl Reference {
     }
 }
 
-/// The heading and the schema of a setting that is a table or an array of tables in TOML.
-fn subtable(path: &str, schema: &Value, items: &Value) -> Option<(String, Value)> {
+/// The heading and the schema of a setting that is a table, or an array or a map of tables.
+fn subtable(path: &str, schema: &Value, items: &Value, entries: &Value) -> Option<(String, Value)> {
     let is_table = |schema: &Value| schema["properties"].is_object() || schema["oneOf"].is_array();
     if is_table(schema) {
         Some((format!("[{path}]"), schema.clone()))
     } else if is_table(items) {
         Some((format!("[[{path}]]"), items.clone()))
+    } else if is_table(entries) {
+        Some((format!("[{path}.NAME]"), entries.clone()))
     } else {
         None
     }

@@ -1,4 +1,4 @@
-//! A machine as a new user has it: Debian with systemd and sshd, root's SSH login, and an empty disk `/dev/vdb`.
+//! A machine as a new user has it: Debian with systemd and sshd, root's SSH login, and the empty disks `/dev/vdb` and `/dev/vdc`.
 //!
 //! It has nothing of the driver. `tests/vm/prepare` makes its system's disk for each [`Role`].
 
@@ -60,9 +60,9 @@ impl DebianMachine {
             Role::Server => (artifacts.debian("server")?, 768),
             Role::Node => (artifacts.debian("node")?, 2_048),
         };
-        let disks = vec![path.join("system.img"), path.join("empty.img")];
+        let disks = vec![path.join("system.img"), path.join("empty.img"), path.join("further.img")];
         succeed(Command::new("cp").arg("--sparse=always").arg(image).arg(&disks[0])).await?;
-        File::create(&disks[1])?.set_len(DISK_BYTES)?;
+        disks[1..].iter().try_for_each(|disk| File::create(disk)?.set_len(DISK_BYTES))?;
         succeed(Command::new("ip").args(["tuntap", "add", name, "mode", "tap"])).await?;
         succeed(Command::new("ip").args(["link", "set", name, "master", port.bridge, "up"])).await?;
         write_initrd(artifacts, path, port, &generate_client_key(&path.join("root-key"))?)?;

@@ -22,7 +22,7 @@ use std::time::Duration;
 use observer::recovery::{Choice, Orchestrator};
 use observer::{Answer, Events};
 use replica::Replica;
-use state_machine::{Command, DeathProof, NodeId, Response, State};
+use state_machine::{Command, DeathProof, NodeId, Refusal, Response, State, Workload};
 use tokio::sync::Notify;
 
 use crate::appliances::Appliances;
@@ -83,6 +83,17 @@ async fn lead<P: Platform>(
     }
 }
 
+fn describe(ledger: &State, workload: &Workload, refusal: &Refusal) -> String {
+    let shared =
+        workload.volumes.iter().filter(|id| !ledger.is_freed_by_cuts(id)).find_map(|id| ledger.volume(id));
+    match shared.filter(|_| *refusal == Refusal::CannotCut) {
+        Some(volume) => {
+            format!("volume {} is on the appliance {}, and {refusal}", volume.id, volume.appliance)
+        }
+        None => refusal.to_string(),
+    }
+}
+
 /// Without the rights for its steps a recovery would never end, and its node would never get a volume again.
 async fn abandon_recoveries<P: Platform>(replica: &Replica<P>, events: &Events, term: u64) {
     let first = |ledger: &State| {
@@ -130,8 +141,10 @@ impl<P: Platform> DeadNodes<P> {
                 ledger.recovery(node).is_none_or(|recovery| !recovery.includes(&choice.workload))
             });
             for choice in choices.iter_mut().filter(|choice| choice.obstacle.is_none()) {
-                choice.obstacle =
-                    ledger.check_recovery(node, &choice.workload, proof).err().map(|why| why.to_string());
+                choice.obstacle = ledger
+                    .check_recovery(node, &choice.workload, proof)
+                    .err()
+                    .map(|why| describe(ledger, &choice.workload, &why));
             }
         });
         Ok(choices)

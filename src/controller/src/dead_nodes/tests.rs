@@ -47,6 +47,7 @@ impl Scene {
         let mut apply =
             |command| scene.ledger.apply(Entry { at: LedgerTime(0), command }).into_result().unwrap();
         apply(Command::SetClusterVersion { version: CLUSTER_VERSION });
+        apply(Command::SetApplianceCuts { enabled: true, appliance: ApplianceName::default() });
         for name in NODES {
             let (boot, host_nqn) =
                 (BootId::parse(name).unwrap(), Nqn::parse("nqn.2014-08.org.example:host").unwrap());
