@@ -135,6 +135,12 @@ async fn beside_a_hang(seconds: u64) -> anyhow::Result<[Rows; 2]> {
                 client.controller_unpublish_volume(with_timeout(CALL_LIMIT, unpublish(&id, NODE))).await
             });
         }
+        poll_until(CALL_LIMIT, "the ledger has the publishes that wait", async || {
+            let attachments = bench.cluster.status_without_hash(&leader).await?.attachments;
+            ensure!(attachments == WAITING, "it has {attachments}");
+            Ok(())
+        })
+        .await?;
         let [samples, _] = bench.publishes(&leader, 1, 1).await?;
         beside.extend(samples);
         ensure!(waiting.try_join_next().is_none(), "a request to the server that hangs has ended");
