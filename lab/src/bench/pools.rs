@@ -1,23 +1,26 @@
 //! `bench pools`: what other servers cost the volumes of one, when they hang and when they are many.
 //!
-//! The servers are the real program, without SSH and with a simulated NVMe target.
+//! The Linux servers are the real program, without SSH and with a simulated NVMe target.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use commands::table::Table;
 use proto::csi::v1::CreateVolumeRequest;
+use routeros_simulator::Simulator;
+use state_machine::ApplianceName;
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use super::cluster::{Bench, CALL_LIMIT, LEADER_LIMIT, NODE};
 use super::samples::Samples;
-use super::scale::{SMALL_VOLUME_BYTES, publishes_in_turns};
+use super::scale::{SMALL_VOLUME_BYTES, fill, publishes_in_turns};
 use super::sessions::memory_mib;
 use crate::dev::requests::{Context, create, publish, unpublish, with_timeout};
 use crate::dev::{Appliance, Cluster, Server, poll_until};
+use crate::simulator::SimulatorSettings;
 
 /// Publishes that wait for the server that hangs.
 const WAITING: u64 = 64;
@@ -37,6 +40,10 @@ pub(super) struct PoolsArguments {
     /// Number of volumes in each of the two clusters
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(0..=controller::MAX_VOLUMES as u64))]
     volumes: u64,
+
+    /// Simulate RouterOS for the many servers, and add the volumes to the ledger only, which is much faster
+    #[arg(long)]
+    ledger_only: bool,
 
     /// Duration of each measurement of publishes, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=600))]
@@ -75,10 +82,47 @@ async fn start(names: &[String]) -> anyhow::Result<Bench> {
     let builder = Cluster::builder().appliance(Appliance::Linux).max_volumes(u16::MAX.into());
     let bench =
         Bench::start(names.iter().fold(builder, |builder, name| builder.server(Server::named(name)))).await?;
-    for name in names {
-        poll_until(CALL_LIMIT, name, async || create_in(&bench, name, 1, 1).await).await?;
-    }
+    use_each(&bench, names).await?;
     Ok(bench)
+}
+
+/// The same with RouterOS. All but the default one are simulated in this process, for as long as the caller keeps them.
+async fn start_simulated(names: &[String]) -> anyhow::Result<(Bench, Vec<Simulator>)> {
+    let mut bench = Bench::start(Cluster::builder()).await?;
+    let usual: toml::Table = fs::read_to_string(bench.cluster.config_path("controller-0"))?.parse()?;
+    let settings: SimulatorSettings =
+        toml::from_str(&fs::read_to_string(bench.cluster.config_path(bench.cluster.simulator()))?)?;
+    let (mut simulators, mut appliances) = (Vec::new(), toml::Table::new());
+    for name in names {
+        let own = SimulatorSettings {
+            listen: (settings.listen.ip(), 0).into(),
+            state_file: None,
+            ..settings.clone()
+        };
+        let simulator = Simulator::start(own.into_config()).await?;
+        let (mut login, volumes) = (usual["appliance"].clone(), usual["volumes"].clone());
+        login["port"] = i64::from(simulator.address().port()).into();
+        appliances.insert(
+            name.clone(),
+            toml::Table::from_iter([("login".to_owned(), login), ("volumes".to_owned(), volumes)]).into(),
+        );
+        simulators.push(simulator);
+    }
+    for name in bench.cluster.controllers() {
+        bench.cluster.terminate(&name).await?;
+        bench.cluster.change_appliances(&name, |present| present.clone_from(&appliances))?;
+        bench.cluster.start(&name)?;
+        bench.cluster.wait_until_ready(&name).await?;
+    }
+    use_each(&bench, names).await?;
+    Ok((bench, simulators))
+}
+
+async fn use_each(bench: &Bench, names: &[String]) -> anyhow::Result<()> {
+    for name in names {
+        poll_until(CALL_LIMIT, name, async || create_in(bench, name, 1, 1).await).await?;
+    }
+    Ok(())
 }
 
 /// Returns the ID of each new volume, and how long its creation took.
@@ -153,10 +197,20 @@ async fn beside_a_hang(seconds: u64) -> anyhow::Result<[Rows; 2]> {
 async fn many_servers(arguments: &PoolsArguments) -> anyhow::Result<[Rows; 2]> {
     let names = Vec::from_iter((1..arguments.servers).map(|number| format!("pool-{number}")));
     let classes = ["default".to_owned(), format!("default,{}", names.join(","))];
-    let mut benches = [start(&[]).await?, start(&names).await?];
+    let [(one, _), (many, _simulators)] = if arguments.ledger_only {
+        [start_simulated(&[]).await?, start_simulated(&names).await?]
+    } else {
+        [(start(&[]).await?, Vec::new()), (start(&names).await?, Vec::new())]
+    };
+    let mut benches = [one, many];
     for (bench, pools) in benches.iter().zip(&classes) {
         let begun = Instant::now();
-        create_in(bench, pools, arguments.volumes, CONCURRENT_CREATIONS).await?;
+        if arguments.ledger_only {
+            let appliances: Vec<_> = pools.split(',').map(ApplianceName::parse).collect::<Result<_, _>>()?;
+            while !fill(bench, arguments.volumes, &appliances).await? {}
+        } else {
+            create_in(bench, pools, arguments.volumes, CONCURRENT_CREATIONS).await?;
+        }
         eprintln!("created {} volumes in {:.1} s", arguments.volumes, begun.elapsed().as_secs_f64());
     }
     let publishes = publishes_in_turns(benches.each_mut(), arguments.seconds).await?;

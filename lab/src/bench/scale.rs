@@ -10,7 +10,8 @@ use proto::csi::v1::ListVolumesRequest;
 use proto::peer::v1::peer_client::PeerClient;
 use proto::peer::v1::{ProposeRequest, propose_reply};
 use state_machine::{
-    AppliancePath, ByteSize, Command, HostAddress, Volume, VolumeId, VolumeName, VolumeParameters,
+    ApplianceName, AppliancePath, ByteSize, Command, HostAddress, Volume, VolumeId, VolumeName,
+    VolumeParameters,
 };
 use tokio::task::JoinSet;
 use uuid::Uuid;
@@ -76,7 +77,7 @@ async fn start_with(volumes: u64, ledger_only: bool) -> anyhow::Result<Bench> {
     eprintln!("filling a ledger with {volumes} volumes");
     let begun = Instant::now();
     if ledger_only {
-        while !fill(&bench, volumes).await? {}
+        while !fill(&bench, volumes, &[ApplianceName::default()]).await? {}
     } else {
         create_missing(&bench, volumes).await?;
     }
@@ -176,8 +177,8 @@ async fn create_missing(bench: &Bench, volumes: u64) -> anyhow::Result<()> {
     tasks.join_all().await.into_iter().collect()
 }
 
-/// Proposes the volumes that are missing, as a peer would. True if none were.
-async fn fill(bench: &Bench, volumes: u64) -> anyhow::Result<bool> {
+/// Proposes the volumes that are missing, as a peer would, for each appliance in turn. True if none were.
+pub(super) async fn fill(bench: &Bench, volumes: u64, appliances: &[ApplianceName]) -> anyhow::Result<bool> {
     let cluster = &bench.cluster;
     let leader = cluster.leader(LEADER_LIMIT).await?.name;
     let status = cluster.status_without_hash(&leader).await?;
@@ -197,9 +198,11 @@ async fn fill(bench: &Bench, volumes: u64) -> anyhow::Result<bool> {
     let mut tasks = JoinSet::new();
     for first in status.volumes..status.volumes + CONCURRENT_PROPOSALS {
         let (mut client, mut request) = (PeerClient::new(channel.clone()), request.clone());
+        let appliances = appliances.to_vec();
         tasks.spawn(async move {
-            for _ in (first..volumes).step_by(CONCURRENT_PROPOSALS as usize) {
-                request.command = bincode::serialize(&adopt()?)?;
+            for number in (first..volumes).step_by(CONCURRENT_PROPOSALS as usize) {
+                let appliance = appliances[usize::try_from(number)? % appliances.len()].clone();
+                request.command = bincode::serialize(&adopt(appliance)?)?;
                 let reply = client.propose(request.clone()).await?.into_inner();
                 let Some(propose_reply::Outcome::Response(response)) = reply.outcome else { break };
                 let response: state_machine::Response = bincode::deserialize(&response)?;
@@ -217,11 +220,11 @@ fn load(file: &AccessFile) -> anyhow::Result<Access> {
     Access::load(file).map_err(|mistakes| anyhow!(mistakes.join("; ")))
 }
 
-fn adopt() -> anyhow::Result<Command> {
+fn adopt(appliance: ApplianceName) -> anyhow::Result<Command> {
     let name = format!("pvc-{}", Uuid::new_v4());
     let (path, address) = (AppliancePath::parse("/storage-pool/volumes")?, HostAddress::parse("127.0.0.1")?);
     let size = ByteSize::at_least(VOLUME_BYTES.unsigned_abs()).context("invalid size")?;
     let parameters = VolumeParameters::with_defaults(path, address, 4420);
     let volume = Volume::new(VolumeId::parse(&name)?, VolumeName::parse(&name)?, size, parameters);
-    Ok(Command::AdoptVolume { volume: Box::new(volume), from: "bench".to_owned() })
+    Ok(Command::AdoptVolume { volume: Box::new(Volume { appliance, ..volume }), from: "bench".to_owned() })
 }
