@@ -5,7 +5,8 @@ pub const POOL_USER_PREFIX: &str = "rds-csi-";
 
 /// The message with the commands and the unit of this further pool, if there is one.
 pub fn for_pool(message: &str, pool: Option<&str>) -> String {
-    let Some(pool) = pool else { return message.to_owned() };
+    let is_reworded = message.contains("storage-server --pool ") || message.contains("rds-csi-exports@");
+    let Some(pool) = pool.filter(|_| !is_reworded) else { return message.to_owned() };
     message
         .replace("`rds-csi storage-server ", &format!("`rds-csi storage-server --pool {pool} "))
         .replace("rds-csi-exports`", &format!("rds-csi-exports@{pool}`"))
@@ -20,7 +21,7 @@ mod tests {
         let message = "run `systemctl restart rds-csi-exports`, or `rds-csi storage-server check`";
         assert_eq!(for_pool(message, None), message);
         assert_eq!(
-            for_pool(message, Some("fast")),
+            for_pool(&for_pool(message, Some("fast")), Some("fast")),
             "run `systemctl restart rds-csi-exports@fast`, or `rds-csi storage-server --pool fast check`"
         );
     }
