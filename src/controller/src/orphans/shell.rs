@@ -1,6 +1,7 @@
 //! Runs passes regularly and on request, with the clock, the log and the metrics.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backend::{Backend, BackendError};
@@ -17,6 +18,7 @@ use super::lookup::LeaderLookup;
 use super::reconciler::{ApplianceObject, Lookup, Orphan, Reconciler, Removal};
 use super::snapshots::OrphanedSnapshots;
 use crate::appliance::LeaderBackend;
+use crate::appliances::Appliance;
 use crate::config::OrphansConfig;
 use crate::metrics::ApplianceMetrics;
 
@@ -27,10 +29,12 @@ const REQUEST_QUEUE_SIZE: usize = 16;
 
 type Answer = Result<v1::ListOrphansReply, String>;
 
+type Requests = mpsc::Sender<oneshot::Sender<Answer>>;
+
 /// Handle for requests to list the orphans.
 #[derive(Clone, Default)]
 pub(crate) struct Orphans {
-    requests: BTreeMap<ApplianceName, mpsc::Sender<oneshot::Sender<Answer>>>,
+    requests: Vec<(Arc<Appliance>, Requests)>,
 }
 
 impl Orphans {
@@ -42,7 +46,7 @@ impl Orphans {
         settings: &OrphansConfig,
     ) -> Shell<LeaderLookup> {
         let (appliance, (sender, requests)) = (lookup.appliance.clone(), mpsc::channel(REQUEST_QUEUE_SIZE));
-        self.requests.insert(appliance.name.clone(), sender);
+        self.requests.push((appliance.clone(), sender));
         let snapshots = OrphanedSnapshots {
             replica: lookup.replica.clone(),
             appliance: appliance.name.clone(),
@@ -68,15 +72,17 @@ impl Orphans {
             // The answers of the others have to arrive in time if one hangs.
             deadline -= deadline.saturating_duration_since(Instant::now()) / 2;
         }
-        let answers = join_all(Vec::from_iter(self.requests.values().map(|one| ask(one, deadline)))).await;
+        let answers = join_all(Vec::from_iter(self.requests.iter().map(|(_, one)| ask(one, deadline)))).await;
         let mut all = v1::ListOrphansReply::default();
-        for (name, answer) in self.requests.keys().zip(answers) {
+        for ((appliance, _), answer) in self.requests.iter().zip(answers) {
             match answer {
                 Ok(reply) => {
                     all.orphans.extend(reply.orphans);
                     all.removal = reply.removal;
                 }
-                Err(why) => drop(all.problems.insert(name.to_string(), why)),
+                Err(why) => {
+                    drop(all.problems.insert(appliance.name.to_string(), appliance.with_own_commands(&why)))
+                }
             }
         }
         if all.problems.len() == self.requests.len() {
@@ -88,7 +94,7 @@ impl Orphans {
     }
 }
 
-async fn ask(requests: &mpsc::Sender<oneshot::Sender<Answer>>, deadline: Instant) -> Answer {
+async fn ask(requests: &Requests, deadline: Instant) -> Answer {
     let (sender, answer) = oneshot::channel();
     let stopping = || "this controller is shutting down".to_owned();
     let request = async {
