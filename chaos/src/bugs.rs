@@ -89,6 +89,9 @@ fn faults(bug: Bug) -> &'static [&'static str] {
         | Bug::UnansweredCutIsProof
         | Bug::CutExportReturns
         | Bug::PodDeletedBeforeCut
+        | Bug::StalePromotion
+        | Bug::LatePermission
+        | Bug::ResyncTrusted
         | Bug::OwnerIgnored => &[],
     }
 }

@@ -207,7 +207,10 @@ fn calls() -> Vec<Call> {
         call!(Operator, OperatorClient.list_migrations(ListMigrationsRequest {})),
         call!(Operator, OperatorClient.list_nodes(proto::operator::v1::ListNodesRequest {})),
         call!(Operator, OperatorClient.list_io(proto::operator::v1::ListIoRequest {})),
-        call!(Operator, OperatorClient.list_appliances(proto::operator::v1::ListAppliancesRequest {})),
+        call!(
+            Operator,
+            OperatorClient.list_appliances(proto::operator::v1::ListAppliancesRequest::default())
+        ),
         call!(Operator, OperatorClient.list_orphans(ListOrphansRequest {})),
         call!(Operator, OperatorClient.list_snapshots(ListSnapshotsRequest {})),
         call!(Operator, OperatorClient.list_hotplug_holds(ListHotplugHoldsRequest {})),

@@ -61,6 +61,12 @@ pub enum Bug {
     OwnerIgnored,
     /// A dead node's pods are deleted as soon as their cuts are decided.
     PodDeletedBeforeCut,
+    /// A standby that has rebooted since it last saw the primary is promoted.
+    StalePromotion,
+    /// A server of a pair accepts a record that is older than its fence number.
+    LatePermission,
+    /// A resynchronization goes on after a power cut, although the disk has lost its cache.
+    ResyncTrusted,
 }
 
 pub const BUGS: &[Bug] = &[
@@ -91,6 +97,9 @@ pub const BUGS: &[Bug] = &[
     Bug::CutExportReturns,
     Bug::OwnerIgnored,
     Bug::PodDeletedBeforeCut,
+    Bug::StalePromotion,
+    Bug::LatePermission,
+    Bug::ResyncTrusted,
 ];
 
 impl Bug {
@@ -125,6 +134,9 @@ impl Bug {
             Self::CutExportReturns => "cut-export-returns",
             Self::OwnerIgnored => "owner-ignored",
             Self::PodDeletedBeforeCut => "pod-deleted-before-cut",
+            Self::StalePromotion => "stale-promotion",
+            Self::LatePermission => "late-permission",
+            Self::ResyncTrusted => "resync-trusted",
         }
     }
 }

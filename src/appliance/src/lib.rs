@@ -8,6 +8,7 @@ mod fence;
 mod identity;
 mod inventory;
 pub mod messages;
+pub mod pair;
 pub mod rules;
 mod snapshots;
 mod volumes;

@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use state_machine::{AppliancePath, CopySource, FsType, HostAddress, NodeId, Nqn, SnapshotContent, VolumeId};
 use tokio::sync::watch;
 
+use crate::pair::{Order, Report};
 use crate::{
     Backend, BackendError, BlockPage, BlockQuery, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId,
     ExportSpec, ExportStatus, Host, Inventory, IssuedKey, KeyChange, PoolIdentity, Presence, SnapshotSpec,
@@ -198,4 +199,11 @@ pub trait Inspection: Send + Sync {
     /// Answers [`Inventory::needs_confirmation`], and restores the exports that were held back. Fails with
     /// [`BackendError::Conflict`], without a change, if the pool has an export that is not among these.
     async fn confirm_exports(&self, counted: &BTreeSet<ExportId>) -> Result<(), BackendError>;
+}
+
+/// One of the two servers that mirror a pool. It has its own fence, so no term is needed.
+#[async_trait]
+pub trait PairServer: Send + Sync {
+    /// Returns when the server has done what it can for the order. Without an order, read-only.
+    async fn follow(&self, order: Option<&Order>) -> Result<Report, BackendError>;
 }

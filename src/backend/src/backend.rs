@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     AttachmentExports, BackendError, BlockLists, Copies, Fencing, HostKeys, HostLists, Inspection,
-    LedgerBackups, Ownership, PoolIdentity, StoredSnapshot, Volumes,
+    LedgerBackups, Ownership, PairServer, PoolIdentity, StoredSnapshot, Volumes,
 };
 
 /// One client of an appliance, with the abilities that the appliance has. They follow from the settings: sidecars ask for
@@ -22,6 +22,8 @@ pub struct Backend {
     pub ledger_backups: Option<Arc<dyn LedgerBackups>>,
     pub keys: Option<Arc<dyn HostKeys>>,
     pub inspection: Option<Arc<dyn Inspection>>,
+    /// In the order of the settings. A client for another term does not have them.
+    pub pair: Option<[Arc<dyn PairServer>; 2]>,
     /// Volumes take space only as they are written, so the pool can fill up under them.
     pub is_thin: bool,
 }
@@ -49,6 +51,7 @@ impl Backend {
             ledger_backups: None,
             keys: None,
             inspection: None,
+            pair: None,
             is_thin: false,
         }
     }

@@ -96,6 +96,20 @@ pub struct ApplianceConfig {
     /// proven on hardware: the part `hosts` of lab/validate-on-hardware.md tests it.
     #[serde(default)]
     pub restrict_hosts: bool,
+    #[serde(default)]
+    pub pair: Option<PairConfig>,
+}
+
+/// Linux: the pool is mirrored on two servers. `address` is then their floating address, and the host keys are those of both.
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PairConfig {
+    /// The two servers' own addresses, in any order.
+    #[schemars(with = "Vec<String>")]
+    pub servers: [HostAddress; 2],
+    /// Promote a current standby when it has lost the primary, and the primary has not answered the leader for 3 s.
+    #[serde(default)]
+    pub automatic_takeover: bool,
 }
 
 mod defaults {
@@ -148,6 +162,7 @@ impl ApplianceConfig {
             operation_timeout_ms: defaults::operation_timeout_ms(),
             change_pause_ms: defaults::change_pause_ms(),
             restrict_hosts: false,
+            pair: None,
         }
     }
 
@@ -271,6 +286,17 @@ impl Settings {
         }
         if config.kind != ApplianceKind::Linux && !config.command.is_empty() {
             errors.push("command: requires kind = \"linux\"".to_owned());
+        }
+        if let Some(PairConfig { servers: [one, other], .. }) = &config.pair {
+            if config.kind != ApplianceKind::Linux || !config.command.is_empty() {
+                errors.push("pair: requires kind = \"linux\", and an SSH login".to_owned());
+            }
+            if one == other || [one, other].contains(&&config.address) {
+                errors.push(
+                    "pair.servers: must be two different addresses, and not the floating one in `address`"
+                        .to_owned(),
+                );
+            }
         }
         if config.port == 0 {
             errors.push("port: must not be 0".to_owned());

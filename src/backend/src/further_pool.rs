@@ -10,6 +10,7 @@ pub fn for_pool(message: &str, pool: Option<&str>) -> String {
     message
         .replace("`rds-csi storage-server ", &format!("`rds-csi storage-server --pool {pool} "))
         .replace("rds-csi-exports`", &format!("rds-csi-exports@{pool}`"))
+        .replace("rds-csi-pair`", &format!("rds-csi-pair@{pool}`"))
 }
 
 #[cfg(test)]

@@ -27,11 +27,11 @@ use std::time::Duration;
 
 pub use abilities::{
     AttachmentExports, BlockLists, Copies, Fencing, HostKeys, HostLists, Inspection, IsUnneeded,
-    LedgerBackups, Ownership, Volumes,
+    LedgerBackups, Ownership, PairServer, Volumes,
 };
 // The terms of the abilities, so that their callers need only this package.
 pub use appliance::*;
-pub use config::{ApplianceConfig, ApplianceKind, ConfigErrors};
+pub use config::{ApplianceConfig, ApplianceKind, ConfigErrors, PairConfig};
 pub use further_pool::{POOL_USER_PREFIX, for_pool};
 pub use linux::LinuxServer;
 #[cfg(feature = "fake")]
@@ -50,6 +50,9 @@ pub fn open(
 ) -> Result<Backend, ConfigErrors> {
     Ok(match config.kind {
         ApplianceKind::RouterOs => RouterOs::with_connect_observer(config, on_connect)?.into(),
-        ApplianceKind::Linux => LinuxServer::with_connect_observer(config, on_connect)?.into(),
+        ApplianceKind::Linux => {
+            let pair = linux::PairLogin::open_all(&config)?;
+            Backend { pair, ..LinuxServer::with_connect_observer(config, on_connect)?.into() }
+        }
     })
 }

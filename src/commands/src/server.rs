@@ -4,28 +4,28 @@ mod instance;
 mod logins;
 mod setup;
 
+use std::io::{Cursor, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
+use backend::pair::PAIR_LOGIN;
 use clap::{Args, Subcommand};
 use state_machine::{ApplianceName, NodeId, VolumeId};
 use storage_server::{Finding, Pool, Restored, ServerConfig, Verdict};
-use tokio::io::{join, stdin, stdout};
+use tokio::io::{AsyncReadExt, join, stdin, stdout};
 
 use crate::failure::Failure;
 use crate::output::print;
-use crate::settings;
 use crate::table::Table;
+use crate::{settings, termination};
 use instance::Instance;
 
 /// How `setup` formats a pool (`mkfs.xfs -m`); the benchmark of the data path does the same. A reverse map, the default of newer
 /// tools, would be logged with each first write.
 pub const XFS_FEATURES: &str = "reflink=1,rmapbt=0";
-/// How it mounts a pool on a disk with a volatile cache, where each buffer of the log costs a flush. Without a cache, the
-/// larger buffers make first writes slower.
-pub const XFS_OPTION_WITH_CACHE: &str = "logbsize=256k";
+pub use storage_server::XFS_OPTION_WITH_CACHE;
 
 pub(crate) const SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
 
@@ -64,6 +64,10 @@ enum Action {
     Serve,
     /// Give up snapshots with `reservedPercent` whenever the pool runs short of space; the unit rds-csi-space runs this
     GuardSpace,
+    /// Follow the ledger as one server of a mirrored pair; the unit rds-csi-pair runs this
+    Pair,
+    /// Compare the two copies of a mirrored pool while they serve; blocks that differ are then copied from the primary
+    Verify,
     /// Create all exports again, and remove those without a record; the unit rds-csi-exports runs this at boot
     Restore {
         /// Also if the pool may be an older copy. A node that was cut off since could then write again
@@ -129,13 +133,28 @@ impl Action {
                 let keys = authorized_keys.unwrap_or_else(|| instance.authorized_keys());
                 report(storage_server::check(&config, &keys), |text| print(&instance.with_own_commands(text)))
             }
+            Self::Serve if config.pair.is_some() => serve_on_pair(config, path).await,
             Self::Serve => {
-                let pool = Arc::new(Pool::open(config)?.following(move || read(&path)));
-                // The unit does the same while no controller is logged in.
-                let guard = pool.clone();
-                std::thread::Builder::new().name("space".to_owned()).spawn(move || guard.guard_space())?;
+                let pool = open_for_login(config, path)?;
+
                 print(&format!("{}\n", backend::GREETING))?;
                 storage_server::serve(pool, join(stdin(), stdout())).await.context("the connection failed")
+            }
+            Self::Pair => Ok(storage_server::pair::run(config, termination::on_signal()?).await?),
+            Self::Verify => {
+                eprintln!("comparing the copies; this reads both disks completely");
+                let differing_bytes = storage_server::pair::verify(&config)?;
+                ensure!(
+                    differing_bytes == 0,
+                    "the copies differ in {}; the standby now gets the primary's version. Check both disks",
+                    text::units::size(differing_bytes)
+                );
+                print("the copies are equal\n")
+            }
+            Self::Stop if config.pair.is_some() => {
+                bail!(
+                    "this pool is mirrored; use `ctl pair switch-over`, and `systemctl stop rds-csi-pair` on the standby"
+                )
             }
             Self::GuardSpace => Pool::open(config)?.guard_space(),
             Self::Restore { unconfirmed } => restore(instance, &Pool::open(config)?, unconfirmed),
@@ -153,6 +172,29 @@ impl Action {
             }
         }
     }
+}
+
+fn open_for_login(config: ServerConfig, path: PathBuf) -> anyhow::Result<Arc<Pool>> {
+    let pool = Arc::new(Pool::open(config)?.following(move || read(&path)));
+    // The unit does the same while no controller is logged in.
+    let guard = pool.clone();
+    std::thread::Builder::new().name("space".to_owned()).spawn(move || guard.guard_space())?;
+    Ok(pool)
+}
+
+/// A forced command has no arguments, so the login's first bytes say whether it is about the pair or the pool.
+async fn serve_on_pair(config: ServerConfig, path: PathBuf) -> anyhow::Result<()> {
+    print(&format!("{}\n", backend::GREETING))?;
+    let mut start = vec![0; PAIR_LOGIN.len()];
+    match stdin().read_exact(&mut start).await {
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(()),
+        read => read?,
+    };
+    if start == PAIR_LOGIN {
+        return Ok(storage_server::pair::relay(&config, join(stdin(), stdout())).await?);
+    }
+    let login = join(Cursor::new(start).chain(stdin()), stdout());
+    storage_server::serve(open_for_login(config, path)?, login).await.context("the connection failed")
 }
 
 fn restore(instance: &Instance, pool: &Pool, unconfirmed: bool) -> anyhow::Result<()> {

@@ -29,7 +29,7 @@ use crate::node_gateway::Gateway;
 use crate::platform::Platform;
 use crate::service::ControllerService;
 use crate::sessions::{LeaderQueries, LeaderService, NodeSessions, Reports, SessionStream};
-use crate::{comparison, executor, reaper};
+use crate::{comparison, executor, pair, reaper};
 
 pub struct Core<P: Platform> {
     /// For the sidecars.
@@ -139,6 +139,9 @@ impl<P: Platform> Core<P> {
             endless.push(
                 ExportCheck { replica: replica.clone(), appliance: appliance.clone() }.watch_fence().boxed(),
             );
+            if appliance.pair.is_some() {
+                endless.push(pair::run(replica.clone(), appliance.clone()).boxed());
+            }
             if appliances.are_several() {
                 endless.push(room::measure(replica.clone(), appliance.clone()).boxed());
             }

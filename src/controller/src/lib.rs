@@ -27,6 +27,7 @@ mod operator;
 mod operator_messages;
 mod orphans;
 mod ownership;
+mod pair;
 pub mod platform;
 mod port;
 mod problems;

@@ -5,6 +5,7 @@
 
 mod appliance;
 mod hotplug;
+mod pair;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::dead_nodes::DeadNodes;
 use crate::operator_messages::{add_exports, all_migrations, findings, history, usage_text, volume_message};
 use crate::orphans::Orphans;
+use crate::pair::Arbiter;
 use crate::recovery::{BackupStream, Recovery};
 use crate::view::{View, add_written};
 pub(crate) use drill::CsiCaller;
@@ -252,10 +253,29 @@ impl Operator for OperatorService {
 
     async fn list_appliances(
         &self,
-        _: Request<v1::ListAppliancesRequest>,
+        request: Request<v1::ListAppliancesRequest>,
     ) -> Result<Response<v1::ListAppliancesReply>, Status> {
-        let appliances = self.view.appliances(&self.replica.read_local(State::clone)).await;
+        let appliances = if request.get_ref().only_pairs {
+            self.view.pairs()
+        } else {
+            self.view.appliances(&self.replica.read_local(State::clone)).await
+        };
         Ok(Response::new(v1::ListAppliancesReply { appliances }))
+    }
+
+    async fn change_pair(
+        &self,
+        request: Request<v1::ChangePairRequest>,
+    ) -> Result<Response<v1::ChangePairReply>, Status> {
+        let (by, asked) = (operator_name(&request)?, request.get_ref());
+        let name = field("appliance", ApplianceName::parse(&asked.appliance))?;
+        let arbiter =
+            self.view.appliances.get(&name).and_then(|appliance| Arbiter::of(&self.replica, appliance));
+        let arbiter =
+            arbiter.ok_or_else(|| Status::not_found(format!("appliance: {name} is no mirrored pair")))?;
+        let epoch = arbiter.begin(asked).await?;
+        tracing::warn!(by, appliance = %name, action = asked.action, server = asked.server, "an operator has begun a change of the pair");
+        Ok(Response::new(v1::ChangePairReply { epoch }))
     }
 
     async fn list_io(&self, _: Request<v1::ListIoRequest>) -> Result<Response<v1::ListIoReply>, Status> {

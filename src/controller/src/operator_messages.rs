@@ -45,7 +45,7 @@ pub(crate) fn findings(own: &Appliances, status: &ReplicaStatus, state: &State) 
         Topic::Server(check) => format!("{} {check}", topic.kind()),
         Topic::Volume(id) => format!("{} {id}", topic.kind()),
         Topic::Snapshot(id) => format!("{} {id}", topic.kind()),
-        Topic::Identity | Topic::Exports | Topic::Comparison => topic.kind().to_owned(),
+        Topic::Identity | Topic::Exports | Topic::Comparison | Topic::Pair => topic.kind().to_owned(),
     };
     let of_settings = roster::mistakes(own, status, state);
     let of_settings = of_settings.iter().map(|(name, finding)| (name, roster::SETTINGS.to_owned(), finding));

@@ -135,6 +135,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         None => None,
     };
     let view = View {
+        replica: core.service.replica.clone(),
         observer: kubernetes.observer.clone(),
         sessions: core.leader.sessions.clone(),
         appliances: appliances.clone(),

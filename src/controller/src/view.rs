@@ -10,12 +10,14 @@ use futures::future::join_all;
 use observer::Observer;
 use proto::node::v1 as node;
 use proto::operator::v1;
+use replica::Replica;
 use state_machine::{ApplianceName, Generation, NodeId, State, VolumeId};
 use storage::TypeConfig;
 
 use crate::appliance::{self, OPTIONAL_READ_TIMEOUT};
 use crate::appliances::{Appliance, Appliances};
 use crate::dead_nodes::Board;
+use crate::pair::Arbiter;
 use crate::platform::before;
 use crate::sessions::{NodeSessions, SESSION_TIMEOUT};
 
@@ -24,6 +26,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub(crate) struct View {
+    pub(crate) replica: Replica,
     pub(crate) observer: Observer,
     pub(crate) sessions: NodeSessions<TypeConfig>,
     pub(crate) appliances: Appliances,
@@ -106,8 +109,26 @@ impl View {
             .collect()
     }
 
+    /// Without their space, for which a pair in the middle of a change would have to answer.
+    pub(crate) fn pairs(&self) -> Vec<v1::Appliance> {
+        let describe = |one: &Arc<Appliance>| {
+            Some(v1::Appliance {
+                name: one.name.to_string(),
+                pair: Some(self.pair(one)?),
+                ..Default::default()
+            })
+        };
+        self.appliances.iter().filter_map(describe).collect()
+    }
+
+    fn pair(&self, appliance: &Appliance) -> Option<v1::Pair> {
+        Arbiter::of(&self.replica, appliance)?.describe()
+    }
+
     pub(crate) async fn appliances(&self, ledger: &State) -> Vec<v1::Appliance> {
-        let describe = |one: Arc<Appliance>| async move { describe(&one, ledger).await };
+        let describe = |one: Arc<Appliance>| async move {
+            v1::Appliance { pair: self.pair(&one), ..describe(&one, ledger).await }
+        };
         join_all(self.appliances_of(ledger, None).into_iter().map(describe)).await
     }
 
@@ -201,6 +222,7 @@ async fn describe(appliance: &Appliance, ledger: &State) -> v1::Appliance {
         };
     let snapshots = ledger.snapshots().values().filter(|snapshot| snapshot.appliance == *name);
     v1::Appliance {
+        pair: None,
         kind: settings.login.kind.name().to_owned(),
         address: settings.login.address.to_string(),
         problem,

@@ -65,6 +65,7 @@ pub fn of_refusal(refusal: &Refusal) -> Status {
         | Refusal::VmBusy { .. }
         | Refusal::OtherBoot { .. }
         | Refusal::StaleReport { .. }
+        | Refusal::PairChanged { .. }
         | Refusal::SnapshotBusy { .. }
         | Refusal::BeingCopied { .. }
         | Refusal::StaleSnapshotResult { .. }

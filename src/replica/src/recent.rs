@@ -110,6 +110,7 @@ fn subject(command: &Command) -> Subject {
         | Command::RecordPool { .. }
         | Command::ListAppliances { .. }
         | Command::ForgetAppliance { .. }
+        | Command::ChangePair { .. }
         | Command::RaiseEpoch { .. } => Subject::Ledger,
         Command::CreateSnapshot { id, .. }
         | Command::CreateExpendableSnapshot { id, .. }

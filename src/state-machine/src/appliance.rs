@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{IdError, NodeId, Nqn, VolumeId, check_characters, string_id};
 use crate::is_default;
+use crate::pair::Pair;
 use crate::pool::{Finding, PoolId, Topic};
 use crate::snapshot::Source;
 use crate::state::State;
@@ -56,6 +57,9 @@ pub struct Appliance {
     pub pool: Option<PoolId>,
     /// Those about the whole appliance come first.
     pub findings: Map<Topic, Finding>,
+    /// `None` unless its pool is mirrored on two servers. No backup has it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pair: Option<Pair>,
 }
 
 /// By name. The default one always exists.

@@ -13,6 +13,7 @@ use crate::ids::{BootId, ByteSize, HostAddress, NodeId, Nqn, VolumeId, VolumeNam
 use crate::is_default;
 use crate::migration::{MigrationId, ReapDecision};
 use crate::observed::{Observed, OffProof};
+use crate::pair::PairChange;
 use crate::pool::{Finding, PoolId, Topic};
 use crate::snapshot::{SnapshotContent, SnapshotId, Source};
 use crate::state::State;
@@ -233,6 +234,8 @@ pub enum Command {
     ListAppliances { replica: String, names: BTreeSet<ApplianceName> },
     /// Drops what is known about an appliance without volumes and snapshots, so that its name can be given to another pool.
     ForgetAppliance { appliance: ApplianceName },
+    /// Changes the record of a mirrored pair, if that still has this epoch. 0 stands for no record.
+    ChangePair { appliance: ApplianceName, epoch: u64, change: PairChange },
 }
 
 impl Command {
@@ -322,6 +325,7 @@ impl Command {
             | Self::CreateExpendableSnapshot { .. }
             | Self::ListAppliances { .. }
             | Self::ForgetAppliance { .. }
+            | Self::ChangePair { .. }
             | Self::PublishReturning { .. } => POOL_VERSION,
         }
     }

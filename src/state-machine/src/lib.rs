@@ -21,6 +21,7 @@ mod invariants;
 mod migration;
 mod mkfs;
 mod observed;
+mod pair;
 mod plan;
 mod pool;
 mod response;
@@ -54,6 +55,7 @@ pub use migration::{
 };
 pub use mkfs::{MAX_MKFS_OPTIONS_BYTES, MAX_MKFS_WORDS, MkfsOptions};
 pub use observed::{MAX_TEXT_CHARS, Observed, OffProof, VmiObservation, truncate};
+pub use pair::{Incarnation, Pair, PairChange, PairPhase, Side};
 pub use plan::{SnapshotStep, SnapshotStepKind, Step, StepKind, Subject, VolumeStep, plan};
 pub use pool::{ClusterId, Finding, PoolId, Severity, Topic};
 pub use response::{Refusal, Response};

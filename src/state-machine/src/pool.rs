@@ -36,6 +36,8 @@ pub enum Topic {
     Server(String),
     Volume(VolumeId),
     Snapshot(SnapshotId),
+    /// A mirrored pool has only one current copy, or is not served.
+    Pair,
 }
 
 impl Topic {
@@ -47,6 +49,7 @@ impl Topic {
             Self::Server(_) => "server",
             Self::Volume(_) => "volume",
             Self::Snapshot(_) => "snapshot",
+            Self::Pair => "pair",
         }
     }
 }
@@ -81,8 +84,9 @@ impl State {
     pub fn finding_for(&self, id: &VolumeId) -> Option<&Finding> {
         let volume = self.volume(id)?;
         let findings = &self.appliances.get(&volume.appliance)?.findings;
-        let identity = findings.get(&Topic::Identity).filter(|found| found.severity == Severity::Error);
-        identity
+        let error = |topic| findings.get(&topic).filter(|found| found.severity == Severity::Error);
+        error(Topic::Pair)
+            .or_else(|| error(Topic::Identity))
             .or_else(|| findings.get(&Topic::Volume(id.clone())))
             .or_else(|| findings.get(&Topic::Exports).filter(|_| !volume.attachments.is_empty()))
     }

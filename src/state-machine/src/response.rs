@@ -198,6 +198,8 @@ pub enum Refusal {
          (docs/pools.md), or take a snapshot of each while nothing writes to them"
     )]
     GroupAcrossPools { one: ApplianceName, other: ApplianceName },
+    #[error("the pair of the appliance {appliance} has changed its state meanwhile; see `ctl pair`")]
+    PairChanged { appliance: ApplianceName },
 }
 
 fn two_machines(node: &NodeId, boots: &[BootId]) -> String {

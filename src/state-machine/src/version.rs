@@ -5,7 +5,7 @@
 //! | 1 | | the version of a fresh ledger |
 //! | 2 | 0.1.0 | restore, raised epochs, imported volumes |
 //! | 6 | 0.2.0 | stricter admission of a second node, memory of replaced boots, creations that a later request corrects, short slots, cuts, snapshots and clones, publishes and unpublishes that need the quorum only once |
-//! | 7 | | named fields, several appliances, the pool's ID, findings, deletion of a group's members, more ways out of a pending operation, preallocated and trimmed volumes, the recovery of dead nodes, read-only restores, expendable snapshots |
+//! | 7 | | named fields, several appliances, mirrored pairs, the pool's ID, findings, deletion of a group's members, more ways out of a pending operation, preallocated and trimmed volumes, the recovery of dead nodes, read-only restores, expendable snapshots |
 
 use thiserror::Error;
 

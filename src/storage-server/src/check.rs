@@ -15,6 +15,7 @@ use crate::file_system::{self, FileSystem, is_mount_point};
 use crate::firewall;
 use crate::login;
 use crate::nvmet::Nvmet;
+use crate::pair;
 use crate::pool::Pool;
 use crate::records::Records;
 use crate::settings::Unapplied;
@@ -37,13 +38,13 @@ pub struct Finding {
     pub detail: String,
 }
 
-type Outcome = io::Result<(Verdict, String)>;
+pub(crate) type Outcome = io::Result<(Verdict, String)>;
 
-fn ok(detail: impl ToString) -> Outcome {
+pub(crate) fn ok(detail: impl ToString) -> Outcome {
     Ok((Verdict::Ok, detail.to_string()))
 }
 
-fn warning(detail: impl ToString) -> Outcome {
+pub(crate) fn warning(detail: impl ToString) -> Outcome {
     Ok((Verdict::Warning, detail.to_string()))
 }
 
@@ -68,10 +69,14 @@ fn findings(outcomes: Vec<(&'static str, Outcome)>) -> Vec<Finding> {
 
 /// `authorized_keys` is the file with the controllers' SSH key. What depends on a missing pool or module is left out.
 pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
-    let mut outcomes = vec![
-        ("file system", file_system::probe(config).and_then(machine::file_system)),
-        ("pool", Records::open(&config.directory).and(ok(config.directory.display()))),
-    ];
+    let mut outcomes =
+        Vec::from_iter(config.pair.as_ref().map(|it| ("pair", pair::check::state(config, it))));
+    if pair::check::has_pool(config) {
+        outcomes.extend([
+            ("file system", file_system::probe(config).and_then(machine::file_system)),
+            ("pool", Records::open(&config.directory).and(ok(config.directory.display()))),
+        ]);
+    }
     match Nvmet::open(config) {
         Ok(nvmet) => outcomes.extend([
             ("modules", ok("nvmet-tcp")),

@@ -1,11 +1,15 @@
 //! The storage server's settings: one TOML file.
 
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::pair::PairConfig;
+
+const DEFAULT_STATE_DIRECTORY: &str = "/var/lib/rds-csi-server";
 const MAX_OVERCOMMIT_PERCENT: u32 = 10_000;
 
 /// Nodes give up on a command after 30 s, and TCP may double a pause.
@@ -32,10 +36,11 @@ pub struct ServerConfig {
     /// How long a group snapshot may pause the I/O of all volumes, in ms; it fails if it needs longer. Above a quarter of
     /// `keepAliveTmo`, a pause can make nodes reconnect.
     pub max_group_pause_ms: u64,
-    /// A directory outside the pool, in which the machine remembers the pool's last cut. Without it: /var/lib/rds-csi-server.
+    /// A directory outside the pool, in which the machine remembers the pool's last cut, and a pair's state. Without it: /var/lib/rds-csi-server.
     pub state_directory: Option<PathBuf>,
     /// For development: a plain directory in place of the kernel's target. Nothing is exported, and any file system will do.
     pub simulated_nvmet: Option<PathBuf>,
+    pub pair: Option<PairConfig>,
 }
 
 impl Default for ServerConfig {
@@ -50,11 +55,23 @@ impl Default for ServerConfig {
             max_group_pause_ms: 1_250,
             state_directory: None,
             simulated_nvmet: None,
+            pair: None,
         }
     }
 }
 
 impl ServerConfig {
+    pub(crate) fn state_directory(&self) -> PathBuf {
+        let simulated = self.simulated_nvmet.as_ref().map(|target| target.with_extension("state"));
+        self.state_directory.clone().or(simulated).unwrap_or_else(|| DEFAULT_STATE_DIRECTORY.into())
+    }
+
+    pub(crate) fn require_pair(&self) -> io::Result<&PairConfig> {
+        self.pair
+            .as_ref()
+            .ok_or_else(|| io::Error::other("this pool is not mirrored: its settings have no table [pair]"))
+    }
+
     /// All invalid values, each with the name of its setting.
     pub fn mistakes(&self) -> Vec<String> {
         let rules = [
@@ -70,12 +87,21 @@ impl ServerConfig {
                 (1..=MAX_PAUSE_MS).contains(&self.max_group_pause_ms),
                 format!("max_group_pause_ms: must be 1 to {MAX_PAUSE_MS}"),
             ),
+            (
+                self.pair.is_none() || self.listen.ip().is_unspecified(),
+                "listen: a server of a pair has to listen on all addresses, as with 0.0.0.0".to_owned(),
+            ),
+            (
+                self.pair.is_none() || self.simulated_nvmet.is_none(),
+                "pair: needs the kernel's target; remove simulated_nvmet".to_owned(),
+            ),
             (self.key_lifetime_seconds > 0, "key_lifetime_seconds: must be at least 1".to_owned()),
             (
                 self.overcommit_percent <= MAX_OVERCOMMIT_PERCENT,
                 format!("overcommit_percent: must be 0 to {MAX_OVERCOMMIT_PERCENT}"),
             ),
         ];
-        rules.into_iter().filter(|(holds, _)| !holds).map(|(_, mistake)| mistake).collect()
+        let own = rules.into_iter().filter(|(holds, _)| !holds).map(|(_, mistake)| mistake);
+        own.chain(self.pair.iter().flat_map(PairConfig::mistakes)).collect()
     }
 }

@@ -103,6 +103,10 @@ pub fn has_volatile_cache(device: u64) -> Option<bool> {
     Some(read("queue").or_else(|| read("../queue"))?.trim() == "write back")
 }
 
+/// How a pool is mounted on a disk with a volatile cache, where each buffer of the log costs a flush. Without a cache, the
+/// larger buffers make first writes slower.
+pub const XFS_OPTION_WITH_CACHE: &str = "logbsize=256k";
+
 /// Also true for a bind mount of the same file system: no file can be linked across it either.
 pub(crate) fn is_mount_point(path: &Path) -> bool {
     rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::empty())

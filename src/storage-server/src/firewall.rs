@@ -94,6 +94,30 @@ pub(crate) fn with_port_silent<T>(port: u16, work: impl FnOnce() -> T) -> io::Re
     Ok(result)
 }
 
+/// Drops the port's packets in both directions until [`open_after_takeover`].
+pub(crate) fn close(port: u16) -> io::Result<()> {
+    let table = format!("{TABLE}_pair_{port}");
+    nft(&[&format!(
+        "add table {table}; delete table {table}; add table {table}; \
+         add chain {table} input {{ type filter hook input priority filter; }}; \
+         add chain {table} output {{ type filter hook output priority filter; }}; \
+         add rule {table} input tcp dport {port} drop; add rule {table} output tcp sport {port} drop"
+    )])
+}
+
+/// Opens the port, but lets the connections to the former primary time out: a reset would cause the SIGPIPE that
+/// [`with_port_silent`] avoids.
+pub(crate) fn open_after_takeover(port: u16) -> io::Result<()> {
+    let (table, timeout_ms) = (format!("{TABLE}_pair_{port}"), HOST_TIMEOUT.as_millis());
+    nft(&[&format!(
+        "add table {table}; delete table {table}; add table {table}; \
+         add set {table} ports {{ type inet_service; flags timeout; }}; \
+         add chain {table} output {{ type filter hook output priority filter; }}; \
+         add rule {table} output tcp sport @ports tcp flags & rst == rst drop; \
+         add element {table} ports {{ {port} timeout {timeout_ms}ms }}"
+    )])
+}
+
 /// Checks that the port can be blocked, without doing so.
 pub(crate) fn check(port: u16) -> io::Result<()> {
     nft(&["--check", &rules(port)])

@@ -11,6 +11,7 @@
 //! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored or a group is copied
 //! - `file_system`, `settings`: what the pool is on; the settings file, which may change at any time
 //! - `peers`: who is connected to the target
+//! - `pair`: this machine as one of two that mirror the pool
 //! - `login`: the SSH keys of the controllers
 //! - `check`: what the machine lacks
 //! - `service`: the protocol
@@ -25,6 +26,7 @@ mod file_system;
 mod firewall;
 mod login;
 mod nvmet;
+pub mod pair;
 mod peers;
 mod pool;
 mod records;
@@ -36,7 +38,7 @@ mod witness;
 
 pub use check::{Finding, Verdict, check, standing_findings};
 pub use config::ServerConfig;
-pub use file_system::has_volatile_cache;
+pub use file_system::{XFS_OPTION_WITH_CACHE, has_volatile_cache};
 pub use login::{PublicKey, authorized_keys};
 pub use pool::{Change, Changed, Pool, PreparedCopy, Purpose, Restored};
 pub use service::serve;

@@ -247,6 +247,22 @@ impl Nvmet {
         self.remove_group(&subsystem)
     }
 
+    /// Ends all exports of this pool without reading it, and removes their hosts with the keys.
+    pub(crate) fn withdraw_all(&self) -> io::Result<()> {
+        let mut own = self.own_subsystems(|_| true)?;
+        own.retain(|subsystem| {
+            subsystem.file.starts_with(&self.directory) || self.is_offered(&subsystem.nqn)
+        });
+        // All hosts are disconnected first: the end of a namespace waits for its I/O.
+        own.iter().try_for_each(|subsystem| unlink(&self.link(&subsystem.nqn)))?;
+        own.iter().try_for_each(|subsystem| self.withdraw(&subsystem.nqn))?;
+        for host in own.iter().flat_map(|subsystem| &subsystem.hosts) {
+            // Fails while a subsystem of another program allows it.
+            let _ = self.remove_host(host);
+        }
+        self.remove_port()
+    }
+
     /// Whether the kernel has DH-HMAC-CHAP. Only a host's attributes show that.
     pub(crate) fn can_authenticate(&self) -> io::Result<bool> {
         let mut known = self.can_authenticate.lock().unwrap_or_else(PoisonError::into_inner);
@@ -374,7 +390,7 @@ impl Nvmet {
             .collect())
     }
 
-    fn is_listening(&self) -> io::Result<bool> {
+    pub(crate) fn is_listening(&self) -> io::Result<bool> {
         Ok(!names(&self.port().join("subsystems"))?.is_empty())
     }
 

@@ -64,15 +64,17 @@ impl Settings {
 
     /// Puts back the settings that cannot change, and names those that differed.
     fn with_fixed_settings(&self, new: ServerConfig) -> (ServerConfig, Vec<&'static str>) {
-        let ServerConfig { directory, listen, state_directory, simulated_nvmet, .. } = self.first.clone();
+        let ServerConfig { directory, listen, state_directory, simulated_nvmet, pair, .. } =
+            self.first.clone();
         let differences = [
             ("directory", new.directory != directory),
             ("listen", new.listen != listen),
             ("state_directory", new.state_directory != state_directory),
             ("simulated_nvmet", new.simulated_nvmet != simulated_nvmet),
+            ("pair", new.pair != pair),
         ];
         let fixed = differences.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name).collect();
-        (ServerConfig { directory, listen, state_directory, simulated_nvmet, ..new }, fixed)
+        (ServerConfig { directory, listen, state_directory, simulated_nvmet, pair, ..new }, fixed)
     }
 
     fn latest(&self) -> MutexGuard<'_, Latest> {

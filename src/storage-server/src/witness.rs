@@ -12,7 +12,6 @@ use state_machine::{PoolId, SnapshotId};
 use crate::config::ServerConfig;
 use crate::durable::{self, at, if_there};
 
-const DEFAULT_DIRECTORY: &str = "/var/lib/rds-csi-server";
 /// Of the same length, so that the file is overwritten in place.
 const CURRENT: &str = "current";
 const SUSPECT: &str = "suspect";
@@ -40,10 +39,7 @@ pub(crate) struct Witness {
 
 impl Witness {
     pub(crate) fn of(config: &ServerConfig) -> Self {
-        let simulated = config.simulated_nvmet.as_ref().map(|target| target.with_extension("state"));
-        let directory =
-            config.state_directory.clone().or(simulated).unwrap_or_else(|| DEFAULT_DIRECTORY.into());
-        Self { directory, port: config.listen.port() }
+        Self { directory: config.state_directory(), port: config.listen.port() }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -88,6 +84,17 @@ impl Witness {
         }
         self.create_directory()?;
         durable::replace(&path, text.as_bytes())
+    }
+
+    /// Whether this machine has never served a pool that has an owner.
+    pub(crate) fn is_blank(&self) -> bool {
+        self.last_cut().is_none()
+    }
+
+    /// Until a leader has confirmed the pool's exports.
+    pub(crate) fn vouch_for_none(&self) -> io::Result<()> {
+        self.create_directory()?;
+        durable::replace(&self.path("last-cut"), b"")
     }
 
     fn create_directory(&self) -> io::Result<()> {

@@ -6,6 +6,7 @@
 mod block_lists;
 mod copies;
 mod ledger_backups;
+mod pair;
 mod program;
 mod queue;
 
@@ -32,14 +33,14 @@ use tonic::{Response, Status};
 
 use crate::acting::Acting;
 use crate::config::{ApplianceConfig, ConfigErrors, Settings};
-use crate::ssh::Session;
+
 use crate::{
     AttachmentExports, Backend, BackendError, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId,
     ExportSpec, ExportStatus, Exports, FenceIssuer, FenceNumber, Fencing, Host, HostKeys, Inspection,
     Inventory, IsUnneeded, IssuedKey, KeyChange, Ownership, PoolIdentity, Presence, Volumes, messages,
     parse_driver_volume, volume_of_file,
 };
-use program::Program;
+pub(crate) use pair::PairLogin;
 use queue::Queue;
 
 /// Maximum number of attempts for a change.
@@ -70,21 +71,8 @@ impl LinuxServer {
     ) -> Result<Self, ConfigErrors> {
         let command = config.command.clone();
         let settings = Arc::new(Settings::check(config)?);
-        let session = Arc::new(Session::new(settings.clone(), Arc::new(on_connect)));
-        let limit = settings.connect_timeout;
         let logins = watch::Sender::new(());
-        let reported = logins.clone();
-        let connect = move || {
-            let (command, session, logins) = (command.clone(), session.clone(), reported.clone());
-            async move {
-                let program = match command.split_first() {
-                    Some((program, arguments)) => Program::start_here(program, arguments)?,
-                    None => Program::start_by_ssh(&session).await?,
-                };
-                let connected = timeout(limit, program.connect(logins)).await;
-                connected.map_err(|_| io::Error::other("the storage server did not start in time"))?
-            }
-        };
+        let connect = program::starter(command, settings.clone(), on_connect, logins.clone());
         Ok(Self { logins, ..Self::new(connect, settings.read_timeout, settings.change_timeout) })
     }
 
@@ -98,16 +86,7 @@ impl LinuxServer {
         F: Future<Output = io::Result<S>> + Send + 'static,
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let connector = tower::service_fn(move |_: Uri| {
-            let connected = connect();
-            async move { connected.await.map(TokioIo::new) }
-        });
-        // The address only has to be valid.
-        let endpoint = Endpoint::from_static("http://storage-server")
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(read_timeout)
-            .keep_alive_while_idle(true);
-        let client = StorageServerClient::new(endpoint.connect_with_connector_lazy(connector))
+        let client = StorageServerClient::new(channel(connect, read_timeout))
             .max_decoding_message_size(MAX_RESPONSE_BYTES);
         Self {
             changes: Queue::new(client.clone(), change_timeout),
@@ -197,6 +176,24 @@ impl LinuxServer {
             "the change failed after {CHANGE_ATTEMPTS} attempts: {problem}"
         )))
     }
+}
+
+/// Connects on demand.
+fn channel<F, S>(connect: impl Fn() -> F + Clone + Send + 'static, read_timeout: Duration) -> Channel
+where
+    F: Future<Output = io::Result<S>> + Send + 'static,
+    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let connector = tower::service_fn(move |_: Uri| {
+        let connected = connect();
+        async move { connected.await.map(TokioIo::new) }
+    });
+    // The address only has to be valid.
+    Endpoint::from_static("http://storage-server")
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(read_timeout)
+        .keep_alive_while_idle(true)
+        .connect_with_connector_lazy(connector)
 }
 
 fn timed_out(limit: Duration) -> BackendError {

@@ -1,7 +1,9 @@
 //! Starts the program on the server, and turns its standard streams into a connection.
 
 use std::io;
+use std::pin::Pin;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use appliance::{GREETING, SERVE_COMMAND};
@@ -13,6 +15,7 @@ use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::config::Settings;
 use crate::ssh::Session;
 
 /// Maximum number of bytes between the SSH channel and their reader.
@@ -22,11 +25,12 @@ const MAX_LINE_BYTES: u64 = 2_000;
 /// How long to wait for the explanation of a program that ended without a greeting.
 const ERROR_WAIT: Duration = Duration::from_secs(1);
 
+type Starting = Pin<Box<dyn Future<Output = io::Result<Join<Output, Input>>> + Send>>;
 type Output = BufReader<Box<dyn AsyncRead + Send + Unpin>>;
 type Input = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// The standard streams of a started program. It exits when they are dropped.
-pub(super) struct Program {
+struct Program {
     stdin: Input,
     stdout: Output,
     stderr: Output,
@@ -36,8 +40,30 @@ fn output(stream: impl AsyncRead + Send + Unpin + 'static) -> Output {
     BufReader::new(Box::new(stream))
 }
 
+/// Returns a function that starts the program, by SSH unless there is a `command`, and waits for its greeting.
+pub(super) fn starter(
+    command: Vec<String>,
+    settings: Arc<Settings>,
+    on_connect: impl Fn(bool, Duration) + Send + Sync + 'static,
+    logins: watch::Sender<()>,
+) -> impl Fn() -> Starting + Clone + Send + 'static {
+    let limit = settings.connect_timeout;
+    let session = Arc::new(Session::new(settings, Arc::new(on_connect)));
+    move || {
+        let (command, session, logins) = (command.clone(), session.clone(), logins.clone());
+        Box::pin(async move {
+            let program = match command.split_first() {
+                Some((program, arguments)) => Program::start_here(program, arguments)?,
+                None => Program::start_by_ssh(&session).await?,
+            };
+            let connected = timeout(limit, program.connect(logins)).await;
+            connected.map_err(|_| io::Error::other("the storage server did not start in time"))?
+        })
+    }
+}
+
 impl Program {
-    pub(super) fn start_here(program: &str, arguments: &[String]) -> io::Result<Self> {
+    fn start_here(program: &str, arguments: &[String]) -> io::Result<Self> {
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let child =
@@ -48,7 +74,7 @@ impl Program {
         Ok(Self { stdin: Box::new(stdin), stdout: output(stdout), stderr: output(stderr) })
     }
 
-    pub(super) async fn start_by_ssh(session: &Session) -> io::Result<Self> {
+    async fn start_by_ssh(session: &Session) -> io::Result<Self> {
         let (mut messages, channel) = session.start(SERVE_COMMAND).await.map_err(io::Error::other)?.split();
         let (stdin, mut from_stdin) = duplex(PIPE_BYTES);
         let (stdout, mut to_stdout) = duplex(PIPE_BYTES);
@@ -76,7 +102,7 @@ impl Program {
 
     /// Waits for the greeting. From then on, the program's log goes to this one's. `logins` changes now and at the
     /// program's end.
-    pub(super) async fn connect(self, logins: watch::Sender<()>) -> io::Result<Join<Output, Input>> {
+    async fn connect(self, logins: watch::Sender<()>) -> io::Result<Join<Output, Input>> {
         let Self { stdin, mut stdout, mut stderr } = self;
         let problem = match read_line(&mut stdout).await? {
             Some(line) if line == GREETING => {

@@ -36,7 +36,10 @@ pub(super) fn render(appliances: &[Appliance]) -> String {
         };
         table.row([
             one.name.clone(),
-            one.kind.clone(),
+            one.pair.as_ref().map_or_else(
+                || one.kind.clone(),
+                |pair| format!("{} pair ({} of 2 current)", one.kind, pair.current_copies),
+            ),
             one.address.clone(),
             state.to_owned(),
             one.volumes.to_string(),

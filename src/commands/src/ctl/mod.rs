@@ -13,6 +13,7 @@ mod drill;
 mod hotplug;
 mod nodes;
 mod orphans;
+mod pair;
 mod recover;
 mod render;
 mod replicas;
@@ -104,6 +105,8 @@ enum Action {
     Detach(detach::Detach),
     /// Cut a dead node off, and have its pods and VMs started elsewhere; recorded with your name
     Recover(dead_node::Recover),
+    /// Show the servers of a mirrored pair, or change its primary
+    Pair(pair::PairArguments),
     /// Write a backup of the ledger to a file
     Backup(recover::Backup),
     /// Load a backup into a new cluster with an empty ledger
@@ -153,27 +156,32 @@ pub async fn run(arguments: CtlArguments) -> Result<(), Failure> {
     if let Action::Backup(backup) = &arguments.action {
         backup.check()?;
     }
-    let watched = arguments.watched()?;
+    arguments.check_watch()?;
     let access = arguments.access()?;
     let deadline = Duration::from_secs(arguments.deadline);
-    if let Some(view) = watched {
-        return watch::repeat(arguments.output, async || view.run(&access, deadline, arguments.output).await)
-            .await;
+    let output = arguments.output;
+    match (&arguments.action, arguments.watch) {
+        (Action::View(view), true) => {
+            return watch::repeat(output, async || view.run(&access, deadline, output).await).await;
+        }
+        (Action::Pair(pair), true) => {
+            return watch::repeat(output, async || pair.run(&access, deadline, output).await).await;
+        }
+        _ => {}
     }
-    let text = run_action(&access, deadline, arguments.action, arguments.output).await?;
+    let text = run_action(&access, deadline, arguments.action, output).await?;
     Ok(crate::output::print(&text::printable(&text))?)
 }
 
 impl CtlArguments {
-    fn watched(&self) -> Result<Option<&View>, Failure> {
-        if !self.watch {
-            return Ok(None);
-        }
-        let Action::View(view) = &self.action else {
-            let mistake = "--watch is for status, appliances, volumes, volume, snapshots, migrations, nodes, top, orphans and hotplug";
+    fn check_watch(&self) -> Result<(), Failure> {
+        let only_shows = matches!(&self.action, Action::View(_))
+            || matches!(&self.action, Action::Pair(pair) if pair.only_shows());
+        if self.watch && !only_shows {
+            let mistake = "--watch is for status, appliances, pair, volumes, volume, snapshots, migrations, nodes, top, orphans and hotplug";
             return Err(Failure::Usage(vec![mistake.to_owned()]));
-        };
-        Ok(Some(view))
+        }
+        Ok(())
     }
 
     fn access(&self) -> Result<Access, Failure> {
@@ -223,6 +231,7 @@ async fn run_action(
         Action::Drill(drill) => format_as(output, &drill.run(access, deadline).await?, drill::render),
         Action::Detach(detach) => detach.run(access, deadline, output).await,
         Action::Recover(recover) => recover.run(access, deadline, output).await,
+        Action::Pair(pair) => pair.run(access, deadline, output).await,
         Action::Backup(backup) => backup.run(access, deadline).await,
         Action::Restore(restore) => {
             format_as(output, &restore.run(access, deadline).await?, recover::render_restore)
@@ -344,10 +353,10 @@ mod tests {
 
     #[test]
     fn a_command_that_changes_something_is_never_repeated() {
-        assert!(parse(&["top", "-w"]).watched().unwrap().is_some());
-        assert!(parse(&["top"]).watched().unwrap().is_none());
+        assert!(parse(&["top", "-w"]).check_watch().is_ok() && parse(&["pair", "-w"]).check_watch().is_ok());
+        assert!(parse(&["top"]).check_watch().is_ok());
         for line in [&["--watch", "detach", "pvc-1", "node-a"][..], &["replicas", "remove", "1", "-w"]] {
-            assert_eq!(parse(line).watched().unwrap_err().exit_status(), 2, "{line:?}");
+            assert_eq!(parse(line).check_watch().unwrap_err().exit_status(), 2, "{line:?}");
         }
     }
 

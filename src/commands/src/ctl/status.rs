@@ -46,7 +46,7 @@ pub(super) async fn fetch_with_appliance(access: &Access, deadline: Duration) ->
         report.answers.iter().position(|answer| answer.replica_id == Some(report.reply.responder_id));
     if let Some((_, channel)) = responder.and_then(|index| access.channels().nth(index)) {
         let mut client = call::client(channel, deadline);
-        let reply = timeout_at(end, client.list_appliances(ListAppliancesRequest {})).await;
+        let reply = timeout_at(end, client.list_appliances(ListAppliancesRequest::default())).await;
         report.appliances =
             reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().appliances).unwrap_or_default();
     }

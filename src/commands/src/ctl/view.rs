@@ -63,7 +63,9 @@ impl View {
                 format_as(output, &status::fetch_with_appliance(access, deadline).await?, render::status)
             }
             Self::Appliances => {
-                let list = async |client: &mut Client| client.list_appliances(ListAppliancesRequest {}).await;
+                let list = async |client: &mut Client| {
+                    client.list_appliances(ListAppliancesRequest::default()).await
+                };
                 format_as(output, &any_replica(access, deadline, list).await?, |reply| {
                     appliances::render(&reply.appliances)
                 })

@@ -65,8 +65,16 @@ impl Instance {
     }
 
     pub(super) fn exports_unit(&self) -> String {
-        let instance = self.0.as_ref().map(|name| format!("@{name}")).unwrap_or_default();
-        format!("rds-csi-exports{instance}.service")
+        self.unit("exports")
+    }
+
+    pub(super) fn pair_unit(&self) -> String {
+        self.unit("pair")
+    }
+
+    fn unit(&self, name: &str) -> String {
+        let instance = self.0.as_ref().map(|pool| format!("@{pool}")).unwrap_or_default();
+        format!("rds-csi-{name}{instance}.service")
     }
 
     /// The whole command line of a login's process, as `/proc` shows it.

@@ -19,6 +19,7 @@ use tonic::Status;
 use crate::config::{ControllerConfig, NamedAppliance};
 use crate::executor::StepRunner;
 use crate::metrics::{ApplianceMetrics, Metrics};
+use crate::pair::Servers;
 use crate::shared_read::SharedRead;
 use room::Room;
 
@@ -36,6 +37,8 @@ pub(crate) struct Appliance {
     /// The highest term on the appliance; `None` while it is not known to answer.
     pub(crate) fence: watch::Sender<Option<u64>>,
     pub(crate) room: Room,
+    /// `None` unless its pool is mirrored.
+    pub(crate) pair: Option<Servers>,
     /// The measurement that operators wait for.
     pub(crate) capacity: SharedRead<Result<Capacity, BackendError>>,
     pub(crate) metrics: ApplianceMetrics,
@@ -91,8 +94,10 @@ impl Appliances {
         let one = |(name, settings): (ApplianceName, NamedAppliance)| {
             let metrics = metrics.of_appliance(&name, &settings.login.address);
             let (backend, topology) = open(&name, &settings, &metrics)?;
+            let pair = settings.login.pair.clone().zip(backend.pair.clone());
             let appliance = Appliance {
                 name: name.clone(),
+                pair: pair.map(|(config, logins)| Servers::new(config, logins)),
                 defaults: settings.class_defaults(),
                 topology,
                 reader: StepRunner { backend, nqn_prefix: settings.volumes.nqn_prefix.clone() },

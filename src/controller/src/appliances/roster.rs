@@ -63,6 +63,12 @@ pub(crate) fn mistakes(
     let mistake = |name: ApplianceName| {
         let message = if missing.contains(&name) {
             describe_missing(&name)
+        } else if ledger.appliance(&name).pair.is_some()
+            && own.get(&name).is_some_and(|one| one.pair.is_none())
+        {
+            format!(
+                "appliances.{name}: is a mirrored pair, but this replica's settings lack `pair`, so I/O would stop at the loss of either server; add it"
+            )
         } else {
             why_unlisted(status, ledger, &name)?
         };

@@ -142,7 +142,9 @@ fn record(ledger: &State, name: &ApplianceName, mut findings: Findings) -> Vec<C
             format!("{more} more findings are not listed; run `rds-csi storage-server check` on the server");
         findings.entry(Topic::Comparison).or_insert(error(message));
     }
-    let known = ledger.appliance(name).findings;
+    // The arbiter has that topic.
+    findings.remove(&Topic::Pair);
+    let known = ledger.appliance(name).findings.remove(&Topic::Pair);
     let set = |topic, finding| Command::SetFinding { topic, finding, appliance: name.clone() };
     let gone = Vec::from_iter(
         known.keys().filter(|topic| !findings.contains_key(topic)).map(|topic| set(topic.clone(), None)),

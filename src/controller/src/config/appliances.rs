@@ -1,6 +1,6 @@
 //! `[appliances.NAME]`, and the short form of the appliance `default`: `[appliance]`, `[volumes]` and `[topology]`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use backend::{ApplianceConfig, ApplianceKind};
 use csi::Topology;
@@ -55,7 +55,9 @@ impl NamedAppliance {
             (login, "address", &self.login.address, "port"),
             ("volumes", "nvme_address", &self.volumes.nvme_address, "nvme_port"),
         ];
-        for (section, name, address, port) in addresses.into_iter().chain(allowed) {
+        let servers = self.login.pair.iter().flat_map(|pair| &pair.servers);
+        let servers = servers.map(|address| (login, "pair.servers", address, "port"));
+        for (section, name, address, port) in addresses.into_iter().chain(allowed).chain(servers) {
             // The type accepts more than valid addresses, because it also has to read old ledgers.
             if let Err(mistake) = host_address(address.as_str(), &format!("{table}{section}.{port}")) {
                 found.push(format!("{section}.{name}: {mistake}"));
@@ -81,7 +83,13 @@ impl NamedAppliance {
     /// Whether both logins lead to one pool. RouterOS has one list of disks, whoever logs in.
     fn has_login_of(&self, other: &Self) -> bool {
         let (own, other) = (&self.login, &other.login);
-        (&own.address, own.port, &own.command) == (&other.address, other.port, &other.command)
+        let addresses = |login: &ApplianceConfig| {
+            BTreeSet::from_iter(
+                login.pair.iter().flat_map(|pair| pair.servers.clone()).chain([login.address.clone()]),
+            )
+        };
+        !addresses(own).is_disjoint(&addresses(other))
+            && (own.port, &own.command) == (other.port, &other.command)
             && (own.kind == ApplianceKind::RouterOs || own.user == other.user)
     }
 }

@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use backend::Capacity;
+use backend::{Capacity, PairConfig};
 use prometheus::{
     GaugeVec, Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry,
 };
+use proto::operator::v1;
 use state_machine::{ApplianceName, HostAddress};
 
+use super::pair::{self, PairFamilies};
 use super::{DURATION_BUCKETS_SECONDS, counters, status};
 
 const POOL_KINDS: [&str; 4] = ["total", "free", "writable", "snapshots"];
@@ -27,6 +29,7 @@ pub(super) struct Families {
     ledger_backups: IntCounterVec,
     orphans: IntGaugeVec,
     orphans_cleaned: IntCounter,
+    pair: PairFamilies,
 }
 
 impl Families {
@@ -35,6 +38,7 @@ impl Families {
         let gauges = |name, help, own| IntGaugeVec::new(Opts::new(name, help), &labels(own));
         Ok(Self {
             has_names,
+            pair: PairFamilies::new(labels)?,
             reached: GaugeVec::new(
                 Opts::new(
                     "rds_csi_rds_connection_state",
@@ -79,6 +83,7 @@ impl Families {
     }
 
     pub(super) fn register(&self, registry: &Registry) -> Result<(), prometheus::Error> {
+        self.pair.register(registry)?;
         registry.register(Box::new(self.reached.clone()))?;
         registry.register(Box::new(self.connects.clone()))?;
         registry.register(Box::new(self.connect_seconds.clone()))?;
@@ -153,14 +158,36 @@ impl ApplianceMetrics {
         self.all.orphans_cleaned.inc();
     }
 
+    /// `None`: this replica does not lead.
+    pub(crate) fn pair(&self, config: &PairConfig, shown: Option<&v1::Pair>) {
+        let families = &self.all.pair;
+        self.set_one(&families.current_copies, &[], shown.map(|pair| pair.current_copies.into()));
+        for (index, address) in config.servers.iter().map(HostAddress::as_str).enumerate() {
+            let server = shown.and_then(|pair| pair.servers.get(index));
+            self.set_one(&families.differing_bytes, &[address], server.map(|server| server.differing_bytes));
+            for (index, state) in pair::STATES.into_iter().enumerate() {
+                self.set_one(
+                    &families.servers,
+                    &[address, state],
+                    server.map(|server| pair::states(server)[index].into()),
+                );
+            }
+        }
+    }
+
     /// Sets this appliance's series, or removes them.
     fn set<const N: usize>(&self, family: &IntGaugeVec, kinds: [&str; N], values: Option<[u64; N]>) {
-        let Some(values) = values else {
+        for (index, kind) in kinds.into_iter().enumerate() {
+            self.set_one(family, &[kind], values.map(|values| values[index]));
+        }
+    }
+
+    fn set_one(&self, family: &IntGaugeVec, own: &[&str], value: Option<u64>) {
+        let labels = self.all.labels(&self.name, own);
+        match value {
+            Some(value) => family.with_label_values(&labels).set(i64::try_from(value).unwrap_or(i64::MAX)),
             // It fails only for a series that does not exist.
-            return kinds.into_iter().for_each(|kind| drop(family.remove_label_values(&self.labels(kind))));
-        };
-        for (kind, value) in kinds.into_iter().zip(values) {
-            family.with_label_values(&self.labels(kind)).set(i64::try_from(value).unwrap_or(i64::MAX));
+            None => drop(family.remove_label_values(&labels)),
         }
     }
 }

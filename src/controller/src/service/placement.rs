@@ -22,7 +22,7 @@ use crate::platform::Platform;
 /// The parameters whose value fits one appliance only.
 const ENDPOINT_KEYS: [&str; 2] = ["nvmeAddress", "nvmePort"];
 /// The leader's errors that concern a whole appliance.
-const DISABLING: [Topic; 3] = [Topic::Identity, Topic::Exports, Topic::Comparison];
+const DISABLING: [Topic; 4] = [Topic::Pair, Topic::Identity, Topic::Exports, Topic::Comparison];
 /// Time between two looks while no appliance is measured yet.
 const MEASUREMENT_POLL: Duration = Duration::from_millis(20);
 

@@ -31,7 +31,9 @@ impl<P: Platform> ControllerService<P> {
     /// The sidecars' workers are shared, so they do not wait long for one of several appliances that is known to be away.
     pub(super) fn patience_for(&self, volume: &VolumeId, deadline: Instant) -> Instant {
         let error = |ledger: &State| {
-            self.appliances.get(&ledger.volume(volume)?.appliance)?.error_about(ledger, &[Topic::Comparison])
+            self.appliances
+                .get(&ledger.volume(volume)?.appliance)?
+                .error_about(ledger, &[Topic::Pair, Topic::Comparison])
         };
         let is_away = self.appliances.are_several() && self.replica.read_local(error).is_some();
         if is_away { deadline.min(P::now() + PATIENCE_WITH_ABSENT) } else { deadline }

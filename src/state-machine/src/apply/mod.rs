@@ -33,6 +33,7 @@ impl State {
                 | Command::Restore { .. }
                 | Command::RegisterNode { .. }
                 | Command::ListAppliances { .. }
+                | Command::ChangePair { .. }
         );
         if waits && self.is_restoring() {
             return Response::Refused(Refusal::Restoring);
@@ -141,6 +142,7 @@ impl State {
             }
             Command::ListAppliances { replica, names } => Ok(self.list_appliances(replica, names)),
             Command::ForgetAppliance { appliance } => self.forget_appliance(appliance),
+            Command::ChangePair { appliance, epoch, change } => self.change_pair(appliance, epoch, change),
             Command::UpdateVolume { volume, generation, size, nvme_address } => {
                 self.update_volume(&volume, generation, size, nvme_address)
             }

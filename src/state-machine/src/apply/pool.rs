@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use crate::appliance::ApplianceName;
 use crate::history::Fact;
 use crate::ids::{ByteSize, HostAddress, VolumeId};
+use crate::pair::{Pair, PairChange};
 use crate::pool::{Finding, PoolId, Topic};
 use crate::response::{Refusal, Response};
 use crate::snapshot::Source;
@@ -25,6 +26,21 @@ impl State {
             return Err(Refusal::ApplianceInUse { appliance });
         }
         self.appliances.forget(&appliance);
+        Ok(Response::Done)
+    }
+
+    pub(super) fn change_pair(
+        &mut self,
+        appliance: ApplianceName,
+        epoch: u64,
+        change: PairChange,
+    ) -> Result<Response, Refusal> {
+        let present = self.appliance(&appliance).pair;
+        let is_current = present.map_or(0, |pair| pair.epoch) == epoch;
+        let Some(next) = Pair::after(present, change).filter(|_| is_current) else {
+            return Err(Refusal::PairChanged { appliance });
+        };
+        self.appliances.update(&appliance, |known| known.pair = Some(next));
         Ok(Response::Done)
     }
 

@@ -43,6 +43,14 @@ impl Pool {
         self.restore_if(|| Ok(self.is_current()? || self.records.all_exports()?.is_empty()))
     }
 
+    /// On a pair, the ledger has vouched for this copy. A server that is the primary for the first time knows nothing against that.
+    pub(crate) fn restore_after_promotion(&self) -> io::Result<Restored> {
+        if self.witness.is_blank() {
+            self.remember(self.records.fence()?, true);
+        }
+        self.restore()
+    }
+
     /// For an operator who cannot wait for a leader.
     pub fn restore_unconfirmed(&self) -> io::Result<Restored> {
         self.restore_if(|| Ok(true))

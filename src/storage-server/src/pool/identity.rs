@@ -54,7 +54,7 @@ impl Pool {
         Ok(())
     }
 
-    fn remember(&self, number: FenceNumber, is_current: bool) {
+    pub(super) fn remember(&self, number: FenceNumber, is_current: bool) {
         if let Ok(PoolIdentity { pool: Some(pool), owner: Some(_) }) = self.records.identity() {
             warn_of(self.witness.store(&pool, number, is_current));
         }

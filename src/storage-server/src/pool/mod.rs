@@ -16,6 +16,7 @@ mod thinning;
 mod volumes;
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 use std::sync::{Mutex, Once};
 
@@ -24,6 +25,7 @@ use appliance::{BackendError, Claimant, FenceNumber};
 use crate::config::ServerConfig;
 use crate::file_system;
 use crate::nvmet::Nvmet;
+use crate::pair::PairFiles;
 use crate::records::Records;
 use crate::settings::Settings;
 use crate::store::{Files, Store};
@@ -50,11 +52,16 @@ pub struct Pool {
     /// Copies that wait for their change, by handle.
     prepared: Mutex<BTreeMap<u64, Prepared>>,
     chores: Chores,
+    /// Marks this process as one to end before a pair unmounts the pool.
+    _registration: Option<File>,
 }
 
 impl Pool {
     /// Makes the configured directory a pool. Returns false if it is one already.
     pub fn init(config: &ServerConfig) -> io::Result<bool> {
+        if config.pair.is_some() {
+            open_on_pair(config)?;
+        }
         let kind = file_system::probe(config)?;
         if config.simulated_nvmet.is_none() && !Records::exist(&config.directory)? {
             kind.check_for_new_pool(&config.directory)?;
@@ -67,6 +74,7 @@ impl Pool {
     }
 
     pub fn open(config: ServerConfig) -> io::Result<Self> {
+        let _registration = config.pair.as_ref().map(|_| open_on_pair(&config)).transpose()?;
         let (records, nvmet) = (Records::open(&config.directory)?, Nvmet::open(&config)?);
         let (store, witness) = (Box::new(Files::of(&config)), Witness::of(&config));
         let (config, provided) = (Settings::new(config), Once::new());
@@ -80,6 +88,7 @@ impl Pool {
             space: Mutex::default(),
             prepared: Mutex::default(),
             chores: Chores::default(),
+            _registration,
         })
     }
 
@@ -122,4 +131,11 @@ impl Pool {
             |error| BackendError::Unavailable { reason: format!("cannot store the fence number: {error}") };
         self.records.store_fence(number).map_err(failed)
     }
+}
+
+fn open_on_pair(config: &ServerConfig) -> io::Result<File> {
+    let registration = PairFiles::of(config).register_user()?;
+    let elsewhere =
+        || io::Error::other("only the primary of a pair has the pool; `ctl pair` shows which server that is");
+    file_system::is_mount_point(&config.directory).then_some(registration).ok_or_else(elsewhere)
 }

@@ -185,6 +185,10 @@ impl Disk {
         self.unmark()
     }
 
+    pub(super) fn sector_bytes(&self) -> Result<u32> {
+        Ok(rustix::fs::ioctl_blksszget(File::open(&self.path)?)?)
+    }
+
     pub(super) fn has_cache(&self) -> bool {
         storage_server::has_volatile_cache(self.number) == Some(true)
     }

@@ -17,12 +17,22 @@ pub(super) struct Entry {
 
 pub(super) fn read() -> Result<Vec<Entry>> {
     let content = system::read(FSTAB)?.unwrap_or_default();
-    let entry = |line: &str| {
-        let mut fields = line.split_whitespace();
-        let source = fields.next().filter(|source| !source.starts_with('#'))?;
-        Some(Entry { source: source.replace('"', ""), target: fields.next()?.into() })
-    };
     Ok(String::from_utf8_lossy(&content).lines().filter_map(entry).collect())
+}
+
+fn entry(line: &str) -> Option<Entry> {
+    let mut fields = line.split_whitespace();
+    let source = fields.next().filter(|source| !source.starts_with('#'))?;
+    Some(Entry { source: source.replace('"', ""), target: fields.next()?.into() })
+}
+
+/// Removes the lines for this mount point, and keeps all others as they are.
+pub(super) fn remove(directory: &Path) -> Result<()> {
+    let content = system::read(FSTAB)?.unwrap_or_default();
+    let is_kept =
+        |line: &&[u8]| entry(&String::from_utf8_lossy(line)).is_none_or(|entry| entry.target != directory);
+    let kept = Vec::from_iter(content.split_inclusive(|byte| *byte == b'\n').filter(is_kept)).concat();
+    system::write(Path::new(FSTAB), &kept, 0o644)
 }
 
 /// The machine boots without the disk, and the unit waits for it without a limit.

@@ -5,12 +5,16 @@
 //!
 //! - `software`, `settings`, `login`, `pool`: each examines its part, and adds its steps to the [`Plan`]
 //! - `disk`, `fstab`: whether the disk may be erased; where it is mounted at boot
+//! - `pair`, `invitation`, `network`: the same for a server of a mirrored pair
 //! - `step`, `system`: the changes; this machine's tools and files
 //! - `values`: what the cluster needs to know
 
 mod disk;
 mod fstab;
+mod invitation;
 mod login;
+mod network;
+mod pair;
 mod pool;
 mod settings;
 mod software;
@@ -33,7 +37,7 @@ use super::instance::{self, Instance};
 use crate::failure::Failure;
 use crate::output::print;
 use step::Step;
-use values::{Endpoint, Values};
+use values::{Endpoint, Login, Servers, Values};
 
 const LOCK: &str = "/run/rds-csi-setup.lock";
 
@@ -51,6 +55,8 @@ pub(super) struct SetupArguments {
     /// Print the values of a further appliance with this name [default: that of --pool, or else the first appliance]
     #[arg(long, value_parser = instance::parse_name)]
     name: Option<ApplianceName>,
+    #[command(flatten)]
+    pair: pair::PairArguments,
     /// Show the plan and the values, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -94,6 +100,8 @@ impl SetupArguments {
             let done = step.apply(&config).await;
             done.with_context(|| format!("step {number} failed; correct the cause, and run setup again"))?;
         }
+        // With the table of a pair that the steps have made.
+        let config = super::read(settings).map_err(Failure::Usage)?;
         let mut findings = storage_server::check(&config, &instance.authorized_keys());
         findings.push(login::try_out(&instance.user()));
         // Also after a failed check: the values are right, and the shell has already emptied their file.
@@ -113,6 +121,10 @@ impl SetupArguments {
         ensure!(
             settings == instance.settings(),
             "--config: the unit and the login read {SETTINGS}; leave the flag out"
+        );
+        ensure!(
+            self.key != Path::new("-") || self.pair.join.as_ref() != Some(&self.key),
+            "--join: --key reads standard input already; give one of them a file"
         );
         if self.dry_run {
             return Ok(None);
@@ -134,21 +146,36 @@ impl SetupArguments {
         let is_ipv6 = endpoint.as_ref().is_some_and(Endpoint::is_ipv6);
         software::examine_system(&mut plan);
         let Some(config) = settings::examine(&mut plan, instance, is_ipv6) else { return Err(plan.problems) };
-        software::examine_files(&mut plan, instance, &config);
-        plan.add(pool::examine(&self.disk, &config).await);
+        let (is_pair, is_paired) = (self.pair.is_wanted(&config), self.pair.is_paired(&config));
+        if is_pair {
+            software::examine_for_pair(&mut plan);
+        }
+        software::examine_files(&mut plan, instance, &config, is_pair);
+        if !is_paired {
+            plan.add(pool::examine(&self.disk, &config).await);
+        }
         if let Some(key) = key {
             login::examine(&mut plan, instance, &key);
         }
-        software::examine_unit(&mut plan, instance);
-        let sshd = login::examine_sshd(&mut plan, &instance.user());
-        match endpoint.zip(sshd) {
-            Some((endpoint, sshd)) if plan.problems.is_empty() => {
-                let values = Values::new(self.name.clone(), instance, endpoint, sshd, &config);
-                plan.warnings.extend(values.doubt(&config));
-                Ok((plan, config, values))
-            }
-            Some(_) | None => Err(plan.problems),
+        if !is_pair {
+            software::examine_unit(&mut plan, instance);
         }
+        let sshd = login::examine_sshd(&mut plan, &instance.user());
+        let Some((endpoint, sshd)) = endpoint.zip(sshd).filter(|_| plan.problems.is_empty()) else {
+            return Err(plan.problems);
+        };
+        let login = Login::new(endpoint, sshd);
+        let servers = if is_pair {
+            let here = pair::Here { instance, config: &config, disk: &self.disk, login: &login };
+            let joined =
+                self.pair.examine(&mut plan, &here).await.map_err(|error| vec![format!("{error:#}")])?;
+            joined.map_or(Servers::HalfOfPair, |(floating, other)| Servers::Pair(floating, other))
+        } else {
+            Servers::One
+        };
+        let values = Values::new(self.name.clone(), instance, login, servers, &config);
+        plan.warnings.extend(values.doubt(&config));
+        Ok((plan, config, values))
     }
 }
 

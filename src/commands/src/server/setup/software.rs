@@ -12,14 +12,22 @@ use super::step::Step;
 use super::system::{self, has, tool};
 use crate::server::instance::Instance;
 
-pub(super) const MODULE: &str = "nvmet-tcp";
-
 pub(super) const PROGRAM: &str = "/usr/bin/rds-csi";
 const THIS_PROGRAM: &str = "/proc/self/exe";
 const SUDOERS: &str = include_str!("../../../../../deploy/server/sudoers");
 
 /// Path, content and mode.
-const FILES: [(&str, &str, u32); 6] = [
+const FILES: [(&str, &str, u32); 8] = [
+    (
+        "/usr/lib/systemd/system/rds-csi-pair.service",
+        include_str!("../../../../../deploy/server/rds-csi-pair.service"),
+        0o644,
+    ),
+    (
+        "/usr/lib/systemd/system/rds-csi-pair@.service",
+        include_str!("../../../../../deploy/server/rds-csi-pair@.service"),
+        0o644,
+    ),
     ("/usr/lib/rds-csi/serve", include_str!("../../../../../deploy/server/serve"), 0o755),
     ("/etc/sudoers.d/rds-csi", SUDOERS, 0o440),
     (
@@ -51,6 +59,12 @@ const TOOLS: [(&str, &str, &str); 5] = [
     ("setpriv", "util-linux", "util-linux"),
     ("sudo", "sudo", "sudo"),
     ("useradd", "passwd", "shadow-utils"),
+];
+
+const TOOLS_OF_PAIR: [(&str, &str, &str); 3] = [
+    ("arping", "iputils-arping", "iputils"),
+    ("drbdmeta", "drbd-utils", "drbd-utils"),
+    ("losetup", "mount", "util-linux"),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -96,11 +110,16 @@ pub(super) fn examine_system(plan: &mut Plan) {
                 .to_owned(),
         );
     }
-    plan.add(packages());
-    plan.add(module());
+    plan.add(packages(&TOOLS));
+    plan.add(module("nvmet-tcp"));
 }
 
-fn packages() -> Result<Vec<Step>> {
+pub(super) fn examine_for_pair(plan: &mut Plan) {
+    plan.add(packages(&TOOLS_OF_PAIR));
+    plan.add(module("drbd"));
+}
+
+fn packages(tools: &[(&str, &'static str, &'static str)]) -> Result<Vec<Step>> {
     let installer = [Installer::Apt, Installer::Dnf].into_iter().find(|installer| has(installer.program()));
     let is_half_installed = |package| {
         installer == Some(Installer::Apt)
@@ -108,8 +127,9 @@ fn packages() -> Result<Vec<Step>> {
                 .run()
                 .is_ok_and(|status| status.starts_with("half-") || status == "unpacked")
     };
-    let missing: Vec<_> = TOOLS
-        .into_iter()
+    let missing: Vec<_> = tools
+        .iter()
+        .copied()
         .filter(|(tool, apt, _)| !has(tool) || is_half_installed(apt))
         .map(|(_, apt, dnf)| if installer == Some(Installer::Dnf) { dnf } else { apt })
         .collect();
@@ -121,19 +141,19 @@ fn packages() -> Result<Vec<Step>> {
     Ok(vec![Step::Install(installer, missing)])
 }
 
-fn module() -> Result<Vec<Step>> {
-    if Path::new("/sys/module/nvmet_tcp").exists() {
+fn module(name: &'static str) -> Result<Vec<Step>> {
+    if Path::new("/sys/module").join(name.replace('-', "_")).exists() {
         return Ok(Vec::new());
     }
-    tool("modprobe", &["--dry-run", MODULE]).run().map_err(|error| {
+    tool("modprobe", &["--dry-run", name]).run().map_err(|error| {
         anyhow!(
-            "the kernel module {MODULE} is not available: {error:#}. On Ubuntu, install linux-image-generic and reboot"
+            "the kernel module {name} is not available: {error:#}. On Ubuntu, install linux-image-generic and reboot"
         )
     })?;
-    Ok(vec![Step::LoadModule])
+    Ok(vec![Step::LoadModule(name)])
 }
 
-pub(super) fn examine_files(plan: &mut Plan, instance: &Instance, config: &ServerConfig) {
+pub(super) fn examine_files(plan: &mut Plan, instance: &Instance, config: &ServerConfig, is_pair: bool) {
     if let Some(name) = &instance.0 {
         let content =
             SUDOERS.replace(&format!("{} ", Instance::default().user()), &format!("{} ", instance.user()));
@@ -151,7 +171,9 @@ pub(super) fn examine_files(plan: &mut Plan, instance: &Instance, config: &Serve
     }
     let Some(is_installed) = plan.accept(is_this_program_installed()) else { return };
     if tool("dpkg-query", &["--search", PROGRAM]).succeeds() {
-        if !is_installed && instance.0.is_some() {
+        if !is_installed && is_pair {
+            plan.problems.push(format!("{PROGRAM} belongs to a package of another version, which may not know pairs; run setup with {PROGRAM}, after an upgrade of the package"));
+        } else if !is_installed && instance.0.is_some() {
             // An older package would serve its first pool to the new user.
             plan.problems.push(format!("--pool: {PROGRAM} belongs to a package of another version; run setup with {PROGRAM}, after an upgrade of the package"));
         } else if !is_installed {
@@ -197,16 +219,20 @@ fn refuse_downgrade() -> Result<()> {
     Ok(())
 }
 
-/// Has to be last, because it looks at the other steps.
-pub(super) fn examine_unit(plan: &mut Plan, instance: &Instance) {
-    let unit = instance.exports_unit();
+/// Whether the unit is enabled and active, with its present file.
+pub(super) fn is_running(unit: &str) -> bool {
     let state =
-        tool("systemctl", &["show", "--property=UnitFileState,ActiveState,NeedDaemonReload", &unit]).run();
-    let is_current = state.is_ok_and(|state| {
+        tool("systemctl", &["show", "--property=UnitFileState,ActiveState,NeedDaemonReload", unit]).run();
+    state.is_ok_and(|state| {
         let wanted = ["UnitFileState=enabled", "ActiveState=active", "NeedDaemonReload=no"];
         wanted.iter().all(|wanted| state.lines().any(|line| line == *wanted))
-    });
-    if !is_current || plan.steps.iter().any(|step| matches!(step, Step::Write { .. } | Step::InstallProgram))
+    })
+}
+
+/// Has to be last, because it looks at the other steps.
+pub(super) fn examine_unit(plan: &mut Plan, instance: &Instance) {
+    if !is_running(&instance.exports_unit())
+        || plan.steps.iter().any(|step| matches!(step, Step::Write { .. } | Step::InstallProgram))
     {
         plan.steps.push(Step::StartUnit(instance.clone()));
     }

@@ -10,14 +10,15 @@ use uuid::Uuid;
 use super::disk::Disk;
 use super::fstab::FSTAB;
 use super::login;
+use super::pair::PairStep;
 use super::pool;
-use super::software::{self, Installer, MODULE, PROGRAM};
+use super::software::{self, Installer, PROGRAM};
 use super::system::{self, tool};
 use crate::server::instance::Instance;
 
 pub(super) enum Step {
     Install(Installer, Vec<&'static str>),
-    LoadModule,
+    LoadModule(&'static str),
     InstallProgram,
     Write { path: PathBuf, content: Vec<u8>, mode: u32 },
     Format(Disk, Uuid),
@@ -28,13 +29,15 @@ pub(super) enum Step {
     CreateUser(Instance),
     Authorize(PathBuf, PublicKey),
     StartUnit(Instance),
+    Pair(PairStep),
 }
 
 impl Step {
     pub(super) async fn apply(&self, config: &ServerConfig) -> Result<()> {
         match self {
             Self::Install(installer, packages) => installer.install(packages),
-            Self::LoadModule => tool("modprobe", &[MODULE]).run().map(drop),
+            Self::Pair(step) => step.apply(config),
+            Self::LoadModule(module) => tool("modprobe", &[module]).run().map(drop),
             Self::InstallProgram => software::install_program(),
             Self::Write { path, content, mode } => system::write(path, content, *mode),
             Self::Format(disk, uuid) => disk.format(*uuid).await,
@@ -60,7 +63,8 @@ impl fmt::Display for Step {
             Self::Install(installer, packages) => {
                 write!(f, "install {} with {}", packages.join(", "), installer.program())
             }
-            Self::LoadModule => write!(f, "load the kernel module {MODULE}"),
+            Self::Pair(step) => step.fmt(f),
+            Self::LoadModule(module) => write!(f, "load the kernel module {module}"),
             Self::InstallProgram => write!(f, "write {PROGRAM}"),
             Self::Write { path, .. } => write!(f, "write {}", path.display()),
             Self::Format(disk, _) => {

@@ -1,7 +1,7 @@
 //! The Helm values for this server.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::{Context, Result};
 use state_machine::{ApplianceName, HostAddress};
@@ -39,41 +39,64 @@ impl Endpoint {
     }
 }
 
+/// How the controllers reach one machine.
+pub(super) struct Login {
+    pub(super) address: String,
+    pub(super) ssh_port: u16,
+    pub(super) host_keys: Vec<PublicKey>,
+}
+
+impl Login {
+    pub(super) fn new(endpoint: Endpoint, sshd: Sshd) -> Self {
+        Self {
+            address: endpoint.address,
+            ssh_port: endpoint.port.unwrap_or(sshd.port),
+            host_keys: sshd.host_keys,
+        }
+    }
+}
+
+pub(super) enum Servers {
+    One,
+    /// The floating address, and the other server.
+    Pair(Ipv4Addr, Login),
+    /// This run does not know the other server's login.
+    HalfOfPair,
+}
+
 pub(super) struct Values {
     /// `None` for the first appliance of a cluster.
     name: Option<ApplianceName>,
     /// `None` for the chart's default.
     user: Option<String>,
-    address: String,
-    ssh_port: u16,
+    login: Login,
+    servers: Servers,
     nvme_port: u16,
-    host_keys: Vec<PublicKey>,
 }
 
 impl Values {
     pub(super) fn new(
         name: Option<ApplianceName>,
         instance: &Instance,
-        endpoint: Endpoint,
-        sshd: Sshd,
+        login: Login,
+        servers: Servers,
         config: &ServerConfig,
     ) -> Self {
         Self {
             name: name.or_else(|| instance.0.clone()),
             user: instance.0.is_some().then(|| instance.user()),
-            address: endpoint.address,
-            ssh_port: endpoint.port.unwrap_or(sshd.port),
+            login,
+            servers,
             nvme_port: config.listen.port(),
-            host_keys: sshd.host_keys,
         }
     }
 
     pub(super) fn doubt(&self, config: &ServerConfig) -> Option<String> {
         let listen = config.listen.ip();
-        (!listen.is_unspecified() && listen.to_string() != self.address).then(|| {
+        (!listen.is_unspecified() && listen.to_string() != self.login.address).then(|| {
             format!(
                 "the nodes have to connect to {listen}, not {}: set storageIP in the values",
-                self.address
+                self.login.address
             )
         })
     }
@@ -81,14 +104,28 @@ impl Values {
 
 impl fmt::Display for Values {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (address, other) = match &self.servers {
+            Servers::One => (self.login.address.clone(), None),
+            Servers::Pair(floating, other) => (floating.to_string(), Some(other)),
+            Servers::HalfOfPair => {
+                return writeln!(f, "# `setup --join` on the other server prints the pair's values.");
+            }
+        };
         let (heading, indent) = match &self.name {
             None => ("appliance:".to_owned(), "  "),
             // Quoted, as YAML would take `no` or `1` for something else.
             Some(name) => (format!("appliances:\n  \"{name}\":"), "    "),
         };
-        writeln!(f, "{heading}\n{indent}kind: linux\n{indent}address: \"{}\"", self.address)?;
-        if self.ssh_port != SSH_PORT {
-            writeln!(f, "{indent}sshPort: {}", self.ssh_port)?;
+        writeln!(f, "{heading}\n{indent}kind: linux\n{indent}address: \"{address}\"")?;
+        if let Some(other) = other {
+            writeln!(
+                f,
+                "{indent}pair:\n{indent}  servers: [\"{}\", \"{}\"]",
+                other.address, self.login.address
+            )?;
+        }
+        if self.login.ssh_port != SSH_PORT {
+            writeln!(f, "{indent}sshPort: {}", self.login.ssh_port)?;
         }
         if let Some(user) = &self.user {
             writeln!(f, "{indent}sshUser: {user}")?;
@@ -97,6 +134,10 @@ impl fmt::Display for Values {
             writeln!(f, "{indent}nvmePort: {}", self.nvme_port)?;
         }
         writeln!(f, "{indent}hostKeys: |")?;
-        self.host_keys.iter().try_for_each(|key| writeln!(f, "{indent}  {key}"))
+        other
+            .into_iter()
+            .chain([&self.login])
+            .flat_map(|login| &login.host_keys)
+            .try_for_each(|key| writeln!(f, "{indent}  {key}"))
     }
 }

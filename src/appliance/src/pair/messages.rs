@@ -1,0 +1,130 @@
+//! Orders and reports as messages of `rdscsi.storage.v1`. A value that this program does not know is an error, never a default.
+
+use proto::storage::v1;
+use state_machine::{ClusterId, Incarnation, Pair, PairPhase, Side};
+
+use super::{Disk, Facts, Link, Note, Order, Report};
+
+/// The names of a type's values in the protocol.
+type Names<T, const N: usize> = [(T, &'static str); N];
+
+const SIDES: Names<Side, 2> = [(Side::First, "first"), (Side::Second, "second")];
+const PHASES: Names<PairPhase, 5> = [
+    (PairPhase::Adopting, "adopting"),
+    (PairPhase::Alone, "alone"),
+    (PairPhase::Mirrored, "mirrored"),
+    (PairPhase::SwitchingOver, "switching over"),
+    (PairPhase::TakingOver, "taking over"),
+];
+const LINKS: Names<Link, 5> = [
+    (Link::Off, "off"),
+    (Link::Waiting, "waiting"),
+    (Link::Copying, "copying"),
+    (Link::Verifying, "verifying"),
+    (Link::Connected, "connected"),
+];
+const DISKS: Names<Disk, 5> = [
+    (Disk::Unknown, "unknown"),
+    (Disk::Failed, "failed"),
+    (Disk::Incomplete, "incomplete"),
+    (Disk::Consistent, "consistent"),
+    (Disk::UpToDate, "up to date"),
+];
+
+fn name<T: PartialEq, const N: usize>(names: Names<T, N>, value: T) -> String {
+    names.into_iter().find(|(known, _)| *known == value).map(|(_, name)| name.to_owned()).unwrap_or_default()
+}
+
+fn parse<T, const N: usize>(field: &str, names: Names<T, N>, text: &str) -> Result<T, String> {
+    let found = names.into_iter().find(|(_, name)| *name == text);
+    found.map(|(value, _)| value).ok_or_else(|| format!("{field}: {text:?} is unknown; upgrade rds-csi"))
+}
+
+fn cluster(text: &str) -> Result<ClusterId, String> {
+    ClusterId::parse(text).map_err(|error| format!("cluster_id {error}"))
+}
+
+pub fn link_name(link: Link) -> String {
+    name(LINKS, link)
+}
+
+pub fn phase_name(phase: PairPhase) -> String {
+    name(PHASES, phase)
+}
+
+fn of_pair(Pair { id, epoch, lineage, primary, phase, standby }: Pair) -> v1::PairRecord {
+    let (primary, phase) = (name(SIDES, primary), phase_name(phase));
+    v1::PairRecord { id, epoch, lineage, primary, phase, standby: standby.map(|it| it.0) }
+}
+
+fn pair(
+    v1::PairRecord { id, epoch, lineage, primary, phase, standby }: v1::PairRecord,
+) -> Result<Pair, String> {
+    let (primary, phase) = (parse("primary", SIDES, &primary)?, parse("phase", PHASES, &phase)?);
+    Ok(Pair { id, epoch, lineage, primary, phase, standby: standby.map(Incarnation) })
+}
+
+pub fn of_order(order: Option<&Order>) -> v1::FollowRequest {
+    v1::FollowRequest {
+        cluster_id: order.map(|order| order.cluster.to_string()).unwrap_or_default(),
+        record: order.map(|order| of_pair(order.pair)),
+    }
+}
+
+pub fn order(v1::FollowRequest { cluster_id, record }: v1::FollowRequest) -> Result<Option<Order>, String> {
+    record.map(|record| Ok(Order { cluster: cluster(&cluster_id)?, pair: pair(record)? })).transpose()
+}
+
+pub fn of_report(Report { side, pair_id, note, facts, is_flushed, problem }: Report) -> v1::PairReport {
+    v1::PairReport {
+        side: name(SIDES, side),
+        pair_id,
+        is_flushed,
+        problem,
+        fence: note.fence,
+        cluster_id: note.cluster.map(String::from),
+        record: note.pair.map(of_pair),
+        lineage: note.lineage,
+        unflushed_in: note.unflushed_in.map(|it| it.0),
+        is_ahead: note.is_ahead,
+        is_behind: note.is_behind,
+        incarnation: facts.incarnation.map(|it| it.0),
+        is_primary: facts.is_primary,
+        peer_is_primary: facts.peer_is_primary,
+        link: link_name(facts.link),
+        disk: name(DISKS, facts.disk),
+        peer_disk: name(DISKS, facts.peer_disk),
+        is_suspended: facts.is_suspended,
+        differing_bytes: facts.differing_bytes,
+        is_exporting: facts.is_exporting,
+        is_open: facts.is_open,
+        has_cache: facts.has_cache,
+    }
+}
+
+pub fn report(message: v1::PairReport) -> Result<Report, String> {
+    let note = Note {
+        fence: message.fence,
+        cluster: message.cluster_id.as_deref().map(cluster).transpose()?,
+        pair: message.record.map(pair).transpose()?,
+        lineage: message.lineage,
+        unflushed_in: message.unflushed_in.map(Incarnation),
+        is_ahead: message.is_ahead,
+        is_behind: message.is_behind,
+    };
+    let facts = Facts {
+        incarnation: message.incarnation.map(Incarnation),
+        is_primary: message.is_primary,
+        peer_is_primary: message.peer_is_primary,
+        link: parse("link", LINKS, &message.link)?,
+        disk: parse("disk", DISKS, &message.disk)?,
+        peer_disk: parse("peer_disk", DISKS, &message.peer_disk)?,
+        is_suspended: message.is_suspended,
+        differing_bytes: message.differing_bytes,
+        is_exporting: message.is_exporting,
+        is_open: message.is_open,
+        has_cache: message.has_cache,
+    };
+    let v1::PairReport { side, pair_id, is_flushed, problem, .. } = message;
+    Ok(Report { side: parse("side", SIDES, &side)?, pair_id, note, facts, is_flushed, problem })
+}

@@ -1,0 +1,121 @@
+//! What a server of a pair sees, and what it remembers.
+
+use serde::{Deserialize, Serialize};
+use state_machine::{ClusterId, Incarnation, Pair, Side};
+
+/// The connection between the servers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Link {
+    /// This server neither connects nor listens.
+    #[default]
+    Off,
+    Waiting,
+    /// One copy is being brought up to date.
+    Copying,
+    Verifying,
+    Connected,
+}
+
+impl Link {
+    pub fn is_up(self) -> bool {
+        !matches!(self, Self::Off | Self::Waiting)
+    }
+}
+
+/// A copy, as DRBD judges it. Only the ledger knows whether the other server has gone on since.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Disk {
+    #[default]
+    Unknown,
+    /// Detached after an error.
+    Failed,
+    /// New, half synchronized, or known to be behind.
+    Incomplete,
+    /// Whole, but attached anew since it last saw the other copy.
+    Consistent,
+    UpToDate,
+}
+
+/// The present state of a server's kernel.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Facts {
+    /// `None` until the disk is attached.
+    pub incarnation: Option<Incarnation>,
+    pub is_primary: bool,
+    pub peer_is_primary: bool,
+    pub link: Link,
+    pub disk: Disk,
+    pub peer_disk: Disk,
+    /// DRBD holds back all I/O.
+    pub is_suspended: bool,
+    /// What a resynchronization has left to copy, or a verification has found to differ.
+    pub differing_bytes: u64,
+    /// The pool is mounted, and its exports are restored.
+    pub is_exporting: bool,
+    /// The port is open, and this server has the floating address. `None`: only a part of that may hold.
+    pub is_open: Option<bool>,
+    /// A power cut loses the disk's unflushed writes.
+    pub has_cache: bool,
+}
+
+impl Facts {
+    /// Whether both copies get each write, and are equal.
+    pub fn is_mirroring(&self) -> bool {
+        matches!(self.link, Link::Connected | Link::Verifying)
+            && (self.disk, self.peer_disk) == (Disk::UpToDate, Disk::UpToDate)
+            && (self.differing_bytes == 0 || self.link == Link::Verifying)
+    }
+
+    pub fn is_serving(&self) -> bool {
+        self.is_primary && self.is_exporting && self.is_open == Some(true) && !self.is_suspended
+    }
+}
+
+/// What a server keeps outside the pool, across reboots.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Note {
+    /// The highest epoch that it has accepted.
+    pub fence: u64,
+    /// The cluster from which that came.
+    pub cluster: Option<ClusterId>,
+    /// The last record that has named a primary.
+    pub pair: Option<Pair>,
+    /// That of the copy on this server.
+    pub lineage: u64,
+    /// This incarnation has received a resynchronization, which DRBD does not flush.
+    pub unflushed_in: Option<Incarnation>,
+    /// The primary's disk failed, so only this copy may have the last writes.
+    pub is_ahead: bool,
+    /// This server's disk failed while it was the primary.
+    pub is_behind: bool,
+}
+
+impl Note {
+    /// For the server that has the data when the pair is made.
+    pub fn of_founder(id: u32, side: Side) -> Self {
+        let pair = Pair::founded_by(id, side);
+        Self { fence: pair.epoch, pair: Some(pair), ..Self::default() }
+    }
+}
+
+/// A server's answer to the leader.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Report {
+    pub side: Side,
+    /// See [`Pair::id`].
+    pub pair_id: u32,
+    pub note: Note,
+    pub facts: Facts,
+    /// The disk was flushed after `facts` were read.
+    pub is_flushed: bool,
+    /// Why the server cannot do what its record asks for.
+    pub problem: Option<String>,
+}
+
+impl Report {
+    /// Whether the copy is whole, and has every write that this server has acknowledged as a primary.
+    pub fn is_sound(&self) -> bool {
+        matches!(self.facts.disk, Disk::Consistent | Disk::UpToDate) && !self.note.is_behind
+    }
+}

@@ -1,0 +1,387 @@
+//! The way to a server of a mirrored pair. The first one is a single server that hands its disk to DRBD. The second one formats
+//! its disk with the pool's UUID, by which it knows the disk from then on.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use backend::pair::Note;
+use clap::Args;
+use state_machine::Side;
+use storage_server::pair::{self, PairConfig, PairFiles};
+use storage_server::{Pool, ServerConfig};
+use uuid::Uuid;
+
+use super::disk::{Disk, State};
+use super::fstab::{self, FSTAB};
+use super::invitation::Invitation;
+use super::step::Step;
+use super::system::{self, tool};
+use super::values::Login;
+use super::{Plan, network};
+use crate::server::instance::Instance;
+
+/// DRBD's usual port belongs to the usual port of NVMe/TCP, and each further pool has the next one.
+const LINK_PORT_OFFSET: u16 = 7789 - 4420;
+const INVITATION: &str = "invitation";
+
+#[derive(Debug, Args)]
+pub(super) struct PairArguments {
+    /// Mirror the pool to the server with this address on the mirror link. The pool may be in use; I/O pauses for seconds
+    #[arg(long, value_name = "ADDRESS", requires = "floating_address")]
+    pair_with: Option<IpAddr>,
+    /// With --pair-with: the address for nodes and controllers, which moves with the primary
+    #[arg(long, value_name = "ADDRESS", requires = "pair_with")]
+    floating_address: Option<Ipv4Addr>,
+    /// With --pair-with: this machine's address on the mirror link [default: that of --address]
+    #[arg(long, value_name = "ADDRESS", requires = "pair_with")]
+    link_address: Option<IpAddr>,
+    /// Become the other server of a pair, with the invitation that --pair-with has written; - for standard input
+    #[arg(long, value_name = "FILE", conflicts_with = "pair_with")]
+    pub(super) join: Option<PathBuf>,
+}
+
+/// This machine, and the pool that is set up.
+pub(super) struct Here<'a> {
+    pub(super) instance: &'a Instance,
+    pub(super) config: &'a ServerConfig,
+    pub(super) disk: &'a Path,
+    pub(super) login: &'a Login,
+}
+
+pub(super) enum PairStep {
+    CheckKernel,
+    RefuseTakenAddress(PairConfig),
+    /// Removes DRBD's metadata, which must not outlive the content of the disk.
+    Forget(Instance),
+    Keep(&'static str, Vec<u8>),
+    Settings(PathBuf, PairConfig),
+    RemoveFromFstab,
+    Start(Instance),
+}
+
+impl PairArguments {
+    pub(super) fn is_wanted(&self, config: &ServerConfig) -> bool {
+        self.pair_with.is_some() || self.is_paired(config)
+    }
+
+    /// Whether the disk is not, or no longer, that of a single server.
+    pub(super) fn is_paired(&self, config: &ServerConfig) -> bool {
+        self.join.is_some() || config.pair.is_some()
+    }
+
+    /// Has to be last, because it looks at the other steps. After --join, returns the floating address and the other server.
+    pub(super) async fn examine(
+        &self,
+        plan: &mut Plan,
+        here: &Here<'_>,
+    ) -> Result<Option<(Ipv4Addr, Login)>> {
+        let disk = Disk::open(here.disk).with_context(|| format!("--disk {}", here.disk.display()))?;
+        let files = PairFiles::of(here.config);
+        let mut joined = None;
+        if let Some(path) = &self.join {
+            let (invitation, other) = Invitation::read(path)?;
+            plan.steps.extend(join(here, disk, &invitation).await?);
+            joined = Some((invitation.floating_address, other));
+        } else if let Some(known) = &here.config.pair {
+            self.check_same(known, here)?;
+            ensure!(
+                has_pool(&disk, known)?,
+                "--disk {disk}: is not this pair's disk; for a new one, add --join"
+            );
+            let secret = files.secret()?;
+            plan.steps
+                .extend(self.pair_with.map(|_| invite(here, &disk, known, secret)).transpose()?.flatten());
+        } else if let Some((peer, floating)) = self.pair_with.zip(self.floating_address) {
+            self.found(plan, here, &disk, peer, floating)?;
+        }
+        if here.config.pair.is_some() && files.note()?.is_none() {
+            plan.steps.push(keep_note(&Note::default())?);
+        }
+        if self.pair_with.is_some() {
+            plan.warnings.push(format!(
+                "the pool has one copy until the other server has joined: run `setup --join` there with {}, which is secret",
+                files.kept(INVITATION).display()
+            ));
+        }
+        let is_listed = fstab::read()?.iter().any(|entry| entry.target == here.config.directory);
+        if is_listed || plan.steps.iter().any(|step| matches!(step, Step::AddToFstab(_))) {
+            plan.steps.push(Step::Pair(PairStep::RemoveFromFstab));
+        }
+        let only_invites =
+            |step: &Step| matches!(step, Step::Pair(PairStep::Keep(INVITATION, _)) | Step::Authorize(..));
+        if !plan.steps.iter().all(only_invites) || !super::software::is_running(&here.instance.pair_unit()) {
+            plan.steps.push(Step::Pair(PairStep::Start(here.instance.clone())));
+        }
+        Ok(joined)
+    }
+
+    fn check_same(&self, known: &PairConfig, here: &Here<'_>) -> Result<()> {
+        let is_same = self.pair_with.is_none_or(|peer| peer == known.peer.ip())
+            && self.link_address.is_none_or(|link| link == known.link.ip())
+            && self.floating_address.is_none_or(|floating| floating == known.floating_address);
+        ensure!(
+            is_same,
+            "--pair-with: {} has other addresses for this pair",
+            here.instance.settings().display()
+        );
+        Ok(())
+    }
+
+    fn found(
+        &self,
+        plan: &mut Plan,
+        here: &Here<'_>,
+        disk: &Disk,
+        peer: IpAddr,
+        floating: Ipv4Addr,
+    ) -> Result<()> {
+        let formatted = plan
+            .steps
+            .iter()
+            .find_map(|step| if let Step::Format(_, uuid) = step { Some(*uuid) } else { None });
+        let file_system = match formatted {
+            Some(uuid) => uuid,
+            None => pair::file_system_on(&disk.path)?
+                .with_context(|| format!("--disk {disk}: a pair needs XFS"))?,
+        };
+        let is_pool = Pool::exists(here.config)?;
+        ensure!(
+            !is_pool || tool("mountpoint", &["-q"]).with(&here.config.directory).succeeds(),
+            "--pair-with: the pool shares its file system with other files, and only a whole disk can be mirrored"
+        );
+        let own = self.link_address.or_else(|| here.login.address.parse().ok());
+        let own = own.context("--link-address: name this machine's IP address on the mirror link")?;
+        let port = here.config.listen.port().wrapping_add(LINK_PORT_OFFSET);
+        let config = checked(
+            here,
+            PairConfig {
+                id: Uuid::new_v4().as_fields().0,
+                side: Side::First,
+                disk: by_uuid(&file_system.to_string()),
+                file_system: file_system.to_string(),
+                link: SocketAddr::new(own, port),
+                peer: SocketAddr::new(peer, port),
+                floating_address: floating,
+                interface: network::interface_for(floating)?,
+                resync_mib_per_second: PairConfig::default_resync(),
+            },
+        )?;
+        if is_pool && !network::is_own(floating.into()) {
+            plan.warnings.push(format!(
+                "volumes that are attached now do not use {floating}, and would wait after a change of the primary; once \
+                 the values are applied, restart their pods or migrate their VMs (docs/pair.md)"
+            ));
+        }
+        let secret = PairFiles::new_secret();
+        plan.steps.extend([
+            Step::Pair(PairStep::CheckKernel),
+            Step::Pair(PairStep::RefuseTakenAddress(config.clone())),
+            Step::Pair(PairStep::Forget(here.instance.clone())),
+            Step::Pair(PairStep::Keep("secret", secret.clone().into())),
+            keep_note(&Note::of_founder(config.id, config.side))?,
+        ]);
+        plan.steps.extend(invite(here, disk, &config, secret)?);
+        plan.steps.push(Step::Pair(PairStep::Settings(here.instance.settings(), config)));
+        Ok(())
+    }
+}
+
+fn by_uuid(file_system: &str) -> PathBuf {
+    Path::new("/dev/disk/by-uuid").join(file_system)
+}
+
+fn has_pool(disk: &Disk, pair: &PairConfig) -> Result<bool> {
+    Ok(pair::file_system_on(&disk.path)?.is_some_and(|found| Uuid::try_parse(&pair.file_system) == Ok(found)))
+}
+
+fn keep_note(note: &Note) -> Result<Step> {
+    Ok(Step::Pair(PairStep::Keep(pair::NOTE, serde_json::to_vec(note)?)))
+}
+
+fn checked(here: &Here<'_>, pair: PairConfig) -> Result<PairConfig> {
+    let mistakes = ServerConfig { pair: Some(pair.clone()), ..here.config.clone() }.mistakes();
+    ensure!(mistakes.is_empty(), "{}", mistakes.join("; "));
+    ensure!(
+        network::is_own(pair.link.ip()),
+        "this machine does not have {}, its address on the mirror link",
+        pair.link.ip()
+    );
+    ensure!(
+        here.login.address != pair.floating_address.to_string(),
+        "--address: is the floating address; the controllers also need one that stays with this machine"
+    );
+    Ok(pair)
+}
+
+/// The step that writes the invitation, unless it is there.
+fn invite(here: &Here<'_>, disk: &Disk, own: &PairConfig, secret: String) -> Result<Option<Step>> {
+    let invitation = Invitation {
+        id: own.id,
+        side: own.side.other(),
+        file_system: own.file_system.clone(),
+        link: own.peer,
+        peer: own.link,
+        floating_address: own.floating_address,
+        secret,
+        disk_bytes: disk.size_bytes,
+        sector_bytes: disk.sector_bytes()?,
+        nvme_port: here.config.listen.port(),
+        address: here.login.address.clone(),
+        ssh_port: here.login.ssh_port,
+        user: here.instance.user(),
+        host_keys: here.login.host_keys.iter().map(ToString::to_string).collect(),
+    };
+    let content = toml::to_string(&invitation)?.into_bytes();
+    let is_there =
+        system::read(PairFiles::of(here.config).kept(INVITATION))?.is_some_and(|found| found == content);
+    Ok((!is_there).then_some(Step::Pair(PairStep::Keep(INVITATION, content))))
+}
+
+async fn join(here: &Here<'_>, disk: Disk, invitation: &Invitation) -> Result<Vec<Step>> {
+    let (settings, files) = (here.instance.settings(), PairFiles::of(here.config));
+    check_fit(here, &disk, invitation)?;
+    let pair = checked(
+        here,
+        PairConfig {
+            id: invitation.id,
+            side: invitation.side,
+            disk: by_uuid(&invitation.file_system),
+            file_system: invitation.file_system.clone(),
+            link: invitation.link,
+            peer: invitation.peer,
+            floating_address: invitation.floating_address,
+            interface: network::interface_for(invitation.floating_address)?,
+            resync_mib_per_second: PairConfig::default_resync(),
+        },
+    )?;
+    let known = here.config.pair.as_ref();
+    if let Some(known) = known {
+        ensure!(
+            (known.id, known.side) == (pair.id, pair.side),
+            "--join: {} has another pair",
+            settings.display()
+        );
+    } else {
+        let is_listed = fstab::read()?.iter().any(|entry| entry.target == here.config.directory);
+        ensure!(
+            !is_listed && !Pool::exists(here.config)?,
+            "--join: this machine has a pool of its own in {}, and setup never replaces a pool; use --pool on both servers",
+            here.config.directory.display()
+        );
+    }
+    let mut steps = Vec::new();
+    if known.is_none() || !has_pool(&disk, &pair)? {
+        let is_elsewhere = pair.disk.exists() && !disk.is_at(&pair.disk.display().to_string());
+        ensure!(
+            !is_elsewhere,
+            "--disk {disk}: {} has a copy of the pool; erase or remove that one",
+            pair.disk.display()
+        );
+        steps
+            .extend([Step::Pair(PairStep::CheckKernel), Step::Pair(PairStep::Forget(here.instance.clone()))]);
+        match disk.state().await.with_context(|| format!("--disk {disk}"))? {
+            State::Erasable => steps.push(Step::Format(disk, Uuid::try_parse(&pair.file_system)?)),
+            State::Formatted { .. } if has_pool(&disk, &pair)? => {}
+            State::Formatted { .. } => {
+                bail!("--disk {disk}: has another pool, which the mirror would overwrite")
+            }
+        }
+    }
+    if files.secret().ok().as_ref() != Some(&invitation.secret) {
+        steps.push(Step::Pair(PairStep::Keep("secret", invitation.secret.clone().into())));
+    }
+    if known.is_none() {
+        steps.extend([keep_note(&Note::default())?, Step::Pair(PairStep::Settings(settings, pair))]);
+    }
+    Ok(steps)
+}
+
+/// Nodes and controllers must find the same behind the floating address, whichever server has it.
+fn check_fit(here: &Here<'_>, disk: &Disk, other: &Invitation) -> Result<()> {
+    let (bytes, sector_bytes, port) = (disk.size_bytes, disk.sector_bytes()?, here.config.listen.port());
+    ensure!(
+        bytes >= other.disk_bytes,
+        "--disk {disk}: has {bytes} bytes, and needs the other server's {}",
+        other.disk_bytes
+    );
+    ensure!(
+        sector_bytes == other.sector_bytes,
+        "--disk {disk}: has sectors of {sector_bytes} bytes, and needs the other server's {}",
+        other.sector_bytes
+    );
+    ensure!(
+        here.instance.user() == other.user,
+        "--pool: must be the same as on the other server, whose user is {}",
+        other.user
+    );
+    ensure!(
+        port == other.nvme_port,
+        "{}: listen: needs the other server's port {}, not {port}",
+        here.instance.settings().display(),
+        other.nvme_port
+    );
+    ensure!(
+        here.login.ssh_port == other.ssh_port,
+        "sshd has to use the other server's port {}",
+        other.ssh_port
+    );
+    Ok(())
+}
+
+impl PairStep {
+    pub(super) fn apply(&self, config: &ServerConfig) -> Result<()> {
+        match self {
+            Self::CheckKernel => Ok(pair::check_kernel()?),
+            Self::RefuseTakenAddress(pair) => network::refuse_taken(pair.floating_address, &pair.interface),
+            Self::Forget(instance) => {
+                // It is not installed yet, or has a disk that is being replaced.
+                tool("systemctl", &["stop", &instance.pair_unit()]).succeeds();
+                Ok(PairFiles::of(config).remove_metadata()?)
+            }
+            Self::Keep(name, content) => Ok(PairFiles::of(config).keep(name, content)?),
+            Self::Settings(path, pair) => {
+                system::append(path, format!("\n[pair]\n{}", toml::to_string(pair)?).trim_end())
+            }
+            Self::RemoveFromFstab => fstab::remove(&config.directory),
+            Self::Start(instance) => start(instance),
+        }
+    }
+}
+
+/// The exports stay in the kernel until the new unit takes the disk.
+fn start(instance: &Instance) -> Result<()> {
+    let config =
+        crate::server::read(&instance.settings()).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
+    let (single, unit) = (instance.exports_unit(), instance.pair_unit());
+    tool("systemctl", &["daemon-reload"]).run()?;
+    tool("systemctl", &["disable", "--now", &single]).run()?;
+    tool("systemctl", &["reset-failed", &single]).succeeds();
+    tool("udevadm", &["trigger", "--settle", "--subsystem-match=block"]).succeeds();
+    // A process of an older program; the unit starts the next one.
+    tool("systemctl", &["kill", "--signal=KILL", &unit]).succeeds();
+    tool("systemctl", &["enable", "--now", &unit]).run()?;
+    crate::server::logins::end(instance)?;
+    Ok(pair::await_start(&config)?)
+}
+
+impl fmt::Display for PairStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::CheckKernel => write!(f, "check that the kernel's DRBD is 8.4, and unused"),
+            Self::RefuseTakenAddress(pair) => {
+                write!(f, "check that no other machine has {}", pair.floating_address)
+            }
+            Self::Forget(_) => write!(f, "remove DRBD's metadata of an earlier disk, if there is any"),
+            Self::Keep(name, _) => write!(f, "write the pair's {name}"),
+            Self::Settings(path, pair) => {
+                write!(f, "add [pair] to {}, with the peer {}", path.display(), pair.peer)
+            }
+            Self::RemoveFromFstab => write!(f, "remove the pool from {FSTAB}: only the primary mounts it"),
+            Self::Start(instance) => {
+                write!(f, "enable and start {} in place of {}", instance.pair_unit(), instance.exports_unit())
+            }
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! The arbiter of a mirrored pair (`docs/design.md`, A mirrored pair). Each replica keeps asking both servers, so that it is
+//! logged in when it becomes the leader. Only the leader sends the record along, and commits what
+//! [`Situation::decide`] returns.
+
+mod describe;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use backend::pair::{Order, Report, Request, Seen, Situation};
+use backend::{PairConfig, PairServer};
+use proto::operator::v1;
+use replica::Replica;
+use state_machine::{
+    ApplianceName, ClusterId, Command, Finding, POOL_VERSION, Pair, PairChange, State, Topic,
+};
+use tokio::sync::watch;
+use tonic::Status;
+
+use crate::appliances::Appliance;
+use crate::platform::{Platform, before};
+
+/// Time between two requests to a server.
+const LEADER_INTERVAL: Duration = Duration::from_millis(300);
+const FOLLOWER_INTERVAL: Duration = Duration::from_secs(1);
+/// A server's last report counts until a request has been open for this long.
+const ANSWER_DUE: Duration = Duration::from_secs(1);
+/// A finding is recorded once it has lasted this long, so that a switch-over leaves none.
+const FINDING_AFTER: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// What this replica has last heard from a server.
+#[derive(Debug, Clone)]
+struct Heard {
+    answer: Result<Report, String>,
+    /// The start of the first request since the last answer.
+    asking_since: Option<Instant>,
+}
+
+impl Heard {
+    fn seen<P: Platform>(&self) -> Seen<'_> {
+        let silence = self.asking_since.map(P::since).unwrap_or_default();
+        match &self.answer {
+            Ok(report) if silence < ANSWER_DUE => Seen::Answer(report),
+            Ok(_) | Err(_) => Seen::SilentFor(silence),
+        }
+    }
+}
+
+pub(crate) struct Servers {
+    config: PairConfig,
+    logins: [Arc<dyn PairServer>; 2],
+    heard: watch::Sender<[Heard; 2]>,
+}
+
+impl Servers {
+    pub(crate) fn new(config: PairConfig, logins: [Arc<dyn PairServer>; 2]) -> Self {
+        let nothing = Heard { answer: Err(describe::NO_ANSWER.to_owned()), asking_since: None };
+        Self { config, logins, heard: watch::Sender::new([nothing.clone(), nothing]) }
+    }
+}
+
+/// One pair, as one replica sees it.
+pub(crate) struct Arbiter<'a, P: Platform> {
+    replica: &'a Replica<P>,
+    appliance: &'a Appliance,
+    servers: &'a Servers,
+}
+
+/// Never returns, unless the appliance is no pair.
+pub(crate) async fn run<P: Platform>(replica: Replica<P>, appliance: Arc<Appliance>) {
+    if let Some(arbiter) = Arbiter::of(&replica, &appliance) {
+        futures::join!(arbiter.keep_asking(0), arbiter.keep_asking(1), arbiter.keep_deciding());
+    }
+}
+
+fn record(ledger: &State, name: &ApplianceName) -> Option<Pair> {
+    ledger.appliance(name).pair
+}
+
+impl<'a, P: Platform> Arbiter<'a, P> {
+    pub(crate) fn of(replica: &'a Replica<P>, appliance: &'a Appliance) -> Option<Self> {
+        Some(Self { replica, appliance, servers: appliance.pair.as_ref()? })
+    }
+
+    fn record(&self) -> Option<Pair> {
+        self.replica.read_local(|ledger| record(ledger, &self.appliance.name))
+    }
+
+    fn cluster(&self) -> Option<ClusterId> {
+        self.replica.status().cluster_id.and_then(|id| ClusterId::parse(&id.to_string()).ok())
+    }
+
+    fn leads(&self) -> bool {
+        let status = self.replica.status();
+        status.leader == Some(status.id)
+            && status.quorum_ok
+            && self.replica.read_local(State::cluster_version) >= POOL_VERSION
+    }
+
+    /// `None` while this replica has no cluster.
+    fn with_situation<T>(&self, look: impl FnOnce(&Situation<'_>, &[Heard; 2]) -> T) -> Option<T> {
+        let (cluster, heard) = (self.cluster()?, self.servers.heard.borrow().clone());
+        // After the reports, so that none is of a later epoch.
+        let known = self.replica.read_local(|ledger| ledger.appliance(&self.appliance.name));
+        let situation = Situation {
+            cluster: &cluster,
+            pair: known.pair,
+            servers: heard.each_ref().map(Heard::seen::<P>),
+            owns_pool: known.pool.is_some(),
+            takes_over_automatically: self.servers.config.automatic_takeover,
+        };
+        Some(look(&situation, &heard))
+    }
+
+    async fn keep_asking(&self, index: usize) {
+        let Servers { logins, heard, .. } = self.servers;
+        let mut applied = self.replica.watch_applied();
+        loop {
+            let (leads, record) = (self.leads(), self.record());
+            let order =
+                self.cluster().zip(record).filter(|_| leads).map(|(cluster, pair)| Order { cluster, pair });
+            heard.send_if_modified(|heard| {
+                heard[index].asking_since.get_or_insert_with(P::now);
+                false
+            });
+            let answer = logins[index].follow(order.as_ref()).await.map_err(|error| error.to_string());
+            heard.send_modify(|heard| {
+                let asking_since = heard[index].asking_since.filter(|_| answer.is_err());
+                heard[index] = Heard { answer, asking_since };
+            });
+            let changed = async { while self.record() == record && applied.changed().await.is_ok() {} };
+            let is_urgent = leads && heard.borrow()[index].answer.is_ok();
+            before::<P, _>(P::now() + if is_urgent { LEADER_INTERVAL } else { FOLLOWER_INTERVAL }, changed)
+                .await;
+        }
+    }
+
+    async fn keep_deciding(&self) {
+        let mut answers = self.servers.heard.subscribe();
+        let (mut last_finding, mut found_since) = (None, P::now());
+        loop {
+            before::<P, _>(P::now() + LEADER_INTERVAL, answers.changed()).await;
+            let look = |situation: &Situation<'_>, heard: &[Heard; 2]| {
+                (
+                    situation.pair,
+                    situation.decide(),
+                    describe::pair(self.appliance, &self.servers.config, situation, heard),
+                )
+            };
+            let Some((pair, change, (shown, finding))) = self.with_situation(look).filter(|_| self.leads())
+            else {
+                self.appliance.metrics.pair(&self.servers.config, None);
+                found_since = P::now();
+                continue;
+            };
+            self.appliance.metrics.pair(&self.servers.config, Some(&shown));
+            if let Some(change) = change {
+                if let Err(status) = self.commit(pair, change).await {
+                    tracing::warn!(appliance = %self.appliance.name, ?change, error = status.message(), "cannot change the pair");
+                }
+            } else if finding != last_finding {
+                (last_finding, found_since) = (finding, P::now());
+            } else if finding.is_none() || P::since(found_since) >= FINDING_AFTER {
+                self.record_finding(finding).await;
+            }
+        }
+    }
+
+    /// A proposal that takes effect after its timeout does no harm: it holds only for the epoch of `present`.
+    async fn commit(&self, present: Option<Pair>, change: PairChange) -> Result<u64, Status> {
+        let (appliance, epoch) = (self.appliance.name.clone(), present.map_or(0, |pair| pair.epoch));
+        let command = Command::ChangePair { appliance, epoch, change };
+        let response = self.replica.propose(command, P::now() + COMMIT_TIMEOUT).await;
+        let response = response.map_err(|error| csi::status::no_quorum(&error.to_string()))?;
+        response.into_result().map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
+        let pair = Pair::after(present, change);
+        tracing::warn!(appliance = %self.appliance.name, ?change, ?pair, "changed the pair");
+        Ok(pair.map_or(epoch, |pair| pair.epoch))
+    }
+
+    async fn record_finding(&self, finding: Option<Finding>) {
+        let appliance = self.appliance.name.clone();
+        if self.replica.read_local(|ledger| ledger.appliance(&appliance)).findings.get(&Topic::Pair)
+            != finding.as_ref()
+        {
+            let command = Command::SetFinding { topic: Topic::Pair, finding, appliance };
+            // The next round shows whether it has worked.
+            let _ = self.replica.propose(command, P::now() + COMMIT_TIMEOUT).await;
+        }
+    }
+
+    pub(crate) fn describe(&self) -> Option<v1::Pair> {
+        self.with_situation(|situation, heard| {
+            describe::pair(self.appliance, &self.servers.config, situation, heard).0
+        })
+    }
+
+    /// Commits the first step of an operator's request, and returns its epoch.
+    pub(crate) async fn begin(&self, asked: &v1::ChangePairRequest) -> Result<u64, Status> {
+        let grant = |situation: &Situation<'_>, _: &[Heard; 2]| {
+            if situation.pair.map_or(0, |pair| pair.epoch) != asked.epoch {
+                return Err(Status::failed_precondition(
+                    "the pair has changed its state meanwhile; see `ctl pair`",
+                ));
+            }
+            let request = self.parse(asked, situation)?;
+            let refused = |why| Status::failed_precondition(describe::refusal(self.appliance, request, why));
+            Ok((situation.pair, situation.grant(request).map_err(refused)?))
+        };
+        let granted = self.with_situation(grant).filter(|_| self.leads());
+        let (pair, change) =
+            granted.ok_or_else(|| Status::unavailable("this replica is not the leader"))??;
+        self.commit(pair, change).await
+    }
+
+    fn parse(&self, asked: &v1::ChangePairRequest, situation: &Situation<'_>) -> Result<Request, Status> {
+        match asked.action.as_str() {
+            "switch over" => Ok(Request::SwitchOver),
+            "take over" => Ok(Request::TakeOver),
+            "adopt" => Ok(Request::Adopt),
+            "force" => {
+                let [one, other] = &self.servers.config.servers;
+                let mut servers = [one, other].into_iter().zip(situation.servers);
+                let (address, seen) = servers
+                    .find(|(address, _)| address.as_str() == asked.server)
+                    .ok_or_else(|| Status::invalid_argument(format!("--to: must be {one} or {other}")))?;
+                let silent = || Status::failed_precondition(format!("{address} does not answer"));
+                Ok(Request::Force(seen.report().ok_or_else(silent)?.side))
+            }
+            other => Err(Status::invalid_argument(format!("action: {other:?} is unknown"))),
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! The mainline kernel's DRBD 8.4, driven with drbdsetup. It needs no configuration file.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use appliance::pair::{Disk, Facts, Link};
+
+use super::config::PairConfig;
+use super::files::{METADATA, PairFiles, RUNTIME_DIRECTORY};
+use super::tool;
+use crate::durable::{self, at, if_there};
+
+const STATUS: &str = "/proc/drbd";
+const HELPER_PARAMETER: &str = "/sys/module/drbd/parameters/usermode_helper";
+/// The name that the distributions' `drbdsetup` passes its arguments on to.
+const SETUP_PROGRAMS: [&str; 2] = ["/usr/lib/drbd/drbdsetup-84", "/lib/drbd/drbdsetup-84"];
+/// The bitmap has one bit for each 4 KiB.
+const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
+/// For the activity log and the superblock.
+const FIXED_METADATA_BYTES: u64 = 1 << 20;
+
+const DISK_OPTIONS: [&str; 6] = [
+    // Suspends I/O when the link is lost.
+    "--fencing=resource-and-stonith",
+    "--on-io-error=detach",
+    // 24 GiB can be written to without an update of the metadata, and are copied after a primary's crash.
+    "--al-extents=6007",
+    // A resynchronization has at most this much in flight, so a write waits for no more than that.
+    "--c-plan-ahead=10",
+    "--c-fill-target=1M",
+    // DRBD would slow down to 250 KiB/s while the pool is in use, and the pool would have one copy for days.
+    "--c-min-rate=0",
+];
+
+/// A silent peer is noticed after 1 s and 20 tenths.
+const LINK_OPTIONS: [&str; 6] = [
+    "--protocol=C",
+    "--ping-int=1",
+    "--ping-timeout=20",
+    "--connect-int=1",
+    "--cram-hmac-alg=sha256",
+    "--verify-alg=sha256",
+];
+
+#[derive(Debug, Clone)]
+pub(super) struct Drbd {
+    config: PairConfig,
+    files: PairFiles,
+    /// The pool's port.
+    minor: String,
+}
+
+/// Fails unless the loaded module is the mainline kernel's, and has no resource of another program.
+pub fn check_kernel() -> io::Result<()> {
+    let status = read_status()?;
+    if !status.starts_with("version: 8.4.") {
+        return Err(io::Error::other(format!(
+            "the module drbd has {}, but a pair needs the mainline kernel's 8.4; remove drbd-dkms",
+            status.lines().next().unwrap_or_default()
+        )));
+    }
+    let minors = status.lines().filter(|line| line.contains(" cs:") && !line.contains("Unconfigured"));
+    let mut minors = minors.filter_map(|line| Some(line.split_once(':')?.0.trim()));
+    match minors.find(|minor| !Path::new(RUNTIME_DIRECTORY).join(format!("pair-{minor}")).exists()) {
+        None => Ok(()),
+        Some(minor) => Err(io::Error::other(format!(
+            "another program uses /dev/drbd{minor}, and DRBD has one handler for the whole machine; use a machine without it"
+        ))),
+    }
+}
+
+fn read_status() -> io::Result<String> {
+    let absent = || io::Error::other("the kernel module drbd is not loaded; run `modprobe drbd`");
+    if_there(fs::read_to_string(STATUS)).map_err(at(Path::new(STATUS)))?.ok_or_else(absent)
+}
+
+pub(super) fn setup_program() -> &'static str {
+    SETUP_PROGRAMS.into_iter().find(|path| Path::new(path).exists()).unwrap_or("drbdsetup")
+}
+
+fn setup(arguments: &[&str]) -> io::Result<()> {
+    tool(setup_program(), arguments).map(drop)
+}
+
+impl Drbd {
+    pub(super) fn new(config: PairConfig, files: PairFiles, port: u16) -> Self {
+        Self { config, files, minor: port.to_string() }
+    }
+
+    pub(super) fn device(&self) -> String {
+        format!("/dev/drbd{}", self.minor)
+    }
+
+    /// The facts that DRBD has; `None` if it does not have this pair's disk or link.
+    pub(super) fn facts(&self) -> io::Result<Option<Facts>> {
+        parse(&read_status()?, &self.minor)
+    }
+
+    /// Exit status 7 lets a server go on without its peer. The permit exists only during a promotion; after a loss of the link,
+    /// I/O stays suspended until [`Self::resume`].
+    pub(super) fn install_handler(&self) -> io::Result<()> {
+        if_there(fs::remove_file(self.files.transient("permit")))?;
+        let script = format!(
+            "#!/bin/sh\n[ \"$1\" = fence-peer ] || exit 0\n[ -e \"{RUNTIME_DIRECTORY}/$2/permit\" ] && exit 7\nexit 1\n"
+        );
+        let path = self.files.handler();
+        if fs::read_to_string(&path).ok().as_ref() != Some(&script) {
+            durable::replace(&path, script.as_bytes())?;
+        }
+        fs::set_permissions(&path, Permissions::from_mode(0o700)).map_err(at(&path))?;
+        fs::write(HELPER_PARAMETER, path.as_os_str().as_encoded_bytes())
+            .map_err(at(Path::new(HELPER_PARAMETER)))
+    }
+
+    /// The metadata is a file, so that a pool in use needs neither shrinking nor another disk. New metadata says that the
+    /// copy is incomplete.
+    pub(super) fn attach(&self) -> io::Result<()> {
+        self.down()?;
+        let metadata = self.files.kept(METADATA);
+        if !metadata.try_exists()? {
+            self.create_metadata(&metadata)?;
+        }
+        let (name, disk) = (&self.files.name, self.config.disk.display().to_string());
+        let rate = format!("--c-max-rate={}M", self.config.resync_mib_per_second);
+        with_loop_device(&metadata, |device| {
+            self.meta(device, "apply-al")?;
+            setup(&["new-resource", name, "--on-no-data-accessible=suspend-io"])?;
+            setup(&["new-minor", name, &self.minor, "0"])?;
+            setup(&[&["attach", &self.minor, &disk, device, "flexible", &rate][..], &DISK_OPTIONS].concat())
+        })
+    }
+
+    fn create_metadata(&self, path: &Path) -> io::Result<()> {
+        let disk = &self.config.disk;
+        let disk_bytes =
+            File::open(disk).and_then(|mut disk| disk.seek(SeekFrom::End(0))).map_err(at(disk))?;
+        let bytes = (disk_bytes / BYTES_PER_BITMAP_BYTE).next_multiple_of(4096) + FIXED_METADATA_BYTES;
+        let next = path.with_extension("next");
+        let mut file = File::create(&next).map_err(at(&next))?;
+        // Written, so that a full root file system cannot fail an update.
+        io::copy(&mut io::repeat(0).take(bytes), &mut file).map_err(at(&next))?;
+        with_loop_device(&next, |device| self.meta(device, "create-md"))?;
+        file.sync_all().and_then(|()| fs::rename(&next, path)).map_err(at(path))?;
+        durable::sync_parent(path)
+    }
+
+    fn meta(&self, device: &str, command: &str) -> io::Result<()> {
+        tool("drbdmeta", &["--force", &self.minor, "v08", device, "flex-external", command]).map(drop)
+    }
+
+    pub(super) fn forget(&self) -> io::Result<()> {
+        self.down()?;
+        self.files.remove_metadata()
+    }
+
+    /// Succeeds if the resource does not exist. An orderly disconnection would let the peer go on without the ledger.
+    pub(super) fn down(&self) -> io::Result<()> {
+        self.disconnect()?;
+        setup(&["down", &self.files.name])
+    }
+
+    fn ends(&self) -> [String; 2] {
+        let end = |end: SocketAddr| format!("{}:{end}", if end.is_ipv4() { "ipv4" } else { "ipv6" });
+        [self.config.link, self.config.peer].map(end)
+    }
+
+    pub(super) fn connect(&self, gives_way: bool) -> io::Result<()> {
+        let ([own, peer], secret) = (self.ends(), format!("--shared-secret={}", self.files.secret()?));
+        let mut arguments = vec!["connect", &self.files.name, &own, &peer, &secret];
+        arguments.extend(LINK_OPTIONS.into_iter().chain(gives_way.then_some("--discard-my-data")));
+        setup(&arguments)
+    }
+
+    pub(super) fn disconnect(&self) -> io::Result<()> {
+        if self.facts()?.is_none_or(|facts| facts.link == Link::Off) {
+            return Ok(());
+        }
+        let [own, peer] = self.ends();
+        setup(&["disconnect", &own, &peer, "--force"])
+    }
+
+    pub(super) fn promote(&self, is_alone: bool, is_forced: bool) -> io::Result<()> {
+        if is_alone {
+            self.files.open_transient("permit")?;
+        }
+        let promoted = setup(&Vec::from_iter(
+            ["primary", &self.minor].into_iter().chain(is_forced.then_some("--force")),
+        ));
+        if_there(fs::remove_file(self.files.transient("permit")))?;
+        promoted
+    }
+
+    pub(super) fn demote(&self) -> io::Result<()> {
+        setup(&["secondary", &self.minor])
+    }
+
+    pub(super) fn resume(&self) -> io::Result<()> {
+        setup(&["resume-io", &self.minor])
+    }
+
+    /// Ends all I/O, also what is suspended. Nothing reaches the disk any more.
+    pub(super) fn fail_io(&self) -> io::Result<()> {
+        if self.facts()?.is_some_and(|facts| facts.disk != Disk::Failed) {
+            setup(&["detach", &self.minor, "--force"])?;
+        }
+        self.resume()
+    }
+
+    pub(super) fn start_verification(&self) -> io::Result<()> {
+        setup(&["verify", &self.minor, "--start=0"])
+    }
+}
+
+/// The device lasts until DRBD closes it too. It passes a flush on as a sync of the file.
+fn with_loop_device(file: &Path, work: impl FnOnce(&str) -> io::Result<()>) -> io::Result<()> {
+    let device = tool("losetup", &["--find", "--show", &file.display().to_string()])?;
+    let result = work(&device);
+    result.and(tool("losetup", &["--detach", &device]).map(drop))
+}
+
+/// Reads a device's two lines of /proc/drbd.
+fn parse(status: &str, minor: &str) -> io::Result<Option<Facts>> {
+    let start = format!("{minor}: cs:");
+    let mut lines = status.lines().skip_while(|line| !line.trim_start().starts_with(&start));
+    let Some(first) = lines.next().filter(|line| !line.contains("cs:Unconfigured")) else { return Ok(None) };
+    let words =
+        Vec::from_iter(first.split_whitespace().chain(lines.next().unwrap_or_default().split_whitespace()));
+    let value = |name: &str| words.iter().find_map(|word| word.strip_prefix(name));
+    let facts = || {
+        let ((role, peer_role), (disk, peer_disk)) =
+            (value("ro:")?.split_once('/')?, value("ds:")?.split_once('/')?);
+        Some(Facts {
+            is_primary: role == "Primary",
+            peer_is_primary: peer_role == "Primary",
+            link: link_of(value("cs:")?)?,
+            disk: disk_of(disk)?,
+            peer_disk: disk_of(peer_disk)?,
+            is_suspended: first.split_whitespace().last()?.starts_with('s'),
+            differing_bytes: value("oos:")?.parse::<u64>().ok()?.checked_mul(1024)?,
+            ..Facts::default()
+        })
+    };
+    facts().map(Some).ok_or_else(|| io::Error::other(format!("cannot parse {STATUS}: {first}")))
+}
+
+fn link_of(state: &str) -> Option<Link> {
+    Some(match state {
+        "StandAlone" => Link::Off,
+        "Disconnecting" | "Unconnected" | "Timeout" | "BrokenPipe" | "NetworkFailure" | "ProtocolError"
+        | "TearDown" | "WFConnection" | "WFReportParams" => Link::Waiting,
+        "StartingSyncS" | "StartingSyncT" | "WFBitMapS" | "WFBitMapT" | "WFSyncUUID" | "SyncSource"
+        | "SyncTarget" | "PausedSyncS" | "PausedSyncT" => Link::Copying,
+        "VerifyS" | "VerifyT" => Link::Verifying,
+        "Connected" => Link::Connected,
+        _ => return None,
+    })
+}
+
+fn disk_of(state: &str) -> Option<Disk> {
+    Some(match state {
+        "DUnknown" | "Attaching" | "Negotiating" => Disk::Unknown,
+        "Diskless" | "Failed" => Disk::Failed,
+        "Inconsistent" | "Outdated" => Disk::Incomplete,
+        "Consistent" => Disk::Consistent,
+        "UpToDate" => Disk::UpToDate,
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STATUS: &str = "version: 8.4.11 (api:1/proto:86-101)
+srcversion: 0
+
+4420: cs:StandAlone ro:Primary/Unknown ds:UpToDate/DUnknown   s-----
+    ns:8 nr:0 dw:8 dr:0 al:1 bm:0 lo:0 pe:0 ua:0 ap:1 ep:1 wo:f oos:4
+4421: cs:SyncTarget ro:Secondary/Primary ds:Inconsistent/UpToDate C r-----
+    ns:0 nr:8 dw:8 dr:0 al:0 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:f oos:2048
+4422: cs:Unconfigured
+4423: cs:Ahead ro:Primary/Secondary ds:UpToDate/UpToDate A r-----
+    ns:0 oos:0
+";
+
+    #[test]
+    fn each_pool_has_its_own_state() {
+        let suspended = parse(STATUS, "4420").unwrap().unwrap();
+        assert!(suspended.is_primary && suspended.is_suspended && suspended.link == Link::Off);
+        let copying = parse(STATUS, "4421").unwrap().unwrap();
+        assert!(copying.peer_is_primary && !copying.is_suspended && !copying.is_mirroring());
+        assert_eq!((copying.disk, copying.differing_bytes), (Disk::Incomplete, 2 << 20));
+        assert_eq!([parse(STATUS, "4422").unwrap(), parse(STATUS, "420").unwrap()], [None, None]);
+    }
+
+    #[test]
+    fn an_unknown_state_is_an_error() {
+        assert!(parse(STATUS, "4423").unwrap_err().to_string().contains("cs:Ahead"));
+    }
+}

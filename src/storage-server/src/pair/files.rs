@@ -1,0 +1,109 @@
+//! A pair's files outside the pool. A machine has one pool for each port, here 4420:
+//!
+//! ```text
+//! STATE/pair-4420/note.json    the fence number and the last record
+//! STATE/pair-4420/metadata     DRBD's bitmap and activity log
+//! STATE/pair-4420/secret       authenticates the mirror link
+//! STATE/drbd-handler           what the kernel asks before it promotes a disconnected server
+//! /run/rds-csi/pair-4420/      what must not outlive a reboot
+//! ```
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use appliance::pair::Note;
+
+use crate::config::ServerConfig;
+use crate::durable::{self, at, if_there};
+
+/// The name of the note's file.
+pub const NOTE: &str = "note.json";
+pub(super) const METADATA: &str = "metadata";
+pub(super) const RUNTIME_DIRECTORY: &str = "/run/rds-csi";
+/// DRBD accepts 63 characters.
+const SECRET_BYTES: usize = 24;
+
+#[derive(Debug, Clone)]
+pub struct PairFiles {
+    /// Also the name of DRBD's resource.
+    pub(super) name: String,
+    state_directory: PathBuf,
+}
+
+impl PairFiles {
+    pub fn of(config: &ServerConfig) -> Self {
+        Self { name: format!("pair-{}", config.listen.port()), state_directory: config.state_directory() }
+    }
+
+    /// A file that is kept across reboots.
+    pub fn kept(&self, name: &str) -> PathBuf {
+        self.state_directory.join(&self.name).join(name)
+    }
+
+    pub(super) fn handler(&self) -> PathBuf {
+        self.state_directory.join("drbd-handler")
+    }
+
+    pub(super) fn transient(&self, name: &str) -> PathBuf {
+        Path::new(RUNTIME_DIRECTORY).join(&self.name).join(name)
+    }
+
+    /// Opens a file of [`Self::transient`], and creates it first if it is missing.
+    pub(super) fn open_transient(&self, name: &str) -> io::Result<File> {
+        let path = self.transient(name);
+        path.parent().map_or(Ok(()), durable::create_directory_unsynced)?;
+        File::options().append(true).create(true).open(&path).map_err(at(&path))
+    }
+
+    /// A process that has this file open is killed before the pool is unmounted.
+    pub(crate) fn register_user(&self) -> io::Result<File> {
+        self.open_transient("users")
+    }
+
+    /// Durable, and only for root.
+    pub fn keep(&self, name: &str, content: &[u8]) -> io::Result<()> {
+        let root = self.state_directory.parent().unwrap_or(Path::new("/"));
+        durable::create_directory(root, &self.state_directory.join(&self.name))?;
+        durable::replace(&self.kept(name), content)
+    }
+
+    /// `None` if there is no such file.
+    pub fn note(&self) -> io::Result<Option<Note>> {
+        let path = self.kept(NOTE);
+        let Some(bytes) = if_there(fs::read(&path)).map_err(at(&path))? else { return Ok(None) };
+        let damaged = |error| {
+            io::Error::other(format!(
+                "{}: {error}; if a later version of rds-csi has written it, upgrade. Otherwise remove it, and run setup again",
+                path.display()
+            ))
+        };
+        serde_json::from_slice(&bytes).map(Some).map_err(damaged)
+    }
+
+    pub(super) fn store_note(&self, note: &Note) -> io::Result<()> {
+        // Not `keep`, whose syncs of directories would lengthen each pause.
+        durable::replace(&self.kept(NOTE), &serde_json::to_vec(note)?)
+    }
+
+    /// The next attachment then takes the copy for incomplete.
+    pub fn remove_metadata(&self) -> io::Result<()> {
+        durable::remove(&self.kept(METADATA))
+    }
+
+    pub fn new_secret() -> String {
+        rand::random::<[u8; SECRET_BYTES]>().iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    pub fn is_secret(text: &str) -> bool {
+        text.len() == 2 * SECRET_BYTES && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+    }
+
+    pub fn secret(&self) -> io::Result<String> {
+        let path = self.kept("secret");
+        let text = fs::read_to_string(&path).map_err(at(&path))?.trim().to_owned();
+        let damaged =
+            || io::Error::other(format!("{} is damaged; copy it from the other server", path.display()));
+        Self::is_secret(&text).then_some(text).ok_or_else(damaged)
+    }
+}

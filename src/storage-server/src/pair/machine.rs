@@ -1,0 +1,247 @@
+//! The actions of a pair's member on this machine.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::sync::{Arc, Once};
+use std::thread::{self, JoinHandle, sleep};
+use std::time::{Duration, Instant};
+
+use appliance::pair::{Action, Facts, Machine, Note};
+use state_machine::Incarnation;
+use uuid::Uuid;
+
+use super::address::FloatingAddress;
+use super::config::PairConfig;
+use super::drbd::Drbd;
+use super::files::PairFiles;
+use super::mount;
+use crate::config::ServerConfig;
+use crate::durable::{at, if_there};
+use crate::file_system::{has_volatile_cache, is_mount_point};
+use crate::firewall;
+use crate::nvmet::Nvmet;
+use crate::pool::Pool;
+use crate::witness::Witness;
+
+/// Names of transient files.
+const INCARNATION: &str = "incarnation";
+pub(super) const EXPORTING: &str = "exporting";
+
+const JOB_POLL: Duration = Duration::from_millis(10);
+/// How long a deposed primary waits for its connections to be shut down. Its port is closed in any case.
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A former primary that wakes up may draw the neighbours to itself until it has noticed.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// What the jobs share.
+struct Parts {
+    config: ServerConfig,
+    pair: PairConfig,
+    files: PairFiles,
+    drbd: Drbd,
+    space_guard: Once,
+}
+
+pub(super) struct ThisMachine {
+    parts: Arc<Parts>,
+    address: FloatingAddress,
+    is_open: Option<bool>,
+    announced_at: Instant,
+    /// Work on the file system. It has its own thread, as it stands still while I/O is suspended, and only a later action ends that.
+    job: Option<JoinHandle<io::Result<()>>>,
+}
+
+impl ThisMachine {
+    pub(super) fn new(config: ServerConfig, pair: PairConfig) -> io::Result<Self> {
+        let files = PairFiles::of(&config);
+        let drbd = Drbd::new(pair.clone(), files.clone(), config.listen.port());
+        drbd.install_handler()?;
+        let address = FloatingAddress::of(&pair);
+        let parts = Arc::new(Parts { config, pair, files, drbd, space_guard: Once::new() });
+        Ok(Self { parts, address, is_open: None, announced_at: Instant::now(), job: None })
+    }
+
+    /// For a primary that serves without a link to the other server.
+    pub(super) fn announce_again(&mut self) {
+        if self.announced_at.elapsed() >= ANNOUNCE_INTERVAL {
+            self.announced_at = Instant::now();
+            self.address.announce();
+        }
+    }
+
+    /// Returns false if I/O is suspended, and the work goes on in the background or has not begun.
+    fn run_job(&mut self, work: fn(&Arc<Parts>) -> io::Result<()>) -> io::Result<bool> {
+        if !self.await_job()? {
+            return Ok(false);
+        }
+        let parts = self.parts.clone();
+        self.job = Some(thread::Builder::new().name("pool".to_owned()).spawn(move || work(&parts))?);
+        self.await_job()
+    }
+
+    fn await_job(&mut self) -> io::Result<bool> {
+        while self.job.as_ref().is_some_and(|job| !job.is_finished()) {
+            if self.parts.drbd.facts()?.is_some_and(|facts| facts.is_suspended) {
+                return Ok(false);
+            }
+            sleep(JOB_POLL);
+        }
+        self.job.take().map_or(Ok(()), join).map(|()| true)
+    }
+
+    /// Completions of suspended writes must not reach a node or a controller: the port is closed, and their connections end first.
+    fn abandon(&mut self) -> io::Result<()> {
+        let parts = self.parts.clone();
+        parts.drbd.disconnect()?;
+        if parts.drbd.facts()?.is_some_and(|facts| facts.is_primary) {
+            mount::kill_users(&parts.files)?;
+            let (nvmet, withdrawing) = (Nvmet::open(&parts.config)?, Nvmet::open(&parts.config)?);
+            let withdrawal = thread::Builder::new().spawn(move || withdrawing.withdraw_all())?;
+            let deadline = Instant::now() + DISCONNECT_TIMEOUT;
+            while nvmet.is_listening()? && Instant::now() < deadline {
+                sleep(JOB_POLL);
+            }
+            parts.drbd.fail_io()?;
+            // Both may have failed with the I/O, and the next step repeats what matters.
+            self.job.take().into_iter().chain([withdrawal]).for_each(|thread| drop(join(thread)));
+            parts.release_pool()?;
+            parts.drbd.demote()?;
+        }
+        parts.drbd.down()
+    }
+
+    fn set_open(&mut self, is_open: bool) -> io::Result<()> {
+        let port = self.parts.config.listen.port();
+        self.is_open = None;
+        if is_open {
+            firewall::open_after_takeover(port)?;
+            self.address.take()?;
+            self.announced_at = Instant::now();
+        } else {
+            // Either one keeps nodes away if the other fails.
+            firewall::close(port).and(self.address.give_up())?;
+        }
+        self.is_open = Some(is_open);
+        Ok(())
+    }
+}
+
+fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
+    thread.join().unwrap_or_else(|_| Err(io::Error::other("a thread has panicked")))
+}
+
+impl Parts {
+    fn has_cache(&self) -> bool {
+        fs::metadata(&self.pair.disk).ok().and_then(|disk| has_volatile_cache(disk.rdev())) != Some(false)
+    }
+
+    fn attach(&self) -> io::Result<()> {
+        let PairConfig { disk, file_system, .. } = &self.pair;
+        // The names of disks may change at a boot, and a resynchronization overwrites all.
+        if mount::file_system_on(disk)?.is_none_or(|found| Uuid::try_parse(file_system) != Ok(found)) {
+            return Err(io::Error::other(format!(
+                "pair.disk: {} does not have the pool's file system {file_system}; correct the setting. For a new disk, \
+                 run setup with --join",
+                disk.display()
+            )));
+        }
+        // A single server's pool that has just become a pair's.
+        if is_mount_point(&self.config.directory) {
+            if fs::metadata(&self.config.directory)?.dev() != fs::metadata(disk)?.rdev() {
+                return Err(io::Error::other(format!(
+                    "another file system is mounted at {}; unmount it",
+                    self.config.directory.display()
+                )));
+            }
+            self.release_pool()?;
+        }
+        self.set_exporting(false)?;
+        fs::write(self.files.transient(INCARNATION), rand::random::<u64>().to_string())?;
+        self.drbd.attach()
+    }
+
+    fn export(self: &Arc<Self>) -> io::Result<()> {
+        mount::mount(&self.drbd.device(), &self.config.directory, self.has_cache())?;
+        let pool = Pool::open(self.config.clone())?;
+        let restored = pool.restore_after_promotion()?;
+        tracing::info!(
+            exports = restored.exports,
+            is_held_back = restored.is_held_back,
+            "restored the exports"
+        );
+        for problem in restored.problems {
+            tracing::warn!(problem, "an export is missing");
+        }
+        self.space_guard.call_once(|| drop(thread::spawn(move || pool.guard_space())));
+        self.set_exporting(true)
+    }
+
+    fn release_pool(&self) -> io::Result<()> {
+        self.set_exporting(false)?;
+        // For the guard of the pool's space, which would only log errors without this.
+        let _ = Witness::of(&self.config).set_stopped(true);
+        mount::kill_users(&self.files)?;
+        Nvmet::open(&self.config)?.withdraw_all()?;
+        mount::unmount(&self.config.directory, &self.files)
+    }
+
+    fn set_exporting(&self, is_exporting: bool) -> io::Result<()> {
+        if is_exporting {
+            return self.files.open_transient(EXPORTING).map(drop);
+        }
+        if_there(fs::remove_file(self.files.transient(EXPORTING))).map(drop)
+    }
+}
+
+impl Machine for ThisMachine {
+    fn facts(&mut self) -> io::Result<Facts> {
+        let Parts { files, drbd, .. } = &*self.parts;
+        // A network manager may have removed the address.
+        let is_open = self.is_open.filter(|is_open| !is_open || self.address.may_be_here());
+        let Some(facts) = drbd.facts()? else { return Ok(Facts { is_open, ..Facts::default() }) };
+        let path = files.transient(INCARNATION);
+        let number = fs::read_to_string(&path).and_then(|text| text.parse().map_err(io::Error::other));
+        Ok(Facts {
+            incarnation: Some(Incarnation(number.map_err(at(&path))?)),
+            is_exporting: self.job.is_none() && files.transient(EXPORTING).exists(),
+            is_open,
+            has_cache: self.parts.has_cache(),
+            ..facts
+        })
+    }
+
+    fn act(&mut self, action: Action) -> io::Result<()> {
+        let (parts, begun) = (self.parts.clone(), Instant::now());
+        match action {
+            Action::Attach => parts.attach()?,
+            Action::Forget => parts.drbd.forget()?,
+            Action::Connect { gives_way } => parts.drbd.connect(gives_way)?,
+            Action::Disconnect => parts.drbd.disconnect()?,
+            Action::Flush => {
+                let disk = &parts.pair.disk;
+                return File::open(disk).and_then(|disk| disk.sync_data()).map_err(at(disk));
+            }
+            Action::Promote { is_alone, is_forced } => parts.drbd.promote(is_alone, is_forced)?,
+            Action::Distrust => Witness::of(&parts.config).vouch_for_none()?,
+            Action::Resume => parts.drbd.resume()?,
+            Action::Export => drop(self.run_job(Parts::export)?),
+            Action::Open => self.set_open(true)?,
+            Action::Close => self.set_open(false)?,
+            Action::Retire => {
+                if self.run_job(|parts| parts.release_pool())? {
+                    parts.drbd.demote()?;
+                }
+            }
+            Action::Abandon => self.abandon()?,
+        }
+        tracing::info!(?action, took_ms = begun.elapsed().as_millis(), "done");
+        Ok(())
+    }
+
+    fn store(&mut self, note: &Note) -> io::Result<()> {
+        self.parts.files.store_note(note)?;
+        tracing::info!(?note, "stored");
+        Ok(())
+    }
+}

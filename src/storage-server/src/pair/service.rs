@@ -1,0 +1,114 @@
+//! The process that follows the ledger, and its protocol.
+
+use std::fs::{self, TryLockError};
+use std::io;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::time::Duration;
+
+use appliance::pair::{Member, Order, Report, messages};
+use proto::storage::v1;
+use proto::storage::v1::pair_server_server::{PairServer, PairServerServer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::oneshot;
+use tokio_stream::wrappers::UnixListenerStream;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Server;
+use tonic::{Request, Response, Status};
+
+use super::drbd::check_kernel;
+use super::files::{NOTE, PairFiles};
+use super::machine::ThisMachine;
+use crate::config::ServerConfig;
+use crate::durable::{at, if_there};
+
+/// Time between two looks at the kernel.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// The same while an action keeps failing.
+const RETRY: Duration = Duration::from_secs(1);
+
+enum Message {
+    Follow(Option<Order>, oneshot::Sender<Report>),
+    Leave,
+}
+
+/// Runs this server's part of the pair. At `stop`, it leaves the pair and unmounts the pool. If it is killed instead, the kernel
+/// goes on serving, and the next process continues.
+pub async fn run(config: ServerConfig, stop: CancellationToken) -> io::Result<()> {
+    let pair = config.require_pair()?.clone();
+    let files = PairFiles::of(&config);
+    let lock = files.open_transient("lock")?;
+    lock.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => io::Error::other("another process runs this server's part of the pair"),
+        TryLockError::Error(error) => error,
+    })?;
+    check_kernel()?;
+    let missing = || io::Error::other(format!("{} is missing; run setup again", files.kept(NOTE).display()));
+    let member = Member::new(pair.id, pair.side, files.note()?.ok_or_else(missing)?);
+    let machine = ThisMachine::new(config, pair)?;
+
+    let socket = files.transient("socket");
+    if_there(fs::remove_file(&socket))?;
+    let logins = UnixListenerStream::new(UnixListener::bind(&socket).map_err(at(&socket))?);
+    let (sender, receiver) = mpsc::channel();
+    let mut worker = tokio::task::spawn_blocking(move || work(member, machine, &receiver));
+    let server = Server::builder().add_service(PairServerServer::new(Service(sender.clone())));
+    tokio::select! {
+        served = server.serve_with_incoming(logins) => return served.map_err(io::Error::other),
+        ended = &mut worker => return ended?,
+        () = stop.cancelled() => drop(sender.send(Message::Leave)),
+    }
+    worker.await?
+}
+
+fn work(mut member: Member, mut machine: ThisMachine, messages: &Receiver<Message>) -> io::Result<()> {
+    let (mut problem, mut pause) = (None, Duration::ZERO);
+    loop {
+        let (order, reply) = match messages.recv_timeout(pause) {
+            // Its sender has given up while an action took long, and has sent a newer one.
+            Ok(Message::Follow(_, reply)) if reply.is_closed() => continue,
+            Ok(Message::Follow(order, reply)) => (order, Some(reply)),
+            Ok(Message::Leave) => return member.leave(&mut machine),
+            Err(RecvTimeoutError::Timeout) => (None, None),
+            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+        };
+        let report = member.follow(&mut machine, order.as_ref());
+        if let Some(new) = report.problem.as_ref().filter(|_| report.problem != problem) {
+            tracing::error!(problem = new, "cannot follow the ledger");
+        }
+        problem.clone_from(&report.problem);
+        pause = if problem.is_some() { RETRY } else { INTERVAL };
+        if report.facts.is_serving() && !report.facts.link.is_up() {
+            machine.announce_again();
+        }
+        if let Some(reply) = reply {
+            let _ = reply.send(report);
+        }
+    }
+}
+
+struct Service(Sender<Message>);
+
+#[tonic::async_trait]
+impl PairServer for Service {
+    async fn follow(&self, request: Request<v1::FollowRequest>) -> Result<Response<v1::PairReport>, Status> {
+        let order = messages::order(request.into_inner()).map_err(Status::invalid_argument)?;
+        let (reply, report) = oneshot::channel();
+        let stopping = || Status::unavailable("the server is leaving the pair");
+        self.0.send(Message::Follow(order, reply)).map_err(|_| stopping())?;
+        Ok(Response::new(messages::of_report(report.await.map_err(|_| stopping())?)))
+    }
+}
+
+/// Passes a controller's login on to the process of [`run`].
+pub async fn relay(config: &ServerConfig, mut login: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+    let socket = UnixStream::connect(PairFiles::of(config).transient("socket")).await;
+    let mut socket =
+        socket.map_err(|error| io::Error::other(format!("the unit rds-csi-pair does not run: {error}")))?;
+    let ((mut from_login, mut to_login), (mut from_socket, mut to_socket)) =
+        (tokio::io::split(&mut login), socket.split());
+    tokio::select! {
+        copied = tokio::io::copy(&mut from_login, &mut to_socket) => copied.map(drop),
+        copied = tokio::io::copy(&mut from_socket, &mut to_login) => copied.map(drop),
+    }
+}
