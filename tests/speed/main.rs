@@ -79,6 +79,7 @@ async fn measure_in_guest(kernel: Kernel, disk: Cache) -> Result<()> {
         agent: env::current_exe()?,
         more_modules: &["nbd", "dm-thin-pool"],
         more_tools: &[("dmsetup", &["dmsetup"])],
+        more_programs: &[],
         more_files: &[(ORDER, &order)],
     };
     let console = timeout(MACHINE_LIMIT, run_isolated("speed", kernel, &contents))

@@ -7,18 +7,18 @@
 //! - `vm-agent ask ADDRESS PROGRAM ARGUMENT...`, on the host, runs a program in the guest with this agent
 //!   address.
 
-mod disk;
 mod processes;
 mod records;
 
 use std::io::{self, BufRead, BufReader, Write};
-use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::{env, thread};
 
+use socket2::Socket;
 use tests::vm::protocol::{AGENT_PORT, Reply, Request};
 
 use processes::Processes;
@@ -33,7 +33,7 @@ fn main() -> ExitCode {
         ["write-in-turn", paths @ ..] => records::write(paths, u64::MAX, std::time::Duration::ZERO),
         ["count", path] => records::count(Path::new(path)),
         ["check", path, count] => with_count(count, |count| records::check(Path::new(path), count)),
-        ["disk", image, kind] => disk::serve(image, kind),
+        ["disk", image, kind] => tests::vm::volatile_disk::serve(image, kind),
         ["ask", address, argv @ ..] => return ask(address, argv),
         _ => Err(io::Error::other(
             "usage: vm-agent [write|check PATH COUNT | write-slowly PATH | write-in-turn PATH... | count PATH | \
@@ -97,7 +97,7 @@ fn answer(processes: &Processes, stream: TcpStream) -> io::Result<()> {
     let mut line = String::new();
     reader.read_line(&mut line)?;
     let reply = match serde_json::from_str(&line).map_err(io::Error::other) {
-        Ok(Request::Connect { socket }) => match UnixStream::connect(&socket) {
+        Ok(Request::Connect { socket }) => match connect(&socket) {
             Ok(far) => {
                 send(&stream, &Reply::Done)?;
                 return relay(reader, stream, far);
@@ -113,6 +113,15 @@ fn answer(processes: &Processes, stream: TcpStream) -> io::Result<()> {
     send(&stream, &reply.unwrap_or_else(|error| Reply::Failed(error.to_string())))
 }
 
+/// `socket` is a path, or an address with a port.
+fn connect(socket: &str) -> io::Result<Socket> {
+    let Ok(address) = socket.parse::<SocketAddr>() else {
+        return UnixStream::connect(socket).map(Socket::from);
+    };
+    let stream = TcpStream::connect(address)?;
+    stream.set_nodelay(true).map(|()| stream.into())
+}
+
 fn send(mut stream: &TcpStream, reply: &Reply) -> io::Result<()> {
     let mut line = serde_json::to_vec(reply)?;
     line.push(b'\n');
@@ -120,7 +129,7 @@ fn send(mut stream: &TcpStream, reply: &Reply) -> io::Result<()> {
 }
 
 /// Forwards data in both directions until both ends have closed the connection.
-fn relay(mut reader: BufReader<TcpStream>, mut stream: TcpStream, far: UnixStream) -> io::Result<()> {
+fn relay(mut reader: BufReader<TcpStream>, mut stream: TcpStream, far: Socket) -> io::Result<()> {
     let (mut far_reader, mut far_writer) = (far.try_clone()?, far);
     let up = thread::spawn(move || {
         let copied = io::copy(&mut reader, &mut far_writer);

@@ -5,12 +5,15 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Size of a record: one block of the device.
 const RECORD_BYTES: usize = 4096;
 /// Limits the rate, so that the records last for a case on a fast machine, too.
 pub(crate) const PAUSE: Duration = Duration::from_millis(10);
+
+/// A longer write gets a line of its own: "waited", its number, and the time in ms.
+const NOTABLE: Duration = Duration::from_millis(500);
 
 /// The content of a record: every 8 bytes are unique to the record and their offset.
 fn record(number: u64) -> Vec<u8> {
@@ -29,9 +32,13 @@ pub(crate) fn write(paths: &[&str], count: u64, pause: Duration) -> io::Result<(
     let mut output = io::stdout().lock();
     for number in 0..count {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("record {number}: {error}"));
+        let begun = Instant::now();
         for file in &files {
             file.write_all_at(&record(number), offset(number)).map_err(named)?;
             file.sync_data().map_err(named)?;
+        }
+        if begun.elapsed() > NOTABLE {
+            writeln!(output, "waited {number} {}", begun.elapsed().as_millis())?;
         }
         writeln!(output, "{number}")?;
         output.flush()?;

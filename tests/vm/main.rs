@@ -11,6 +11,7 @@
 mod cases;
 mod durations;
 mod holder;
+mod mirrored;
 mod pool_disk;
 mod qemu;
 mod volume;
@@ -30,9 +31,12 @@ use durations::Durations;
 
 /// Time limit of a case, which only ends one that hangs. The longest takes about 100 s, and 220 s on a busy host.
 const CASE_LIMIT_S: u64 = 600;
+/// The same for a case with a mirrored pair, which boots servers and copies disks again and again.
+const PAIR_LIMIT_S: u64 = 1_800;
 
 /// Time limit of the run, after which it ends with all machines.
 const RUN_LIMIT_S: u64 = 3_600;
+const LONG_RUN_LIMIT_S: u64 = 3 * RUN_LIMIT_S;
 
 /// Steps whose duration a run of all cases must have measured.
 const MEASURED: &[Step] = &[Step::Connected, Step::Probed, Step::Formatted, Step::Mounted];
@@ -50,9 +54,10 @@ async fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let with_long = flags.iter().any(|flag| flag == "--long");
-    let run = timeout(Duration::from_secs(RUN_LIMIT_S), run(&words, with_long)).await;
+    let limit_s = if with_long { LONG_RUN_LIMIT_S } else { RUN_LIMIT_S };
+    let run = timeout(Duration::from_secs(limit_s), run(&words, with_long)).await;
     // tests/all counts the results in the format of cargo's test harness.
-    match run.unwrap_or_else(|_| Err(anyhow!("the run exceeded its limit of {RUN_LIMIT_S} s"))) {
+    match run.unwrap_or_else(|_| Err(anyhow!("the run exceeded its limit of {limit_s} s"))) {
         Ok(passed) => {
             println!("test result: ok. {passed} passed; 0 failed; 0 ignored");
             ExitCode::SUCCESS
@@ -120,9 +125,10 @@ async fn passes(case: Case, lab: &mut VmLab, last_has_failed: bool) -> bool {
         lab.start_stopped(last_has_failed).await.context("cannot start stopped machines and programs")?;
         (case.run)(lab).await
     };
-    let result = timeout(Duration::from_secs(CASE_LIMIT_S), work)
+    let limit_s = if case.name.contains("_pair_") { PAIR_LIMIT_S } else { CASE_LIMIT_S };
+    let result = timeout(Duration::from_secs(limit_s), work)
         .await
-        .unwrap_or_else(|_| Err(anyhow!("the case exceeded its limit of {CASE_LIMIT_S} s")));
+        .unwrap_or_else(|_| Err(anyhow!("the case exceeded its limit of {limit_s} s")));
     let took = started.elapsed().as_secs_f64();
     match &result {
         Ok(()) => println!("PASS {took:6.1} s  {}", case.name),

@@ -1,4 +1,4 @@
-//! Moves a Linux server's pool to a simulated disk (`tests/vm-agent/disk.rs`), whose power can be cut without a reboot.
+//! Moves a Linux server's pool to a simulated disk (`tests/src/vm/volatile_disk.rs`), whose power can be cut without a reboot.
 
 use anyhow::{Result, ensure};
 use commands::server::XFS_FEATURES;

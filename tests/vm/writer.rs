@@ -1,5 +1,7 @@
 //! A process on a node that writes numbered records, and acknowledges each once it is durable.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use tests::vm::{Guest, VmLab};
 
@@ -23,9 +25,18 @@ pub(crate) struct Writer {
 impl Writer {
     /// Returns when the first records are acknowledged.
     pub(crate) async fn start(lab: &VmLab, node: &str, volume: &Volume) -> Result<Self> {
+        Self::start_with(lab, node, volume, &["/bin/vm-agent", "write", &volume.data(), MAX_RECORDS]).await
+    }
+
+    /// At a tenth of the rate, so that the volume lasts for half an hour.
+    pub(crate) async fn start_slowly(lab: &VmLab, node: &str, volume: &Volume) -> Result<Self> {
+        Self::start_with(lab, node, volume, &["/bin/vm-agent", "write-slowly", &volume.data()]).await
+    }
+
+    async fn start_with(lab: &VmLab, node: &str, volume: &Volume, argv: &[&str]) -> Result<Self> {
         let writer =
             Self { guest: lab.guest(node)?, name: format!("writer-{}", volume.id), path: volume.data() };
-        writer.guest.spawn(&writer.name, &["/bin/vm-agent", "write", &writer.path, MAX_RECORDS]).await?;
+        writer.guest.spawn(&writer.name, argv).await?;
         writer.expect_progress().await?;
         Ok(writer)
     }
@@ -34,6 +45,16 @@ impl Writer {
         let log = self.guest.log(&self.name).await?;
         // The last line may be incomplete. Numbers start at 0.
         Ok(log.lines().filter_map(|line| line.parse::<u64>().ok()).max().map_or(0, |last| last + 1))
+    }
+
+    /// Of the records from this number on; 0 if all took less than half a second.
+    pub(crate) async fn longest_write(&self, since: u64) -> Result<Duration> {
+        let log = self.guest.log(&self.name).await?;
+        let waits = log.lines().filter_map(|line| {
+            let (number, ms) = line.strip_prefix("waited ")?.split_once(' ')?;
+            ms.parse().ok().filter(|_| number.parse().is_ok_and(|number: u64| number >= since))
+        });
+        Ok(Duration::from_millis(waits.max().unwrap_or(0)))
     }
 
     /// Waits for more records. The writer ends at its first error.

@@ -82,6 +82,13 @@ impl Artifacts {
         self.server_root().join("usr/sbin/sshd")
     }
 
+    /// What a server of a pair needs of drbd-utils, each with its path in a guest.
+    pub fn drbd_tools(&self) -> Result<[(&'static str, PathBuf); 2]> {
+        let root = self.directory.join("drbd");
+        ensure!(root.is_dir(), "{} is missing: run `tests/vm/prepare drbd`", root.display());
+        Ok(["lib/drbd/drbdsetup-84", "sbin/drbdmeta"].map(|path| (path, root.join(path))))
+    }
+
     /// The versions of the emulator and the kernels, in one line.
     pub fn versions(&self) -> Result<String> {
         let path = self.directory.join("versions");

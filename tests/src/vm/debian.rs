@@ -77,6 +77,7 @@ impl DebianMachine {
             disks,
             can_discard: true,
             extras: None,
+            more_arguments: Vec::new(),
             directory: path.to_owned(),
         };
         let mut debian =

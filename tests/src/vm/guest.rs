@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -111,10 +112,18 @@ impl Guest {
 
     /// Sends SIGKILL to a background program, and waits until it has exited.
     pub async fn kill(&self, name: &str) -> Result<()> {
-        let kill = rustix::process::Signal::KILL.as_raw();
-        let request = Request::Kill { name: name.to_owned(), signal: kill };
+        self.end(name, Signal::KILL).await.map(drop)
+    }
+
+    /// The same with SIGTERM. Returns how it ended.
+    pub async fn terminate(&self, name: &str) -> Result<String> {
+        self.end(name, Signal::TERM).await
+    }
+
+    async fn end(&self, name: &str, signal: Signal) -> Result<String> {
+        let request = Request::Kill { name: name.to_owned(), signal: signal.as_raw() };
         self.send(&request, Duration::from_millis(REQUEST_MS)).await?;
-        self.wait_for_end(name).await.map(drop)
+        self.wait_for_end(name).await
     }
 
     /// How a background program ended; none if it is running.
@@ -170,7 +179,12 @@ impl Guest {
 
     /// Forwards a new address on the host to a Unix socket of the guest.
     pub async fn relay(&self, socket: &str) -> Result<Relay> {
-        let listener = TcpListener::bind("127.0.0.1:0").await.context("cannot create a relay")?;
+        self.relay_at(([127, 0, 0, 1], 0).into(), socket).await
+    }
+
+    /// The same at this address of the host. `socket` may also be an address that the guest reaches.
+    pub(super) async fn relay_at(&self, address: SocketAddr, socket: &str) -> Result<Relay> {
+        let listener = TcpListener::bind(address).await.context("cannot create a relay")?;
         let address = listener.local_addr().context("cannot create a relay")?;
         let request = Request::Connect { socket: socket.to_owned() };
         let agent = self.agent;

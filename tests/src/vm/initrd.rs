@@ -56,6 +56,8 @@ pub struct Contents<'a> {
     pub more_modules: &'a [&'a str],
     /// By Debian package.
     pub more_tools: &'a [(&'a str, &'a [&'a str])],
+    /// Paths in the guest, with the program on the host.
+    pub more_programs: &'a [(&'a str, PathBuf)],
     /// Paths with their text.
     pub more_files: &'a [(&'a str, &'a str)],
 }
@@ -79,6 +81,10 @@ pub(super) fn write_with(
         archive.add(name.trim_start_matches('/'), text.as_bytes());
     }
     let mut files = system_tools(&[TOOLS, contents.more_tools].concat())?;
+    for (name, program) in contents.more_programs {
+        archive.add(name, &read(program)?);
+        files.extend(libraries(program)?);
+    }
     let server_root = artifacts.server_root();
     files.extend(libraries_with(&artifacts.sshd(), &library_path(&server_root))?);
     files.insert(artifacts.sshd());

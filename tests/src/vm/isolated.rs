@@ -22,6 +22,7 @@ pub async fn run_isolated(name: &str, kernel: Kernel, contents: &Contents<'_>) -
         disks: Vec::new(),
         can_discard: false,
         extras: None,
+        more_arguments: Vec::new(),
         directory: directory.path().to_owned(),
     };
     let mut machine = Machine::new(&artifacts, settings);

@@ -65,6 +65,8 @@ pub(super) struct MachineSettings {
     pub(super) can_discard: bool,
     /// Image of a last, read-only disk that all machines share.
     pub(super) extras: Option<PathBuf>,
+    /// For more devices.
+    pub(super) more_arguments: Vec<String>,
     /// Directory of the machine's files.
     pub(super) directory: PathBuf,
 }
@@ -183,6 +185,7 @@ impl Machine {
             add(&["-drive", &format!("if=none,id=disk{index},{options},file={file}")]);
             add(&["-device", &format!("virtio-blk-pci,drive=disk{index}")]);
         }
+        arguments.extend(settings.more_arguments.iter().cloned());
         Ok(arguments)
     }
 

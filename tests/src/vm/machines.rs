@@ -149,6 +149,21 @@ impl Maker<'_> {
         )
     }
 
+    /// `more_arguments` have its disks.
+    pub(super) fn server_of_pair(
+        &self,
+        name: &str,
+        number: u8,
+        ssh: SocketAddrV4,
+        more_arguments: Vec<String>,
+    ) -> Result<Vm> {
+        let forwards = vec![(ssh, SocketAddrV4::new(GUEST_ADDRESS, target::SSH_PORT))];
+        self.with(
+            MachineSettings { forwards, more_arguments, ..self.settings(name, number, Kernel::New) },
+            target::PROGRAM,
+        )
+    }
+
     fn disk(&self, name: &str, size_bytes: u64, mkfs: &str) -> Result<PathBuf> {
         let disk = self.directory.join(name);
         File::create(&disk)?.set_len(size_bytes)?;
@@ -168,6 +183,7 @@ impl Maker<'_> {
             disks: Vec::new(),
             can_discard: false,
             extras: self.extras.clone(),
+            more_arguments: Vec::new(),
             directory: self.directory.to_owned(),
         }
     }

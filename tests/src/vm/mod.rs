@@ -14,13 +14,13 @@
 //! - `machine`, `clock`: QEMU
 //! - `machines`: creates the machines of a lab
 //! - `target`: the two kinds of appliance
-//! - `second_server`: one more Linux server, for single cases
+//! - `second_server`, `pair`: more Linux servers, for single cases
 //! - `protocol`, `guest`: communication with the agent
 //! - `alarms`: signs of failures in the logs
 //! - `lab`: the complete lab
 //! - `debian`: a single machine with a whole Debian system, outside any lab
 //! - `isolated`: a single machine with a clock of its own, for benchmarks
-//! - [`nbd`]: the kernel's side of a simulated disk
+//! - [`volatile_disk`], [`nbd`]: a simulated disk, and its protocol
 
 mod alarms;
 mod artifacts;
@@ -38,9 +38,11 @@ mod machine;
 mod machines;
 mod modules;
 pub mod nbd;
+mod pair;
 pub mod protocol;
 mod second_server;
 mod target;
+pub mod volatile_disk;
 
 pub use artifacts::{Artifacts, Kernel};
 pub use debian::{DebianMachine, Port, Role};
@@ -50,5 +52,6 @@ pub use initrd::Contents;
 pub use isolated::run_isolated;
 pub use lab::{NODES, NodeOptions, VmLab};
 pub use machines::free_port;
+pub use pair::{FLOATING_ADDRESS, MEMBER, PAIR, ServerPair};
 pub use second_server::{SECOND_POOLS, SecondServer};
 pub use target::{POOL, SERVER_SETTINGS};

@@ -24,6 +24,7 @@ const READ: u16 = 0;
 const WRITE: u16 = 1;
 const FLUSH: u16 = 3;
 const WITH_FUA: u16 = 1;
+const OLD_STYLE_MAGIC: u64 = 0x0000_4202_8186_1253;
 const REPLY_MAGIC: u32 = 0x6744_6698;
 
 /// A disk's volatile cache. FUA makes a single write durable.
@@ -100,6 +101,19 @@ impl Request {
         let data = if self.command == Command::Read { &self.data[..] } else { &[] };
         [&REPLY_MAGIC.to_be_bytes()[..], &[0; 4], &self.handle, data].concat()
     }
+}
+
+/// What a server with a volatile cache sends first, in the protocol's old style.
+pub(super) fn greeting(size_bytes: u64) -> Vec<u8> {
+    let flags = (HAS_FLAGS | SEND_FLUSH) as u32;
+    [
+        &b"NBDMAGIC"[..],
+        &OLD_STYLE_MAGIC.to_be_bytes(),
+        &size_bytes.to_be_bytes(),
+        &flags.to_be_bytes(),
+        &[0; 124],
+    ]
+    .concat()
 }
 
 fn field<const BYTES: usize>(source: &mut impl Read) -> io::Result<[u8; BYTES]> {

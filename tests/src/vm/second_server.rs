@@ -68,7 +68,7 @@ impl SecondServer {
     }
 }
 
-async fn set_appliances(lab: &mut VmLab, appliances: &toml::Table) -> Result<()> {
+pub(super) async fn set_appliances(lab: &mut VmLab, appliances: &toml::Table) -> Result<()> {
     let cluster = lab.cluster();
     for name in cluster.controllers() {
         cluster.terminate(&name).await?;

@@ -15,7 +15,7 @@ pub(super) const DISK_BYTES: u64 = 4 << 30;
 /// Size of a Linux server's second disk. It stands in for the root file system, which is lost at each boot here.
 pub(super) const STATE_DISK_BYTES: u64 = 16 << 20;
 /// Mount point of the second disk: what the server stores outside its pool.
-const STATE_DIRECTORY: &str = "/var/lib/rds-csi-server";
+pub(super) const STATE_DIRECTORY: &str = "/var/lib/rds-csi-server";
 /// Mount point of the first disk: the Linux server's pool, or the simulated appliance's root directory.
 pub const POOL: &str = "/srv/rds-csi";
 /// The name and the NVMe/TCP port of a server's second pool.
@@ -53,11 +53,19 @@ pub(super) async fn start_simulator(guest: &Guest, client_key: &str) -> Result<(
 pub(super) async fn start_server(guest: &Guest, client_key: &str) -> Result<()> {
     guest.write(SERVER_SETTINGS, "").await?;
     let script = format!(
-        r#"mkdir -p {POOL} {STATE_DIRECTORY} /run/sshd /var/lib/rds-csi/.ssh
+        r#"mkdir -p {POOL} {STATE_DIRECTORY}
         mount /dev/vda {POOL}
         mount /dev/vdb {STATE_DIRECTORY}
         [ -d {POOL}/.rds-csi ] || rds-csi storage-server init
-        /usr/bin/setpriv --bounding-set=-all,+net_admin rds-csi storage-server restore
+        /usr/bin/setpriv --bounding-set=-all,+net_admin rds-csi storage-server restore"#
+    );
+    guest.sh(&script).await?;
+    start_sshd(guest, client_key).await
+}
+
+pub(super) async fn start_sshd(guest: &Guest, client_key: &str) -> Result<()> {
+    let script = format!(
+        r#"mkdir -p /run/sshd /var/lib/rds-csi/.ssh
         ln -s busybox /bin/sh
         printf 'rds-csi:*:0:0::/var/lib/rds-csi:/bin/sh\nsshd:*:1:1::/:/bin/false\n' >/etc/passwd
         echo 'restrict,command="/usr/lib/rds-csi/serve" {client_key}' >/var/lib/rds-csi/.ssh/authorized_keys"#

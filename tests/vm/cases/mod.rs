@@ -13,6 +13,8 @@ mod leftovers;
 mod life_cycle;
 mod migration;
 mod outage;
+mod pair;
+mod pair_pauses;
 mod power_cuts;
 mod refusals;
 mod sanity;
@@ -85,6 +87,11 @@ const LINUX: &[Case] = &[
     case!("linux_dead_node_was_cut_off_long", dead_nodes::wakes, dead_nodes::Death::CutOff),
     case!("linux_dead_node_has_only_lost_control_long", dead_nodes::only_control_is_lost),
     case!("linux_one_of_two_servers_dies_long", several::one_server_dies),
+    case!("linux_pair_loses_a_server_long", pair::loses_a_server),
+    case!("linux_pair_loses_power_long", pair::loses_power),
+    case!("linux_pair_loses_a_disk_long", pair::loses_a_disk),
+    case!("linux_pair_loses_leaders_long", pair::loses_leaders),
+    case!("linux_pair_pauses_long", pair_pauses::measure),
     case!("linux_deposed_leader", cuts::deposed_leader),
     case!("linux_unflushed_write_survives", server::unflushed_write),
     case!("linux_guest_migrates_there_and_back", migration::there_and_back),

@@ -14,6 +14,7 @@ use super::files::PairFiles;
 use super::machine::EXPORTING;
 use crate::check::{Outcome, ok, warning};
 use crate::config::ServerConfig;
+use crate::nvmet::Nvmet;
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(200);
@@ -34,6 +35,11 @@ pub fn await_start(config: &ServerConfig) -> io::Result<()> {
         }
         sleep(POLL);
     }
+}
+
+/// Whether the kernel's target has DH-HMAC-CHAP.
+pub fn can_authenticate(config: &ServerConfig) -> io::Result<bool> {
+    Nvmet::open(config)?.can_authenticate()
 }
 
 /// Whether this server has the pool mounted. The standby cannot read it.

@@ -22,7 +22,7 @@ mod verify;
 use std::io;
 use std::process::{Command, Stdio};
 
-pub use check::await_start;
+pub use check::{await_start, can_authenticate};
 pub use config::PairConfig;
 pub use drbd::check_kernel;
 pub use files::{NOTE, PairFiles};

@@ -12,7 +12,7 @@ use storage_server::pair::PairFiles;
 use super::values::Login;
 
 /// As the server that joins sees the pair.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Invitation {
     pub(super) id: u32,
@@ -25,6 +25,8 @@ pub(super) struct Invitation {
     pub(super) disk_bytes: u64,
     pub(super) sector_bytes: u32,
     pub(super) nvme_port: u16,
+    /// Whether the kernel has DH-HMAC-CHAP.
+    pub(super) can_authenticate: bool,
     /// How the controllers reach the server that invites.
     pub(super) address: String,
     pub(super) ssh_port: u16,

@@ -51,7 +51,9 @@ pub(super) struct Here<'a> {
 }
 
 pub(super) enum PairStep {
-    CheckKernel,
+    /// With whether the other server's kernel can authenticate nodes, if that is known.
+    CheckKernel(Option<bool>),
+    Invite(Box<Invitation>),
     RefuseTakenAddress(PairConfig),
     /// Removes DRBD's metadata, which must not outlive the content of the disk.
     Forget(Instance),
@@ -110,7 +112,7 @@ impl PairArguments {
             plan.steps.push(Step::Pair(PairStep::RemoveFromFstab));
         }
         let only_invites =
-            |step: &Step| matches!(step, Step::Pair(PairStep::Keep(INVITATION, _)) | Step::Authorize(..));
+            |step: &Step| matches!(step, Step::Pair(PairStep::Invite(_)) | Step::Authorize(..));
         if !plan.steps.iter().all(only_invites) || !super::software::is_running(&here.instance.pair_unit()) {
             plan.steps.push(Step::Pair(PairStep::Start(here.instance.clone())));
         }
@@ -176,7 +178,7 @@ impl PairArguments {
         }
         let secret = PairFiles::new_secret();
         plan.steps.extend([
-            Step::Pair(PairStep::CheckKernel),
+            Step::Pair(PairStep::CheckKernel(None)),
             Step::Pair(PairStep::RefuseTakenAddress(config.clone())),
             Step::Pair(PairStep::Forget(here.instance.clone())),
             Step::Pair(PairStep::Keep("secret", secret.clone().into())),
@@ -228,6 +230,8 @@ fn invite(here: &Here<'_>, disk: &Disk, own: &PairConfig, secret: String) -> Res
         disk_bytes: disk.size_bytes,
         sector_bytes: disk.sector_bytes()?,
         nvme_port: here.config.listen.port(),
+        // The step asks again, once the module is loaded.
+        can_authenticate: pair::can_authenticate(here.config).unwrap_or_default(),
         address: here.login.address.clone(),
         ssh_port: here.login.ssh_port,
         user: here.instance.user(),
@@ -236,7 +240,7 @@ fn invite(here: &Here<'_>, disk: &Disk, own: &PairConfig, secret: String) -> Res
     let content = toml::to_string(&invitation)?.into_bytes();
     let is_there =
         system::read(PairFiles::of(here.config).kept(INVITATION))?.is_some_and(|found| found == content);
-    Ok((!is_there).then_some(Step::Pair(PairStep::Keep(INVITATION, content))))
+    Ok((!is_there).then_some(Step::Pair(PairStep::Invite(invitation.into()))))
 }
 
 async fn join(here: &Here<'_>, disk: Disk, invitation: &Invitation) -> Result<Vec<Step>> {
@@ -279,8 +283,10 @@ async fn join(here: &Here<'_>, disk: Disk, invitation: &Invitation) -> Result<Ve
             "--disk {disk}: {} has a copy of the pool; erase or remove that one",
             pair.disk.display()
         );
-        steps
-            .extend([Step::Pair(PairStep::CheckKernel), Step::Pair(PairStep::Forget(here.instance.clone()))]);
+        steps.extend([
+            Step::Pair(PairStep::CheckKernel(Some(invitation.can_authenticate))),
+            Step::Pair(PairStep::Forget(here.instance.clone())),
+        ]);
         match disk.state().await.with_context(|| format!("--disk {disk}"))? {
             State::Erasable => steps.push(Step::Format(disk, Uuid::try_parse(&pair.file_system)?)),
             State::Formatted { .. } if has_pool(&disk, &pair)? => {}
@@ -333,7 +339,19 @@ fn check_fit(here: &Here<'_>, disk: &Disk, other: &Invitation) -> Result<()> {
 impl PairStep {
     pub(super) fn apply(&self, config: &ServerConfig) -> Result<()> {
         match self {
-            Self::CheckKernel => Ok(pair::check_kernel()?),
+            Self::CheckKernel(of_other) => {
+                let own = pair::can_authenticate(config)?;
+                ensure!(
+                    of_other.is_none_or(|other| other == own),
+                    "only one of the two kernels can authenticate nodes, whose keys would not hold after a takeover; use the same release on both servers"
+                );
+                Ok(pair::check_kernel()?)
+            }
+            Self::Invite(invitation) => {
+                let invitation =
+                    Invitation { can_authenticate: pair::can_authenticate(config)?, ..*invitation.clone() };
+                Ok(PairFiles::of(config).keep(INVITATION, toml::to_string(&invitation)?.as_bytes())?)
+            }
             Self::RefuseTakenAddress(pair) => network::refuse_taken(pair.floating_address, &pair.interface),
             Self::Forget(instance) => {
                 // It is not installed yet, or has a disk that is being replaced.
@@ -369,7 +387,8 @@ fn start(instance: &Instance) -> Result<()> {
 impl fmt::Display for PairStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::CheckKernel => write!(f, "check that the kernel's DRBD is 8.4, and unused"),
+            Self::CheckKernel(_) => write!(f, "check that the kernel fits a pair"),
+            Self::Invite(_) => write!(f, "write the invitation for the other server"),
             Self::RefuseTakenAddress(pair) => {
                 write!(f, "check that no other machine has {}", pair.floating_address)
             }

@@ -1,13 +1,17 @@
-//! A simulated disk with a volatile cache, as `/dev/nbd0`. Its image file has only what a power cut would leave: the cache is in
-//! this process, and writes nothing back unless it is told to.
+//! A simulated disk with a volatile cache. Its image file has only what a power cut would leave: the cache is in this process,
+//! and writes nothing back unless it is told to.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread;
 
-use ::tests::vm::nbd::{self, Cache, Command, Request};
+use super::nbd::{self, Cache, Command, Request};
 
 const BLOCK_BYTES: usize = 4096;
 
@@ -45,9 +49,7 @@ impl Disk {
         blocks.try_for_each(|(at, block)| self.image.write_all_at(&block, at))
     }
 
-    /// Answers one request of the kernel.
-    fn answer(&mut self, socket: &mut UnixStream) -> io::Result<()> {
-        let mut request = Request::receive(socket)?;
+    fn answer(&mut self, socket: &mut UnixStream, mut request: Request) -> io::Result<()> {
         match request.command {
             Command::Read => self.read(request.offset, &mut request.data)?,
             Command::Write { has_fua } => self.write(request.offset, &request.data, has_fua)?,
@@ -57,13 +59,76 @@ impl Disk {
     }
 }
 
-/// Serves the disk until this process is killed.
-pub(crate) fn serve(image: &str, kind: &str) -> io::Result<()> {
+/// Serves the disk as `/dev/nbd0` until this process is killed.
+pub fn serve(image: &str, kind: &str) -> io::Result<()> {
     let (image, cache) = (OpenOptions::new().read(true).write(true).open(image)?, kind.parse()?);
     let mut socket = nbd::connect(image.metadata()?.len(), BLOCK_BYTES, cache)?;
     let mut disk = Disk { image, cache: (cache != Cache::None).then(BTreeMap::new) };
     loop {
-        disk.answer(&mut socket)?;
+        let request = Request::receive(&mut socket)?;
+        disk.answer(&mut socket, request)?;
+    }
+}
+
+/// Such a disk for a whole machine. It runs on the host, and loses its cache when QEMU ends.
+#[derive(Debug)]
+pub struct HostDisk {
+    image: PathBuf,
+    socket: PathBuf,
+    is_broken: Arc<AtomicBool>,
+}
+
+impl HostDisk {
+    pub(super) fn serve(image: &Path) -> io::Result<Self> {
+        let disk =
+            Self { image: image.to_owned(), socket: image.with_extension("nbd"), is_broken: Arc::default() };
+        // That of an earlier case.
+        let _ = std::fs::remove_file(&disk.socket);
+        let (listener, image, is_broken) =
+            (UnixListener::bind(&disk.socket)?, disk.image.clone(), disk.is_broken.clone());
+        // Each connection ends with an error.
+        thread::spawn(move || {
+            listener.incoming().flatten().for_each(|socket| drop(serve_qemu(&image, socket, &is_broken)))
+        });
+        Ok(disk)
+    }
+
+    /// QEMU's arguments. The guest sees a disk without FUA.
+    pub(super) fn arguments(&self, number: u8) -> [String; 4] {
+        [
+            "-drive".to_owned(),
+            format!(
+                "if=none,id=volatile{number},format=raw,file=nbd+unix://?socket={}",
+                self.socket.display()
+            ),
+            "-device".to_owned(),
+            format!(
+                "virtio-blk-pci,drive=volatile{number},logical_block_size={BLOCK_BYTES},physical_block_size={BLOCK_BYTES}"
+            ),
+        ]
+    }
+
+    /// Meanwhile, each request fails.
+    pub fn set_broken(&self, is_broken: bool) {
+        self.is_broken.store(is_broken, Relaxed);
+    }
+
+    pub fn damage_last_block(&self) -> io::Result<()> {
+        let image = OpenOptions::new().write(true).open(&self.image)?;
+        image.write_all_at(b"damage", image.metadata()?.len() - BLOCK_BYTES as u64)
+    }
+}
+
+fn serve_qemu(image: &Path, mut socket: UnixStream, is_broken: &AtomicBool) -> io::Result<()> {
+    let image = OpenOptions::new().read(true).write(true).open(image)?;
+    socket.write_all(&nbd::greeting(image.metadata()?.len()))?;
+    let mut disk = Disk { image, cache: Some(BTreeMap::new()) };
+    loop {
+        let request = Request::receive(&mut socket)?;
+        if is_broken.load(Relaxed) {
+            return Err(io::Error::other("the disk is broken"));
+        }
+        disk.answer(&mut socket, request)?;
     }
 }
 

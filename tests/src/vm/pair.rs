@@ -1,0 +1,250 @@
+//! Two more Linux servers in the lab, which mirror one pool. They have a cable of their own for that, and disks that lose
+//! unflushed writes with the power.
+//!
+//! The controllers reach the floating address through the lab's first server, which only passes the bytes on.
+
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use backend::pair::Note;
+use commands::server::XFS_FEATURES;
+use state_machine::Side;
+
+use super::artifacts::Kernel;
+use super::guest::{Guest, Relay};
+use super::initrd::{self, Contents};
+use super::lab::VmLab;
+use super::machine::initrd_path;
+use super::machines::{Maker, Vm, free_port};
+use super::second_server::set_appliances;
+use super::target::{self, POOL, SERVER_SETTINGS, STATE_DIRECTORY};
+use super::volatile_disk::HostDisk;
+use crate::tools;
+
+/// Its name among the cluster's appliances.
+pub const PAIR: &str = "pair";
+pub const FLOATING_ADDRESS: &str = "10.0.0.9";
+/// The agent's name for `storage-server pair`.
+pub const MEMBER: &str = "pair";
+
+/// Little more than XFS needs, as the first resynchronization copies all of it.
+const DISK_BYTES: u64 = 320 << 20;
+const PAIR_ID: u32 = 7;
+const FILE_SYSTEM: &str = "5ca1ab1e-0000-4000-8000-000000000001";
+/// The last byte of each server's addresses, and that of the floating one.
+const NUMBERS: [u8; 2] = [3, 4];
+const FLOATING_NUMBER: u8 = 9;
+
+#[derive(Debug)]
+struct Server {
+    vm: Vm,
+    /// The pool's, and the one for the state directory.
+    disks: [HostDisk; 2],
+}
+
+/// Its servers have the indexes 0 and 1.
+#[derive(Debug)]
+pub struct ServerPair {
+    servers: [Server; 2],
+    ssh_port: u16,
+    _floating_login: Relay,
+}
+
+/// Where the controllers log in.
+fn on_host(number: u8) -> Ipv4Addr {
+    Ipv4Addr::new(127, 0, 0, number)
+}
+
+impl ServerPair {
+    /// Boots the first server as a single one that has the floating address, and adds its pool to the cluster.
+    pub async fn add_single_to(lab: &mut VmLab) -> Result<Self> {
+        let (maker, ssh_port) = (lab.maker(), free_port()?);
+        let directory = maker.directory.join(PAIR);
+        fs::create_dir_all(&directory)?;
+        let programs = maker.artifacts.drbd_tools()?;
+        let contents = Contents {
+            agent: tools::vm_agent()?,
+            more_modules: &["drbd"],
+            more_programs: &programs,
+            ..Contents::default()
+        };
+        initrd::write_with(maker.artifacts, Kernel::New, &contents, &initrd_path(&directory, Kernel::New))?;
+        let maker = Maker { directory: &directory, extras: None, ..maker };
+        let servers = [Server::new(&maker, 0, ssh_port)?, Server::new(&maker, 1, ssh_port)?];
+        let login = SocketAddrV4::new(on_host(FLOATING_NUMBER), ssh_port).into();
+        let _floating_login =
+            lab.target().relay_at(login, &format!("{FLOATING_ADDRESS}:{}", target::SSH_PORT)).await?;
+        let mut pair = Self { servers, ssh_port, _floating_login };
+        pair.boot_machine(lab, 0).await?;
+        pair.guest(0).write(SERVER_SETTINGS, "overcommit_percent = 300\n").await?;
+        let single = format!(
+            "mount /dev/vda {POOL}; rds-csi storage-server init; rds-csi storage-server restore
+            ip addr add {FLOATING_ADDRESS}/32 dev eth1"
+        );
+        pair.guest(0).sh(&single).await?;
+        pair.set_settings(lab, None).await?;
+        Ok(pair)
+    }
+
+    /// Does what `setup` does on both servers, and then tells the controllers.
+    pub async fn mirror(&mut self, lab: &mut VmLab, takes_over_automatically: bool) -> Result<()> {
+        self.boot_machine(lab, 1).await?;
+        let secret = "0".repeat(48);
+        for (index, note) in [Note::of_founder(PAIR_ID, Side::First), Note::default()].iter().enumerate() {
+            let (guest, directory) = (self.guest(index), format!("{STATE_DIRECTORY}/pair-4420"));
+            guest.write(&format!("{directory}/secret"), &secret).await?;
+            guest.write(&format!("{directory}/note.json"), &serde_json::to_string(note)?).await?;
+            guest.sh("sync").await?;
+            self.start_member(index).await?;
+        }
+        self.set_automatic_takeover(lab, takes_over_automatically).await
+    }
+
+    pub async fn set_automatic_takeover(&self, lab: &mut VmLab, is_on: bool) -> Result<()> {
+        let servers = Vec::from(NUMBERS.map(|number| on_host(number).to_string()));
+        self.set_settings(
+            lab,
+            Some(toml::toml! { servers = servers
+            automatic_takeover = is_on }),
+        )
+        .await
+    }
+
+    async fn set_settings(&self, lab: &mut VmLab, pair: Option<toml::Table>) -> Result<()> {
+        let keys = lab.cluster().directory().join("ssh");
+        let [client_key, host_key] = ["client", "host.pub"].map(|name| keys.join(name).display().to_string());
+        let (address, port) = (on_host(FLOATING_NUMBER).to_string(), self.ssh_port);
+        let mut login = toml::toml! {
+            kind = "linux"
+            address = address
+            port = port
+            private_key_file = client_key
+            host_key_file = host_key
+        };
+        login.extend(pair.map(|pair| ("pair".to_owned(), pair.into())));
+        let settings = toml::toml! {
+            login = login
+            volumes = { nvme_address = FLOATING_ADDRESS, volume_path = "/volumes" }
+        };
+        set_appliances(lab, &toml::Table::from_iter([(PAIR.to_owned(), settings.into())])).await
+    }
+
+    async fn boot_machine(&mut self, lab: &mut VmLab, index: usize) -> Result<()> {
+        let (vm, number) = (&mut self.servers[index].vm, NUMBERS[index]);
+        vm.machine.start()?;
+        vm.wait_until_up().await?;
+        vm.join_segment().await?;
+        let client_key = target::copy_keys(&vm.guest, &lab.cluster().directory().join("ssh")).await?;
+        let script = format!(
+            "ip addr add 10.0.1.{number}/24 dev eth2; ip link set eth2 mtu 9000 up
+            mkdir -p {POOL} {STATE_DIRECTORY} /var/lock /var/lib/drbd; mount /dev/vdb {STATE_DIRECTORY}"
+        );
+        vm.guest.sh(&script).await?;
+        vm.guest.write(SERVER_SETTINGS, &settings(index)).await?;
+        target::start_sshd(&vm.guest, &client_key).await?;
+        vm.wait_for_ssh((on_host(number), self.ssh_port).into()).await
+    }
+
+    pub async fn start_member(&self, index: usize) -> Result<()> {
+        self.guest(index).write(SERVER_SETTINGS, &settings(index)).await?;
+        // The console outlasts a power cut.
+        self.guest(index)
+            .spawn(MEMBER, &["sh", "-c", "exec rds-csi --log info storage-server pair >>/dev/console 2>&1"])
+            .await
+    }
+
+    pub async fn boot(&mut self, lab: &mut VmLab, index: usize) -> Result<()> {
+        self.boot_machine(lab, index).await?;
+        self.start_member(index).await
+    }
+
+    /// Returns at once. The member's log is in the machine's console.
+    pub fn cut_power(&mut self, index: usize) -> Result<()> {
+        self.servers[index].vm.machine.kill()
+    }
+
+    pub fn set_frozen(&self, index: usize, is_frozen: bool) -> Result<()> {
+        self.servers[index].vm.machine.set_frozen(is_frozen)
+    }
+
+    pub fn disk(&self, index: usize) -> &HostDisk {
+        &self.servers[index].disks[0]
+    }
+
+    pub fn guest(&self, index: usize) -> &Guest {
+        &self.servers[index].vm.guest
+    }
+
+    /// As the controllers know it.
+    pub fn address(index: usize) -> String {
+        on_host(NUMBERS[index]).to_string()
+    }
+
+    /// On the network of the nodes.
+    pub fn hardware_address(index: usize) -> String {
+        format!("52:54:00:00:02:{:02x}", NUMBERS[index])
+    }
+
+    pub fn console(&self, index: usize) -> String {
+        self.servers[index].vm.machine.console()
+    }
+
+    /// Its pool has to be empty.
+    pub async fn remove_from(mut self, lab: &mut VmLab) -> Result<()> {
+        set_appliances(lab, &toml::Table::new()).await?;
+        for server in &mut self.servers {
+            lab.cut_power_of(&mut server.vm).await?;
+        }
+        Ok(())
+    }
+}
+
+fn settings(index: usize) -> String {
+    format!(
+        "overcommit_percent = 300\n[pair]\nid = {PAIR_ID}\nside = '{}'\ndisk = '/dev/vda'\nfile_system = '{FILE_SYSTEM}'\n\
+         link = '10.0.1.{}:7789'\npeer = '10.0.1.{}:7789'\nfloating_address = '{FLOATING_ADDRESS}'\ninterface = 'eth1'\n",
+        Side::BOTH[index].name(),
+        NUMBERS[index],
+        NUMBERS[1 - index]
+    )
+}
+
+impl Server {
+    fn new(maker: &Maker<'_>, index: usize, ssh_port: u16) -> Result<Self> {
+        let (name, number) = (format!("pair-{index}"), NUMBERS[index]);
+        let path = |what: &str| maker.directory.join(format!("{name}-{what}"));
+        let mkfs_xfs = format!("mkfs.xfs -q -s size=4096 -m {XFS_FEATURES},uuid={FILE_SYSTEM}");
+        let disks = [
+            HostDisk::serve(&image(path("pool.img"), DISK_BYTES, &mkfs_xfs)?)?,
+            HostDisk::serve(&image(path("state.img"), target::STATE_DISK_BYTES, "mkfs.ext4 -q -b 4096")?)?,
+        ];
+        let mut arguments =
+            Vec::from_iter((0..).zip(&disks).flat_map(|(number, disk)| disk.arguments(number)));
+        arguments.extend(cable(maker.directory, index));
+        let ssh = SocketAddrV4::new(on_host(number), ssh_port);
+        Ok(Self { vm: maker.server_of_pair(&name, number, ssh, arguments)?, disks })
+    }
+}
+
+fn image(path: PathBuf, size_bytes: u64, mkfs: &str) -> Result<PathBuf> {
+    File::create(&path)?.set_len(size_bytes)?;
+    let mut words = mkfs.split(' ');
+    let status = Command::new(words.next().context("no program")?).args(words).arg(&path).status()?;
+    ensure!(status.success(), "cannot create {}", path.display());
+    Ok(path)
+}
+
+/// QEMU's arguments for `eth2`. The first server listens, and the second one keeps connecting.
+fn cable(directory: &Path, index: usize) -> [String; 4] {
+    let end = if index == 0 { "server=on" } else { "server=off,reconnect-ms=200" };
+    let socket = directory.join("cable");
+    [
+        "-netdev".to_owned(),
+        format!("stream,id=mirror,{end},addr.type=unix,addr.path={}", socket.display()),
+        "-device".to_owned(),
+        format!("virtio-net-pci,romfile=,netdev=mirror,mac=52:54:00:00:03:{:02x}", NUMBERS[index]),
+    ]
+}

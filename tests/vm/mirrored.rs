@@ -1,0 +1,158 @@
+//! A mirrored pair with writers that verify each acknowledged block.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use proto::operator::v1::{ListAppliancesRequest, Pair};
+use tests::ctl::{ctl, ctl_ok};
+use tests::requests::{PATIENCE_MS, eventually_within};
+use tests::vm::{NODES, PAIR, ServerPair, VmLab};
+
+use crate::volume::{Kind, Volume};
+use crate::writer::Writer;
+
+/// The class parameters that docs/pair.md recommends.
+pub(crate) const SHORT_PAUSES: [(&str, &str); 2] = [("reconnectDelay", "1"), ("keepAliveTmo", "1")];
+/// Long enough for a complete resynchronization.
+const STATE_MS: u64 = 400_000;
+/// Overwrites the volume's last block, which records never reach. Unlike the agent's writer, dd dies of SIGPIPE.
+const OVERWRITE: &str = r#"while :; do dd if=/dev/zero of="$0" bs=4k seek=16383 count=1 oflag=direct status=none; usleep 300000; done"#;
+
+pub(crate) struct Mirrored<'a> {
+    pub(crate) lab: &'a mut VmLab,
+    pub(crate) servers: ServerPair,
+    /// On a thin volume, and on a preallocated one, whose writes need no log.
+    pub(crate) writers: Vec<(Volume, Writer, &'static str)>,
+    began: Instant,
+}
+
+impl<'a> Mirrored<'a> {
+    /// The pool is in use before it gets its second server.
+    pub(crate) async fn start(lab: &'a mut VmLab, takes_over_automatically: bool) -> Result<Self> {
+        let servers = ServerPair::add_single_to(lab).await?;
+        let mut this = Self { lab, servers, writers: Vec::new(), began: Instant::now() };
+        for (node, is_preallocated) in [(NODES[0], "false"), (NODES[1], "true")] {
+            let mut volume =
+                this.volume(&format!("mirrored-{node}"), ("preallocated", is_preallocated)).await?;
+            volume.bring(this.lab, node).await?;
+            let writer = Writer::start_slowly(this.lab, node, &volume).await?;
+            this.writers.push((volume, writer, node));
+        }
+        let overwrite = ["sh", "-euc", OVERWRITE, &this.writers[0].0.data()];
+        this.lab.guest(NODES[0])?.spawn("overwrite", &overwrite).await?;
+        this.servers.mirror(this.lab, takes_over_automatically).await?;
+        this.expect_healed("a pool in use gets a second server").await?;
+        Ok(this)
+    }
+
+    pub(crate) async fn volume(&self, name: &str, parameter: (&str, &str)) -> Result<Volume> {
+        let parameters = [&SHORT_PAUSES[..], &[("pools", PAIR), parameter]].concat();
+        Volume::create(self.lab, name, Kind::Block, &parameters).await
+    }
+
+    pub(crate) fn set_nodes_frozen(&self, is_frozen: bool) -> Result<()> {
+        NODES.into_iter().try_for_each(|node| self.lab.set_frozen(node, is_frozen))
+    }
+
+    /// As the leader sees it.
+    pub(crate) async fn state(&mut self) -> Result<Pair> {
+        let cluster = self.lab.cluster();
+        let leader = cluster.leader(Duration::from_millis(PATIENCE_MS)).await?.name;
+        let listed =
+            cluster.operator(&leader)?.list_appliances(ListAppliancesRequest { only_pairs: true }).await?;
+        listed.into_inner().appliances.pop().and_then(|appliance| appliance.pair).context("there is no pair")
+    }
+
+    pub(crate) async fn until(&mut self, what: &str, holds: impl Fn(&Pair) -> bool) -> Result<Pair> {
+        eventually_within(STATE_MS, what, async || {
+            let pair = self.state().await?;
+            ensure!(holds(&pair), "{pair:?}");
+            Ok(pair)
+        })
+        .await
+    }
+
+    /// The indexes of the primary and the standby.
+    pub(crate) async fn roles(&mut self) -> Result<(usize, usize)> {
+        let primary = self.state().await?.servers.iter().position(|server| server.role == "primary");
+        primary.map(|primary| (primary, 1 - primary)).context("there is no primary")
+    }
+
+    pub(crate) async fn ctl(&mut self, words: &[&str]) -> Result<String> {
+        ctl_ok(self.lab.cluster(), &[&["pair"], words].concat()).await
+    }
+
+    pub(crate) async fn expect_refused(&mut self, words: &[&str], why: &str) -> Result<()> {
+        let output = ctl(self.lab.cluster(), &[&["pair"], words].concat()).await?;
+        ensure!(
+            !output.success && output.stderr.contains(why),
+            "{words:?}: {}{}",
+            output.stdout,
+            output.stderr
+        );
+        Ok(())
+    }
+
+    pub(crate) async fn expect_progress(&self) -> Result<()> {
+        for (_, writer, _) in &self.writers {
+            writer.expect_progress().await?;
+        }
+        let ended = self.lab.guest(NODES[0])?.ended("overwrite").await?;
+        ensure!(ended.is_none(), "dd has failed (141 is SIGPIPE): {ended:?}");
+        Ok(())
+    }
+
+    /// Both copies are current, I/O goes on, and the primary has every acknowledged record.
+    pub(crate) async fn expect_healed(&mut self, after: &str) -> Result<()> {
+        let is_healed =
+            |pair: &Pair| pair.current_copies == 2 && pair.problem.is_empty() && pair.phase == "mirrored";
+        self.until(&format!("the pair is whole after: {after}"), is_healed).await?;
+        self.expect_records().await.with_context(|| after.to_owned())?;
+        println!("vm: {:6.1} s  {after}", self.began.elapsed().as_secs_f64());
+        Ok(())
+    }
+
+    pub(crate) async fn expect_records(&self) -> Result<()> {
+        self.expect_progress().await?;
+        for (_, writer, node) in &self.writers {
+            writer.check(self.lab, node, writer.acknowledged().await?).await?;
+        }
+        Ok(())
+    }
+
+    /// What `storage-server verify` prints on the primary.
+    pub(crate) async fn verify(&mut self) -> Result<String> {
+        let (primary, _) = self.roles().await?;
+        let (argv, limit) = (["rds-csi", "storage-server", "verify"], Duration::from_millis(STATE_MS));
+        let output = self.servers.guest(primary).try_run(&argv, "", limit).await?;
+        Ok(output.stdout + &output.stderr)
+    }
+
+    pub(crate) async fn expect_equal_copies(&mut self) -> Result<()> {
+        let printed = self.verify().await?;
+        ensure!(printed.contains("the copies are equal"), "{printed}");
+        Ok(())
+    }
+
+    /// Removes the pair from the lab, or shows the servers' consoles if the case has failed.
+    pub(crate) async fn finish(mut self, result: Result<()>) -> Result<()> {
+        if result.is_err() {
+            for index in 0..2 {
+                let console = self.servers.console(index);
+                let lines = Vec::from_iter(console.lines());
+                println!(
+                    "--- the end of server {index}\n{}",
+                    lines[lines.len().saturating_sub(60)..].join("\n")
+                );
+            }
+            return result;
+        }
+        self.lab.guest(NODES[0])?.kill("overwrite").await?;
+        for (mut volume, writer, node) in self.writers.drain(..) {
+            writer.stop().await?;
+            volume.take(self.lab, node).await?;
+            volume.delete(self.lab).await?;
+        }
+        self.servers.remove_from(self.lab).await
+    }
+}
