@@ -41,7 +41,7 @@ fn both_names_render_the_same_objects() {
     let mut without_alias: Vec<_> =
         names.filter(|name| VALUES.iter().all(|(known, ..)| known != *name)).collect();
     without_alias.sort();
-    assert_eq!(without_alias, ["address", "closed", "hostKeys", "kind", "labels", "privateKey"]);
+    assert_eq!(without_alias, ["address", "closed", "hostKeys", "kind", "labels", "pair", "privateKey"]);
     let (name, alias) = (all_under("appliance"), all_under("rds"));
     let expected = rendered(&template_with(&[OTHERS, &name]));
     assert!(expected.contains("change_pause_ms = 0") && expected.contains("restrict_hosts = true"));

@@ -12,12 +12,13 @@ use serde_json::{Value, json};
 use crate::chart::template_flags;
 use crate::objects::text;
 
-/// The kinds that the chart looks up, with their resources, and whether they are in a namespace.
-const KINDS: [(&str, &str, bool); 4] = [
-    ("ConfigMap", "configmaps", true),
-    ("Node", "nodes", false),
-    ("PersistentVolume", "persistentvolumes", false),
-    ("Secret", "secrets", true),
+/// The kinds that the chart looks up, with their API versions and resources, and whether they are in a namespace.
+const KINDS: [(&str, &str, &str, bool); 5] = [
+    ("ConfigMap", "v1", "configmaps", true),
+    ("Node", "v1", "nodes", false),
+    ("PersistentVolume", "v1", "persistentvolumes", false),
+    ("Secret", "v1", "secrets", true),
+    ("StorageClass", "storage.k8s.io/v1", "storageclasses", false),
 ];
 
 /// Renders the chart as in a cluster that has `objects`.
@@ -62,19 +63,23 @@ fn serve(mut stream: &TcpStream, objects: &[Value]) -> io::Result<()> {
 }
 
 fn answer(path: &str, objects: &[Value]) -> Option<Value> {
-    let path = path.strip_prefix("/api/v1")?.trim_start_matches("/namespaces/rds-csi");
-    let mut parts = path.split('/').skip(1);
+    let path = path.strip_prefix("/apis/").or_else(|| path.strip_prefix("/api/"))?;
+    let (version, path) =
+        KINDS.into_iter().find_map(|(_, version, ..)| Some((version, path.strip_prefix(version)?)))?;
+    let mut kinds = KINDS.into_iter().filter(|(_, own, ..)| *own == version);
+    let mut parts = path.trim_start_matches("/namespaces/rds-csi").split('/').skip(1);
     let Some(resource) = parts.next() else {
-        let resources = KINDS
-            .map(|(kind, name, namespaced)| json!({"kind": kind, "name": name, "namespaced": namespaced}));
-        return Some(json!({"kind": "APIResourceList", "groupVersion": "v1", "resources": resources}));
+        let resources = Vec::from_iter(kinds.map(
+            |(kind, _, name, namespaced)| json!({"kind": kind, "name": name, "namespaced": namespaced}),
+        ));
+        return Some(json!({"kind": "APIResourceList", "groupVersion": version, "resources": resources}));
     };
-    let (kind, ..) = KINDS.into_iter().find(|(_, name, _)| *name == resource)?;
+    let (kind, ..) = kinds.find(|(_, _, name, _)| *name == resource)?;
     let mut items = objects.iter().filter(|object| object["kind"] == kind);
     match parts.next() {
         Some(name) => items.find(|object| text(object, "metadata/name") == name).cloned(),
         None => Some(
-            json!({"apiVersion": "v1", "kind": format!("{kind}List"), "items": items.collect::<Vec<_>>()}),
+            json!({"apiVersion": version, "kind": format!("{kind}List"), "items": items.collect::<Vec<_>>()}),
         ),
     }
 }

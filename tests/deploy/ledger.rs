@@ -61,6 +61,17 @@ fn a_local_class_needs_no_volumes_and_no_root() {
 }
 
 #[test]
+fn a_class_of_this_driver_is_refused_also_if_the_chart_has_not_made_it() {
+    let render_with = |provisioner: &str| {
+        let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
+                           "metadata": {"name": "local-raft"}, "provisioner": provisioner});
+        template_in(&[class], "linux", &[])
+    };
+    expect_refusal(&render_with("rds.csi.srvlab.io"), "local-raft is a class of this driver");
+    objects_of(&render_with("kubernetes.io/no-provisioner"));
+}
+
+#[test]
 fn a_node_is_found_by_its_name_or_its_label() {
     let objects =
         objects_of(&template_in(&nodes(), "nodes", &["--set=raftData.nodes={node-a,host-b,node-d}"]));

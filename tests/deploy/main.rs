@@ -5,6 +5,7 @@
 //! - `appliance`, `ledger`: the appliance's address and keys, and the ledgers' volumes; `api_server` simulates
 //!   what Helm finds in a cluster
 //! - `appliances`: several appliances, and the classes that select them
+//! - `pair`: an appliance that is a mirrored pair of servers
 //! - `platforms`: CDI, Argo CD, wrapper charts and distributions
 //! - `build`: the script `deploy/build`, and the five commands of the installation
 //! - `strict`: each object fits its type in the Kubernetes API, without unknown fields; `custom` does this
@@ -36,6 +37,7 @@ mod migration_from_go;
 mod monitoring;
 mod objects;
 mod pages;
+mod pair;
 mod platforms;
 mod policy;
 mod recovery;

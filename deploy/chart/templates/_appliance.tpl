@@ -22,7 +22,7 @@
 {{- $values := dict "managementIP" "" "storageIP" "" "basePath" "" "sshPort" 22 "nvmePort" 4420 "sshUser" "rds-csi"
       "secretName" "rds-csi-appliance" "nqnPrefix" "nqn.2000-02.com.mikrotik" "fenceName" "rds-csi-fence"
       "changePauseMs" 250 "allowedStorageIPs" (list) "restrictHosts" false "kind" "routeros" "address" "" "labels" (dict)
-      "closed" false "topology" .root.Values.topology "exclusiveVolumePaths" .root.Values.orphans.exclusiveVolumePaths -}}
+      "closed" false "pair" (dict) "topology" .root.Values.topology "exclusiveVolumePaths" .root.Values.orphans.exclusiveVolumePaths -}}
 {{- with .default -}}
   {{- range $name, $value := dict "kind" "linux" "nqnPrefix" .nqnPrefix "secretName" "" "exclusiveVolumePaths" (list) -}}
     {{- $_ := set $values $name $value -}}
@@ -52,6 +52,8 @@
 {{- $_ := set $values "storageIP" ($values.storageIP | default $values.address) -}}
 {{- if and (or $values.address .default) (not $isSet.allowedStorageIPs) }}{{ $_ := set $values "allowedStorageIPs" (list $values.storageIP) }}{{ end -}}
 {{- if eq $values.kind "linux" }}{{ $_ := set $values "basePath" ($values.basePath | default "/volumes") }}{{ end -}}
+{{- $_ := set $values "pair" (dict "servers" ($values.pair.servers | default list) "automaticTakeover" ($values.pair.automaticTakeover | default false)) -}}
+{{- $_ := set $values "sshAddresses" (prepend $values.pair.servers $values.managementIP) -}}
 {{- $_ := set $values "hasOwnTopology" (and $isSet.topology (not (empty (or $values.topology .root.Values.topology)))) -}}
 {{- $_ := set $values "name" .name -}}
 {{- $_ := set $values "section" .section -}}
@@ -110,15 +112,44 @@
   {{- range .allowedStorageIPs -}}
     {{- include "rds-csi.checkAddress" (dict "name" (print $allowed ".allowedStorageIPs") "address" . "port" (print $allowed ".nvmePort")) -}}
   {{- end -}}
-  {{- range slice $all 0 $index -}}
+  {{- include "rds-csi.checkPair" . -}}
+  {{- range $other := slice $all 0 $index -}}
     {{- $isSameMachine := and (eq (lower .managementIP) (lower $appliance.managementIP)) (eq .sshPort $appliance.sshPort) -}}
     {{- if and $isSameMachine (or (eq "routeros" .kind $appliance.kind) (eq .sshUser $appliance.sshUser)) -}}
       {{- fail (printf "%s.managementIP: %s with sshPort %v is the same pool as %s; remove one of them. Only a Linux server can have a second pool, which has its own sshUser and nvmePort" $management $appliance.managementIP .sshPort .section) -}}
+    {{- end -}}
+    {{- if and (or .pair.servers $appliance.pair.servers) (eq .sshPort $appliance.sshPort) (eq .sshUser $appliance.sshUser) -}}
+      {{- range $appliance.sshAddresses -}}
+        {{- if has (lower .) (join " " $other.sshAddresses | lower | splitList " ") -}}
+          {{- fail (printf "%s: %s with sshUser %s is the same pool as %s; a pair is one appliance, with both servers in pair.servers" $appliance.section . $appliance.sshUser $other.section) -}}
+        {{- end -}}
+      {{- end -}}
     {{- end -}}
     {{- if and (eq (lower .storageIP) (lower $appliance.storageIP)) (eq .nvmePort $appliance.nvmePort) -}}
       {{- fail (printf "%s.storageIP: %s with nvmePort %v is also in %s; each pool needs its own address or port" $storage $appliance.storageIP .nvmePort .section) -}}
     {{- end -}}
   {{- end -}}
+{{- end -}}
+{{- end }}
+
+{{/* The argument is an appliance. */}}
+{{- define "rds-csi.checkPair" -}}
+{{- $name := print .section ".pair.servers" -}}
+{{- with $servers := .pair.servers -}}
+  {{- if ne $.kind "linux" }}{{ fail (printf "%s: only Linux servers can be a pair; set %s.kind: linux, or remove the pair" $name $.section) }}{{ end -}}
+  {{- if ne (len $servers) 2 }}{{ fail (printf "%s: %d given, but a pair has two servers; list the own address of each" $name (len $servers)) }}{{ end -}}
+  {{- if eq (lower (first $servers)) (lower (last $servers)) }}{{ fail (printf "%s: %s is listed twice; list the own address of each server" $name (first $servers)) }}{{ end -}}
+  {{- if contains ":" $.storageIP }}{{ fail (printf "%s.address: %s is an IPv6 address, but the floating address of a pair has to be IPv4" $.section $.storageIP) }}{{ end -}}
+  {{- range $server := $servers -}}
+    {{- include "rds-csi.checkAddress" (dict "name" $name "address" $server "port" (print $.section ".sshPort")) -}}
+    {{- range $value, $addresses := dict "address" (list $.address) "allowedStorageIPs" $.allowedStorageIPs "managementIP" (list $.managementIP) "storageIP" (list $.storageIP) -}}
+      {{- if has (lower $server) (join " " $addresses | lower | splitList " ") -}}
+        {{- fail (printf "%s.%s: %s is also in %s, and stays with that server after a change of the primary; use the floating address here" $.section $value $server $name) -}}
+      {{- end -}}
+    {{- end -}}
+  {{- end -}}
+{{- else -}}
+  {{- if .pair.automaticTakeover }}{{ fail (printf "%s.pair.automaticTakeover: needs a pair; set %s, or remove this value" .section $name) }}{{ end -}}
 {{- end -}}
 {{- end }}
 

@@ -57,9 +57,13 @@ name: Kubernetes ignores matchFields there. If Helm sees no nodes, as in `helm t
 {{- if not $given }}{{ fail "raftData.nodes or raftData.storageClassName is required: a node for each replica's ledger, as in --set 'raftData.nodes={node-a,node-b,node-c}', or a class of local volumes" }}{{ end -}}
 {{- if and $data.hostPath (not .Values.controller.nodeSelector) }}{{ fail "raftData.hostPath: set controller.nodeSelector to exactly as many nodes as there are replicas; a replica that is scheduled to another node loses its data" }}{{ end -}}
 {{- if and .Values.openshift (not $data.storageClassName) }}{{ fail (printf "raftData.%s: on OpenShift the controllers may not write to a directory of the host; set raftData.storageClassName to a class of local volumes" (first $given)) }}{{ end -}}
-{{- range .Values.storageClasses -}}
-{{- if eq .name (include "rds-csi.ledgerClass" $) }}{{ fail (printf "raftData.storageClassName: %s is a class of this driver, whose controllers would wait for their own volumes; use a class of local volumes" .name) }}{{ end -}}
+{{- $own := list -}}
+{{- range .Values.storageClasses }}{{ $own = append $own .name }}{{ end -}}
+{{- with $data.storageClassName -}}
+{{- if eq (dig "provisioner" "" (lookup "storage.k8s.io/v1" "StorageClass" "" .)) (include "rds-csi.driver" $) }}{{ $own = append $own . }}{{ end -}}
 {{- end -}}
+{{- $class := include "rds-csi.ledgerClass" . -}}
+{{- if has $class $own }}{{ fail (printf "raftData.storageClassName: %s is a class of this driver, whose controllers would wait for their own volumes; use a class of local volumes" $class) }}{{ end -}}
 {{- if and $data.nodes (ne (len $data.nodes) (int $.Values.controller.replicas)) -}}
 {{- fail (printf "raftData.nodes: %d given, but controller.replicas is %d; name one node for each replica. controller.replicas=1 runs on one node, and tolerates no failure" (len $data.nodes) (int $.Values.controller.replicas)) -}}
 {{- end -}}

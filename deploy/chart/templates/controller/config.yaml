@@ -75,6 +75,12 @@ data:
     {{- if $appliance.restrictHosts }}
     restrict_hosts = true
     {{- end }}
+    {{- if .pair.servers }}
+
+    [{{ $isNamed | ternary (printf "appliances.%s.login" .name) "appliance" }}.pair]
+    servers = {{ toJson .pair.servers }}
+    automatic_takeover = {{ .pair.automaticTakeover }}
+    {{- end }}
     {{- if $isNamed }}
 
     [appliances.{{ .name }}.volumes]

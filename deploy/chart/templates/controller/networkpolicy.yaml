@@ -66,14 +66,16 @@ spec:
         - {protocol: TCP, port: gateway}
     # The appliance. A policy cannot contain a host name; then only the port is restricted.
     {{- range $appliance := include "rds-csi.appliances" . | fromJsonArray }}
+    {{- range $appliance.sshAddresses }}
     - ports:
         - {protocol: TCP, port: {{ $appliance.sshPort }}}
-      {{- if regexMatch "^[0-9.]+$" $appliance.managementIP }}
+      {{- if regexMatch "^[0-9.]+$" . }}
       to:
-        - ipBlock: {cidr: {{ $appliance.managementIP }}/32}
-      {{- else if contains ":" $appliance.managementIP }}
+        - ipBlock: {cidr: {{ . }}/32}
+      {{- else if contains ":" . }}
       to:
-        - ipBlock: {cidr: "{{ $appliance.managementIP }}/128"}
+        - ipBlock: {cidr: "{{ . }}/128"}
       {{- end }}
+    {{- end }}
     {{- end }}
 {{- end }}

@@ -1,0 +1,24 @@
+# Two mirrored pairs, as `storage-server setup --join` prints their values.
+appliance:
+  kind: linux
+  address: "192.0.2.10"
+  pair:
+    servers: ["192.0.2.11", "192.0.2.12"]
+  hostKeys: |
+    ssh-ed25519 AAAAone
+    ssh-ed25519 AAAAother
+appliances:
+  "fast":
+    kind: linux
+    address: "192.0.2.30"
+    pair:
+      servers: ["192.0.2.31", "2001:db8::32"]
+    hostKeys: |
+      ssh-ed25519 AAAAthird
+      ssh-ed25519 AAAAfourth
+image:
+  repository: registry.example/rds-csi
+raftData:
+  storageClassName: local-raft
+networkPolicy:
+  enabled: true
