@@ -49,6 +49,24 @@ alerts:
     severity: critical
     summary: Less than 10 % of the Linux server's pool is unwritten
     description: Volumes are sparse files, and writes to them fail once the file system is full. Grow it, or delete volumes or other files; `rds-csi storage-server check` on the server shows the space.
+  - alert: RdsCsiPairNotServed
+    expr: sum by (appliance) (rds_csi_pair_server{state="serving"}) == 0
+    for: 1m
+    severity: critical
+    summary: Neither server of a mirrored pair is known to serve the pool
+    description: I/O to its volumes waits, unless the primary only fails to answer the controllers. `rds-csi ctl pair` says why, and whether the standby can take over.
+  - alert: RdsCsiPairOneCopy
+    expr: max by (appliance) (rds_csi_pair_current_copies) < 2
+    for: 15m
+    severity: warning
+    summary: A mirrored pool has at most one copy that is known to be current
+    description: The pool would not survive the loss of that copy. `rds-csi ctl pair` shows each server, and what a resynchronization has left to copy.
+  - alert: RdsCsiPairServerUnreachable
+    expr: max by (appliance, server) (rds_csi_pair_server{state="answering"}) == 0
+    for: 5m
+    severity: warning
+    summary: A server of a mirrored pair does not answer the leader
+    description: I/O would stop if the other server failed. Check the machine, its sshd and its unit rds-csi-pair; `rds-csi ctl pair` has the error.
   - alert: RdsCsiMigrationOverdue
     expr: sum(rds_csi_migration_overdue_migrations) > 0
     for: 5m
