@@ -16,6 +16,14 @@ const CONTROLLER: &str = "controller-0";
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 /// More than the page lists. tests/long sets `PAGE_VOLUMES` to 3,000.
 const MANY_VOLUMES: usize = 220;
+/// A pair needs real kernels, so the page gets one in place of its next answer.
+const SHOW_PAIR: &str = r#"
+    clearTimeout(timer);
+    requests++;
+    latest.appliances[0].pair = {current_copies: 1, servers: [
+        {address: "192.0.2.3", role: "primary", copy: "current", link: "waiting", is_serving: true, differing_bytes: 3 * 2 ** 30},
+        {address: "192.0.2.4", role: "standby", copy: "stale", link: "", problem: "<b>late</b>"}]};
+    render(latest)"#;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_page_follows_the_ledger_shows_markup_as_text_and_fits_a_phone() -> Result<()> {
@@ -107,7 +115,21 @@ async fn the_page_shows_three_volumes_and_many_by_name() -> Result<()> {
         browser.wait_for_text(&format!("{} more are not listed", many - 200)).await?;
         browser.evaluate("search.value = ' VMS/disk-0219'; search.dispatchEvent(new Event('input'))").await?;
         browser.wait_for_text("Volumes (1)").await?;
-        browser.wait_for_text("vms/disk-0219").await
+        browser.wait_for_text("vms/disk-0219").await?;
+
+        browser.evaluate(SHOW_PAIR).await?;
+        for text in [
+            "Mirrored pair",
+            "Current copies: 1 of 2",
+            "primary, serves",
+            "3 GiB",
+            "no answer",
+            "<b>late</b>",
+        ] {
+            browser.wait_for_text(text).await?;
+        }
+        browser.expect_fits("pair-desktop", 1200).await?;
+        browser.expect_fits("pair-phone", 360).await
     })
     .await
 }

@@ -10,9 +10,10 @@ const WITH_FILES: &str = ":0\n";
 const WITHOUT_FILES: &str = ":4\n";
 
 /// The commands of `rds-csi ctl`. `tests/plugin.rs` compares them with its help.
-const CTL: [(&str, &str); 18] = [
+const CTL: [(&str, &str); 19] = [
     ("status", "Show the replicas and the leader"),
     ("appliances", "List the appliances"),
+    ("pair", "Show a mirrored pair, or change its primary"),
     ("volumes", "List the volumes"),
     ("volume", "Show one volume"),
     ("snapshots", "List the snapshots"),

@@ -11,6 +11,7 @@ mod complete;
 mod explain;
 mod json;
 mod kubectl;
+mod pair;
 mod scratch;
 
 use std::io::{self, Write};
@@ -200,5 +201,6 @@ mod tests {
         let words = ["ctl", "--deadline", "60", "-ojson", "backup", "file"].map(str::to_owned);
         assert!(check_files(&command_first(&words)).is_err());
         assert!(check_files(&["volume", "backup"]).is_ok());
+        assert!(check_files(&["pair", "adopt"]).is_ok());
     }
 }

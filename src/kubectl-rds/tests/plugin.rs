@@ -273,6 +273,7 @@ fn complete(line: &str) -> String {
 fn commands_flags_and_values_are_completed() {
     for (line, expected) in [
         ("app", "appliances :4"),
+        ("pa", "pair :4"),
         ("vol", "volume volumes :4"),
         ("re", "rebuild recover replicas restore :4"),
         ("--context check ch", "check :4"),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proto::operator::v1::{
     Appliance, Attachment, Finding, ListMigrationsReply, ListReplicasReply, ListVolumesReply, Migration,
-    ReplicaStatus, Space, Volume,
+    PairServer, ReplicaStatus, Space, Volume,
 };
 
 use super::appliances::{self, is_named};
@@ -44,6 +44,12 @@ pub(super) fn status(report: &Report) -> String {
         facts.row(["appliance".to_owned(), health(appliance, &reply.findings)]);
         appliance.space.iter().flat_map(space_rows).for_each(|row| facts.row(row));
     }
+    for Appliance { name, pair, .. } in appliances {
+        let label = if has_names { format!("pair {name}") } else { "pair".to_owned() };
+        for server in pair.iter().flat_map(|pair| &pair.servers) {
+            facts.row([label.clone(), side(server)]);
+        }
+    }
     facts.row(["answered by".to_owned(), name_of(&reply.replicas, reply.responder_id)]);
     facts.row(["leader".to_owned(), leader]);
     if !reply.trouble.is_empty() {
@@ -78,6 +84,18 @@ fn health(
         (Some(_), 0) => format!("{kind} at {address} answers"),
         (Some(_), count) => format!("{kind} at {address} answers; problems: {count}, see below"),
     }
+}
+
+fn side(
+    PairServer { address, role, copy, link, is_serving, differing_bytes, problem }: &PairServer,
+) -> String {
+    let mut parts = vec![format!("role {role}"), format!("copy {copy}")];
+    parts.push(if link.is_empty() { "does NOT answer".to_owned() } else { format!("link {link}") });
+    parts.extend(is_serving.then(|| "serves".to_owned()));
+    parts
+        .extend((*differing_bytes > 0).then(|| format!("{} to copy", units::rounded_size(*differing_bytes))));
+    let problem = if problem.is_empty() { String::new() } else { format!(": {problem}") };
+    format!("{address}: {}{problem}", parts.join(", "))
 }
 
 fn space_rows(space: &Space) -> [[String; 2]; 2] {
@@ -318,7 +336,7 @@ pub(crate) fn migrations(reply: &ListMigrationsReply) -> String {
 
 #[cfg(test)]
 mod tests {
-    use proto::operator::v1::{Record, StatusReply};
+    use proto::operator::v1::{Pair, Record, StatusReply};
 
     use super::super::status::Answer;
     use super::*;
@@ -402,6 +420,39 @@ controller-22  22  127.0.0.1:22  unreachable  yes    -        -
             "\nno reply from 127.0.0.1:2: UNAVAILABLE: refused\n",
         ] {
             assert!(text.contains(part), "{part} is not in {text}");
+        }
+    }
+
+    #[test]
+    fn status_has_a_line_for_each_side_of_a_pair() {
+        let server = |address: &str, role: &str, copy: &str, link: &str| PairServer {
+            address: address.to_owned(),
+            role: role.to_owned(),
+            copy: copy.to_owned(),
+            link: link.to_owned(),
+            ..PairServer::default()
+        };
+        let servers = vec![
+            PairServer {
+                is_serving: true,
+                differing_bytes: 3 << 30,
+                ..server("a", "primary", "current", "waiting")
+            },
+            PairServer { problem: "timed out".to_owned(), ..server("b", "standby", "stale", "") },
+        ];
+        for (name, label) in [("default", "pair"), ("fast", "pair fast")] {
+            let pair = Some(Pair { servers: servers.clone(), ..Pair::default() });
+            let appliances = vec![Appliance { name: name.to_owned(), pair, ..Appliance::default() }];
+            let text = status(&Report { reply: StatusReply::default(), answers: Vec::new(), appliances });
+            for side in [
+                format!(
+                    "a: role primary, copy current, link waiting, serves, {} to copy",
+                    units::rounded_size(3 << 30)
+                ),
+                "b: role standby, copy stale, does NOT answer: timed out".to_owned(),
+            ] {
+                assert!(text.contains(&format!("\n{label:17}  {side}\n")), "{text}");
+            }
         }
     }
 

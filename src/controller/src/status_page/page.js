@@ -5,6 +5,8 @@ const REFRESH_MS = 2000;
 const TIMEOUT_MS = 5000;
 /** Rows of a list until its button is pressed. */
 const FIRST_ROWS = 10;
+/** The bytes of 0.1 MiB: less could be shown as 0. */
+const LEAST_SIZE = 2 ** 20 / 10;
 
 const search = /** @type {HTMLInputElement} */ (document.getElementById("search"));
 /** @type {Set<string>} */
@@ -91,17 +93,32 @@ function renderVerdict({ problems, replicas, leads }) {
 /** @type {(status: any) => boolean} */
 const hasNames = ({ appliances }) => appliances.some(({ name }) => name !== "default");
 
+/** @type {(pair: any) => HTMLElement[]} */
+function describePair({ servers, current_copies, automatic_takeover }) {
+  return [
+    element("p", `Current copies: ${current_copies} of 2. Automatic takeover is ${automatic_takeover ? "on" : "off"}.`),
+    table(servers, {
+      "Server": ({ address, problem }) => (problem ? [address, element("small", problem)] : address),
+      "Role": ({ role, is_serving }) => (is_serving ? `${role}, serves` : role),
+      "Copy": (server) => server.copy,
+      "Link": (server) => server.link || "no answer",
+      "To copy": ({ differing_bytes }) => (differing_bytes ? size(Math.max(differing_bytes, LEAST_SIZE)) : ""),
+    })];
+}
+
 /** @type {(appliance: any, isNamed: boolean) => HTMLElement[]} */
-function describeAppliance({ name, kind, address, space, closed }, isNamed) {
-  const machine = `${kind === "linux" ? "Linux server" : "RouterOS"} ${address}${closed ? " (closed)" : ""}`;
+function describeAppliance({ name, kind, address, space, closed, pair }, isNamed) {
+  const type = pair ? "Mirrored pair" : kind === "linux" ? "Linux server" : "RouterOS";
+  const machine = `${type} ${address}${closed ? " (closed)" : ""}`;
+  const sides = pair ? describePair(pair) : [];
   const title = element("h2", isNamed ? `${name}: ${machine}` : machine);
-  if (!space) return [title, element("p", "It does not answer.")];
+  if (!space) return [title, element("p", "It does not answer."), ...sides];
   const assigned = space.volume_bytes + space.snapshot_bytes;
   const meter = Object.assign(element("meter"), { max: 1, high: 0.85, optimum: 0, value: assigned / (space.total_bytes || 1) });
   const writable = space.writable_bytes === null ? "" : ` ${size(space.writable_bytes)} of the disk are free.`;
   return [title, meter,
     element("p", `Of ${size(space.total_bytes)}, volumes have ${size(space.volume_bytes)} and snapshots ${size(space.snapshot_bytes)}.`),
-    element("p", `New volumes can get ${size(space.free_bytes)}.${writable}`)];
+    element("p", `New volumes can get ${size(space.free_bytes)}.${writable}`), ...sides];
 }
 
 /** @type {(status: any) => void} */

@@ -7,16 +7,17 @@ use serde_json::Value;
 
 use super::Options;
 use super::pods::{self, Pods};
-use super::probe::{APPLIANCES_PER_PROBE, Answer, Probe};
+use super::probe::{Answer, Probe, appliances_per_probe};
 use super::settings::{self, Appliance, Settings, is_selected};
 use crate::json::Fields;
 use crate::kubectl::{Kubectl, OF_DRIVER};
-use crate::{DEFAULT_APPLIANCE, DRIVER};
+use crate::{DEFAULT_APPLIANCE, DRIVER, pair};
 
 /// A fact, or why it is unknown.
 pub(super) type Known<T> = Result<T, String>;
 
 pub(super) const KUBEVIRT_CRD: &str = "kubevirts.kubevirt.io";
+const VMI_CRD: &str = "virtualmachineinstances.kubevirt.io";
 
 #[derive(Debug)]
 pub(super) struct Facts {
@@ -28,6 +29,10 @@ pub(super) struct Facts {
     pub(super) crds: Known<Vec<String>>,
     pub(super) kubevirt_namespaces: Known<Vec<String>>,
     pub(super) persistent_volumes: Known<Vec<Value>>,
+    /// That of `raftData.storageClassName`; empty if there is no such class.
+    pub(super) ledger_provisioner: Known<String>,
+    /// The VirtualMachineInstances. They are listed only if there is a pair.
+    pub(super) vmis: Known<Vec<Value>>,
     /// The level of Pod Security that refuses the node plugin.
     pub(super) refusal: Known<Option<String>>,
     pub(super) has_namespace: bool,
@@ -69,6 +74,11 @@ impl Installation {
             && self.orphans.as_ref().is_some_and(|reply| reply["problems"][appliance].is_null())
     }
 
+    /// From `ctl status`.
+    pub(super) fn pair(&self, appliance: &str) -> Option<&Value> {
+        pair::find(self.status.as_ref().ok()?.list("/appliances"), appliance)
+    }
+
     /// With its values.
     fn find(kubectl: &Kubectl, namespace: &str) -> Result<Option<(Self, Value)>> {
         let objects =
@@ -108,16 +118,24 @@ impl Facts {
         let crds = known(kubectl.run(&["get", "customresourcedefinitions", "--output=name"])).map(|text| {
             Vec::from_iter(text.lines().filter_map(|line| Some(line.split_once('/')?.1.to_owned())))
         });
-        let kubevirts = crds.clone().and_then(|crds| {
-            let has_crd = crds.iter().any(|name| name == KUBEVIRT_CRD);
-            if has_crd {
-                known(kubectl.list(&[KUBEVIRT_CRD, "--all-namespaces"], |_| true))
+        let all_of = |crd: &str| -> Known<Vec<Value>> {
+            if crds.clone()?.iter().any(|name| name == crd) {
+                known(kubectl.list(&[crd, "--all-namespaces"], |_| true))
             } else {
                 Ok(Vec::new())
             }
-        });
+        };
+        let settings = Settings::new(&installed.unwrap_or_default(), given)?;
+        let kubevirts = all_of(KUBEVIRT_CRD);
+        let vmis = if settings.has_pair() { all_of(VMI_CRD) } else { Ok(Vec::new()) };
+        let ledger_class = match settings.ledger_class.as_str() {
+            "" => Ok(Value::Null),
+            name => known(kubectl.get(&["storageclass", "--", name])),
+        };
         Ok(Self {
-            settings: Settings::new(&installed.unwrap_or_default(), given)?,
+            settings,
+            ledger_provisioner: ledger_class.map(|class| class.text("/provisioner").to_owned()),
+            vmis,
             version: known(version).map(|version| version.text("/gitVersion").to_owned()),
             nodes,
             crds,
@@ -155,7 +173,8 @@ impl Facts {
         };
         let nodes = Vec::from_iter(self.nodes.iter().filter(has_role).filter(|node| node.is_ready()));
         let (mut on_hosts, mut in_pods) = (BTreeMap::<String, Known<Answer>>::new(), BTreeMap::new());
-        for (round, appliances) in self.settings.appliances.chunks(APPLIANCES_PER_PROBE).enumerate() {
+        let rounds = self.settings.appliances.chunks(appliances_per_probe(&self.settings));
+        for (round, appliances) in rounds.enumerate() {
             let on_host = |node: &&Value| {
                 let ledger = ledgers.get(node.name()).map(String::as_str);
                 let has_failed = on_hosts.get(node.name()).is_some_and(Result::is_err);

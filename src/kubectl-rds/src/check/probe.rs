@@ -15,7 +15,7 @@ pub(super) const OTHER_KUBELET_DIRECTORIES: [&str; 2] =
     ["/var/lib/k0s/kubelet", "/var/snap/microk8s/common/var/lib/kubelet"];
 const CONNECT_SECONDS: &str = "5";
 /// A probe tries its ports in turn. With more, appliances that do not answer would use up its time.
-pub(super) const APPLIANCES_PER_PROBE: usize = 3;
+const APPLIANCES_PER_PROBE: usize = 3;
 
 /// A run of the script on a node.
 #[derive(Debug)]
@@ -37,6 +37,16 @@ pub(super) fn modules(settings: &Settings) -> Vec<&str> {
     let others =
         settings.modules.iter().map(String::as_str).filter(|name| name.replace('_', "-") != FABRIC_MODULE);
     [FABRIC_MODULE].into_iter().chain(others).collect()
+}
+
+/// A pair has twice as many ports to try.
+pub(super) fn appliances_per_probe(settings: &Settings) -> usize {
+    if settings.has_pair() { 1 } else { APPLIANCES_PER_PROBE }
+}
+
+/// The role of a port on one server of a pair.
+pub(super) fn on_server(role: &str, index: usize) -> String {
+    format!("{role}-{index}")
 }
 
 impl Probe {
@@ -71,6 +81,12 @@ impl Probe {
                 // By default the appliance exports on all of its addresses.
                 if one.management_address != one.storage_address {
                     ports += &port("other", one, &one.management_address, one.nvme_port);
+                }
+            }
+            for (index, address) in one.pair_servers.iter().enumerate() {
+                ports += &port(&on_server("ssh", index), one, address, one.ssh_port);
+                if one.serves(node) {
+                    ports += &port(&on_server("other", index), one, address, one.nvme_port);
                 }
             }
         }

@@ -21,6 +21,8 @@ pub(super) struct Appliance {
     /// This and the next one are empty if they are not set.
     pub(super) management_address: String,
     pub(super) storage_address: String,
+    /// The own addresses of a mirrored pair's servers; the two above are then its floating address. Otherwise empty.
+    pub(super) pair_servers: Vec<String>,
     pub(super) ssh_port: u64,
     pub(super) nvme_port: u64,
     /// The labels of the nodes that reach it.
@@ -70,6 +72,7 @@ impl Appliance {
             is_linux: kind == "linux",
             management_address: values.address(&field("managementIP"))?,
             storage_address: values.address(&field("storageIP"))?,
+            pair_servers: values.pair_servers(&field("pair.servers"))?,
             ssh_port: values.number(&field("sshPort"))?,
             nvme_port: values.number(&field("nvmePort"))?,
             topology: values.table(&topology)?,
@@ -147,6 +150,10 @@ impl Settings {
             snapshots,
             oldest_kubernetes: version(chart.text("/kubeVersion")).context("the chart has no kubeVersion")?,
         })
+    }
+
+    pub(super) fn has_pair(&self) -> bool {
+        self.appliances.iter().any(|one| !one.pair_servers.is_empty())
     }
 }
 
@@ -320,7 +327,7 @@ fn installed_appliance(table: &Value) -> Value {
     let (login, volumes) = (&table["login"], &table["volumes"]);
     json!({
         "kind": login["kind"].as_str().unwrap_or("routeros"),
-        "managementIP": login["address"], "sshPort": login["port"],
+        "managementIP": login["address"], "sshPort": login["port"], "pair": {"servers": login["pair"]["servers"]},
         "storageIP": volumes["nvme_address"], "nvmePort": volumes["nvme_port"],
     })
 }
@@ -370,9 +377,23 @@ impl Values {
     }
 
     fn address(&self, name: &str) -> Result<String> {
-        self.text_that(name, "an IP address or a host name, without a port", |address| {
-            is_name(address) || address.parse::<std::net::IpAddr>().is_ok()
-        })
+        self.text_that(name, "an IP address or a host name, without a port", is_address)
+    }
+
+    fn pair_servers(&self, name: &str) -> Result<Vec<String>> {
+        self.read(
+            name,
+            "two different addresses without a port, such as [a, b] in a file or {a,b} after --set",
+            |value| {
+                let address = |one: &Value| one.as_str().filter(|one| is_address(one)).map(str::to_owned);
+                match value.as_array().map(Vec::as_slice) {
+                    None => value.is_null().then(Vec::new),
+                    Some([]) => Some(Vec::new()),
+                    Some([one, other]) if one != other => Some(vec![address(one)?, address(other)?]),
+                    Some(_) => None,
+                }
+            },
+        )
     }
 
     fn number(&self, name: &str) -> Result<u64> {
@@ -396,6 +417,10 @@ impl Values {
     fn table(&self, name: &str) -> Result<Map<String, Value>> {
         self.read(name, "a table", |value| value.as_object().cloned().or(value.is_null().then(Map::new)))
     }
+}
+
+fn is_address(text: &str) -> bool {
+    is_name(text) || text.parse::<std::net::IpAddr>().is_ok()
 }
 
 fn is_name(text: &str) -> bool {

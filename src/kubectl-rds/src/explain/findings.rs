@@ -7,7 +7,7 @@ use text::units;
 
 use super::{Facts, is_about, user_name, vm_of};
 use crate::json::Fields;
-use crate::{DEFAULT_APPLIANCE, DRIVER};
+use crate::{DEFAULT_APPLIANCE, DRIVER, pair};
 
 #[derive(Debug)]
 pub(super) struct Finding {
@@ -44,7 +44,9 @@ impl Facts {
     /// Root causes first. Empty if nothing is wrong and nothing is in progress.
     pub(super) fn findings(&self) -> Vec<Finding> {
         let mut found = vec![self.of_driver(), self.of_binding(), self.of_ownership(), self.of_operation()];
+        let is_served = self.pair().is_none_or(pair::is_served);
         found.splice(1..1, self.of_appliance());
+        found.insert(1, self.of_pair().filter(|_| !is_served));
         found.extend(self.ledger_nodes.iter().map(|node| self.of_recovery(node)));
         found
             .extend(self.volume.list("/attachments").iter().map(|attachment| self.of_attachment(attachment)));
@@ -53,7 +55,21 @@ impl Facts {
         if found.iter().skip(1).all(Option::is_none) {
             found.push(self.of_kubernetes());
         }
+        // A missing copy is a risk, and causes none of the above.
+        found.push(self.of_pair().filter(|_| is_served));
         found.into_iter().flatten().collect()
+    }
+
+    fn of_pair(&self) -> Option<Finding> {
+        let found = self.pair()?;
+        let next = if pair::is_served(found) {
+            "I/O goes on, but no takeover is possible. `kubectl rds pair` shows the progress. See \
+             docs/troubleshooting.md#rdscsipaironecopy."
+        } else {
+            "Ask again, as a change of the primary takes seconds. Then do what the message says. See \
+             docs/troubleshooting.md#rdscsipairnotserved."
+        };
+        finding(format!("On the mirrored pair, {}", pair::trouble(found)?), next)
     }
 
     fn of_driver(&self) -> Option<Finding> {
@@ -64,11 +80,12 @@ impl Facts {
                     "Ask an administrator to run this command.",
                 );
             }
+            let in_use = if self.pair().is_some() { " until a server of the pair fails" } else { "" };
             return finding(
                 format!("The controllers have no quorum, or cannot be reached: {error}"),
                 format!(
                     "Get a majority of the controllers running: see `kubectl -n {} get pods -o wide`, `kubectl rds status` \
-                     and docs/troubleshooting.md#rdscsinoleader. Volumes in use keep working; nothing is attached or detached.",
+                     and docs/troubleshooting.md#rdscsinoleader. Volumes in use keep working{in_use}; nothing is attached or detached.",
                     self.driver_namespace
                 ),
             );
@@ -90,7 +107,8 @@ impl Facts {
     }
 
     fn of_appliance(&self) -> impl Iterator<Item = Option<Finding>> {
-        self.appliance_errors().map(|found| {
+        let is_repeated = |found: &Value| found["subject"] == pair::FINDING && self.pair().is_some();
+        self.appliance_errors().filter(move |found| !is_repeated(found)).map(|found| {
             let name = match found.appliance() {
                 DEFAULT_APPLIANCE => String::new(),
                 name => format!(" {name}"),

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::json::Fields;
 use crate::kubectl::Kubectl;
-use crate::{DEFAULT_APPLIANCE, DRIVER};
+use crate::{DEFAULT_APPLIANCE, DRIVER, pair};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Subject {
@@ -193,9 +193,9 @@ impl Facts {
     fn add_ledger(&mut self, kubectl: &Kubectl) -> Result<()> {
         let controller = kubectl.controller()?;
         let status = controller.ctl(&["status"])?;
+        self.appliances = status.list("/appliances").to_vec();
         ensure!(!status["leader_id"].is_null(), "{}", status.text("/trouble"));
         self.appliance_findings = status.list("/findings").to_vec();
-        self.appliances = status.list("/appliances").to_vec();
         match controller.ctl(&["volume", "--history", "--", &self.id]) {
             Ok(volume) => self.volume = volume,
             Err(error)
@@ -224,6 +224,11 @@ impl Facts {
     fn appliance(&self) -> Option<&str> {
         let sources = [&self.volume, &self.persistent_volume, &self.orphan];
         sources.into_iter().find(|one| !one.is_null()).map(Fields::appliance)
+    }
+
+    /// `None` unless the volume exists, on a mirrored pair.
+    fn pair(&self) -> Option<&Value> {
+        pair::find(&self.appliances, self.appliance()?)
     }
 
     /// Whether the volume is on this appliance, or its class may create it there.

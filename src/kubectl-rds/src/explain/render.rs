@@ -5,8 +5,8 @@ use serde_json::Value;
 use text::units;
 
 use super::{Facts, time_of, user_name};
-use crate::DEFAULT_APPLIANCE;
 use crate::json::Fields;
+use crate::{DEFAULT_APPLIANCE, pair};
 
 /// Lines of each history.
 const LAST: usize = 8;
@@ -44,6 +44,9 @@ fn summary(facts: &Facts, now: Timestamp) -> String {
     rows += &row("Volume", &format!("{}, {state}", facts.id));
     if let Some(name) = facts.appliance().filter(|name| *name != DEFAULT_APPLIANCE) {
         rows += &row("Appliance", name);
+    }
+    if let Some(found) = facts.pair() {
+        rows += &row("Pair", &Vec::from_iter(found.list("/servers").iter().map(pair::side)).join("\n"));
     }
     let attachments = volume.list("/attachments");
     if !volume.is_null() && attachments.is_empty() {

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{Facts, render};
+use crate::pair::examples;
 
 fn pod(name: &str, vm: &str, node: &str) -> Value {
     json!({"metadata": {"name": name, "annotations": {"kubevirt.io/domain": vm}}, "spec": {"nodeName": node}})
@@ -131,4 +132,36 @@ fn a_claim_without_a_volume_depends_on_the_appliances_of_its_class() {
         };
         assert_eq!(["default", "fast"].map(|name| facts.may_be_on(name)), expected, "{parameters}");
     }
+}
+
+fn on_pair(pair: &Value) -> Facts {
+    let finding = json!({"severity": "error", "subject": "pair", "message": pair["problem"]});
+    Facts {
+        appliances: vec![json!({"name": "default", "pair": pair})],
+        appliance_findings: Vec::from_iter((pair["problem"] != "").then_some(finding)),
+        ..attached("True", "in use")
+    }
+}
+
+#[test]
+fn each_side_of_a_pair_is_shown_and_its_problem_once() {
+    for (pair, side, verdict, causes) in [
+        (examples::mirrored(), "192.0.2.3: role primary, copy current, link connected, serves", "Healthy", 0),
+        (examples::resynchronizing(), "copy resynchronizing, link copying, 3", "only one current copy", 1),
+        (examples::without_primary(), "does not answer: timed out", "to serve the pool: I/O waits", 1),
+    ] {
+        let text = text(&on_pair(&pair));
+        assert!(text.contains(side) && text.contains("192.0.2.4: role standby"), "{text}");
+        assert!(text.contains(verdict) && text.matches("Cause").count() == causes, "{text}");
+    }
+}
+
+#[test]
+fn a_missing_copy_hides_no_other_cause_and_concerns_no_other_appliance() {
+    let mut facts = on_pair(&examples::resynchronizing());
+    facts.volume_attachments[0]["status"] = json!({"attachError": {"message": "refused"}});
+    let causes = Vec::from_iter(facts.findings().into_iter().map(|finding| finding.cause));
+    assert!(causes.len() == 2 && causes[0].contains("not attached to a: refused"), "{causes:?}");
+    facts.volume["appliance"] = json!("other");
+    assert!(!text(&facts).contains("192.0.2."));
 }

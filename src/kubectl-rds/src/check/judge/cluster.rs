@@ -10,6 +10,7 @@ use crate::check::report::Status::{Failed, Warning};
 use crate::check::report::Verdict;
 use crate::check::settings;
 use crate::json::Fields;
+use crate::pair;
 
 const SNAPSHOT_KINDS: [&str; 3] = ["volumesnapshots", "volumesnapshotcontents", "volumesnapshotclasses"];
 
@@ -144,7 +145,11 @@ fn appliance_status(installation: &Installation, findings: &[Value], name: &str)
         let message = format!("{}: {}", finding.text("/subject"), finding.text("/message"));
         status.with(message, "See `kubectl rds status` and docs/troubleshooting.md.")
     };
-    let mut verdicts = Vec::from_iter(findings.iter().filter(|one| one.appliance() == name).map(of_finding));
+    let own = findings.iter().filter(|one| one.appliance() == name);
+    // The check `pair` has that finding.
+    let (of_pair, others): (Vec<&Value>, Vec<&Value>) =
+        own.partition(|one| one["subject"] == pair::FINDING && installation.pair(name).is_some());
+    let mut verdicts = Vec::from_iter(others.into_iter().map(of_finding));
     if installation.appliances.iter().any(|one| one == name) && !installation.leader_reaches(name) {
         let why = installation.orphans.as_ref().and_then(|reply| reply["problems"][name].as_str());
         let why = why.map(|why| format!(": {why}")).unwrap_or_default();
@@ -154,7 +159,8 @@ fn appliance_status(installation: &Installation, findings: &[Value], name: &str)
         ));
     }
     if verdicts.is_empty() {
-        verdicts.push(ok("a leader that reaches the appliance, and no findings"));
+        let other = if of_pair.is_empty() { "" } else { " other" };
+        verdicts.push(ok(format!("a leader that reaches the appliance, and no{other} findings")));
     }
     verdicts
 }

@@ -3,6 +3,7 @@
 mod cluster;
 mod network;
 mod nodes;
+mod pairs;
 
 use serde_json::Value;
 
@@ -51,6 +52,10 @@ pub(super) fn all(facts: &Facts) -> Report {
     for (check, rule) in OF_CLUSTER {
         add(check, None, None, rule(facts));
     }
+    let storage = pairs::controller_storage(facts);
+    if facts.settings.has_pair() || storage.as_ref().is_ok_and(|verdict| verdict.status == Status::Failed) {
+        add("controller-storage", None, None, storage);
+    }
     let appliances = &facts.settings.appliances;
     let with_plugin = Vec::from_iter(facts.nodes.iter().filter(|node| facts.has_plugin(node)));
     for one in appliances.iter().filter(|one| !with_plugin.iter().any(|node| one.serves(node))) {
@@ -76,6 +81,12 @@ pub(super) fn all(facts: &Facts) -> Report {
         }
         for node in &with_controller {
             add("ssh-from-pods", name, Some(node.name()), network::ssh_from_pod(facts, one, node));
+            for verdict in network::ssh_to_pair(facts, one, node) {
+                add("ssh-from-pods", name, Some(node.name()), verdict);
+            }
+        }
+        for verdict in pairs::state(facts, one) {
+            add("pair", name, None, Ok(verdict));
         }
     }
     if ledgers.is_empty() {

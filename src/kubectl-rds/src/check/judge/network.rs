@@ -4,11 +4,12 @@ use serde_json::Value;
 
 use super::ok;
 use crate::check::facts::{Facts, Known};
-use crate::check::probe::Port;
+use crate::check::probe::{Port, on_server};
 use crate::check::report::Status::{Failed, Unknown, Warning};
 use crate::check::report::Verdict;
 use crate::check::settings::Appliance;
 use crate::json::Fields;
+use crate::pair;
 
 fn no_address(Appliance { section, .. }: &Appliance) -> Verdict {
     Unknown.with(
@@ -74,24 +75,57 @@ pub(super) fn storage_from_pod(facts: &Facts, appliance: &Appliance, node: &Valu
         // The appliance may be set not to listen there, so only a connection counts.
         found = (answer.port_of("other", appliance) == Port::Open).then(|| reached(&other));
     }
+    // The primary of a pair also listens on its own address.
+    for (index, address) in appliance.pair_servers.iter().enumerate() {
+        if found.is_none() && answer.port_of(&on_server("other", index), appliance) == Port::Open {
+            found = Some(reached(&format!("port {} of {address}", appliance.nvme_port)));
+        }
+    }
     Ok(found.unwrap_or_else(|| ok(format!("{storage} is closed"))))
 }
 
 pub(super) fn ssh_from_pod(facts: &Facts, appliance: &Appliance, node: &Value) -> Known<Verdict> {
-    let Appliance { management_address: address, section, .. } = appliance;
-    let Some(endpoint) = endpoint(address, appliance.ssh_port) else { return Ok(no_address(appliance)) };
+    let address = &appliance.management_address;
+    if address.is_empty() {
+        return Ok(no_address(appliance));
+    }
     let is_reached = facts.installation.as_ref().is_some_and(|one| one.leader_reaches(&appliance.name));
-    Ok(match facts.in_pod(node.name())?.port_of("ssh", appliance) {
+    ssh(facts.in_pod(node.name())?.port_of("ssh", appliance), appliance, address, "managementIP", is_reached)
+}
+
+/// One verdict for each server of a pair.
+pub(super) fn ssh_to_pair(facts: &Facts, appliance: &Appliance, node: &Value) -> Vec<Known<Verdict>> {
+    // `ssh_from_pod` reports a probe that has failed.
+    let Ok(answer) = facts.in_pod(node.name()) else { return Vec::new() };
+    let installed = facts.installation.as_ref().and_then(|one| one.pair(&appliance.name));
+    let servers = installed.map(|found| found.list("/servers")).unwrap_or_default();
+    let judge = |(index, address): (usize, &String)| {
+        let is_reached = servers.iter().any(|server| server["address"] == *address && pair::answers(server));
+        ssh(
+            answer.port_of(&on_server("ssh", index), appliance),
+            appliance,
+            address,
+            "pair.servers",
+            is_reached,
+        )
+    };
+    appliance.pair_servers.iter().enumerate().map(judge).collect()
+}
+
+/// `value` is the name of the chart's value that has the address. With `is_reached`, the leader logs in there.
+fn ssh(port: Port, appliance: &Appliance, address: &str, value: &str, is_reached: bool) -> Known<Verdict> {
+    let (section, endpoint) = (&appliance.section, format!("port {} of {address}", appliance.ssh_port));
+    Ok(match port {
         Port::Open => ok(format!("{endpoint} is open")),
         Port::Refused => Failed.with(
             format!("nothing listens on {endpoint}"),
-            format!("Start the appliance's SSH server, or correct {section}.managementIP and {section}.sshPort."),
+            format!("Start the appliance's SSH server, or correct {section}.{value} and {section}.sshPort."),
         ),
         // A policy may admit only the controllers.
         Port::Blocked(_) if is_reached => ok(format!("{endpoint} is closed for other pods, but the leader reaches the appliance")),
         Port::Blocked(how) => Failed.with(
             format!("pods cannot reach {endpoint}: {how}"),
-            format!("Allow this TCP port for the controllers' pods in firewalls and network policies, and check {section}.managementIP."),
+            format!("Allow this TCP port for the controllers' pods in firewalls and network policies, and check {section}.{value}."),
         ),
         Port::Unresolved => unresolved(address),
         Port::Unknown(why) => return Err(why),

@@ -6,10 +6,11 @@ use serde_json::{Value, json};
 
 use crate::check::facts::{Facts, Installation, Known};
 use crate::check::judge;
-use crate::check::probe::Answer;
+use crate::check::probe::{Answer, Probe};
 use crate::check::report::Status::{self, Failed, Unknown, Warning};
 use crate::check::report::{Format, Row};
 use crate::check::settings::{Settings, given};
+use crate::{DRIVER, pair};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
 const ON_HOST: &str = "indexed nvme-tcp\nindexed ext4\nindexed xfs\nin-kernel ext4\nmachine-id of-b\nkubelet /var/lib/kubelet
@@ -39,6 +40,8 @@ fn before_installation() -> Facts {
         crds: Ok(["cdis.cdi.kubevirt.io".to_owned()].into_iter().chain(snapshots).collect()),
         kubevirt_namespaces: Ok(vec!["kubevirt".to_owned()]),
         persistent_volumes: Ok(Vec::new()),
+        ledger_provisioner: Ok(String::new()),
+        vmis: Ok(Vec::new()),
         refusal: Ok(None),
         has_namespace: false,
         installation: None,
@@ -94,6 +97,43 @@ fn ledgers_in_class(facts: &mut Facts, nodes: &[&str]) {
     facts.persistent_volumes = Ok(nodes.iter().map(volume).collect());
 }
 
+/// A volume of this driver.
+fn claim(facts: &mut Facts, namespace: &str, name: &str) {
+    let spec = json!({"csi": {"driver": DRIVER}, "claimRef": {"namespace": namespace, "name": name}});
+    facts.persistent_volumes = Ok(vec![json!({"spec": spec})]);
+}
+
+/// The default appliance becomes a pair, whose ports answer on node b as `from` and `to` say.
+fn pair_with(facts: &mut Facts, from: &str, to: &str) {
+    facts.settings.appliances[0].pair_servers = ["192.0.2.3", "192.0.2.4"].map(str::to_owned).to_vec();
+    let text = format!("port-ssh-0 0\nport-ssh-1 0\nport-other-0 143\nport-other-1 143\n{IN_POD}");
+    assert!(text.contains(from));
+    facts.in_pods = answers(&text);
+    facts.in_pods.insert("b".to_owned(), Answer::parse(&text.replace(from, to)));
+}
+
+fn make_pair(facts: &mut Facts) {
+    pair_with(facts, "end", "end");
+}
+
+fn install_pair(facts: &mut Facts, state: &Value) {
+    make_pair(facts);
+    let finding = json!({"severity": "warning", "subject": "pair", "message": state["problem"]});
+    let findings = Vec::from_iter((state["problem"] != "").then_some(finding));
+    install(facts).status =
+        Ok(json!({"leader_id": 1, "findings": findings, "appliances": [{"name": "default", "pair": state}]}));
+}
+
+/// Node b is a VM of its own cluster, with a disk of the default appliance.
+fn node_as_vm(facts: &mut Facts) {
+    claim(facts, "vms", "root");
+    facts.nodes[1]["status"]["nodeInfo"]["systemUUID"] = json!("0A-1B");
+    facts.vmis = Ok(vec![
+        json!({"metadata": {"namespace": "vms"}, "spec": {"domain": {"firmware": {"uuid": "0a-1b"}}},
+        "status": {"volumeStatus": [{"persistentVolumeClaimInfo": {"claimName": "root"}}]}}),
+    ]);
+}
+
 type Change = fn(&mut Facts);
 
 /// The rows that are not ok.
@@ -120,6 +160,13 @@ fn nothing_is_named_on_a_healthy_cluster() {
         |f| {
             install(f);
             pod(f, "port-ssh 0", "port-ssh 143");
+        },
+        make_pair,
+        node_as_vm,
+        |f| claim(f, "vms", "raft-of-a-user"),
+        |f| {
+            install_pair(f, &pair::examples::mirrored());
+            pair_with(f, "ssh-1 0", "ssh-1 143");
         },
     ];
     for (index, change) in healthy.iter().enumerate() {
@@ -176,6 +223,15 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| pod(f, "ssh 0", "ssh 143"), "ssh-from-pods", Failed, "cannot reach port 22", "network policies"),
     (|f| pod(f, "ssh 0", "ssh 1 icmp=no Connection refused"), "ssh-from-pods", Failed, "nothing listens", "sshPort"),
     (|f| f.settings.appliances[0].management_address.clear(), "ssh-from-pods", Unknown, "not known", "appliance.address"),
+    (|f| f.ledger_provisioner = Ok(DRIVER.to_owned()), "controller-storage", Failed, "is one of this driver", "raftData.nodes"),
+    (|f| claim(f, "rds-csi", "raft-rds-csi-controller-1"), "controller-storage", Failed, "controller-1", "raftData.nodes"),
+    (|f| { make_pair(f); node_as_vm(f) }, "controller-storage", Failed, "vms/root is on a pair", "off that node"),
+    (|f| { make_pair(f); f.vmis = Err("Forbidden".to_owned()) }, "controller-storage", Unknown, "Forbidden", "administrator"),
+    (|f| pair_with(f, "ssh-1 0", "ssh-1 143"), "ssh-from-pods", Failed, "port 22 of 192.0.2.4", "appliance.pair.servers"),
+    (|f| pair_with(f, "other-0 143", "other-0 0"), "storage-from-pods", Warning, "4420 of 192.0.2.3", "Block"),
+    (|f| { make_pair(f); f.settings.appliances[0].is_linux = false }, "pair", Failed, "only Linux", "appliance.kind"),
+    (|f| { make_pair(f); f.settings.appliances[0].pair_servers[0] = "192.0.2.2".to_owned() }, "pair", Failed, "stays", "floating"),
+    (|f| install_pair(f, &pair::examples::resynchronizing()), "pair", Warning, "only one current copy", "kubectl rds pair"),
     (|f| pod(f, "ms 10", "ms 150"), "ledger-disk", Failed, "150 ms", "electionMinMs"),
     (|f| pod(f, "sync-ms 0", "disk-error mktemp: Read-only file system"), "ledger-disk", Failed, "Read-only", "raftData.directory"),
     (|f| f.settings.ledger_nodes.clear(), "ledger-disk", Unknown, "not known", "raftData.nodes"),
@@ -276,4 +332,30 @@ fn the_default_appliance_alone_is_not_named() {
     let report = judge::all(&facts);
     assert!(!report.render(Format::Table).contains("appliance default"));
     assert!(!report.render(Format::Json).contains(r#""appliance":"#));
+}
+
+#[test]
+fn each_side_of_a_pair_is_shown_and_a_pool_that_is_not_served_fails() {
+    let mut facts = before_installation();
+    install_pair(&mut facts, &pair::examples::without_primary());
+    let report = judge::all(&facts);
+    let rows = report.rows.iter().filter(|row| row.check == "pair");
+    assert_eq!(
+        Vec::from_iter(rows.map(|row| (row.verdict.status, row.verdict.message.as_str()))),
+        [
+            (Warning, "192.0.2.3: role primary, copy unknown, does not answer: timed out"),
+            (Status::Ok, "192.0.2.4: role standby, copy current, link connected"),
+            (Failed, "no server is known to serve the pool: I/O waits; take over"),
+        ]
+    );
+}
+
+#[test]
+fn both_servers_of_a_pair_are_probed() {
+    let mut facts = before_installation();
+    make_pair(&mut facts);
+    let probe = Probe::in_pod(&facts.nodes[0], &facts.settings.appliances, None);
+    let ports = "ssh 192.0.2.2 22\nstorage 192.0.2.2 4420\nssh-0 192.0.2.3 22\nother-0 192.0.2.3 4420\n\
+        ssh-1 192.0.2.4 22\nother-1 192.0.2.4 4420\n";
+    assert!(probe.variables.contains(&("PORTS", ports.to_owned())), "{probe:?}");
 }

@@ -59,6 +59,9 @@ fn a_wrong_value_is_named() {
         ("", "appliances.fast.nvmePort=many", "appliances.fast.nvmePort"),
         ("", "appliances.fast.address=a:22", "appliances.fast.address"),
         ("appliances: {a b: {}}", "", "appliances.a b: use a name"),
+        ("", "appliance.pair.servers={a}", "appliance.pair.servers is"),
+        ("", "appliance.pair.servers={a,a}", "two different addresses"),
+        ("", "appliances.fast.pair.servers={a:22,b}", "appliances.fast.pair.servers is"),
         ("", "raftData.nodes=a", "{a,b} after --set"),
         ("", "raftData.nodes[0]=a", "indexes are not supported"),
         ("", "node.kubeletDirectory=var", "an absolute path"),
@@ -121,4 +124,18 @@ fn named_appliances_are_found_in_the_installed_settings_and_the_given_values() {
     assert_eq!((new.is_linux, new.ssh_port, new.nvme_port), (true, 22, 4420));
     assert_eq!((old.is_linux, old.ssh_port, old.nvme_port), (false, 2222, 4421));
     assert!(new.topology.is_empty() && old.topology["zone"] == "a" && found.topology_keys == ["zone"]);
+}
+
+#[test]
+fn a_pair_is_found_in_the_installed_settings_and_the_given_values() {
+    let config = r#"
+        appliance = {kind = "linux", address = "192.0.2.2", pair = {servers = ["192.0.2.3", "192.0.2.4"]}}
+        appliances.single.login = {kind = "linux", address = "192.0.2.5"}
+    "#;
+    let values =
+        installed(&Value::Null, &Value::Null, &json!({"data": {"controller.toml": config}})).unwrap();
+    let file: &[u8] = b"appliances: {new: {address: 192.0.2.6, pair: {servers: [a, '2001:db8::1']}}}";
+    let found = read(&[file], "", &values).unwrap();
+    let servers = Vec::from_iter(found.appliances.iter().map(|one| one.pair_servers.join(" ")));
+    assert_eq!(servers, ["192.0.2.3 192.0.2.4", "a 2001:db8::1", ""]);
 }
