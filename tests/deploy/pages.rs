@@ -14,7 +14,7 @@ use crate::chart::{render_values, values_of_chart};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-const PAGES: [&str; 27] = [
+const PAGES: [&str; 28] = [
     "CHANGELOG.md",
     "README.md",
     "deploy/README.md",
@@ -30,6 +30,7 @@ const PAGES: [&str; 27] = [
     "docs/move-from-go-driver.md",
     "docs/network-policy.md",
     "docs/orphans.md",
+    "docs/pair.md",
     "docs/performance.md",
     "docs/pools.md",
     "docs/recover.md",
@@ -151,7 +152,7 @@ fn parse_mistake(command: &str, words: Vec<String>) -> Option<String> {
 fn plugin_mistake(command: &str) -> Option<String> {
     let words = passed_by_plugin(command)?;
     let has = |word: &str| words.iter().any(|known| known == word);
-    if ["backup", "restore", "adopt", "rebuild"].into_iter().any(has) && !has("-") {
+    if ["backup", "restore", "adopt", "rebuild"].into_iter().any(has) && !has("-") && !has("pair") {
         return Some(format!("needs `-` as its file, as it runs in a pod: {command}"));
     }
     parse_mistake(command, words)
