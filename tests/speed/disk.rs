@@ -29,7 +29,8 @@ const NICENESS: i32 = -20;
 type Reply = (Instant, Vec<u8>);
 
 pub(crate) struct Disk {
-    image: File,
+    /// The second one is a disk of its own, for the standby of a pair.
+    images: [File; 2],
     slowdown: u32,
     /// 0 between the measurements.
     present_slowdown: AtomicU32,
@@ -38,20 +39,27 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(crate) fn start(cache: Cache, slowdown: u32) -> Result<Arc<Self>> {
-        let image = tempfile::tempfile()?;
-        let disk = Arc::new(Self { image, slowdown, present_slowdown: 0.into(), written_bytes: 0.into() });
+        let images = [tempfile::tempfile()?, tempfile::tempfile()?];
+        let disk = Arc::new(Self { images, slowdown, present_slowdown: 0.into(), written_bytes: 0.into() });
         disk.erase()?;
-        let socket = nbd::connect(SIZE_BYTES, 512, cache)?;
-        let ((sender, replies), served, for_replies) = (mpsc::channel(), disk.clone(), socket.try_clone()?);
-        thread::spawn(move || eprintln!("the disk has failed: {:?}", served.serve(socket, &sender)));
-        thread::spawn(move || reply_in_time(for_replies, &replies));
-        sh("cd /sys/block/nbd0; until [ $(cat size) != 0 ]; do usleep 1000; done
-            echo none >queue/scheduler; echo 1024 >queue/max_sectors_kb")?;
+        for index in 0..disk.images.len() {
+            let socket = nbd::connect(&format!("/dev/nbd{index}"), SIZE_BYTES, 512, cache)?;
+            let ((sender, replies), served, for_replies) =
+                (mpsc::channel(), disk.clone(), socket.try_clone()?);
+            thread::spawn(move || {
+                eprintln!("the disk has failed: {:?}", served.serve(index, socket, &sender))
+            });
+            thread::spawn(move || reply_in_time(for_replies, &replies));
+            sh(&format!(
+                "cd /sys/block/nbd{index}; until [ $(cat size) != 0 ]; do usleep 1000; done
+                echo none >queue/scheduler; echo 1024 >queue/max_sectors_kb"
+            ))?;
+        }
         Ok(disk)
     }
 
     pub(crate) fn erase(&self) -> io::Result<()> {
-        self.image.set_len(0).and_then(|()| self.image.set_len(SIZE_BYTES))
+        self.images.iter().try_for_each(|image| image.set_len(0).and_then(|()| image.set_len(SIZE_BYTES)))
     }
 
     /// Runs `work` with the disk's latencies. Also returns how many bytes the disk got.
@@ -66,7 +74,7 @@ impl Disk {
         Ok((result?, self.written_bytes.load(Relaxed)))
     }
 
-    fn serve(&self, mut socket: UnixStream, replies: &Sender<Reply>) -> Result<()> {
+    fn serve(&self, index: usize, mut socket: UnixStream, replies: &Sender<Reply>) -> Result<()> {
         setpriority_process(None, NICENESS)?;
         let mut bus_is_free = Instant::now();
         loop {
@@ -76,12 +84,12 @@ impl Disk {
             bus_is_free = bus_is_free.max(now) + Duration::from_nanos(bytes / BYTES_PER_NS) * slowdown;
             let due = match request.command {
                 Command::Read => {
-                    self.image.read_exact_at(&mut request.data, request.offset)?;
+                    self.images[index].read_exact_at(&mut request.data, request.offset)?;
                     bus_is_free + LATENCY * slowdown
                 }
                 Command::Write { has_fua } => {
-                    self.image.write_all_at(&request.data, request.offset)?;
-                    self.written_bytes.fetch_add(bytes, Relaxed);
+                    self.images[index].write_all_at(&request.data, request.offset)?;
+                    self.written_bytes.fetch_add(if index == 0 { bytes } else { 0 }, Relaxed);
                     bus_is_free + if has_fua { FLUSH } else { LATENCY } * slowdown
                 }
                 Command::Flush => now + FLUSH * slowdown,

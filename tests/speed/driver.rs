@@ -12,6 +12,7 @@ use tests::requests::retry;
 
 use crate::guest::sh;
 use crate::load::volume_bytes;
+use crate::mirror;
 
 const DIRECTORY: &str = "/tmp/cluster";
 /// Where a cluster in that directory has its pool.
@@ -100,6 +101,9 @@ impl Driver {
     pub(crate) async fn stop(mut self) -> Result<()> {
         self.detach().await?;
         drop(self);
-        sh(&format!("until umount $POOL; do sleep 1; done; dmsetup remove_all; rm -r {DIRECTORY}"))
+        sh(&format!(
+            "until umount $POOL; do sleep 1; done; dmsetup remove_all; rm -r {DIRECTORY}\n{}",
+            mirror::REMOVE
+        ))
     }
 }

@@ -13,7 +13,7 @@ use tests::vm::nbd::{Cache, DEVICE};
 use crate::disk::Disk;
 use crate::driver::{Driver, POOL};
 use crate::load::{DEEP, JOBS, PLAIN, Write, reads_beside_writes};
-use crate::{Options, baselines, fua, pool_of_setup};
+use crate::{Options, baselines, fua, mirror, pool_of_setup};
 
 pub(crate) fn sh(script: &str) -> Result<()> {
     let environment = [("DISK", DEVICE), ("POOL", POOL), ("DM_DISABLE_UDEV", "1")];
@@ -104,10 +104,18 @@ pub(crate) async fn measure(options: &Options, cache: Cache) -> Result<String> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let mut title =
         format!("Linux {}, modelled disk `{}`; shares of the raw disk\n", release.trim(), cache.name());
-    let pools = if options.pool.is_empty() { &vec![pool_of_setup(cache)] } else { &options.pool };
+    let pools = if options.pool.is_empty() {
+        &vec![pool_of_setup(cache), mirror::pool(cache)]
+    } else {
+        &options.pool
+    };
     for (number, make_pool) in (1..).zip(pools) {
-        let name = format!("pool {number}");
-        title += &format!("{name}: {make_pool}\n");
+        let name = if options.pool.is_empty() && number == 2 {
+            "mirrored pair".to_owned()
+        } else {
+            title += &format!("pool {number}: {make_pool}\n");
+            format!("pool {number}")
+        };
         report.disk.erase()?;
         let mut driver = Driver::start(make_pool).await?;
         for &count in &counts {

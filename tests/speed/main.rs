@@ -9,6 +9,7 @@ mod driver;
 mod fua;
 mod guest;
 mod load;
+mod mirror;
 
 use std::time::Duration;
 use std::{env, fs};
@@ -17,7 +18,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use commands::server::XFS_FEATURES;
 use tests::vm::nbd::Cache;
-use tests::vm::{Contents, Kernel, run_isolated};
+use tests::vm::{Artifacts, Contents, Kernel, run_isolated};
 use tokio::time::timeout;
 
 /// Exists only in the guest: its disk and the command line, a word on each line.
@@ -40,7 +41,7 @@ struct Options {
     /// How many volumes are written at once
     #[arg(long, value_delimiter = ',', default_value = "1,8", value_parser = clap::value_parser!(u64).range(1..=8))]
     volumes: Vec<u64>,
-    /// A command that mounts the disk $DISK at $POOL, for tuning; may be repeated [default: as `storage-server setup` does]
+    /// A command that mounts the disk $DISK at $POOL, for tuning; may be repeated [default: one server's pool, and a mirrored pair's]
     #[arg(long, value_name = "COMMAND")]
     pool: Vec<String>,
     /// Leave out LVM and preallocated volumes
@@ -77,9 +78,9 @@ async fn measure_in_guest(kernel: Kernel, disk: Cache) -> Result<()> {
     let order = format!("{}\n{}", disk.name(), Vec::from_iter(env::args()).join("\n"));
     let contents = Contents {
         agent: env::current_exe()?,
-        more_modules: &["nbd", "dm-thin-pool"],
+        more_modules: &["nbd", "dm-thin-pool", "drbd"],
         more_tools: &[("dmsetup", &["dmsetup"])],
-        more_programs: &[],
+        more_programs: &Artifacts::find()?.drbd_tools()?,
         more_files: &[(ORDER, &order)],
     };
     let console = timeout(MACHINE_LIMIT, run_isolated("speed", kernel, &contents))

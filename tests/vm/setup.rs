@@ -1,5 +1,8 @@
 //! `rds-csi storage-server setup` on Debian with systemd, over SSH: `tests/long setup` runs it. It needs root, for a network
 //! namespace in which the machine has the manual's address. `tests/cluster/setup.rs` has the refusals that need no machine.
+//! With the argument `pair`, it sets up two such machines as a mirrored pair instead.
+
+mod setup_pair;
 
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
@@ -17,7 +20,7 @@ use tests::vm::{Artifacts, DebianMachine, Port, Role};
 const PORT: Port =
     Port { address: Ipv4Addr::new(10, 0, 0, 2), gateway: Ipv4Addr::new(10, 0, 0, 1), bridge: "storage" };
 const NAMESPACE: &str = r#"ip link set lo up; ip link add storage up type bridge; ip address add 10.0.0.1/24 dev storage
-    exec "$0" --in-namespace"#;
+    exec "$0" --in-namespace "$@""#;
 const MANUAL: &str = include_str!("../../docs/linux-server.md");
 const POOLS_MANUAL: &str = include_str!("../../docs/pools.md");
 const SETUP: &str = "./rds-csi storage-server setup --disk /dev/vdb --key rds-csi.pub";
@@ -41,6 +44,7 @@ fn main() -> Result<()> {
         let error = Command::new("unshare")
             .args(["--net", "sh", "-ec", NAMESPACE])
             .arg(std::env::current_exe()?)
+            .args(std::env::args().skip(1))
             .exec();
         return Err(error).context("cannot run unshare");
     }
@@ -52,6 +56,9 @@ fn main() -> Result<()> {
 async fn run() -> Result<()> {
     let started = Instant::now();
     let pass = |name: &str| println!("PASS after {:4} s  {name}", started.elapsed().as_secs());
+    if std::env::args().any(|argument| argument == "pair") {
+        return setup_pair::run(pass).await;
+    }
     let mut server = DebianMachine::start(&Artifacts::find()?, "setup", Role::Server, PORT).await?;
     pass("boot");
     let values = as_in_the_manual(&server).await?;

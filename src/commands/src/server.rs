@@ -26,6 +26,7 @@ use instance::Instance;
 /// tools, would be logged with each first write.
 pub const XFS_FEATURES: &str = "reflink=1,rmapbt=0";
 pub use storage_server::XFS_OPTION_WITH_CACHE;
+pub use storage_server::pair::{DISK_OPTIONS as DRBD_DISK_OPTIONS, LINK_OPTIONS as DRBD_LINK_OPTIONS};
 
 pub(crate) const SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
 

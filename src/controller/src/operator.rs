@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::dead_nodes::DeadNodes;
 use crate::operator_messages::{add_exports, all_migrations, findings, history, usage_text, volume_message};
 use crate::orphans::Orphans;
-use crate::pair::Arbiter;
+use crate::pair::{self, Arbiter};
 use crate::recovery::{BackupStream, Recovery};
 use crate::view::{View, add_written};
 pub(crate) use drill::CsiCaller;
@@ -269,6 +269,10 @@ impl Operator for OperatorService {
     ) -> Result<Response<v1::ChangePairReply>, Status> {
         let (by, asked) = (operator_name(&request)?, request.get_ref());
         let name = field("appliance", ApplianceName::parse(&asked.appliance))?;
+        if asked.action == "forget" {
+            pair::forget(&self.replica, &self.view.appliances, name).await?;
+            return Ok(Response::new(v1::ChangePairReply::default()));
+        }
         let arbiter =
             self.view.appliances.get(&name).and_then(|appliance| Arbiter::of(&self.replica, appliance));
         let arbiter =

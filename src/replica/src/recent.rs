@@ -111,6 +111,7 @@ fn subject(command: &Command) -> Subject {
         | Command::ListAppliances { .. }
         | Command::ForgetAppliance { .. }
         | Command::ChangePair { .. }
+        | Command::ForgetPair { .. }
         | Command::RaiseEpoch { .. } => Subject::Ledger,
         Command::CreateSnapshot { id, .. }
         | Command::CreateExpendableSnapshot { id, .. }

@@ -236,6 +236,8 @@ pub enum Command {
     ForgetAppliance { appliance: ApplianceName },
     /// Changes the record of a mirrored pair, if that still has this epoch. 0 stands for no record.
     ChangePair { appliance: ApplianceName, epoch: u64, change: PairChange },
+    /// Drops the record of a pair that is one server again. A pair that still exists is adopted anew.
+    ForgetPair { appliance: ApplianceName },
 }
 
 impl Command {
@@ -326,6 +328,7 @@ impl Command {
             | Self::ListAppliances { .. }
             | Self::ForgetAppliance { .. }
             | Self::ChangePair { .. }
+            | Self::ForgetPair { .. }
             | Self::PublishReturning { .. } => POOL_VERSION,
         }
     }

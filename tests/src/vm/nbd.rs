@@ -127,13 +127,13 @@ fn set<const OPCODE: Opcode>(device: &File, value: usize) -> io::Result<()> {
 }
 
 /// Returns the socket with the kernel's requests. The disk exists until this process ends.
-pub fn connect(size_bytes: u64, sector_bytes: usize, cache: Cache) -> io::Result<UnixStream> {
+pub fn connect(device: &str, size_bytes: u64, sector_bytes: usize, cache: Cache) -> io::Result<UnixStream> {
     let features = match cache {
         Cache::None => 0,
         Cache::WithoutFua => SEND_FLUSH,
         Cache::WithFua => SEND_FLUSH | SEND_FUA,
     };
-    let device = File::options().read(true).write(true).open(DEVICE)?;
+    let device = File::options().read(true).write(true).open(device)?;
     let (socket, of_kernel) = UnixStream::pair()?;
     set::<SET_BLKSIZE>(&device, sector_bytes)?;
     set::<SET_SIZE_BLOCKS>(&device, size_bytes as usize / sector_bytes)?;

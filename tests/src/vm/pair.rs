@@ -123,6 +123,8 @@ impl ServerPair {
             port = port
             private_key_file = client_key
             host_key_file = host_key
+            // Six logins at once take long in emulation.
+            connect_timeout_ms = 60_000
         };
         login.extend(pair.map(|pair| ("pair".to_owned(), pair.into())));
         let settings = toml::toml! {
@@ -152,7 +154,7 @@ impl ServerPair {
         self.guest(index).write(SERVER_SETTINGS, &settings(index)).await?;
         // The console outlasts a power cut.
         self.guest(index)
-            .spawn(MEMBER, &["sh", "-c", "exec rds-csi --log info storage-server pair >>/dev/console 2>&1"])
+            .spawn(MEMBER, &["sh", "-c", "NO_COLOR=1 exec rds-csi --log info storage-server pair >>/dev/console 2>&1"])
             .await
     }
 

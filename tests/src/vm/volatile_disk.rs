@@ -62,7 +62,7 @@ impl Disk {
 /// Serves the disk as `/dev/nbd0` until this process is killed.
 pub fn serve(image: &str, kind: &str) -> io::Result<()> {
     let (image, cache) = (OpenOptions::new().read(true).write(true).open(image)?, kind.parse()?);
-    let mut socket = nbd::connect(image.metadata()?.len(), BLOCK_BYTES, cache)?;
+    let mut socket = nbd::connect(nbd::DEVICE, image.metadata()?.len(), BLOCK_BYTES, cache)?;
     let mut disk = Disk { image, cache: (cache != Cache::None).then(BTreeMap::new) };
     loop {
         let request = Request::receive(&mut socket)?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use proto::operator::v1::{Appliance, ChangePairRequest, ListAppliancesRequest, Pair};
+use state_machine::ApplianceName;
 use text::units;
 use tokio::time::{Instant, sleep};
 
@@ -42,6 +43,8 @@ enum Change {
     },
     /// Make this cluster the arbiter of a pair that follows another cluster's ledger; no data is changed
     Adopt,
+    /// Remove the ledger's record of a pair that is one server again, and no longer a pair in the settings
+    Forget,
 }
 
 impl PairArguments {
@@ -55,6 +58,14 @@ impl PairArguments {
         deadline: Duration,
         output: OutputFormat,
     ) -> Result<String, Failure> {
+        if matches!(self.change, Some(Change::Forget)) {
+            let appliance = self.appliance.clone().unwrap_or_else(|| ApplianceName::default().into());
+            let request = ChangePairRequest { appliance, action: "forget".to_owned(), ..Default::default() };
+            let forget = async |client: &mut Client| client.change_pair(request.clone()).await;
+            return format_as(output, &any_replica(access, deadline, forget).await?, |_| {
+                "the ledger has forgotten the pair\n".to_owned()
+            });
+        }
         let pairs = self.list(access, deadline).await?;
         let Some(change) = &self.change else { return show(output, &pairs) };
         let [(name, before)] = &pairs[..] else {
@@ -67,7 +78,7 @@ impl PairArguments {
             Change::SwitchOver => ("switch over", standby),
             Change::TakeOver { to: None, .. } => ("take over", standby),
             Change::TakeOver { to, .. } => ("force", to.clone()),
-            Change::Adopt => ("adopt", None),
+            Change::Adopt | Change::Forget => ("adopt", None),
         };
         let request = ChangePairRequest {
             appliance: name.clone(),

@@ -23,6 +23,8 @@ use crate::pair::Servers;
 use crate::shared_read::SharedRead;
 use room::Room;
 
+const RESTART_EXPORTS: &str = "`systemctl restart rds-csi-exports`";
+
 pub(crate) struct Appliance {
     pub(crate) name: ApplianceName,
     pub(crate) settings: NamedAppliance,
@@ -64,7 +66,9 @@ impl Appliance {
     /// A message whose remedies act on this pool, also if its server has others.
     pub(crate) fn with_own_commands(&self, message: &str) -> String {
         let pool = self.settings.login.user.strip_prefix(backend::POOL_USER_PREFIX);
-        backend::for_pool(message, pool.filter(|_| self.is_named))
+        // On a pair that unit is off.
+        let restore = if self.pair.is_some() { "`rds-csi storage-server restore`" } else { RESTART_EXPORTS };
+        backend::for_pool(&message.replace(RESTART_EXPORTS, restore), pool.filter(|_| self.is_named))
     }
 
     /// The first of the leader's errors about these topics.

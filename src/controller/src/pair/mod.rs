@@ -17,7 +17,7 @@ use state_machine::{
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::appliances::Appliance;
+use crate::appliances::{Appliance, Appliances};
 use crate::platform::{Platform, before};
 
 /// Time between two requests to a server.
@@ -72,6 +72,31 @@ pub(crate) async fn run<P: Platform>(replica: Replica<P>, appliance: Arc<Applian
     if let Some(arbiter) = Arbiter::of(&replica, &appliance) {
         futures::join!(arbiter.keep_asking(0), arbiter.keep_asking(1), arbiter.keep_deciding());
     }
+}
+
+/// For an appliance that is one server again.
+pub(crate) async fn forget(
+    replica: &Replica,
+    own: &Appliances,
+    appliance: ApplianceName,
+) -> Result<(), Status> {
+    if own.get(&appliance).is_some_and(|one| one.pair.is_some()) {
+        return Err(Status::failed_precondition(format!(
+            "{appliance} is a pair in the settings; remove `pair` there first"
+        )));
+    }
+    if replica.read_local(|ledger| record(ledger, &appliance)).is_none() {
+        return Err(Status::not_found(format!(
+            "--appliance: the ledger has no pair with the name {appliance}"
+        )));
+    }
+    propose(replica, Command::ForgetPair { appliance }).await
+}
+
+async fn propose<P: Platform>(replica: &Replica<P>, command: Command) -> Result<(), Status> {
+    let response = replica.propose(command, P::now() + COMMIT_TIMEOUT).await;
+    let response = response.map_err(|error| csi::status::no_quorum(&error.to_string()))?;
+    response.into_result().map_err(|refusal| Status::failed_precondition(refusal.to_string()))
 }
 
 fn record(ledger: &State, name: &ApplianceName) -> Option<Pair> {
@@ -170,10 +195,7 @@ impl<'a, P: Platform> Arbiter<'a, P> {
     /// A proposal that takes effect after its timeout does no harm: it holds only for the epoch of `present`.
     async fn commit(&self, present: Option<Pair>, change: PairChange) -> Result<u64, Status> {
         let (appliance, epoch) = (self.appliance.name.clone(), present.map_or(0, |pair| pair.epoch));
-        let command = Command::ChangePair { appliance, epoch, change };
-        let response = self.replica.propose(command, P::now() + COMMIT_TIMEOUT).await;
-        let response = response.map_err(|error| csi::status::no_quorum(&error.to_string()))?;
-        response.into_result().map_err(|refusal| Status::failed_precondition(refusal.to_string()))?;
+        propose(self.replica, Command::ChangePair { appliance, epoch, change }).await?;
         let pair = Pair::after(present, change);
         tracing::warn!(appliance = %self.appliance.name, ?change, ?pair, "changed the pair");
         Ok(pair.map_or(epoch, |pair| pair.epoch))
@@ -186,7 +208,7 @@ impl<'a, P: Platform> Arbiter<'a, P> {
         {
             let command = Command::SetFinding { topic: Topic::Pair, finding, appliance };
             // The next round shows whether it has worked.
-            let _ = self.replica.propose(command, P::now() + COMMIT_TIMEOUT).await;
+            let _ = propose(self.replica, command).await;
         }
     }
 

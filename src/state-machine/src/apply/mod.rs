@@ -142,7 +142,8 @@ impl State {
             }
             Command::ListAppliances { replica, names } => Ok(self.list_appliances(replica, names)),
             Command::ForgetAppliance { appliance } => self.forget_appliance(appliance),
-            Command::ChangePair { appliance, epoch, change } => self.change_pair(appliance, epoch, change),
+            Command::ForgetPair { appliance } => Ok(self.forget_pair(&appliance)),
+Command::ChangePair { appliance, epoch, change } => self.change_pair(appliance, epoch, change),
             Command::UpdateVolume { volume, generation, size, nvme_address } => {
                 self.update_volume(&volume, generation, size, nvme_address)
             }

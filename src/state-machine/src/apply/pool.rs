@@ -44,6 +44,11 @@ impl State {
         Ok(Response::Done)
     }
 
+    pub(super) fn forget_pair(&mut self, name: &ApplianceName) -> Response {
+        self.appliances.update(name, |appliance| appliance.pair = None);
+        self.set_finding(name, Topic::Pair, None)
+    }
+
     /// Refuses a pool that another appliance of the ledger has.
     pub fn check_one_name(&self, name: &ApplianceName, pool: &PoolId) -> Result<(), Refusal> {
         match self.appliances().find(|(other, known)| *other != name && known.pool.as_ref() == Some(pool)) {

@@ -22,7 +22,7 @@ const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
 /// For the activity log and the superblock.
 const FIXED_METADATA_BYTES: u64 = 1 << 20;
 
-const DISK_OPTIONS: [&str; 6] = [
+pub const DISK_OPTIONS: [&str; 6] = [
     // Suspends I/O when the link is lost.
     "--fencing=resource-and-stonith",
     "--on-io-error=detach",
@@ -36,7 +36,7 @@ const DISK_OPTIONS: [&str; 6] = [
 ];
 
 /// A silent peer is noticed after 1 s and 20 tenths.
-const LINK_OPTIONS: [&str; 6] = [
+pub const LINK_OPTIONS: [&str; 6] = [
     "--protocol=C",
     "--ping-int=1",
     "--ping-timeout=20",

@@ -24,7 +24,7 @@ use std::process::{Command, Stdio};
 
 pub use check::{await_start, can_authenticate};
 pub use config::PairConfig;
-pub use drbd::check_kernel;
+pub use drbd::{DISK_OPTIONS, LINK_OPTIONS, check_kernel};
 pub use files::{NOTE, PairFiles};
 pub use mount::file_system_on;
 pub use service::{relay, run};

@@ -172,9 +172,8 @@ impl PairArguments {
         )?;
         if is_pool && !network::is_own(floating.into()) {
             plan.warnings.push(format!(
-                "volumes that are attached now do not use {floating}, and would wait after a change of the primary; once \
-                 the values are applied, restart their pods or migrate their VMs (docs/pair.md)"
-            ));
+                "the existing volumes do not use {floating}, and their I/O would wait after a change of the primary; docs/pair.md \
+                 says how to move them, or how to make the present address the floating one"));
         }
         let secret = PairFiles::new_secret();
         plan.steps.extend([

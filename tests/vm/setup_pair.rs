@@ -1,0 +1,139 @@
+//! A mirrored pair on two Debian machines with systemd, with the commands of docs/pair.md and real controllers.
+
+use std::net::Ipv4Addr;
+use std::path::absolute;
+
+use anyhow::{Context, Result, ensure};
+use lab::dev::{Appliance, Cluster};
+use serde_json::Value;
+use tests::ctl::ctl_ok;
+use tests::requests::{MIB, create, eventually_within, retry_for};
+use tests::vm::{Artifacts, DebianMachine, Port, Role};
+use tests::{Csi, tools};
+
+use crate::{PORT, expect, expect_unchanged, here};
+
+const MANUAL: &str = include_str!("../../docs/pair.md");
+const SECOND: Port = Port { address: Ipv4Addr::new(10, 0, 0, 3), ..PORT };
+const SETUP: &str = "./rds-csi storage-server setup --disk /dev/vdb --key rds-csi.pub";
+const PATIENCE_MS: u64 = 600_000;
+
+/// The commands of the first block below this heading.
+fn commands(heading: &str) -> Result<&'static str> {
+    let block = MANUAL.split(heading).nth(1).and_then(|section| section.split("```sh\n").nth(1));
+    block
+        .and_then(|block| block.split("```").next())
+        .with_context(|| format!("the manual has no commands for {heading}"))
+}
+
+pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
+    let artifacts = Artifacts::find()?;
+    let mut first = DebianMachine::start(&artifacts, "pair-0", Role::ServerOfPair, PORT).await?;
+    let mut second = DebianMachine::start(&artifacts, "pair-1", Role::ServerOfPair, SECOND).await?;
+    // One set of options has to reach both.
+    let both = [first.ssh_config(), second.ssh_config()].map(std::fs::read_to_string);
+    std::fs::write(first.ssh_config(), both.into_iter().collect::<Result<String, _>>()?)?;
+    let program = tools::static_rds_csi()?;
+    let copy = format!("for n in 2 3; do scp '{}' rds-csi.pub root@10.0.0.$n:; done", program.display());
+    here(&first, &format!("rm -f rds-csi rds-csi.pub; ssh-keygen -qt ed25519 -N '' -f rds-csi; {copy}"))?;
+    for (flags, words) in [
+        ("--pair-with 10.0.0.3 --floating-address 10.9.0.4", "is in no network of this machine"),
+        ("--pair-with 10.0.0.3 --floating-address 10.0.0.2", "is in this machine's network settings"),
+        ("--pair-with 10.0.0.2 --floating-address 10.0.0.4", "pair.peer: needs another machine's address"),
+        ("--join rds-csi.pub", "not an invitation"),
+    ] {
+        expect_unchanged(&first, &format!("{SETUP} {flags}"), 2, &[words]).await?;
+    }
+    here(&first, commands("## Make a pair")?)?;
+    expect(
+        &first,
+        &format!("{SETUP} --pair-with 10.0.0.3 --floating-address 10.0.0.4"),
+        0,
+        &["nothing to change"],
+    )
+    .await?;
+    expect(&second, SETUP, 0, &["nothing to change"]).await?;
+    pass("a pair from two bare systems, as in the manual");
+
+    let mut cluster = Cluster::builder().appliance(Appliance::Linux).controllers(1).nodes(0).start().await?;
+    apply_values(&mut cluster, true).await?;
+    expect_whole(&cluster, "10.0.0.2").await?;
+    create_volume(&cluster, "before").await?;
+    pass("the printed values, and the first copy");
+
+    first
+        .sh(&format!(
+            "echo >>rds-csi; {SETUP}; cmp rds-csi /proc/$(systemctl show --value -p MainPID rds-csi-pair)/exe"
+        ))
+        .await?;
+    expect_whole(&cluster, "10.0.0.2").await?;
+    ctl_ok(&cluster, &["pair", "switch-over"]).await?;
+    first.reboot().await?;
+    expect_whole(&cluster, "10.0.0.3").await?;
+    second.reboot().await?;
+    expect_whole(&cluster, "10.0.0.3").await?;
+    first.sh("rds-csi storage-server check").await?;
+    second.sh("rds-csi storage-server check; ls /srv/rds-csi/volumes/*.img").await?;
+    pass("an upgrade, a switch-over, and a reboot of each server");
+
+    first.sh("systemctl stop rds-csi-pair; blkdiscard -f /dev/vdb; udevadm settle; systemctl start rds-csi-pair").await?;
+    here(&first, commands("## Replace a disk")?)?;
+    expect_whole(&cluster, "10.0.0.3").await?;
+    ctl_ok(&cluster, &["pair", "switch-over"]).await?;
+    first.sh("ls /srv/rds-csi/volumes/*.img; rds-csi storage-server verify").await?;
+    pass("a replaced disk");
+
+    second.sh("systemctl disable --now rds-csi-pair").await?;
+    first.sh(commands("## Go back to one server")?).await?;
+    first
+        .sh(&format!(
+            "sed -i '/^.pair.$/,$d' /etc/rds-csi/storage-server.toml; ip addr add 10.0.0.4/24 dev eth1
+        mount /dev/vdb /srv/rds-csi; {SETUP} --address 10.0.0.4"
+        ))
+        .await?;
+    apply_values(&mut cluster, false).await?;
+    ctl_ok(&cluster, &["pair", "forget", "--appliance", "pair"]).await?;
+    create_volume(&cluster, "after").await?;
+    pass("back to one server");
+    Ok(())
+}
+
+/// As the chart would, but with the timeouts that emulated machines need.
+async fn apply_values(cluster: &mut Cluster, with_pair: bool) -> Result<()> {
+    let values: Value = serde_saphyr::from_str(&std::fs::read_to_string("server.yaml")?)?;
+    let printed = &values["appliance"];
+    let mut settings = serde_json::json!({
+        "login": {
+            "kind": printed["kind"], "address": printed["address"], "host_keys": [printed["hostKeys"]],
+            "private_key_file": absolute("rds-csi")?, "connect_timeout_ms": 100_000, "read_timeout_ms": 30_000,
+        },
+        "volumes": { "nvme_address": printed["address"], "volume_path": "/volumes" },
+    });
+    if with_pair {
+        settings["login"]["pair"] = printed["pair"].clone();
+    }
+    let (name, settings) = (cluster.controllers().remove(0), toml::Value::try_from(settings)?);
+    cluster.terminate(&name).await?;
+    cluster.change_appliances(&name, |all| drop(all.insert("pair".to_owned(), settings)))?;
+    cluster.start(&name)?;
+    cluster.wait_until_ready(&name).await
+}
+
+async fn expect_whole(cluster: &Cluster, primary: &str) -> Result<()> {
+    eventually_within(PATIENCE_MS, "both copies are current", async || {
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+        let shown = ctl_ok(cluster, &["pair"]).await?;
+        let serves = |line: &str| line.starts_with(primary) && line.contains(" yes ");
+        ensure!(shown.contains("mirrored; current copies: 2") && shown.lines().any(serves), "{shown}");
+        Ok(())
+    })
+    .await
+}
+
+async fn create_volume(cluster: &Cluster, name: &str) -> Result<()> {
+    let controller = &cluster.controllers()[0];
+    let csi = Csi::new(cluster.csi_controller(controller)?, cluster.csi_identity(controller)?);
+    let mut request = create(name, MIB);
+    request.parameters.insert("pools".to_owned(), "pair".to_owned());
+    retry_for(PATIENCE_MS, "create", || csi.create(request.clone())).await.map(drop)
+}
