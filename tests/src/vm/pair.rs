@@ -30,8 +30,8 @@ pub const FLOATING_ADDRESS: &str = "10.0.0.9";
 /// The agent's name for `storage-server pair`.
 pub const MEMBER: &str = "pair";
 
-/// Little more than XFS needs, as the first resynchronization copies all of it.
-const DISK_BYTES: u64 = 320 << 20;
+/// Less than `mkfs.xfs` supports, as a resynchronization manages only a few MiB/s in emulation.
+const DISK_BYTES: u64 = 144 << 20;
 const PAIR_ID: u32 = 7;
 const FILE_SYSTEM: &str = "5ca1ab1e-0000-4000-8000-000000000001";
 /// The last byte of each server's addresses, and that of the floating one.
@@ -69,6 +69,10 @@ impl ServerPair {
             agent: tools::vm_agent()?,
             more_modules: &["drbd"],
             more_programs: &programs,
+            more_files: &[(
+                "/usr/lib/rds-csi/drbd-handler",
+                include_str!("../../../deploy/server/drbd-handler"),
+            )],
             ..Contents::default()
         };
         initrd::write_with(maker.artifacts, Kernel::New, &contents, &initrd_path(&directory, Kernel::New))?;
@@ -79,7 +83,7 @@ impl ServerPair {
             lab.target().relay_at(login, &format!("{FLOATING_ADDRESS}:{}", target::SSH_PORT)).await?;
         let mut pair = Self { servers, ssh_port, _floating_login };
         pair.boot_machine(lab, 0).await?;
-        pair.guest(0).write(SERVER_SETTINGS, "overcommit_percent = 300\n").await?;
+        pair.guest(0).write(SERVER_SETTINGS, "overcommit_percent = 900\n").await?;
         let single = format!(
             "mount /dev/vda {POOL}; rds-csi storage-server init; rds-csi storage-server restore
             ip addr add {FLOATING_ADDRESS}/32 dev eth1"
@@ -154,7 +158,7 @@ impl ServerPair {
         self.guest(index).write(SERVER_SETTINGS, &settings(index)).await?;
         // The console outlasts a power cut.
         self.guest(index)
-            .spawn(MEMBER, &["sh", "-c", "NO_COLOR=1 exec rds-csi --log info storage-server pair >>/dev/console 2>&1"])
+            .spawn(MEMBER, &["sh", "-c", "exec rds-csi --log info storage-server pair >>/dev/console 2>&1"])
             .await
     }
 
@@ -206,7 +210,7 @@ impl ServerPair {
 
 fn settings(index: usize) -> String {
     format!(
-        "overcommit_percent = 300\n[pair]\nid = {PAIR_ID}\nside = '{}'\ndisk = '/dev/vda'\nfile_system = '{FILE_SYSTEM}'\n\
+        "overcommit_percent = 900\n[pair]\nid = {PAIR_ID}\nside = '{}'\ndisk = '/dev/vda'\nfile_system = '{FILE_SYSTEM}'\n\
          link = '10.0.1.{}:7789'\npeer = '10.0.1.{}:7789'\nfloating_address = '{FLOATING_ADDRESS}'\ninterface = 'eth1'\n",
         Side::BOTH[index].name(),
         NUMBERS[index],
@@ -218,7 +222,7 @@ impl Server {
     fn new(maker: &Maker<'_>, index: usize, ssh_port: u16) -> Result<Self> {
         let (name, number) = (format!("pair-{index}"), NUMBERS[index]);
         let path = |what: &str| maker.directory.join(format!("{name}-{what}"));
-        let mkfs_xfs = format!("mkfs.xfs -q -s size=4096 -m {XFS_FEATURES},uuid={FILE_SYSTEM}");
+        let mkfs_xfs = format!("mkfs.xfs -q --unsupported -s size=4096 -m {XFS_FEATURES},uuid={FILE_SYSTEM}");
         let disks = [
             HostDisk::serve(&image(path("pool.img"), DISK_BYTES, &mkfs_xfs)?)?,
             HostDisk::serve(&image(path("state.img"), target::STATE_DISK_BYTES, "mkfs.ext4 -q -b 4096")?)?,

@@ -241,7 +241,7 @@ async fn both_without_power(pair: &mut Mirrored<'_>, standby_is_first: bool) -> 
 
 /// The standby's disk loses blocks that DRBD has crossed off. Then the primary dies, and I/O has to wait for it.
 async fn deaths_during_a_resynchronization(pair: &mut Mirrored<'_>) -> Result<()> {
-    const WRITTEN_BYTES: u64 = 64 << 20;
+    const WRITTEN_BYTES: u64 = 24 << 20;
     let (primary, standby) = pair.roles().await?;
     pair.servers.cut_power(standby)?;
     pair.until("the primary goes on alone", is_alone).await?;

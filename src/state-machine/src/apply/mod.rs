@@ -143,7 +143,7 @@ impl State {
             Command::ListAppliances { replica, names } => Ok(self.list_appliances(replica, names)),
             Command::ForgetAppliance { appliance } => self.forget_appliance(appliance),
             Command::ForgetPair { appliance } => Ok(self.forget_pair(&appliance)),
-Command::ChangePair { appliance, epoch, change } => self.change_pair(appliance, epoch, change),
+            Command::ChangePair { appliance, epoch, change } => self.change_pair(appliance, epoch, change),
             Command::UpdateVolume { volume, generation, size, nvme_address } => {
                 self.update_volume(&volume, generation, size, nvme_address)
             }

@@ -7,8 +7,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use state_machine::Side;
 
-/// DRBD's limit.
-const MAX_RESYNC_MIB_PER_SECOND: u32 = 4_000;
+/// What the link's buffers allow.
+const MAX_RESYNC_MIB_PER_SECOND: u32 = 800;
 
 /// Makes this machine one server of a mirrored pair. `setup` writes the table. A change needs a restart of the unit rds-csi-pair.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

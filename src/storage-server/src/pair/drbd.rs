@@ -1,9 +1,9 @@
 //! The mainline kernel's DRBD 8.4, driven with drbdsetup. It needs no configuration file.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
+
 use std::path::Path;
 
 use appliance::pair::{Disk, Facts, Link};
@@ -14,6 +14,8 @@ use super::tool;
 use crate::durable::{self, at, if_there};
 
 const STATUS: &str = "/proc/drbd";
+/// `deploy/server/drbd-handler`.
+const HANDLER: &str = "/usr/lib/rds-csi/drbd-handler";
 const HELPER_PARAMETER: &str = "/sys/module/drbd/parameters/usermode_helper";
 /// The name that the distributions' `drbdsetup` passes its arguments on to.
 const SETUP_PROGRAMS: [&str; 2] = ["/usr/lib/drbd/drbdsetup-84", "/lib/drbd/drbdsetup-84"];
@@ -36,11 +38,15 @@ pub const DISK_OPTIONS: [&str; 6] = [
 ];
 
 /// A silent peer is noticed after 1 s and 20 tenths.
-pub const LINK_OPTIONS: [&str; 6] = [
+pub const LINK_OPTIONS: [&str; 8] = [
     "--protocol=C",
     "--ping-int=1",
     "--ping-timeout=20",
     "--connect-int=1",
+    // A standby whose disk hangs is given up after twice 6 s, well before the nodes' 30 s.
+    "--ko-count=2",
+    // Pages. A resynchronization asks for at most half of them every 100 ms.
+    "--max-buffers=40960",
     "--cram-hmac-alg=sha256",
     "--verify-alg=sha256",
 ];
@@ -99,20 +105,16 @@ impl Drbd {
         parse(&read_status()?, &self.minor)
     }
 
-    /// Exit status 7 lets a server go on without its peer. The permit exists only during a promotion; after a loss of the link,
-    /// I/O stays suspended until [`Self::resume`].
+    /// Whether DRBD still flushes the disk for the primary's writes.
+    pub(super) fn flushes(&self) -> io::Result<bool> {
+        Ok(lines_of(&read_status()?, &self.minor).nth(1).is_none_or(|counters| counters.contains(" wo:f ")))
+    }
+
+    /// The handler permits only what [`Self::promote`] asks for. After a loss of the link, I/O stays suspended until [`Self::resume`].
     pub(super) fn install_handler(&self) -> io::Result<()> {
         if_there(fs::remove_file(self.files.transient("permit")))?;
-        let script = format!(
-            "#!/bin/sh\n[ \"$1\" = fence-peer ] || exit 0\n[ -e \"{RUNTIME_DIRECTORY}/$2/permit\" ] && exit 7\nexit 1\n"
-        );
-        let path = self.files.handler();
-        if fs::read_to_string(&path).ok().as_ref() != Some(&script) {
-            durable::replace(&path, script.as_bytes())?;
-        }
-        fs::set_permissions(&path, Permissions::from_mode(0o700)).map_err(at(&path))?;
-        fs::write(HELPER_PARAMETER, path.as_os_str().as_encoded_bytes())
-            .map_err(at(Path::new(HELPER_PARAMETER)))
+        tool(HANDLER, &["try-out"])?;
+        fs::write(HELPER_PARAMETER, HANDLER).map_err(at(Path::new(HELPER_PARAMETER)))
     }
 
     /// The metadata is a file, so that a pool in use needs neither shrinking nor another disk. New metadata says that the
@@ -221,10 +223,14 @@ fn with_loop_device(file: &Path, work: impl FnOnce(&str) -> io::Result<()>) -> i
     result.and(tool("losetup", &["--detach", &device]).map(drop))
 }
 
-/// Reads a device's two lines of /proc/drbd.
-fn parse(status: &str, minor: &str) -> io::Result<Option<Facts>> {
+/// From a device's first line in /proc/drbd on. The second one has its counters.
+fn lines_of<'a>(status: &'a str, minor: &str) -> impl Iterator<Item = &'a str> {
     let start = format!("{minor}: cs:");
-    let mut lines = status.lines().skip_while(|line| !line.trim_start().starts_with(&start));
+    status.lines().skip_while(move |line| !line.trim_start().starts_with(&start))
+}
+
+fn parse(status: &str, minor: &str) -> io::Result<Option<Facts>> {
+    let mut lines = lines_of(status, minor);
     let Some(first) = lines.next().filter(|line| !line.contains("cs:Unconfigured")) else { return Ok(None) };
     let words =
         Vec::from_iter(first.split_whitespace().chain(lines.next().unwrap_or_default().split_whitespace()));

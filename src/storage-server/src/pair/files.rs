@@ -4,7 +4,7 @@
 //! STATE/pair-4420/note.json    the fence number and the last record
 //! STATE/pair-4420/metadata     DRBD's bitmap and activity log
 //! STATE/pair-4420/secret       authenticates the mirror link
-//! STATE/drbd-handler           what the kernel asks before it promotes a disconnected server
+//! STATE/pair-4420/disk-id      the disk that the metadata is about
 //! /run/rds-csi/pair-4420/      what must not outlive a reboot
 //! ```
 
@@ -21,6 +21,8 @@ use crate::durable::{self, at, if_there};
 pub const NOTE: &str = "note.json";
 pub(super) const METADATA: &str = "metadata";
 pub(super) const RUNTIME_DIRECTORY: &str = "/run/rds-csi";
+/// One sector, which a power cut leaves whole.
+const NOTE_BYTES: usize = 512;
 /// DRBD accepts 63 characters.
 const SECRET_BYTES: usize = 24;
 
@@ -39,10 +41,6 @@ impl PairFiles {
     /// A file that is kept across reboots.
     pub fn kept(&self, name: &str) -> PathBuf {
         self.state_directory.join(&self.name).join(name)
-    }
-
-    pub(super) fn handler(&self) -> PathBuf {
-        self.state_directory.join("drbd-handler")
     }
 
     pub(super) fn transient(&self, name: &str) -> PathBuf {
@@ -82,8 +80,13 @@ impl PairFiles {
     }
 
     pub(super) fn store_note(&self, note: &Note) -> io::Result<()> {
-        // Not `keep`, whose syncs of directories would lengthen each pause.
-        durable::replace(&self.kept(NOTE), &serde_json::to_vec(note)?)
+        let (path, text) = (self.kept(NOTE), format!("{:NOTE_BYTES$}", serde_json::to_string(note)?));
+        // In place if possible, which also works on a full file system.
+        if text.len() == NOTE_BYTES && fs::metadata(&path).is_ok_and(|found| found.len() == NOTE_BYTES as u64)
+        {
+            return durable::overwrite(&path, text.as_bytes());
+        }
+        durable::replace(&path, text.as_bytes())
     }
 
     /// The next attachment then takes the copy for incomplete.

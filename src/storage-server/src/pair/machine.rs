@@ -9,13 +9,12 @@ use std::time::{Duration, Instant};
 
 use appliance::pair::{Action, Facts, Machine, Note};
 use state_machine::Incarnation;
-use uuid::Uuid;
 
 use super::address::FloatingAddress;
 use super::config::PairConfig;
 use super::drbd::Drbd;
 use super::files::PairFiles;
-use super::mount;
+use super::{disk, mount};
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there};
 use crate::file_system::{has_volatile_cache, is_mount_point};
@@ -26,6 +25,8 @@ use crate::witness::Witness;
 
 /// Names of transient files.
 const INCARNATION: &str = "incarnation";
+/// The disk was detached on purpose, and has not failed.
+const ABANDONING: &str = "abandoning";
 pub(super) const EXPORTING: &str = "exporting";
 
 const JOB_POLL: Duration = Duration::from_millis(10);
@@ -70,6 +71,15 @@ impl ThisMachine {
         }
     }
 
+    /// After one failed flush, a standby's DRBD goes on without flushes, and tells nobody. Its copy then starts anew.
+    pub(super) fn check_flushes(&self, facts: &Facts) -> io::Result<()> {
+        if facts.has_cache && facts.peer_is_primary && facts.is_mirroring() && !self.parts.drbd.flushes()? {
+            tracing::error!("the disk has failed a flush, so this copy is given up");
+            return self.parts.drbd.forget();
+        }
+        Ok(())
+    }
+
     /// Returns false if I/O is suspended, and the work goes on in the background or has not begun.
     fn run_job(&mut self, work: fn(&Arc<Parts>) -> io::Result<()>) -> io::Result<bool> {
         if !self.await_job()? {
@@ -102,13 +112,15 @@ impl ThisMachine {
             while nvmet.is_listening()? && Instant::now() < deadline {
                 sleep(JOB_POLL);
             }
+            parts.files.open_transient(ABANDONING)?;
             parts.drbd.fail_io()?;
             // Both may have failed with the I/O, and the next step repeats what matters.
             self.job.take().into_iter().chain([withdrawal]).for_each(|thread| drop(join(thread)));
             parts.release_pool()?;
             parts.drbd.demote()?;
         }
-        parts.drbd.down()
+        parts.drbd.down()?;
+        if_there(fs::remove_file(parts.files.transient(ABANDONING))).map(drop)
     }
 
     fn set_open(&mut self, is_open: bool) -> io::Result<()> {
@@ -137,16 +149,9 @@ impl Parts {
     }
 
     fn attach(&self) -> io::Result<()> {
-        let PairConfig { disk, file_system, .. } = &self.pair;
-        // The names of disks may change at a boot, and a resynchronization overwrites all.
-        if mount::file_system_on(disk)?.is_none_or(|found| Uuid::try_parse(file_system) != Ok(found)) {
-            return Err(io::Error::other(format!(
-                "pair.disk: {} does not have the pool's file system {file_system}; correct the setting. For a new disk, \
-                 run setup with --join",
-                disk.display()
-            )));
-        }
-        // A single server's pool that has just become a pair's.
+        let disk = &self.pair.disk;
+        disk::check(&self.pair, &self.files)?;
+        // A single server's pool has just become a pair's. Or somebody has mounted the disk, and DRBD does not know what has changed.
         if is_mount_point(&self.config.directory) {
             if fs::metadata(&self.config.directory)?.dev() != fs::metadata(disk)?.rdev() {
                 return Err(io::Error::other(format!(
@@ -154,6 +159,7 @@ impl Parts {
                     self.config.directory.display()
                 )));
             }
+            self.files.remove_metadata()?;
             self.release_pool()?;
         }
         self.set_exporting(false)?;
@@ -199,7 +205,9 @@ impl Machine for ThisMachine {
         let Parts { files, drbd, .. } = &*self.parts;
         // A network manager may have removed the address.
         let is_open = self.is_open.filter(|is_open| !is_open || self.address.may_be_here());
-        let Some(facts) = drbd.facts()? else { return Ok(Facts { is_open, ..Facts::default() }) };
+        let Some(facts) = drbd.facts()?.filter(|_| !files.transient(ABANDONING).exists()) else {
+            return Ok(Facts { is_open, ..Facts::default() });
+        };
         let path = files.transient(INCARNATION);
         let number = fs::read_to_string(&path).and_then(|text| text.parse().map_err(io::Error::other));
         Ok(Facts {
@@ -214,7 +222,12 @@ impl Machine for ThisMachine {
     fn act(&mut self, action: Action) -> io::Result<()> {
         let (parts, begun) = (self.parts.clone(), Instant::now());
         match action {
-            Action::Attach => parts.attach()?,
+            Action::Attach => {
+                if parts.files.transient(ABANDONING).exists() {
+                    self.abandon()?;
+                }
+                parts.attach()?;
+            }
             Action::Forget => parts.drbd.forget()?,
             Action::Connect { gives_way } => parts.drbd.connect(gives_way)?,
             Action::Disconnect => parts.drbd.disconnect()?,

@@ -4,7 +4,7 @@
 //! none of those rights, and reach it through a socket.
 //!
 //! - `config`, `files`: the table `[pair]`; what is kept outside the pool
-//! - `drbd`, `address`, `mount`: the engine, the floating address, the pool's file system
+//! - `drbd`, `disk`, `address`, `mount`: the engine, its disk, the floating address, the pool's file system
 //! - `machine`: the member's actions, made of those
 //! - `service`: the process and its protocol
 //! - `verify`, `check`: the operator's commands
@@ -12,6 +12,7 @@
 mod address;
 pub(crate) mod check;
 mod config;
+mod disk;
 mod drbd;
 mod files;
 mod machine;
@@ -24,9 +25,9 @@ use std::process::{Command, Stdio};
 
 pub use check::{await_start, can_authenticate};
 pub use config::PairConfig;
+pub use disk::file_system_on;
 pub use drbd::{DISK_OPTIONS, LINK_OPTIONS, check_kernel};
 pub use files::{NOTE, PairFiles};
-pub use mount::file_system_on;
 pub use service::{relay, run};
 pub use verify::verify;
 

@@ -1,7 +1,7 @@
 //! The pool's file system on a server of a pair.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
+use std::fs;
+use std::io;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::process::{Pid, Signal, getpid, kill_process};
-use uuid::Uuid;
 
 use super::files::PairFiles;
 use crate::durable::at;
@@ -18,15 +17,6 @@ use crate::file_system::is_mount_point;
 /// How long the kernel's target and killed processes may take to close their files.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const RELEASE_POLL: Duration = Duration::from_millis(20);
-/// The place of `sb_uuid` in XFS's superblock.
-const UUID_AT: usize = 32;
-
-/// The UUID of the XFS on a disk; `None` if it has none.
-pub fn file_system_on(disk: &Path) -> io::Result<Option<Uuid>> {
-    let mut start = [0; UUID_AT + 16];
-    File::open(disk).and_then(|mut disk| disk.read_exact(&mut start)).map_err(at(disk))?;
-    Ok(start.starts_with(b"XFSB").then(|| Uuid::from_slice(&start[UUID_AT..]).ok()).flatten())
-}
 
 pub(super) fn mount(device: &str, directory: &Path, has_cache: bool) -> io::Result<()> {
     if is_mount_point(directory) {

@@ -78,6 +78,9 @@ fn work(mut member: Member, mut machine: ThisMachine, messages: &Receiver<Messag
         }
         problem.clone_from(&report.problem);
         pause = if problem.is_some() { RETRY } else { INTERVAL };
+        if let Err(error) = machine.check_flushes(&report.facts) {
+            tracing::error!(%error, "cannot check the flushes");
+        }
         if report.facts.is_serving() && !report.facts.link.is_up() {
             machine.announce_again();
         }

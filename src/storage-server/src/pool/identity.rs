@@ -44,7 +44,7 @@ impl Pool {
     }
 
     /// Whether the records are known to have every cut.
-    pub(super) fn is_current(&self) -> io::Result<bool> {
+    pub fn is_current(&self) -> io::Result<bool> {
         Ok(self.witness.vouches_for(&self.records.identity().unwrap_or_default(), self.records.fence()?))
     }
 

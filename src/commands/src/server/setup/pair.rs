@@ -2,6 +2,8 @@
 //! its disk with the pool's UUID, by which it knows the disk from then on.
 
 use std::fmt;
+use std::fs::File;
+use std::io::{self, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -24,6 +26,7 @@ use crate::server::instance::Instance;
 
 /// DRBD's usual port belongs to the usual port of NVMe/TCP, and each further pool has the next one.
 const LINK_PORT_OFFSET: u16 = 7789 - 4420;
+const READ_BYTES: usize = 1 << 20;
 const INVITATION: &str = "invitation";
 
 #[derive(Debug, Args)]
@@ -55,6 +58,8 @@ pub(super) enum PairStep {
     CheckKernel(Option<bool>),
     Invite(Box<Invitation>),
     RefuseTakenAddress(PairConfig),
+    /// The first copy reads all of the disk, and DRBD gives up a disk at its first error.
+    Read(Disk),
     /// Removes DRBD's metadata, which must not outlive the content of the disk.
     Forget(Instance),
     Keep(&'static str, Vec<u8>),
@@ -153,6 +158,16 @@ impl PairArguments {
             !is_pool || tool("mountpoint", &["-q"]).with(&here.config.directory).succeeds(),
             "--pair-with: the pool shares its file system with other files, and only a whole disk can be mirrored"
         );
+        // The first server of a new pair serves without a ledger, so it must not be what is left of an old one.
+        let is_unknown = if is_pool {
+            !Pool::open(here.config.clone()).and_then(|pool| pool.is_current()).unwrap_or(false)
+        } else {
+            formatted.is_none() && plan.steps.iter().any(|step| matches!(step, Step::Mount(_)))
+        };
+        ensure!(
+            !is_unknown,
+            "--pair-with: this machine has not served the pool on {disk}, which may be an older copy. If it is that of a pair, use --join; otherwise run setup without --pair-with first, and let the controllers log in"
+        );
         let own = self.link_address.or_else(|| here.login.address.parse().ok());
         let own = own.context("--link-address: name this machine's IP address on the mirror link")?;
         let port = here.config.listen.port().wrapping_add(LINK_PORT_OFFSET);
@@ -175,10 +190,24 @@ impl PairArguments {
                 "the existing volumes do not use {floating}, and their I/O would wait after a change of the primary; docs/pair.md \
                  says how to move them, or how to make the present address the floating one"));
         }
+        if network::is_own(floating.into())
+            && super::settings::other_pools(&mut Plan::default(), &here.instance.settings())
+                .iter()
+                .any(|(_, other)| other.pair.is_none())
+        {
+            plan.warnings.push(format!(
+                "{floating} will move with this pair; the machine's other pools must not use that address"
+            ));
+        }
+        // Before the disk is touched.
+        let checks =
+            [PairStep::CheckKernel(None), PairStep::RefuseTakenAddress(config.clone())].map(Step::Pair);
+        let at =
+            plan.steps.iter().position(|step| matches!(step, Step::Format(..))).unwrap_or(plan.steps.len());
+        plan.steps.splice(at..at, checks);
+        plan.steps.extend(is_pool.then(|| Step::Pair(PairStep::Read(disk.clone()))));
         let secret = PairFiles::new_secret();
         plan.steps.extend([
-            Step::Pair(PairStep::CheckKernel(None)),
-            Step::Pair(PairStep::RefuseTakenAddress(config.clone())),
             Step::Pair(PairStep::Forget(here.instance.clone())),
             Step::Pair(PairStep::Keep("secret", secret.clone().into())),
             keep_note(&Note::of_founder(config.id, config.side))?,
@@ -213,6 +242,14 @@ fn checked(here: &Here<'_>, pair: PairConfig) -> Result<PairConfig> {
         here.login.address != pair.floating_address.to_string(),
         "--address: is the floating address; the controllers also need one that stays with this machine"
     );
+    for (path, other) in super::settings::other_pools(&mut Plan::default(), &here.instance.settings()) {
+        ensure!(
+            other.pair.is_none_or(|other| other.floating_address != pair.floating_address),
+            "the pair in {} has the floating address {} too; each pair needs its own",
+            path.display(),
+            pair.floating_address
+        );
+    }
     Ok(pair)
 }
 
@@ -352,6 +389,14 @@ impl PairStep {
                 Ok(PairFiles::of(config).keep(INVITATION, toml::to_string(&invitation)?.as_bytes())?)
             }
             Self::RefuseTakenAddress(pair) => network::refuse_taken(pair.floating_address, &pair.interface),
+            Self::Read(disk) => {
+                let read = File::open(&disk.path).and_then(|file| {
+                    io::copy(&mut BufReader::with_capacity(READ_BYTES, file), &mut io::sink())
+                });
+                read.map(drop).with_context(|| {
+                    format!("{disk} has a sector that cannot be read; move the pool to a sound disk first")
+                })
+            }
             Self::Forget(instance) => {
                 // It is not installed yet, or has a disk that is being replaced.
                 tool("systemctl", &["stop", &instance.pair_unit()]).succeeds();
@@ -391,6 +436,7 @@ impl fmt::Display for PairStep {
             Self::RefuseTakenAddress(pair) => {
                 write!(f, "check that no other machine has {}", pair.floating_address)
             }
+            Self::Read(disk) => write!(f, "read all of {disk} while the pool serves, to find bad sectors"),
             Self::Forget(_) => write!(f, "remove DRBD's metadata of an earlier disk, if there is any"),
             Self::Keep(name, _) => write!(f, "write the pair's {name}"),
             Self::Settings(path, pair) => {

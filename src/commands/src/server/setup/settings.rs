@@ -59,7 +59,7 @@ fn new_settings(instance: &Instance, is_ipv6: bool, others: &[(PathBuf, ServerCo
         .replace(&format!("{:?}", usual.directory), &format!("{:?}", instance.usual_directory()))
 }
 
-fn other_pools(plan: &mut Plan, own: &Path) -> Vec<(PathBuf, ServerConfig)> {
+pub(super) fn other_pools(plan: &mut Plan, own: &Path) -> Vec<(PathBuf, ServerConfig)> {
     let further = fs::read_dir(POOLS_DIRECTORY).into_iter().flatten().flatten().map(|entry| entry.path());
     let files = further.filter(|path| path.extension().is_some_and(|extension| extension == "toml"));
     let files = files.chain([SETTINGS.into()]).filter(|path| path != own && path.exists());

@@ -17,7 +17,8 @@ const THIS_PROGRAM: &str = "/proc/self/exe";
 const SUDOERS: &str = include_str!("../../../../../deploy/server/sudoers");
 
 /// Path, content and mode.
-const FILES: [(&str, &str, u32); 8] = [
+const FILES: [(&str, &str, u32); 9] = [
+    ("/usr/lib/rds-csi/drbd-handler", include_str!("../../../../../deploy/server/drbd-handler"), 0o755),
     (
         "/usr/lib/systemd/system/rds-csi-pair.service",
         include_str!("../../../../../deploy/server/rds-csi-pair.service"),

@@ -1,0 +1,67 @@
+//! Makes sure that DRBD gets the disk that its metadata is about.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use rustix::fs::{major, minor};
+use uuid::Uuid;
+
+use super::config::PairConfig;
+use super::files::{METADATA, PairFiles};
+use crate::durable::{at, if_there};
+
+/// The place of `sb_uuid` in XFS's superblock.
+const UUID_AT: usize = 32;
+/// The kept file with the hardware's name for the disk.
+const DISK_ID: &str = "disk-id";
+/// Where sysfs has such a name, for the kinds of disk and for their partitions.
+const NAMES: [&str; 5] = ["wwid", "device/wwid", "dm/uuid", "md/uuid", "serial"];
+
+/// The UUID of the XFS on a disk; `None` if it has none.
+pub fn file_system_on(disk: &Path) -> io::Result<Option<Uuid>> {
+    let mut start = [0; UUID_AT + 16];
+    File::open(disk).and_then(|mut disk| disk.read_exact(&mut start)).map_err(at(disk))?;
+    Ok(start.starts_with(b"XFSB").then(|| Uuid::from_slice(&start[UUID_AT..]).ok()).flatten())
+}
+
+/// The names of disks may change at a boot, and a resynchronization overwrites all. A disk that was replaced, or a snapshot of
+/// this one, has the pool's UUID too, but not what the metadata says.
+pub(super) fn check(pair: &PairConfig, files: &PairFiles) -> io::Result<()> {
+    let PairConfig { disk, file_system, .. } = pair;
+    if file_system_on(disk)?.is_none_or(|found| Uuid::try_parse(file_system) != Ok(found)) {
+        return Err(io::Error::other(format!(
+            "pair.disk: {} does not have the pool's file system {file_system}; correct the setting. For a new disk, run \
+             setup with --join",
+            disk.display()
+        )));
+    }
+    let (found, path) = (hardware_name(disk)?, files.kept(DISK_ID));
+    match if_there(fs::read_to_string(&path)).map_err(at(&path))? {
+        Some(known) if known == found => Ok(()),
+        Some(known) if files.kept(METADATA).try_exists()? => Err(io::Error::other(format!(
+            "pair.disk: {} is {found:?}, but this server's copy is on {known:?}; remove the other disk. If only the name has \
+             changed, remove {}",
+            disk.display(),
+            path.display()
+        ))),
+        Some(_) | None => files.keep(DISK_ID, found.as_bytes()),
+    }
+}
+
+/// Empty for a disk without one.
+fn hardware_name(disk: &Path) -> io::Result<String> {
+    let number = fs::metadata(disk).map_err(at(disk))?.rdev();
+    let read = |name: &str| {
+        let text = fs::read_to_string(format!("/sys/dev/block/{}:{}/{name}", major(number), minor(number)));
+        text.ok().map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
+    };
+    Ok(match read("partition") {
+        None => NAMES.into_iter().find_map(read).unwrap_or_default(),
+        Some(partition) => {
+            let whole = NAMES.into_iter().find_map(|name| read(&format!("../{name}")));
+            format!("{} partition {partition}", whole.unwrap_or_default())
+        }
+    })
+}
