@@ -250,6 +250,10 @@ impl<'a> Situation<'a> {
             Request::Adopt => self.adoption(),
             Request::Force(primary) => {
                 let own = self.seen(primary).report().ok_or(Refused::Silent)?;
+                // Until a ledger has reached the founder, it serves after each boot without asking.
+                if own.note.cluster.is_none() || own.note.pair.is_none() {
+                    return Err(Refused::NotAdopted);
+                }
                 if serves(primary.other()) || own.facts.peer_is_primary && own.facts.is_mirroring() {
                     return Err(Refused::PrimaryServes);
                 }
