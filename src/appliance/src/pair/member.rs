@@ -172,6 +172,9 @@ impl Member {
     fn as_primary(&self, pair: &Pair, facts: &Facts) -> Option<Step> {
         let is_alone = pair.phase == PairPhase::Alone;
         let is_forced = pair.lineage == pair.epoch && pair.lineage != self.note.lineage;
+        // Also if an adoption has replaced the record of the forced promotion.
+        let is_overruling =
+            ![self.note.lineage, Pair::founded_by(self.pair_id, self.side).lineage].contains(&pair.lineage);
         let settled = Note {
             lineage: pair.lineage,
             unflushed_in: None,
@@ -195,7 +198,7 @@ impl Member {
             } else {
                 Action::Promote { is_alone, is_forced }
             }
-        } else if is_forced && !facts.is_exporting && *pair != Pair::founded_by(self.pair_id, self.side) {
+        } else if is_overruling && !facts.is_exporting {
             return Some(Step::Record(Action::Distrust, settled));
         } else if self.note != settled {
             return Some(Step::Remember(settled));
