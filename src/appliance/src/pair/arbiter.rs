@@ -148,12 +148,7 @@ impl<'a> Situation<'a> {
         let both = primary.zip(standby);
         let both = both.filter(|(one, other)| one.facts.is_mirroring() && other.facts.is_mirroring());
         match pair.phase {
-            PairPhase::Adopting => {
-                // Only both together know the last record: either may have missed one.
-                let known = [primary?, standby?].into_iter().filter_map(|report| report.note.pair);
-                let last = known.max_by_key(|known| known.epoch)?;
-                Some(PairChange::Adopt { primary: last.primary, lineage: last.lineage })
-            }
+            PairPhase::Adopting => adopt([primary?, standby?]),
             PairPhase::Alone => {
                 both.filter(|(primary, _)| primary.facts.is_serving()).map(|_| PairChange::Mirror)
             }
@@ -282,4 +277,18 @@ impl<'a> Situation<'a> {
             }
         }
     }
+}
+
+/// Only both servers together know the last record: either may have missed one. `None`: an operator has to choose.
+fn adopt(reports: [&Report; 2]) -> Option<PairChange> {
+    let records = reports.map(|report| report.note.pair);
+    // The epochs of forced promotions by two ledgers do not say which came last.
+    if let [Some(one), Some(other)] = records
+        && one.primary != other.primary
+        && [one, other].iter().all(|it| it.epoch == it.lineage && *it != Pair::founded_by(it.id, it.primary))
+    {
+        return None;
+    }
+    let last = records.into_iter().flatten().max_by_key(|known| known.epoch)?;
+    Some(PairChange::Adopt { primary: last.primary, lineage: last.lineage })
 }
