@@ -101,6 +101,9 @@ impl Member {
             // If that fails, the rest still has to happen.
             let _ = machine.act(Action::Retire);
         }
+        if facts.is_primary && facts.disk == Disk::Failed {
+            self.remember(machine, Note { is_behind: true, ..self.note.clone() })?;
+        }
         machine.act(Action::Abandon)?;
         if facts.incarnation.is_some() && self.note.unflushed_in == facts.incarnation {
             machine.act(Action::Flush)?;
