@@ -290,5 +290,7 @@ fn adopt(reports: [&Report; 2]) -> Option<PairChange> {
         return None;
     }
     let last = records.into_iter().flatten().max_by_key(|known| known.epoch)?;
-    Some(PairChange::Adopt { primary: last.primary, lineage: last.lineage })
+    let standby = &reports.into_iter().find(|report| report.side != last.primary)?.note;
+    let is_ahead = standby.is_ahead && standby.lineage == last.lineage;
+    (!is_ahead).then_some(PairChange::Adopt { primary: last.primary, lineage: last.lineage })
 }
