@@ -294,9 +294,7 @@ fn may_acknowledge(pair: &Pair, facts: &Facts) -> bool {
 }
 
 /// Nodes that stay connected to a server that cannot answer would wait for their I/O timeout, and then count a failure.
+/// The port is also closed for `Resume`, which fails the I/O if the disk has just failed.
 fn may_serve(pair: &Pair, facts: &Facts) -> bool {
-    facts.is_primary
-        && facts.disk == Disk::UpToDate
-        && may_acknowledge(pair, facts)
-        && (!facts.is_suspended || pair.phase == PairPhase::Alone)
+    facts.is_primary && facts.disk == Disk::UpToDate && may_acknowledge(pair, facts) && !facts.is_suspended
 }
