@@ -71,6 +71,9 @@ pub struct Pair {
     pub phase: PairPhase,
     /// The standby has every acknowledged write, as long as it keeps this incarnation. `None`: it must not be promoted.
     pub standby: Option<Incarnation>,
+    /// A primary that is alone may connect, and so begin a resynchronization.
+    #[serde(default)]
+    pub admits_standby: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -87,6 +90,8 @@ pub enum PairChange {
         lineage: u64,
     },
     GoAlone,
+    /// The standby has noted that its disk's cache may hold a resynchronization.
+    AdmitStandby,
     /// Ends the primary's permission to go on alone, or gives up a switch-over.
     Mirror,
     ConfirmStandby(Incarnation),
@@ -105,7 +110,15 @@ pub enum PairChange {
 impl Pair {
     /// What set-up gives the server that has the data, until a ledger adopts the pair.
     pub fn founded_by(id: u32, primary: Side) -> Self {
-        Self { id, epoch: 1, lineage: 1, primary, phase: PairPhase::Alone, standby: None }
+        Self {
+            id,
+            epoch: 1,
+            lineage: 1,
+            primary,
+            phase: PairPhase::Alone,
+            standby: None,
+            admits_standby: false,
+        }
     }
 
     /// The record after a change; `None` if the change is not allowed now.
@@ -130,7 +143,10 @@ impl Pair {
             PairChange::GoAlone => {
                 Self { phase: Alone, standby: None, ..next(&[Mirrored, SwitchingOver, TakingOver])? }
             }
-            PairChange::Mirror => Self { phase: Mirrored, ..next(&[Alone, SwitchingOver])? },
+            PairChange::AdmitStandby => Self { admits_standby: true, ..next(&[Alone])? },
+            PairChange::Mirror => {
+                Self { phase: Mirrored, admits_standby: false, ..next(&[Alone, SwitchingOver])? }
+            }
             PairChange::ConfirmStandby(standby) => Self { standby: Some(standby), ..next(&[Mirrored])? },
             PairChange::BeginSwitchOver => Self { phase: SwitchingOver, ..with_standby(&[Mirrored])? },
             PairChange::BeginTakeover => {

@@ -149,6 +149,11 @@ impl<'a> Situation<'a> {
         let both = both.filter(|(one, other)| one.facts.is_mirroring() && other.facts.is_mirroring());
         match pair.phase {
             PairPhase::Adopting => adopt([primary?, standby?]),
+            PairPhase::Alone if !pair.admits_standby => {
+                let Report { note, facts, .. } = standby?;
+                let has_noted = note.unflushed_in.is_some() && note.unflushed_in == facts.incarnation;
+                (has_noted && primary?.facts.is_serving()).then_some(PairChange::AdmitStandby)
+            }
             PairPhase::Alone => {
                 both.filter(|(primary, _)| primary.facts.is_serving()).map(|_| PairChange::Mirror)
             }

@@ -191,16 +191,15 @@ impl Member {
                 return is_news.then(|| Step::Remember(Note { is_behind: true, ..self.note.clone() }));
             }
             Action::Abandon
+        } else if is_alone && !pair.admits_standby && facts.link != Link::Off {
+            // DRBD reconnects by itself, also to a standby that has missed this record and expects no resynchronization.
+            Action::Disconnect
         } else if !facts.is_primary {
             let is_sound = facts.disk != Disk::Incomplete && !self.note.is_behind;
             if !(self.is_confirmed && may_acknowledge(pair, facts) && (is_sound || is_forced)) {
                 return None;
             }
-            if is_forced && facts.link != Link::Off {
-                Action::Disconnect
-            } else {
-                Action::Promote { is_alone, is_forced }
-            }
+            Action::Promote { is_alone, is_forced }
         } else if is_overruling && !facts.is_exporting {
             return Some(Step::Record(Action::Distrust, settled));
         } else if self.note != settled {
@@ -215,7 +214,7 @@ impl Member {
             Action::Export
         } else if facts.is_open != Some(true) {
             Action::Open
-        } else if is_alone && facts.link == Link::Off {
+        } else if pair.admits_standby && facts.link == Link::Off {
             Action::Connect { gives_way: false }
         } else if is_alone && facts.link == Link::Connected && facts.differing_bytes > 0 {
             // DRBD copies what a verification has found only at the next connection.

@@ -52,16 +52,16 @@ pub fn phase_name(phase: PairPhase) -> String {
     name(PHASES, phase)
 }
 
-fn of_pair(Pair { id, epoch, lineage, primary, phase, standby }: Pair) -> v1::PairRecord {
+fn of_pair(Pair { id, epoch, lineage, primary, phase, standby, admits_standby }: Pair) -> v1::PairRecord {
     let (primary, phase) = (name(SIDES, primary), phase_name(phase));
-    v1::PairRecord { id, epoch, lineage, primary, phase, standby: standby.map(|it| it.0) }
+    v1::PairRecord { id, epoch, lineage, primary, phase, standby: standby.map(|it| it.0), admits_standby }
 }
 
 fn pair(
-    v1::PairRecord { id, epoch, lineage, primary, phase, standby }: v1::PairRecord,
+    v1::PairRecord { id, epoch, lineage, primary, phase, standby, admits_standby }: v1::PairRecord,
 ) -> Result<Pair, String> {
     let (primary, phase) = (parse("primary", SIDES, &primary)?, parse("phase", PHASES, &phase)?);
-    Ok(Pair { id, epoch, lineage, primary, phase, standby: standby.map(Incarnation) })
+    Ok(Pair { id, epoch, lineage, primary, phase, standby: standby.map(Incarnation), admits_standby })
 }
 
 pub fn of_order(order: Option<&Order>) -> v1::FollowRequest {
