@@ -10,6 +10,8 @@ mod arbiter;
 mod member;
 pub mod messages;
 mod report;
+#[cfg(test)]
+mod tests;
 
 pub use arbiter::{Refused, Request, Seen, Situation};
 pub use member::{Action, Machine, Member, Order};

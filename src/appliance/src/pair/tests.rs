@@ -1,0 +1,265 @@
+//! The main rules, one at a time. `chaos/pair-simulator` plays them together, under faults.
+
+use std::io;
+use std::time::Duration;
+
+use state_machine::PairChange::{
+    AdmitStandby, Adopt, BeginAdoption, BeginTakeover, ConfirmStandby, GoAlone, Mirror, Promote,
+};
+use state_machine::Side::{First, Second};
+use state_machine::{ClusterId, Incarnation, Pair, PairChange, Side};
+
+use super::*;
+
+const BOOT: Incarnation = Incarnation(7);
+const MIRRORED: [PairChange; 2] = [Mirror, ConfirmStandby(BOOT)];
+const ADOPTION: PairChange = BeginAdoption { id: 1, above: 0 };
+const GONE: Seen<'static> = Seen::SilentFor(Duration::from_secs(60));
+
+fn cluster() -> ClusterId {
+    ClusterId::parse("one").unwrap()
+}
+
+fn after(pair: Pair, changes: &[PairChange]) -> Pair {
+    changes.iter().fold(pair, |pair, change| Pair::after(Some(pair), *change).unwrap())
+}
+
+fn mirrored() -> Pair {
+    after(Pair::founded_by(1, First), &MIRRORED)
+}
+
+fn forced(primary: Side) -> Pair {
+    after(mirrored(), &[PairChange::Force { id: 1, primary, above: 0 }])
+}
+
+/// Of a connected server that follows the record, with these differences.
+fn report(side: Side, pair: Pair, change: impl FnOnce(&mut Report)) -> Report {
+    let is_primary = side == pair.primary;
+    let facts = Facts {
+        incarnation: Some(BOOT),
+        is_primary,
+        peer_is_primary: !is_primary,
+        link: Link::Connected,
+        disk: Disk::UpToDate,
+        peer_disk: Disk::UpToDate,
+        is_exporting: is_primary,
+        is_open: Some(is_primary),
+        has_cache: true,
+        ..Facts::default()
+    };
+    let note =
+        Note { fence: pair.epoch, cluster: Some(cluster()), pair: Some(pair), lineage: 1, ..Note::default() };
+    let mut report = Report { side, pair_id: 1, note, facts, is_flushed: true, problem: None };
+    change(&mut report);
+    report
+}
+
+fn cut_off(report: &mut Report) {
+    let facts = &mut report.facts;
+    (facts.link, facts.peer_disk, facts.peer_is_primary) = (Link::Waiting, Disk::Unknown, false);
+    facts.is_suspended = facts.is_primary;
+}
+
+fn ask<T>(pair: Pair, reports: &[Report], question: impl FnOnce(Situation<'_>) -> T) -> T {
+    let servers = [0, 1].map(|index| reports.get(index).map_or(GONE, Seen::Answer));
+    let cluster = &cluster();
+    question(Situation {
+        cluster,
+        pair: Some(pair),
+        servers,
+        owns_pool: true,
+        takes_over_automatically: true,
+    })
+}
+
+fn decide(pair: Pair, reports: &[Report]) -> Option<PairChange> {
+    ask(pair, reports, |situation| situation.decide())
+}
+
+#[test]
+fn a_primary_that_can_go_on_is_preferred_to_a_takeover() {
+    let (pair, reports) = (mirrored(), Side::BOTH.map(|side| report(side, mirrored(), cut_off)));
+    assert_eq!(decide(pair, &reports), Some(GoAlone));
+    assert_eq!(decide(pair, &reports[1..]), Some(BeginTakeover));
+    assert_eq!(
+        ask(pair, &reports[1..], |it| Situation { takes_over_automatically: false, ..it }.decide()),
+        None
+    );
+}
+
+#[test]
+fn a_takeover_needs_a_current_standby() {
+    let grant = |pair, change: fn(&mut Report)| {
+        ask(pair, &[report(Second, pair, change)], |situation| situation.grant(Request::TakeOver))
+    };
+    assert_eq!(grant(mirrored(), cut_off), Ok(BeginTakeover));
+    assert_eq!(grant(after(mirrored(), &[GoAlone]), cut_off), Err(Refused::Stale));
+    assert_eq!(grant(mirrored(), |it| it.facts.differing_bytes = 4096), Err(Refused::Stale));
+    assert_eq!(grant(mirrored(), |it| it.facts.incarnation = Some(Incarnation(8))), Err(Refused::Rebooted));
+    assert_eq!(grant(mirrored(), |it| it.note.fence -= 1), Err(Refused::Changing));
+}
+
+#[test]
+fn a_standby_is_promoted_after_it_has_cut_the_link_and_flushed() {
+    let pair = after(mirrored(), &[BeginTakeover]);
+    for (link, is_flushed, expected) in
+        [(Link::Off, true, Some(Promote)), (Link::Off, false, None), (Link::Waiting, true, None)]
+    {
+        let standby = report(Second, pair, |it| (it.facts.link, it.is_flushed) = (link, is_flushed));
+        assert_eq!(decide(pair, &[standby]), expected);
+    }
+}
+
+#[test]
+fn a_standby_is_admitted_after_it_has_noted_the_resynchronization() {
+    let pair = after(mirrored(), &[GoAlone]);
+    for (noted, expected) in [(None, None), (Some(Incarnation(8)), None), (Some(BOOT), Some(AdmitStandby))] {
+        let standby = report(Second, pair, |it| it.note.unflushed_in = noted);
+        assert_eq!(decide(pair, &[report(First, pair, |_| ()), standby]), expected);
+    }
+}
+
+#[test]
+fn an_adoption_takes_the_newest_record_unless_that_may_lose_writes() {
+    let adopting = after(forced(First), &[ADOPTION]);
+    let adopt = |first, second, is_ahead| {
+        let reports = [(First, first), (Second, second)].map(|(side, pair)| {
+            report(side, pair, |it| (it.note.fence, it.note.is_ahead) = (adopting.epoch, is_ahead))
+        });
+        decide(adopting, &reports)
+    };
+    let promoted = after(mirrored(), &[BeginTakeover, Promote]);
+    assert_eq!(adopt(mirrored(), promoted, false), Some(Adopt { primary: Second, lineage: 1 }));
+    assert_eq!(adopt(mirrored(), mirrored(), true), None);
+    assert_eq!(adopt(forced(First), forced(Second), false), None);
+}
+
+#[test]
+fn no_server_is_forced_while_the_founder_serves_without_asking() {
+    let pair = after(mirrored(), &[ADOPTION]);
+    let empty = report(Second, pair, |it| (it.note.pair, it.facts) = (None, Facts::default()));
+    assert_eq!(ask(pair, &[empty], |it| it.grant(Request::Force(Second))), Err(Refused::NotAdopted));
+}
+
+/// A machine on which each action succeeds.
+struct Recorder {
+    facts: Facts,
+    actions: Vec<Action>,
+    note: Note,
+}
+
+impl Machine for Recorder {
+    fn facts(&mut self) -> io::Result<Facts> {
+        Ok(self.facts)
+    }
+
+    fn act(&mut self, action: Action) -> io::Result<()> {
+        let facts = &mut self.facts;
+        match action {
+            Action::Attach => facts.incarnation = Some(Incarnation(9)),
+            Action::Forget | Action::Abandon => *facts = Facts { is_open: facts.is_open, ..Facts::default() },
+            Action::Connect { .. } => facts.link = Link::Waiting,
+            Action::Disconnect => facts.link = Link::Off,
+            Action::Promote { .. } | Action::Retire => facts.is_primary = action != Action::Retire,
+            Action::Resume => facts.is_suspended = false,
+            Action::Export => facts.is_exporting = true,
+            Action::Open | Action::Close => facts.is_open = Some(action == Action::Open),
+            Action::Flush | Action::Distrust => {}
+        }
+        self.actions.push(action);
+        Ok(())
+    }
+
+    fn store(&mut self, note: &Note) -> io::Result<()> {
+        self.note = note.clone();
+        Ok(())
+    }
+}
+
+fn start(Report { side, note, facts, .. }: Report) -> (Member, Recorder) {
+    (Member::new(1, side, note.clone()), Recorder { facts, actions: Vec::new(), note })
+}
+
+/// What a new process does in this state.
+fn actions(state: Report, order: Option<Pair>) -> Vec<Action> {
+    let (mut member, mut machine) = start(state);
+    member.follow(&mut machine, order.map(|pair| Order { cluster: cluster(), pair }).as_ref());
+    machine.actions
+}
+
+#[test]
+fn a_suspended_primary_goes_on_only_with_a_permission_that_is_not_late() {
+    use Action::{Close, Connect, Disconnect, Open, Resume};
+    let alone = after(mirrored(), &[GoAlone]);
+    let admitting = after(alone, &[AdmitStandby]);
+    assert_eq!(actions(report(First, mirrored(), cut_off), None), [Close]);
+    assert_eq!(actions(report(First, mirrored(), cut_off), Some(alone)), [Close, Disconnect, Resume, Open]);
+    assert_eq!(actions(report(First, after(admitting, &MIRRORED), cut_off), Some(alone)), [Close]);
+    let serving = report(First, alone, |it| it.facts.link = Link::Off);
+    assert_eq!(actions(serving, Some(admitting)), [Connect { gives_way: false }]);
+}
+
+#[test]
+fn a_deposed_primary_closes_its_port_first() {
+    let promoted = after(mirrored(), &[BeginTakeover, Promote]);
+    assert_eq!(
+        actions(report(First, mirrored(), |_| ()), Some(promoted))[..2],
+        [Action::Close, Action::Abandon]
+    );
+}
+
+fn rebooted(report: &mut Report) {
+    let (incarnation, disk) = (Some(Incarnation(8)), Disk::Consistent);
+    report.facts = Facts { incarnation, disk, is_open: Some(false), has_cache: true, ..Facts::default() };
+}
+
+#[test]
+fn a_rebooted_primary_waits_for_a_leader() {
+    let alone = after(mirrored(), &[GoAlone]);
+    assert_eq!(actions(report(First, alone, rebooted), None), []);
+    let promote = Action::Promote { is_alone: true, is_forced: false };
+    assert_eq!(actions(report(First, alone, rebooted), Some(alone)), [promote]);
+}
+
+#[test]
+fn a_resynchronization_that_was_not_flushed_is_repeated_in_full() {
+    let alone = after(mirrored(), &[GoAlone]);
+    for unflushed_in in [None, Some(BOOT)] {
+        let mut standby = report(Second, alone, rebooted);
+        standby.note.unflushed_in = unflushed_in;
+        assert_eq!(actions(standby, Some(alone)).contains(&Action::Forget), unflushed_in.is_some());
+    }
+}
+
+#[test]
+fn a_forced_copy_is_distrusted_also_after_an_adoption() {
+    let adopted =
+        after(forced(Second), &[ADOPTION, Adopt { primary: Second, lineage: forced(Second).lineage }]);
+    for pair in [forced(Second), adopted] {
+        assert!(actions(report(Second, mirrored(), rebooted), Some(pair)).contains(&Action::Distrust));
+    }
+}
+
+#[test]
+fn a_primary_notes_its_failed_disk_before_it_leaves() {
+    let (mut member, mut machine) = start(report(First, mirrored(), |it| it.facts.disk = Disk::Failed));
+    member.leave(&mut machine).unwrap();
+    assert!(machine.note.is_behind);
+}
+
+#[test]
+fn messages_keep_each_value_and_refuse_unknown_ones() {
+    for pair in [mirrored(), after(forced(Second), &[AdmitStandby])] {
+        let order = Order { cluster: cluster(), pair };
+        assert_eq!(messages::order(messages::of_order(Some(&order))), Ok(Some(order)));
+        let report = report(First, pair, |it| {
+            (it.note.unflushed_in, it.note.is_ahead, it.facts.differing_bytes) = (Some(BOOT), true, 4096);
+            it.problem = Some("no disk".to_owned());
+        });
+        let mut message = messages::of_report(report.clone());
+        assert_eq!(messages::report(message.clone()), Ok(report));
+        message.disk = "new".to_owned();
+        assert!(messages::report(message).is_err());
+    }
+    assert_eq!(messages::order(messages::of_order(None)), Ok(None));
+}
