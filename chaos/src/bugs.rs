@@ -2,10 +2,11 @@
 //! an invariant is violated: first in the simulator, then, if that finds nothing, with real processes.
 //!
 //! Both run as child processes of this program. The simulator gets the bug with `--bug`, the driver's
-//! processes through their environment. A child reports `violation: <invariant>: <text>`; the first such line
-//! counts as the finding. A line `found: <text>` reports the effort, such as the number of seeds. Runs with
-//! real processes inject the faults that expose the bug, all of which occur in ordinary runs, too. The
-//! command fails if a bug is not found.
+//! processes and the pair's simulator through their environment.
+//!
+//! A child reports `violation: <invariant>: <text>`; the first such line counts as the finding. A line
+//! `found: <text>` reports the effort, such as the number of seeds. Runs with real processes inject the faults
+//! that expose the bug, all of which occur in ordinary runs, too. The command fails if a bug is not found.
 
 use std::fmt;
 use std::process::{ExitCode, Stdio};
@@ -62,7 +63,7 @@ pub struct Arguments {
 }
 
 /// The faults that expose the bug in a run with real processes. None if the bug needs what only the simulator
-/// exercises: Kubernetes, snapshots, a rollback of the pool, a second cluster, or an exact record of exports.
+/// exercises: Kubernetes, snapshots, a rollback of the pool, a second cluster, a pair, or an exact record of exports.
 fn faults(bug: Bug) -> &'static [&'static str] {
     match bug {
         Bug::NoFsync => &["power cut on two", "power cut on three"],
@@ -99,6 +100,9 @@ fn faults(bug: Bug) -> &'static [&'static str] {
 /// The bugs that show only with a Linux server.
 const OF_LINUX: [Bug; 4] =
     [Bug::UnansweredCutIsProof, Bug::CutExportReturns, Bug::OwnerIgnored, Bug::PodDeletedBeforeCut];
+
+/// The bugs that only `chaos pair` finds.
+const OF_PAIR: [Bug; 3] = [Bug::StalePromotion, Bug::LatePermission, Bug::ResyncTrusted];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finder {
@@ -215,7 +219,9 @@ async fn find(bug: Bug, arguments: &Arguments, messages: &mut Vec<String>) -> Re
     let rounds = if run_seconds > 0 { arguments.rounds } else { 0 };
     let sim_limit = Duration::from_secs(sim_seconds) + SIM_GRACE;
     let run_limit = Duration::from_secs(run_seconds) + PROCESSES_GRACE;
-    let by_sim = (sim_seconds > 0).then_some((Finder::Simulator, 1, &sim[..], None, sim_limit));
+    let pair = ["pair", "--seeds", &seeds];
+    let (sim, planted) = if OF_PAIR.contains(&bug) { (&pair[..], Some(bug)) } else { (&sim[..], None) };
+    let by_sim = (sim_seconds > 0).then_some((Finder::Simulator, 1, sim, planted, sim_limit));
     let by_run = (1..=rounds).map(|round| (Finder::Processes, round, &run[..], Some(bug), run_limit));
     for (by, round, child_arguments, planted, limit) in by_sim.into_iter().chain(by_run) {
         let output = run_child(child_arguments, planted, limit).await?;
@@ -327,7 +333,8 @@ mod tests {
         let only_simulated =
             [Bug::UnknownAdmits, Bug::PendingIsMigrating, Bug::SourceNotHeld, Bug::RetryForgetsSource];
         for bug in BUGS {
-            let is_only_simulated = only_simulated.contains(bug) || OF_LINUX.contains(bug);
+            let is_only_simulated =
+                only_simulated.contains(bug) || OF_LINUX.contains(bug) || OF_PAIR.contains(bug);
             assert_eq!(faults(*bug).is_empty(), is_only_simulated, "{}", bug.name());
             for name in faults(*bug) {
                 let is_known = processes::fault_names().any(|known| known == *name);

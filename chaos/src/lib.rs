@@ -2,10 +2,12 @@
 //! invariants.
 //!
 //! Package `invariants` defines the history and checks it, package `simulator` runs clusters in simulated
-//! time, `processes` runs real processes, and `bugs` shows that both find planted bugs.
+//! time, `pair` does so for a mirrored pair of servers, `processes` runs real processes, and `bugs` shows that
+//! they find planted bugs.
 
 pub mod bugs;
 mod command;
+pub mod pair;
 pub mod processes;
 
 pub use command::Chaos;

@@ -98,6 +98,7 @@ const TABLE: &[Row] = &[
     Row { package: "chaos", dependencies: None, dev_dependencies: &[] },
     // It checks recorded runs independently of the code that produced them.
     row("invariants", &[]),
+    row("pair-simulator", &["appliance", "state-machine"]),
     row(
         "simulator",
         &["invariants", "state-machine", "storage", "replica", "backend", "controller", "observer", "proto"],

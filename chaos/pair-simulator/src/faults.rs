@@ -1,0 +1,233 @@
+//! The faults, and how often a seed has them.
+
+use appliance::pair::{Link, Request};
+use state_machine::PairPhase;
+
+use crate::blocks::BLOCKS;
+use crate::rng::Rng;
+use crate::world::{SECOND, World};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    PowerCut,
+    PowerCutOfBoth,
+    Kill,
+    Leave,
+    Freeze,
+    FailingSteps,
+    DiskFailure,
+    Damage,
+    LinkCut,
+    Partition,
+    UnreliableNetwork,
+    LeaderChange,
+    NoQuorum,
+    LedgerLost,
+    SwitchOver,
+    TakeOver,
+    Adopt,
+    Force,
+}
+
+/// Each fault with its name and its weight.
+pub(crate) const FAULTS: [(Fault, &str, usize); 18] = [
+    (Fault::PowerCut, "power cut", 4),
+    (Fault::PowerCutOfBoth, "power cut of both", 1),
+    (Fault::Kill, "process killed", 3),
+    (Fault::Leave, "clean stop", 2),
+    (Fault::Freeze, "server frozen", 3),
+    (Fault::FailingSteps, "failing actions and stores", 2),
+    (Fault::DiskFailure, "disk failure", 1),
+    (Fault::Damage, "verification finds a difference", 2),
+    (Fault::LinkCut, "link cut", 4),
+    (Fault::Partition, "server cut off from the controllers", 4),
+    (Fault::UnreliableNetwork, "messages lost, late and twice", 3),
+    (Fault::LeaderChange, "leader deposed", 3),
+    (Fault::NoQuorum, "no quorum", 2),
+    (Fault::LedgerLost, "ledger replaced", 1),
+    (Fault::SwitchOver, "request to switch over", 6),
+    (Fault::TakeOver, "request to take over", 8),
+    (Fault::Adopt, "request to adopt", 1),
+    (Fault::Force, "request to force", 2),
+];
+
+/// What differs between seeds. Each has only some of the faults, so that rare combinations are not drowned by the rest.
+#[derive(Debug)]
+pub(crate) struct Profile {
+    faults: Vec<Fault>,
+    ticks_per_fault: u64,
+    pub(crate) steps_per_fault: u64,
+    pub(crate) ticks_per_copied_block: u64,
+    pub(crate) ticks_per_flush: u64,
+    pub(crate) writes_per_pause: u64,
+    pub(crate) takes_over_automatically: bool,
+}
+
+impl Profile {
+    pub(crate) fn draw(rng: &mut Rng) -> Self {
+        let chosen = FAULTS.iter().filter(|(fault, ..)| *fault == Fault::PowerCut || !rng.one_in(3));
+        Self {
+            faults: chosen.flat_map(|&(fault, _, weight)| vec![fault; weight]).collect(),
+            ticks_per_fault: rng.pick(&[2, 5, 15]) * SECOND,
+            steps_per_fault: rng.pick(&[40, 200, 1000]),
+            ticks_per_copied_block: rng.pick(&[1, 1, 5]),
+            ticks_per_flush: rng.pick(&[1, 5, 30]),
+            writes_per_pause: rng.pick(&[3, 30, 1000]),
+            takes_over_automatically: rng.one_in(2),
+        }
+    }
+}
+
+impl World {
+    pub(crate) fn step_faults(&mut self) {
+        if let Some(at) = self.servers.iter().position(|server| server.has_unnoted_failure())
+            && self.has_faults()
+            && self.rng.one_in(3)
+        {
+            self.inject(Fault::PowerCut, at);
+        }
+        // Faults come in bursts.
+        let is_burst = self.now < self.burst_until && self.rng.one_in(SECOND / 2);
+        if self.has_faults() && (is_burst || self.rng.one_in(self.profile.ticks_per_fault)) {
+            let (fault, at) = (self.rng.pick(&self.profile.faults), self.rng.index(2));
+            if self.inject(fault, at) && self.rng.one_in(6) {
+                self.burst_until = self.now + 2 * SECOND;
+            }
+        }
+    }
+
+    /// Returns false if the fault is not possible now.
+    pub(crate) fn inject(&mut self, fault: Fault, at: usize) -> bool {
+        let until = self.now + self.rng.duration();
+        let is_injected = self.try_inject(fault, at, until);
+        if let Some((_, name, _)) = FAULTS.iter().find(|(known, ..)| is_injected && *known == fault) {
+            self.statistics.add(name, 1);
+            self.tell(format_args!("FAULT {name} (server {at}, until {until})"));
+        }
+        is_injected
+    }
+
+    fn try_inject(&mut self, fault: Fault, at: usize, until: u64) -> bool {
+        let (is_running, leader) = (self.is_awake(at) && self.servers[at].is_running, self.leader());
+        match fault {
+            Fault::PowerCut => return self.cut_power(at),
+            Fault::PowerCutOfBoth if !self.servers.iter().any(|server| server.has_unnoted_failure()) => {
+                (0..2).for_each(|at| self.power_off(at));
+            }
+            Fault::Kill if is_running => self.kill(at),
+            Fault::Leave if is_running => self.servers[at].must_leave = true,
+            Fault::Freeze if self.is_awake(at) => self.servers[at].frozen_until = until,
+            Fault::PowerCutOfBoth | Fault::Kill | Fault::Leave | Fault::Freeze => return false,
+            Fault::FailingSteps => self.servers[at].failing_until = until,
+            Fault::DiskFailure => return self.fail_disk(at, until),
+            Fault::Damage => return self.damage_standby(),
+            Fault::LinkCut => self.wire.cut_until = until,
+            Fault::Partition => self.network.partitioned_until[at] = until,
+            Fault::UnreliableNetwork => self.network.unreliable_until = until,
+            Fault::LeaderChange => {
+                let paused_until = if self.rng.one_in(2) { self.rng.between(self.now, until) } else { 0 };
+                let old = &mut self.replicas[leader];
+                (old.is_leader, old.deposed_until, old.paused_until) = (false, until, paused_until);
+                let new = &mut self.replicas[leader ^ 1];
+                (new.is_leader, new.deposed_until, new.paused_until) = (true, 0, 0);
+            }
+            Fault::NoQuorum => self.ledgers[self.replicas[leader].ledger].no_quorum_until = until,
+            Fault::LedgerLost => self.replace_ledger(),
+            Fault::SwitchOver => return self.request(Request::SwitchOver),
+            Fault::TakeOver => return self.request(Request::TakeOver),
+            Fault::Adopt => return self.request(Request::Adopt),
+            Fault::Force => return self.force(at),
+        }
+        true
+    }
+
+    /// Leaves out the known limit (`chaos/README.md`): a primary loses an unnoted failure of its disk only if the standby has
+    /// noted that failure, and the leader hears the standby.
+    pub(crate) fn cut_power(&mut self, at: usize) -> bool {
+        if self.now < self.servers[at].off_until {
+            return false;
+        }
+        if self.servers[at].has_unnoted_failure() {
+            let standby = &self.servers[1 - at];
+            let is_heard = self
+                .situation(self.leader())
+                .pair
+                .filter(|pair| Some(*pair) == self.record())
+                .is_some_and(|pair| {
+                    self.situation(self.leader()).promotable(&pair).is_ok_and(|report| report.note.is_ahead)
+                });
+            if !(is_heard && standby.is_running && self.is_awake(1 - at)) {
+                return false;
+            }
+            self.count("only the standby knows of a disk failure");
+            self.end_faults();
+            if self.rng.one_in(3) {
+                self.replace_ledger();
+            }
+        }
+        self.power_off(at);
+        true
+    }
+
+    /// A damaged standby and a failed primary would leave no good copy.
+    fn fail_disk(&mut self, at: usize, until: u64) -> bool {
+        // The loss of the only current copy stops the pair for the rest of the seed, so it is rare.
+        let is_possible = self.is_awake(at)
+            && self.servers[at].drbd.has_disk()
+            && !self.is_damaged
+            && (self.servers[at].facts().is_mirroring() || self.rng.one_in(5));
+        if is_possible {
+            self.servers[at].drbd.fail_disk();
+            (self.servers[at].disk_broken_until, self.burst_until) = (until, self.now + 2 * SECOND);
+            // A second fault races with the servers' notes of the failure.
+            let next = self.rng.pick(&[Fault::Kill, Fault::Leave, Fault::LinkCut, Fault::Partition]);
+            let target = self.rng.index(2);
+            self.inject(next, target);
+            if self.is_link_working() {
+                self.exchange_states();
+            }
+        }
+        is_possible
+    }
+
+    /// A block goes bad just as a verification reads it. Nothing protects against damage that is not found yet.
+    fn damage_standby(&mut self) -> bool {
+        let Some(pair) = self.record().filter(|pair| pair.phase == PairPhase::Mirrored) else { return false };
+        let is_settled =
+            self.servers.iter().all(|it| it.note.pair == Some(pair) && it.facts().is_mirroring());
+        let is_alone = self.ledgers.iter().rev().skip(1).all(|ledger| self.now >= ledger.ends_at);
+        if !(is_settled && is_alone && self.is_link_working() && self.serves(pair.primary as usize)) {
+            return false;
+        }
+        let block = self.rng.index(BLOCKS);
+        let blocks = &mut self.servers[pair.primary.other() as usize].drbd.blocks;
+        (blocks.visible[block], blocks.durable[block]) = (0, 0);
+        for drbd in self.servers.iter_mut().map(|server| &mut server.drbd) {
+            drbd.kernel.link = Link::Verifying;
+            drbd.metadata.bitmap |= 1 << block;
+        }
+        self.is_damaged = true;
+        true
+    }
+
+    /// The old cluster may go on for a while, but not with a forced promotion that the operator has given up.
+    fn replace_ledger(&mut self) {
+        let mut ends_at = self.now + self.rng.pick(&[0, 10, 120]) * SECOND;
+        if self.is_force_on_its_way() {
+            ends_at = self.now;
+            self.network.calls.clear();
+        }
+        if let Some(ledger) = self.ledgers.last_mut() {
+            ledger.ends_at = ends_at;
+        }
+        self.start_cluster();
+    }
+
+    pub(crate) fn end_faults(&mut self) {
+        self.faults_end_at = self.faults_end_at.min(self.now);
+        (self.wire.cut_until, self.network.partitioned_until, self.network.unreliable_until) = (0, [0; 2], 0);
+        for server in &mut self.servers {
+            (server.failing_until, server.must_leave) = (0, false);
+        }
+    }
+}

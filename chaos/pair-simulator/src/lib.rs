@@ -1,0 +1,22 @@
+//! A mirrored pair of servers in simulated time (`chaos/README.md`, A mirrored pair). The members, the arbiter and the ledger
+//! are the shipped code. DRBD, the disks, the network, Raft and the node are models.
+
+mod blocks;
+mod controllers;
+mod drbd;
+mod faults;
+mod ledger;
+mod link;
+mod machine;
+mod network;
+mod node;
+mod operator;
+mod rng;
+mod search;
+mod server;
+mod statistics;
+mod world;
+
+pub use search::search;
+pub use statistics::Statistics;
+pub use world::{Outcome, Violation, run};

@@ -1,0 +1,172 @@
+//! The member's actions, as in `src/storage-server/src/pair/machine.rs`. Time passes and faults strike between any two.
+
+use std::io;
+
+use appliance::pair::{Action, Facts, Link, Machine, Note};
+
+use crate::drbd::{Kernel, Metadata};
+use crate::faults::Fault;
+use crate::world::{SECOND, World};
+
+const BETWEEN_STEPS: [Fault; 6] =
+    [Fault::PowerCut, Fault::PowerCutOfBoth, Fault::Kill, Fault::Freeze, Fault::LinkCut, Fault::DiskFailure];
+
+/// The member's process on one server. After it has ended, each call fails without an effect.
+pub(crate) struct Process<'a> {
+    pub(crate) world: &'a mut World,
+    pub(crate) at: usize,
+}
+
+fn require(holds: bool, otherwise: &'static str) -> io::Result<()> {
+    if holds { Ok(()) } else { Err(io::Error::other(otherwise)) }
+}
+
+impl Process<'_> {
+    /// Also waits for the end of a freeze.
+    fn wait_while(&mut self, condition: impl Fn(&World) -> bool) -> io::Result<()> {
+        let (world, at) = (&mut *self.world, self.at);
+        while world.servers[at].is_running && !world.is_over() && (!world.is_awake(at) || condition(world)) {
+            world.tick();
+        }
+        require(world.servers[at].is_running && !world.is_over(), "the process has ended")
+    }
+
+    /// Before and after each change.
+    fn pause(&mut self) -> io::Result<()> {
+        let (world, at) = (&mut *self.world, self.at);
+        if world.servers[at].is_running
+            && world.has_faults()
+            && world.rng.one_in(world.profile.steps_per_fault)
+        {
+            let fault = world.rng.pick(&BETWEEN_STEPS);
+            if world.inject(fault, at) {
+                world.count("fault between two steps");
+            }
+        }
+        let until = world.now + if world.rng.one_in(8) { world.rng.between(1, SECOND / 2) } else { 0 };
+        self.wait_while(|world| world.now < until)
+    }
+
+    /// A change that fails may have taken effect.
+    fn change(&mut self, work: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<()> {
+        self.pause()?;
+        let fails = self.world.now < self.world.servers[self.at].failing_until && self.world.rng.one_in(2);
+        require(!fails || self.world.rng.one_in(2), "failed without an effect")?;
+        work(self)?;
+        self.pause()?;
+        require(!fails, "failed after its effect")
+    }
+
+    /// Mounting and unmounting write to both disks, and flush them. Returns false if I/O is suspended.
+    fn write_file_system(&mut self) -> io::Result<bool> {
+        let at = self.at;
+        self.wait_while(|world| {
+            let drbd = &world.servers[at].drbd;
+            !drbd.is_suspended() && (drbd.kernel.write.is_some() || world.is_unaware(at))
+        })?;
+        let drbd = &mut self.world.servers[at].drbd;
+        if drbd.is_suspended() {
+            return Ok(false);
+        }
+        drbd.blocks.flush();
+        if drbd.kernel.link.is_up() {
+            self.world.flush_peer(at);
+        }
+        Ok(true)
+    }
+
+    fn down(&mut self) {
+        self.world.disconnect(self.at);
+        let server = &mut self.world.servers[self.at];
+        if server.drbd.has_disk() {
+            server.drbd.metadata.bitmap |= server.drbd.kernel.unflushed;
+        }
+        let was_reachable = server.is_reachable;
+        server.is_exporting = false;
+        if std::mem::take::<Kernel>(&mut server.drbd.kernel).write.is_some() && was_reachable {
+            self.world.violate("error", format!("server {} fails a write while its port is open", self.at));
+        }
+    }
+
+    fn promote(&mut self, is_alone: bool, is_forced: bool) -> io::Result<()> {
+        let at = self.at;
+        // A connected peer has to agree.
+        self.wait_while(|world| world.is_unaware(at))?;
+        let is_promoted = self.world.servers[at].drbd.promote(is_alone, is_forced, &mut self.world.rng);
+        require(is_promoted, "DRBD refuses the promotion")
+    }
+
+    fn perform(&mut self, action: Action) -> io::Result<()> {
+        let at = self.at;
+        self.world.tell(format_args!("server {at}: {action:?}"));
+        let server = &mut self.world.servers[at];
+        let has_disk = self.world.now >= server.disk_broken_until;
+        match action {
+            Action::Attach => {
+                require(has_disk, "the disk is broken")?;
+                server.drbd.attach(&mut self.world.rng);
+            }
+            Action::Forget => {
+                self.down();
+                self.world.servers[at].drbd.metadata = Metadata::default();
+                self.world.node.lacks_cuts[at] = None;
+            }
+            Action::Connect { gives_way } => {
+                require(server.drbd.kernel.link == Link::Off, "the link is configured")?;
+                (server.drbd.kernel.link, server.drbd.kernel.gives_way) = (Link::Waiting, gives_way);
+            }
+            Action::Disconnect => self.world.disconnect(at),
+            Action::Flush => {
+                require(has_disk, "the disk is broken")?;
+                server.drbd.blocks.flush();
+            }
+            Action::Promote { is_alone, is_forced } => self.promote(is_alone, is_forced)?,
+            Action::Distrust => self.world.node.lacks_cuts[at] = None,
+            Action::Resume => server.drbd.resume(&mut self.world.rng),
+            Action::Export => {
+                self.world.servers[at].is_exporting = self.write_file_system()?;
+                self.world.check_export(at);
+            }
+            Action::Open | Action::Close => {
+                server.is_reachable = action == Action::Open;
+                server.is_open = Some(server.is_reachable);
+            }
+            Action::Retire => {
+                server.is_exporting = false;
+                if self.write_file_system()? {
+                    let drbd = &mut self.world.servers[at].drbd;
+                    drbd.kernel.is_primary = false;
+                    drbd.save();
+                }
+            }
+            Action::Abandon => self.down(),
+        }
+        if self.world.is_link_working() {
+            self.world.exchange_states();
+        }
+        Ok(())
+    }
+}
+
+impl Machine for Process<'_> {
+    fn facts(&mut self) -> io::Result<Facts> {
+        self.wait_while(|_| false)?;
+        Ok(self.world.servers[self.at].facts())
+    }
+
+    fn act(&mut self, action: Action) -> io::Result<()> {
+        let result = self.change(|process| process.perform(action));
+        if result.is_err() && matches!(action, Action::Open | Action::Close) {
+            self.world.servers[self.at].is_open = None;
+        }
+        result
+    }
+
+    fn store(&mut self, note: &Note) -> io::Result<()> {
+        self.change(|Process { world, at }| {
+            world.tell(format_args!("server {at} stores {note:?}"));
+            world.servers[*at].note = note.clone();
+            Ok(())
+        })
+    }
+}
