@@ -148,11 +148,11 @@ impl<'a> Situation<'a> {
         let both = primary.zip(standby);
         let both = both.filter(|(one, other)| one.facts.is_mirroring() && other.facts.is_mirroring());
         match pair.phase {
-            PairPhase::Adopting => {
-                // Only both together know the last record: either may have missed one.
-                let known = [primary?, standby?].into_iter().filter_map(|report| report.note.pair);
-                let last = known.max_by_key(|known| known.epoch)?;
-                Some(PairChange::Adopt { primary: last.primary, lineage: last.lineage })
+            PairPhase::Adopting => adopt([primary?, standby?]),
+            PairPhase::Alone if !pair.admits_standby => {
+                let Report { note, facts, .. } = standby?;
+                let has_noted = note.unflushed_in.is_some() && note.unflushed_in == facts.incarnation;
+                (has_noted && primary?.facts.is_serving()).then_some(PairChange::AdmitStandby)
             }
             PairPhase::Alone => {
                 both.filter(|(primary, _)| primary.facts.is_serving()).map(|_| PairChange::Mirror)
@@ -250,6 +250,10 @@ impl<'a> Situation<'a> {
             Request::Adopt => self.adoption(),
             Request::Force(primary) => {
                 let own = self.seen(primary).report().ok_or(Refused::Silent)?;
+                // Until a ledger has reached the founder, it serves after each boot without asking.
+                if own.note.cluster.is_none() || own.note.pair.is_none() {
+                    return Err(Refused::NotAdopted);
+                }
                 if serves(primary.other()) || own.facts.peer_is_primary && own.facts.is_mirroring() {
                     return Err(Refused::PrimaryServes);
                 }
@@ -278,4 +282,20 @@ impl<'a> Situation<'a> {
             }
         }
     }
+}
+
+/// Only both servers together know the last record: either may have missed one. `None`: an operator has to choose.
+fn adopt(reports: [&Report; 2]) -> Option<PairChange> {
+    let records = reports.map(|report| report.note.pair);
+    // The epochs of forced promotions by two ledgers do not say which came last.
+    if let [Some(one), Some(other)] = records
+        && one.primary != other.primary
+        && [one, other].iter().all(|it| it.epoch == it.lineage && *it != Pair::founded_by(it.id, it.primary))
+    {
+        return None;
+    }
+    let last = records.into_iter().flatten().max_by_key(|known| known.epoch)?;
+    let standby = &reports.into_iter().find(|report| report.side != last.primary)?.note;
+    let is_ahead = standby.is_ahead && standby.lineage == last.lineage;
+    (!is_ahead).then_some(PairChange::Adopt { primary: last.primary, lineage: last.lineage })
 }

@@ -101,6 +101,9 @@ impl Member {
             // If that fails, the rest still has to happen.
             let _ = machine.act(Action::Retire);
         }
+        if facts.is_primary && facts.disk == Disk::Failed {
+            self.remember(machine, Note { is_behind: true, ..self.note.clone() })?;
+        }
         machine.act(Action::Abandon)?;
         if facts.incarnation.is_some() && self.note.unflushed_in == facts.incarnation {
             machine.act(Action::Flush)?;
@@ -172,6 +175,9 @@ impl Member {
     fn as_primary(&self, pair: &Pair, facts: &Facts) -> Option<Step> {
         let is_alone = pair.phase == PairPhase::Alone;
         let is_forced = pair.lineage == pair.epoch && pair.lineage != self.note.lineage;
+        // Also if an adoption has replaced the record of the forced promotion.
+        let is_overruling =
+            ![self.note.lineage, Pair::founded_by(self.pair_id, self.side).lineage].contains(&pair.lineage);
         let settled = Note {
             lineage: pair.lineage,
             unflushed_in: None,
@@ -185,17 +191,16 @@ impl Member {
                 return is_news.then(|| Step::Remember(Note { is_behind: true, ..self.note.clone() }));
             }
             Action::Abandon
+        } else if is_alone && !pair.admits_standby && facts.link != Link::Off {
+            // DRBD reconnects by itself, also to a standby that has missed this record and expects no resynchronization.
+            Action::Disconnect
         } else if !facts.is_primary {
             let is_sound = facts.disk != Disk::Incomplete && !self.note.is_behind;
             if !(self.is_confirmed && may_acknowledge(pair, facts) && (is_sound || is_forced)) {
                 return None;
             }
-            if is_forced && facts.link != Link::Off {
-                Action::Disconnect
-            } else {
-                Action::Promote { is_alone, is_forced }
-            }
-        } else if is_forced && !facts.is_exporting && *pair != Pair::founded_by(self.pair_id, self.side) {
+            Action::Promote { is_alone, is_forced }
+        } else if is_overruling && !facts.is_exporting {
             return Some(Step::Record(Action::Distrust, settled));
         } else if self.note != settled {
             return Some(Step::Remember(settled));
@@ -209,7 +214,7 @@ impl Member {
             Action::Export
         } else if facts.is_open != Some(true) {
             Action::Open
-        } else if is_alone && facts.link == Link::Off {
+        } else if pair.admits_standby && facts.link == Link::Off {
             Action::Connect { gives_way: false }
         } else if is_alone && facts.link == Link::Connected && facts.differing_bytes > 0 {
             // DRBD copies what a verification has found only at the next connection.
@@ -288,9 +293,7 @@ fn may_acknowledge(pair: &Pair, facts: &Facts) -> bool {
 }
 
 /// Nodes that stay connected to a server that cannot answer would wait for their I/O timeout, and then count a failure.
+/// The port is also closed for `Resume`, which fails the I/O if the disk has just failed.
 fn may_serve(pair: &Pair, facts: &Facts) -> bool {
-    facts.is_primary
-        && facts.disk == Disk::UpToDate
-        && may_acknowledge(pair, facts)
-        && (!facts.is_suspended || pair.phase == PairPhase::Alone)
+    facts.is_primary && facts.disk == Disk::UpToDate && may_acknowledge(pair, facts) && !facts.is_suspended
 }
