@@ -104,6 +104,23 @@ impl Volume {
         .await
     }
 
+    /// A copy of the source's size in this pool.
+    pub(crate) async fn copy_in(
+        lab: &VmLab,
+        pool: &str,
+        name: &str,
+        kind: Kind,
+        source: VolumeContentSource,
+    ) -> Result<Self> {
+        let parameters = [("pools".to_owned(), pool.to_owned())].into();
+        Self::requested(
+            lab,
+            kind,
+            CreateVolumeRequest { parameters, volume_content_source: Some(source), ..create(name, 0) },
+        )
+        .await
+    }
+
     /// Restores a snapshot as ReadOnlyMany.
     pub(crate) async fn read_only(
         lab: &VmLab,

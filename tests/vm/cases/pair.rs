@@ -7,7 +7,7 @@ use proto::operator::v1::Pair;
 use tests::copies::of_snapshot;
 use tests::ctl::{ctl, ctl_eventually_ok};
 use tests::requests::PATIENCE_MS;
-use tests::vm::{FLOATING_ADDRESS, MEMBER, NODES, POOL, ServerPair, VmLab};
+use tests::vm::{FLOATING_ADDRESS, MEMBER, NODES, PAIR, POOL, ServerPair, VmLab};
 
 use crate::mirrored::Mirrored;
 use crate::volume::{Kind, Volume, retry};
@@ -144,7 +144,8 @@ async fn cut_and_snapshot_hold(pair: &mut Mirrored<'_>) -> Result<()> {
     volume.take(pair.lab, node).await?;
     volume.delete(pair.lab).await?;
 
-    let mut restored = Volume::copy(pair.lab, "restored", Kind::Block, of_snapshot(&snapshot)).await?;
+    let mut restored =
+        Volume::copy_in(pair.lab, PAIR, "restored", Kind::Block, of_snapshot(&snapshot)).await?;
     restored.bring(pair.lab, node).await?;
     pair.lab
         .guest(node)?
@@ -230,8 +231,8 @@ async fn both_without_power(pair: &mut Mirrored<'_>, standby_is_first: bool) -> 
         pair.expect_refused(&["take-over"], "--lose-acknowledged-writes").await?;
     }
     pair.servers.boot(pair.lab, primary).await?;
-    pair.expect_records().await?;
     if !standby_is_first {
+        pair.until("the primary waits", |now| now.problem.contains("only the standby")).await?;
         pair.servers.boot(pair.lab, standby).await?;
     }
     pair.expect_healed(&format!("both without power; the standby returns first: {standby_is_first}")).await?;

@@ -199,12 +199,10 @@ impl<'a> Situation<'a> {
 
     /// A primary that can go on is preferred to a takeover.
     fn after_loss(&self, pair: &Pair) -> Option<PairChange> {
-        let (seen, standby) = (self.seen(pair.primary), self.seen(pair.primary.other()));
+        let seen = self.seen(pair.primary);
         let primary = self.following(pair.primary);
         if let Some(primary) = primary.filter(|_| self.is_primary_sound(pair)) {
-            // After a reboot, the standby may know that the primary's disk had failed.
-            let is_known = primary.facts.is_primary || standby.report().is_some() || standby.is_gone();
-            return (!primary.facts.is_mirroring() && is_known).then_some(PairChange::GoAlone);
+            return (!primary.facts.is_mirroring()).then_some(PairChange::GoAlone);
         }
         let standby = self.promotable(pair).ok()?;
         let is_behind = standby.note.is_ahead || primary.is_some_and(|primary| primary.note.is_behind);
@@ -212,9 +210,14 @@ impl<'a> Situation<'a> {
         (is_behind || is_dead && self.takes_over_automatically).then_some(PairChange::BeginTakeover)
     }
 
-    pub fn is_primary_sound(&self, pair: &Pair) -> bool {
-        self.following(pair.primary).is_some_and(Report::is_sound)
-            && !self.seen(pair.primary.other()).report().is_some_and(|standby| standby.note.is_ahead)
+    /// Whether the primary is known to have every acknowledged write. After its reboot, only the standby may know that its disk
+    /// had failed.
+    fn is_primary_sound(&self, pair: &Pair) -> bool {
+        let standby = self.seen(pair.primary.other()).report();
+        self.following(pair.primary).is_some_and(|primary| {
+            let has_kept_disk = primary.facts.disk == Disk::UpToDate;
+            primary.is_sound() && standby.map_or(has_kept_disk, |standby| !standby.note.is_ahead)
+        })
     }
 
     /// The standby's report, if its copy has every acknowledged write.

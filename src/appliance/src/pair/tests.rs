@@ -214,6 +214,13 @@ fn rebooted(report: &mut Report) {
 }
 
 #[test]
+fn a_rebooted_primary_goes_on_only_after_the_standby_has_answered() {
+    let (pair, primary) = (mirrored(), report(First, mirrored(), rebooted));
+    assert_eq!(decide(pair, std::slice::from_ref(&primary)), None);
+    assert_eq!(decide(pair, &[primary, report(Second, pair, cut_off)]), Some(GoAlone));
+}
+
+#[test]
 fn a_rebooted_primary_waits_for_a_leader() {
     let alone = after(mirrored(), &[GoAlone]);
     assert_eq!(actions(report(First, alone, rebooted), None), []);

@@ -118,6 +118,15 @@ fn finding(appliance: &Appliance, situation: &Situation<'_>, servers: &[v1::Pair
         let why = match primary.copy.as_str() {
             _ if is_silent => "does not answer".to_owned(),
             _ if !primary.problem.is_empty() => format!("fails: {}", primary.problem),
+            CURRENT if standby_report.is_none() && pair.phase != PairPhase::Alone => {
+                let message = format!(
+                    "I/O waits, because the primary {at} has rebooted, and only the standby {} can tell whether it lacks writes; \
+                     bring that server back. If it is lost for good, run {} with the primary",
+                    standby.address,
+                    command(appliance, FORCE)
+                );
+                return found(Severity::Error, message);
+            }
             CURRENT => {
                 return found(Severity::Error, format!("the primary {at} does not serve the pool yet"));
             }
@@ -164,7 +173,10 @@ fn without_record(appliance: &Appliance, situation: &Situation<'_>) -> String {
             "these servers are not the pair that the ledger knows; correct `pair.servers`, or run {adopt}"
         )
     } else if situation.servers.into_iter().all(|seen| Seen::report(seen).is_some()) {
-        "the ledger is learning which server is the primary".to_owned()
+        format!(
+            "the ledger is learning which server is the primary. If this lasts, each has writes that the other lacks: choose one with {}",
+            command(appliance, FORCE)
+        )
     } else {
         format!(
             "both servers have to answer before the ledger can know which copy is current; the last resort is {}",

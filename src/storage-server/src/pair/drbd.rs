@@ -30,7 +30,7 @@ pub const DISK_OPTIONS: [&str; 6] = [
     "--on-io-error=detach",
     // 24 GiB can be written to without an update of the metadata, and are copied after a primary's crash.
     "--al-extents=6007",
-    // A resynchronization has at most this much in flight, so a write waits for no more than that.
+    // A resynchronization aims at this backlog, which is what a write has to wait for.
     "--c-plan-ahead=10",
     "--c-fill-target=1M",
     // DRBD would slow down to 250 KiB/s while the pool is in use, and the pool would have one copy for days.
