@@ -32,7 +32,7 @@ use durations::Durations;
 /// Time limit of a case, which only ends one that hangs. The longest takes about 100 s, and 220 s on a busy host.
 const CASE_LIMIT_S: u64 = 600;
 /// The same for a case with a mirrored pair, which boots servers and copies disks again and again.
-const PAIR_LIMIT_S: u64 = 1_800;
+const PAIR_LIMIT_S: u64 = 3_600;
 
 /// Time limit of the run, after which it ends with all machines.
 const RUN_LIMIT_S: u64 = 3_600;

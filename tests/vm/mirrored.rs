@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use futures::future::try_join_all;
 use proto::operator::v1::{ListAppliancesRequest, Pair};
 use tests::ctl::{ctl, ctl_ok};
 use tests::requests::{PATIENCE_MS, eventually_within};
@@ -94,19 +95,21 @@ impl<'a> Mirrored<'a> {
     }
 
     pub(crate) async fn expect_progress(&self) -> Result<()> {
-        for (_, writer, _) in &self.writers {
-            writer.expect_progress().await?;
-        }
+        try_join_all(self.writers.iter().map(|(_, writer, _)| writer.expect_progress())).await?;
         let ended = self.lab.guest(NODES[0])?.ended("overwrite").await?;
         ensure!(ended.is_none(), "dd has failed (141 is SIGPIPE): {ended:?}");
         Ok(())
     }
 
+    pub(crate) async fn until_whole(&mut self) -> Result<()> {
+        let is_whole =
+            |pair: &Pair| pair.current_copies == 2 && pair.problem.is_empty() && pair.phase == "mirrored";
+        self.until("the pair is whole", is_whole).await.map(drop)
+    }
+
     /// Both copies are current, I/O goes on, and the primary has every acknowledged record.
     pub(crate) async fn expect_healed(&mut self, after: &str) -> Result<()> {
-        let is_healed =
-            |pair: &Pair| pair.current_copies == 2 && pair.problem.is_empty() && pair.phase == "mirrored";
-        self.until(&format!("the pair is whole after: {after}"), is_healed).await?;
+        self.until_whole().await.with_context(|| after.to_owned())?;
         self.expect_records().await.with_context(|| after.to_owned())?;
         println!("vm: {:6.1} s  {after}", self.began.elapsed().as_secs_f64());
         Ok(())
@@ -114,10 +117,10 @@ impl<'a> Mirrored<'a> {
 
     pub(crate) async fn expect_records(&self) -> Result<()> {
         self.expect_progress().await?;
-        for (_, writer, node) in &self.writers {
-            writer.check(self.lab, node, writer.acknowledged().await?).await?;
-        }
-        Ok(())
+        let check = async |(_, writer, node): &(Volume, Writer, &str)| {
+            writer.check(self.lab, node, writer.acknowledged().await?).await
+        };
+        try_join_all(self.writers.iter().map(check)).await.map(drop)
     }
 
     /// What `storage-server verify` prints on the primary.

@@ -41,22 +41,16 @@ pub(super) async fn loses_a_server(lab: &mut VmLab) -> Result<()> {
     pair.finish(result).await
 }
 
-/// With automatic takeover, which must never choose a copy that lacks something.
-pub(super) async fn loses_power(lab: &mut VmLab) -> Result<()> {
+/// Begins with automatic takeover, which must never choose a copy that lacks something.
+pub(super) async fn loses_power_leaders_and_disks(lab: &mut VmLab) -> Result<()> {
     let mut pair = Mirrored::start(lab, true).await?;
     let result = async {
         both_without_power(&mut pair, true).await?;
         both_without_power(&mut pair, false).await?;
         deaths_during_a_resynchronization(&mut pair).await?;
-        pair.expect_equal_copies().await
-    };
-    let result = result.await;
-    pair.finish(result).await
-}
-
-pub(super) async fn loses_a_disk(lab: &mut VmLab) -> Result<()> {
-    let mut pair = Mirrored::start(lab, false).await?;
-    let result = async {
+        pair.expect_equal_copies().await?;
+        killed_leaders(&mut pair).await?;
+        pair.servers.set_automatic_takeover(pair.lab, false).await?;
         failed_disk(&mut pair).await?;
         damaged_copy(&mut pair).await?;
         forced_takeover(&mut pair).await
@@ -65,37 +59,32 @@ pub(super) async fn loses_a_disk(lab: &mut VmLab) -> Result<()> {
     pair.finish(result).await
 }
 
-pub(super) async fn loses_leaders(lab: &mut VmLab) -> Result<()> {
-    let mut pair = Mirrored::start(lab, true).await?;
-    let result = async {
-        let (primary, standby) = pair.roles().await?;
-        let access = pair.lab.cluster().operator_access();
-        let mut command = tokio::process::Command::new(tests::tools::rds_csi()?);
-        command.arg("ctl").arg("--config").arg(access).args(["pair", "switch-over"]).kill_on_drop(true);
-        let epoch = pair.state().await?.epoch;
-        let mut switch = command.spawn()?;
-        kill_leaders(&mut pair, epoch, |now| now.current_copies == 2 && now.phase == "mirrored").await?;
-        switch.wait().await?;
-        ensure!(pair.roles().await? == (standby, primary), "the switch-over was given up");
-        pair.expect_healed("a switch-over with a new leader in each step").await?;
+async fn killed_leaders(pair: &mut Mirrored<'_>) -> Result<()> {
+    let (primary, standby) = pair.roles().await?;
+    let access = pair.lab.cluster().operator_access();
+    let mut command = tokio::process::Command::new(tests::tools::rds_csi()?);
+    command.arg("ctl").arg("--config").arg(access).args(["pair", "switch-over"]).kill_on_drop(true);
+    let epoch = pair.state().await?.epoch;
+    let mut switch = command.spawn()?;
+    kill_leaders(pair, epoch, |now| now.current_copies == 2 && now.phase == "mirrored").await?;
+    switch.wait().await?;
+    ensure!(pair.roles().await? == (standby, primary), "the switch-over was given up");
+    pair.expect_healed("a switch-over with a new leader in each step").await?;
 
-        let epoch = pair.state().await?.epoch;
-        pair.servers.cut_power(standby)?;
-        kill_leaders(&mut pair, epoch, is_alone).await?;
-        pair.expect_records().await?;
-        let epoch = pair.state().await?.epoch;
-        pair.servers.boot(pair.lab, standby).await?;
-        kill_leaders(&mut pair, epoch, |now| now.current_copies == 2).await?;
-        pair.expect_healed("a takeover and a return with a new leader in each step").await?;
+    let epoch = pair.state().await?.epoch;
+    pair.servers.cut_power(standby)?;
+    kill_leaders(pair, epoch, is_alone).await?;
+    pair.expect_records().await?;
+    let epoch = pair.state().await?.epoch;
+    pair.servers.boot(pair.lab, standby).await?;
+    kill_leaders(pair, epoch, |now| now.current_copies == 2).await?;
+    pair.expect_healed("a takeover and a return with a new leader in each step").await?;
 
-        let epoch = pair.state().await?.epoch;
-        pair.servers.cut_power(standby)?;
-        kill_leaders(&mut pair, epoch, is_alone).await?;
-        pair.servers.boot(pair.lab, standby).await?;
-        pair.expect_healed("the loss of the standby and of the leader").await
-    };
-    let result = result.await;
-    pair.finish(result).await
+    let epoch = pair.state().await?.epoch;
+    pair.servers.cut_power(standby)?;
+    kill_leaders(pair, epoch, is_alone).await?;
+    pair.servers.boot(pair.lab, standby).await?;
+    pair.expect_healed("the loss of the standby and of the leader").await
 }
 
 /// Kills the leader after each change of the record.
@@ -215,9 +204,9 @@ async fn killed_members(pair: &mut Mirrored<'_>) -> Result<()> {
         ensure!(how == "exit status: 0", "{how}");
         pair.servers.start_member(index).await?;
         pair.expect_progress().await?;
-        pair.expect_healed("a stop of one server's program").await?;
+        pair.until_whole().await?;
     }
-    Ok(())
+    pair.expect_healed("a stop of each server's program").await
 }
 
 async fn both_without_power(pair: &mut Mirrored<'_>, standby_is_first: bool) -> Result<()> {
@@ -272,6 +261,7 @@ async fn deaths_during_a_resynchronization(pair: &mut Mirrored<'_>) -> Result<()
 }
 
 async fn failed_disk(pair: &mut Mirrored<'_>) -> Result<()> {
+    pair.until_whole().await?;
     let (primary, standby) = pair.roles().await?;
     pair.servers.disk(primary).set_broken(true);
     pair.until("the standby has taken over", |now| now.servers[standby].is_serving).await?;

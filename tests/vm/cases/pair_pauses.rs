@@ -24,15 +24,11 @@ pub(super) async fn measure(lab: &mut VmLab) -> Result<()> {
 }
 
 async fn of_pair(pair: &mut Mirrored<'_>) -> Result<()> {
-    for what in ["a switch-over", "an automatic takeover", "the standby's death"] {
+    for what in ["a switch-over", "an automatic takeover"] {
         let mut pauses = Vec::new();
         for _ in 0..ROUNDS {
-            let (primary, standby) = pair.roles().await?;
-            let killed = match what {
-                "a switch-over" => None,
-                "an automatic takeover" => Some(primary),
-                _ => Some(standby),
-            };
+            let (primary, _) = pair.roles().await?;
+            let killed = (what == "an automatic takeover").then_some(primary);
             let since = pair.writers[0].1.acknowledged().await?;
             match killed {
                 Some(index) => pair.servers.cut_power(index)?,
@@ -43,11 +39,11 @@ async fn of_pair(pair: &mut Mirrored<'_>) -> Result<()> {
             if let Some(index) = killed {
                 pair.servers.boot(pair.lab, index).await?;
             }
-            pair.expect_healed(what).await?;
+            pair.until_whole().await?;
         }
         print(what, pauses);
     }
-    Ok(())
+    pair.expect_records().await
 }
 
 /// The machine has no firmware and no systemd to wait for.

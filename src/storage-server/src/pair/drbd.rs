@@ -48,7 +48,7 @@ pub const LINK_OPTIONS: [&str; 8] = [
     // Pages. A resynchronization asks for at most half of them every 100 ms.
     "--max-buffers=40960",
     "--cram-hmac-alg=sha256",
-    "--verify-alg=sha256",
+    "--verify-alg=crc32c",
 ];
 
 #[derive(Debug, Clone)]
