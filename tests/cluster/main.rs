@@ -66,6 +66,7 @@ mod names;
 mod off;
 mod orphans;
 mod package;
+mod pair;
 mod pool;
 mod program;
 mod quorum;
