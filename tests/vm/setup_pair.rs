@@ -87,7 +87,8 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     first.sh(commands("## Go back to one server")?).await?;
     first
         .sh(&format!(
-            "sed -i '/^.pair.$/,$d' /etc/rds-csi/storage-server.toml; ip addr add 10.0.0.4/24 dev eth1
+            "sed -i '/^.pair.$/,$d' /etc/rds-csi/storage-server.toml
+        ip addr add 10.0.0.4/24 dev $(ip -o route get 10.0.0.1 | cut -d' ' -f3)
         mount /dev/vdb /srv/rds-csi; {SETUP} --address 10.0.0.4"
         ))
         .await?;
