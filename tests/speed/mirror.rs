@@ -8,7 +8,7 @@ use tests::vm::nbd::Cache;
 pub(crate) const REMOVE: &str = "for n in 0 1; do
         /lib/drbd/drbdsetup-84 disconnect ipv4:127.0.0.1:779$n ipv4:127.0.0.1:779$((1 - n)) --force 2>/dev/null || true
     done
-    for n in 0 1; do /lib/drbd/drbdsetup-84 down side-$n; done; losetup --detach-all";
+    for n in 0 1; do /lib/drbd/drbdsetup-84 down side-$n; done; /usr/sbin/losetup --detach-all";
 
 /// A command that mounts it at `$POOL`. Both disks are erased, so the first resynchronization is left out.
 pub(crate) fn pool(disk: Cache) -> String {
@@ -18,7 +18,7 @@ pub(crate) fn pool(disk: Cache) -> String {
         "mkdir -p /var/lock /var/lib/drbd; setup=/lib/drbd/drbdsetup-84
         echo -n /busybox/true >/sys/module/drbd/parameters/usermode_helper
         for n in 0 1; do
-            truncate -s 2M /tmp/metadata-$n; metadata=$(losetup --find --show /tmp/metadata-$n)
+            truncate -s 2M /tmp/metadata-$n; metadata=$(/usr/sbin/losetup --find --show /tmp/metadata-$n)
             drbdmeta --force $n v08 $metadata flex-external create-md
             $setup new-resource side-$n; $setup new-minor side-$n $n 0
             $setup attach $n /dev/nbd$n $metadata flexible {of_disk}
