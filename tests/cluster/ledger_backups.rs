@@ -3,14 +3,14 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use tests::Lab;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::requests::eventually;
 use tests::server;
+use tests::{Lab, lose_everything};
 
 use crate::linux::cluster;
-use crate::recover::{holders, lose_everything};
+use crate::recover::holders;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_latest_backup_is_verified_and_restored_and_no_stranger_replaces_it() -> Result<()> {

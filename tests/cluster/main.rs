@@ -1,7 +1,7 @@
 //! End-to-end tests with a cluster of real processes: they use its sockets and signals, and the simulated
 //! appliance's state.
 //!
-//! Each test has its own cluster with the fake fabric. Those that create a mount namespace need root.
+//! Each test has its own cluster with the fake fabric. Those that mount something need root.
 //! - `program`: command line, settings and a scenario
 //! - `input`: malformed requests
 //! - `memory`: input that is made to fill the memory

@@ -16,10 +16,9 @@ use tests::copies::Groups;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, create, delete, eventually, expand, publish, retry, unpublish};
 use tests::server::{self, offered};
-use tests::{Lab, tools};
+use tests::{Lab, lose_everything, tools};
 
 use crate::linux::cluster;
-use crate::recover::lose_everything;
 
 const NODE: &str = "node-a";
 

@@ -12,28 +12,10 @@ use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, create, delete, eventually, publish, retry, unpublish};
-use tests::{Lab, server};
+use tests::{Lab, lose_everything, server};
 
 pub(crate) const DRIVER: &str = "rds.csi.srvlab.io";
 const NODE: &str = "node-a";
-
-/// Deletes the data of all replicas, which then form a new cluster.
-pub(crate) async fn lose_everything(lab: &mut Lab) -> Result<()> {
-    let before = lab.status("controller-1").await?.cluster_id;
-    for name in lab.controllers() {
-        lab.kill(&name)?;
-    }
-    for name in lab.controllers() {
-        lab.wipe(&name)?;
-        lab.start(&name)?;
-    }
-    for name in lab.controllers() {
-        lab.wait_until_ready(&name).await?;
-    }
-    let after = lab.status("controller-1").await?;
-    ensure!(after.cluster_id != before && after.volumes == 0, "this is not a new cluster: {after:?}");
-    Ok(())
-}
 
 /// Waits until the appliance's fence has a term that is above any term of the lost cluster, which had few
 /// elections.

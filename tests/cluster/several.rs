@@ -16,11 +16,11 @@ use tests::copies::{Groups, of_snapshot, of_volume};
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{Kubelets, objects};
 use tests::requests::{MIB, create, delete, eventually, publish, retry, unpublish};
-use tests::{Csi, Lab, server};
+use tests::{Csi, Lab, lose_everything, server};
 use tonic::{Code, Status};
 
 use crate::linux::cluster;
-use crate::recover::{DRIVER, lose_everything};
+use crate::recover::DRIVER;
 
 const NODE: &str = "node-a";
 const ZONE: &str = "topology.kubernetes.io/zone";

@@ -11,17 +11,18 @@ use proto::csi::v1::{
     ControllerPublishVolumeRequest, CreateVolumeRequest, ListSnapshotsRequest, Snapshot, VolumeCapability,
     VolumeGroupSnapshot,
 };
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use serde_json::json;
 use state_machine::AppliancePath;
+use tempfile::TempDir;
 use tests::copies::{Groups, of_snapshot, of_volume};
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
 use tests::requests::{MIB, create, delete, eventually, mounted, publish, retry, volume_id};
-use tests::{Csi, Lab, server};
+use tests::{Csi, Lab, lose_everything, server};
 use tonic::{Code, Status};
 
 use crate::linux::cluster;
-use crate::recover::lose_everything;
 
 pub(crate) fn file(lab: &Lab, volume: &str) -> Result<File> {
     let path = lab.server_config().directory.join(format!("storage-pool/rds-csi/{volume}.img"));
@@ -164,9 +165,28 @@ async fn members_of_a_group_are_deleted_one_by_one() -> Result<()> {
     .await
 }
 
+/// A file system whose free space does not depend on the rest of this machine.
+struct OwnFileSystem(TempDir);
+
+impl OwnFileSystem {
+    fn mount() -> Result<Self> {
+        let directory = tempfile::tempdir()?;
+        mount("none", directory.path(), "tmpfs", MountFlags::empty(), c"size=1g").context("cannot mount")?;
+        Ok(Self(directory))
+    }
+}
+
+impl Drop for OwnFileSystem {
+    fn drop(&mut self) {
+        let _ = unmount(self.0.path(), UnmountFlags::DETACH);
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_only_restore_of_a_backups_snapshot_stays_read_only_through_a_rebuild() -> Result<()> {
-    Lab::run_on(cluster(), async |lab| {
+    // Such a snapshot is refused unless a share of the whole file system is free.
+    let own = OwnFileSystem::mount()?;
+    Lab::run_on(cluster().directory(own.0.path()), async |lab| {
         let csi = lab.csi("controller-1")?;
         let source = marked(lab, &csi, "a").await?;
         let snapshot = retry("snapshot", || csi.snapshot_with("s", &source, &[("reservedPercent", "10")])).await?;

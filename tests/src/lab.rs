@@ -15,6 +15,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity
 
 use crate::Csi;
 use crate::appliance::Appliance;
+use crate::lost_ledger::wipe;
 use crate::requests::{PATIENCE_MS, eventually, with_timeout};
 
 /// Number of clusters that run at the same time. Each has six processes that write to the same disk.
@@ -103,9 +104,7 @@ impl Lab {
 
     /// Deletes the data of a stopped controller.
     pub fn wipe(&self, name: &str) -> Result<()> {
-        let directory = self.state_directory(name);
-        fs::remove_dir_all(&directory).with_context(|| format!("cannot remove {}", directory.display()))?;
-        fs::create_dir(&directory).with_context(|| format!("cannot create {}", directory.display()))
+        wipe(self, name)
     }
 
     /// The state of the simulated appliance.

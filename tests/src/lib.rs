@@ -20,6 +20,7 @@ mod csi;
 pub mod ctl;
 pub mod kubernetes;
 mod lab;
+mod lost_ledger;
 pub mod requests;
 pub mod sanity;
 pub mod server;
@@ -28,3 +29,4 @@ pub mod vm;
 
 pub use csi::Csi;
 pub use lab::{Lab, SERVER_NAME, tls_channel};
+pub use lost_ledger::lose_everything;

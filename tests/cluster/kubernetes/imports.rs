@@ -10,10 +10,9 @@ use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::objects::bound_claim;
 use tests::kubernetes::{SimulatedApiServer, watch_simulated};
 use tests::requests::{MIB, create, eventually, expand, mounted, retry, unpublish};
-use tests::{Csi, Lab};
+use tests::{Csi, Lab, lose_everything};
 
 use super::{SOURCE, reasons};
-use crate::recover::lose_everything;
 
 const OLD: &str = "127.0.0.1";
 const NEW: &str = "127.0.0.2";
