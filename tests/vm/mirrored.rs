@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use proto::operator::v1::{ListAppliancesRequest, Pair};
 use tests::ctl::{ctl, ctl_ok};
 use tests::requests::{PATIENCE_MS, eventually_within};
-use tests::vm::{NODES, PAIR, ServerPair, VmLab};
+use tests::vm::{Kernel, NODES, PAIR, ServerPair, VmLab};
 
 use crate::volume::{Kind, Volume};
 use crate::writer::Writer;
@@ -19,19 +19,39 @@ const STATE_MS: u64 = 400_000;
 /// Overwrites the volume's last block, which records never reach. Unlike the agent's writer, dd dies of SIGPIPE.
 const OVERWRITE: &str = r#"while :; do dd if=/dev/zero of="$0" bs=4k seek=16383 count=1 oflag=direct status=none; usleep 300000; done"#;
 
+pub(crate) fn is_alone(pair: &Pair) -> bool {
+    pair.phase == "alone" && pair.servers.iter().any(|server| server.is_serving)
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Choices {
+    /// That of both servers.
+    pub(crate) kernel: Kernel,
+    /// Parameters of the volumes' class.
+    pub(crate) class: &'static [(&'static str, &'static str)],
+    pub(crate) takes_over_automatically: bool,
+}
+
+impl Choices {
+    pub(crate) const MANUAL: Self =
+        Self { kernel: Kernel::New, class: &SHORT_PAUSES, takes_over_automatically: false };
+    pub(crate) const AUTOMATIC: Self = Self { takes_over_automatically: true, ..Self::MANUAL };
+}
+
 pub(crate) struct Mirrored<'a> {
     pub(crate) lab: &'a mut VmLab,
     pub(crate) servers: ServerPair,
     /// On a thin volume, and on a preallocated one, whose writes need no log.
     pub(crate) writers: Vec<(Volume, Writer, &'static str)>,
+    choices: Choices,
     began: Instant,
 }
 
 impl<'a> Mirrored<'a> {
     /// The pool is in use before it gets its second server.
-    pub(crate) async fn start(lab: &'a mut VmLab, takes_over_automatically: bool) -> Result<Self> {
-        let servers = ServerPair::add_single_to(lab).await?;
-        let mut this = Self { lab, servers, writers: Vec::new(), began: Instant::now() };
+    pub(crate) async fn start(lab: &'a mut VmLab, choices: Choices) -> Result<Self> {
+        let servers = ServerPair::add_single_to(lab, choices.kernel).await?;
+        let mut this = Self { lab, servers, writers: Vec::new(), choices, began: Instant::now() };
         for (node, is_preallocated) in [(NODES[0], "false"), (NODES[1], "true")] {
             let mut volume =
                 this.volume(&format!("mirrored-{node}"), ("preallocated", is_preallocated)).await?;
@@ -41,13 +61,13 @@ impl<'a> Mirrored<'a> {
         }
         let overwrite = ["sh", "-euc", OVERWRITE, &this.writers[0].0.data()];
         this.lab.guest(NODES[0])?.spawn("overwrite", &overwrite).await?;
-        this.servers.mirror(this.lab, takes_over_automatically).await?;
+        this.servers.mirror(this.lab, choices.takes_over_automatically).await?;
         this.expect_healed("a pool in use gets a second server").await?;
         Ok(this)
     }
 
     pub(crate) async fn volume(&self, name: &str, parameter: (&str, &str)) -> Result<Volume> {
-        let parameters = [&SHORT_PAUSES[..], &[("pools", PAIR), parameter]].concat();
+        let parameters = [self.choices.class, &[("pools", PAIR), parameter]].concat();
         Volume::create(self.lab, name, Kind::Block, &parameters).await
     }
 
@@ -71,6 +91,10 @@ impl<'a> Mirrored<'a> {
             Ok(pair)
         })
         .await
+    }
+
+    pub(crate) async fn until_alone(&mut self) -> Result<()> {
+        self.until("the primary goes on alone", is_alone).await.map(drop)
     }
 
     /// The indexes of the primary and the standby.

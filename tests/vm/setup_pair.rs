@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 use std::path::absolute;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::dev::{Appliance, Cluster};
@@ -16,7 +17,14 @@ use crate::{PORT, expect, expect_unchanged, here};
 const MANUAL: &str = include_str!("../../docs/pair.md");
 const SECOND: Port = Port { address: Ipv4Addr::new(10, 0, 0, 3), ..PORT };
 const SETUP: &str = "./rds-csi storage-server setup --disk /dev/vdb --key rds-csi.pub";
+const REMOVE_TABLE: &str = "sed -i '/^.pair.$/,$d' /etc/rds-csi/storage-server.toml";
+const INTERFACE: &str = "$(ip -o route get 10.0.0.1 | cut -d' ' -f3)";
 const PATIENCE_MS: u64 = 600_000;
+/// A run of `ctl` takes time that the emulated machines need.
+const POLL: Duration = Duration::from_secs(2);
+/// The names of the appliances.
+const FIRST_POOL: &str = "pair";
+const FURTHER_POOL: &str = "large";
 
 /// The commands of the first block below this heading.
 fn commands(heading: &str) -> Result<&'static str> {
@@ -56,9 +64,9 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     pass("a pair from two bare systems, as in the manual");
 
     let mut cluster = Cluster::builder().appliance(Appliance::Linux).controllers(1).nodes(0).start().await?;
-    apply_values(&mut cluster, true).await?;
-    expect_whole(&cluster, "10.0.0.2").await?;
-    create_volume(&cluster, "before").await?;
+    apply_values(&mut cluster, FIRST_POOL, true).await?;
+    expect_whole(&cluster, FIRST_POOL, "10.0.0.2").await?;
+    create_volume(&cluster, FIRST_POOL, "before").await?;
     pass("the printed values, and the first copy");
 
     first
@@ -66,43 +74,81 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
             "echo >>rds-csi; {SETUP}; cmp rds-csi /proc/$(systemctl show --value -p MainPID rds-csi-pair)/exe"
         ))
         .await?;
-    expect_whole(&cluster, "10.0.0.2").await?;
+    expect_whole(&cluster, FIRST_POOL, "10.0.0.2").await?;
     ctl_ok(&cluster, &["pair", "switch-over"]).await?;
     first.reboot().await?;
-    expect_whole(&cluster, "10.0.0.3").await?;
+    expect_whole(&cluster, FIRST_POOL, "10.0.0.3").await?;
     second.reboot().await?;
-    expect_whole(&cluster, "10.0.0.3").await?;
+    expect_whole(&cluster, FIRST_POOL, "10.0.0.3").await?;
     first.sh("rds-csi storage-server check").await?;
     second.sh("rds-csi storage-server check; ls /srv/rds-csi/volumes/*.img").await?;
     pass("an upgrade, a switch-over, and a reboot of each server");
 
     first.sh("systemctl stop rds-csi-pair; blkdiscard -f /dev/vdb; udevadm settle; systemctl start rds-csi-pair").await?;
     here(&first, commands("## Replace a disk")?)?;
-    expect_whole(&cluster, "10.0.0.3").await?;
+    expect_whole(&cluster, FIRST_POOL, "10.0.0.3").await?;
     ctl_ok(&cluster, &["pair", "switch-over"]).await?;
     first.sh("ls /srv/rds-csi/volumes/*.img; rds-csi storage-server verify").await?;
     pass("a replaced disk");
+
+    let first_values = std::fs::read("server.yaml")?;
+    further_pool_in_use(&first, &second, &mut cluster).await?;
+    std::fs::write("server.yaml", first_values)?;
+    pass("a further pool in use becomes a pair at its old address, as in the manual");
 
     second.sh("systemctl disable --now rds-csi-pair").await?;
     first.sh(commands("## Go back to one server")?).await?;
     first
         .sh(&format!(
-            "sed -i '/^.pair.$/,$d' /etc/rds-csi/storage-server.toml
-        ip addr add 10.0.0.4/24 dev $(ip -o route get 10.0.0.1 | cut -d' ' -f3)
-        mount /dev/vdb /srv/rds-csi; {SETUP} --address 10.0.0.4"
+            "{REMOVE_TABLE}; ip addr add 10.0.0.4/24 dev {INTERFACE}; mount /dev/vdb /srv/rds-csi; {SETUP} --address 10.0.0.4"
         ))
         .await?;
-    apply_values(&mut cluster, false).await?;
-    ctl_ok(&cluster, &["pair", "forget", "--appliance", "pair"]).await?;
-    create_volume(&cluster, "after").await?;
+    apply_values(&mut cluster, FIRST_POOL, false).await?;
+    ctl_ok(&cluster, &["pair", "forget", "--appliance", FIRST_POOL]).await?;
+    create_volume(&cluster, FIRST_POOL, "after").await?;
     pass("back to one server");
+
+    second.sh(REMOVE_TABLE).await?;
+    let found = format!("{SETUP} --pair-with 10.0.0.2 --floating-address 10.0.0.7");
+    expect_unchanged(&second, &found, 2, &["may be an older copy"]).await?;
+    pass("the former standby founds no pair");
     Ok(())
 }
 
+/// Its address is 10.0.0.6.
+async fn further_pool_in_use(
+    first: &DebianMachine,
+    second: &DebianMachine,
+    cluster: &mut Cluster,
+) -> Result<()> {
+    let of_further =
+        |commands: &str| commands.replace("setup --disk /dev/vdb", "--pool large setup --disk /dev/vdc");
+    let single = of_further(SETUP);
+    let values =
+        first.sh(&format!("ip addr add 10.0.0.6/32 dev {INTERFACE}; {single} --address 10.0.0.6")).await?;
+    std::fs::write("server.yaml", values)?;
+    apply_values(cluster, FURTHER_POOL, false).await?;
+    create_volume(cluster, FURTHER_POOL, "in-use").await?;
+
+    let shared = format!("{single} --pair-with 10.0.0.3 --floating-address 10.0.0.4");
+    expect_unchanged(first, &shared, 2, &["each pair needs its own"]).await?;
+    let convert = of_further(commands("2. If `listen`")?)
+        .replace("10.0.0.2", "10.0.0.6")
+        .replace("10.0.0.5", "10.0.0.2")
+        .replace("rds-csi-server/pair-4420", "rds-csi-server/pair-4421");
+    here(first, &convert)?;
+    apply_values(cluster, FURTHER_POOL, true).await?;
+    expect_whole(cluster, FURTHER_POOL, "10.0.0.2").await?;
+    ctl_ok(cluster, &["pair", "switch-over", "--appliance", FURTHER_POOL]).await?;
+    second.sh("ls /srv/rds-csi-large/volumes/*.img").await?;
+    create_volume(cluster, FURTHER_POOL, "mirrored").await?;
+    expect_whole(cluster, FIRST_POOL, "10.0.0.2").await
+}
+
 /// As the chart would, but with the timeouts that emulated machines need.
-async fn apply_values(cluster: &mut Cluster, with_pair: bool) -> Result<()> {
+async fn apply_values(cluster: &mut Cluster, pool: &str, with_pair: bool) -> Result<()> {
     let values: Value = serde_saphyr::from_str(&std::fs::read_to_string("server.yaml")?)?;
-    let printed = &values["appliance"];
+    let printed = values.get("appliance").unwrap_or(&values["appliances"][pool]);
     let mut settings = serde_json::json!({
         "login": {
             "kind": printed["kind"], "address": printed["address"], "host_keys": [printed["hostKeys"]],
@@ -110,20 +156,24 @@ async fn apply_values(cluster: &mut Cluster, with_pair: bool) -> Result<()> {
         },
         "volumes": { "nvme_address": printed["address"], "volume_path": "/volumes" },
     });
+    if pool == FURTHER_POOL {
+        settings["login"]["user"] = printed["sshUser"].clone();
+        settings["volumes"]["nvme_port"] = printed["nvmePort"].clone();
+    }
     if with_pair {
         settings["login"]["pair"] = printed["pair"].clone();
     }
     let (name, settings) = (cluster.controllers().remove(0), toml::Value::try_from(settings)?);
     cluster.terminate(&name).await?;
-    cluster.change_appliances(&name, |all| drop(all.insert("pair".to_owned(), settings)))?;
+    cluster.change_appliances(&name, |all| drop(all.insert(pool.to_owned(), settings)))?;
     cluster.start(&name)?;
     cluster.wait_until_ready(&name).await
 }
 
-async fn expect_whole(cluster: &Cluster, primary: &str) -> Result<()> {
+async fn expect_whole(cluster: &Cluster, pool: &str, primary: &str) -> Result<()> {
     eventually_within(PATIENCE_MS, "both copies are current", async || {
-        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
-        let shown = ctl_ok(cluster, &["pair"]).await?;
+        tokio::time::sleep(POLL).await;
+        let shown = ctl_ok(cluster, &["pair", "--appliance", pool]).await?;
         let serves = |line: &str| line.starts_with(primary) && line.contains(" yes ");
         ensure!(shown.contains("mirrored; current copies: 2") && shown.lines().any(serves), "{shown}");
         Ok(())
@@ -131,10 +181,10 @@ async fn expect_whole(cluster: &Cluster, primary: &str) -> Result<()> {
     .await
 }
 
-async fn create_volume(cluster: &Cluster, name: &str) -> Result<()> {
+async fn create_volume(cluster: &Cluster, pool: &str, name: &str) -> Result<()> {
     let controller = &cluster.controllers()[0];
     let csi = Csi::new(cluster.csi_controller(controller)?, cluster.csi_identity(controller)?);
     let mut request = create(name, MIB);
-    request.parameters.insert("pools".to_owned(), "pair".to_owned());
+    request.parameters.insert("pools".to_owned(), pool.to_owned());
     retry_for(PATIENCE_MS, "create", || csi.create(request.clone())).await.map(drop)
 }

@@ -12,6 +12,7 @@ use proto::csi::v1::{
     NodeExpandVolumeRequest, NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest,
     NodeUnstageVolumeRequest, VolumeCapability, VolumeContentSource,
 };
+use serde_json::{Value, json};
 use tests::requests::{MIB, create, delete, retry_for, unpublish, with_timeout};
 use tests::vm::{POOL, VmLab};
 use tonic::{Code, Status};
@@ -80,6 +81,20 @@ impl Volume {
             parameters.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         Self::requested(lab, kind, CreateVolumeRequest { parameters, ..create(name, kind.size_bytes()) })
             .await
+    }
+
+    /// As Kubernetes has it for a block volume of the usual size.
+    pub(crate) fn persistent_volume(&self) -> Value {
+        json!({
+            "kind": "PersistentVolume",
+            "metadata": { "name": self.id },
+            "spec": {
+                "accessModes": ["ReadWriteOnce"],
+                "volumeMode": "Block",
+                "capacity": { "storage": self.kind.size_bytes().to_string() },
+                "csi": { "driver": "rds.csi.srvlab.io", "volumeHandle": self.id, "volumeAttributes": self.context },
+            }
+        })
     }
 
     pub(crate) async fn with_size(lab: &VmLab, name: &str, kind: Kind, size_bytes: i64) -> Result<Self> {

@@ -236,7 +236,7 @@ pub enum Command {
     ForgetAppliance { appliance: ApplianceName },
     /// Changes the record of a mirrored pair, if that still has this epoch. 0 stands for no record.
     ChangePair { appliance: ApplianceName, epoch: u64, change: PairChange },
-    /// Drops the record of a pair that is one server again. A pair that still exists is adopted anew.
+    /// Drops the record of a pair that is one server again. A pair that still exists is adopted again.
     ForgetPair { appliance: ApplianceName },
 }
 

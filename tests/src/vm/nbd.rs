@@ -25,6 +25,7 @@ const WRITE: u16 = 1;
 const FLUSH: u16 = 3;
 const WITH_FUA: u16 = 1;
 const OLD_STYLE_MAGIC: u64 = 0x0000_4202_8186_1253;
+const EIO: u32 = 5;
 const REPLY_MAGIC: u32 = 0x6744_6698;
 
 /// A disk's volatile cache. FUA makes a single write durable.
@@ -100,6 +101,11 @@ impl Request {
     pub fn reply(&self) -> Vec<u8> {
         let data = if self.command == Command::Read { &self.data[..] } else { &[] };
         [&REPLY_MAGIC.to_be_bytes()[..], &[0; 4], &self.handle, data].concat()
+    }
+
+    /// The message that reports an I/O error.
+    pub(super) fn failure(&self) -> Vec<u8> {
+        [&REPLY_MAGIC.to_be_bytes()[..], &EIO.to_be_bytes(), &self.handle].concat()
     }
 }
 

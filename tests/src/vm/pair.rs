@@ -60,7 +60,7 @@ fn on_host(number: u8) -> Ipv4Addr {
 
 impl ServerPair {
     /// Boots the first server as a single one that has the floating address, and adds its pool to the cluster.
-    pub async fn add_single_to(lab: &mut VmLab) -> Result<Self> {
+    pub async fn add_single_to(lab: &mut VmLab, kernel: Kernel) -> Result<Self> {
         let (maker, ssh_port) = (lab.maker(), free_port()?);
         let directory = maker.directory.join(PAIR);
         fs::create_dir_all(&directory)?;
@@ -75,9 +75,10 @@ impl ServerPair {
             )],
             ..Contents::default()
         };
-        initrd::write_with(maker.artifacts, Kernel::New, &contents, &initrd_path(&directory, Kernel::New))?;
+        initrd::write_with(maker.artifacts, kernel, &contents, &initrd_path(&directory, kernel))?;
         let maker = Maker { directory: &directory, extras: None, ..maker };
-        let servers = [Server::new(&maker, 0, ssh_port)?, Server::new(&maker, 1, ssh_port)?];
+        let mut servers = [Server::new(&maker, 0, ssh_port)?, Server::new(&maker, 1, ssh_port)?];
+        servers.iter_mut().for_each(|server| server.vm.machine.set_kernel(kernel));
         let login = SocketAddrV4::new(on_host(FLOATING_NUMBER), ssh_port).into();
         let _floating_login =
             lab.target().relay_at(login, &format!("{FLOATING_ADDRESS}:{}", target::SSH_PORT)).await?;
@@ -98,9 +99,9 @@ impl ServerPair {
         self.boot_machine(lab, 1).await?;
         let secret = "0".repeat(48);
         for (index, note) in [Note::of_founder(PAIR_ID, Side::First), Note::default()].iter().enumerate() {
-            let (guest, directory) = (self.guest(index), format!("{STATE_DIRECTORY}/pair-4420"));
-            guest.write(&format!("{directory}/secret"), &secret).await?;
-            guest.write(&format!("{directory}/note.json"), &serde_json::to_string(note)?).await?;
+            let guest = self.guest(index);
+            guest.write(&Self::kept("secret"), &secret).await?;
+            guest.write(&Self::kept("note.json"), &serde_json::to_string(note)?).await?;
             guest.sh("sync").await?;
             self.start_member(index).await?;
         }
@@ -182,6 +183,11 @@ impl ServerPair {
 
     pub fn guest(&self, index: usize) -> &Guest {
         &self.servers[index].vm.guest
+    }
+
+    /// The path of one of the pair's files in a server's state directory.
+    pub fn kept(name: &str) -> String {
+        format!("{STATE_DIRECTORY}/pair-4420/{name}")
     }
 
     /// As the controllers know it.

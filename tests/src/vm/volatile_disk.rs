@@ -1,5 +1,5 @@
 //! A simulated disk with a volatile cache. Its image file has only what a power cut would leave: the cache is in this process,
-//! and writes nothing back unless it is told to.
+//! and only a flush writes it back.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -75,20 +75,26 @@ pub fn serve(image: &str, kind: &str) -> io::Result<()> {
 pub struct HostDisk {
     image: PathBuf,
     socket: PathBuf,
-    is_broken: Arc<AtomicBool>,
+    faults: Arc<Faults>,
+}
+
+#[derive(Debug, Default)]
+struct Faults {
+    is_broken: AtomicBool,
+    fails_next_flush: AtomicBool,
 }
 
 impl HostDisk {
     pub(super) fn serve(image: &Path) -> io::Result<Self> {
         let disk =
-            Self { image: image.to_owned(), socket: image.with_extension("nbd"), is_broken: Arc::default() };
+            Self { image: image.to_owned(), socket: image.with_extension("nbd"), faults: Arc::default() };
         // That of an earlier case.
         let _ = std::fs::remove_file(&disk.socket);
-        let (listener, image, is_broken) =
-            (UnixListener::bind(&disk.socket)?, disk.image.clone(), disk.is_broken.clone());
+        let (listener, image, faults) =
+            (UnixListener::bind(&disk.socket)?, disk.image.clone(), disk.faults.clone());
         // Each connection ends with an error.
         thread::spawn(move || {
-            listener.incoming().flatten().for_each(|socket| drop(serve_qemu(&image, socket, &is_broken)))
+            listener.incoming().flatten().for_each(|socket| drop(serve_qemu(&image, socket, &faults)))
         });
         Ok(disk)
     }
@@ -110,7 +116,11 @@ impl HostDisk {
 
     /// Meanwhile, each request fails.
     pub fn set_broken(&self, is_broken: bool) {
-        self.is_broken.store(is_broken, Relaxed);
+        self.faults.is_broken.store(is_broken, Relaxed);
+    }
+
+    pub fn fail_next_flush(&self) {
+        self.faults.fails_next_flush.store(true, Relaxed);
     }
 
     pub fn damage_last_block(&self) -> io::Result<()> {
@@ -119,14 +129,18 @@ impl HostDisk {
     }
 }
 
-fn serve_qemu(image: &Path, mut socket: UnixStream, is_broken: &AtomicBool) -> io::Result<()> {
+fn serve_qemu(image: &Path, mut socket: UnixStream, faults: &Faults) -> io::Result<()> {
     let image = OpenOptions::new().read(true).write(true).open(image)?;
     socket.write_all(&nbd::greeting(image.metadata()?.len()))?;
     let mut disk = Disk { image, cache: Some(BTreeMap::new()) };
     loop {
         let request = Request::receive(&mut socket)?;
-        if is_broken.load(Relaxed) {
+        if faults.is_broken.load(Relaxed) {
             return Err(io::Error::other("the disk is broken"));
+        }
+        if request.command == Command::Flush && faults.fails_next_flush.swap(false, Relaxed) {
+            socket.write_all(&request.failure())?;
+            continue;
         }
         disk.answer(&mut socket, request)?;
     }

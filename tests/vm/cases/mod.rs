@@ -14,7 +14,9 @@ mod life_cycle;
 mod migration;
 mod outage;
 mod pair;
+mod pair_mistakes;
 mod pair_pauses;
+mod pair_recovery;
 mod power_cuts;
 mod refusals;
 mod sanity;
@@ -89,6 +91,9 @@ const LINUX: &[Case] = &[
     case!("linux_one_of_two_servers_dies_long", several::one_server_dies),
     case!("linux_pair_loses_a_server_long", pair::loses_a_server),
     case!("linux_pair_loses_power_leaders_and_disks_long", pair::loses_power_leaders_and_disks),
+    case!("linux_pair_with_old_kernel_long", pair::with_old_kernel),
+    case!("linux_pair_loses_its_ledger_long", pair_recovery::loses_its_ledger),
+    case!("linux_pair_mistakes_long", pair_mistakes::are_harmless),
     case!("linux_pair_pauses_long", pair_pauses::measure),
     case!("linux_deposed_leader", cuts::deposed_leader),
     case!("linux_unflushed_write_survives", server::unflushed_write),

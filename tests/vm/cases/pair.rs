@@ -9,13 +9,9 @@ use tests::ctl::{ctl, ctl_eventually_ok};
 use tests::requests::PATIENCE_MS;
 use tests::vm::{FLOATING_ADDRESS, MEMBER, NODES, PAIR, POOL, ServerPair, VmLab};
 
-use crate::mirrored::Mirrored;
+use crate::mirrored::{Choices, Mirrored, is_alone};
 use crate::volume::{Kind, Volume, retry};
 use crate::writer::{PROGRESS_MS, Writer};
-
-fn is_alone(pair: &Pair) -> bool {
-    pair.phase == "alone" && pair.servers.iter().any(|server| server.is_serving)
-}
 
 fn awaits_takeover(pair: &Pair) -> bool {
     pair.problem.contains("is current: run")
@@ -23,7 +19,7 @@ fn awaits_takeover(pair: &Pair) -> bool {
 
 /// Without automatic takeover.
 pub(super) async fn loses_a_server(lab: &mut VmLab) -> Result<()> {
-    let mut pair = Mirrored::start(lab, false).await?;
+    let mut pair = Mirrored::start(lab, Choices::MANUAL).await?;
     let result = async {
         pair.expect_refused(&["take-over"], "use a switch-over").await?;
         pair.ctl(&["switch-over"]).await?;
@@ -41,9 +37,29 @@ pub(super) async fn loses_a_server(lab: &mut VmLab) -> Result<()> {
     pair.finish(result).await
 }
 
+/// Linux 6.1 has FUA where 6.12 has an empty flush, and cannot authenticate nodes. The class has the default timeouts.
+pub(super) async fn with_old_kernel(lab: &mut VmLab) -> Result<()> {
+    let mut pair =
+        Mirrored::start(lab, Choices { kernel: Kernel::Old, class: &[], ..Choices::AUTOMATIC }).await?;
+    let result = async {
+        pair.ctl(&["switch-over"]).await?;
+        pair.expect_healed("a switch-over").await?;
+        let (primary, standby) = pair.roles().await?;
+        pair.servers.cut_power(primary)?;
+        pair.expect_records().await?;
+        pair.servers.boot(pair.lab, primary).await?;
+        pair.expect_healed("an automatic takeover").await?;
+        ensure!(pair.roles().await? == (standby, primary));
+        both_without_power(&mut pair, true).await?;
+        pair.expect_equal_copies().await
+    };
+    let result = result.await;
+    pair.finish(result).await
+}
+
 /// Begins with automatic takeover, which must never choose a copy that lacks something.
 pub(super) async fn loses_power_leaders_and_disks(lab: &mut VmLab) -> Result<()> {
-    let mut pair = Mirrored::start(lab, true).await?;
+    let mut pair = Mirrored::start(lab, Choices::AUTOMATIC).await?;
     let result = async {
         both_without_power(&mut pair, true).await?;
         both_without_power(&mut pair, false).await?;
@@ -183,7 +199,7 @@ async fn cut_link(pair: &mut Mirrored<'_>) -> Result<()> {
     other.sh("ip link set eth2 down").await?;
     server.eventually("the primary waits", PROGRESS_MS, async || server.sh(&is_closed).await).await?;
     paused.iter().try_for_each(|name| pair.lab.cluster().start(name))?;
-    pair.until("the primary goes on alone", is_alone).await?;
+    pair.until_alone().await?;
     pair.expect_refused(&["take-over"], "the standby is stale").await?;
     pair.expect_progress().await?;
     other.sh("ip link set eth2 up").await?;
@@ -234,7 +250,7 @@ async fn deaths_during_a_resynchronization(pair: &mut Mirrored<'_>) -> Result<()
     const WRITTEN_BYTES: u64 = 24 << 20;
     let (primary, standby) = pair.roles().await?;
     pair.servers.cut_power(standby)?;
-    pair.until("the primary goes on alone", is_alone).await?;
+    pair.until_alone().await?;
     let write =
         format!("xfs_io -fd -c 'pwrite -q -b 1m 0 {WRITTEN_BYTES}' -c fsync {POOL}/filler; rm {POOL}/filler");
     pair.servers.guest(primary).sh(&write).await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use tests::vm::{NODES, VmLab};
 
-use crate::mirrored::{Mirrored, SHORT_PAUSES};
+use crate::mirrored::{Choices, Mirrored, SHORT_PAUSES};
 use crate::volume::{Kind, Volume};
 use crate::writer::Writer;
 
@@ -17,7 +17,7 @@ fn print(what: &str, mut pauses: Vec<Duration>) {
 }
 
 pub(super) async fn measure(lab: &mut VmLab) -> Result<()> {
-    let mut pair = Mirrored::start(lab, true).await?;
+    let mut pair = Mirrored::start(lab, Choices::AUTOMATIC).await?;
     let result = of_pair(&mut pair).await;
     pair.finish(result).await?;
     of_single_server(lab).await

@@ -93,7 +93,7 @@ impl<'a> Situation<'a> {
         one.side == other.side || one.pair_id != other.pair_id
     }
 
-    /// A side that has not answered is as silent as the server that was heard last.
+    /// A silent server's side is unknown, so a side without an answer gets the shortest silence.
     pub fn seen(&self, side: Side) -> Seen<'a> {
         let silences = self.servers.into_iter().filter_map(|seen| match seen {
             Seen::Answer(_) => None,

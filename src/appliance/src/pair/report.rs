@@ -31,7 +31,7 @@ pub enum Disk {
     Failed,
     /// New, half synchronized, or known to be behind.
     Incomplete,
-    /// Whole, but attached anew since it last saw the other copy.
+    /// Whole, but attached again since it last saw the other copy.
     Consistent,
     UpToDate,
 }

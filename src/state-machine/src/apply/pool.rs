@@ -150,6 +150,29 @@ mod tests {
     }
 
     #[test]
+    fn a_pair_changes_only_from_the_epoch_that_the_leader_saw_until_it_is_forgotten() {
+        let (mut ledger, appliance) = (Ledger::of_new_version(), ApplianceName::default());
+        let change = |epoch, change| Command::ChangePair { appliance: appliance.clone(), epoch, change };
+        let record = |ledger: &Ledger| ledger.state.appliance(&appliance).pair;
+        ledger.apply(change(0, PairChange::Force { id: 1, primary: Side::Second, above: 0 }));
+        let alone = record(&ledger).unwrap();
+        let late = [0, alone.epoch - 1, alone.epoch + 1].map(|epoch| change(epoch, PairChange::Mirror));
+        for refused in late.into_iter().chain([change(alone.epoch, PairChange::Promote)]) {
+            assert_eq!(
+                ledger.apply(refused).refusal(),
+                Refusal::PairChanged { appliance: appliance.clone() }
+            );
+            assert_eq!(record(&ledger), Some(alone));
+        }
+        ledger.apply(change(alone.epoch, PairChange::Mirror));
+        assert_eq!(record(&ledger).map(|pair| pair.phase), Some(PairPhase::Mirrored));
+
+        set(&mut ledger, Topic::Pair, "one copy");
+        ledger.apply(Command::ForgetPair { appliance: appliance.clone() });
+        assert_eq!((record(&ledger), ledger.state.appliance(&appliance).findings.size()), (None, 0));
+    }
+
+    #[test]
     fn a_volume_shows_the_findings_that_affect_it_and_takes_its_own_along() {
         let mut ledger = Ledger::with_volume();
         let shown = |ledger: &Ledger| ledger.state.finding_for(&volume(V)).map(|found| found.message.clone());

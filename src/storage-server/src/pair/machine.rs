@@ -71,7 +71,7 @@ impl ThisMachine {
         }
     }
 
-    /// After one failed flush, a standby's DRBD goes on without flushes, and tells nobody. Its copy then starts anew.
+    /// After one failed flush, a standby's DRBD goes on without flushes, and reports no error. So its copy is replaced.
     pub(super) fn check_flushes(&self, facts: &Facts) -> io::Result<()> {
         if facts.has_cache && facts.peer_is_primary && facts.is_mirroring() && !self.parts.drbd.flushes()? {
             tracing::error!("the disk has failed a flush, so this copy is given up");
