@@ -15,29 +15,61 @@ async fn expect_refused(lab: &Lab, words: &[&str], why: &str) -> Result<()> {
     Ok(())
 }
 
+/// They accept connections, and say nothing: the floating address, and each server's own.
+fn silent_servers() -> Result<[TcpListener; 3]> {
+    let floating = TcpListener::bind("127.0.0.9:0")?;
+    let port = floating.local_addr()?.port();
+    Ok([floating, TcpListener::bind(("127.0.0.3", port))?, TcpListener::bind(("127.0.0.4", port))?])
+}
+
+/// Restarts a controller with the appliance `two`.
+async fn configure(lab: &mut Lab, name: &str, servers: &[TcpListener; 3], is_pair: bool) -> Result<()> {
+    let (port, keys) = (servers[0].local_addr()?.port(), lab.directory().join("ssh"));
+    let [client_key, host_key] = ["client", "host.pub"].map(|file| keys.join(file).display().to_string());
+    let mut login = toml::toml! {
+        kind = "linux"
+        address = "127.0.0.9"
+        port = port
+        private_key_file = client_key
+        host_key_file = host_key
+        connect_timeout_ms = 1_000
+        pair = { servers = ["127.0.0.3", "127.0.0.4"], automatic_takeover = true }
+    };
+    login.retain(|key, _| is_pair || key != "pair");
+    let settings = toml::toml! {
+        login = login
+        volumes = { nvme_address = "127.0.0.9", volume_path = "/volumes" }
+    };
+    lab.terminate(name).await?;
+    lab.change_appliances(name, |all| drop(all.insert("two".to_owned(), settings.into())))?;
+    lab.start_again(name).await
+}
+
+#[tokio::test]
+async fn the_leader_is_asked_about_a_pair() -> Result<()> {
+    Lab::run_on(cluster().nodes(0), async |lab| {
+        let servers = silent_servers()?;
+        // The first one that `ctl` calls knows no pair. A restart ends its leadership.
+        for (name, is_pair) in [("controller-2", true), ("controller-1", true), ("controller-0", false)] {
+            configure(lab, name, &servers, is_pair).await?;
+        }
+        eventually("the pair is shown", async || {
+            if lab.leader_name().await? == "controller-0" {
+                configure(lab, "controller-0", &servers, false).await?;
+            }
+            ctl_ok(lab, &["pair"]).await.map(drop)
+        })
+        .await
+    })
+    .await
+}
+
 #[tokio::test]
 async fn silent_servers_are_shown_and_none_is_promoted() -> Result<()> {
     Lab::run_on(cluster().controllers(1), async |lab| {
         expect_refused(lab, &[], "no appliance is a mirrored pair").await?;
-        let floating = TcpListener::bind("127.0.0.9:0")?;
-        let port = floating.local_addr()?.port();
-        let _servers = [TcpListener::bind(("127.0.0.3", port))?, TcpListener::bind(("127.0.0.4", port))?];
-        let (name, keys) = (lab.controllers().remove(0), lab.directory().join("ssh"));
-        let [client_key, host_key] = ["client", "host.pub"].map(|file| keys.join(file).display().to_string());
-        let settings = toml::toml! {
-            volumes = { nvme_address = "127.0.0.9", volume_path = "/volumes" }
-            [login]
-            kind = "linux"
-            address = "127.0.0.9"
-            port = port
-            private_key_file = client_key
-            host_key_file = host_key
-            pair = { servers = ["127.0.0.3", "127.0.0.4"], automatic_takeover = true }
-        };
-        lab.terminate(&name).await?;
-        lab.change_appliances(&name, |all| drop(all.insert("two".to_owned(), settings.into())))?;
-        lab.start_again(&name).await?;
-
+        let (name, servers) = (lab.controllers().remove(0), silent_servers()?);
+        configure(lab, &name, &servers, true).await?;
         eventually("the ledger has the finding", async || {
             let status = ctl_ok(lab, &["status"]).await?;
             ensure!(status.contains("both servers have to answer"), "{status}");
@@ -66,7 +98,17 @@ async fn silent_servers_are_shown_and_none_is_promoted() -> Result<()> {
         ] {
             expect_refused(lab, words, why).await?;
         }
-        Ok(())
+
+        configure(lab, &name, &servers, false).await?;
+        eventually("the finding ends with the setting", async || {
+            let status = ctl_ok(lab, &["status"]).await?;
+            ensure!(
+                status.contains("cannot compare") && !status.contains("both servers have to answer"),
+                "{status}"
+            );
+            Ok(())
+        })
+        .await
     })
     .await
 }

@@ -260,7 +260,7 @@ impl Operator for OperatorService {
         } else {
             self.view.appliances(&self.replica.read_local(State::clone)).await
         };
-        Ok(Response::new(v1::ListAppliancesReply { appliances }))
+        Ok(Response::new(v1::ListAppliancesReply { appliances, by_leader: self.view.has_sessions() }))
     }
 
     async fn change_pair(

@@ -9,7 +9,7 @@ use state_machine::ApplianceName;
 use text::units;
 use tokio::time::{Instant, sleep};
 
-use super::call::{Client, any_replica};
+use super::call::{Client, any_replica, preferred_replica};
 use super::{Access, OutputFormat, format_as};
 use crate::failure::Failure;
 use crate::table::Table;
@@ -124,7 +124,8 @@ impl PairArguments {
     async fn list(&self, access: &Access, deadline: Duration) -> Result<Vec<(String, Pair)>, Failure> {
         let request = ListAppliancesRequest { only_pairs: true };
         let list = async |client: &mut Client| client.list_appliances(request).await;
-        let all = any_replica(access, deadline, list).await?.appliances.into_iter();
+        let all =
+            preferred_replica(access, deadline, list, |reply| reply.by_leader).await?.appliances.into_iter();
         let chosen = all.filter(|one| self.appliance.as_ref().is_none_or(|name| one.name == *name));
         let pairs = Vec::from_iter(chosen.filter_map(|Appliance { name, pair, .. }| Some((name, pair?))));
         match &self.appliance {

@@ -12,6 +12,7 @@ use super::{after_failure, compare_and_repair};
 use crate::appliances::Appliance;
 use crate::executor::StepRunner;
 use crate::ownership::Member;
+use crate::pair;
 use crate::platform::Platform;
 
 /// Time between two comparisons with a Linux server.
@@ -95,13 +96,14 @@ impl<P: Platform> Shell<P> {
 
     /// Returns the pause before the next round.
     async fn round(&self, term: &Term) -> Duration {
-        let (commands, has_failed) = match self.compare(term).await {
+        let (mut commands, has_failed) = match self.compare(term).await {
             Ok(commands) => (commands, false),
             Err(failure) => (
                 self.replica.read_local(|ledger| after_failure(ledger, &self.appliance.name, &failure)),
                 true,
             ),
         };
+        commands.extend(self.replica.read_local(|ledger| pair::without_arbiter(ledger, &self.appliance)));
         for mut command in commands {
             if let Command::SetFinding { topic, finding: Some(finding), appliance } = &mut command {
                 finding.message = self.appliance.with_own_commands(&finding.message);

@@ -185,6 +185,15 @@ fn without_record(appliance: &Appliance, situation: &Situation<'_>) -> String {
     }
 }
 
+pub(super) fn without_arbiter(appliance: &Appliance) -> Finding {
+    let message = format!(
+        "the ledger has a mirrored pair, but the settings have no `pair.servers`, so I/O would stop at the loss of either \
+         server; set that value. If the pool is on one server again, run {}",
+        command(appliance, "forget")
+    );
+    Finding { severity: Severity::Warning, message }
+}
+
 pub(super) fn refusal(appliance: &Appliance, request: Request, why: Refused) -> String {
     match (request, why) {
         (Request::TakeOver, Refused::Stale | Refused::Rebooted | Refused::NotAdopted) => format!(

@@ -74,6 +74,14 @@ pub(crate) async fn run<P: Platform>(replica: Replica<P>, appliance: Arc<Applian
     }
 }
 
+/// Corrects the finding of an appliance that is no longer a pair in the settings.
+pub(crate) fn without_arbiter(ledger: &State, appliance: &Appliance) -> Option<Command> {
+    let known = appliance.pair.is_none().then(|| ledger.appliance(&appliance.name))?;
+    let finding = known.pair.map(|_| describe::without_arbiter(appliance));
+    let is_news = known.findings.get(&Topic::Pair) != finding.as_ref();
+    is_news.then(|| Command::SetFinding { topic: Topic::Pair, finding, appliance: appliance.name.clone() })
+}
+
 /// For an appliance that is one server again.
 pub(crate) async fn forget(
     replica: &Replica,
