@@ -26,7 +26,9 @@ fn installation(client_key: &str, port: u16) -> String {
     format!(
         r#"printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d; chmod +x /usr/sbin/policy-rc.d
         DEBIAN_FRONTEND=noninteractive dpkg --install --no-triggers /media/*.deb /mnt/*.deb >&2
-        test -L /etc/systemd/system/multi-user.target.wants/rds-csi-exports.service
+        enabled=/etc/systemd/system/multi-user.target.wants; test -L $enabled/rds-csi-exports.service
+        dpkg --purge --no-triggers rds-csi-server >&2; ln -s /usr/lib/systemd/system/rds-csi-pair.service $enabled
+        dpkg --install --no-triggers /mnt/*.deb >&2; test ! -L $enabled/rds-csi-exports.service
         grep -q 'storage-server setup' /usr/share/man/man1/rds-csi.1
         bash -ec '. /usr/share/bash-completion/completions/rds-csi; complete -p rds-csi' >&2
         mkdir -p /srv/rds-csi /run/sshd

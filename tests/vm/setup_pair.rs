@@ -36,8 +36,10 @@ fn commands(heading: &str) -> Result<&'static str> {
 
 pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     let artifacts = Artifacts::find()?;
-    let mut first = DebianMachine::start(&artifacts, "pair-0", Role::ServerOfPair, PORT).await?;
-    let mut second = DebianMachine::start(&artifacts, "pair-1", Role::ServerOfPair, SECOND).await?;
+    let mut first =
+        DebianMachine::start(&artifacts, "pair-0", Role::ServerOfPair { disk_mib: 320 }, PORT).await?;
+    let mut second =
+        DebianMachine::start(&artifacts, "pair-1", Role::ServerOfPair { disk_mib: 336 }, SECOND).await?;
     // One set of options has to reach both.
     let both = [first.ssh_config(), second.ssh_config()].map(std::fs::read_to_string);
     std::fs::write(first.ssh_config(), both.into_iter().collect::<Result<String, _>>()?)?;
@@ -69,11 +71,7 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     create_volume(&cluster, FIRST_POOL, "before").await?;
     pass("the printed values, and the first copy");
 
-    first
-        .sh(&format!(
-            "echo >>rds-csi; {SETUP}; cmp rds-csi /proc/$(systemctl show --value -p MainPID rds-csi-pair)/exe"
-        ))
-        .await?;
+    first.sh(&upgrade("rds-csi-pair")).await?;
     expect_whole(&cluster, FIRST_POOL, "10.0.0.2").await?;
     ctl_ok(&cluster, &["pair", "switch-over"]).await?;
     first.reboot().await?;
@@ -89,7 +87,7 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     expect_whole(&cluster, FIRST_POOL, "10.0.0.3").await?;
     ctl_ok(&cluster, &["pair", "switch-over"]).await?;
     first.sh("ls /srv/rds-csi/volumes/*.img; rds-csi storage-server verify").await?;
-    pass("a replaced disk");
+    pass("a replaced disk that is smaller than the other one");
 
     let first_values = std::fs::read("server.yaml")?;
     further_pool_in_use(&first, &second, &mut cluster).await?;
@@ -104,6 +102,12 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
         ))
         .await?;
     apply_values(&mut cluster, FIRST_POOL, false).await?;
+    eventually_within(PATIENCE_MS, "the record is found", async || {
+        let status = ctl_ok(&cluster, &["status"]).await?;
+        ensure!(status.contains("pair forget"), "{status}");
+        Ok(())
+    })
+    .await?;
     ctl_ok(&cluster, &["pair", "forget", "--appliance", FIRST_POOL]).await?;
     create_volume(&cluster, FIRST_POOL, "after").await?;
     pass("back to one server");
@@ -115,6 +119,15 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     Ok(())
 }
 
+/// A script that installs another program. The unit then has to run that program, and to guard its pool's space.
+fn upgrade(unit: &str) -> String {
+    format!(
+        r#"echo >>rds-csi; {SETUP}; timeout 300 sh -c 'until process=/proc/$(systemctl show --value -p MainPID {unit})
+        cmp -s rds-csi $process/exe && grep -qx space $process/task/*/comm && ls -l $process/fd | grep -q /users
+        do sleep 2; done'"#
+    )
+}
+
 /// Its address is 10.0.0.6.
 async fn further_pool_in_use(
     first: &DebianMachine,
@@ -124,6 +137,8 @@ async fn further_pool_in_use(
     let of_further =
         |commands: &str| commands.replace("setup --disk /dev/vdb", "--pool large setup --disk /dev/vdc");
     let single = of_further(SETUP);
+    // Not the port that the other server would choose.
+    first.sh("mkdir -p /etc/rds-csi/pools; printf 'directory = \"/srv/rds-csi-large\"\\nlisten = \"0.0.0.0:4425\"\\n' >/etc/rds-csi/pools/large.toml").await?;
     let values =
         first.sh(&format!("ip addr add 10.0.0.6/32 dev {INTERFACE}; {single} --address 10.0.0.6")).await?;
     std::fs::write("server.yaml", values)?;
@@ -132,15 +147,19 @@ async fn further_pool_in_use(
 
     let shared = format!("{single} --pair-with 10.0.0.3 --floating-address 10.0.0.4");
     expect_unchanged(first, &shared, 2, &["each pair needs its own"]).await?;
+    let busy =
+        format!("exec 3</srv/rds-csi-large; {single} --pair-with 10.0.0.3 --floating-address 10.0.0.6");
+    expect_unchanged(first, &busy, 2, &["has to be unmounted, but is in use by"]).await?;
     let convert = of_further(commands("2. If `listen`")?)
         .replace("10.0.0.2", "10.0.0.6")
         .replace("10.0.0.5", "10.0.0.2")
-        .replace("rds-csi-server/pair-4420", "rds-csi-server/pair-4421");
+        .replace("pair-4420", "pair-4425");
     here(first, &convert)?;
     apply_values(cluster, FURTHER_POOL, true).await?;
     expect_whole(cluster, FURTHER_POOL, "10.0.0.2").await?;
     ctl_ok(cluster, &["pair", "switch-over", "--appliance", FURTHER_POOL]).await?;
-    second.sh("ls /srv/rds-csi-large/volumes/*.img").await?;
+    second.sh(&format!("ls /srv/rds-csi-large/volumes/*.img; {}", upgrade("rds-csi-pair@large"))).await?;
+    expect_whole(cluster, FURTHER_POOL, "10.0.0.3").await?;
     create_volume(cluster, FURTHER_POOL, "mirrored").await?;
     expect_whole(cluster, FIRST_POOL, "10.0.0.2").await
 }

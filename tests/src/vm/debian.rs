@@ -20,7 +20,7 @@ use super::machine::{Link, Machine, MachineSettings, initrd_path};
 use super::modules;
 
 const DISK_BYTES: u64 = 8 << 30;
-const SMALL_DISK_BYTES: u64 = 320 << 20;
+
 /// Time limit of a boot and of a script, which only ends one that hangs.
 const LIMIT: Duration = Duration::from_secs(1_200);
 const POLL: Duration = Duration::from_secs(2);
@@ -30,8 +30,8 @@ const POLL: Duration = Duration::from_secs(2);
 pub enum Role {
     /// It lacks xfsprogs, nftables and sudo, which `apt-get` finds on its own disk.
     Server,
-    /// The same with small disks, as a mirror copies all of one.
-    ServerOfPair,
+    /// The same with disks of this size, as a mirror copies all of one.
+    ServerOfPair { disk_mib: u64 },
     /// It has containerd, crun and the CNI plugins.
     Node,
 }
@@ -60,12 +60,12 @@ impl DebianMachine {
         let directory = LabDirectory::claim(artifacts.lab(name))?;
         let path = directory.path();
         let (image, memory_mib) = match role {
-            Role::Server | Role::ServerOfPair => (artifacts.debian("server")?, 768),
+            Role::Server | Role::ServerOfPair { .. } => (artifacts.debian("server")?, 768),
             Role::Node => (artifacts.debian("node")?, 2_048),
         };
         let disks = vec![path.join("system.img"), path.join("empty.img"), path.join("further.img")];
         succeed(Command::new("cp").arg("--sparse=always").arg(image).arg(&disks[0])).await?;
-        let disk_bytes = if role == Role::ServerOfPair { SMALL_DISK_BYTES } else { DISK_BYTES };
+        let disk_bytes = if let Role::ServerOfPair { disk_mib } = role { disk_mib << 20 } else { DISK_BYTES };
         disks[1..].iter().try_for_each(|disk| File::create(disk)?.set_len(disk_bytes))?;
         succeed(Command::new("ip").args(["tuntap", "add", name, "mode", "tap"])).await?;
         succeed(Command::new("ip").args(["link", "set", name, "master", port.bridge, "up"])).await?;

@@ -78,6 +78,12 @@ pub fn check_kernel() -> io::Result<()> {
     }
 }
 
+/// What a copy of this port's pool needs, which is the size of the smaller disk. `None` while DRBD does not have the pool.
+pub fn mirrored_bytes(port: u16) -> Option<u64> {
+    let sectors: u64 = fs::read_to_string(format!("/sys/block/drbd{port}/size")).ok()?.trim().parse().ok()?;
+    sectors.checked_mul(512).filter(|bytes| *bytes > 0)
+}
+
 fn read_status() -> io::Result<String> {
     let absent = || io::Error::other("the kernel module drbd is not loaded; run `modprobe drbd`");
     if_there(fs::read_to_string(STATUS)).map_err(at(Path::new(STATUS)))?.ok_or_else(absent)

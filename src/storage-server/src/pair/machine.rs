@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
@@ -30,6 +30,7 @@ const ABANDONING: &str = "abandoning";
 pub(super) const EXPORTING: &str = "exporting";
 
 const JOB_POLL: Duration = Duration::from_millis(10);
+const POOL_POLL: Duration = Duration::from_secs(1);
 /// How long a deposed primary waits for its connections to be shut down. Its port is closed in any case.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A former primary that wakes up may draw the neighbours to itself until it has noticed.
@@ -41,7 +42,6 @@ struct Parts {
     pair: PairConfig,
     files: PairFiles,
     drbd: Drbd,
-    space_guard: Once,
 }
 
 pub(super) struct ThisMachine {
@@ -59,7 +59,9 @@ impl ThisMachine {
         let drbd = Drbd::new(pair.clone(), files.clone(), config.listen.port());
         drbd.install_handler()?;
         let address = FloatingAddress::of(&pair);
-        let parts = Arc::new(Parts { config, pair, files, drbd, space_guard: Once::new() });
+        let parts = Arc::new(Parts { config, pair, files, drbd });
+        let guarded = parts.clone();
+        thread::Builder::new().name("space".to_owned()).spawn(move || guarded.guard_space())?;
         Ok(Self { parts, address, is_open: None, announced_at: Instant::now(), job: None })
     }
 
@@ -81,7 +83,7 @@ impl ThisMachine {
     }
 
     /// Returns false if I/O is suspended, and the work goes on in the background or has not begun.
-    fn run_job(&mut self, work: fn(&Arc<Parts>) -> io::Result<()>) -> io::Result<bool> {
+    fn run_job(&mut self, work: fn(&Parts) -> io::Result<()>) -> io::Result<bool> {
         if !self.await_job()? {
             return Ok(false);
         }
@@ -167,7 +169,7 @@ impl Parts {
         self.drbd.attach()
     }
 
-    fn export(self: &Arc<Self>) -> io::Result<()> {
+    fn export(&self) -> io::Result<()> {
         mount::mount(&self.drbd.device(), &self.config.directory, self.has_cache())?;
         let pool = Pool::open(self.config.clone())?;
         let restored = pool.restore_after_promotion()?;
@@ -179,8 +181,20 @@ impl Parts {
         for problem in restored.problems {
             tracing::warn!(problem, "an export is missing");
         }
-        self.space_guard.call_once(|| drop(thread::spawn(move || pool.guard_space())));
+
         self.set_exporting(true)
+    }
+
+    /// Begins once this server has the pool, which an earlier process may have mounted.
+    fn guard_space(&self) -> ! {
+        loop {
+            if self.files.transient(EXPORTING).exists()
+                && let Ok(pool) = Pool::open(self.config.clone())
+            {
+                pool.guard_space();
+            }
+            sleep(POOL_POLL);
+        }
     }
 
     fn release_pool(&self) -> io::Result<()> {
@@ -242,7 +256,7 @@ impl Machine for ThisMachine {
             Action::Open => self.set_open(true)?,
             Action::Close => self.set_open(false)?,
             Action::Retire => {
-                if self.run_job(|parts| parts.release_pool())? {
+                if self.run_job(Parts::release_pool)? {
                     parts.drbd.demote()?;
                 }
             }

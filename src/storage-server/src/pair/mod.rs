@@ -26,7 +26,7 @@ use std::process::{Command, Stdio};
 pub use check::{await_start, can_authenticate};
 pub use config::PairConfig;
 pub use disk::file_system_on;
-pub use drbd::{DISK_OPTIONS, LINK_OPTIONS, check_kernel};
+pub use drbd::{DISK_OPTIONS, LINK_OPTIONS, check_kernel, mirrored_bytes};
 pub use files::{NOTE, PairFiles};
 pub use service::{relay, run};
 pub use verify::verify;

@@ -5,7 +5,7 @@
 //!
 //! - `software`, `settings`, `login`, `pool`: each examines its part, and adds its steps to the [`Plan`]
 //! - `disk`, `fstab`: whether the disk may be erased; where it is mounted at boot
-//! - `pair`, `invitation`, `network`: the same for a server of a mirrored pair
+//! - `pair`, `invitation`, `network`, `mount_users`: the same for a server of a mirrored pair
 //! - `step`, `system`: the changes; this machine's tools and files
 //! - `values`: what the cluster needs to know
 
@@ -13,6 +13,7 @@ mod disk;
 mod fstab;
 mod invitation;
 mod login;
+mod mount_users;
 mod network;
 mod pair;
 mod pool;
@@ -144,8 +145,12 @@ impl SetupArguments {
         let key = plan.accept(login::read_key(&self.key));
         let endpoint = plan.accept(Endpoint::find(self.address.as_ref()));
         let is_ipv6 = endpoint.as_ref().is_some_and(Endpoint::is_ipv6);
+        let invitation = plan.accept(self.pair.invitation()).flatten();
+        let port = invitation.as_ref().map(|(invitation, _)| invitation.nvme_port);
         software::examine_system(&mut plan);
-        let Some(config) = settings::examine(&mut plan, instance, is_ipv6) else { return Err(plan.problems) };
+        let Some(config) = settings::examine(&mut plan, instance, is_ipv6, port) else {
+            return Err(plan.problems);
+        };
         let (is_pair, is_paired) = (self.pair.is_wanted(&config), self.pair.is_paired(&config));
         if is_pair {
             software::examine_for_pair(&mut plan);
@@ -167,8 +172,11 @@ impl SetupArguments {
         let login = Login::new(endpoint, sshd);
         let servers = if is_pair {
             let here = pair::Here { instance, config: &config, disk: &self.disk, login: &login };
-            let joined =
-                self.pair.examine(&mut plan, &here).await.map_err(|error| vec![format!("{error:#}")])?;
+            let joined = self
+                .pair
+                .examine(&mut plan, &here, invitation)
+                .await
+                .map_err(|error| vec![format!("{error:#}")])?;
             joined.map_or(Servers::HalfOfPair, |(floating, other)| Servers::Pair(floating, other))
         } else {
             Servers::One

@@ -21,7 +21,7 @@ use super::invitation::Invitation;
 use super::step::Step;
 use super::system::{self, tool};
 use super::values::Login;
-use super::{Plan, network};
+use super::{Plan, mount_users, network};
 use crate::server::instance::Instance;
 
 /// DRBD's usual port belongs to the usual port of NVMe/TCP, and each further pool has the next one.
@@ -60,6 +60,7 @@ pub(super) enum PairStep {
     RefuseTakenAddress(PairConfig),
     /// The first copy reads all of the disk, and DRBD gives up a disk at its first error.
     Read(Disk),
+    RefuseUsers,
     /// Removes DRBD's metadata, which must not outlive the content of the disk.
     Forget(Instance),
     Keep(&'static str, Vec<u8>),
@@ -78,17 +79,21 @@ impl PairArguments {
         self.join.is_some() || config.pair.is_some()
     }
 
+    pub(super) fn invitation(&self) -> Result<Option<(Invitation, Login)>> {
+        self.join.as_deref().map(Invitation::read).transpose()
+    }
+
     /// Has to be last, because it looks at the other steps. After --join, returns the floating address and the other server.
     pub(super) async fn examine(
         &self,
         plan: &mut Plan,
         here: &Here<'_>,
+        invitation: Option<(Invitation, Login)>,
     ) -> Result<Option<(Ipv4Addr, Login)>> {
         let disk = Disk::open(here.disk).with_context(|| format!("--disk {}", here.disk.display()))?;
         let files = PairFiles::of(here.config);
         let mut joined = None;
-        if let Some(path) = &self.join {
-            let (invitation, other) = Invitation::read(path)?;
+        if let Some((invitation, other)) = invitation {
             plan.steps.extend(join(here, disk, &invitation).await?);
             joined = Some((invitation.floating_address, other));
         } else if let Some(known) = &here.config.pair {
@@ -205,7 +210,11 @@ impl PairArguments {
         let at =
             plan.steps.iter().position(|step| matches!(step, Step::Format(..))).unwrap_or(plan.steps.len());
         plan.steps.splice(at..at, checks);
-        plan.steps.extend(is_pool.then(|| Step::Pair(PairStep::Read(disk.clone()))));
+        if is_pool {
+            // Now, and again after the hours that the reading may take.
+            mount_users::refuse(&here.config.directory)?;
+            plan.steps.extend([PairStep::Read(disk.clone()), PairStep::RefuseUsers].map(Step::Pair));
+        }
         let secret = PairFiles::new_secret();
         plan.steps.extend([
             Step::Pair(PairStep::Forget(here.instance.clone())),
@@ -263,7 +272,7 @@ fn invite(here: &Here<'_>, disk: &Disk, own: &PairConfig, secret: String) -> Res
         peer: own.link,
         floating_address: own.floating_address,
         secret,
-        disk_bytes: disk.size_bytes,
+        disk_bytes: pair::mirrored_bytes(here.config.listen.port()).unwrap_or(disk.size_bytes),
         sector_bytes: disk.sector_bytes()?,
         nvme_port: here.config.listen.port(),
         // The step asks again, once the module is loaded.
@@ -300,7 +309,7 @@ async fn join(here: &Here<'_>, disk: Disk, invitation: &Invitation) -> Result<Ve
     if let Some(known) = known {
         ensure!(
             (known.id, known.side) == (pair.id, pair.side),
-            "--join: {} has another pair",
+            "--join: {} has another pair; if this machine has left that pair, remove the table [pair] there, and erase the disk",
             settings.display()
         );
     } else {
@@ -345,7 +354,7 @@ fn check_fit(here: &Here<'_>, disk: &Disk, other: &Invitation) -> Result<()> {
     let (bytes, sector_bytes, port) = (disk.size_bytes, disk.sector_bytes()?, here.config.listen.port());
     ensure!(
         bytes >= other.disk_bytes,
-        "--disk {disk}: has {bytes} bytes, and needs the other server's {}",
+        "--disk {disk}: has {bytes} bytes, and needs {} for the other server's pool",
         other.disk_bytes
     );
     ensure!(
@@ -397,6 +406,7 @@ impl PairStep {
                     format!("{disk} has a sector that cannot be read; move the pool to a sound disk first")
                 })
             }
+            Self::RefuseUsers => mount_users::refuse(&config.directory),
             Self::Forget(instance) => {
                 // It is not installed yet, or has a disk that is being replaced.
                 tool("systemctl", &["stop", &instance.pair_unit()]).succeeds();
@@ -421,8 +431,7 @@ fn start(instance: &Instance) -> Result<()> {
     tool("systemctl", &["disable", "--now", &single]).run()?;
     tool("systemctl", &["reset-failed", &single]).succeeds();
     tool("udevadm", &["trigger", "--settle", "--subsystem-match=block"]).succeeds();
-    // A process of an older program; the unit starts the next one.
-    tool("systemctl", &["kill", "--signal=KILL", &unit]).succeeds();
+    super::software::restart_processes();
     tool("systemctl", &["enable", "--now", &unit]).run()?;
     crate::server::logins::end(instance)?;
     Ok(pair::await_start(&config)?)
@@ -437,6 +446,7 @@ impl fmt::Display for PairStep {
                 write!(f, "check that no other machine has {}", pair.floating_address)
             }
             Self::Read(disk) => write!(f, "read all of {disk} while the pool serves, to find bad sectors"),
+            Self::RefuseUsers => write!(f, "check that the pool can be unmounted"),
             Self::Forget(_) => write!(f, "remove DRBD's metadata of an earlier disk, if there is any"),
             Self::Keep(name, _) => write!(f, "write the pair's {name}"),
             Self::Settings(path, pair) => {

@@ -12,14 +12,19 @@ use crate::server::{self, SETTINGS};
 
 const DEFAULT_SETTINGS: &str = include_str!("../../../../../deploy/server/storage-server.toml");
 
-/// Returns the settings that the pool will have. An existing file is never changed.
-pub(super) fn examine(plan: &mut Plan, instance: &Instance, is_ipv6: bool) -> Option<ServerConfig> {
+/// Returns the settings that the pool will have. An existing file is never changed. `port` is that of the other server of a pair.
+pub(super) fn examine(
+    plan: &mut Plan,
+    instance: &Instance,
+    is_ipv6: bool,
+    port: Option<u16>,
+) -> Option<ServerConfig> {
     let path = instance.settings();
     let others = other_pools(plan, &path);
     let read = if path.exists() {
         server::read(&path)
     } else {
-        let text = new_settings(instance, is_ipv6, &others);
+        let text = new_settings(instance, is_ipv6, port.unwrap_or_else(|| free_port(instance, &others)));
         plan.steps.push(Step::Write { path: path.clone(), content: text.clone().into(), mode: 0o644 });
         server::parse(&text)
     };
@@ -48,14 +53,19 @@ pub(super) fn examine(plan: &mut Plan, instance: &Instance, is_ipv6: bool) -> Op
     Some(config)
 }
 
-fn new_settings(instance: &Instance, is_ipv6: bool, others: &[(PathBuf, ServerConfig)]) -> String {
-    let usual = ServerConfig::default();
+fn free_port(instance: &Instance, others: &[(PathBuf, ServerConfig)]) -> u16 {
     // The usual port is left to the first pool, also if that is set up later.
-    let first = usual.listen.port() + u16::from(instance.0.is_some());
-    let port = (first..u16::MAX).find(|port| others.iter().all(|(_, other)| other.listen.port() != *port));
+    let first = ServerConfig::default().listen.port() + u16::from(instance.0.is_some());
+    (first..u16::MAX)
+        .find(|port| others.iter().all(|(_, other)| other.listen.port() != *port))
+        .unwrap_or(first)
+}
+
+fn new_settings(instance: &Instance, is_ipv6: bool, port: u16) -> String {
+    let usual = ServerConfig::default();
     let host = if is_ipv6 { "[::]" } else { "0.0.0.0" };
     DEFAULT_SETTINGS
-        .replace(&usual.listen.to_string(), &format!("{host}:{}", port.unwrap_or(first)))
+        .replace(&usual.listen.to_string(), &format!("{host}:{port}"))
         .replace(&format!("{:?}", usual.directory), &format!("{:?}", instance.usual_directory()))
 }
 
@@ -77,10 +87,11 @@ mod tests {
 
     #[test]
     fn a_further_pool_gets_the_next_free_port_and_its_own_directory() {
-        assert_eq!(new_settings(&Instance::default(), false, &[]), DEFAULT_SETTINGS);
-        let named = |name: &str, others: &[_]| {
-            server::parse(&new_settings(&Instance(parse_pool(name).ok()), false, others)).unwrap()
-        };
+        let text =
+            |instance: Instance, others: &[_]| new_settings(&instance, false, free_port(&instance, others));
+        assert_eq!(text(Instance::default(), &[]), DEFAULT_SETTINGS);
+        let named =
+            |name: &str, others: &[_]| server::parse(&text(Instance(parse_pool(name).ok()), others)).unwrap();
         let fast = named("fast", &[]);
         assert_eq!((fast.listen.port(), fast.directory.to_str()), (4421, Some("/srv/rds-csi-fast")));
         assert_eq!(named("large", &[(PathBuf::new(), fast)]).listen.port(), 4422);

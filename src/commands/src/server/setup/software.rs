@@ -207,6 +207,13 @@ pub(super) fn install_program() -> Result<()> {
     system::write(Path::new(PROGRAM), &program, 0o755)
 }
 
+/// For a new program, which all pools share. No export ends.
+pub(super) fn restart_processes() {
+    tool("systemctl", &["try-restart", "rds-csi-space*.service"]).succeeds();
+    // A stop would unmount a pair's pool. After a kill it goes on serving, and the unit starts the new program.
+    tool("systemctl", &["kill", "--signal=KILL", "rds-csi-pair*.service"]).succeeds();
+}
+
 fn refuse_downgrade() -> Result<()> {
     let numbers =
         |version: &str| version.split(['.', '-']).map_while(|part| part.parse().ok()).collect::<Vec<u64>>();

@@ -49,8 +49,7 @@ impl Step {
             Self::Authorize(file, key) => system::append(file, &key.authorized_line()),
             Self::StartUnit(instance) => {
                 tool("systemctl", &["daemon-reload"]).run()?;
-                // For a new program, which all pools share.
-                tool("systemctl", &["try-restart", "rds-csi-space*.service"]).succeeds();
+                software::restart_processes();
                 tool("systemctl", &["enable", "--now", &instance.exports_unit()]).run().map(drop)
             }
         }
