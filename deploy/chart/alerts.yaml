@@ -49,20 +49,21 @@ alerts:
     severity: critical
     summary: Less than 10 % of the Linux server's pool is unwritten
     description: Volumes are sparse files, and writes to them fail once the file system is full. Grow it, or delete volumes or other files; `rds-csi storage-server check` on the server shows the space.
+  # Only the leader has a pair's series. `last_over_time` bridges a change of the leader, which would end an alert and restart `for`.
   - alert: RdsCsiPairNotServed
-    expr: sum by (appliance) (rds_csi_pair_server{state="serving"}) == 0
+    expr: last_over_time((sum by (appliance) (rds_csi_pair_server{state="serving"}))[2m:10s]) == 0
     for: 1m
     severity: critical
     summary: Neither server of a mirrored pair is known to serve the pool
     description: I/O to its volumes waits, unless the primary only fails to answer the controllers. `rds-csi ctl pair` says why, and whether the standby can take over.
   - alert: RdsCsiPairOneCopy
-    expr: max by (appliance) (rds_csi_pair_current_copies) < 2
+    expr: last_over_time((max by (appliance) (rds_csi_pair_current_copies))[2m:10s]) < 2
     for: 15m
     severity: warning
     summary: A mirrored pool has at most one copy that is known to be current
     description: The pool would not survive the loss of that copy. `rds-csi ctl pair` shows each server, and what a resynchronization has left to copy.
   - alert: RdsCsiPairServerUnreachable
-    expr: max by (appliance, server) (rds_csi_pair_server{state="answering"}) == 0
+    expr: last_over_time((max by (appliance, server) (rds_csi_pair_server{state="answering"}))[2m:10s]) == 0
     for: 5m
     severity: warning
     summary: A server of a mirrored pair does not answer the leader
