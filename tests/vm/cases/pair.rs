@@ -7,7 +7,7 @@ use proto::operator::v1::Pair;
 use tests::copies::of_snapshot;
 use tests::ctl::{ctl, ctl_eventually_ok};
 use tests::requests::PATIENCE_MS;
-use tests::vm::{FLOATING_ADDRESS, MEMBER, NODES, PAIR, POOL, ServerPair, VmLab};
+use tests::vm::{FLOATING_ADDRESS, Kernel, MEMBER, NODES, PAIR, POOL, ServerPair, VmLab};
 
 use crate::mirrored::{Choices, Mirrored, is_alone};
 use crate::volume::{Kind, Volume, retry};
