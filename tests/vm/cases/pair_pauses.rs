@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use tests::vm::{NODES, VmLab};
+use tests::vm::{NODES, PAIR, VmLab};
 
 use crate::mirrored::{Choices, Mirrored, SHORT_PAUSES};
 use crate::volume::{Kind, Volume};
@@ -24,25 +24,34 @@ pub(super) async fn measure(lab: &mut VmLab) -> Result<()> {
 }
 
 async fn of_pair(pair: &mut Mirrored<'_>) -> Result<()> {
-    for what in ["a switch-over", "an automatic takeover"] {
-        let mut pauses = Vec::new();
+    let mut volume = Volume::create(pair.lab, "usual", Kind::Block, &[("pools", PAIR)]).await?;
+    volume.bring(pair.lab, NODES[0]).await?;
+    let usual = Writer::start_slowly(pair.lab, NODES[0], &volume).await?;
+    for (what, is_killed) in [("a switch-over", false), ("an automatic takeover", true)] {
+        let (mut short_pauses, mut usual_pauses) = (Vec::new(), Vec::new());
         for _ in 0..ROUNDS {
             let (primary, _) = pair.roles().await?;
-            let killed = (what == "an automatic takeover").then_some(primary);
-            let since = pair.writers[0].1.acknowledged().await?;
-            match killed {
-                Some(index) => pair.servers.cut_power(index)?,
-                None => drop(pair.ctl(&["switch-over"]).await?),
+            let since = (pair.writers[0].1.acknowledged().await?, usual.acknowledged().await?);
+            if is_killed {
+                pair.servers.cut_power(primary)?;
+            } else {
+                pair.ctl(&["switch-over"]).await?;
             }
-            pair.expect_progress().await?;
-            pauses.push(pair.writers[0].1.longest_write(since).await?);
-            if let Some(index) = killed {
-                pair.servers.boot(pair.lab, index).await?;
+            tokio::try_join!(pair.expect_progress(), usual.expect_progress())?;
+            short_pauses.push(pair.writers[0].1.longest_write(since.0).await?);
+            usual_pauses.push(usual.longest_write(since.1).await?);
+            if is_killed {
+                pair.servers.boot(pair.lab, primary).await?;
             }
             pair.until_whole().await?;
         }
-        print(what, pauses);
+        print(what, short_pauses);
+        print(&format!("{what} with the default timeouts"), usual_pauses);
     }
+    usual.check(pair.lab, NODES[0], usual.acknowledged().await?).await?;
+    usual.stop().await?;
+    volume.take(pair.lab, NODES[0]).await?;
+    volume.delete(pair.lab).await?;
     pair.expect_records().await
 }
 
