@@ -48,8 +48,7 @@ async fn restore_with_a_stale_standby(pair: &mut Mirrored<'_>) -> Result<()> {
     pair.expect_refused(&["take-over"], "does not know which server is the primary").await?;
     pair.expect_refused(&["adopt"], "does not answer").await?;
     let early = ctl(pair.lab.cluster(), &["restore", &backup]).await?;
-    ensure!(!early.success, "restored without the pool: {}", early.stdout);
-    println!("vm: {}", early.stderr.trim());
+    ensure!(!early.success && early.stderr.contains("appliances.pair"), "without the pool: {early:?}");
 
     pair.servers.guest(stale).sh("ip link set eth2 up").await?;
     pair.servers.boot(pair.lab, primary).await?;
