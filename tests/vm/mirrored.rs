@@ -1,5 +1,6 @@
 //! A mirrored pair with writers that verify each acknowledged block.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -50,11 +51,14 @@ pub(crate) struct Mirrored<'a> {
 impl<'a> Mirrored<'a> {
     /// The pool is in use before it gets its second server.
     pub(crate) async fn start(lab: &'a mut VmLab, choices: Choices) -> Result<Self> {
+        // A node keeps a writer's log under the volume's name, also after the case.
+        static STARTED: AtomicU32 = AtomicU32::new(0);
+        let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let servers = ServerPair::add_single_to(lab, choices.kernel).await?;
         let mut this = Self { lab, servers, writers: Vec::new(), choices, began: Instant::now() };
         for (node, is_preallocated) in [(NODES[0], "false"), (NODES[1], "true")] {
             let mut volume =
-                this.volume(&format!("mirrored-{node}"), ("preallocated", is_preallocated)).await?;
+                this.volume(&format!("mirrored-{number}-{node}"), ("preallocated", is_preallocated)).await?;
             volume.bring(this.lab, node).await?;
             let writer = Writer::start_slowly(this.lab, node, &volume).await?;
             this.writers.push((volume, writer, node));
