@@ -5,19 +5,19 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 
-/// The name of this program's processes, which are ended.
+/// The name of this program's processes. Set-up ends them, except itself.
 const OWN_NAME: &str = "rds-csi";
 
 pub(super) fn refuse(directory: &Path) -> Result<()> {
     let (directory, mut users) = (directory.canonicalize()?, Vec::new());
     for process in fs::read_dir("/proc")?.flatten() {
         let (id, path) = (process.file_name(), process.path());
-        let Some(id) = id.to_str().filter(|id| id.parse::<u32>().is_ok()) else { continue };
+        let Some(id) = id.to_str().and_then(|id| id.parse::<u32>().ok()) else { continue };
         let open = fs::read_dir(path.join("fd")).into_iter().flatten().flatten().map(|file| file.path());
         let is_inside = |link| fs::read_link(link).is_ok_and(|target| target.starts_with(&directory));
         if open.chain([path.join("cwd")]).any(is_inside)
             && let Ok(name) = fs::read_to_string(path.join("comm"))
-            && name.trim() != OWN_NAME
+            && (name.trim() != OWN_NAME || id == std::process::id())
         {
             users.push(format!("{} (process {id})", name.trim()));
         }
