@@ -169,7 +169,8 @@ impl<'a> Situation<'a> {
             PairPhase::SwitchingOver => self.during_switch_over(&pair, both),
             PairPhase::TakingOver => match self.promotable(&pair) {
                 Ok(standby) => {
-                    (standby.facts.link == Link::Off && standby.is_flushed).then_some(PairChange::Promote)
+                    let is_flushed = standby.is_flushed || planted::is(Bug::StalePromotion);
+                    (standby.facts.link == Link::Off && is_flushed).then_some(PairChange::Promote)
                 }
                 Err(Refused::Changing) => None,
                 Err(_) => {
