@@ -155,7 +155,14 @@ impl StorageServer for Service {
     }
 
     async fn get_capabilities(&self, _: Request<GetCapabilitiesRequest>) -> Answer<Capabilities> {
-        Ok(Response::new(Capabilities { cuts: true, is_thin: true, copies: true, preallocates: true }))
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        Ok(Response::new(Capabilities {
+            cuts: true,
+            is_thin: true,
+            copies: true,
+            preallocates: true,
+            version,
+        }))
     }
 
     async fn list_exports(&self, request: Request<ListExportsRequest>) -> Answer<ListExportsReply> {
