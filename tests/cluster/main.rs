@@ -73,6 +73,7 @@ mod quorum;
 mod recover;
 mod replicas;
 mod restarts;
+mod restore_races;
 mod roles;
 mod rotation;
 mod sessions;

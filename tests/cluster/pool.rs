@@ -23,7 +23,7 @@ use crate::linux::cluster;
 const NODE: &str = "node-a";
 
 /// Runs `rds-csi storage-server`, and returns all that it printed.
-fn on_server(lab: &Lab, arguments: &[&str]) -> Result<String> {
+pub(crate) fn on_server(lab: &Lab, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new(tools::rds_csi()?);
     let output = command
         .arg("storage-server")
@@ -74,7 +74,7 @@ async fn findings(lab: &Lab) -> Result<Vec<Finding>> {
 }
 
 /// Waits until the subjects of the findings are these, and returns their messages.
-async fn expect_findings(lab: &Lab, subjects: &[&str]) -> Result<String> {
+pub(crate) async fn expect_findings(lab: &Lab, subjects: &[&str]) -> Result<String> {
     eventually("the leader reports its findings", async || {
         let found = findings(lab).await?;
         ensure!(found.iter().map(|finding| &finding.subject).eq(subjects), "{found:?}");

@@ -98,7 +98,7 @@ async fn a_backup_restores_the_ledger_and_the_attachments() -> Result<()> {
 }
 
 /// A PersistentVolume in the format of the Go driver's provisioner.
-fn persistent_volume(id: &str, size_bytes: i64, path: &str) -> Value {
+pub(crate) fn persistent_volume(id: &str, size_bytes: i64, path: &str) -> Value {
     json!({
         "kind": "PersistentVolume",
         "metadata": { "name": id, "creationTimestamp": "2026-01-01T00:00:00Z" },
@@ -120,7 +120,7 @@ fn persistent_volume(id: &str, size_bytes: i64, path: &str) -> Value {
     })
 }
 
-fn volume_attachment(id: &str, node: &str, second: u32, metadata: &CsiContext) -> Value {
+pub(crate) fn volume_attachment(id: &str, node: &str, second: u32, metadata: &CsiContext) -> Value {
     json!({
         "kind": "VolumeAttachment",
         "metadata": { "name": format!("csi-{id}-{node}"), "creationTimestamp": format!("2026-01-01T00:00:{second:02}Z") },
@@ -129,12 +129,12 @@ fn volume_attachment(id: &str, node: &str, second: u32, metadata: &CsiContext) -
     })
 }
 
-fn list(items: Vec<Value>) -> Value {
+pub(crate) fn list(items: Vec<Value>) -> Value {
     json!({ "kind": "List", "apiVersion": "v1", "items": items })
 }
 
 /// The verdict on a volume, and the complete row.
-fn row(reply: &str, id: &str) -> Result<(String, String)> {
+pub(crate) fn row(reply: &str, id: &str) -> Result<(String, String)> {
     let reply: Value = serde_json::from_str(reply).context("invalid JSON")?;
     let rows = reply["rows"].as_array().context("no rows in the JSON")?;
     let row = rows
@@ -153,11 +153,20 @@ async fn a_lost_ledger_is_rebuilt_with_the_nodes_reports() -> Result<()> {
         let given = holders(lab, &attached.id).await?[0].1;
         lose_everything(lab).await?;
 
-        // The new cluster acknowledges these calls, but must not change volumes that its ledger does not
-        // have.
+        // Kubernetes would take a success for a proof.
         let appliance = lab.appliance()?;
-        retry("delete", || csi.delete(delete(&attached.id))).await?;
-        retry("unpublish", || csi.unpublish(unpublish(&attached.id, NODE))).await?;
+        eventually("the empty ledger refuses", async || {
+            let deleted = csi.delete(delete(&attached.id)).await.map(drop);
+            for result in [deleted, csi.unpublish(unpublish(&attached.id, NODE)).await.map(drop)] {
+                ensure!(
+                    result.as_ref().is_err_and(|status| status.message().contains("the ledger is empty")),
+                    "{result:?}"
+                );
+            }
+            Ok(())
+        })
+        .await?;
+        retry("delete", || csi.delete(delete(&id(1)))).await?;
         ensure!(lab.appliance()? == appliance, "a volume that is not in the ledger was changed");
 
         let path_of =

@@ -33,8 +33,7 @@ pub async fn ctl_ok(lab: &Cluster, arguments: &[&str]) -> Result<String> {
     Ok(output.stdout)
 }
 
-/// Retries a command until it succeeds. A new cluster refuses some commands until every replica has reported
-/// its version.
+/// Retries a command until it succeeds, as it may meet an election, or nodes that have not reported yet.
 pub async fn ctl_eventually_ok(lab: &Cluster, arguments: &[&str]) -> Result<String> {
     eventually("the command succeeds", async || ctl_ok(lab, arguments).await).await
 }

@@ -57,7 +57,8 @@ const TABLE: &[Row] = &[
     row("routeros-simulator", &[]),
     row("csi", &["state-machine", "proto"]),
     row("observer", &["state-machine", "bounded-http", "text"]),
-    row(
+    // Its tests restore backups against a real pool.
+    row_with_tests(
         "controller",
         &[
             "state-machine",
@@ -72,6 +73,7 @@ const TABLE: &[Row] = &[
             "tls",
             "bounded-http",
         ],
+        &["storage-server"],
     ),
     row("node", &["csi", "proto", "state-machine", "tls", "bounded-http"]),
     // `ctl` is a client of the controllers, and needs the server name from `replica`. `certificates` stores

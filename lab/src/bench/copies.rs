@@ -178,6 +178,7 @@ impl Bench {
             id: id.clone(),
             volumes: [self.source.volume.clone()].into(),
             reserved_percent: None,
+            taken_at_ms: None,
         };
         change(&self.pool, &Change::CreateSnapshot(spec, Some(prepared.handle())))?;
         Ok(id)

@@ -95,3 +95,22 @@ pub fn check_remove(
         Presence::Disk(_) | Presence::FileOnly | Presence::Absent => Ok(()),
     }
 }
+
+/// For an appliance that exports a disk when it creates it: a disk that is exported may have been written to.
+pub fn check_undo(
+    volume: &VolumeId,
+    directory: &AppliancePath,
+    found: &Presence,
+) -> Result<(), BackendError> {
+    check_remove(volume, directory, found)?;
+    match found {
+        Presence::Disk(disk) if disk.exported => Err(not_undone(volume, "it is exported")),
+        Presence::Disk(_) | Presence::FileOnly | Presence::Absent => Ok(()),
+    }
+}
+
+pub fn not_undone(volume: &VolumeId, why: &str) -> BackendError {
+    BackendError::conflict(format!(
+        "the creation of {volume} has failed, but what the appliance has of it may hold data, and is kept: {why}"
+    ))
+}

@@ -10,6 +10,9 @@ pub struct SnapshotSpec {
     pub volumes: BTreeSet<VolumeId>,
     /// See [`state_machine::Snapshot::reserved_percent`]. Only a creation reads it.
     pub reserved_percent: Option<u8>,
+    /// Only a removal reads it, and spares a snapshot of another moment. With 0, the ledger never saw the snapshot taken: the
+    /// removal then undoes a creation, and spares what another ledger made. Releases before 0.4.0 send none.
+    pub taken_at_ms: Option<u64>,
 }
 
 /// A snapshot as reported by the appliance.

@@ -59,10 +59,14 @@ pub trait Volumes: Send + Sync {
     async fn resize(&self, spec: &DiskSpec) -> Result<(), BackendError>;
 
     /// Removes disk and file. Idempotent. Fails with [`BackendError::Conflict`], without a change, if the
-    /// volume's disk uses a different file.
+    /// volume's disk uses a different file, or an attachment has its own export of it.
     async fn remove(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {
         self.remove_unneeded(volume, directory, &|| true).await
     }
+
+    /// Removes what a failed creation has left. Idempotent. Fails with [`BackendError::Conflict`], without a change, if the
+    /// appliance knows that the volume was exported, or that another ledger made it.
+    async fn undo_create(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError>;
 
     /// Removes an orphaned disk and file. Each attempt calls `is_unneeded` after it has drawn its fence
     /// number and before it is sent. A volume that is created after that check gets a higher number, so the
@@ -117,7 +121,7 @@ pub trait Copies: Send + Sync {
     /// [`BackendError::Conflict`], without a change, if that one is of other volumes.
     async fn take_snapshot(&self, spec: &SnapshotSpec) -> Result<SnapshotContent, BackendError>;
 
-    /// Removes the snapshot, unless it is of other volumes. Idempotent. With the ID of a group's member and its one volume,
+    /// Removes the snapshot, unless it is of other volumes or another moment. Idempotent. With the ID of a group's member and its one volume,
     /// removes only that member.
     async fn remove_snapshot(&self, spec: &SnapshotSpec) -> Result<(), BackendError>;
 
@@ -163,7 +167,8 @@ pub trait AttachmentExports: Send + Sync {
     async fn attach(&self, spec: &DiskSpec, export: &ExportSpec) -> Result<(), BackendError>;
 
     /// Removes the export `nqn`, and any other one of the volume to this node. Idempotent. Success proves that no write of the
-    /// node is in flight and that it cannot connect again; an error proves nothing.
+    /// node is in flight and that it cannot connect again; an error proves nothing. Fails with [`BackendError::Conflict`],
+    /// without a change, if the node has a newer export, which this ledger does not know.
     async fn cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> Result<(), BackendError>;
 
     /// The exports of one volume, or of all.
@@ -194,6 +199,7 @@ pub trait Inspection: Send + Sync {
     fn logins(&self) -> Option<watch::Receiver<()>>;
 
     /// Like [`AttachmentExports::cut`], but spares other exports to the same node, which may belong to a later attachment.
+    /// Fails with [`BackendError::Conflict`], without a change, if an earlier owner of the pool made the export.
     async fn end_export(&self, export: &ExportId) -> Result<(), BackendError>;
 
     /// Answers [`Inventory::needs_confirmation`], and restores the exports that were held back. Fails with

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use state_machine::{AppliancePath, VolumeId};
 
-use crate::rules::{check_create, check_export, check_remove, check_resize};
+use crate::rules::{check_create, check_export, check_remove, check_resize, check_undo};
 use crate::{
     Backend, BackendError, Capacity, Disk, DiskSpec, FenceIssuer, FenceNumber, Fencing, IsUnneeded, Presence,
     Volumes, file_path, volume_of_file,
@@ -203,6 +203,15 @@ impl Volumes for Memory {
             return Err(BackendError::conflict(format!("{volume} is needed again; it was not removed")));
         }
         check_remove(volume, directory, &contents.presence_of(volume, &path)?)?;
+        contents.disks.remove(volume);
+        contents.files.remove(&path);
+        Ok(())
+    }
+
+    async fn undo_create(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {
+        let path = file_path(directory, volume);
+        let mut contents = self.change()?;
+        check_undo(volume, directory, &contents.presence_of(volume, &path)?)?;
         contents.disks.remove(volume);
         contents.files.remove(&path);
         Ok(())

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use backend::{Backend, BackendError, ExportStatus};
 use replica::Replica;
-use state_machine::{Command, Response, State, VolumeId};
+use state_machine::{Command, FIRST_VERSION, Response, State, VolumeId};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::Status;
@@ -14,7 +14,7 @@ use crate::appliances::{Appliance, roster};
 use crate::platform::{Platform, before};
 use crate::problems::problem_of;
 
-/// How long a new cluster may take to reach the version that knows cuts, and to record them.
+/// How long the replicas may take to list an appliance, and the ledger to record its capabilities.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request that can do without the appliance's answer waits for it.
 pub(crate) const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,6 +23,13 @@ const POOL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The executor's backend while this replica leads. Only that one has the fence numbers for changes.
 pub(crate) type LeaderBackend = watch::Receiver<Option<Backend>>;
+
+/// Waits until the replicas of a new cluster have reported their versions. Without a time limit: a failure would be handed to
+/// callers until the next attempt, long after its cause has gone.
+async fn await_first_raise<P: Platform>(replica: &Replica<P>) {
+    let mut applied = replica.watch_applied();
+    while replica.read_local(State::cluster_version) == FIRST_VERSION && applied.changed().await.is_ok() {}
+}
 
 /// Fails unless the ledger has the appliance's pool, or all replicas have the appliance in their settings.
 async fn await_all_replicas<P: Platform>(
@@ -50,17 +57,15 @@ pub(crate) async fn record_capabilities<P: Platform>(
     appliance: &Appliance,
     backend: &Backend,
 ) -> Result<(), BackendError> {
+    if backend.require_attachment_exports().is_ok() || !appliance.name.is_default() {
+        await_first_raise(replica).await;
+    }
     await_all_replicas(replica, appliance).await?;
     let (enabled, name) = (backend.confirm_cuts().await?, &appliance.name);
     if replica.read_local(|ledger| ledger.has_appliance(name) && ledger.appliance(name).has_cuts == enabled) {
         return Ok(());
     }
     let command = Command::SetApplianceCuts { enabled, appliance: name.clone() };
-    let deadline = P::now() + RECORD_TIMEOUT;
-    let mut applied = replica.watch_applied();
-    while replica.read_local(State::cluster_version) < command.since_version()
-        && matches!(before::<P, _>(deadline, applied.changed()).await, Some(Ok(())))
-    {}
     match replica.propose(command, P::now() + RECORD_TIMEOUT).await {
         Ok(Response::Refused(refusal)) => Err(BackendError::Conflict { reason: refusal.to_string() }),
         Ok(_) => Ok(()),

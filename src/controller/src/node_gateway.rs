@@ -228,7 +228,10 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         let (stands, reason) = match decided {
             Ok(()) => (true, String::new()),
             Err(
-                refusal @ (Refusal::StaleReport { .. } | Refusal::NodeNotFound { .. } | Refusal::Restoring),
+                refusal @ (Refusal::StaleReport { .. }
+                | Refusal::NodeNotFound { .. }
+                | Refusal::Restoring
+                | Refusal::Rebuilding { .. }),
             ) => {
                 return Err(status::of_refusal(&refusal));
             }
@@ -344,8 +347,16 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         let node = own_node(&request, &message.node_id)?;
         let volumes = described_volumes(&message.volume_ids)?;
         let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
-        let reply = self.replica.read(deadline, |state| description(state, &node, &volumes));
-        let mut reply = reply.await.map_err(|error| status::no_quorum(&error.to_string()))?;
+        // The node disconnects by this answer.
+        let complete = |state: &State| {
+            state.unfinished_import().map_or_else(|| Ok(description(state, &node, &volumes)), Err)
+        };
+        let reply = self
+            .replica
+            .read(deadline, complete)
+            .await
+            .map_err(|error| status::no_quorum(&error.to_string()))?;
+        let mut reply = reply.map_err(|refusal| status::of_refusal(&refusal))?;
         // A node learns the claims of its own volumes only.
         for (id, volume) in volumes.iter().zip(&mut reply.volumes).filter(|(_, one)| one.attachment.is_some())
         {

@@ -8,7 +8,7 @@ use proto::operator::v1;
 use replica::ReplicaStatus;
 use state_machine::{
     ApplianceName, Attachment, Connection, EndedMigration, Fact, Finding, Migration, MigrationId,
-    MigrationPhase, NodeId, Problem, Record, State, Topic, Volume, VolumeId,
+    MigrationPhase, NodeId, Problem, Record, Severity, State, Topic, Volume, VolumeId,
 };
 
 use crate::appliances::{Appliances, roster};
@@ -60,7 +60,13 @@ pub(crate) fn findings(own: &Appliances, status: &ReplicaStatus, state: &State) 
         message: finding.message.clone(),
         appliance: name.to_string(),
     };
-    found.into_iter().map(message).collect()
+    let of_import = state.unfinished_import().map(|why| v1::Finding {
+        severity: Severity::Error.name().to_owned(),
+        subject: "import".to_owned(),
+        message: format!("nothing is created, attached or detached: {why}"),
+        appliance: String::new(),
+    });
+    of_import.into_iter().chain(found.into_iter().map(message)).collect()
 }
 
 fn attachment_message((node, attachment): (&NodeId, &Attachment)) -> v1::Attachment {

@@ -70,7 +70,7 @@ pub fn of_refusal(refusal: &Refusal) -> Status {
         | Refusal::BeingCopied { .. }
         | Refusal::StaleSnapshotResult { .. }
         | Refusal::StaleOperation { .. } => Code::Aborted,
-        Refusal::Restoring => Code::Unavailable,
+        Refusal::Restoring | Refusal::Rebuilding { .. } => Code::Unavailable,
         Refusal::VolumeDiffers { .. } | Refusal::SnapshotDiffers { .. } | Refusal::OtherMode { .. } => {
             Code::AlreadyExists
         }

@@ -266,6 +266,11 @@ impl<P: Platform> Leadership<P> {
         let command = if self.must_confirm_export(&command) { command.without_export() } else { command };
         let needed = command.since_version();
         let current = self.local.machine.read(State::cluster_version);
+        if needed > current && current == state_machine::FIRST_VERSION {
+            return Attempt::Retry(
+                "the cluster is new, and waits for each replica to report its version".to_owned(),
+            );
+        }
         if needed > current {
             // A voter that does not know the command could not even decode the entry.
             let response = Response::Refused(Refusal::VersionTooLow { needed, current });

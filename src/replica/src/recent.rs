@@ -112,6 +112,9 @@ fn subject(command: &Command) -> Subject {
         | Command::ForgetAppliance { .. }
         | Command::ChangePair { .. }
         | Command::ForgetPair { .. }
+        | Command::BeginRestore
+        | Command::BeginRebuild { .. }
+        | Command::EndRebuild { .. }
         | Command::RaiseEpoch { .. } => Subject::Ledger,
         Command::CreateSnapshot { id, .. }
         | Command::CreateExpendableSnapshot { id, .. }
@@ -120,6 +123,7 @@ fn subject(command: &Command) -> Subject {
         | Command::SnapshotDeleted { id, .. }
         | Command::SnapshotFailed { id, .. }
         | Command::SnapshotAbandoned { id, .. }
+        | Command::ForgetSnapshot { id, .. }
         | Command::AdoptSnapshot { id, .. } => Subject::Snapshot(id.whole()),
         Command::CreateVolume { id: volume, .. }
         | Command::CloneVolume { id: volume, .. }
@@ -135,6 +139,8 @@ fn subject(command: &Command) -> Subject {
         | Command::PublishExported { volume, .. }
         | Command::PublishReturning { volume, .. }
         | Command::UpdateVolume { volume, .. }
+        | Command::CorrectAttachments { volume, .. }
+        | Command::ForgetVolume { volume, .. }
         | Command::ExportConfirmed { volume, .. }
         | Command::GrantFailed { volume, .. }
         | Command::Unpublish { volume, .. }

@@ -1,6 +1,6 @@
 //! The log's entries.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ use crate::pair::PairChange;
 use crate::pool::{Finding, PoolId, Topic};
 use crate::snapshot::{SnapshotContent, SnapshotId, Source};
 use crate::state::State;
-use crate::version::{NAMED_VERSION, POOL_VERSION, VERSION_6};
+use crate::version::{IMPORT_VERSION, NAMED_VERSION, POOL_VERSION, VERSION_6};
 use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeParameters};
 
 /// A log entry: a command and the ledger time at which the leader stamped it. Its encoding is positional, so it cannot gain a
@@ -62,7 +62,7 @@ pub enum Command {
     VolumeDeleted { volume: VolumeId, generation: Generation },
     /// An operation failed and will be retried.
     OperationFailed { volume: VolumeId, generation: Generation, problem: Problem },
-    /// A creation or an expansion was abandoned, and the appliance is as it was before.
+    /// A creation, an expansion or an inherited deletion was abandoned, and the appliance is as it was before.
     OperationAbandoned { volume: VolumeId, generation: Generation, problem: Problem },
     /// Attaches a volume to a node.
     Publish {
@@ -238,6 +238,25 @@ pub enum Command {
     ChangePair { appliance: ApplianceName, epoch: u64, change: PairChange },
     /// Drops the record of a pair that is one server again. A pair that still exists is adopted again.
     ForgetPair { appliance: ApplianceName },
+    /// Suspends an empty ledger until the last piece of a backup is restored.
+    BeginRestore,
+    /// Suspends the ledger until `EndRebuild` has named each of these appliances.
+    BeginRebuild { appliances: BTreeSet<ApplianceName> },
+    /// The volumes and snapshots of these appliances are imported.
+    EndRebuild { appliances: BTreeSet<ApplianceName> },
+    /// Brings a restored volume's attachments up to date with the exports of its appliance.
+    CorrectAttachments {
+        volume: VolumeId,
+        /// Inherited attachments whose exports are gone.
+        ended: BTreeMap<NodeId, Generation>,
+        /// Those that the lost ledger made after its backup.
+        later: BTreeMap<NodeId, Generation>,
+        mode: AttachmentMode,
+    },
+    /// Drops a ready volume that its appliance does not have, if its last operation has `generation`.
+    ForgetVolume { volume: VolumeId, generation: Generation },
+    /// The same for a snapshot or a whole group.
+    ForgetSnapshot { id: SnapshotId, generation: Generation },
 }
 
 impl Command {
@@ -330,6 +349,12 @@ impl Command {
             | Self::ChangePair { .. }
             | Self::ForgetPair { .. }
             | Self::PublishReturning { .. } => POOL_VERSION,
+            Self::BeginRestore
+            | Self::BeginRebuild { .. }
+            | Self::EndRebuild { .. }
+            | Self::CorrectAttachments { .. }
+            | Self::ForgetVolume { .. }
+            | Self::ForgetSnapshot { .. } => IMPORT_VERSION,
         }
     }
 }

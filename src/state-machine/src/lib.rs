@@ -17,6 +17,7 @@ mod format;
 mod history;
 mod host_key;
 mod ids;
+mod import;
 mod invariants;
 mod migration;
 mod mkfs;
@@ -66,7 +67,10 @@ pub use snapshot::{
 };
 pub use snapshots::Snapshots;
 pub use state::{FAILURES_KEPT, Failure, Node, OperationStatus, State};
-pub use version::{CLUSTER_VERSION, NAMED_VERSION, POOL_VERSION, UnsupportedVersion, check_version};
+pub use version::{
+    CLUSTER_VERSION, FIRST_VERSION, IMPORT_VERSION, NAMED_VERSION, POOL_VERSION, UnsupportedVersion,
+    check_version,
+};
 pub use volume::{
     Attachment, AttachmentPhase, Connection, DEFAULT_CTRL_LOSS_TMO_SECONDS, DEFAULT_FAST_IO_FAIL_TMO_SECONDS,
     DEFAULT_KEEP_ALIVE_TMO_SECONDS, DEFAULT_RECONNECT_DELAY_SECONDS, ForceDetachCause, Generation,

@@ -89,11 +89,15 @@ pub struct SnapshotStep {
     pub kind: SnapshotStepKind,
     /// See [`Snapshot::reserved_percent`].
     pub reserved_percent: Option<u8>,
+    /// See [`crate::SnapshotContent::taken_at_ms`].
+    pub taken_at_ms: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotStepKind {
     Take,
+    /// The creation is inherited: look whether the appliance has the snapshot, and change nothing.
+    Adopt,
     Delete,
 }
 
@@ -126,6 +130,10 @@ pub enum StepKind {
     },
     /// Delete the disk and its file.
     Delete,
+    /// The operation is inherited: look how far it has come on the appliance, and neither continue nor undo it.
+    Adopt {
+        phase: VolumePhase,
+    },
     /// Export the disk if necessary, for an attachment to this node, and allow these hosts.
     ConfirmExport {
         node: NodeId,
@@ -147,17 +155,19 @@ pub enum StepKind {
 
 /// All pending steps, in the order of their subjects; at most one per volume, attachment or snapshot.
 pub fn plan(state: &State) -> Vec<Step> {
-    if state.is_restoring() {
+    if state.is_importing() {
         return Vec::new();
     }
     volume_steps(state)
         .map(Step::from)
-        .chain(state.snapshots().unsettled().filter_map(snapshot_step))
+        .chain(state.snapshots().unsettled().filter_map(|snapshot| snapshot_step(state, snapshot)))
         .collect()
 }
 
-fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {
+fn snapshot_step(state: &State, snapshot: &Snapshot) -> Option<Step> {
+    let taken_at_ms = snapshot.content.taken_at_ms;
     let kind = match snapshot.phase {
+        SnapshotPhase::Creating if state.only_adopts(snapshot.generation) => SnapshotStepKind::Adopt,
         SnapshotPhase::Creating => SnapshotStepKind::Take,
         SnapshotPhase::Deleting => SnapshotStepKind::Delete,
         SnapshotPhase::Ready => return None,
@@ -171,6 +181,7 @@ fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {
                 problem: snapshot.problem.clone(),
                 kind: SnapshotStepKind::Delete,
                 reserved_percent: snapshot.reserved_percent,
+                taken_at_ms,
             }));
         }
     };
@@ -183,6 +194,7 @@ fn snapshot_step(snapshot: &Snapshot) -> Option<Step> {
         problem,
         kind,
         reserved_percent,
+        taken_at_ms,
     }))
 }
 
@@ -202,6 +214,8 @@ fn steps_of(state: &State, volume: &Volume) -> Vec<VolumeStep> {
         kind,
     };
     let operation = match volume.phase {
+        VolumePhase::Ready => None,
+        phase if state.only_adopts(volume.generation) => Some(StepKind::Adopt { phase }),
         VolumePhase::Creating { slot_was_free: false } => Some(StepKind::InspectSlot),
         VolumePhase::Creating { slot_was_free: true } => match &volume.source {
             Some(source) if !planted::is(planted::Bug::RetryForgetsSource) || volume.problem.is_none() => {
@@ -211,7 +225,6 @@ fn steps_of(state: &State, volume: &Volume) -> Vec<VolumeStep> {
         },
         VolumePhase::Expanding { to } => Some(StepKind::Expand { to }),
         VolumePhase::Deleting => Some(StepKind::Delete),
-        VolumePhase::Ready => None,
     };
     let mut steps: Vec<VolumeStep> =
         operation.into_iter().map(|kind| step(volume.generation, &volume.problem, kind)).collect();

@@ -1,5 +1,7 @@
 //! The responses to log entries.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -200,6 +202,12 @@ pub enum Refusal {
     GroupAcrossPools { one: ApplianceName, other: ApplianceName },
     #[error("the pair of the appliance {appliance} has changed its state meanwhile; see `ctl pair`")]
     PairChanged { appliance: ApplianceName },
+    #[error(
+        "the ledger is being rebuilt from the appliances {}; if that was interrupted, run `rds-csi ctl rebuild --apply` again to \
+         complete it",
+        Vec::from_iter(appliances.iter().map(ApplianceName::as_str)).join(", ")
+    )]
+    Rebuilding { appliances: BTreeSet<ApplianceName> },
 }
 
 fn two_machines(node: &NodeId, boots: &[BootId]) -> String {

@@ -8,9 +8,11 @@ use crate::appliance::{ApplianceName, Appliances, Lists};
 use crate::conflict::Machines;
 use crate::dead_nodes::DeadNodes;
 use crate::ids::{BootId, NodeId, Nqn, VolumeId};
+use crate::import::Import;
 use crate::is_default;
 use crate::migration::{ENDED_MIGRATIONS_KEPT, EndedMigration, MigrationId, MigrationOutcome};
 use crate::snapshot::{Copies, Snapshot};
+use crate::version::FIRST_VERSION;
 use crate::volume::{Connection, Generation, LedgerTime, Problem, ProblemKind, Volume, VolumePhase};
 use crate::volumes::Volumes;
 
@@ -92,12 +94,14 @@ pub struct State {
     pub(crate) dead_nodes: DeadNodes,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) lists: Lists,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) import: Option<Import>,
 }
 
 impl Default for State {
     fn default() -> Self {
         Self {
-            cluster_version: 1,
+            cluster_version: FIRST_VERSION,
             clock: LedgerTime::default(),
             last_generation: Generation::default(),
             last_migration: MigrationId(0),
@@ -114,6 +118,7 @@ impl Default for State {
             restore: RestoreProgress::None,
             dead_nodes: DeadNodes::default(),
             lists: Lists::new(),
+            import: None,
         }
     }
 }
@@ -121,7 +126,7 @@ impl Default for State {
 impl State {
     /// The upper half of the last generation. A restore raises it above the generations of the lost ledger.
     pub fn epoch(&self) -> u64 {
-        self.last_generation.0 >> u32::BITS
+        self.last_generation.epoch()
     }
 
     /// The highest generation that was given to an operation or an attachment.
@@ -129,7 +134,7 @@ impl State {
         self.last_generation
     }
 
-    /// Whether a backup is being restored. Its volumes take effect together, at the end.
+    /// Whether the ledger has a part of a backup. Its volumes take effect together, at the end. See also [`State::is_importing`].
     pub fn is_restoring(&self) -> bool {
         matches!(self.restore, RestoreProgress::Running { .. })
     }

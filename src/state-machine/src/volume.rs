@@ -44,6 +44,13 @@ impl LedgerTime {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Generation(pub u64);
 
+impl Generation {
+    /// The [`crate::State::epoch`] in which it was given out.
+    pub fn epoch(self) -> u64 {
+        self.0 >> u32::BITS
+    }
+}
+
 impl fmt::Display for Generation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.0)

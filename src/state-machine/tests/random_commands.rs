@@ -345,6 +345,7 @@ fn settle(state: &State, pick: usize, how: usize) -> Command {
         (StepKind::Create | StepKind::Clone { .. }, _) => Command::VolumeCreated { volume, generation },
         (StepKind::Expand { .. }, _) => Command::VolumeExpanded { volume, generation },
         (StepKind::Delete, _) => Command::VolumeDeleted { volume, generation },
+        (StepKind::Adopt { .. }, _) => Command::OperationAbandoned { volume, generation, problem },
     }
 }
 

@@ -11,6 +11,8 @@
 //! .rds-csi/fence                  the highest fence number that was accepted; also the lock
 //! .rds-csi/ballast                space that is given up when the file system is full
 //! .rds-csi/identity.json          the pool's ID, and the cluster that owns it
+//! .rds-csi/takeover.json          the fence's term when the pool was last taken from another owner
+//! .rds-csi/makers/pvc-1           a link whose target is the owner that made this volume or snapshot
 //! .rds-csi/format                 the version of all this
 //! ```
 //!
@@ -21,6 +23,7 @@
 mod ballast;
 mod identity;
 mod ledger_backups;
+mod provenance;
 mod snapshots;
 mod syncs;
 
@@ -323,6 +326,11 @@ impl Records {
     /// The volumes that have or had an export.
     pub(crate) fn exported_volumes(&self) -> io::Result<Vec<VolumeId>> {
         Ok(names(&self.state.join("exports"))?.iter().filter_map(|name| VolumeId::parse(name).ok()).collect())
+    }
+
+    /// The directory outlasts the volume's last export.
+    pub(crate) fn was_exported(&self, volume: &VolumeId) -> io::Result<bool> {
+        self.exports_path(volume).try_exists()
     }
 
     pub(crate) fn all_exports(&self) -> io::Result<Vec<ExportRecord>> {

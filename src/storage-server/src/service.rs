@@ -162,6 +162,7 @@ impl StorageServer for Service {
             copies: true,
             preallocates: true,
             version,
+            undoes_creations: true,
         }))
     }
 
@@ -378,6 +379,7 @@ fn parse_snapshot(spec: v1::SnapshotSpec) -> Result<SnapshotSpec, Status> {
         id: parse("snapshot_id", &spec.snapshot_id, SnapshotId::parse)?,
         volumes: volumes.collect::<Result<_, _>>()?,
         reserved_percent: parse_share(spec.reserved_percent)?,
+        taken_at_ms: spec.taken_at_ms,
     })
 }
 
@@ -433,6 +435,10 @@ fn parse_change(change: Option<ChangeMessage>) -> Result<Change, Status> {
         ChangeMessage::Remove(location) => {
             let (volume, directory) = parse_location(location)?;
             Change::Remove(volume, directory)
+        }
+        ChangeMessage::UndoCreate(location) => {
+            let (volume, directory) = parse_location(location)?;
+            Change::UndoCreate(volume, directory)
         }
     })
 }

@@ -354,6 +354,12 @@ impl Volumes for SimRouterOs {
         self.change(volume, directory, |number| Script::Remove(number, volume.clone()), judge).await
     }
 
+    /// The real script checks and removes in one step. Only this executor exports the volume meanwhile.
+    async fn undo_create(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {
+        backend::rules::check_undo(volume, directory, &self.presence(volume, directory).await?)?;
+        self.remove(volume, directory).await
+    }
+
     async fn remove_unneeded(
         &self,
         volume: &VolumeId,

@@ -9,7 +9,8 @@ use backend::Backend;
 use controller::ControllerConfig;
 use proto::operator::v1::{GetVolumeRequest, ListMigrationsRequest, Migration, Volume};
 use state_machine::CLUSTER_VERSION;
-use tonic::{Code, Response, Status};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Request, Response, Status};
 
 use super::overdue::{event_timeout, poll_until};
 use super::timeline::Step;
@@ -19,6 +20,9 @@ use commands::ctl::{code_name, describe};
 
 /// Time limit for one call, which may include an election and the appliance's latencies.
 const CALL_LIMIT_MS: u64 = 20_000;
+/// Time limit for all attempts of a call.
+const CALL_PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Time limit for an election.
 pub(crate) const LEADER_LIMIT_MS: u64 = 15_000;
 
@@ -61,7 +65,7 @@ impl Actors {
     }
 
     pub(crate) async fn of(cluster: Cluster, leader: &str) -> anyhow::Result<Self> {
-        // Until every replica has reported its version, a new cluster refuses the commands for a Linux server.
+        // The scenarios show the rules of this version.
         poll_until(event_timeout(), "the cluster version", async || {
             let version = cluster.status(leader).await?.cluster_version;
             ensure!(version == CLUSTER_VERSION, "it is {version}, not {CLUSTER_VERSION}");
@@ -97,9 +101,10 @@ impl Actors {
         disk: &Disk,
         node: &str,
     ) -> anyhow::Result<Answer<Context>> {
-        let request = with_timeout(call_limit(), requests::publish(&disk.volume, node, &disk.volume_context));
-        let answer = self.cluster.csi_controller(through)?.controller_publish_volume(request).await;
-        Ok(Answer(answer.map(|reply| reply.into_inner().publish_context)))
+        let mut attacher = self.cluster.csi_controller(through)?;
+        let request = requests::publish(&disk.volume, node, &disk.volume_context);
+        let answer = call(request, async |request| attacher.controller_publish_volume(request).await).await;
+        Ok(Answer(answer.0.map(|reply| reply.publish_context)))
     }
 
     /// Calls ControllerUnpublishVolume on the controller `through`.
@@ -109,9 +114,14 @@ impl Actors {
         disk: &Disk,
         node: &str,
     ) -> anyhow::Result<Answer<()>> {
-        let request = with_timeout(call_limit(), requests::unpublish(&disk.volume, node));
-        let answer = self.cluster.csi_controller(through)?.controller_unpublish_volume(request).await;
-        Ok(Answer(answer.map(discard)))
+        let (mut attacher, request) =
+            (self.cluster.csi_controller(through)?, requests::unpublish(&disk.volume, node));
+        Ok(Answer(
+            call(request, async |request| attacher.controller_unpublish_volume(request).await)
+                .await
+                .0
+                .map(drop),
+        ))
     }
 
     /// Stages and publishes the volume, as kubelet does for a new pod. Returns the pod's path.
@@ -129,30 +139,35 @@ impl Actors {
         }
         let mut kubelet = self.cluster.csi_node(node)?;
         let request = requests::stage(&disk.volume, &staging, context, &disk.volume_context);
-        Answer(kubelet.node_stage_volume(with_timeout(call_limit(), request)).await).ok("NodeStageVolume")?;
+        call(request, async |request| kubelet.node_stage_volume(request).await)
+            .await
+            .ok("NodeStageVolume")?;
         let request = requests::node_publish(&disk.volume, &staging, &target, context, &disk.volume_context);
-        Answer(kubelet.node_publish_volume(with_timeout(call_limit(), request)).await)
+        call(request, async |request| kubelet.node_publish_volume(request).await)
+            .await
             .ok("NodePublishVolume")?;
         Ok(target)
     }
 
     /// Unpublishes and unstages the volume, as kubelet does after the pod has ended. Returns the pod's path.
     pub(crate) async fn take_from_pod(&self, disk: &Disk, node: &str) -> anyhow::Result<PathBuf> {
-        let (staging, target) = (self.staging(disk, node), self.target(disk, node));
-        let mut kubelet = self.cluster.csi_node(node)?;
-        let request = with_timeout(call_limit(), requests::node_unpublish(&disk.volume, &target));
-        Answer(kubelet.node_unpublish_volume(request).await).ok("NodeUnpublishVolume")?;
-        let request = with_timeout(call_limit(), requests::unstage(&disk.volume, &staging));
-        Answer(kubelet.node_unstage_volume(request).await).ok("NodeUnstageVolume")?;
-        Ok(target)
+        self.leave_staged(disk, node).await?;
+        let (mut kubelet, request) =
+            (self.cluster.csi_node(node)?, requests::unstage(&disk.volume, &self.staging(disk, node)));
+        call(request, async |request| kubelet.node_unstage_volume(request).await)
+            .await
+            .ok("NodeUnstageVolume")?;
+        Ok(self.target(disk, node))
     }
 
     /// Only unpublishes the volume, like a kubelet that crashes before it unstages.
     pub(crate) async fn leave_staged(&self, disk: &Disk, node: &str) -> anyhow::Result<()> {
         let request = requests::node_unpublish(&disk.volume, &self.target(disk, node));
-        let answer =
-            self.cluster.csi_node(node)?.node_unpublish_volume(with_timeout(call_limit(), request)).await;
-        Answer(answer).ok("NodeUnpublishVolume").map(discard)
+        let mut kubelet = self.cluster.csi_node(node)?;
+        call(request, async |request| kubelet.node_unpublish_volume(request).await)
+            .await
+            .ok("NodeUnpublishVolume")
+            .map(drop)
     }
 
     fn kubelet_directory(&self, node: &str) -> PathBuf {
@@ -169,30 +184,51 @@ impl Actors {
 
     /// The volume in the ledger, read linearizably through `through`.
     pub(crate) async fn volume(&self, through: &str, disk: &Disk) -> anyhow::Result<Answer<Volume>> {
-        let request =
-            with_timeout(call_limit(), GetVolumeRequest { id: disk.volume.clone(), ..Default::default() });
-        let answer = self.cluster.operator(through)?.get_volume(request).await;
-        Ok(Answer(answer.map(Response::into_inner)))
+        let (mut operator, request) = (
+            self.cluster.operator(through)?,
+            GetVolumeRequest { id: disk.volume.clone(), ..Default::default() },
+        );
+        Ok(call(request, async |request| operator.get_volume(request).await).await)
     }
 
     /// The volume with its history, read linearizably through `through`.
     pub(crate) async fn history(&self, through: &str, disk: &Disk) -> anyhow::Result<Volume> {
         let request = GetVolumeRequest { id: disk.volume.clone(), with_history: true, with_usage: false };
-        let answer = self.cluster.operator(through)?.get_volume(with_timeout(call_limit(), request)).await;
-        Answer(answer.map(Response::into_inner)).ok("GetVolume")
+        let mut operator = self.cluster.operator(through)?;
+        call(request, async |request| operator.get_volume(request).await).await.ok("GetVolume")
     }
 
     /// The volume's migrations in the ledger, read linearizably through `through`.
     pub(crate) async fn migrations(&self, through: &str, disk: &Disk) -> anyhow::Result<Vec<Migration>> {
-        let request = with_timeout(call_limit(), ListMigrationsRequest {});
-        let answer = self.cluster.operator(through)?.list_migrations(request).await;
-        let mut all = Answer(answer).ok("ListMigrations")?.into_inner().migrations;
+        let mut operator = self.cluster.operator(through)?;
+        let answer =
+            call(ListMigrationsRequest {}, async |request| operator.list_migrations(request).await).await;
+        let mut all = answer.ok("ListMigrations")?.migrations;
         all.retain(|migration| migration.volume_id == disk.volume);
         Ok(all)
     }
 }
 
-fn discard<T>(_: Response<T>) {}
+/// Repeats a call while its outcome is open, as sidecars and kubelet do. A refusal is an answer.
+pub(crate) async fn call<R: Clone, T>(
+    request: R,
+    mut send: impl AsyncFnMut(Request<R>) -> Result<Response<T>, Status>,
+) -> Answer<T> {
+    let end = Instant::now() + CALL_PATIENCE;
+    loop {
+        let answer = send(with_timeout(call_limit(), request.clone())).await;
+        let is_open = answer.as_ref().is_err_and(|status| {
+            matches!(
+                status.code(),
+                Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted
+            )
+        });
+        if !is_open || Instant::now() >= end {
+            return Answer(answer.map(Response::into_inner));
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
 
 /// A gRPC reply or refusal.
 pub(crate) struct Answer<T>(pub(crate) Result<T, Status>);

@@ -7,11 +7,9 @@ use proto::csi::v1::CreateVolumeRequest;
 use state_machine::{AppliancePath, VolumeId};
 use uuid::Uuid;
 
-use super::actors::{
-    Actors, Answer, Disk, SOURCE, TARGET, THIRD, call_limit, describe_attachments, describe_migrations,
-};
+use super::actors::{Actors, Disk, SOURCE, TARGET, THIRD, call, describe_attachments, describe_migrations};
 use super::timeline::{Aborted, Step, Timeline};
-use crate::dev::requests::{self, with_timeout};
+use crate::dev::requests;
 
 const SIZE_BYTES: i64 = 10 << 30;
 
@@ -29,10 +27,10 @@ pub(crate) async fn create(
             let parameters =
                 class.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
             let request = CreateVolumeRequest { parameters, ..requests::create(&name, SIZE_BYTES) };
-            let request = with_timeout(call_limit(), request);
-            let answer = Answer(actors.cluster.csi_controller(&through)?.create_volume(request).await);
+            let mut provisioner = actors.cluster.csi_controller(&through)?;
+            let answer = call(request, async |request| provisioner.create_volume(request).await).await;
             step.equal(format!("CreateVolume through {through}"), "OK", answer.message());
-            let volume = answer.ok("CreateVolume")?.into_inner().volume.context("the reply has no volume")?;
+            let volume = answer.ok("CreateVolume")?.volume.context("the reply has no volume")?;
             step.equal("its id", &name, &volume.volume_id);
             step.equal("its size in bytes", SIZE_BYTES, volume.capacity_bytes);
             step.equal("disks on the appliance", disks_before + 1, actors.disks_on_appliance().await?);
@@ -170,8 +168,11 @@ pub(crate) async fn clean_up(
             let volume = actors.volume(through, disk).await?.ok("GetVolume")?;
             step.equal("attachments", "none", describe_attachments(&volume));
             let path = volume.parameters.get("volumePath").context("the volume has no volumePath")?;
-            let request = with_timeout(call_limit(), requests::delete(&disk.volume));
-            let answer = Answer(actors.cluster.csi_controller(through)?.delete_volume(request).await);
+            let mut provisioner = actors.cluster.csi_controller(through)?;
+            let answer = call(requests::delete(&disk.volume), async |request| {
+                provisioner.delete_volume(request).await
+            })
+            .await;
             step.equal(format!("DeleteVolume through {through}"), "OK", answer.message());
             answer.ok("DeleteVolume")?;
             let answer = actors.volume(through, disk).await?;

@@ -18,7 +18,7 @@ use crate::dev::clients::Leader;
 /// The migration's duration as a multiple of its timeout.
 const TIMEOUT_MULTIPLE: u64 = 3;
 const OBSERVATION_INTERVAL_MS: u64 = 500;
-/// Fewer observations would prove little.
+/// Fewer observations would prove little, so a slow machine observes for longer.
 const MIN_OBSERVATIONS: usize = 20;
 /// The gauge of overdue migrations.
 const OVERDUE: &str = "rds_csi_migration_overdue_migrations";
@@ -129,7 +129,7 @@ async fn observe_unchanged(
                 let (mut observations, mut unexpected) = (0, Vec::new());
                 loop {
                     let volume = actors.history(&through, disk).await?;
-                    if volume.ledger_time_ms >= end_ms {
+                    if volume.ledger_time_ms >= end_ms && observations >= MIN_OBSERVATIONS {
                         break;
                     }
                     let phase = running(&volume).map_or("no migration", |migration| &migration.phase);
@@ -144,9 +144,7 @@ async fn observe_unchanged(
                     }
                     sleep(Duration::from_millis(OBSERVATION_INTERVAL_MS)).await;
                 }
-                let is_enough = observations >= MIN_OBSERVATIONS;
-                let at_least = format!("{MIN_OBSERVATIONS} or more");
-                step.check("observations", is_enough, at_least, observations.to_string());
+                step.note(format!("{observations} observations"));
                 let actual = unexpected.first().unwrap_or(&expected);
                 step.check("each observation", unexpected.is_empty(), expected.clone(), actual.clone());
                 let elapsed = deadline.at.elapsed() + Duration::from_secs(TIMEOUT_SECONDS);

@@ -105,6 +105,7 @@ fn snapshot_message(spec: &SnapshotSpec) -> v1::SnapshotSpec {
         snapshot_id: spec.id.to_string(),
         volume_ids: spec.volumes.iter().map(VolumeId::to_string).collect(),
         reserved_percent: spec.reserved_percent.map(u32::from),
+        taken_at_ms: spec.taken_at_ms,
     }
 }
 
@@ -149,6 +150,7 @@ mod tests {
                 id,
                 volumes: [volume_id("pvc-1").unwrap()].into(),
                 reserved_percent: None,
+                taken_at_ms: None,
             })
         };
         assert!(matches!(of(group.member(0)), Change::RemoveMember(_)));

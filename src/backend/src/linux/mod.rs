@@ -339,6 +339,17 @@ impl Volumes for LinuxServer {
         self.change_if(Change::Remove(location(volume, directory)), check).await
     }
 
+    async fn undo_create(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {
+        if self.ask(self.client.clone().get_capabilities(GetCapabilitiesRequest {})).await?.undoes_creations {
+            return self.change(Change::UndoCreate(location(volume, directory))).await;
+        }
+        // A server before 0.4.0 only has the removal, which ends the volume's exports.
+        if !self.exports(Some(volume)).await?.is_empty() {
+            return Err(crate::rules::not_undone(volume, "it is exported"));
+        }
+        self.remove(volume, directory).await
+    }
+
     async fn list(&self) -> Result<Vec<Disk>, BackendError> {
         let listed = self.ask(self.client.clone().list_volumes(ListVolumesRequest {})).await?;
         let ours =

@@ -41,6 +41,7 @@ use tokio::time::Instant;
 
 use crate::acting::Acting;
 use crate::config::{ApplianceConfig, ConfigErrors, Settings};
+use crate::rules::check_undo;
 use crate::ssh::{Answer, CommandError, Session};
 use crate::{
     Backend, BackendError, Capacity, Claim, Claimant, Disk, DiskSpec, Exports, FenceIssuer, FenceNumber,
@@ -565,6 +566,21 @@ impl Volumes for RouterOs {
                 }
                 Ok(script::remove(&self.settings.fence, number, &location))
             },
+        };
+        self.change(change, judge).await.map(drop)
+    }
+
+    async fn undo_create(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {
+        let location = Location::new(volume, directory);
+        let judge = |found: &Found| match check_undo(volume, directory, &found.presence) {
+            Err(refusal) => Verdict::Conflict(refusal.to_string()),
+            Ok(()) if found.presence == Presence::Absent => Verdict::Done,
+            Ok(()) => Verdict::NotYet,
+        };
+        let change = Change {
+            location: &location,
+            description: format!("the removal of the incomplete {}", location.path),
+            script: |number| Ok(script::undo_create(&self.settings.fence, number, &location)),
         };
         self.change(change, judge).await.map(drop)
     }

@@ -251,7 +251,17 @@ pub(super) fn resize(fence: &FenceName, number: FenceNumber, spec: &DiskSpec) ->
 
 /// Removes the disk, then the file if no disk uses it, with or without the leading `/`.
 pub(super) fn remove(fence: &FenceName, number: FenceNumber, location: &Location) -> String {
-    let [short, long] = location.own_disk_filters().map(|own| {
+    remove_disks(fence, number, location, location.own_disk_filters())
+}
+
+/// The same, but spares a disk that is exported, and so its file. A complete creation exports the disk.
+pub(super) fn undo_create(fence: &FenceName, number: FenceNumber, location: &Location) -> String {
+    let filters = location.own_disk_filters().map(|own| format!("{own} and nvme-tcp-export=no"));
+    remove_disks(fence, number, location, filters)
+}
+
+fn remove_disks(fence: &FenceName, number: FenceNumber, location: &Location, filters: [String; 2]) -> String {
+    let [short, long] = filters.map(|own| {
         format!(":if ([:len [/disk find where {own}]] > 0) do={{ /disk remove [find where {own}] }}")
     });
     fenced(

@@ -91,7 +91,7 @@ macro_rules! conformance {
         without_slots { $($other_kind:ident: $other_fixture:expr;)* }
     ) => {
         $(conformance!(@common $kind, $fixture,
-            disables_the_appliances_own_mount, never_removes_the_file_of_another_slot,
+            disables_the_appliances_own_mount, never_removes_the_file_of_another_slot, undoes_an_incomplete_disk,
         );)*
         $(conformance!(@common $other_kind, $other_fixture,);)*
     };
@@ -105,7 +105,7 @@ macro_rules! conformance {
             finds_files_without_a_disk, reports_a_full_pool, lists_own_and_foreign_volumes,
             reports_the_capacity, rejects_changes_before_a_term, rejects_a_deposed_leader,
             begin_term_is_idempotent, concurrent_calls, reports_the_highest_term,
-            cuts_exactly_if_it_says_so, $($more,)*
+            cuts_exactly_if_it_says_so, never_undoes_a_volume_that_was_exported, $($more,)*
         );
     };
     (@kind $kind:ident, $fixture:expr, $($test:ident,)*) => {

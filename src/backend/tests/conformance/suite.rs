@@ -329,3 +329,28 @@ pub(super) async fn cuts_exactly_if_it_says_so(fixture: &impl Fixture) {
     let left = leader.exports(None).await.unwrap();
     assert_eq!(left.iter().map(|export| export.generation).collect::<Vec<_>>(), [b.generation]);
 }
+
+pub(super) async fn never_undoes_a_volume_that_was_exported(fixture: &impl Fixture) {
+    let backend: Backend = leader(fixture, 1).await.into();
+    let spec = spec("pvc-1", GIB);
+    backend.volumes.undo_create(&spec.volume, &directory()).await.unwrap();
+    backend.volumes.create(&spec).await.unwrap();
+    if let Ok(exports) = backend.require_attachment_exports() {
+        let host = Host { node: NodeId::parse("a").unwrap(), nqn: Nqn::parse("nqn.2014-08.a").unwrap() };
+        let (nqn, attached) = (Nqn::parse("nqn.2014-08.export").unwrap(), [host.node.clone()].into());
+        exports.attach(&spec, &ExportSpec { generation: Generation(1), nqn, host, attached }).await.unwrap();
+    }
+    assert_conflict(backend.volumes.undo_create(&spec.volume, &directory()).await);
+    assert_eq!(backend.volumes.list().await.unwrap(), [disk_of(&spec)]);
+}
+
+pub(super) async fn undoes_an_incomplete_disk(fixture: &impl Fixture) {
+    let (unexported, file_only) = (spec("pvc-1", GIB), spec("pvc-2", GIB));
+    fixture.plant(Disk { exported: false, nqn: None, nvme_port: None, ..disk_of(&unexported) });
+    fixture.plant_file(&file_only.file_path(), GIB);
+    let leader = leader(fixture, 1).await;
+    for spec in [unexported, file_only] {
+        leader.undo_create(&spec.volume, &directory()).await.unwrap();
+        assert_eq!(leader.presence(&spec.volume, &directory()).await.unwrap(), Presence::Absent);
+    }
+}

@@ -113,11 +113,11 @@ enum Action {
     Restore(recover::Restore),
     /// Import volumes and snapshots that the ledger lacks, such as the Go driver's; without --apply, only show the plan
     Adopt(recover::Import),
-    /// Rebuild a ledger that is lost on all replicas and has no backup; without --apply, only show the plan
+    /// Rebuild a lost ledger, or bring a restored one up to date; without --apply, only show the plan
     ///
     /// The new ledger is made from the volumes on the appliance, the objects in Kubernetes and the nodes'
     /// reports.
-    Rebuild(recover::Import),
+    Rebuild(recover::Rebuild),
     /// Measure a change of leader on this cluster
     #[command(subcommand)]
     Drill(drill::Drill),
@@ -237,10 +237,10 @@ async fn run_action(
             format_as(output, &restore.run(access, deadline).await?, recover::render_restore)
         }
         Action::Adopt(import) => {
-            format_as(output, &import.run(access, deadline, false).await?, recover::render_import)
+            format_as(output, &import.adopt(access, deadline).await?, recover::render_import)
         }
-        Action::Rebuild(import) => {
-            format_as(output, &import.run(access, deadline, true).await?, recover::render_import)
+        Action::Rebuild(rebuild) => {
+            format_as(output, &rebuild.run(access, deadline).await?, recover::render_import)
         }
         Action::Replicas { action } => {
             run_replica_action(access, deadline, action.unwrap_or(ReplicaAction::List), output).await

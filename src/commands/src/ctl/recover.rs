@@ -59,6 +59,16 @@ pub(super) struct Import {
     appliance: Option<state_machine::ApplianceName>,
 }
 
+#[derive(Debug, Clone, Args)]
+pub(super) struct Rebuild {
+    #[command(flatten)]
+    import: Import,
+    /// Also drop the volumes, snapshots and attachments that were deleted since a restored backup: neither the appliance nor
+    /// an object in the file has them. Add volumesnapshotcontents to the file
+    #[arg(long)]
+    drop_deleted: bool,
+}
+
 impl Backup {
     /// Refuses `backup restore FILE`, which would write a file with the name `restore`.
     pub(super) fn check(&self) -> Result<(), Failure> {
@@ -161,18 +171,29 @@ impl Restore {
     }
 }
 
+impl Rebuild {
+    pub(super) async fn run(&self, access: &Access, deadline: Duration) -> Result<TakeInReply, Failure> {
+        let first = TakeInPart { rebuild: true, drop_deleted: self.drop_deleted, ..TakeInPart::default() };
+        self.import.run(access, deadline, first).await
+    }
+}
+
 impl Import {
-    pub(super) async fn run(
+    pub(super) async fn adopt(&self, access: &Access, deadline: Duration) -> Result<TakeInReply, Failure> {
+        self.run(access, deadline, TakeInPart::default()).await
+    }
+
+    async fn run(
         &self,
         access: &Access,
         deadline: Duration,
-        rebuild: bool,
+        first: TakeInPart,
     ) -> Result<TakeInReply, Failure> {
         let apply = self.apply;
         let file = read_json(&self.from_json)?.into_bytes();
         let request = async |client: &mut call::Client, parts: call::Parts| {
             let appliance = self.appliance.clone().map(String::from).unwrap_or_default();
-            let first = TakeInPart { apply, rebuild, data: Vec::new(), appliance };
+            let first = TakeInPart { apply, appliance, ..first.clone() };
             let parts =
                 [first].into_iter().chain(parts.map(|data| TakeInPart { data, ..TakeInPart::default() }));
             client.take_in(tokio_stream::iter(parts)).await
@@ -196,9 +217,14 @@ pub(super) fn render_restore(reply: &RestoreReply) -> String {
         "" => String::new(),
         why => format!("\nThe backup is valid, but a restore into this cluster would be refused: {why}.\n"),
     };
+    let next = if reply.applied {
+        "\nNext, import what has changed since the backup: `rds-csi ctl rebuild --drop-deleted` (docs/recover.md).\n"
+    } else {
+        ""
+    };
     format!(
         "{result} {} volumes{snapshots} and {} nodes, from cluster {}, taken when its ledger was {} old (sha256 {}).\n\
-         Every attachment is treated as connected until its node reports.\n\n{}{unlisted}{refusal}",
+         Every attachment is treated as connected until its node reports.\n\n{}{unlisted}{refusal}{next}",
         reply.volumes.len() as u64 + reply.unlisted_volumes,
         reply.node_ids.len(),
         reply.cluster_id,
@@ -224,7 +250,7 @@ pub(super) fn render_import(reply: &TakeInReply) -> String {
     let note = if reply.applied {
         ""
     } else {
-        "\nNothing was changed. Use --apply to carry out the verdicts `adopt` and `update`.\n"
+        "\nNothing was changed. Use --apply to carry out the verdicts `adopt`, `update` and `drop`.\n"
     };
     format!("{warnings}{}{note}", table.with_appliances(reply.rows.iter().map(|row| &row.appliance)).render())
 }

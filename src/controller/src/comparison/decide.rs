@@ -8,12 +8,24 @@ use std::fmt;
 
 use backend::{ExportId, ExportReport, Inventory};
 use state_machine::{
-    ApplianceName, AttachmentPhase, ByteSize, Generation, State, Topic, Volume, VolumeId, VolumePhase,
+    ApplianceName, AttachmentPhase, ByteSize, Generation, NodeId, State, Topic, Volume, VolumeId, VolumePhase,
 };
 
 use super::{Findings, error};
 
 pub(crate) const NOT_SERVING: &str = "the server exports nothing, so I/O to all attached volumes waits";
+const WAITS_FOR_IMPORT: &str = "the pool may be an older copy, and has exports that a lost ledger made; import them with \
+    `rds-csi ctl rebuild`, or end each as its volume's problem says";
+
+/// The advice for what the ledger has and the server lacks. Kubernetes may have no object for which `usual` could be followed.
+pub(super) fn with_advice(usual: String, is_inherited: bool) -> String {
+    if !is_inherited {
+        return usual;
+    }
+    format!(
+        "{usual}. If it was removed after the ledger's backup, run `rds-csi ctl rebuild --drop-deleted` instead"
+    )
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Repair {
@@ -83,7 +95,7 @@ pub(crate) fn compare(
     after: &State,
 ) -> Differences {
     let mut found = Differences::default();
-    if before.is_restoring() || after.is_restoring() {
+    if before.is_importing() || after.is_importing() {
         return found;
     }
     let of_server = inventory.findings.iter();
@@ -95,7 +107,7 @@ pub(crate) fn compare(
             earlier.filter(|it| (it.phase, it.generation) == (volume.phase, volume.generation))
         {
             found.compare_file(volume, inventory);
-            found.compare_attachments(earlier, volume, inventory);
+            found.compare_attachments(earlier, volume, inventory, after);
         }
     }
     found.compare_snapshots(name, before, inventory, after);
@@ -109,7 +121,7 @@ impl Differences {
     }
 
     fn compare_exports(&mut self, name: &ApplianceName, inventory: &Inventory, ledger: &State) {
-        let mut kept = BTreeSet::new();
+        let (mut kept, mut has_unknown) = (BTreeSet::new(), false);
         let is_held_back = inventory.needs_confirmation && !inventory.is_serving;
         for (id, export) in &inventory.exports {
             // A volume of that name on another appliance says nothing about this export.
@@ -121,25 +133,27 @@ impl Differences {
                 let is_own = export.node.as_ref().is_none_or(|own| own == node);
                 attachment.generation == id.generation && is_own && !may_be_cut
             });
-            match &export.node {
-                _ if is_counted || is_held_back && planted::is(planted::Bug::CutExportReturns) => {}
-                Some(node) if !is_held_back && may_be_of_lost_ledger(id, export, known, ledger) => {
-                    let volume = &id.volume;
-                    let message = format!(
-                        "the server exports {volume} to node {node} for a ledger that was lost, and to no other node meanwhile; \
-                         import the volume with `rds-csi ctl rebuild`, or stop its pod there and run `rds-csi storage-server \
-                         cut {volume} {node}` on the server"
-                    );
-                    self.report(volume, message);
-                }
-                Some(_) | None => {
+            if !(is_counted || is_held_back && planted::is(planted::Bug::CutExportReturns)) {
+                if !may_be_of_lost_ledger(id, export, known, ledger, is_held_back) {
                     self.repairs.push(Repair::EndExport(id.clone()));
                     continue;
                 }
+                let (volume, node) = (&id.volume, export.node.as_ref().map_or("NODE", NodeId::as_str));
+                let message = format!(
+                    "the server exports {volume} to node {node} for a ledger that was lost, and to no other node meanwhile; \
+                     import the volume with `rds-csi ctl rebuild`, or stop its pod there and run `rds-csi storage-server \
+                     cut {volume} {node}` on the server"
+                );
+                self.report(volume, message);
+                has_unknown |= export.node.is_some();
             }
             kept.insert(id.clone());
         }
-        if inventory.needs_confirmation {
+        // Such an export may have been cut, so it is not offered. Nor are the others: its node would be refused at the open
+        // port, and give up.
+        if is_held_back && has_unknown {
+            self.findings.insert(Topic::Exports, error(format!("{NOT_SERVING}: {WAITS_FOR_IMPORT}")));
+        } else if inventory.needs_confirmation {
             self.repairs.push(Repair::Confirm(kept));
         } else if !inventory.is_serving && !kept.is_empty() {
             let remedy = "run `systemctl restart rds-csi-exports` there, and `rds-csi storage-server check` if that fails";
@@ -164,7 +178,13 @@ impl Differences {
         }
     }
 
-    fn compare_attachments(&mut self, earlier: &Volume, volume: &Volume, inventory: &Inventory) {
+    fn compare_attachments(
+        &mut self,
+        earlier: &Volume,
+        volume: &Volume,
+        inventory: &Inventory,
+        ledger: &State,
+    ) {
         let id = &volume.id;
         for (node, attachment) in &volume.attachments {
             let generation = attachment.generation;
@@ -177,13 +197,13 @@ impl Differences {
             }
             match inventory.exports.get(&ExportId { volume: id.clone(), generation }) {
                 // A new export would let a running pod go on with its cache over older data.
-                None => self.report(
-                    id,
-                    format!(
+                None => {
+                    let message = format!(
                         "the server has no export of {id} to node {node}: the pool or the ledger is an older copy, or the export \
                          was cut by hand; delete the pod, so that the volume is attached again, and check its data"
-                    ),
-                ),
+                    );
+                    self.report(id, with_advice(message, ledger.is_inherited(generation)));
+                }
                 Some(ExportReport { node: None, .. }) => self.report(
                     id,
                     format!(
@@ -212,8 +232,11 @@ impl Differences {
                 _ if before.snapshots().get(id) != Some(snapshot) => continue,
                 Some(None) => continue,
                 Some(Some(damage)) => damage.clone(),
-                None => format!(
-                    "the server does not have snapshot {id}: restore it from a backup, or delete the snapshot"
+                None => with_advice(
+                    format!(
+                        "the server does not have snapshot {id}: restore it from a backup, or delete the snapshot"
+                    ),
+                    after.is_inherited(snapshot.generation),
                 ),
             };
             self.findings.insert(Topic::Snapshot(id.clone()), error(message));
@@ -227,7 +250,12 @@ fn may_be_of_lost_ledger(
     export: &ExportReport,
     known: Option<&Volume>,
     ledger: &State,
+    is_held_back: bool,
 ) -> bool {
-    id.generation > ledger.last_generation()
-        || known.is_none_or(|volume| volume.departures.may_have_earlier_export(export.node.as_ref()))
+    if id.generation > ledger.last_generation() {
+        return true;
+    }
+    // What is served under a node's name is spared even with a generation of this ledger: that may be from a rolled-back disk.
+    (ledger.is_inherited(id.generation) || !is_held_back && export.node.is_some())
+        && known.is_none_or(|volume| volume.departures.may_have_earlier_export(export.node.as_ref()))
 }

@@ -102,7 +102,14 @@ async fn repair_all(
             Err(BackendError::Busy { .. } | BackendError::Unfinished { .. })
                 if !matches!(repair, Repair::EndExport(_)) => {}
             Err(_) if repair.is_overtaken(&after, &ledger()) => {}
-            Err(failure) => drop(findings.insert(topic, error(format!("cannot {repair}: {failure}")))),
+            Err(failure) => {
+                let is_inherited = matches!(&repair, Repair::Export(id) if !inventory.volumes.contains_key(id)
+                    && after.volume(id).is_some_and(|volume| after.is_inherited(volume.generation)));
+                findings.insert(
+                    topic,
+                    error(decide::with_advice(format!("cannot {repair}: {failure}"), is_inherited)),
+                );
+            }
         }
     }
     Ok(findings)

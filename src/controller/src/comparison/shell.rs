@@ -62,13 +62,16 @@ impl<P: Platform> Shell<P> {
 
     async fn lead(&self, term: &Term) {
         let mut applied = self.replica.watch_applied();
-        while self.replica.read_local(State::cluster_version) < POOL_VERSION {
-            if applied.changed().await.is_err() {
-                return;
-            }
-        }
         let mut logins = term.runner.backend.inspection.as_ref().and_then(|inspection| inspection.logins());
         loop {
+            while self
+                .replica
+                .read_local(|ledger| ledger.cluster_version() < POOL_VERSION || ledger.is_importing())
+            {
+                if applied.changed().await.is_err() {
+                    return;
+                }
+            }
             let pause = self.round(term).await;
             P::sleep(SHORTEST_PAUSE).await;
             let login = async { logins.as_mut()?.changed().await.ok() };

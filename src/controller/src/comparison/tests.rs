@@ -1,5 +1,3 @@
-use std::collections::BTreeSet;
-
 use backend::{BackendError, ExportId, ExportReport, Inventory};
 use state_machine::*;
 
@@ -120,7 +118,7 @@ fn an_export_that_is_being_cut_is_left_to_the_executor_but_never_restored() {
 }
 
 #[test]
-fn an_export_of_a_lost_ledger_is_reported_while_it_is_served_and_never_opened_again() {
+fn an_export_of_a_lost_ledger_is_reported_and_neither_ended_nor_opened_again() {
     let export = attach(&mut ledger(), "a");
     let mut new = empty();
     apply(&mut new, Command::RaiseEpoch { epoch: 7 });
@@ -134,12 +132,26 @@ fn an_export_of_a_lost_ledger_is_reported_while_it_is_served_and_never_opened_ag
     // The last one is a ledger whose disks were all rolled back.
     for state in [&new, &imported, &ledger()] {
         expect(state, &inventory, &[], &["storage-server cut pvc-1 a"]);
-        let repairs = [Repair::EndExport(export.clone()), Repair::Confirm(BTreeSet::new())];
-        expect(state, &held_back(inventory.clone()), &repairs, &[]);
+        expect(state, &held_back(inventory.clone()), &[], &["exports nothing", "storage-server cut pvc-1 a"]);
+        let mut damaged = inventory.clone();
+        damaged.exports.values_mut().for_each(|report| report.node = None);
+        expect(state, &damaged, &[], &["storage-server cut pvc-1 NODE"]);
     }
     let own = attach(&mut imported, "a");
     detach(&mut imported, "a", &own);
     expect(&imported, &inventory, &[Repair::EndExport(export)], &[]);
+}
+
+#[test]
+fn nothing_is_compared_while_an_import_is_unfinished() {
+    let (mut state, name) = (ledger(), ApplianceName::default());
+    let export = attach(&mut state, "a");
+    detach(&mut state, "a", &export);
+    let (inventory, mut importing) = (held_back(serving(&[(&export, "a")])), state.clone());
+    apply(&mut importing, Command::BeginRebuild { appliances: [name.clone()].into() });
+    for (before, after) in [(&state, &importing), (&importing, &state)] {
+        assert_eq!(compare(&name, before, &inventory, after), Differences::default());
+    }
 }
 
 #[test]

@@ -50,6 +50,8 @@ pub(crate) enum Outcome {
     Taken(SnapshotContent),
     /// The slot of a new volume already contains this.
     SlotTaken(String),
+    /// What the appliance has of an inherited operation's volume: its size in bytes, which is 0 if it is unknown, or nothing.
+    Found(Option<u64>),
     /// The action failed, or its result is unknown.
     Failed(BackendError),
 }

@@ -1,7 +1,7 @@
 //! What follows an action on the appliance: the command that records it, an undo, or a retry.
 
 use state_machine::{
-    Command, Problem, ProblemKind, SnapshotStep, SnapshotStepKind, Step, StepKind, VolumeStep,
+    Command, Problem, ProblemKind, SnapshotStep, SnapshotStepKind, Step, StepKind, VolumePhase, VolumeStep,
 };
 
 use super::{Action, Outcome};
@@ -23,6 +23,7 @@ pub(super) fn next_after(step: &Step, action: &Action, outcome: Outcome) -> Next
             );
             abandon(step, problem(ProblemKind::Conflict, &message))
         }
+        (_, _, Outcome::Found(bytes)) => adopt(step, bytes),
         (_, Action::UndoCreate { because }, Outcome::Done | Outcome::Taken(_)) => {
             abandon(step, because.clone())
         }
@@ -37,6 +38,34 @@ pub(super) fn next_after(step: &Step, action: &Action, outcome: Outcome) -> Next
     Next::Propose(command)
 }
 
+/// An inherited operation has succeeded if the appliance shows its result. Otherwise it is abandoned, and nothing is undone.
+fn adopt(step: &Step, found_bytes: Option<u64>) -> Command {
+    if let Step::Volume(of_volume) = step
+        && let StepKind::Adopt { phase } = of_volume.kind
+    {
+        let (volume, generation) = (of_volume.volume.clone(), of_volume.generation);
+        match (phase, found_bytes) {
+            // Without that proof, the disk may be another installation's. A rebuild imports it by its PersistentVolume.
+            (VolumePhase::Creating { slot_was_free: true }, Some(_)) => {
+                return Command::VolumeCreated { volume, generation };
+            }
+            (VolumePhase::Expanding { to }, Some(bytes)) if bytes >= to.bytes() => {
+                return Command::VolumeExpanded { volume, generation };
+            }
+            (VolumePhase::Deleting, None) => return Command::VolumeDeleted { volume, generation },
+            _ => {}
+        }
+    }
+    abandon(step, inherited())
+}
+
+fn inherited() -> Problem {
+    problem(
+        ProblemKind::Superseded,
+        "the operation began before the ledger was restored or rebuilt; repeat the request",
+    )
+}
+
 fn record_success(step: &VolumeStep) -> Command {
     let (volume, generation) = (step.volume.clone(), step.generation);
     match &step.kind {
@@ -47,6 +76,7 @@ fn record_success(step: &VolumeStep) -> Command {
         StepKind::ConfirmExport { node, .. } | StepKind::Attach { node, .. } => {
             Command::ExportConfirmed { volume, node: node.clone(), generation }
         }
+        StepKind::Adopt { .. } => Command::OperationAbandoned { volume, generation, problem: inherited() },
         StepKind::Cut { node } => Command::CutConfirmed { volume, node: node.clone(), generation },
     }
 }
@@ -64,11 +94,12 @@ fn failed(step: &Step, problem: Problem) -> Next {
             }
             StepKind::Expand { .. } => Next::Propose(abandon(step, problem)),
             StepKind::Delete
+            | StepKind::Adopt { .. }
             | StepKind::ConfirmExport { .. }
             | StepKind::Attach { .. }
             | StepKind::Cut { .. } => Next::Retry(problem),
         },
-        // The undo spares a snapshot of other volumes, and its fence number stops an earlier attempt that is still on its way.
+        // The undo spares a snapshot that this cluster did not take, and its fence number stops an earlier attempt that is still on its way.
         Step::Snapshot(SnapshotStep { kind: SnapshotStepKind::Take, .. }) if is_final || is_conflict => {
             Next::Undo(problem)
         }
@@ -102,6 +133,7 @@ pub(super) fn record_problem(step: &Step, problem: Problem) -> Command {
         | StepKind::Create
         | StepKind::Clone { .. }
         | StepKind::Expand { .. }
+        | StepKind::Adopt { .. }
         | StepKind::Delete => Command::OperationFailed { volume, generation, problem },
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use backend::{Backend, BackendError, DiskSpec, ExportSpec, Exports, Host, Presence, SnapshotSpec};
 use state_machine::{
     ByteSize, CopySource, Generation, IdError, NodeId, Nqn, SnapshotStep, SnapshotStepKind, State, Step,
-    StepKind, Volume, VolumeId, VolumeParameters, VolumeStep,
+    StepKind, Volume, VolumeId, VolumeParameters, VolumePhase, VolumeStep,
 };
 
 use super::{Action, Outcome};
@@ -69,11 +69,20 @@ impl StepRunner {
             id: step.id.clone(),
             volumes: step.volumes.clone(),
             reserved_percent: step.reserved_percent,
+            taken_at_ms: Some(step.taken_at_ms),
         };
         match (action, step.kind) {
             (Action::Step, SnapshotStepKind::Take) => {
                 copies.take_snapshot(&spec).await.map_or_else(Outcome::Failed, Outcome::Taken)
             }
+            (Action::Step, SnapshotStepKind::Adopt) => match copies.snapshots().await {
+                Ok(all) => {
+                    let found =
+                        all.into_iter().find(|one| one.id == spec.id && one.content.is_of(&spec.volumes));
+                    found.map_or(Outcome::Found(None), |found| Outcome::Taken(found.content))
+                }
+                Err(error) => Outcome::Failed(error),
+            },
             (Action::UndoCreate { .. }, _) | (Action::Step, SnapshotStepKind::Delete) => {
                 copies.remove_snapshot(&spec).await.into()
             }
@@ -82,8 +91,10 @@ impl StepRunner {
 
     async fn change_volume(&self, step: &VolumeStep, action: &Action) -> Outcome {
         match (action, &step.kind) {
-            (Action::UndoCreate { .. }, _) | (Action::Step, StepKind::Delete) => {
-                self.remove(step).await.into()
+            (Action::UndoCreate { .. }, _) => self.undo_create(step).await.into(),
+            (Action::Step, StepKind::Delete) => self.remove(step).await.into(),
+            (Action::Step, StepKind::Adopt { phase }) => {
+                self.adopt(step, *phase).await.map_or_else(Outcome::Failed, Outcome::Found)
             }
             (Action::Step, StepKind::InspectSlot) => self.inspect(step).await,
             (Action::Step, StepKind::Create) => self.create(step, None).await.into(),
@@ -115,8 +126,29 @@ impl StepRunner {
         }
     }
 
+    /// The comparison repairs or reports what is wrong with a volume that exists.
+    async fn adopt(&self, step: &VolumeStep, phase: VolumePhase) -> Result<Option<u64>, BackendError> {
+        let disk = match self.backend.volumes.presence(&step.volume, &step.parameters.volume_path).await {
+            Ok(Presence::Absent) => return Ok(None),
+            Ok(Presence::Disk(disk)) => disk,
+            Ok(Presence::FileOnly) | Err(BackendError::Conflict { .. } | BackendError::Rejected { .. }) => {
+                return Ok(Some(0));
+            }
+            Err(error) => return Err(error),
+        };
+        // Only a preallocation that is unfinished goes on. Such a volume was never exported.
+        if step.parameters.is_preallocated
+            && phase == (VolumePhase::Creating { slot_was_free: true })
+            && let Err(progress @ BackendError::Unfinished { .. }) =
+                self.backend.volumes.create(&self.disk(step, step.size)?).await
+        {
+            return Err(progress);
+        }
+        Ok(Some(disk.size_bytes))
+    }
+
     /// The slot was free after the creation was recorded in the ledger. So a backing file without a disk was
-    /// left by an earlier attempt of this creation, and can be removed.
+    /// left by an earlier attempt of this creation, and can be removed if the appliance agrees.
     async fn create(&self, step: &VolumeStep, from: Option<&CopySource>) -> Result<(), BackendError> {
         let spec = self.disk(step, step.size)?;
         let source =
@@ -134,7 +166,7 @@ impl StepRunner {
             return created;
         }
         if self.has_only_file(step).await? {
-            self.remove(step).await?;
+            self.undo_create(step).await?;
         }
         // A conflict ends the creation, so it has to show twice: RouterOS may list a new disk late.
         let created = create().await;
@@ -165,6 +197,10 @@ impl StepRunner {
 
     async fn remove(&self, step: &VolumeStep) -> Result<(), BackendError> {
         self.backend.volumes.remove(&step.volume, &step.parameters.volume_path).await
+    }
+
+    async fn undo_create(&self, step: &VolumeStep) -> Result<(), BackendError> {
+        self.backend.volumes.undo_create(&step.volume, &step.parameters.volume_path).await
     }
 
     /// Completes a partial export. Never creates a missing disk: it would be empty.

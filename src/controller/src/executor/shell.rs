@@ -201,7 +201,10 @@ impl<P: Platform> Performer<P> {
             Effect::Perform { term, step, action } => {
                 let outcome = match self.runner.run(&step, &action).await {
                     Outcome::Failed(error) => Outcome::Failed(self.appliance.named(error)),
-                    outcome @ (Outcome::Done | Outcome::Taken(_) | Outcome::SlotTaken(_)) => outcome,
+                    outcome @ (Outcome::Done
+                    | Outcome::Taken(_)
+                    | Outcome::SlotTaken(_)
+                    | Outcome::Found(_)) => outcome,
                 };
                 metrics.reached(!outcome.is_unreached());
                 log_outcome(term, &step, &action, &outcome);
@@ -248,6 +251,18 @@ fn log_outcome(term: u64, step: &Step, action: &Action, outcome: &Outcome) {
     match outcome {
         Outcome::Done | Outcome::Taken(_) => {
             tracing::info!(volume, snapshot, generation, term, appliance, doing, "appliance step completed")
+        }
+        Outcome::Found(bytes) => {
+            let exists = bytes.is_some();
+            tracing::info!(
+                volume,
+                snapshot,
+                generation,
+                appliance,
+                doing,
+                exists,
+                "adopted what the appliance has"
+            );
         }
         Outcome::Failed(BackendError::Unfinished { progress }) => {
             tracing::info!(

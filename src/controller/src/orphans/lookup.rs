@@ -30,7 +30,8 @@ impl Lookup for LeaderLookup {
         };
         let own = &self.appliance.name;
         self.replica.read_local(|state| References {
-            in_ledger: state.volume(volume).is_some(),
+            // Its import may still bring it.
+            in_ledger: state.volume(volume).is_some() || state.is_importing(),
             elsewhere: state.volume(volume).map(|known| known.appliance.clone()).filter(|name| name != own),
             created_here: state.has_abandoned_creation(volume, own),
             persistent_volume,

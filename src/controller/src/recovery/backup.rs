@@ -9,7 +9,7 @@ use proto::operator::v1::FilePart;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use state_machine::{
-    ApplianceName, Command, Entry, NAMED_VERSION, NamedPiece, PoolId, Refusal, ReleasedPiece, State, truncate,
+    ApplianceName, Command, Entry, NAMED_VERSION, NamedPiece, PoolId, ReleasedPiece, State, truncate,
 };
 use tonic::Status;
 
@@ -65,8 +65,8 @@ pub(super) struct Backup<'a> {
 
 impl Recovery {
     pub(crate) fn backup(&self, state: State) -> Result<BackupStream, Status> {
-        if state.is_restoring() {
-            return Err(Status::failed_precondition("a backup is being restored; finish the restore first"));
+        if let Some(why) = state.unfinished_import() {
+            return Err(Status::failed_precondition(why.to_string()));
         }
         let file = encode(&state, self.cluster_id()).map_err(Status::internal)?;
         let parts: Vec<_> =
@@ -188,13 +188,6 @@ impl Backup<'_> {
         self.pieces.lines().map(move |text| Ok(restore(piece(text, self.is_named)?, None))).chain([Ok(end)])
     }
 
-    /// Refuses a ledger that would accept only the first pieces: its version cannot rise during a restore.
-    pub(super) fn check_version(&self, ledger: &State) -> Result<(), Refusal> {
-        let needed = self.commands().flatten().map(|command| command.since_version()).max().unwrap_or(0);
-        let current = ledger.cluster_version();
-        if needed > current { Err(Refusal::VersionTooLow { needed, current }) } else { Ok(()) }
-    }
-
     /// Restores the backup into a temporary ledger, to check it before the real one is changed.
     pub(super) fn rehearse(&self) -> Result<State, String> {
         let mut state = State::default();
@@ -279,10 +272,11 @@ mod tests {
         let restored = decode(text.as_bytes()).unwrap().rehearse().unwrap();
         assert_eq!(restored.volumes()[&id].attachments, state.volumes()[&id].attachments);
 
-        let (backup, mut older) = (decode(text.as_bytes()).unwrap(), State::default());
-        older.apply(Entry { at, command: Command::RaiseClusterVersion { version: 6 } });
-        assert_eq!(backup.check_version(&older), Err(Refusal::VersionTooLow { needed: 7, current: 6 }));
-        assert_eq!(backup.check_version(&state), Ok(()));
+        state.apply(Entry {
+            at,
+            command: Command::RaiseClusterVersion { version: state_machine::CLUSTER_VERSION },
+        });
+        assert_eq!(encode(&state, String::new()).unwrap(), text, "format 3 is frozen");
     }
 
     #[test]

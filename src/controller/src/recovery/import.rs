@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use backend::{Disk, StoredSnapshot};
+use backend::{BackendError, Disk, Inventory, StoredSnapshot};
 use proto::operator::v1::{TakeInPart, TakeInReply, TakeInRow};
-use state_machine::{ApplianceName, Command, NodeId, State, VolumeId, truncate};
+use state_machine::{ApplianceName, Command, NodeId, Refusal, SnapshotId, State, VolumeId, truncate};
 use tonic::{Code, Status, Streaming};
 
-use super::import_rules::{Facts, NodeReports, Row, Verdict, evaluate};
+use super::import_plan::{Planned, Planner};
+use super::import_rules::{Facts, NodeReports};
 use super::objects::{Objects, PersistentVolume};
 use super::{Recovery, collect, unreached};
 use crate::appliances::Appliance;
@@ -21,6 +22,8 @@ struct Survey {
     foreign_term: Option<u64>,
     other_identity: Option<String>,
     disks: Vec<Disk>,
+    /// Of a Linux server.
+    inventory: Option<Inventory>,
 }
 
 impl Survey {
@@ -47,13 +50,15 @@ impl Recovery {
             .message()
             .await?
             .ok_or_else(|| Status::invalid_argument("the request has no Kubernetes objects"))?;
-        let (apply, rebuild) = (first.apply, first.rebuild);
+        let (apply, rebuild, drop_deleted) = (first.apply, first.rebuild, first.drop_deleted);
         let chosen = self.chosen(&first.appliance)?;
         let file = collect(&mut parts, first.data, |part| part.data).await?;
         let objects = Objects::parse(&file, csi::DRIVER_NAME);
         let objects =
             objects.map_err(|why| Status::invalid_argument(format!("the Kubernetes objects: {why}")))?;
-        let state = self.state(deadline).await?;
+        let takes_over = apply && rebuild;
+        let state =
+            if takes_over { self.state_for_takeover(deadline).await? } else { self.state(deadline).await? };
         let mut surveys = Vec::new();
         for appliance in chosen {
             surveys.push(self.survey(appliance, &state).await?);
@@ -70,44 +75,86 @@ impl Recovery {
 ));
             }
         }
+        let from = truncate(format!("the appliance and Kubernetes, requested by {operator}"));
         let mut planned = Vec::new();
-        for Survey { appliance, disks, .. } in &surveys {
+        for Survey { appliance, disks, inventory, other_identity, .. } in &surveys {
             let is_here = |volume: &&PersistentVolume| {
                 self.place_of(volume, &state, &surveys).as_ref() == Some(&appliance.name)
             };
-            let volumes = objects.volumes.iter().filter(is_here).cloned().collect();
-            let objects = Objects { volumes, attachments: objects.attachments.clone() };
-            let reports = self.node_reports(&objects, disks, rebuild, deadline).await?;
-            planned.push(evaluate(&Facts {
+            let objects = Objects {
+                volumes: objects.volumes.iter().filter(is_here).cloned().collect(),
+                attachments: objects.attachments.clone(),
+                snapshot_handles: objects.snapshot_handles.clone(),
+            };
+            // What another pool lacks was not deleted.
+            let is_own_pool = other_identity.is_none();
+            let facts = Facts {
                 disks,
+                exports: inventory.as_ref().map(|inventory| &inventory.exports),
                 objects: &objects,
-                reports: &reports,
+                reports: &self.node_reports(&objects, disks, rebuild, deadline).await?,
                 state: &state,
                 nqn_prefix: &appliance.reader.nqn_prefix,
                 defaults: &appliance.defaults,
                 rebuild,
-            }));
+            };
+            let (inventory, drop_deleted) = (inventory.as_ref(), drop_deleted && is_own_pool);
+            let planner = Planner { facts, appliance: &appliance.name, inventory, from: &from, drop_deleted };
+            planned.extend(planner.volumes());
+            if rebuild && is_own_pool {
+                planned.extend(
+                    planner
+                        .deleted(appliance.backend())
+                        .await
+                        .map_err(|error| unreached(appliance, &error))?,
+                );
+            }
         }
         if apply {
             self.take_over(&surveys, &state, rebuild, deadline).await?;
         }
-        let from = truncate(format!("the appliance and Kubernetes, requested by {operator}"));
-        for (Survey { appliance, foreign_term, other_identity, .. }, rows) in surveys.into_iter().zip(planned)
-        {
-            for row in rows {
-                reply.rows.push(self.apply(&appliance, row, apply, &from, deadline).await?);
-            }
+        for one in planned {
+            reply.rows.push(if apply { self.apply(one, deadline).await? } else { one.row });
+        }
+        let mut deleted_members = Vec::new();
+        for Survey { appliance, foreign_term, other_identity, .. } in &surveys {
             // The fence admits one cluster to a pool, so all snapshots there are of the cluster that has it.
             if rebuild || foreign_term.is_none() {
-                reply.rows.extend(self.import_snapshots(&appliance, &state, apply, deadline).await?);
+                reply.rows.extend(
+                    self.import_snapshots(appliance, &state, apply, &mut deleted_members, deadline).await?,
+                );
             }
             let found = other_identity
-                .filter(|_| !(apply && rebuild))
+                .clone()
+                .filter(|_| !takes_over)
                 .into_iter()
-                .chain(warnings(foreign_term, rebuild));
+                .chain(warnings(*foreign_term, rebuild));
             reply.warnings.extend(found.map(|warning| appliance.about(warning)));
         }
+        if takes_over && let Some(unfinished) = self.end_rebuild(&surveys, &state, deadline).await? {
+            reply.warnings.push(unfinished.to_string());
+            return Ok(reply);
+        }
+        for id in deleted_members {
+            self.propose(Command::DeleteSnapshot { id }, deadline).await?;
+        }
         Ok(reply)
+    }
+
+    /// Returns why the ledger is still suspended, if an interrupted rebuild had further appliances. One that has left the
+    /// settings since is not waited for.
+    async fn end_rebuild(
+        &self,
+        surveys: &[Survey],
+        before: &State,
+        deadline: Instant,
+    ) -> Result<Option<Refusal>, Status> {
+        let mut appliances = names_of(surveys);
+        if let Some(Refusal::Rebuilding { appliances: unfinished }) = before.unfinished_import() {
+            appliances.extend(unfinished.into_iter().filter(|name| self.appliances.get(name).is_none()));
+        }
+        self.propose(Command::EndRebuild { appliances }, deadline).await?;
+        Ok(self.state(deadline).await?.unfinished_import())
     }
 
     /// The appliance with this name, or all for an empty one.
@@ -125,7 +172,16 @@ impl Recovery {
     }
 
     async fn survey(&self, appliance: Arc<Appliance>, state: &State) -> Result<Survey, Status> {
+        let inventory = match &appliance.backend().inspection {
+            None => None,
+            Some(inspection) => match inspection.inventory().await {
+                // A server of 0.2.0 has none.
+                Err(BackendError::Rejected { .. }) => None,
+                read => Some(read.map_err(|error| unreached(&appliance, &error))?),
+            },
+        };
         Ok(Survey {
+            inventory,
             foreign_term: self.foreign_term(&appliance, state).await?,
             other_identity: self.other_identity(&appliance, state).await?,
             disks: appliance.backend().volumes.list().await.map_err(|error| unreached(&appliance, &error))?,
@@ -171,6 +227,10 @@ impl Recovery {
             self.record_capabilities(&survey.appliance).await?;
         }
         if rebuild {
+            for survey in surveys {
+                self.check_name_of(&survey.appliance, state).await?;
+            }
+            self.propose(Command::BeginRebuild { appliances: names_of(surveys) }, deadline).await?;
             let highest = surveys.iter().filter_map(|survey| survey.foreign_term).max();
             self.fence_off_lost_cluster(state, highest, deadline).await?;
             for survey in surveys {
@@ -180,11 +240,13 @@ impl Recovery {
         Ok(())
     }
 
+    /// Adds to `deleted_members` what the ledger has to delete, once it decides again.
     async fn import_snapshots(
         &self,
         on: &Appliance,
         state: &State,
         apply: bool,
+        deleted_members: &mut Vec<SnapshotId>,
         deadline: Instant,
     ) -> Result<Vec<TakeInRow>, Status> {
         let mut rows = Vec::new();
@@ -209,9 +271,7 @@ impl Recovery {
                 "adopt"
             };
             // Also of a known group: its import may have been interrupted, or it is from an older backup.
-            for id in deleted.into_iter().filter(|_| apply && is_same) {
-                self.propose(Command::DeleteSnapshot { id }, deadline).await?;
-            }
+            deleted_members.extend(deleted.into_iter().filter(|_| apply && is_same));
             rows.push(TakeInRow {
                 volume_id: id.into(),
                 verdict: verdict.to_owned(),
@@ -243,46 +303,22 @@ impl Recovery {
 
     async fn apply(
         &self,
-        on: &Appliance,
-        row: Row,
-        apply: bool,
-        from: &str,
+        Planned { mut row, done, commands }: Planned,
         deadline: Instant,
     ) -> Result<TakeInRow, Status> {
-        let Row { id, verdict, size_bytes, nodes, mut reasons, warnings } = row;
-        let (planned, done, command) = match verdict {
-            Verdict::Known => ("known", "known", None),
-            Verdict::Refused => ("refused", "refused", None),
-            Verdict::Adopt(mut volume) => {
-                volume.appliance = on.name.clone();
-                ("adopt", "adopted", Some(Command::AdoptVolume { volume, from: from.to_owned() }))
-            }
-            Verdict::Update { volume, generation, size, nvme_address } => {
-                ("update", "updated", Some(Command::UpdateVolume { volume, generation, size, nvme_address }))
-            }
-        };
-        let verdict = match command.filter(|_| apply) {
-            None => planned,
-            Some(command) => match self.propose(command, deadline).await {
-                Ok(()) => done,
+        row.verdict = done.to_owned();
+        for command in commands {
+            match self.propose(command, deadline).await {
+                Ok(()) => {}
                 // There is no quorum, so the other volumes would fail as well.
                 Err(status) if status.code() == Code::Unavailable => return Err(status),
                 Err(status) => {
-                    reasons.push(status.message().to_owned());
-                    "refused"
+                    row.reasons.push(status.message().to_owned());
+                    row.verdict = "refused".to_owned();
                 }
-            },
-        };
-        let node_ids = nodes.iter().map(ToString::to_string).collect();
-        Ok(TakeInRow {
-            volume_id: id,
-            verdict: verdict.to_owned(),
-            size_bytes,
-            node_ids,
-            reasons,
-            warnings,
-            appliance: on.name.to_string(),
-        })
+            }
+        }
+        Ok(row)
     }
 
     /// Reports about every volume on the appliance: from all nodes that are connected to it, and, for a
@@ -327,6 +363,10 @@ impl Recovery {
             .into_iter()
             .collect())
     }
+}
+
+fn names_of(surveys: &[Survey]) -> BTreeSet<ApplianceName> {
+    surveys.iter().map(|survey| survey.appliance.name.clone()).collect()
 }
 
 fn warnings(foreign: Option<u64>, rebuild: bool) -> Vec<String> {

@@ -1,5 +1,5 @@
 //! Which volumes may be imported, without IO. The appliance and the PersistentVolume have to agree about a
-//! volume. Of a volume that the ledger has, only the size and the storage address are ever changed.
+//! volume. Of a volume that the ledger has, these rules change only the size and the storage address.
 //!
 //! Its holders are the nodes with a VolumeAttachment that is attached, and those that report a connection.
 //! They count as connected until they report otherwise. Two holders are accepted for RWX block only, as a
@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use backend::{Disk, file_path};
+use backend::{Disk, ExportId, ExportReport, file_path};
 use csi::context::{VolumeContext, class_parameters};
 use csi::parse::{ClassDefaults, ClassParameters};
 use observer::quantity_bytes;
@@ -27,6 +27,8 @@ pub(super) type NodeReports = BTreeMap<VolumeId, BTreeMap<NodeId, ConnectionStat
 /// The input of [`evaluate`].
 pub(super) struct Facts<'a> {
     pub(super) disks: &'a [Disk],
+    /// `None` unless each attachment has its own export there.
+    pub(super) exports: Option<&'a BTreeMap<ExportId, ExportReport>>,
     pub(super) objects: &'a Objects,
     pub(super) reports: &'a NodeReports,
     pub(super) state: &'a State,
@@ -228,7 +230,8 @@ impl Facts<'_> {
         } else {
             require_equal("size in bytes", &disk.size_bytes.to_string(), &bytes);
         }
-        if !disk.exported {
+        // A server that waits for its leader offers no export yet.
+        if !disk.exported && self.exports.is_none() {
             row.reasons.push("the appliance does not export it".to_owned());
         }
         let same = self
@@ -276,7 +279,15 @@ impl Facts<'_> {
                 ConnectionState::Connected(_) | ConnectionState::Absent => {}
             }
         }
-        for holder in &holders {
+        for holder in &mut holders {
+            // A connection does not vouch for an export that is held back: a node that was cut off tries to connect, too.
+            let has_object = !holder.since.is_empty();
+            let mut own = self.exports_of(id).filter(|(_, node, _)| **node == holder.node);
+            if holder.generation == Generation::default()
+                && let Some((generation, ..)) = own.find(|(.., is_offered)| has_object || *is_offered)
+            {
+                holder.generation = generation;
+            }
             if !self.state.nodes().contains_key(&holder.node) {
                 row.reasons.push(format!(
                     "node {} has it and has not registered: start its node plugin, or delete its \
@@ -286,6 +297,23 @@ impl Facts<'_> {
             }
         }
         holders
+    }
+
+    /// The volume's exports with a readable record, oldest first, and whether each is offered.
+    pub(super) fn exports_of(&self, id: &VolumeId) -> impl Iterator<Item = (Generation, &NodeId, bool)> {
+        self.all_exports_of(id)
+            .filter_map(|(id, export)| Some((id.generation, export.node.as_ref()?, export.is_offered)))
+    }
+
+    /// An export without a readable record may be any node's.
+    pub(super) fn may_export(&self, id: &VolumeId, node: &NodeId) -> bool {
+        self.all_exports_of(id).any(|(_, export)| export.node.as_ref().is_none_or(|own| own == node))
+    }
+
+    fn all_exports_of(&self, id: &VolumeId) -> impl Iterator<Item = (&ExportId, &ExportReport)> {
+        let [first, last] = [0, u64::MAX]
+            .map(|generation| ExportId { volume: id.clone(), generation: Generation(generation) });
+        self.exports.map(|exports| exports.range(first..=last)).into_iter().flatten()
     }
 
     fn volume(
@@ -423,7 +451,11 @@ fn check_number(holders: &[Holder], mode: AttachmentMode, row: &mut Row) {
 }
 
 /// The mode in which the external-attacher publishes the volume.
-fn mode_of(volume: &PersistentVolume, csi: &CsiSource, fs_type: FsType) -> Result<AttachmentMode, String> {
+pub(super) fn mode_of(
+    volume: &PersistentVolume,
+    csi: &CsiSource,
+    fs_type: FsType,
+) -> Result<AttachmentMode, String> {
     let modes = &volume.spec.access_modes;
     let has = |mode: &str| modes.iter().any(|given| given == mode);
     let is_block = volume.spec.volume_mode == "Block";

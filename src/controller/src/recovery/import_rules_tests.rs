@@ -108,6 +108,7 @@ impl World {
         let reports = self.reports.iter().map(|(name, report)| (node(name), report.clone())).collect();
         evaluate(&Facts {
             disks: &self.disks,
+            exports: None,
             objects: &Objects::parse(file.as_bytes(), csi::DRIVER_NAME).unwrap(),
             reports: &NodeReports::from([(VolumeId::parse(ID).unwrap(), reports)]),
             state,

@@ -4,17 +4,23 @@
 //! A backup is restored only into an empty ledger, in pieces, which count once the last one is applied. An
 //! import needs no backup, but accepts a volume only if the appliance and the PersistentVolume agree.
 //!
+//! From before a restore or a rebuild takes a pool until its end, the ledger decides nothing.
+//!
 //! A new cluster begins in term 1, but the appliance refuses terms below those of the lost cluster. So a
 //! restore and a rebuild raise the ledger's epoch, which is added to each term, above the highest term on the
 //! appliance. This also fences off the leaders of the lost cluster.
 
 mod backup;
 mod import;
+mod import_plan;
 mod import_rules;
 mod objects;
 mod restore;
 mod schedule;
+mod since_backup;
 mod takeover;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,7 +30,7 @@ use csi::status;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use proto::operator::v1::FilePart;
-use state_machine::{Command, State};
+use state_machine::{Command, FIRST_VERSION, IMPORT_VERSION, Refusal, State};
 use storage::TypeConfig;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{timeout, timeout_at};
@@ -32,12 +38,15 @@ use tonic::Status;
 
 use crate::appliance;
 use crate::appliances::{Appliance, Appliances};
+use crate::service::wait_for;
 use crate::sessions::LeaderQueries;
 
 /// Largest backup, and largest list of Kubernetes objects.
 const MAX_FILE_BYTES: usize = 256 << 20;
 /// For all parts of a file, so that a caller that stalls does not keep others waiting.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a restore or a rebuild waits for the version of a new cluster.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Distance between the terms of the lost cluster and the new one. If a part of the lost cluster still runs,
 /// it would need this many elections to pass the fence.
 const EPOCH_MARGIN: u64 = 1 << 16;
@@ -79,6 +88,24 @@ impl Recovery {
     async fn state(&self, deadline: Instant) -> Result<State, Status> {
         let read = self.leader.replica.read(deadline, State::clone).await;
         read.map_err(|error| status::no_quorum(&error.to_string()))
+    }
+
+    /// The state, once it has the cluster version that can suspend the ledger. A new cluster needs a moment for that.
+    async fn state_for_takeover(&self, deadline: Instant) -> Result<State, Status> {
+        let raised = |state: &State| (state.cluster_version() != FIRST_VERSION).then_some(());
+        let limit = deadline.min(Instant::now() + VERSION_TIMEOUT);
+        if wait_for(&self.leader.replica, 0, limit, raised).await?.is_none() {
+            return Err(Status::unavailable(
+                "the cluster is new, and waits for each replica to report its version; see `rds-csi ctl status`, and try again",
+            ));
+        }
+        let state = self.state(deadline).await?;
+        let current = state.cluster_version();
+        // The version cannot rise during a restore that an earlier release has begun.
+        if current < IMPORT_VERSION && !state.is_restoring() {
+            return Err(status::of_refusal(&Refusal::VersionTooLow { needed: IMPORT_VERSION, current }));
+        }
+        Ok(state)
     }
 
     /// Proposes the command; a refusal is an error.

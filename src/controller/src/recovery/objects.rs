@@ -1,4 +1,4 @@
-//! This driver's PersistentVolumes and VolumeAttachments, from the output of `kubectl get -o json`.
+//! This driver's PersistentVolumes, VolumeAttachments and VolumeSnapshotContents, from the output of `kubectl get -o json`.
 
 mod parse;
 
@@ -11,6 +11,8 @@ use serde::Deserialize;
 pub(super) struct Objects {
     pub(super) volumes: Vec<PersistentVolume>,
     pub(super) attachments: Vec<VolumeAttachment>,
+    /// What the VolumeSnapshotContents name.
+    pub(super) snapshot_handles: Vec<String>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -64,6 +66,8 @@ pub(super) struct AttachmentSpec {
 #[serde(rename_all = "camelCase")]
 struct AttachmentSource {
     persistent_volume_name: Option<String>,
+    /// Of a VolumeSnapshotContent that was written by hand.
+    snapshot_handle: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -73,6 +77,8 @@ pub(super) struct AttachmentStatus {
     pub(super) attached: bool,
     #[serde(default, deserialize_with = "parse::map")]
     pub(super) attachment_metadata: BTreeMap<String, String>,
+    /// Of a VolumeSnapshotContent.
+    snapshot_handle: Option<String>,
 }
 
 impl PersistentVolume {

@@ -1,19 +1,22 @@
 //! Restores a backup into an empty ledger.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use proto::operator::v1::{RestorePart, RestoreReply};
-use state_machine::{ApplianceName, State};
+use state_machine::{ApplianceName, Command, SnapshotStepKind, State, Step, StepKind, plan};
 use tonic::{Status, Streaming};
 
 use super::backup::{Backup, Header, decode};
 use super::{Recovery, collect};
 use crate::appliances::Appliance;
 use crate::operator_messages::volume_message;
+use crate::service::wait_for;
 
 /// The most volumes in a reply. A volume takes more memory there than in the ledger.
 const MAX_LISTED_VOLUMES: usize = 40_000;
+/// A preallocation that the backup caught may go on for hours.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Recovery {
     /// Checks the file, and restores it if the first part has `apply`. An interrupted restore is continued by
@@ -36,7 +39,8 @@ impl Recovery {
         );
         // The real ledger needs this memory.
         drop(restored);
-        let present = self.state(deadline).await?;
+        let present =
+            if apply { self.state_for_takeover(deadline).await? } else { self.state(deadline).await? };
         let allowed = match refuse_if_in_use(&present) {
             Ok(()) => self.check_pools(&backup.header, &used).await,
             refused => refused,
@@ -47,15 +51,15 @@ impl Recovery {
             Ok(()) => String::new(),
         };
         if apply {
-            backup.check_version(&present).map_err(|refusal| csi::status::of_refusal(&refusal))?;
             let (involved, mut highest) = (self.involved(&backup.header, &used), epoch);
             for appliance in &involved {
                 self.record_capabilities(appliance).await?;
                 highest = highest.max(self.foreign_term(appliance, &present).await?.unwrap_or(0));
             }
-            // The epoch has to be raised first, above the generations and terms in the backup.
-
+            // A ledger with a piece of the backup has taken the pools already.
             if !present.is_restoring() {
+                self.propose(Command::BeginRestore, deadline).await?;
+                // Above the generations and terms in the backup.
                 self.raise_epoch(highest, deadline).await?;
                 for appliance in &involved {
                     self.take_pool(appliance, &present, deadline).await?;
@@ -64,8 +68,21 @@ impl Recovery {
             for command in backup.commands() {
                 self.propose(command.map_err(invalid)?, deadline).await?;
             }
+            self.await_adoptions(deadline).await;
         }
         Ok(RestoreReply { applied: apply, refusal, ..content })
+    }
+
+    /// So that a rebuild which follows at once finds the backup's operations ended. The restore is complete either way.
+    async fn await_adoptions(&self, deadline: Instant) {
+        let is_adoption = |step: &Step| match step {
+            Step::Volume(step) => matches!(step.kind, StepKind::Adopt { .. }),
+            Step::Snapshot(step) => step.kind == SnapshotStepKind::Adopt,
+        };
+        let ended =
+            |state: &State| (!state.is_importing() && !plan(state).iter().any(is_adoption)).then_some(());
+        let _ =
+            wait_for(&self.leader.replica, 0, deadline.min(Instant::now() + ADOPTION_TIMEOUT), ended).await;
     }
 
     /// The appliances that the lost cluster had. One that it had not may be in use by another cluster, and is not taken over.

@@ -83,7 +83,7 @@ impl Recovery {
 
 /// A backup of such a ledger would take the place of the one that it needs.
 fn may_await_a_backup(ledger: &State) -> bool {
-    ledger.is_restoring() || ledger.last_record() == 0 && ledger.volumes().is_empty()
+    ledger.is_importing() || ledger.is_blank()
 }
 
 #[cfg(test)]

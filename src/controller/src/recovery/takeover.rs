@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use backend::{Claimant, PoolIdentity};
-use state_machine::{Command, POOL_VERSION, PoolId, State};
+use state_machine::{Command, PoolId, State};
 use tonic::Status;
 
 use super::{Recovery, unreached};
@@ -43,7 +43,13 @@ impl Recovery {
         }
     }
 
-    /// The epoch has to be raised first: the leader starts to change the pool as soon as this returns.
+    /// Refuses a pool that the ledger has under another name, while the ledger is not suspended yet.
+    pub(super) async fn check_name_of(&self, on: &Appliance, state: &State) -> Result<(), Status> {
+        let Some(pool) = self.identity(on).await?.and_then(|identity| identity.pool) else { return Ok(()) };
+        state.check_one_name(&on.name, &pool).map_err(|refusal| csi::status::of_refusal(&refusal))
+    }
+
+    /// The ledger has to be suspended, and its epoch raised: the leader may change the pool as soon as this returns.
     pub(super) async fn take_pool(
         &self,
         on: &Appliance,
@@ -51,14 +57,6 @@ impl Recovery {
         deadline: Instant,
     ) -> Result<(), Status> {
         let Some(found) = self.identity(on).await? else { return Ok(()) };
-        if self.leader.replica.read_local(State::cluster_version) < POOL_VERSION {
-            return match self.other_identity(on, state).await? {
-                None => Ok(()),
-                Some(_) => Err(Status::failed_precondition(
-                    "the pool has an owner, which only a cluster of version 7 can replace; upgrade every replica first",
-                )),
-            };
-        }
         let (member, before) = (self.member(on)?, found.owner.clone());
         let pool = member.take_over(on.backend(), found).await.map_err(|error| on.status_of(error))?;
         if let Some(before) = before.filter(|before| *before != member.cluster) {

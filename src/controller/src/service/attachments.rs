@@ -8,7 +8,7 @@ use proto::csi::v1;
 use replica::Decided;
 use state_machine::{
     AccessType, AttachmentMode, AttachmentPhase, Command, FsType, Generation, NodeId, Problem, Refusal,
-    Response, SecondNode, State, VolumeId, VolumeParameters,
+    Response, SecondNode, State, Subject, VolumeId, VolumeParameters,
 };
 use tonic::Status;
 
@@ -245,6 +245,7 @@ impl<P: Platform> ControllerService<P> {
 
     async fn detach(&self, wanted: &parse::ControllerUnpublish, deadline: Instant) -> Result<(), Status> {
         self.appliance_of(&wanted.volume)?;
+        self.refuse_for_lost_ledger(Subject::Volume(wanted.volume.clone()), deadline).await?;
         let Decided { response, index, .. } = accepted(self.propose_unpublish(wanted, deadline).await?)?;
         let Response::Revoking { nodes } = response else {
             // Catch up, or the next publish through this replica looks like a retry and skips the export check.

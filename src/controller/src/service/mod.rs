@@ -6,6 +6,7 @@
 
 mod address;
 mod attachments;
+mod blank_ledger;
 mod block_lists;
 mod conflict_event;
 mod ledger_limit;

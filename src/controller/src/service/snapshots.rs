@@ -230,6 +230,7 @@ impl<P: Platform> ControllerService<P> {
         let name =
             self.replica.read_local(|state| Some(state.snapshots().get(&id.whole())?.appliance.clone()));
         name.map(|name| self.appliances.require(&name)).transpose()?;
+        self.refuse_for_lost_ledger(Subject::Snapshot(id.whole()), deadline).await?;
         let ended = self.operate(&id, Command::DeleteSnapshot { id: id.clone() }, deadline).await?;
         if ended != OperationStatus::Gone {
             return status::of_operation_on(&Subject::Snapshot(id), &ended);

@@ -129,6 +129,7 @@ impl<P: Platform> ControllerService<P> {
         deadline: Instant,
     ) -> Result<v1::DeleteVolumeResponse, Status> {
         let parse::DeleteVolume { volume: id } = parse::DeleteVolume::parse(&request)?;
+        self.refuse_for_lost_ledger(Subject::Volume(id.clone()), deadline).await?;
         self.refuse_while_connected(&id, deadline).await?;
         let command = Command::DeleteVolume { volume: id.clone() };
         let Decided { response, index, .. } = accepted(self.propose(command, deadline).await?)?;

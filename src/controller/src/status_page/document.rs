@@ -9,7 +9,7 @@ use backend::{ExportStatus, StoredSnapshot};
 use proto::operator::v1;
 use replica::{Replica, ReplicaStatus};
 use serde_json::{Value, json};
-use state_machine::{AttachmentPhase, MigrationPhase, Refusal, State, Volume, VolumeId};
+use state_machine::{AttachmentPhase, MigrationPhase, State, Volume, VolumeId};
 
 use tokio::sync::Mutex;
 
@@ -131,7 +131,6 @@ impl Page {
         nodes: &[v1::Node],
     ) -> Vec<String> {
         let mut problems = Vec::from_iter(not_ready_reason(status));
-        problems.extend(ledger.is_restoring().then(|| Refusal::Restoring.to_string()));
         let silent = status.members.iter().filter(|member| member.answering == Some(false));
         problems.extend(silent.map(|member| format!("{} does not answer the leader", member.name)));
         for (own, appliance) in self.view.appliances.iter().zip(appliances) {
@@ -148,7 +147,11 @@ impl Page {
         }
         let is_plain = self.view.appliances.only_default().is_some();
         for found in findings(&self.view.appliances, status, ledger).into_iter().take(MAX_ROWS) {
-            let place = if is_plain { String::new() } else { format!(" on {}", found.appliance) };
+            let place = if is_plain || found.appliance.is_empty() {
+                String::new()
+            } else {
+                format!(" on {}", found.appliance)
+            };
             problems.push(format!("{}{place} ({}): {}", found.subject, found.severity, found.message));
         }
         problems.extend(ledger.conflicts().keys().map(|node| format!("two machines have the name {node}")));

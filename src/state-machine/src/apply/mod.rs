@@ -3,6 +3,7 @@
 mod conflict;
 mod cut;
 mod dead_node;
+mod import;
 mod migration;
 mod node;
 mod off;
@@ -27,16 +28,8 @@ impl State {
         if needed > self.cluster_version {
             return Response::Refused(Refusal::VersionTooLow { needed, current: self.cluster_version });
         }
-        let waits = !matches!(
-            entry.command,
-            Command::Tick
-                | Command::Restore { .. }
-                | Command::RegisterNode { .. }
-                | Command::ListAppliances { .. }
-                | Command::ChangePair { .. }
-        );
-        if waits && self.is_restoring() {
-            return Response::Refused(Refusal::Restoring);
+        if let Some(refusal) = self.unfinished_import().filter(|_| !self.is_part_of_import(&entry.command)) {
+            return Response::Refused(refusal);
         }
         let response = self.dispatch(entry.command).unwrap_or_else(Response::Refused);
         self.derive_fields();
@@ -160,6 +153,14 @@ impl State {
             }
             Command::WorkloadReleased { node, generation } => Ok(self.workload_released(&node, generation)),
             Command::EndRecovery { node, up_to } => Ok(self.end_recovery(&node, up_to)),
+            Command::BeginRestore => self.begin_restore(),
+            Command::BeginRebuild { appliances } => self.begin_rebuild(appliances),
+            Command::EndRebuild { appliances } => Ok(self.end_rebuild(&appliances)),
+            Command::CorrectAttachments { volume, ended, later, mode } => {
+                self.correct_attachments(&volume, &ended, &later, mode)
+            }
+            Command::ForgetVolume { volume, generation } => self.forget_volume(&volume, generation),
+            Command::ForgetSnapshot { id, generation } => self.forget_snapshot(&id, generation),
         }
     }
 

@@ -28,10 +28,7 @@ impl State {
             (Some(_), RestoreProgress::Complete { backup: complete }) if *complete == backup => {
                 return Ok(Response::Done);
             }
-            (Some(first), _) => {
-                let reason = format!("the ledger is not empty, it has volume {}", first.id);
-                return Err(Refusal::Unsound { reason });
-            }
+            (Some(first), _) => return Err(not_empty(first)),
         }
         self.clock = self.clock.max(piece.clock);
         self.last_generation = self.last_generation.max(piece.last_generation);
@@ -68,7 +65,7 @@ impl State {
             return Err(Refusal::Unsound { reason });
         }
         all.iter().for_each(|id| self.activate(id, &backup));
-        self.restore = RestoreProgress::Complete { backup };
+        (self.restore, self.import) = (RestoreProgress::Complete { backup }, None);
         Ok(Response::Done)
     }
 
@@ -128,6 +125,10 @@ impl State {
         }
         Ok(Response::Exists { size })
     }
+}
+
+pub(super) fn not_empty(first: &Volume) -> Refusal {
+    Refusal::Unsound { reason: format!("the ledger is not empty, it has volume {}", first.id) }
 }
 
 #[cfg(test)]

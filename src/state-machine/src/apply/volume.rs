@@ -214,6 +214,7 @@ impl State {
         generation: Generation,
         problem: Problem,
     ) -> Result<Response, Refusal> {
+        let only_adopts = self.only_adopts(generation);
         let volume = self.running_operation(id, generation)?;
         let appliance = volume.appliance.clone();
         match volume.phase {
@@ -221,6 +222,7 @@ impl State {
                 self.remove_volume(id);
             }
             VolumePhase::Expanding { .. } => volume.settle(),
+            VolumePhase::Deleting if only_adopts => volume.settle(),
             VolumePhase::Ready | VolumePhase::Deleting => return Err(stale(id, generation)),
         }
         self.record_failure(Failure { volume: id.clone(), appliance, generation, problem });
@@ -236,7 +238,7 @@ impl State {
         self.record_failure(Failure { volume: id, appliance, generation, problem });
     }
 
-    fn remove_volume(&mut self, id: &VolumeId) -> Option<Volume> {
+    pub(super) fn remove_volume(&mut self, id: &VolumeId) -> Option<Volume> {
         let volume = self.volumes.remove(id)?;
         self.appliances.update(&volume.appliance, |appliance| {
             _ = appliance.findings.remove_mut(&Topic::Volume(id.clone()))

@@ -22,6 +22,7 @@ pub enum Change {
     Export(DiskSpec),
     Resize(DiskSpec),
     Remove(VolumeId, AppliancePath),
+    UndoCreate(VolumeId, AppliancePath),
     Attach(DiskSpec, ExportSpec),
     Cut(VolumeId, NodeId, Nqn),
     EndExport(ExportId),
@@ -131,14 +132,22 @@ impl Pool {
             Change::Resize(spec) => self.resize(spec, &mut group.space)?,
             Change::Remove(volume, directory) => {
                 group.space = None;
+                self.check_removal(volume)?;
+                self.remove(volume, directory)?;
+            }
+            Change::UndoCreate(volume, directory) => {
+                group.space = None;
+                self.check_undo(volume, directory)?;
                 self.remove(volume, directory)?;
             }
             Change::Attach(spec, export) => self.attach(spec, export)?,
             Change::Cut(volume, node, nqn) => {
+                self.check_cut(volume, node, nqn)?;
                 group.hosts.extend(self.cut(volume, node, nqn)?);
                 group.has_cut = true;
             }
             Change::EndExport(export) => {
+                self.check_end(export)?;
                 self.end_export(export)?;
                 group.has_cut = true;
             }
@@ -146,6 +155,9 @@ impl Pool {
             Change::Key(host, change) => self.change_key(host, change)?,
             Change::CloneVolume(spec, handle) => self.clone_volume(spec, *handle, &mut group.space)?,
             Change::CreateSnapshot(spec, handle) => self.create_snapshot(spec, *handle, &mut group.space)?,
+            Change::RemoveSnapshot(spec) if self.is_other_snapshot(spec)? => {
+                tracing::warn!(snapshot = %spec.id, "kept a snapshot that is not the one in the ledger");
+            }
             Change::RemoveSnapshot(spec) => {
                 group.space = None;
                 self.records.with_room(|| self.remove_snapshot(spec))?;
@@ -178,6 +190,7 @@ impl Change {
             Self::Export(spec) => ("export", Some(&spec.volume), None),
             Self::Resize(spec) => ("resize", Some(&spec.volume), None),
             Self::Remove(volume, _) => ("remove", Some(volume), None),
+            Self::UndoCreate(volume, _) => ("undo create", Some(volume), None),
             Self::Attach(spec, export) => ("attach", Some(&spec.volume), Some(&export.host.node)),
             Self::Cut(volume, node, _) => ("cut", Some(volume), Some(node)),
             Self::EndExport(export) => ("end export", Some(&export.volume), None),

@@ -247,6 +247,7 @@ impl Pool {
         | Change::Resize(DiskSpec { volume, .. })
         | Change::Attach(DiskSpec { volume, .. }, _)
         | Change::Remove(volume, _)
+        | Change::UndoCreate(volume, _)
         | Change::EndExport(ExportId { volume, .. })
         | Change::Cut(volume, ..)) = change
         else {

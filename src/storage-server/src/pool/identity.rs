@@ -22,6 +22,9 @@ impl Pool {
             return Ok(present);
         }
         let was_current = self.is_current()?;
+        if present.owner.is_some() && present.owner != new.owner {
+            self.records.store_takeover()?;
+        }
         self.records.store_identity(&new)?;
         if was_current {
             self.remember(self.records.fence()?, true);

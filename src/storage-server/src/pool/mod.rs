@@ -10,6 +10,7 @@ mod inventory;
 mod keys;
 mod ledger_backups;
 mod preallocation;
+mod second_key;
 mod space;
 mod strays;
 mod thinning;

@@ -79,6 +79,7 @@ impl Pool {
                 self.check_writable(spec.size.bytes())?;
             }
             durable::create_directory(&self.config.directory, &self.records.path(spec.directory.as_str()))?;
+            self.records.store_maker(spec.volume.as_str())?;
             make_file(&file)?;
             space.promise_volume(needed_bytes);
         }
@@ -131,15 +132,16 @@ impl Pool {
         Ok(())
     }
 
+    /// The caller has checked that the volume has no export.
     pub(super) fn remove(&self, volume: &VolumeId, directory: &AppliancePath) -> io::Result<()> {
         if let Some(record) = self.readable_record(volume)?.filter(|record| record.directory != *directory) {
             return Err(conflict(format!("{volume} is in {}, not in {directory}", record.directory)));
         }
-        self.end_all_exports(volume)?;
         self.chores.take_failure(volume);
         self.records.with_room(|| {
             self.records.remove_volume(volume)?;
-            self.store.remove(&self.store.device_path(directory, volume))
+            self.store.remove(&self.store.device_path(directory, volume))?;
+            self.records.remove_maker(volume.as_str())
         })
     }
 

@@ -143,6 +143,7 @@ impl Records {
         files: &BTreeMap<VolumeId, Box<dyn ImageCopy>>,
     ) -> io::Result<()> {
         let (new, path) = (self.remove_incomplete(store)?, self.path(&snapshot_path(&record.id)));
+        self.store_maker(record.id.as_str())?;
         durable::create_directory(&self.state, &new)?;
         files.iter().try_for_each(|(volume, copy)| copy.persist(&new.join(file_name(volume))))?;
         write(&new.join(RECORD), record)?;
@@ -155,6 +156,7 @@ impl Records {
         if_there(fs::rename(&path, self.remove_incomplete(store)?)).map_err(at(&path))?;
         self.sync_snapshots()?;
         self.remove_incomplete(store)?;
+        self.remove_maker(id.as_str())?;
         self.sync_snapshots()
     }
 

@@ -25,6 +25,7 @@ fn snapshot(name: &str, volume: &str) -> SnapshotSpec {
         id: SnapshotId::parse(name).unwrap(),
         volumes: [VolumeId::parse(volume).unwrap()].into(),
         reserved_percent: None,
+        taken_at_ms: None,
     }
 }
 

@@ -105,6 +105,7 @@ pub(crate) fn snapshot_spec(name: &str, volume: &str) -> SnapshotSpec {
         id: SnapshotId::parse(name).unwrap(),
         volumes: [VolumeId::parse(volume).unwrap()].into(),
         reserved_percent: None,
+        taken_at_ms: None,
     }
 }
 

@@ -13,6 +13,7 @@ mod groups;
 mod helpers;
 mod identity;
 mod ledger_backups;
+mod second_key;
 mod space;
 mod speed;
 mod target;

@@ -188,6 +188,11 @@ impl Volumes for SimLinuxServer {
         self.change_if(Change::Remove(volume.clone()), is_unneeded).await.map(drop)
     }
 
+    /// No simulated ledger is restored, so each undo is of the pool's owner.
+    async fn undo_create(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {
+        self.remove(volume, directory).await
+    }
+
     async fn list(&self) -> Result<Vec<Disk>, BackendError> {
         self.read(|contents| {
             let disk = |volume: &VolumeId| match contents.find(volume) {

@@ -157,7 +157,7 @@ impl Changing<'_> {
             Change::Create(spec) => self.create(spec)?,
             Change::Export(spec) => self.export_again(spec)?,
             Change::Resize(spec) => self.resize(spec)?,
-            Change::Remove(volume) => self.remove(volume),
+            Change::Remove(volume) => self.remove(volume)?,
             Change::Attach(spec, export) => self.attach(spec, export)?,
             Change::Cut(id, node) => self.cut(id, |_, of| of == node),
             Change::EndExport(id) => self.cut(id, |other, _| other == id),
@@ -194,12 +194,15 @@ impl Changing<'_> {
         Ok(())
     }
 
-    fn remove(&mut self, volume: &VolumeId) {
-        self.end_exports(self.contents.server.exports_of(volume));
+    fn remove(&mut self, volume: &VolumeId) -> Result<(), BackendError> {
+        if !self.contents.server.exports_of(volume).is_empty() {
+            return Err(conflict("the volume has an export that is not in the ledger"));
+        }
         if !self.stops {
             self.contents.disks.remove(volume);
             self.log.push(ApplianceChange::Removed);
         }
+        Ok(())
     }
 
     fn attach(&mut self, spec: &DiskSpec, wanted: &ExportSpec) -> Result<(), BackendError> {

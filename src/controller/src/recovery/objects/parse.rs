@@ -34,9 +34,10 @@ const ONE_OBJECT: &str =
 enum Kind {
     PersistentVolume,
     VolumeAttachment,
+    VolumeSnapshotContent,
 }
 
-/// An object of either kind, because `kind` need not be its first field.
+/// An object of any kind, because `kind` need not be its first field.
 #[derive(Deserialize)]
 struct Item {
     kind: Kind,
@@ -56,6 +57,7 @@ struct Spec {
     access_modes: Vec<String>,
     volume_mode: String,
     attacher: Option<String>,
+    driver: Option<String>,
     node_name: Option<String>,
     source: Option<AttachmentSource>,
 }
@@ -67,6 +69,7 @@ impl TryFrom<String> for Kind {
         match kind.as_str() {
             "PersistentVolume" => Ok(Self::PersistentVolume),
             "VolumeAttachment" => Ok(Self::VolumeAttachment),
+            "VolumeSnapshotContent" => Ok(Self::VolumeSnapshotContent),
             other => Err(format!("it has an object of kind {other:?}")),
         }
     }
@@ -111,10 +114,14 @@ impl Kept<'_> {
         let Item { kind, metadata, spec, status } = item;
         let invalid = |why: &str| truncate(format!("cannot parse {kind:?} {}: {why}", metadata.name));
         let spec = spec.ok_or_else(|| invalid("it has no spec"))?;
-        let handle = spec.csi.as_ref().map(|csi| csi.volume_handle.len());
+        let snapshot_handle =
+            status.snapshot_handle.clone().or_else(|| spec.source.as_ref()?.snapshot_handle.clone());
+        let handle =
+            spec.csi.as_ref().map(|csi| &csi.volume_handle).or(snapshot_handle.as_ref()).map(String::len);
         let has_long_name = metadata.name.len().max(handle.unwrap_or(0)) > MAX_NAME_BYTES;
         let driver = match kind {
             Kind::PersistentVolume => spec.csi.as_ref().map(|csi| &csi.driver),
+            Kind::VolumeSnapshotContent => spec.driver.as_ref(),
             Kind::VolumeAttachment => {
                 Some(spec.attacher.as_ref().ok_or_else(|| invalid("it has no attacher"))?)
             }
@@ -135,6 +142,7 @@ impl Kept<'_> {
                 let spec = AttachmentSpec { node_name, source };
                 self.objects.attachments.push(VolumeAttachment { metadata, spec, status });
             }
+            (Kind::VolumeSnapshotContent, _) => self.objects.snapshot_handles.extend(snapshot_handle),
             (Kind::VolumeAttachment, None) => return Err(invalid("it has no nodeName or no source")),
         }
         self.bytes += bytes;
@@ -158,7 +166,12 @@ impl Item {
             .into_iter()
             .chain(spec.csi.iter().flat_map(|csi| [&csi.volume_handle, &csi.fs_type]))
             .chain(&spec.node_name)
-            .chain(spec.source.iter().flat_map(|source| &source.persistent_volume_name));
+            .chain(
+                spec.source
+                    .iter()
+                    .flat_map(|source| source.persistent_volume_name.iter().chain(&source.snapshot_handle)),
+            )
+            .chain(&status.snapshot_handle);
         OBJECT_BYTES
             + fields.map(String::len).chain(in_lists.map(|text| STRING_BYTES + text.len())).sum::<usize>()
     }

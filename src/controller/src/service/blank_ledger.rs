@@ -1,0 +1,43 @@
+//! The detachment or deletion of something unknown succeeds, as CSI requires. A ledger that never had a volume may stand in
+//! the place of a lost one, though, and Kubernetes would take its answer for a proof.
+
+use std::time::Instant;
+
+use backend::{Backend, BackendError};
+use state_machine::{State, Subject};
+use tonic::Status;
+
+use super::ControllerService;
+use crate::platform::{Platform, before};
+
+impl<P: Platform> ControllerService<P> {
+    /// Fails if the ledger is blank, unless each appliance answers that it does not have the subject either.
+    pub(super) async fn refuse_for_lost_ledger(
+        &self,
+        subject: Subject,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        if !self.replica.read_local(State::is_blank) || !self.read(deadline, State::is_blank).await? {
+            return Ok(());
+        }
+        for appliance in self.appliances.iter() {
+            let late = || Err(BackendError::unavailable("no answer in time"));
+            let found =
+                before::<P, _>(deadline, has(appliance.backend(), &subject)).await.unwrap_or_else(late);
+            if found.map_err(|error| appliance.status_of(error))? {
+                return Err(Status::unavailable(appliance.about(format!(
+                    "the appliance has {subject}, but the ledger is empty; import it with `rds-csi ctl restore`, `rebuild` or \
+                     `adopt` (docs/recover.md)"
+                ))));
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn has(backend: &Backend, subject: &Subject) -> Result<bool, BackendError> {
+    Ok(match subject {
+        Subject::Volume(id) => backend.volumes.list().await?.iter().any(|disk| disk.volume == *id),
+        Subject::Snapshot(id) => backend.snapshots().await?.iter().any(|stored| stored.id == *id),
+    })
+}
