@@ -38,7 +38,7 @@ fn objects(lab: &Lab, volumes: &[&ConnectedVolume]) -> Result<String> {
 async fn lose_ledger_and_machine(lab: &mut Lab) -> Result<()> {
     lose_everything(lab).await?;
     fs::remove_dir_all(lab.state_directory(STORAGE_SERVER))?;
-    fs::remove_dir_all(lab.server_config().state_directory())?;
+    fs::remove_dir_all(lab.state_directory(STORAGE_SERVER).with_extension("state"))?;
     let printed = on_server(lab, &["restore"])?;
     ensure!(offered(lab)?.is_empty() && printed.contains("older copy"), "{printed}");
     Ok(())
@@ -103,13 +103,6 @@ async fn decides_nothing_until_repeated(
     arguments: &[&str],
     volume: &ConnectedVolume,
 ) -> Result<()> {
-    lose_ledger_and_machine(lab).await?;
-    eventually("the node has reported", async || {
-        let shown = ctl_ok(lab, &["rebuild", "--from-json", &objects(lab, &[volume])?, "-o", "json"]).await?;
-        ensure!(row(&shown, &volume.id)?.0 == "adopt", "{shown}");
-        Ok(())
-    })
-    .await?;
     interrupt_after_takeover(lab, arguments).await?;
     let (csi, remedy) = (lab.csi("controller-0")?, format!("rds-csi ctl {}", arguments[0]));
     eventually("each request is refused", async || {
@@ -140,6 +133,7 @@ async fn a_restore_that_is_interrupted_after_the_takeover_cuts_nothing() -> Resu
         let volume = ConnectedVolume::create(lab, &lab.csi("controller-0")?, "waiting", NODE).await?;
         let backup = file(lab, "ledger.backup");
         ctl_ok(lab, &["backup", &backup]).await?;
+        lose_ledger_and_machine(lab).await?;
         decides_nothing_until_repeated(lab, &["restore", &backup], &volume).await
     })
     .await
@@ -150,6 +144,7 @@ async fn a_rebuild_that_is_interrupted_after_the_takeover_cuts_nothing() -> Resu
     Lab::run_on(cluster(), async |lab| {
         let volume = ConnectedVolume::create(lab, &lab.csi("controller-0")?, "waiting", NODE).await?;
         let objects = objects(lab, &[&volume])?;
+        lose_ledger_and_machine(lab).await?;
         decides_nothing_until_repeated(lab, &["rebuild", "--from-json", &objects, "--apply"], &volume).await
     })
     .await

@@ -13,13 +13,14 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use observer::Webhook;
 use replica::Replica;
-use state_machine::{MigrationOutcome, MigrationPhase, State as Ledger};
+use state_machine::{MigrationOutcome, MigrationPhase, Severity, State as Ledger};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::appliances::{Appliances, roster};
 use crate::metrics::{Gauges, Metrics};
 use crate::operator::not_ready_reason;
+use crate::operator_messages::IMPORT;
 
 #[derive(Clone)]
 pub(crate) struct Http {
@@ -98,6 +99,7 @@ async fn metrics(State(http): State<Http>) -> Response {
             of_settings
                 .map(|(name, found)| (name, [roster::SETTINGS, found.severity.name()]))
                 .chain(of_pools)
+                .chain(ledger.is_importing().then(|| (Default::default(), [IMPORT, Severity::Error.name()])))
                 .collect()
         }),
         ..http.replica.read_local(ledger_gauges)

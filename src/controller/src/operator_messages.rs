@@ -39,6 +39,9 @@ pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
     }
 }
 
+/// The kind of the finding about a restore or a rebuild that has not ended.
+pub(crate) const IMPORT: &str = "import";
+
 /// Errors first.
 pub(crate) fn findings(own: &Appliances, status: &ReplicaStatus, state: &State) -> Vec<v1::Finding> {
     let subject = |topic: &Topic| match topic {
@@ -62,7 +65,7 @@ pub(crate) fn findings(own: &Appliances, status: &ReplicaStatus, state: &State) 
     };
     let of_import = state.unfinished_import().map(|why| v1::Finding {
         severity: Severity::Error.name().to_owned(),
-        subject: "import".to_owned(),
+        subject: IMPORT.to_owned(),
         message: format!("nothing is created, attached or detached: {why}"),
         appliance: String::new(),
     });

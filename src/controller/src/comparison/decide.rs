@@ -252,6 +252,10 @@ fn may_be_of_lost_ledger(
     ledger: &State,
     is_held_back: bool,
 ) -> bool {
+    // Only a damaged record is left of it, which no node can connect to.
+    if export.node.is_none() && !export.is_offered {
+        return false;
+    }
     if id.generation > ledger.last_generation() {
         return true;
     }

@@ -136,6 +136,8 @@ fn an_export_of_a_lost_ledger_is_reported_and_neither_ended_nor_opened_again() {
         let mut damaged = inventory.clone();
         damaged.exports.values_mut().for_each(|report| report.node = None);
         expect(state, &damaged, &[], &["storage-server cut pvc-1 NODE"]);
+        damaged.exports.values_mut().for_each(|report| report.is_offered = false);
+        expect(state, &damaged, &[Repair::EndExport(export.clone())], &[]);
     }
     let own = attach(&mut imported, "a");
     detach(&mut imported, "a", &own);

@@ -8,7 +8,7 @@ use appliance::{BackendError, ExportId, SnapshotSpec};
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
 
 use super::Pool;
-use crate::nvmet::conflict;
+use crate::nvmet::{Subsystem, conflict};
 
 const IMPORT: &str = "import the attachment with `rds-csi ctl rebuild`";
 
@@ -67,7 +67,9 @@ impl Pool {
         }
         let exports = self.records.exports_of(volume)?;
         let node = exports.iter().find(|export| export.generation == *generation).map(|export| &export.node);
-        if node.is_none() && self.check_removal(volume).is_ok() {
+        let is_it = |subsystem: &Subsystem| Nqn::attachment_of(subsystem.nqn.as_str()) == Some(*generation);
+        // A damaged record alone is never offered.
+        if node.is_none() && !self.unrecorded_of(volume, &exports)?.iter().any(is_it) {
             return Ok(());
         }
         Err(conflict(format!(

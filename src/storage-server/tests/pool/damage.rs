@@ -53,6 +53,7 @@ fn a_volume_with_a_damaged_record_survives_a_reboot_and_can_be_deleted() {
     assert_eq!(pool.restore().unwrap().exports, 1);
     make(&pool, &Change::Create(spec("pvc-2", MIB))).unwrap();
     make(&pool, &Change::Resize(spec("pvc-2", 2 * MIB))).unwrap();
+    make(&pool, &cut("pvc-1", "a", 1)).unwrap();
     make(&pool, &removal("pvc-1")).unwrap();
     assert!(!exists(&pool, &spec("pvc-1", MIB)) && !machine.subsystem(1).exists());
 }
@@ -110,18 +111,19 @@ fn a_damaged_export_record_blocks_other_nodes_after_a_reboot_too() {
 fn cuts_and_deletions_need_no_readable_export_record() {
     let machine = Machine::new();
     let pool = FIRST.open(&machine);
-    let older = Attachment("a", 3);
+    let newer = Attachment("a", 3);
     make(&pool, &SECOND.attach()).unwrap();
-    make(&pool, &older.attach()).unwrap();
+    make(&pool, &newer.attach()).unwrap();
     for generation in 1..=3 {
         fs::write(record(&machine, &format!("exports/pvc-1/{generation}")), "").unwrap();
     }
-    make(&pool, &FIRST.cut()).unwrap();
+    make(&pool, &newer.cut()).unwrap();
     assert_eq!(
-        [FIRST, SECOND, older].map(|export| export.subsystem(&machine).exists()),
+        [FIRST, SECOND, newer].map(|export| export.subsystem(&machine).exists()),
         [false, true, false]
     );
     assert_refused(&pool, &FIRST.attach(), "existed before");
+    make(&pool, &SECOND.cut()).unwrap();
     make(&pool, &removal("pvc-1")).unwrap();
     assert!(!SECOND.subsystem(&machine).exists() && standing(&pool).is_empty());
 }

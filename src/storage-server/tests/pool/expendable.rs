@@ -146,6 +146,7 @@ fn a_pool_that_is_80_percent_full_is_backed_up_at_once_and_guests_come_first() {
     let inventory = pool.inventory().unwrap();
     assert!(inventory.snapshots.values().all(|problem| problem.as_ref().unwrap().contains(GIVEN_UP)));
 
+    pool.cut_all_by_operator().unwrap();
     for volume in VOLUMES {
         make(&pool, &removal(&format!("{volume}-copy"))).unwrap();
         make(&pool, &Change::RemoveSnapshot(snapshot_spec(&format!("s-{volume}"), volume))).unwrap();
