@@ -17,7 +17,12 @@ impl<P: Platform> ControllerService<P> {
         subject: Subject,
         deadline: Instant,
     ) -> Result<(), Status> {
-        if !self.replica.read_local(State::is_blank) || !self.read(deadline, State::is_blank).await? {
+        // A rebuild may have found only snapshots.
+        let may_be_lost = |ledger: &State| {
+            ledger.is_blank()
+                && !matches!(&subject, Subject::Snapshot(id) if ledger.snapshots().contains_key(id))
+        };
+        if !self.replica.read_local(may_be_lost) || !self.read(deadline, may_be_lost).await? {
             return Ok(());
         }
         for appliance in self.appliances.iter() {
