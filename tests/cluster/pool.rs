@@ -123,6 +123,8 @@ async fn second_cluster_needs_a_rebuild(lab: &mut Lab) -> Result<()> {
     reach_term(lab, term + 1).await?;
     let second = lab.status("controller-0").await?.cluster_id;
     expect_refused(lab, &[&pool, &first, &second]).await?;
+    let deleted = lab.csi("controller-0")?.delete(delete(&volume.id)).await;
+    ensure!(deleted.is_err(), "a ledger with only a pending creation has confirmed a deletion");
     ensure!(expect_findings(lab, &["identity"]).await?.contains(&first));
     ensure!(rebuild(lab, "adopt").await?.contains(&first));
     expect_refused(lab, &[&first]).await?;

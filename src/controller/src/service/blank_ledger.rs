@@ -11,17 +11,14 @@ use super::ControllerService;
 use crate::platform::{Platform, before};
 
 impl<P: Platform> ControllerService<P> {
-    /// Fails if the ledger is blank, unless each appliance answers that it does not have the subject either.
+    /// Fails if the ledger never had a complete volume, unless it has the subject, or each appliance answers that it does not have the subject either.
     pub(super) async fn refuse_for_lost_ledger(
         &self,
         subject: Subject,
         deadline: Instant,
     ) -> Result<(), Status> {
-        // A rebuild may have found only snapshots.
-        let may_be_lost = |ledger: &State| {
-            ledger.is_blank()
-                && !matches!(&subject, Subject::Snapshot(id) if ledger.snapshots().contains_key(id))
-        };
+        // A pending claim adds a volume to such a ledger, but no record.
+        let may_be_lost = |ledger: &State| ledger.last_record() == 0 && !is_known(ledger, &subject);
         if !self.replica.read_local(may_be_lost) || !self.read(deadline, may_be_lost).await? {
             return Ok(());
         }
@@ -37,6 +34,13 @@ impl<P: Platform> ControllerService<P> {
             }
         }
         Ok(())
+    }
+}
+
+fn is_known(ledger: &State, subject: &Subject) -> bool {
+    match subject {
+        Subject::Volume(id) => ledger.volumes().contains_key(id),
+        Subject::Snapshot(id) => ledger.snapshots().contains_key(id),
     }
 }
 
