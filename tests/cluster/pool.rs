@@ -36,7 +36,7 @@ pub(crate) fn on_server(lab: &Lab, arguments: &[&str]) -> Result<String> {
 }
 
 /// Copies the pool as a backup program would.
-fn back_up(lab: &Lab) -> Result<PathBuf> {
+pub(crate) fn back_up(lab: &Lab) -> Result<PathBuf> {
     let (pool, copy) = (lab.server_config().directory, lab.directory().join("copy"));
     let _lock = server::lock(&pool)?;
     ensure!(Command::new("cp").arg("-a").arg(pool).arg(&copy).status()?.success());
@@ -44,7 +44,7 @@ fn back_up(lab: &Lab) -> Result<PathBuf> {
 }
 
 /// The server loses its exports, and gets `other` in place of its pool, which is kept there.
-fn swap_pool(lab: &Lab, other: &Path) -> Result<()> {
+pub(crate) fn swap_pool(lab: &Lab, other: &Path) -> Result<()> {
     let pool = lab.server_config().directory;
     let _lock = server::lock(&pool)?;
     fs::remove_dir_all(lab.state_directory(STORAGE_SERVER))?;

@@ -14,7 +14,7 @@ use tests::server::{self, offered};
 use tests::{Lab, lose_everything};
 
 use crate::linux::cluster;
-use crate::pool::{expect_findings, on_server};
+use crate::pool::{back_up, expect_findings, on_server, swap_pool};
 use crate::recover::{holders, list, persistent_volume, row, volume_attachment};
 
 const NODE: &str = "node-a";
@@ -190,9 +190,17 @@ async fn a_rebuild_imports_and_drops_what_has_changed_since_the_backup() -> Resu
         }
         expect_findings(lab, &[]).await?;
         ensure!(offered(lab)? == [moved.published["nvme_nqn"].as_str()] && moved.is_connected(lab));
+        let copy = back_up(lab)?;
         retry("unpublish", || csi.unpublish(unpublish(&moved.id, &moved.node))).await?;
         ensure!(export_count(lab).await? == 0);
-        Ok(())
+
+        swap_pool(lab, &copy)?;
+        on_server(lab, &["restore"])?;
+        eventually("an older copy of the pool loses the lost ledger's export again", async || {
+            ensure!(export_count(lab).await? == 0);
+            Ok(())
+        })
+        .await
     })
     .await
 }

@@ -27,6 +27,8 @@ pub(crate) use drill::CsiCaller;
 
 /// The timeout of a request whose caller sets none, and the longest one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a restore or an import, which writes a log entry for each volume and keeps the ledger suspended until its end.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(3_600);
 const USAGE_TIMEOUT: Duration = Duration::from_millis(400);
 
 #[derive(Clone)]
@@ -111,7 +113,7 @@ impl Operator for OperatorService {
         request: Request<Streaming<v1::RestorePart>>,
     ) -> Result<Response<v1::RestoreReply>, Status> {
         let who = replica::caller(&request)?;
-        let deadline = deadline(&request);
+        let deadline = crate::deadline::of::<TypeConfig>(request.metadata(), IMPORT_TIMEOUT);
         let _upload = self.recovery.begin_upload(deadline).await?;
         let reply = self.recovery.restore(request.into_inner(), deadline).await?;
         if reply.applied {
@@ -126,7 +128,7 @@ impl Operator for OperatorService {
         request: Request<Streaming<v1::TakeInPart>>,
     ) -> Result<Response<v1::TakeInReply>, Status> {
         let who = replica::caller(&request)?;
-        let deadline = deadline(&request);
+        let deadline = crate::deadline::of::<TypeConfig>(request.metadata(), IMPORT_TIMEOUT);
         let _upload = self.recovery.begin_upload(deadline).await?;
         let reply = self.recovery.import(request.into_inner(), &who.to_string(), deadline).await?;
         if reply.applied {

@@ -33,6 +33,11 @@ impl Departures {
         self.since_import.as_ref().is_some_and(|detached| node.is_none_or(|node| !detached.contains(node)))
     }
 
+    /// Whether this ledger has detached the node since it imported the volume, and so has cut each earlier export to it.
+    pub fn has_left_since_import(&self, node: &NodeId) -> bool {
+        self.since_import.as_ref().is_some_and(|detached| detached.contains(node))
+    }
+
     pub(crate) fn note(&mut self, fact: &Fact) {
         if let Fact::Imported { .. } = fact {
             self.since_import = Some(Vec::new());

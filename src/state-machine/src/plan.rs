@@ -8,7 +8,9 @@ use crate::appliance::ApplianceName;
 use crate::ids::{ByteSize, NodeId, Nqn, VolumeId};
 use crate::snapshot::{CopySource, Snapshot, SnapshotId, SnapshotPhase};
 use crate::state::State;
-use crate::volume::{AttachmentPhase, Generation, Problem, Volume, VolumeParameters, VolumePhase};
+use crate::volume::{
+    AttachmentPhase, Generation, Problem, ProblemKind, Volume, VolumeParameters, VolumePhase,
+};
 
 /// A step on the appliance. The leader proposes its outcome as a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -230,6 +232,13 @@ fn steps_of(state: &State, volume: &Volume) -> Vec<VolumeStep> {
         operation.into_iter().map(|kind| step(volume.generation, &volume.problem, kind)).collect();
     for (node, attachment) in &volume.attachments {
         let kind = match attachment.phase {
+            _ if attachment
+                .problem
+                .as_ref()
+                .is_some_and(|problem| problem.kind == ProblemKind::Restoring) =>
+            {
+                continue;
+            }
             AttachmentPhase::Granting if state.is_freed_by_cuts(&volume.id) => {
                 let Some(host) = state.host_on(node, &volume.appliance) else { continue };
                 let attached = volume.attachments.keys().cloned().collect();

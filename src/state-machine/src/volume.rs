@@ -70,7 +70,8 @@ pub enum ProblemKind {
     Rejected,
     /// A later request replaced the operation.
     Superseded,
-    /// The volume is being restored from a backup, and not in effect yet. For display: see [`crate::State::is_restoring`].
+    /// The volume is being restored from a backup, and not in effect yet: see [`crate::State::is_restoring`]. Of an attachment: it
+    /// is out of a backup, and is not granted before its publish is repeated.
     Restoring,
 }
 

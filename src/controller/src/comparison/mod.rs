@@ -90,7 +90,7 @@ async fn repair_all(
         if matches!(repair, Repair::Export(_)) && findings.contains_key(&topic) {
             continue;
         }
-        match make(runner, &after, &repair).await {
+        match make(runner, &after, inventory, &repair).await {
             Ok(command) => {
                 tracing::warn!(%repair, "repaired a difference between the ledger and the appliance");
                 commands.extend(command);
@@ -115,14 +115,29 @@ async fn repair_all(
     Ok(findings)
 }
 
-async fn make(runner: &StepRunner, ledger: &State, repair: &Repair) -> Result<Option<Command>, BackendError> {
+async fn make(
+    runner: &StepRunner,
+    ledger: &State,
+    inventory: &Inventory,
+    repair: &Repair,
+) -> Result<Option<Command>, BackendError> {
     let backend = &runner.backend;
     let disk = |id: &VolumeId| {
         let unknown = || BackendError::Rejected { message: format!("the ledger has no volume {id}") };
         runner.disk_of_volume(ledger.volume(id).ok_or_else(unknown)?)
     };
     match repair {
-        Repair::EndExport(export) => backend.require_inspection()?.end_export(export).await?,
+        Repair::EndExport(export) => {
+            let ended = backend.require_inspection()?.end_export(export).await;
+            let node = inventory.exports.get(export).and_then(|report| report.node.as_ref());
+            let volume = ledger.volume(&export.volume);
+            let left = node.filter(|node| volume.is_some_and(|it| it.departures.has_left_since_import(node)));
+            match (ended, left) {
+                // An earlier owner made it, and this copy of the pool lacks the cut that the ledger has recorded.
+                (Err(BackendError::Conflict { .. }), Some(node)) => runner.cut(export, node).await?,
+                (ended, _) => ended?,
+            }
+        }
         Repair::Confirm(counted) => backend.require_inspection()?.confirm_exports(counted).await?,
         Repair::Export(volume) => backend.volumes.export(&disk(volume)?).await?,
         Repair::Grow(volume) => backend.volumes.resize(&disk(volume)?).await?,

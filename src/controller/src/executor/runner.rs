@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use backend::{Backend, BackendError, DiskSpec, ExportSpec, Exports, Host, Presence, SnapshotSpec};
+use backend::{Backend, BackendError, DiskSpec, ExportId, ExportSpec, Exports, Host, Presence, SnapshotSpec};
 use state_machine::{
     ByteSize, CopySource, Generation, IdError, NodeId, Nqn, SnapshotStep, SnapshotStepKind, State, Step,
     StepKind, Volume, VolumeId, VolumeParameters, VolumePhase, VolumeStep,
@@ -106,7 +106,10 @@ impl StepRunner {
             (Action::Step, StepKind::Attach { node, host, attached }) => {
                 self.attach(step, node, host, attached).await.into()
             }
-            (Action::Step, StepKind::Cut { node }) => self.cut(step, node).await.into(),
+            (Action::Step, StepKind::Cut { node }) => self
+                .cut(&ExportId { volume: step.volume.clone(), generation: step.generation }, node)
+                .await
+                .into(),
         }
     }
 
@@ -132,7 +135,10 @@ impl StepRunner {
             Ok(Presence::Absent) => return Ok(None),
             Ok(Presence::Disk(disk)) => disk,
             Ok(Presence::FileOnly) | Err(BackendError::Conflict { .. } | BackendError::Rejected { .. }) => {
-                return Ok(Some(0));
+                // Where no comparison makes a disk of it, it could never be published. Its file stays.
+                let is_unusable =
+                    matches!(phase, VolumePhase::Creating { .. }) && self.backend.inspection.is_none();
+                return Ok((!is_unusable).then_some(0));
             }
             Err(error) => return Err(error),
         };
@@ -225,19 +231,20 @@ impl StepRunner {
         let host = Host { node: node.clone(), nqn: host.clone() };
         let export = ExportSpec {
             generation: step.generation,
-            nqn: self.attachment_nqn(step)?,
+            nqn: self.attachment_nqn(&step.volume, step.generation)?,
             host,
             attached: attached.clone(),
         };
         self.backend.require_attachment_exports()?.attach(&self.disk(step, step.size)?, &export).await
     }
 
-    async fn cut(&self, step: &VolumeStep, node: &NodeId) -> Result<(), BackendError> {
-        self.backend.require_attachment_exports()?.cut(&step.volume, node, &self.attachment_nqn(step)?).await
+    pub(crate) async fn cut(&self, export: &ExportId, node: &NodeId) -> Result<(), BackendError> {
+        let nqn = self.attachment_nqn(&export.volume, export.generation)?;
+        self.backend.require_attachment_exports()?.cut(&export.volume, node, &nqn).await
     }
 
-    fn attachment_nqn(&self, step: &VolumeStep) -> Result<Nqn, BackendError> {
-        Nqn::of_attachment(&self.nqn_prefix, &step.volume, step.generation).map_err(invalid_nqn)
+    fn attachment_nqn(&self, volume: &VolumeId, generation: Generation) -> Result<Nqn, BackendError> {
+        Nqn::of_attachment(&self.nqn_prefix, volume, generation).map_err(invalid_nqn)
     }
 
     fn disk(&self, step: &VolumeStep, size: ByteSize) -> Result<DiskSpec, BackendError> {

@@ -131,7 +131,10 @@ impl Recovery {
                 .chain(warnings(*foreign_term, rebuild));
             reply.warnings.extend(found.map(|warning| appliance.about(warning)));
         }
-        if takes_over && let Some(unfinished) = self.end_rebuild(&surveys, &state, deadline).await? {
+        if takes_over
+            && let Some(unfinished) =
+                self.end_rebuild(&surveys, &state, &mut reply.warnings, deadline).await?
+        {
             reply.warnings.push(unfinished.to_string());
             return Ok(reply);
         }
@@ -142,16 +145,28 @@ impl Recovery {
     }
 
     /// Returns why the ledger is still suspended, if an interrupted rebuild had further appliances. One that has left the
-    /// settings since is not waited for.
+    /// settings or does not answer is not waited for, as it would stop all others.
     async fn end_rebuild(
         &self,
         surveys: &[Survey],
         before: &State,
+        warnings: &mut Vec<String>,
         deadline: Instant,
     ) -> Result<Option<Refusal>, Status> {
         let mut appliances = names_of(surveys);
         if let Some(Refusal::Rebuilding { appliances: unfinished }) = before.unfinished_import() {
-            appliances.extend(unfinished.into_iter().filter(|name| self.appliances.get(name).is_none()));
+            for name in &unfinished - &appliances {
+                if let Some(other) = self.appliances.get(&name)
+                    && other.backend().identity().await.is_ok()
+                {
+                    continue;
+                }
+                warnings.push(format!(
+                    "appliances.{name}: an interrupted rebuild has not imported it, and it does not answer; once it does, \
+                     repeat this with `--appliance {name}`"
+                ));
+                appliances.insert(name);
+            }
         }
         self.propose(Command::EndRebuild { appliances }, deadline).await?;
         Ok(self.state(deadline).await?.unfinished_import())

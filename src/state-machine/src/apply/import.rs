@@ -284,6 +284,16 @@ mod tests {
     }
 
     #[test]
+    fn a_publish_out_of_a_backup_goes_on_only_when_it_is_repeated() {
+        let mut lost = Ledger::with_volume();
+        let generation = lost.publish("a", BLOCK_RWX).generation();
+        let mut ledger = restored(&lost.state);
+        assert_eq!(ledger.steps(), []);
+        assert_eq!(ledger.publish("a", BLOCK_RWX).generation(), generation);
+        assert_eq!(ledger.steps().len(), 1);
+    }
+
+    #[test]
     fn attachments_are_corrected_as_a_whole_and_within_the_limit_of_nodes() {
         let mut lost = Ledger::with_volume();
         let first = lost.connect("a", BLOCK_RWX);

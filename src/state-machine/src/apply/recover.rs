@@ -7,6 +7,7 @@ use crate::migration::MigrationPhase;
 use crate::observed::truncate;
 use crate::response::{Refusal, Response};
 use crate::state::{Node, RestoreProgress, State};
+use crate::version::IMPORT_VERSION;
 use crate::volume::{AttachmentPhase, Connection, Generation, Problem, ProblemKind, Republish, Volume};
 
 impl State {
@@ -70,6 +71,7 @@ impl State {
     }
 
     fn activate(&mut self, id: &VolumeId, backup: &str) {
+        let waits_for_publish = self.cluster_version >= IMPORT_VERSION;
         let Some(volume) = self.volumes.get_mut(id) else { return };
         volume.problem = None;
         volume.is_pristine = false;
@@ -77,6 +79,11 @@ impl State {
             volume.attachments.values_mut().filter(|held| held.phase == AttachmentPhase::Granting)
         {
             attachment.republish = Republish::Needed;
+            // Its export may have gone to another node since. A publish removes the problem.
+            attachment.problem = waits_for_publish.then(|| Problem {
+                kind: ProblemKind::Restoring,
+                message: "the backup caught this publish; it goes on when Kubernetes repeats it".to_owned(),
+            });
         }
         let active = volume.migration.as_deref().filter(|running| running.phase == MigrationPhase::Active);
         self.deadlines.extend(active.map(|running| (running.deadline, id.clone())));

@@ -80,6 +80,8 @@ impl Machine {
 
     pub(super) fn roll_back_to(&self, condition: Condition) {
         self.shell("cd memory; rm -rf xfs/pool system; cp -a xfs/saved xfs/pool; cp -a saved system");
+        // The copy has holes in place of the ballast.
+        self.open().restore().unwrap();
         match condition {
             Condition::InOrder => {}
             Condition::NewMachine => {
