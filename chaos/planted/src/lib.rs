@@ -67,6 +67,10 @@ pub enum Bug {
     LatePermission,
     /// A resynchronization goes on after a power cut, although the disk has lost its cache.
     ResyncTrusted,
+    /// A confirmed standby keeps its copy after a power cut, although its disk has lost its cache.
+    CacheTrusted,
+    /// The primary of a pair connects to the standby while a flush is stuck.
+    StuckFlushIgnored,
 }
 
 pub const BUGS: &[Bug] = &[
@@ -100,6 +104,8 @@ pub const BUGS: &[Bug] = &[
     Bug::StalePromotion,
     Bug::LatePermission,
     Bug::ResyncTrusted,
+    Bug::CacheTrusted,
+    Bug::StuckFlushIgnored,
 ];
 
 impl Bug {
@@ -137,6 +143,8 @@ impl Bug {
             Self::StalePromotion => "stale-promotion",
             Self::LatePermission => "late-permission",
             Self::ResyncTrusted => "resync-trusted",
+            Self::CacheTrusted => "cache-trusted",
+            Self::StuckFlushIgnored => "stuck-flush-ignored",
         }
     }
 }

@@ -4,12 +4,16 @@
 use std::io;
 
 use planted::Bug;
-use state_machine::{ClusterId, Pair, PairPhase, Side};
+use state_machine::{ClusterId, Incarnation, Pair, PairPhase, Side};
 
 use super::report::{Disk, Facts, Link, Note, Report};
 
 /// More than any sequence of steps needs. It ends a round in which the kernel undoes them.
 const MAX_STEPS: usize = 16;
+
+/// The problem of a server with [`Facts::has_stuck_request`].
+pub const STUCK_REQUEST: &str = "DRBD holds a flush that it will never complete, so one volume can hang, and the server can \
+    neither end an export nor connect to the standby; reset the server (docs/pair.md, A stuck flush)";
 
 /// A committed record, and the cluster whose ledger has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +49,7 @@ pub enum Action {
     Close,
     /// Withdraws the exports, unmounts, and stops being the primary. Returns early if I/O gets suspended.
     Retire,
-    /// Like `Retire`, but fails the pending I/O, and ends with the disk detached.
+    /// Like `Retire`, but fails the pending I/O, and ends with the disk detached. Fails while the disk has a request.
     Abandon,
 }
 
@@ -90,26 +94,39 @@ impl Member {
             Err(error) => (machine.facts().unwrap_or_default(), false, Some(error)),
         };
         let (side, pair_id, note) = (self.side, self.pair_id, self.note.clone());
-        Report { side, pair_id, note, facts, is_flushed, problem: problem.map(|error| error.to_string()) }
+        let stuck = (facts.has_stuck_request == Some(true)).then(|| STUCK_REQUEST.to_owned());
+        let problem = problem.map(|error| error.to_string()).or(stuck);
+        Report { side, pair_id, note, facts, is_flushed, problem }
     }
 
     /// Before a shutdown. To the other server this looks like a death, so the ledger decides who goes on.
     pub fn leave(&mut self, machine: &mut impl Machine) -> io::Result<()> {
         machine.act(Action::Close)?;
         let facts = machine.facts()?;
-        if facts.is_primary && !facts.is_suspended && facts.disk != Disk::Failed {
+        let is_stopped = facts.is_suspended || facts.has_stuck_request == Some(true);
+        if facts.is_primary && !is_stopped && facts.disk != Disk::Failed {
             // If that fails, the rest still has to happen.
             let _ = machine.act(Action::Retire);
         }
         if facts.is_primary && facts.disk == Disk::Failed {
             self.remember(machine, Note { is_behind: true, ..self.note.clone() })?;
         }
-        machine.act(Action::Abandon)?;
-        if facts.incarnation.is_some() && self.note.unflushed_in == facts.incarnation {
-            machine.act(Action::Flush)?;
-            self.remember(machine, Note { unflushed_in: None, ..self.note.clone() })?;
+        let emptied = self.empty_cache(machine, &facts);
+        machine.act(Action::Abandon).and(emptied)
+    }
+
+    /// Makes this stop a clean one, after which the copy is not replaced.
+    fn empty_cache(&mut self, machine: &mut impl Machine, facts: &Facts) -> io::Result<()> {
+        let earlier = |noted: Option<Incarnation>| noted.filter(|_| noted != facts.incarnation);
+        let (unflushed_in, cached_in) = (earlier(self.note.unflushed_in), earlier(self.note.cached_in));
+        let flushed = Note { unflushed_in, cached_in, ..self.note.clone() };
+        if flushed == self.note {
+            return Ok(());
         }
-        Ok(())
+        machine.act(Action::Disconnect)?;
+        machine.act(Action::Flush)?;
+        // A disk that has failed may have lost its cache before the flush.
+        if machine.facts()?.disk == Disk::Failed { Ok(()) } else { self.remember(machine, flushed) }
     }
 
     fn accept(&mut self, machine: &mut impl Machine, Order { cluster, pair }: &Order) -> io::Result<()> {
@@ -166,6 +183,9 @@ impl Member {
         }
         match own {
             _ if facts.incarnation.is_none() => Some(Step::Do(Action::Attach)),
+            _ if facts.has_cache && self.note.cached_in.is_none() => {
+                Some(Step::Remember(Note { cached_in: facts.incarnation, ..self.note.clone() }))
+            }
             Some(pair) => self.as_primary(&pair, facts),
             None if facts.is_primary => Some(Step::Do(Action::Abandon)),
             None => self.as_standby(&self.note.pair?, facts),
@@ -181,18 +201,20 @@ impl Member {
         let settled = Note {
             lineage: pair.lineage,
             unflushed_in: None,
+            // A primary flushes each write before it acknowledges it.
+            cached_in: self.note.cached_in.and(facts.incarnation),
             is_ahead: false,
             is_behind: false,
             ..self.note.clone()
         };
+        let is_clear = facts.has_stuck_request == Some(false) || planted::is(Bug::StuckFlushIgnored);
         let action = if facts.disk == Disk::Failed {
             if !is_forced {
                 let is_news = facts.is_primary && !self.note.is_behind;
                 return is_news.then(|| Step::Remember(Note { is_behind: true, ..self.note.clone() }));
             }
             Action::Abandon
-        } else if is_alone && !pair.admits_standby && facts.link != Link::Off {
-            // DRBD reconnects by itself, also to a standby that has missed this record and expects no resynchronization.
+        } else if facts.link != Link::Off && must_not_reconnect(pair, facts) {
             Action::Disconnect
         } else if !facts.is_primary {
             let is_sound = facts.disk != Disk::Incomplete && !self.note.is_behind;
@@ -207,7 +229,7 @@ impl Member {
         } else if facts.is_suspended {
             is_alone.then_some(Action::Resume)?
         } else if pair.phase == PairPhase::SwitchingOver {
-            Action::Retire
+            is_clear.then_some(Action::Retire)?
         } else if !may_serve(pair, facts) {
             return None;
         } else if !facts.is_exporting {
@@ -215,7 +237,7 @@ impl Member {
         } else if facts.is_open != Some(true) {
             Action::Open
         } else if pair.admits_standby && facts.link == Link::Off {
-            Action::Connect { gives_way: false }
+            is_clear.then_some(Action::Connect { gives_way: false })?
         } else if is_alone && facts.link == Link::Connected && facts.differing_bytes > 0 {
             // DRBD copies what a verification has found only at the next connection.
             Action::Disconnect
@@ -239,15 +261,16 @@ impl Member {
         if pair.phase != PairPhase::Alone || !self.is_confirmed {
             return None;
         }
-        // DRBD has crossed off blocks that the cache may have lost.
-        let has_lost_blocks = facts.has_cache
-            && note.unflushed_in.is_some_and(|then| Some(then) != facts.incarnation)
+        // DRBD crosses a block off before the standby has flushed it, both in a resynchronization and after a write.
+        let has_ended = |noted: Option<Incarnation>| noted.is_some() && noted != facts.incarnation;
+        let has_lost_blocks = (has_ended(note.cached_in) && !planted::is(Bug::CacheTrusted)
+            || facts.has_cache && has_ended(note.unflushed_in))
             && !planted::is(Bug::ResyncTrusted);
         if !is_related || note.is_behind || has_lost_blocks {
-            let (lineage, unflushed_in) = (pair.lineage, None);
+            let (lineage, unflushed_in, cached_in) = (pair.lineage, None, None);
             return Some(Step::Record(
                 Action::Forget,
-                Note { lineage, unflushed_in, is_ahead: false, is_behind: false, ..note.clone() },
+                Note { lineage, unflushed_in, cached_in, is_ahead: false, is_behind: false, ..note.clone() },
             ));
         }
         if note.unflushed_in != facts.incarnation {
@@ -256,7 +279,9 @@ impl Member {
         if facts.disk == Disk::Failed {
             return Some(Step::Do(Action::Abandon));
         }
-        (facts.link == Link::Off).then_some(Step::Do(Action::Connect { gives_way: true }))
+        // Until then, a primary with a stuck request may still be listening.
+        (pair.admits_standby && facts.link == Link::Off)
+            .then_some(Step::Do(Action::Connect { gives_way: true }))
     }
 
     /// A standby may hold acknowledged writes in its disk's cache: DRBD waits for neither a resynchronization nor an empty flush
@@ -281,6 +306,16 @@ impl Member {
         }
         Ok(true)
     }
+}
+
+/// DRBD reconnects by itself: to a standby that has missed the record and expects no resynchronization, and also while a request
+/// is stuck, which shows only once I/O is resumed.
+fn must_not_reconnect(pair: &Pair, facts: &Facts) -> bool {
+    let is_alone = pair.phase == PairPhase::Alone;
+    if facts.is_suspended {
+        return is_alone;
+    }
+    is_alone && !pair.admits_standby || facts.link == Link::Waiting && facts.has_stuck_request == Some(true)
 }
 
 /// Whether the record lets its primary acknowledge writes in this state.

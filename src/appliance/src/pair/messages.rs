@@ -86,6 +86,7 @@ pub fn of_report(Report { side, pair_id, note, facts, is_flushed, problem }: Rep
         record: note.pair.map(of_pair),
         lineage: note.lineage,
         unflushed_in: note.unflushed_in.map(|it| it.0),
+        cached_in: note.cached_in.map(|it| it.0),
         is_ahead: note.is_ahead,
         is_behind: note.is_behind,
         incarnation: facts.incarnation.map(|it| it.0),
@@ -99,6 +100,7 @@ pub fn of_report(Report { side, pair_id, note, facts, is_flushed, problem }: Rep
         is_exporting: facts.is_exporting,
         is_open: facts.is_open,
         has_cache: facts.has_cache,
+        has_stuck_request: facts.has_stuck_request,
     }
 }
 
@@ -109,6 +111,7 @@ pub fn report(message: v1::PairReport) -> Result<Report, String> {
         pair: message.record.map(pair).transpose()?,
         lineage: message.lineage,
         unflushed_in: message.unflushed_in.map(Incarnation),
+        cached_in: message.cached_in.map(Incarnation),
         is_ahead: message.is_ahead,
         is_behind: message.is_behind,
     };
@@ -124,6 +127,7 @@ pub fn report(message: v1::PairReport) -> Result<Report, String> {
         is_exporting: message.is_exporting,
         is_open: message.is_open,
         has_cache: message.has_cache,
+        has_stuck_request: message.has_stuck_request,
     };
     let v1::PairReport { side, pair_id, is_flushed, problem, .. } = message;
     Ok(Report { side: parse("side", SIDES, &side)?, pair_id, note, facts, is_flushed, problem })

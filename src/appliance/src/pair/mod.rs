@@ -14,7 +14,7 @@ mod report;
 mod tests;
 
 pub use arbiter::{Refused, Request, Seen, Situation};
-pub use member::{Action, Machine, Member, Order};
+pub use member::{Action, Machine, Member, Order, STUCK_REQUEST};
 pub use report::{Disk, Facts, Link, Note, Report};
 
 /// What a login sends before its first request if it is about the pair, and not about the pool.

@@ -56,6 +56,9 @@ pub struct Facts {
     pub is_open: Option<bool>,
     /// A power cut loses the disk's unflushed writes.
     pub has_cache: bool,
+    /// DRBD never completes an empty flush that has ended during a suspension. A connection then waits for that flush, and holds
+    /// back all other I/O. `None`: not known, as a request from before the last suspension is still open.
+    pub has_stuck_request: Option<bool>,
 }
 
 impl Facts {
@@ -85,6 +88,9 @@ pub struct Note {
     pub lineage: u64,
     /// This incarnation has received a resynchronization, which DRBD does not flush.
     pub unflushed_in: Option<Incarnation>,
+    /// This incarnation has had a disk with a volatile cache, and has not ended with a flush.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cached_in: Option<Incarnation>,
     /// The primary's disk failed, so only this copy may have the last writes.
     pub is_ahead: bool,
     /// This server's disk failed while it was the primary.

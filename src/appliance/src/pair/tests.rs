@@ -44,7 +44,7 @@ fn report(side: Side, pair: Pair, change: impl FnOnce(&mut Report)) -> Report {
         peer_disk: Disk::UpToDate,
         is_exporting: is_primary,
         is_open: Some(is_primary),
-        has_cache: true,
+        has_stuck_request: Some(false),
         ..Facts::default()
     };
     let note =
@@ -157,7 +157,9 @@ impl Machine for Recorder {
         let facts = &mut self.facts;
         match action {
             Action::Attach => facts.incarnation = Some(Incarnation(9)),
-            Action::Forget | Action::Abandon => *facts = Facts { is_open: facts.is_open, ..Facts::default() },
+            Action::Forget | Action::Abandon => {
+                *facts = Facts { is_open: facts.is_open, has_cache: facts.has_cache, ..Facts::default() };
+            }
             Action::Connect { .. } => facts.link = Link::Waiting,
             Action::Disconnect => facts.link = Link::Off,
             Action::Promote { .. } | Action::Retire => facts.is_primary = action != Action::Retire,
@@ -238,6 +240,91 @@ fn a_resynchronization_that_was_not_flushed_is_repeated_in_full() {
     }
 }
 
+/// The note after the server has run with or without a cache, and has then stopped in this way.
+fn note_after(side: Side, has_cache: bool, stop: impl FnOnce(&mut Member, &mut Recorder)) -> Note {
+    let (mut member, mut machine) = start(report(side, mirrored(), |it| it.facts.has_cache = has_cache));
+    member.follow(&mut machine, None);
+    stop(&mut member, &mut machine);
+    machine.note
+}
+
+/// Whether the server with this note gets a full copy when it returns as the standby.
+fn is_replaced(side: Side, note: Note, has_cache: bool) -> bool {
+    let alone = Pair { primary: side.other(), ..after(mirrored(), &[GoAlone]) };
+    let mut standby = report(side, alone, rebooted);
+    (standby.note, standby.facts.has_cache) = (note, has_cache);
+    actions(standby, Some(alone)).contains(&Action::Forget)
+}
+
+#[test]
+fn a_copy_that_had_a_cache_is_replaced_after_an_unclean_stop() {
+    for side in Side::BOTH {
+        for (had_cache, has_cache) in [(true, true), (true, false), (false, true), (false, false)] {
+            assert_eq!(is_replaced(side, note_after(side, had_cache, |_, _| ()), has_cache), had_cache);
+        }
+        let left = note_after(side, true, |member, machine| member.leave(machine).unwrap());
+        assert!(!is_replaced(side, left, true));
+    }
+}
+
+#[test]
+fn a_stop_is_not_clean_after_a_failure_of_the_disk_or_an_earlier_power_cut() {
+    let changes: [fn(&mut Facts); 2] =
+        [|it| it.disk = Disk::Failed, |it| it.incarnation = Some(Incarnation(6))];
+    for change in changes {
+        let note = note_after(Second, true, |member, machine| {
+            change(&mut machine.facts);
+            member.follow(machine, None);
+            member.leave(machine).unwrap();
+        });
+        assert!(is_replaced(Second, note, true));
+    }
+}
+
+#[test]
+fn a_primary_connects_and_retires_only_if_no_request_can_be_stuck() {
+    let (admitting, switching) =
+        (after(mirrored(), &[GoAlone, AdmitStandby]), after(mirrored(), &[PairChange::BeginSwitchOver]));
+    for has_stuck_request in [Some(true), None, Some(false)] {
+        let does = |pair, link, action| {
+            let primary = report(First, pair, |it| {
+                (it.facts.link, it.facts.has_stuck_request) = (link, has_stuck_request)
+            });
+            actions(primary, Some(pair)).contains(&action)
+        };
+        let is_clear = has_stuck_request == Some(false);
+        assert_eq!(does(admitting, Link::Off, Action::Connect { gives_way: false }), is_clear);
+        assert_eq!(does(switching, Link::Connected, Action::Retire), is_clear);
+        assert_eq!(does(admitting, Link::Waiting, Action::Disconnect), has_stuck_request == Some(true));
+    }
+}
+
+#[test]
+fn drbd_cannot_reconnect_by_itself_once_io_is_resumed() {
+    use Action::{Close, Disconnect, Resume};
+    let admitting = after(mirrored(), &[GoAlone, AdmitStandby]);
+    assert_eq!(actions(report(First, admitting, cut_off), Some(admitting))[..3], [Close, Disconnect, Resume]);
+}
+
+#[test]
+fn a_standby_connects_only_once_it_is_admitted() {
+    let alone = after(mirrored(), &[GoAlone]);
+    assert_eq!(actions(report(Second, alone, rebooted), Some(alone)), []);
+    let connect = Action::Connect { gives_way: true };
+    assert_eq!(actions(report(Second, alone, rebooted), Some(after(alone, &[AdmitStandby]))), [connect]);
+}
+
+/// A leader gives up a switch-over for any problem, and a switch-over is the way to replace a disk.
+#[test]
+fn a_stuck_request_is_a_problem_of_the_report_and_a_cache_is_not() {
+    let problem = |change: fn(&mut Report)| {
+        let (mut member, mut machine) = start(report(First, mirrored(), change));
+        member.follow(&mut machine, None).problem
+    };
+    assert_eq!(problem(|it| it.facts.has_stuck_request = Some(true)).as_deref(), Some(STUCK_REQUEST));
+    assert_eq!(problem(|it| it.facts.has_cache = true), None);
+}
+
 #[test]
 fn a_forced_copy_is_distrusted_also_after_an_adoption() {
     let adopted =
@@ -261,7 +348,7 @@ fn messages_keep_each_value_and_refuse_unknown_ones() {
         assert_eq!(messages::order(messages::of_order(Some(&order))), Ok(Some(order)));
         let report = report(First, pair, |it| {
             (it.note.unflushed_in, it.note.is_ahead, it.facts.differing_bytes) = (Some(BOOT), true, 4096);
-            it.problem = Some("no disk".to_owned());
+            (it.note.cached_in, it.problem) = (Some(Incarnation(8)), Some("no disk".to_owned()));
         });
         let mut message = messages::of_report(report.clone());
         assert_eq!(messages::report(message.clone()), Ok(report));
