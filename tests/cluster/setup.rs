@@ -1,5 +1,5 @@
 //! The plan and the refusals of `storage-server setup`, as dry runs on loop devices, and what `check` says about keys and
-//! settings. systemd, sshd and modprobe are simulated. `tests/vm/setup.rs` carries plans out.
+//! settings. systemd, sshd, modprobe, and a pair's network and a disk's new label are simulated. `tests/vm/setup.rs` carries plans out.
 
 use std::fs;
 use std::path::PathBuf;
@@ -234,4 +234,68 @@ fn the_check_shows_fingerprints_and_names_mistakes_in_keys_and_settings() -> Res
         check("cat key.pub", &format!("{setting}\n{listen}"), status, words)?;
     }
     check("cat key.pub", "listen = \"192.0.2.2\"", 2, "an IP address and a port")
+}
+
+/// For 192.0.2.2, with a pool that fits the disk.
+const INVITE: &str = r#"cat >invitation <<END
+id = 1
+side = "second"
+file_system = "11111111-1111-1111-1111-111111111111"
+link = "127.0.0.2:7789"
+peer = "127.0.0.3:7789"
+floating_address = "192.0.2.9"
+secret = "$(printf %048d 0)"
+disk_bytes = 1
+sector_bytes = 512
+nvme_port = 4420
+can_authenticate = true
+address = "192.0.2.3"
+ssh_port = 22
+user = "rds-csi"
+host_keys = []
+END
+printf '#!/bin/sh\necho 2: eth0 inet 192.0.2.2/24' >bin/ip; chmod +x bin/ip"#;
+/// The settings of the server that has joined with that invitation.
+const JOINED: &str = r#"cat >/etc/rds-csi/storage-server.toml <<END
+[pair]
+id = 1
+side = "second"
+disk = "$DISK"
+file_system = "11111111-1111-1111-1111-111111111111"
+link = "127.0.0.2:7789"
+peer = "127.0.0.3:7789"
+floating_address = "192.0.2.9"
+interface = "eth0"
+END
+mkdir -p /var/lib/rds-csi-server/pair-4420; printf %048d 0 >/var/lib/rds-csi-server/pair-4420/secret"#;
+const POOL_OF_PAIR: &str = "mkfs.xfs -q -L rds-csi -m uuid=11111111-1111-1111-1111-111111111111 $DISK";
+
+/// A loop device has the page cache as its write cache.
+#[test]
+fn a_pair_gets_no_disk_with_a_cache_and_keeps_the_one_that_it_has() -> Result<()> {
+    let machine = Machine::new()?;
+    let remedy = ["power-loss protection", "hdparm -W0"];
+    let found = "setup --pair-with 127.0.0.3 --link-address 127.0.0.2 --floating-address 192.0.2.9";
+    let relabel = "echo write through >label; mount --bind label /sys/block/${DISK#/dev/}/queue/write_cache";
+    for (before, why) in [("true", "it says `write back`"), (relabel, "only relabelled")] {
+        for script in [
+            found.to_owned(),
+            format!(
+                "setup() {{ \"$0\" storage-server --pool fast setup --dry-run --disk $DISK --key $KEY \"$@\"; }}; {found}"
+            ),
+            "setup --join invitation".to_owned(),
+            format!("{JOINED}; setup --join invitation"),
+        ] {
+            let words = [&[why, "nothing was changed"], &remedy[..]].concat();
+            machine.expect(&format!("{INVITE}; {before}; {script}"), 2, &words)?;
+        }
+    }
+    // An upgrade, and the invitation that the replacement of the other disk needs.
+    for command in ["setup", "setup --join invitation", found] {
+        let words = [&["warning: loop", "dry run"], &remedy[..]].concat();
+        let (_, plan) =
+            machine.expect(&format!("{INVITE}; {JOINED}; {POOL_OF_PAIR}; {command}"), 0, &words)?;
+        ensure!(!plan.contains("each start has to refuse"), "{plan}");
+    }
+    Ok(())
 }

@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 
 use appliance::pair::messages::link_name;
 
+use super::cache::{self, CACHE_REMEDY};
 use super::config::PairConfig;
 use super::drbd::{Drbd, check_kernel};
 use super::files::PairFiles;
 use super::machine::EXPORTING;
+use super::{refuse_stuck, requests};
 use crate::check::{Outcome, ok, warning};
 use crate::config::ServerConfig;
 use crate::nvmet::Nvmet;
@@ -56,18 +58,30 @@ pub(crate) fn state(config: &ServerConfig, pair: &PairConfig) -> Outcome {
         return Err(io::Error::other(format!("pair.interface: this machine has no {}", pair.interface)));
     }
     let is_running = UnixStream::connect(files.transient("socket")).is_ok();
-    let facts = Drbd::new(pair.clone(), files, config.listen.port()).facts()?.filter(|_| is_running);
+    let port = config.listen.port();
+    let facts = Drbd::new(pair.clone(), files.clone(), port).facts()?.filter(|_| is_running);
+    if facts.is_none() && pair.disk.exists() {
+        cache::check(&pair.disk, &files)?;
+    }
+    refuse_stuck(port)?;
     let facts = facts.ok_or_else(|| {
         io::Error::other(
             "the unit rds-csi-pair does not run, or has no disk; see `journalctl -u rds-csi-pair`",
         )
     })?;
     let role = if facts.is_primary { "primary" } else { "not the primary" };
-    if facts.is_mirroring() {
-        return ok(format!("{role}; both copies get each write"));
-    }
     let (peer, link) = (pair.peer, link_name(facts.link));
-    warning(format!(
-        "{role}; not mirrored: the link to {peer} is {link}. `ctl pair` in the cluster says more"
-    ))
+    let risks = [
+        (!facts.is_mirroring())
+            .then(|| format!("not mirrored: the link to {peer} is {link}. `ctl pair` in the cluster says more")),
+        cache::volatile_cache(&pair.disk).map(|why| format!("{why}; {CACHE_REMEDY}")),
+        (!requests::listing(port).exists()).then(|| {
+            "debugfs is not mounted at /sys/kernel/debug, so the standby is connected only at a moment without I/O".to_owned()
+        }),
+    ];
+    let risks = Vec::from_iter(risks.into_iter().flatten());
+    if risks.is_empty() {
+        return ok(format!("{role}; both copies get each write, and the disk has no volatile cache"));
+    }
+    warning(format!("{role}; {}", risks.join("; ")))
 }

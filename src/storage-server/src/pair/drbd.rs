@@ -3,14 +3,15 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::net::SocketAddr;
-
 use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use appliance::pair::{Disk, Facts, Link};
 
 use super::config::PairConfig;
 use super::files::{METADATA, PairFiles, RUNTIME_DIRECTORY};
-use super::tool;
+use super::{requests, tool};
 use crate::durable::{self, at, if_there};
 
 const STATUS: &str = "/proc/drbd";
@@ -23,6 +24,10 @@ const SETUP_PROGRAMS: [&str; 2] = ["/usr/lib/drbd/drbdsetup-84", "/lib/drbd/drbd
 const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
 /// For the activity log and the superblock.
 const FIXED_METADATA_BYTES: u64 = 1 << 20;
+
+/// How long a deposed primary waits for its disk before it reports the problem, and tries again.
+const DISK_TIMEOUT: Duration = Duration::from_secs(20);
+const DISK_POLL: Duration = Duration::from_millis(10);
 
 pub const DISK_OPTIONS: [&str; 6] = [
     // Suspends I/O when the link is lost.
@@ -55,7 +60,8 @@ pub const LINK_OPTIONS: [&str; 8] = [
 pub(super) struct Drbd {
     config: PairConfig,
     files: PairFiles,
-    /// The pool's port.
+    port: u16,
+    /// The port as text.
     minor: String,
 }
 
@@ -99,7 +105,7 @@ fn setup(arguments: &[&str]) -> io::Result<()> {
 
 impl Drbd {
     pub(super) fn new(config: PairConfig, files: PairFiles, port: u16) -> Self {
-        Self { config, files, minor: port.to_string() }
+        Self { config, files, port, minor: port.to_string() }
     }
 
     pub(super) fn device(&self) -> String {
@@ -109,6 +115,12 @@ impl Drbd {
     /// The facts that DRBD has; `None` if it does not have this pair's disk or link.
     pub(super) fn facts(&self) -> io::Result<Option<Facts>> {
         parse(&read_status()?, &self.minor)
+    }
+
+    /// See [`Facts::has_stuck_request`]. I/O has not been suspended after `since`.
+    pub(super) fn has_stuck_request(&self, since: Instant) -> io::Result<Option<bool>> {
+        let is_idle = counter(&read_status()?, &self.minor, "ap:") == Some(0);
+        Ok(if is_idle { Some(false) } else { requests::is_stuck(self.port, since) })
     }
 
     /// Whether DRBD still flushes the disk for the primary's writes.
@@ -211,10 +223,30 @@ impl Drbd {
 
     /// Ends all I/O, also what is suspended. Nothing reaches the disk any more.
     pub(super) fn fail_io(&self) -> io::Result<()> {
+        // The kernel panics if the disk completes a request after a forced detach.
+        self.hold_io()?;
         if self.facts()?.is_some_and(|facts| facts.disk != Disk::Failed) {
             setup(&["detach", &self.minor, "--force"])?;
         }
         self.resume()
+    }
+
+    /// Holds back new requests, and waits for those that the disk has. Only without a link does that state last.
+    pub(super) fn hold_io(&self) -> io::Result<()> {
+        if self.facts()?.is_some_and(|facts| facts.disk != Disk::Failed && !facts.is_suspended) {
+            setup(&["suspend-io", &self.minor])?;
+        }
+        let deadline = Instant::now() + DISK_TIMEOUT;
+        while counter(&read_status()?, &self.minor, "lo:") != Some(0) {
+            if Instant::now() > deadline {
+                return Err(io::Error::other(format!(
+                    "pair.disk: {} does not complete its requests, so it cannot be detached; if that lasts, reset the server",
+                    self.config.disk.display()
+                )));
+            }
+            sleep(DISK_POLL);
+        }
+        Ok(())
     }
 
     pub(super) fn start_verification(&self) -> io::Result<()> {
@@ -233,6 +265,13 @@ fn with_loop_device(file: &Path, work: impl FnOnce(&str) -> io::Result<()>) -> i
 fn lines_of<'a>(status: &'a str, minor: &str) -> impl Iterator<Item = &'a str> {
     let start = format!("{minor}: cs:");
     status.lines().skip_while(move |line| !line.trim_start().starts_with(&start))
+}
+
+/// `lo:` counts the requests that the disk has, and `ap:` those that the file system waits for.
+fn counter(status: &str, minor: &str, name: &str) -> Option<u64> {
+    let mut lines = lines_of(status, minor);
+    let counters = lines.next().filter(|line| !line.contains("cs:Unconfigured")).and(lines.next())?;
+    counters.split_whitespace().find_map(|word| word.strip_prefix(name))?.parse().ok()
 }
 
 fn parse(status: &str, minor: &str) -> io::Result<Option<Facts>> {
@@ -306,6 +345,15 @@ srcversion: 0
         assert!(copying.peer_is_primary && !copying.is_suspended && !copying.is_mirroring());
         assert_eq!((copying.disk, copying.differing_bytes), (Disk::Incomplete, 2 << 20));
         assert_eq!([parse(STATUS, "4422").unwrap(), parse(STATUS, "420").unwrap()], [None, None]);
+    }
+
+    #[test]
+    fn a_missing_counter_is_not_zero() {
+        let counters = [("4420", "lo:"), ("4420", "ap:"), ("4422", "lo:"), ("4423", "lo:")];
+        assert_eq!(
+            counters.map(|(minor, name)| counter(STATUS, minor, name)),
+            [Some(0), Some(1), None, None]
+        );
     }
 
     #[test]

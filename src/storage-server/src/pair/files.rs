@@ -5,6 +5,7 @@
 //! STATE/pair-4420/metadata     DRBD's bitmap and activity log
 //! STATE/pair-4420/secret       authenticates the mirror link
 //! STATE/pair-4420/disk-id      the disk that the metadata is about
+//! STATE/pair-4420/no-cache     see [`REFUSES_CACHE`]
 //! /run/rds-csi/pair-4420/      what must not outlive a reboot
 //! ```
 
@@ -19,6 +20,9 @@ use crate::durable::{self, at, if_there};
 
 /// The name of the note's file.
 pub const NOTE: &str = "note.json";
+/// While this file exists, a disk with a volatile cache is not attached. Set-up writes it for each disk that it accepts, so only a
+/// disk that 0.3.0 has set up lacks it.
+pub const REFUSES_CACHE: &str = "no-cache";
 pub(super) const METADATA: &str = "metadata";
 pub(super) const RUNTIME_DIRECTORY: &str = "/run/rds-csi";
 /// One sector, which a power cut leaves whole.
@@ -108,5 +112,19 @@ impl PairFiles {
         let damaged =
             || io::Error::other(format!("{} is damaged; copy it from the other server", path.display()));
         Self::is_secret(&text).then_some(text).ok_or_else(damaged)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As 0.3.0 has written it.
+    const RELEASED: &str = r#"{"fence":3,"cluster":null,"pair":null,"lineage":1,"unflushed_in":7,"is_ahead":false,"is_behind":false}"#;
+
+    #[test]
+    fn the_note_of_a_disk_without_a_cache_is_that_of_the_release() {
+        let note: Note = serde_json::from_str(RELEASED).unwrap();
+        assert_eq!((note.cached_in, serde_json::to_string(&note).unwrap().as_str()), (None, RELEASED));
     }
 }

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
@@ -14,10 +14,10 @@ use super::address::FloatingAddress;
 use super::config::PairConfig;
 use super::drbd::Drbd;
 use super::files::PairFiles;
-use super::{disk, mount};
+use super::{cache, disk, mount, refuse_stuck};
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there};
-use crate::file_system::{has_volatile_cache, is_mount_point};
+use crate::file_system::is_mount_point;
 use crate::firewall;
 use crate::nvmet::Nvmet;
 use crate::pool::Pool;
@@ -49,6 +49,8 @@ pub(super) struct ThisMachine {
     address: FloatingAddress,
     is_open: Option<bool>,
     announced_at: Instant,
+    /// A request that began after this cannot have got stuck in a suspension that this process has seen or caused.
+    resumed_at: Instant,
     /// Work on the file system. It has its own thread, as it stands still while I/O is suspended, and only a later action ends that.
     job: Option<JoinHandle<io::Result<()>>>,
 }
@@ -62,7 +64,8 @@ impl ThisMachine {
         let parts = Arc::new(Parts { config, pair, files, drbd });
         let guarded = parts.clone();
         thread::Builder::new().name("space".to_owned()).spawn(move || guarded.guard_space())?;
-        Ok(Self { parts, address, is_open: None, announced_at: Instant::now(), job: None })
+        let now = Instant::now();
+        Ok(Self { parts, address, is_open: None, announced_at: now, resumed_at: now, job: None })
     }
 
     /// For a primary that serves without a link to the other server.
@@ -97,6 +100,8 @@ impl ThisMachine {
             if self.parts.drbd.facts()?.is_some_and(|facts| facts.is_suspended) {
                 return Ok(false);
             }
+            // The job may be waiting for it.
+            refuse_stuck(self.parts.config.listen.port())?;
             sleep(JOB_POLL);
         }
         self.job.take().map_or(Ok(()), join).map(|()| true)
@@ -108,14 +113,8 @@ impl ThisMachine {
         parts.drbd.disconnect()?;
         if parts.drbd.facts()?.is_some_and(|facts| facts.is_primary) {
             mount::kill_users(&parts.files)?;
-            let (nvmet, withdrawing) = (Nvmet::open(&parts.config)?, Nvmet::open(&parts.config)?);
-            let withdrawal = thread::Builder::new().spawn(move || withdrawing.withdraw_all())?;
-            let deadline = Instant::now() + DISCONNECT_TIMEOUT;
-            while nvmet.is_listening()? && Instant::now() < deadline {
-                sleep(JOB_POLL);
-            }
             parts.files.open_transient(ABANDONING)?;
-            parts.drbd.fail_io()?;
+            let withdrawal = parts.fail_io()?;
             // Both may have failed with the I/O, and the next step repeats what matters.
             self.job.take().into_iter().chain([withdrawal]).for_each(|thread| drop(join(thread)));
             parts.release_pool()?;
@@ -147,12 +146,13 @@ fn join(thread: JoinHandle<io::Result<()>>) -> io::Result<()> {
 
 impl Parts {
     fn has_cache(&self) -> bool {
-        fs::metadata(&self.pair.disk).ok().and_then(|disk| has_volatile_cache(disk.rdev())) != Some(false)
+        cache::volatile_cache(&self.pair.disk).is_some()
     }
 
     fn attach(&self) -> io::Result<()> {
         let disk = &self.pair.disk;
         disk::check(&self.pair, &self.files)?;
+        cache::check(disk, &self.files)?;
         // A single server's pool has just become a pair's. Or somebody has mounted the disk, and DRBD does not know what has changed.
         if is_mount_point(&self.config.directory) {
             if fs::metadata(&self.config.directory)?.dev() != fs::metadata(disk)?.rdev() {
@@ -167,6 +167,25 @@ impl Parts {
         self.set_exporting(false)?;
         fs::write(self.files.transient(INCARNATION), rand::random::<u64>().to_string())?;
         self.drbd.attach()
+    }
+
+    /// Disconnects the nodes, and fails their I/O. Returns the thread that then ends their exports.
+    fn fail_io(&self) -> io::Result<JoinHandle<io::Result<()>>> {
+        self.drbd.hold_io()?;
+        let (nvmet, withdrawing) = (Nvmet::open(&self.config)?, Nvmet::open(&self.config)?);
+        // The end of an export waits for its requests with the target's lock, which the machine's other pools need too.
+        let (go_on, may_go_on) = mpsc::channel();
+        let withdraw = move || withdrawing.withdraw_all_after(|| may_go_on.recv().map_err(io::Error::other));
+        let withdrawal = thread::Builder::new().spawn(withdraw)?;
+        let deadline = Instant::now() + DISCONNECT_TIMEOUT;
+        while nvmet.is_listening()? && Instant::now() < deadline {
+            sleep(JOB_POLL);
+        }
+        self.drbd.fail_io()?;
+        refuse_stuck(self.config.listen.port())?;
+        // The thread may have failed already.
+        let _ = go_on.send(());
+        Ok(withdrawal)
     }
 
     fn export(&self) -> io::Result<()> {
@@ -229,6 +248,7 @@ impl Machine for ThisMachine {
             is_exporting: self.job.is_none() && files.transient(EXPORTING).exists(),
             is_open,
             has_cache: self.parts.has_cache(),
+            has_stuck_request: drbd.has_stuck_request(self.resumed_at)?,
             ..facts
         })
     }
@@ -244,14 +264,14 @@ impl Machine for ThisMachine {
             }
             Action::Forget => parts.drbd.forget()?,
             Action::Connect { gives_way } => parts.drbd.connect(gives_way)?,
-            Action::Disconnect => parts.drbd.disconnect()?,
+            Action::Disconnect => parts.drbd.disconnect().map(|()| self.resumed_at = Instant::now())?,
             Action::Flush => {
                 let disk = &parts.pair.disk;
                 return File::open(disk).and_then(|disk| disk.sync_data()).map_err(at(disk));
             }
             Action::Promote { is_alone, is_forced } => parts.drbd.promote(is_alone, is_forced)?,
             Action::Distrust => Witness::of(&parts.config).vouch_for_none()?,
-            Action::Resume => parts.drbd.resume()?,
+            Action::Resume => parts.drbd.resume().map(|()| self.resumed_at = Instant::now())?,
             Action::Export => drop(self.run_job(Parts::export)?),
             Action::Open => self.set_open(true)?,
             Action::Close => self.set_open(false)?,

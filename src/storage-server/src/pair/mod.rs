@@ -5,11 +5,13 @@
 //!
 //! - `config`, `files`: the table `[pair]`; what is kept outside the pool
 //! - `drbd`, `disk`, `address`, `mount`: the engine, its disk, the floating address, the pool's file system
+//! - `cache`, `requests`: the two things that DRBD gets wrong: a disk's volatile cache, and a flush during a suspension
 //! - `machine`: the member's actions, made of those
 //! - `service`: the process and its protocol
 //! - `verify`, `check`: the operator's commands
 
 mod address;
+mod cache;
 pub(crate) mod check;
 mod config;
 mod disk;
@@ -17,17 +19,20 @@ mod drbd;
 mod files;
 mod machine;
 mod mount;
+mod requests;
 mod service;
 mod verify;
 
 use std::io;
 use std::process::{Command, Stdio};
 
+pub use cache::{CACHE_REMEDY, volatile_cache};
 pub use check::{await_start, can_authenticate};
 pub use config::PairConfig;
 pub use disk::file_system_on;
 pub use drbd::{DISK_OPTIONS, LINK_OPTIONS, check_kernel, mirrored_bytes};
-pub use files::{NOTE, PairFiles};
+pub use files::{NOTE, PairFiles, REFUSES_CACHE};
+pub(crate) use requests::refuse_stuck;
 pub use service::{relay, run};
 pub use verify::verify;
 

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
+use super::cache::CACHE_REMEDY;
 use super::drbd::check_kernel;
 use super::files::{NOTE, PairFiles};
 use super::machine::ThisMachine;
@@ -62,7 +63,7 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> io::Result<()
 }
 
 fn work(mut member: Member, mut machine: ThisMachine, messages: &Receiver<Message>) -> io::Result<()> {
-    let (mut problem, mut pause) = (None, Duration::ZERO);
+    let (mut problem, mut pause, mut had_cache) = (None, Duration::ZERO, false);
     loop {
         let (order, reply) = match messages.recv_timeout(pause) {
             // Its sender has given up while an action took long, and has sent a newer one.
@@ -76,6 +77,10 @@ fn work(mut member: Member, mut machine: ThisMachine, messages: &Receiver<Messag
         if let Some(new) = report.problem.as_ref().filter(|_| report.problem != problem) {
             tracing::error!(problem = new, "cannot follow the ledger");
         }
+        if report.facts.has_cache && !had_cache {
+            tracing::warn!(remedy = CACHE_REMEDY, "the pool's disk has a volatile write cache");
+        }
+        had_cache = report.facts.has_cache;
         problem.clone_from(&report.problem);
         pause = if problem.is_some() { RETRY } else { INTERVAL };
         if let Err(error) = machine.check_flushes(&report.facts) {

@@ -2,9 +2,9 @@
 
 use std::io;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use appliance::pair::Link;
+use appliance::pair::{Link, STUCK_REQUEST};
 
 use super::drbd::Drbd;
 use super::files::PairFiles;
@@ -12,6 +12,8 @@ use crate::config::ServerConfig;
 
 /// Shorter than the leader needs to begin the repair.
 const POLL: Duration = Duration::from_millis(50);
+
+const REQUESTS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns how many bytes differ. The leader then counts the standby as stale, until it has the primary's version of them.
 pub fn verify(config: &ServerConfig) -> io::Result<u64> {
@@ -23,6 +25,7 @@ pub fn verify(config: &ServerConfig) -> io::Result<u64> {
         ));
     }
     if facts.link != Link::Verifying {
+        refuse_stuck_request(&drbd)?;
         drbd.start_verification()?;
     }
     let mut found = 0;
@@ -38,4 +41,19 @@ pub fn verify(config: &ServerConfig) -> io::Result<u64> {
         }
         sleep(POLL);
     }
+}
+
+/// The start of a verification holds back all I/O until no request is open.
+fn refuse_stuck_request(drbd: &Drbd) -> io::Result<()> {
+    let begun = Instant::now();
+    while begun.elapsed() < REQUESTS_TIMEOUT {
+        match drbd.has_stuck_request(begun)? {
+            Some(false) => return Ok(()),
+            Some(true) => return Err(io::Error::other(STUCK_REQUEST)),
+            None => sleep(POLL),
+        }
+    }
+    Err(io::Error::other(
+        "cannot tell whether a request is stuck, which would stop all I/O; check the disk, and that debugfs is mounted",
+    ))
 }

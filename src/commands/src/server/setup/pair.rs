@@ -31,7 +31,7 @@ const INVITATION: &str = "invitation";
 
 #[derive(Debug, Args)]
 pub(super) struct PairArguments {
-    /// Mirror the pool to the server with this address on the mirror link. The pool may be in use; I/O pauses for seconds
+    /// Experimental: mirror the pool to the server with this address on the mirror link. The pool may be in use; I/O pauses for seconds
     #[arg(long, value_name = "ADDRESS", requires = "floating_address")]
     pair_with: Option<IpAddr>,
     /// With --pair-with: the address for nodes and controllers, which moves with the primary
@@ -92,7 +92,8 @@ impl PairArguments {
     ) -> Result<Option<(Ipv4Addr, Login)>> {
         let disk = Disk::open(here.disk).with_context(|| format!("--disk {}", here.disk.display()))?;
         let files = PairFiles::of(here.config);
-        let mut joined = None;
+        // Only the disk that the pair has already gets this far with a cache.
+        let (mut joined, cache) = (None, pair::volatile_cache(&disk.path));
         if let Some((invitation, other)) = invitation {
             plan.steps.extend(join(here, disk, &invitation).await?);
             joined = Some((invitation.floating_address, other));
@@ -107,6 +108,9 @@ impl PairArguments {
                 .extend(self.pair_with.map(|_| invite(here, &disk, known, secret)).transpose()?.flatten());
         } else if let Some((peer, floating)) = self.pair_with.zip(self.floating_address) {
             self.found(plan, here, &disk, peer, floating)?;
+        }
+        if let Some(why) = cache {
+            plan.warnings.push(format!("{why}; {}", pair::CACHE_REMEDY));
         }
         if here.config.pair.is_some() && files.note()?.is_none() {
             plan.steps.push(keep_note(&Note::default())?);
@@ -149,6 +153,7 @@ impl PairArguments {
         peer: IpAddr,
         floating: Ipv4Addr,
     ) -> Result<()> {
+        let accepted = accept_disk(disk)?;
         let formatted = plan
             .steps
             .iter()
@@ -218,6 +223,7 @@ impl PairArguments {
         let secret = PairFiles::new_secret();
         plan.steps.extend([
             Step::Pair(PairStep::Forget(here.instance.clone())),
+            accepted,
             Step::Pair(PairStep::Keep("secret", secret.clone().into())),
             keep_note(&Note::of_founder(config.id, config.side))?,
         ]);
@@ -225,6 +231,14 @@ impl PairArguments {
         plan.steps.push(Step::Pair(PairStep::Settings(here.instance.settings(), config)));
         Ok(())
     }
+}
+
+/// Refuses a disk with a volatile cache. The step makes each later start do the same.
+fn accept_disk(disk: &Disk) -> Result<Step> {
+    if let Some(why) = pair::volatile_cache(&disk.path) {
+        bail!("--disk {disk}: {why}; {}", pair::CACHE_REMEDY);
+    }
+    Ok(Step::Pair(PairStep::Keep(pair::REFUSES_CACHE, Vec::new())))
 }
 
 fn by_uuid(file_system: &str) -> PathBuf {
@@ -331,6 +345,7 @@ async fn join(here: &Here<'_>, disk: Disk, invitation: &Invitation) -> Result<Ve
         steps.extend([
             Step::Pair(PairStep::CheckKernel(Some(invitation.can_authenticate))),
             Step::Pair(PairStep::Forget(here.instance.clone())),
+            accept_disk(&disk)?,
         ]);
         match disk.state().await.with_context(|| format!("--disk {disk}"))? {
             State::Erasable => steps.push(Step::Format(disk, Uuid::try_parse(&pair.file_system)?)),
@@ -448,6 +463,9 @@ impl fmt::Display for PairStep {
             Self::Read(disk) => write!(f, "read all of {disk} while the pool serves, to find bad sectors"),
             Self::RefuseUsers => write!(f, "check that the pool can be unmounted"),
             Self::Forget(_) => write!(f, "remove DRBD's metadata of an earlier disk, if there is any"),
+            Self::Keep(pair::REFUSES_CACHE, _) => {
+                write!(f, "note that each start has to refuse a volatile cache")
+            }
             Self::Keep(name, _) => write!(f, "write the pair's {name}"),
             Self::Settings(path, pair) => {
                 write!(f, "add [pair] to {}, with the peer {}", path.display(), pair.peer)
