@@ -21,10 +21,11 @@ pub(crate) fn answers(server: &Value) -> bool {
     !server.text("/link").is_empty()
 }
 
-/// What is wrong with the pool, and the leader's remedy. `None` while it is served from two current copies.
+/// What is wrong with the pool, and the leader's remedy. `None` while it is served from two current copies, without a problem.
 pub(crate) fn trouble(pair: &Value) -> Option<String> {
     let state = match (is_served(pair), pair.number("/current_copies")) {
-        (true, 2) => return None,
+        (true, 2) if pair.text("/problem").is_empty() => return None,
+        (true, 2) => "both copies are current, but the pool is at risk",
         (true, 1) => "the pool has only one current copy",
         (true, _) => "no copy of the pool is known to be current",
         (false, _) => "no server is known to serve the pool",
@@ -83,5 +84,18 @@ pub(crate) mod examples {
         pair["servers"][0] = json!({"address": "192.0.2.3", "role": "primary", "copy": "unknown", "link": "",
                                     "is_serving": false, "problem": "timed out"});
         pair
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_problem_is_shown_also_with_two_current_copies() {
+        let mut pair = examples::mirrored();
+        assert_eq!(trouble(&pair), None);
+        pair["problem"] = "the disk has a cache".into();
+        assert!(trouble(&pair).unwrap().ends_with("at risk: the disk has a cache"));
     }
 }

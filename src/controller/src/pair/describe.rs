@@ -2,7 +2,7 @@
 
 use backend::PairConfig;
 use backend::pair::messages::{link_name, phase_name};
-use backend::pair::{Disk, Link, Refused, Report, Request, Seen, Situation};
+use backend::pair::{Disk, Link, Refused, Report, Request, STUCK_REQUEST, Seen, Situation};
 use proto::operator::v1;
 use state_machine::{Finding, Pair, PairPhase, Severity, Side};
 
@@ -37,7 +37,7 @@ pub(super) fn pair(
         ..server(situation, index, &heard[index])
     };
     let servers = vec![server(0), server(1)];
-    let finding = finding(appliance, situation, &servers);
+    let finding = with_caches(finding(appliance, situation, &servers), config, heard);
     let shown = v1::Pair {
         phase: situation.pair.map(|pair| phase_name(pair.phase)).unwrap_or_default(),
         epoch: situation.pair.map_or(0, |pair| pair.epoch),
@@ -93,6 +93,27 @@ fn copy(situation: &Situation<'_>, pair: &Pair, report: &Report) -> &'static str
     }
 }
 
+/// Adds the standing problem of disks with a volatile cache.
+fn with_caches(finding: Option<Finding>, config: &PairConfig, heard: &[Heard; 2]) -> Option<Finding> {
+    let has_cache = |heard: &Heard| heard.answer.as_ref().is_ok_and(|last| last.facts.has_cache);
+    let servers = config.servers.iter().zip(heard).filter(|(_, heard)| has_cache(heard));
+    let addresses = Vec::from_iter(servers.map(|(address, _)| address.as_str()));
+    if addresses.is_empty() {
+        return finding;
+    }
+    let caches = format!(
+        "the pool's disk has a volatile write cache on {}, with which a pair is not safe; switch a SATA disk's cache off, or \
+         replace the disk by one with power-loss protection (docs/pair.md, Disks)",
+        addresses.join(" and ")
+    );
+    Some(match finding {
+        Some(Finding { severity, message }) => {
+            Finding { severity, message: format!("{message}. Also, {caches}") }
+        }
+        None => Finding { severity: Severity::Warning, message: caches },
+    })
+}
+
 /// Has no figure that changes, as each new text is an entry in the log.
 fn finding(appliance: &Appliance, situation: &Situation<'_>, servers: &[v1::PairServer]) -> Option<Finding> {
     let is_served = servers.iter().any(|server| server.is_serving);
@@ -141,6 +162,13 @@ fn finding(appliance: &Appliance, situation: &Situation<'_>, servers: &[v1::Pair
             }
         };
         return found(Severity::Error, format!("I/O waits, because the primary {at} {why}; {remedy}"));
+    }
+    if situation
+        .seen(pair.primary)
+        .report()
+        .is_some_and(|report| report.facts.has_stuck_request == Some(true))
+    {
+        return found(Severity::Error, format!("on the primary {at}, {STUCK_REQUEST}"));
     }
     let state = match standby_report.map(|report| (report.note.is_ahead, report.facts.link)) {
         None => "does not answer".to_owned(),
