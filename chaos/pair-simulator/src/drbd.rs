@@ -4,29 +4,19 @@ use appliance::pair::{Disk, Facts, Link};
 use state_machine::Incarnation;
 
 use crate::blocks::{BlockSet, Blocks};
+use crate::generations::Generations;
 use crate::rng::Rng;
+use crate::writes::Write;
 
 /// What DRBD keeps across reboots. The default is that of `create-md`.
 #[derive(Debug, Default)]
 pub(crate) struct Metadata {
-    /// The current UUID; 0 in new metadata.
-    pub(crate) generation: u64,
-    /// The bitmap UUID: the generation since which the bitmap has the changes, or 0.
-    pub(crate) base: u64,
+    pub(crate) generations: Generations,
     pub(crate) bitmap: BlockSet,
     pub(crate) activity_log: BlockSet,
     is_consistent: bool,
     is_peer_outdated: bool,
     was_primary: bool,
-}
-
-/// A write that the primary has not completed yet.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Write {
-    pub(crate) block: usize,
-    pub(crate) number: u32,
-    pub(crate) is_local: bool,
-    pub(crate) is_remote: bool,
 }
 
 /// What a reboot or `drbdsetup down` resets.
@@ -49,8 +39,16 @@ pub(crate) struct Kernel {
     /// The generation that a primary without a disk has last used.
     pub(crate) exposed: u64,
     pub(crate) write: Option<Write>,
-    /// The transfer log: writes that the peer has acknowledged, but not flushed yet.
-    pub(crate) unflushed: BlockSet,
+    /// The transfer log: writes that the peer has acknowledged, but not the barrier after them.
+    pub(crate) transfer_log: BlockSet,
+    /// This server has acknowledged a barrier, and its flush has not ended.
+    pub(crate) owes_flush: bool,
+    /// An empty flush has ended during a suspension. Only a reboot ends that.
+    pub(crate) has_stuck_flush: bool,
+    /// The link was lost, and DRBD reconnects by itself: the member has not acted on the link since.
+    pub(crate) is_unattended: bool,
+    /// The member has suspended I/O in order to detach the disk.
+    pub(crate) is_abandoning: bool,
     /// Ticks since the last packet from the peer.
     pub(crate) silence: u64,
 }
@@ -65,9 +63,11 @@ pub(crate) struct Drbd {
 impl Drbd {
     pub(crate) fn facts(&self) -> Facts {
         let Kernel { incarnation, is_primary, peer_is_primary, link, disk, peer_disk, .. } = self.kernel;
-        if incarnation.is_none() {
+        if incarnation.is_none() || self.kernel.is_abandoning {
             return Facts::default();
         }
+        // Only the oldest write shows.
+        let is_hidden = self.is_suspended() && self.kernel.write.is_some();
         let differing = if self.has_disk() { self.metadata.bitmap.count_ones() } else { 0 };
         Facts {
             incarnation,
@@ -79,6 +79,7 @@ impl Drbd {
             is_suspended: self.is_suspended(),
             differing_bytes: u64::from(differing) * 4096,
             has_cache: self.blocks.has_cache,
+            has_stuck_request: (!is_hidden).then_some(self.kernel.has_stuck_flush),
             ..Facts::default()
         }
     }
@@ -88,7 +89,12 @@ impl Drbd {
     }
 
     pub(crate) fn is_suspended(&self) -> bool {
-        self.kernel.is_fenced || self.kernel.lacks_data
+        self.kernel.is_fenced || self.kernel.lacks_data || self.kernel.is_abandoning
+    }
+
+    /// `lo:` in /proc/drbd is not 0.
+    pub(crate) fn is_disk_busy(&self) -> bool {
+        self.has_disk() && self.kernel.write.is_some_and(Write::is_on_disk)
     }
 
     /// Writes the state to the metadata. A failed disk keeps the flags that it had.
@@ -121,10 +127,10 @@ impl Drbd {
     /// Before this copy gets a write that the peer does not get.
     pub(crate) fn diverge(&mut self, rng: &mut Rng) {
         if self.has_disk() {
-            self.metadata.bitmap |= std::mem::take(&mut self.kernel.unflushed);
-            if self.metadata.base == 0 {
-                self.metadata.base = self.metadata.generation;
-                self.metadata.generation = rng.number();
+            self.metadata.bitmap |= std::mem::take(&mut self.kernel.transfer_log);
+            let generations = &mut self.metadata.generations;
+            if generations.base == 0 {
+                (generations.base, generations.current) = (generations.current, rng.number());
             }
         }
     }
@@ -135,7 +141,7 @@ impl Drbd {
         if !was_up {
             return;
         }
-        self.kernel.peer_is_primary = false;
+        (self.kernel.peer_is_primary, self.kernel.is_unattended) = (false, link == Link::Waiting);
         if self.kernel.peer_disk != Disk::Incomplete {
             self.kernel.peer_disk = Disk::Unknown;
             self.kernel.is_fenced |= self.kernel.is_primary;
@@ -163,7 +169,7 @@ impl Drbd {
         if !link.is_up() {
             (self.kernel.disk, self.kernel.peer_disk) = (Disk::UpToDate, Disk::Incomplete);
             if disk == Disk::Incomplete {
-                self.metadata.base = 0;
+                self.metadata.generations.base = 0;
             }
             self.diverge(rng);
         }
@@ -172,6 +178,7 @@ impl Drbd {
         true
     }
 
+    /// Releases the writes of the transfer log, in which a stuck flush is not.
     pub(crate) fn resume(&mut self, rng: &mut Rng) {
         if self.kernel.is_fenced {
             self.diverge(rng);
@@ -179,10 +186,10 @@ impl Drbd {
         (self.kernel.is_fenced, self.kernel.lacks_data) = (false, false);
     }
 
-    /// The disk's content stays, so the disk may be attached again.
-    pub(crate) fn fail_disk(&mut self) {
-        self.blocks.flush();
-        (self.kernel.disk, self.kernel.exposed) = (Disk::Failed, self.metadata.generation);
+    /// Nothing flushes the cache. The rest stays, so the disk may be attached again.
+    pub(crate) fn fail_disk(&mut self, rng: &mut Rng) {
+        self.blocks.lose_power(rng);
+        (self.kernel.disk, self.kernel.exposed) = (Disk::Failed, self.metadata.generations.current);
         self.check_data();
     }
 }

@@ -16,6 +16,7 @@ pub(crate) enum Fault {
     Freeze,
     FailingSteps,
     DiskFailure,
+    DiskHang,
     Damage,
     LinkCut,
     Partition,
@@ -30,7 +31,7 @@ pub(crate) enum Fault {
 }
 
 /// Each fault with its name and its weight.
-pub(crate) const FAULTS: [(Fault, &str, usize); 18] = [
+pub(crate) const FAULTS: [(Fault, &str, usize); 19] = [
     (Fault::PowerCut, "power cut", 4),
     (Fault::PowerCutOfBoth, "power cut of both", 1),
     (Fault::Kill, "process killed", 3),
@@ -38,6 +39,7 @@ pub(crate) const FAULTS: [(Fault, &str, usize); 18] = [
     (Fault::Freeze, "server frozen", 3),
     (Fault::FailingSteps, "failing actions and stores", 2),
     (Fault::DiskFailure, "disk failure", 1),
+    (Fault::DiskHang, "disk hung", 2),
     (Fault::Damage, "verification finds a difference", 2),
     (Fault::LinkCut, "link cut", 4),
     (Fault::Partition, "server cut off from the controllers", 4),
@@ -86,6 +88,14 @@ impl World {
         {
             self.inject(Fault::PowerCut, at);
         }
+        // The moment between a barrier's acknowledgement and its flush is too short for the other faults.
+        if let Some(at) =
+            self.servers.iter().position(|it| it.drbd.kernel.owes_flush && it.drbd.blocks.has_cache)
+            && self.has_faults()
+            && self.rng.one_in(10 * SECOND)
+        {
+            self.inject(Fault::PowerCut, at);
+        }
         // Faults come in bursts.
         let is_burst = self.now < self.burst_until && self.rng.one_in(SECOND / 2);
         if self.has_faults() && (is_burst || self.rng.one_in(self.profile.ticks_per_fault)) {
@@ -120,6 +130,7 @@ impl World {
             Fault::PowerCutOfBoth | Fault::Kill | Fault::Leave | Fault::Freeze => return false,
             Fault::FailingSteps => self.servers[at].failing_until = until,
             Fault::DiskFailure => return self.fail_disk(at, until),
+            Fault::DiskHang => self.servers[at].disk_hung_until = until,
             Fault::Damage => return self.damage_standby(),
             Fault::LinkCut => self.wire.cut_until = until,
             Fault::Partition => self.network.partitioned_until[at] = until,
@@ -177,7 +188,7 @@ impl World {
             && !self.is_damaged
             && (self.servers[at].facts().is_mirroring() || self.rng.one_in(5));
         if is_possible {
-            self.servers[at].drbd.fail_disk();
+            self.servers[at].drbd.fail_disk(&mut self.rng);
             (self.servers[at].disk_broken_until, self.burst_until) = (until, self.now + 2 * SECOND);
             // A second fault races with the servers' notes of the failure.
             let next = self.rng.pick(&[Fault::Kill, Fault::Leave, Fault::LinkCut, Fault::Partition]);
@@ -193,8 +204,9 @@ impl World {
     /// A block goes bad just as a verification reads it. Nothing protects against damage that is not found yet.
     fn damage_standby(&mut self) -> bool {
         let Some(pair) = self.record().filter(|pair| pair.phase == PairPhase::Mirrored) else { return false };
-        let is_settled =
-            self.servers.iter().all(|it| it.note.pair == Some(pair) && it.facts().is_mirroring());
+        let is_settled = self.servers.iter().all(|it| {
+            it.note.pair == Some(pair) && it.facts().is_mirroring() && !it.drbd.kernel.has_stuck_flush
+        });
         let is_alone = self.ledgers.iter().rev().skip(1).all(|ledger| self.now >= ledger.ends_at);
         if !(is_settled && is_alone && self.is_link_working() && self.serves(pair.primary as usize)) {
             return false;

@@ -5,6 +5,7 @@ mod blocks;
 mod controllers;
 mod drbd;
 mod faults;
+mod generations;
 mod ledger;
 mod link;
 mod machine;
@@ -15,7 +16,10 @@ mod rng;
 mod search;
 mod server;
 mod statistics;
+#[cfg(test)]
+mod tests;
 mod world;
+mod writes;
 
 pub use search::search;
 pub use statistics::Statistics;

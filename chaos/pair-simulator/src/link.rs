@@ -1,9 +1,10 @@
-//! What DRBD does between the two servers: handshake, timeouts, resynchronization, verification and replication.
+//! What DRBD does between the two servers: handshake, timeouts, barriers, resynchronization and verification.
 
 use appliance::pair::{Disk, Link};
 
-use crate::blocks::{BLOCKS, BlockSet};
-use crate::drbd::{Drbd, Write};
+use crate::blocks::BlockSet;
+use crate::drbd::Drbd;
+use crate::generations::{Generations, Relation, relate};
 use crate::world::{SECOND, World};
 
 #[derive(Debug, Default)]
@@ -16,30 +17,27 @@ pub(crate) struct Wire {
 }
 
 /// The result of comparing two copies.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Handshake {
     Equal,
     Copy { source: usize, is_full: bool },
     Refused,
 }
 
-/// After `drbd_uuid_compare` and `drbd_sync_handshake`.
+/// After `drbd_sync_handshake`.
 fn compare(copies: [&Drbd; 2]) -> Handshake {
-    let only = |holds: &dyn Fn(&Drbd, &Drbd) -> bool| {
-        (0..2).find(|&it| holds(copies[it], copies[1 - it]) && !holds(copies[1 - it], copies[it]))
-    };
-    let [one, other] = copies.map(|copy| &copy.metadata);
-    let is_equal = one.generation == other.generation;
-    let is_new = one.generation == 0 || other.generation == 0;
-    let newer = only(&|own, peer| own.metadata.base == peer.metadata.generation);
-    let (source, is_full) = if let Some(whole) = only(&|own, _| own.kernel.disk != Disk::Incomplete) {
-        (Some(whole), is_new || !is_equal && newer.is_none())
-    } else if !is_equal {
-        (newer.or_else(|| only(&|_, peer| peer.kernel.gives_way)), false)
-    } else if copies.iter().any(|copy| copy.kernel.has_crashed) {
-        let crashed = || only(&|own, _| own.kernel.has_crashed);
-        (only(&|own, _| own.kernel.is_primary).or_else(crashed).or(Some(0)), false)
-    } else {
-        return Handshake::Equal;
+    let only = |holds: fn(&Drbd) -> bool| (0..2).find(|&it| holds(copies[it]) && !holds(copies[1 - it]));
+    let whole = only(|own| own.kernel.disk != Disk::Incomplete);
+    let (source, is_full) = match relate(copies.map(|copy| copy.metadata.generations)) {
+        Relation::Unrelated => return Handshake::Refused,
+        Relation::Newer { at, is_full } => (whole.or(Some(at)), is_full),
+        Relation::Split { is_full } if whole.is_some() => (whole, is_full),
+        Relation::Split { .. } => (only(|own| !own.kernel.gives_way), false),
+        Relation::Equal if whole.is_some() => (whole, false),
+        Relation::Equal if copies.iter().any(|copy| copy.kernel.has_crashed) => {
+            (only(|own| own.kernel.is_primary).or(only(|own| own.kernel.has_crashed)).or(Some(0)), false)
+        }
+        Relation::Equal => return Handshake::Equal,
     };
     let is_allowed =
         |&it: &usize| copies[it].kernel.disk != Disk::Incomplete && !copies[1 - it].kernel.is_primary;
@@ -69,6 +67,7 @@ impl World {
             self.wire.is_established = false;
         }
         self.servers[at].drbd.lose_link(Link::Off, &mut self.rng);
+        self.servers[at].drbd.kernel.is_unattended = false;
     }
 
     pub(crate) fn step_link(&mut self) {
@@ -98,7 +97,7 @@ impl World {
         for at in 0..2 {
             let peer = &self.servers[1 - at].drbd;
             let (is_primary, disk, generation) =
-                (peer.kernel.is_primary, peer.kernel.disk, peer.metadata.generation);
+                (peer.kernel.is_primary, peer.kernel.disk, peer.metadata.generations.current);
             let own = &mut self.servers[at].drbd;
             (own.kernel.peer_is_primary, own.kernel.peer_disk, own.kernel.silence) = (is_primary, disk, 0);
             if disk != Disk::Failed {
@@ -114,24 +113,52 @@ impl World {
         }
     }
 
-    fn shake_hands(&mut self) {
+    /// A connection waits until no request is open, and holds back all others meanwhile: at once unless I/O is suspended, and
+    /// otherwise before a resynchronization. Returns whether that has frozen a server.
+    fn freezes(&mut self, is_copy: bool) -> bool {
+        let waits = |drbd: &Drbd| drbd.kernel.has_stuck_flush && (is_copy || !drbd.is_suspended());
+        let Some(at) = (0..2).find(|&at| waits(&self.servers[at].drbd)) else { return false };
+        // A known limit (`chaos/README.md`): DRBD can be faster than the member, if the standby may connect or has never stopped.
+        let peer = &self.servers[1 - at];
+        let is_expected =
+            peer.note.pair.is_some_and(|pair| pair.admits_standby) || peer.drbd.kernel.is_unattended;
+        if self.servers[at].drbd.kernel.is_unattended && is_expected {
+            self.count("frozen before the member could act");
+            self.power_off(at);
+        } else {
+            self.violate("freeze", format!("server {at} connects with a stuck flush"));
+        }
+        true
+    }
+
+    pub(crate) fn shake_hands(&mut self) {
+        let is_equal = compare(self.servers.each_ref().map(|server| &server.drbd)) == Handshake::Equal;
         for at in 0..2 {
-            // Suspended writes are not sent again to a peer that has rebooted.
-            if self.servers[at].drbd.kernel.is_fenced
-                && self.servers[1 - at].drbd.kernel.disk != Disk::UpToDate
-            {
-                self.servers[at].drbd.diverge(&mut self.rng);
+            let peer_disk = self.servers[1 - at].drbd.kernel.disk;
+            let own = &mut self.servers[at].drbd;
+            if own.kernel.is_fenced && peer_disk == Disk::Consistent && is_equal {
+                // The held writes are not sent to a peer that has rebooted. They complete alone, and the attempt is aborted.
+                own.resume(&mut self.rng);
+                own.check_data();
+                return self.count("resumed by a rebooted standby");
+            }
+            if own.kernel.is_fenced && peer_disk != Disk::UpToDate {
+                own.diverge(&mut self.rng);
             }
         }
         let copies = self.servers.each_ref().map(|server| &server.drbd);
         let diskless = (0..2).find(|&at| !copies[at].has_disk());
-        let is_other_data = |at: usize| copies[at].kernel.exposed != copies[1 - at].metadata.generation;
+        let is_other_data =
+            |at: usize| copies[at].kernel.exposed != copies[1 - at].metadata.generations.current;
         let handshake = match diskless {
             _ if copies.iter().all(|copy| copy.kernel.is_primary) => Handshake::Refused,
             Some(at) if copies[at].kernel.is_primary && is_other_data(at) => Handshake::Refused,
             Some(_) => Handshake::Equal,
             None => compare(copies),
         };
+        if self.freezes(matches!(handshake, Handshake::Copy { .. })) {
+            return;
+        }
         let link = match handshake {
             Handshake::Refused => {
                 self.count("handshake refused");
@@ -152,7 +179,7 @@ impl World {
                 kernel.disk = Disk::UpToDate;
             }
             // The transfer log is emptied as if the peer had flushed.
-            (kernel.link, kernel.is_fenced, kernel.gives_way, kernel.unflushed) = (link, false, false, 0);
+            (kernel.link, kernel.is_fenced, kernel.gives_way, kernel.transfer_log) = (link, false, false, 0);
         }
         self.wire.is_established = true;
         self.exchange_states();
@@ -163,9 +190,11 @@ impl World {
         let marked = self.servers.iter().fold(0, |all, server| all | server.drbd.metadata.bitmap);
         let (bitmap, base) = (if is_full { BlockSet::MAX } else { marked }, self.rng.number());
         let from = &mut self.servers[source].drbd;
-        (from.metadata.bitmap, from.metadata.base) = (bitmap, base);
+        from.metadata.bitmap = bitmap;
+        from.metadata.generations.set_base(base);
         let to = &mut self.servers[1 - source].drbd;
-        (to.metadata.bitmap, to.metadata.generation, to.metadata.base) = (bitmap, base, 0);
+        to.metadata.bitmap = bitmap;
+        to.metadata.generations = Generations { current: base, base: 0, ..to.metadata.generations };
         to.kernel.disk = Disk::Incomplete;
         self.wire.source = source;
     }
@@ -179,24 +208,26 @@ impl World {
             Link::Off | Link::Waiting | Link::Copying | Link::Verifying | Link::Connected => {}
         }
         for at in 0..2 {
-            // Trap 2: the standby flushes after the write was acknowledged.
-            if self.servers[at].drbd.kernel.unflushed != 0 && self.rng.one_in(self.profile.ticks_per_flush) {
-                self.flush_peer(at);
+            if self.servers[at].drbd.kernel.transfer_log != 0 && self.rng.one_in(2) {
+                self.acknowledge_barrier(at);
             }
         }
     }
 
-    pub(crate) fn flush_peer(&mut self, at: usize) {
-        self.servers[at].drbd.kernel.unflushed = 0;
-        self.servers[1 - at].drbd.blocks.flush();
+    /// The peer acknowledges first, and flushes afterwards. No bitmap has the writes that a power cut loses in between.
+    pub(crate) fn acknowledge_barrier(&mut self, at: usize) {
+        self.servers[at].drbd.kernel.transfer_log = 0;
+        self.servers[1 - at].drbd.kernel.owes_flush = true;
     }
 
-    /// Trap 1: the block is crossed off, although it is only in the target's cache.
+    /// The block is crossed off, although it is only in the target's cache.
     fn copy_block(&mut self) {
         let source = &self.servers[self.wire.source].drbd;
-        let (block, generation) =
-            (source.metadata.bitmap.trailing_zeros() as usize, source.metadata.generation);
-        if source.kernel.write.is_some_and(|write| write.block == block) {
+        let (block, Generations { current, base, history }) =
+            (source.metadata.bitmap.trailing_zeros() as usize, source.metadata.generations);
+        if source.kernel.write.is_some_and(|write| write.block == block)
+            || (0..2).any(|at| self.is_disk_hung(at))
+        {
             return;
         }
         if let Some(&number) = source.blocks.visible.get(block) {
@@ -204,51 +235,16 @@ impl World {
             self.servers.iter_mut().for_each(|server| server.drbd.metadata.bitmap &= !(1 << block));
             return;
         }
-        for drbd in self.servers.iter_mut().map(|server| &mut server.drbd) {
-            (drbd.metadata.generation, drbd.metadata.base, drbd.metadata.bitmap) = (generation, 0, 0);
+        for (at, drbd) in self.servers.iter_mut().map(|server| &mut server.drbd).enumerate() {
+            // The target adds the base twice: as the source's, and as its own last generation.
+            let history = [base, if at == self.wire.source { history[0] } else { base }];
+            (drbd.metadata.generations, drbd.metadata.bitmap) =
+                (Generations { current, base: 0, history }, 0);
             (drbd.kernel.link, drbd.kernel.disk, drbd.kernel.has_crashed) =
                 (Link::Connected, Disk::UpToDate, false);
         }
         self.is_damaged = false;
         self.exchange_states();
         self.tell(format_args!("the resynchronization ends"));
-    }
-
-    pub(crate) fn submit(&mut self, at: usize, block: usize, number: u32) {
-        let drbd = &mut self.servers[at].drbd;
-        if drbd.has_disk() {
-            let evicted = (1 << self.rng.index(BLOCKS)) & !drbd.kernel.unflushed;
-            drbd.metadata.activity_log = drbd.metadata.activity_log & !evicted | 1 << block;
-        }
-        drbd.kernel.write = Some(Write { block, number, is_local: false, is_remote: false });
-    }
-
-    /// Goes on with the server's write, and returns it once it is complete. It has failed if it is on neither disk.
-    pub(crate) fn step_write(&mut self, at: usize) -> Option<Write> {
-        let is_working = self.is_link_working();
-        let is_running = self.is_awake(at) && !self.servers[at].drbd.is_suspended();
-        let [own, peer] = self.servers.get_disjoint_mut([at, 1 - at]).ok()?.map(|server| &mut server.drbd);
-        let mut write = own.kernel.write.filter(|_| is_running)?;
-        let has_peer = own.kernel.link.is_up() && own.kernel.peer_disk != Disk::Failed;
-        let bit = 1 << write.block;
-        if own.has_disk() && !write.is_local && !self.rng.one_in(4) {
-            own.blocks.write(write.block, write.number);
-            own.blocks.flush();
-            write.is_local = true;
-        }
-        if is_working && peer.has_disk() && !write.is_remote && !self.rng.one_in(4) {
-            peer.blocks.write(write.block, write.number);
-            own.kernel.unflushed |= bit;
-            write.is_remote = true;
-        }
-        if !has_peer && own.has_disk() {
-            own.metadata.bitmap |= bit;
-        }
-        if is_working && !own.has_disk() && peer.has_disk() {
-            peer.metadata.bitmap |= bit;
-        }
-        let is_complete = (write.is_local || !own.has_disk()) && (write.is_remote || !has_peer);
-        own.kernel.write = (!is_complete).then_some(write);
-        is_complete.then_some(write)
     }
 }

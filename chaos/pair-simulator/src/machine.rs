@@ -2,7 +2,7 @@
 
 use std::io;
 
-use appliance::pair::{Action, Facts, Link, Machine, Note};
+use appliance::pair::{Action, Facts, Link, Machine, Note, STUCK_REQUEST};
 
 use crate::drbd::{Kernel, Metadata};
 use crate::faults::Fault;
@@ -10,6 +10,8 @@ use crate::world::{SECOND, World};
 
 const BETWEEN_STEPS: [Fault; 6] =
     [Fault::PowerCut, Fault::PowerCutOfBoth, Fault::Kill, Fault::Freeze, Fault::LinkCut, Fault::DiskFailure];
+
+const DISK_TIMEOUT: u64 = 20 * SECOND;
 
 /// The member's process on one server. After it has ended, each call fails without an effect.
 pub(crate) struct Process<'a> {
@@ -62,7 +64,8 @@ impl Process<'_> {
         let at = self.at;
         self.wait_while(|world| {
             let drbd = &world.servers[at].drbd;
-            !drbd.is_suspended() && (drbd.kernel.write.is_some() || world.is_unaware(at))
+            !drbd.is_suspended()
+                && (drbd.kernel.write.is_some() || world.is_unaware(at) || world.is_disk_hung(at))
         })?;
         let drbd = &mut self.world.servers[at].drbd;
         if drbd.is_suspended() {
@@ -70,16 +73,46 @@ impl Process<'_> {
         }
         drbd.blocks.flush();
         if drbd.kernel.link.is_up() {
-            self.world.flush_peer(at);
+            self.world.acknowledge_barrier(at);
         }
         Ok(true)
     }
 
-    fn down(&mut self) {
+    fn await_disk(&mut self) -> io::Result<()> {
+        let at = self.at;
+        self.wait_while(|world| world.is_disk_hung(at))
+    }
+
+    /// The link ends at once, but a standby's command waits for the writes that it has received.
+    fn disconnect(&mut self) -> io::Result<()> {
+        let is_receiving = self.world.servers[self.at].drbd.kernel.peer_is_primary;
         self.world.disconnect(self.at);
+        if is_receiving { self.await_disk() } else { Ok(()) }
+    }
+
+    /// A primary's disk is detached by force, once it is idle.
+    fn abandon(&mut self) -> io::Result<()> {
+        let at = self.at;
+        self.disconnect()?;
+        if self.world.servers[at].drbd.kernel.is_primary {
+            self.world.servers[at].drbd.kernel.is_abandoning = true;
+            let deadline = self.world.now + DISK_TIMEOUT;
+            self.wait_while(|world| world.servers[at].drbd.is_disk_busy() && world.now < deadline)?;
+            let drbd = &self.world.servers[at].drbd;
+            require(!drbd.is_disk_busy(), "the disk does not complete its requests")?;
+            require(!drbd.kernel.has_stuck_flush, STUCK_REQUEST)?;
+        }
+        self.down();
+        Ok(())
+    }
+
+    pub(crate) fn down(&mut self) {
+        if self.world.servers[self.at].drbd.is_disk_busy() {
+            self.world.violate("panic", format!("server {} detaches a disk that has a request", self.at));
+        }
         let server = &mut self.world.servers[self.at];
         if server.drbd.has_disk() {
-            server.drbd.metadata.bitmap |= server.drbd.kernel.unflushed;
+            server.drbd.metadata.bitmap |= server.drbd.kernel.transfer_log;
         }
         let was_reachable = server.is_reachable;
         server.is_exporting = false;
@@ -96,18 +129,21 @@ impl Process<'_> {
         require(is_promoted, "DRBD refuses the promotion")
     }
 
-    fn perform(&mut self, action: Action) -> io::Result<()> {
+    pub(crate) fn perform(&mut self, action: Action) -> io::Result<()> {
         let at = self.at;
         self.world.tell(format_args!("server {at}: {action:?}"));
         let server = &mut self.world.servers[at];
         let has_disk = self.world.now >= server.disk_broken_until;
         match action {
             Action::Attach => {
+                if server.drbd.kernel.is_abandoning {
+                    self.abandon()?;
+                }
                 require(has_disk, "the disk is broken")?;
-                server.drbd.attach(&mut self.world.rng);
+                self.world.servers[at].drbd.attach(&mut self.world.rng);
             }
             Action::Forget => {
-                self.down();
+                self.abandon()?;
                 self.world.servers[at].drbd.metadata = Metadata::default();
                 self.world.node.lacks_cuts[at] = None;
             }
@@ -115,14 +151,18 @@ impl Process<'_> {
                 require(server.drbd.kernel.link == Link::Off, "the link is configured")?;
                 (server.drbd.kernel.link, server.drbd.kernel.gives_way) = (Link::Waiting, gives_way);
             }
-            Action::Disconnect => self.world.disconnect(at),
+            Action::Disconnect => self.disconnect()?,
             Action::Flush => {
                 require(has_disk, "the disk is broken")?;
-                server.drbd.blocks.flush();
+                self.await_disk()?;
+                self.world.servers[at].drbd.blocks.flush();
             }
             Action::Promote { is_alone, is_forced } => self.promote(is_alone, is_forced)?,
             Action::Distrust => self.world.node.lacks_cuts[at] = None,
-            Action::Resume => server.drbd.resume(&mut self.world.rng),
+            Action::Resume => {
+                server.drbd.resume(&mut self.world.rng);
+                server.drbd.kernel.is_unattended = false;
+            }
             Action::Export => {
                 self.world.servers[at].is_exporting = self.write_file_system()?;
                 self.world.check_export(at);
@@ -134,12 +174,13 @@ impl Process<'_> {
             Action::Retire => {
                 server.is_exporting = false;
                 if self.write_file_system()? {
+                    require(!self.world.servers[at].drbd.kernel.has_stuck_flush, STUCK_REQUEST)?;
                     let drbd = &mut self.world.servers[at].drbd;
                     drbd.kernel.is_primary = false;
                     drbd.save();
                 }
             }
-            Action::Abandon => self.down(),
+            Action::Abandon => self.abandon()?,
         }
         if self.world.is_link_working() {
             self.world.exchange_states();

@@ -5,6 +5,9 @@ use appliance::pair::Disk;
 use crate::blocks::BLOCKS;
 use crate::world::{SECOND, World};
 
+/// The node uses one more block after each such time, so that some are still holes during the faults.
+const TICKS_PER_NEW_BLOCK: u64 = 15 * SECOND;
+
 #[derive(Debug, Default)]
 pub(crate) struct Node {
     /// For each block, the last acknowledged write.
@@ -23,7 +26,7 @@ impl World {
         self.is_awake(at) && self.servers[at].is_reachable && self.servers[at].is_exporting
     }
 
-    /// A deposed primary answers reads from its old copy until DRBD notices that the link is gone, but acknowledges no write.
+    /// A deposed primary acknowledges no write. It answers all reads until DRBD notices that the link is gone, and then those of holes.
     pub(crate) fn serves(&self, at: usize) -> bool {
         self.takes_io(at) && !self.servers[at].drbd.is_suspended() && !self.is_unaware(at)
     }
@@ -31,7 +34,8 @@ impl World {
     pub(crate) fn step_node(&mut self) {
         if self.node.pending.is_none() && self.now >= self.node.idle_until {
             self.node.last_number += 1;
-            self.node.pending = Some((self.rng.index(BLOCKS), self.node.last_number));
+            let blocks = BLOCKS.min(4 + (self.now / TICKS_PER_NEW_BLOCK) as usize);
+            self.node.pending = Some((self.rng.index(blocks), self.node.last_number));
         }
         // If both servers have the address, a write may go to either.
         for at in 0..2 {
@@ -54,6 +58,7 @@ impl World {
             }
         }
         self.check_reads();
+        (0..2).for_each(|at| self.check_holes(at));
     }
 
     /// Reads every block from each server that serves.
@@ -65,6 +70,23 @@ impl World {
         for at in (0..2).filter(|&at| serves[at]) {
             let holder = if self.servers[at].drbd.kernel.disk == Disk::UpToDate { at } else { 1 - at };
             self.check_copy(holder, self.servers[holder].drbd.blocks.visible);
+        }
+    }
+
+    /// The file system reads a hole without DRBD, so only the closed port keeps zeros from a node. That is a known limit
+    /// (`chaos/README.md`) until the server has learned that it is deposed.
+    pub(crate) fn check_holes(&mut self, at: usize) {
+        let server = &self.servers[at];
+        let is_stale =
+            |block: usize| server.drbd.blocks.visible[block] == 0 && self.node.acknowledged[block] != 0;
+        let is_deposed = self.record().is_some_and(|pair| pair.primary as usize != at);
+        if !(self.takes_io(at) && server.drbd.is_suspended() && is_deposed && (0..BLOCKS).any(is_stale)) {
+            return;
+        }
+        if server.note.pair.is_some_and(|pair| pair.primary as usize == at) {
+            self.statistics.add("ticks with a stale hole", 1);
+        } else {
+            self.violate("loss", format!("the deposed server {at} answers a read with zeros"));
         }
     }
 
@@ -104,7 +126,9 @@ impl World {
 
     /// Whether no write is in progress, or waits for its flush.
     pub(crate) fn is_node_quiet(&self) -> bool {
-        self.node.pending.is_none() && self.servers.iter().all(|server| server.drbd.kernel.unflushed == 0)
+        let mut kernels = self.servers.iter().map(|server| &server.drbd.kernel);
+        self.node.pending.is_none()
+            && kernels.all(|it| it.write.is_none() && it.transfer_log == 0 && !it.owes_flush)
     }
 
     pub(crate) fn check_disks(&mut self) {

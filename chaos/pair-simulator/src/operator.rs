@@ -1,9 +1,9 @@
 //! An operator's requests.
 
-use appliance::pair::{Disk, Request};
+use appliance::pair::{Disk, Request, STUCK_REQUEST};
 use state_machine::{PairPhase, Side};
 
-use crate::world::World;
+use crate::world::{SECOND, World};
 
 impl World {
     /// Returns whether the leader has granted the request.
@@ -38,6 +38,19 @@ impl World {
         }
         self.forced = self.record();
         true
+    }
+
+    /// Sooner or later, the operator resets a server whose report asks for that.
+    pub(crate) fn step_operator(&mut self) {
+        for at in 0..2 {
+            if self.servers[at].drbd.kernel.has_stuck_flush && self.rng.one_in(5 * SECOND) {
+                let report = self.situation(self.leader()).seen(Side::BOTH[at]).report();
+                if report.is_some_and(|it| it.problem.as_deref() == Some(STUCK_REQUEST)) && self.cut_power(at)
+                {
+                    self.count("reset for a stuck flush");
+                }
+            }
+        }
     }
 
     /// Whether the forced server has not got its record yet.

@@ -29,6 +29,8 @@ pub(crate) struct Server {
     pub(crate) off_until: u64,
     pub(crate) frozen_until: u64,
     pub(crate) disk_broken_until: u64,
+    /// The disk completes no request until then.
+    pub(crate) disk_hung_until: u64,
     /// Actions and stores fail often until then.
     pub(crate) failing_until: u64,
 }
@@ -40,7 +42,8 @@ impl Server {
 
     /// Only the kernel knows that the primary's disk has failed.
     pub(crate) fn has_unnoted_failure(&self) -> bool {
-        self.drbd.kernel.is_primary && self.drbd.kernel.disk == Disk::Failed && !self.note.is_behind
+        let facts = self.drbd.facts();
+        facts.is_primary && facts.disk == Disk::Failed && !self.note.is_behind
     }
 }
 

@@ -7,7 +7,7 @@ use crate::faults::FAULTS;
 use crate::world::SECOND;
 
 /// What has to occur besides each fault: each change of the record, and what the faults lead to.
-const EXPECTED: [&str; 17] = [
+const EXPECTED: [&str; 19] = [
     "BeginAdoption",
     "Adopt",
     "GoAlone",
@@ -20,10 +20,12 @@ const EXPECTED: [&str; 17] = [
     "Force",
     "cached writes lost",
     "fault between two steps",
+    "flush stuck",
     "full resynchronization",
     "late order",
     "partial resynchronization",
     "reconnection without a copy",
+    "reset for a stuck flush",
     "stale proposal refused",
 ];
 

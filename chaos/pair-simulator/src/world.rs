@@ -56,7 +56,7 @@ pub(crate) struct World {
     /// The record of the last forced promotion.
     pub(crate) forced: Option<Pair>,
     pub(crate) statistics: Statistics,
-    violation: Option<Violation>,
+    pub(crate) violation: Option<Violation>,
     story: Option<Vec<String>>,
 }
 
@@ -77,10 +77,10 @@ pub fn run(seed: u64, tells_story: bool) -> Outcome {
 }
 
 impl World {
-    fn new(seed: u64, tells_story: bool) -> Self {
+    pub(crate) fn new(seed: u64, tells_story: bool) -> Self {
         let mut rng = Rng(Rng(seed).number());
         let mut servers = <[Server; 2]>::default();
-        servers.iter_mut().for_each(|server| server.drbd.blocks.has_cache = !rng.one_in(4));
+        servers.iter_mut().for_each(|server| server.drbd.blocks.has_cache = rng.one_in(2));
         let founder = rng.pick(&Side::BOTH);
         servers[founder as usize].note = Note::of_founder(PAIR_ID, founder);
         let mut world = Self {
@@ -108,6 +108,7 @@ impl World {
     pub(crate) fn tick(&mut self) {
         self.now += 1;
         self.step_faults();
+        self.step_operator();
         self.step_link();
         self.step_node();
         self.check_standby();
@@ -144,7 +145,7 @@ impl World {
         }
     }
 
-    fn is_mirrored(&self) -> bool {
+    pub(crate) fn is_mirrored(&self) -> bool {
         self.record().is_some_and(|pair| {
             let standby = &self.servers[pair.primary.other() as usize];
             pair.phase == PairPhase::Mirrored
