@@ -224,19 +224,20 @@ impl Drbd {
     /// Ends all I/O, also what is suspended. Nothing reaches the disk any more.
     pub(super) fn fail_io(&self) -> io::Result<()> {
         // The kernel panics if the disk completes a request after a forced detach.
-        self.hold_io()?;
+        self.hold_io(Instant::now())?;
         if self.facts()?.is_some_and(|facts| facts.disk != Disk::Failed) {
             setup(&["detach", &self.minor, "--force"])?;
         }
         self.resume()
     }
 
-    /// Holds back new requests, and waits for those that the disk has. Only without a link does that state last.
-    pub(super) fn hold_io(&self) -> io::Result<()> {
+    /// Holds back new requests, and waits for those that the disk has. `since` is the time of the first attempt: later ones
+    /// fail at once, so that the server goes on reporting.
+    pub(super) fn hold_io(&self, since: Instant) -> io::Result<()> {
         if self.facts()?.is_some_and(|facts| facts.disk != Disk::Failed && !facts.is_suspended) {
             setup(&["suspend-io", &self.minor])?;
         }
-        let deadline = Instant::now() + DISK_TIMEOUT;
+        let deadline = since + DISK_TIMEOUT;
         while counter(&read_status()?, &self.minor, "lo:") != Some(0) {
             if Instant::now() > deadline {
                 return Err(io::Error::other(format!(

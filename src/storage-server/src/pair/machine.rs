@@ -51,6 +51,8 @@ pub(super) struct ThisMachine {
     announced_at: Instant,
     /// A request that began after this cannot have got stuck in a suspension that this process has seen or caused.
     resumed_at: Instant,
+    /// Since when a deposed primary waits for its disk.
+    holding_since: Option<Instant>,
     /// Work on the file system. It has its own thread, as it stands still while I/O is suspended, and only a later action ends that.
     job: Option<JoinHandle<io::Result<()>>>,
 }
@@ -65,7 +67,15 @@ impl ThisMachine {
         let guarded = parts.clone();
         thread::Builder::new().name("space".to_owned()).spawn(move || guarded.guard_space())?;
         let now = Instant::now();
-        Ok(Self { parts, address, is_open: None, announced_at: now, resumed_at: now, job: None })
+        Ok(Self {
+            parts,
+            address,
+            is_open: None,
+            announced_at: now,
+            resumed_at: now,
+            holding_since: None,
+            job: None,
+        })
     }
 
     /// For a primary that serves without a link to the other server.
@@ -114,6 +124,8 @@ impl ThisMachine {
         if parts.drbd.facts()?.is_some_and(|facts| facts.is_primary) {
             mount::kill_users(&parts.files)?;
             parts.files.open_transient(ABANDONING)?;
+            parts.drbd.hold_io(*self.holding_since.get_or_insert_with(Instant::now))?;
+            self.holding_since = None;
             let withdrawal = parts.fail_io()?;
             // Both may have failed with the I/O, and the next step repeats what matters.
             self.job.take().into_iter().chain([withdrawal]).for_each(|thread| drop(join(thread)));
@@ -171,7 +183,6 @@ impl Parts {
 
     /// Disconnects the nodes, and fails their I/O. Returns the thread that then ends their exports.
     fn fail_io(&self) -> io::Result<JoinHandle<io::Result<()>>> {
-        self.drbd.hold_io()?;
         let (nvmet, withdrawing) = (Nvmet::open(&self.config)?, Nvmet::open(&self.config)?);
         // The end of an export waits for its requests with the target's lock, which the machine's other pools need too.
         let (go_on, may_go_on) = mpsc::channel();
