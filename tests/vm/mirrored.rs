@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use proto::operator::v1::{ListAppliancesRequest, Pair};
 use tests::ctl::{ctl, ctl_ok};
 use tests::requests::{PATIENCE_MS, eventually_within};
-use tests::vm::{Kernel, NODES, PAIR, ServerPair, VmLab};
+use tests::vm::{Kernel, NODES, Origin, PAIR, POOL, ServerPair, VmLab};
 
 use crate::volume::{Kind, Volume};
 use crate::writer::Writer;
@@ -17,8 +17,13 @@ use crate::writer::Writer;
 pub(crate) const SHORT_PAUSES: [(&str, &str); 2] = [("reconnectDelay", "1"), ("keepAliveTmo", "1")];
 /// Long enough for a complete resynchronization.
 const STATE_MS: u64 = 400_000;
-/// Overwrites the volume's last block, which records never reach. Unlike the agent's writer, dd dies of SIGPIPE.
-const OVERWRITE: &str = r#"while :; do dd if=/dev/zero of="$0" bs=4k seek=16383 count=1 oflag=direct status=none; usleep 300000; done"#;
+/// Overwrites the volume's last blocks, which records never reach, so many at a time and with so many microseconds between the
+/// rounds. Unlike the agent's writer, dd dies of SIGPIPE.
+const OVERWRITE: &str = r#"while :; do dd if=/dev/urandom of="$0" bs=4k seek=$((16384 - $1)) count=$1 oflag=direct status=none; usleep $2; done"#;
+/// Under the busy writers, a disk is then nearly always in a flush.
+const FLUSH_MS: u64 = 15;
+/// The start of the standing problem of disks with a cache.
+pub(crate) const CACHE_PROBLEM: &str = "the pool's disk has a volatile write cache";
 
 pub(crate) fn is_alone(pair: &Pair) -> bool {
     pair.phase == "alone" && pair.servers.iter().any(|server| server.is_serving)
@@ -31,11 +36,19 @@ pub(crate) struct Choices {
     /// Parameters of the volumes' class.
     pub(crate) class: &'static [(&'static str, &'static str)],
     pub(crate) takes_over_automatically: bool,
+    pub(crate) origin: Origin,
+    /// Both nodes also overwrite blocks without a pause, and each flush takes time.
+    pub(crate) is_busy: bool,
 }
 
 impl Choices {
-    pub(crate) const MANUAL: Self =
-        Self { kernel: Kernel::New, class: &SHORT_PAUSES, takes_over_automatically: false };
+    pub(crate) const MANUAL: Self = Self {
+        kernel: Kernel::New,
+        class: &SHORT_PAUSES,
+        takes_over_automatically: false,
+        origin: Origin::Present,
+        is_busy: true,
+    };
     pub(crate) const AUTOMATIC: Self = Self { takes_over_automatically: true, ..Self::MANUAL };
 }
 
@@ -54,7 +67,7 @@ impl<'a> Mirrored<'a> {
         // A node keeps a writer's log under the volume's name, also after the case.
         static STARTED: AtomicU32 = AtomicU32::new(0);
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
-        let servers = ServerPair::add_single_to(lab, choices.kernel).await?;
+        let servers = ServerPair::add_single_to(lab, choices.kernel, choices.origin).await?;
         let mut this = Self { lab, servers, writers: Vec::new(), choices, began: Instant::now() };
         for (node, is_preallocated) in [(NODES[0], "false"), (NODES[1], "true")] {
             let mut volume =
@@ -63,11 +76,36 @@ impl<'a> Mirrored<'a> {
             let writer = Writer::start_slowly(this.lab, node, &volume).await?;
             this.writers.push((volume, writer, node));
         }
-        let overwrite = ["sh", "-euc", OVERWRITE, &this.writers[0].0.data()];
-        this.lab.guest(NODES[0])?.spawn("overwrite", &overwrite).await?;
+        if choices.is_busy {
+            (0..2).for_each(|index| this.servers.disk(index).set_flush_ms(FLUSH_MS));
+        }
+        this.start_overwriting().await?;
         this.servers.mirror(this.lab, choices.takes_over_automatically).await?;
         this.expect_healed("a pool in use gets a second server").await?;
         Ok(this)
+    }
+
+    /// The writers whose nodes also overwrite blocks.
+    fn overwriters(&self) -> &[(Volume, Writer, &'static str)] {
+        if self.choices.is_busy { &self.writers } else { &self.writers[..1] }
+    }
+
+    pub(crate) async fn start_overwriting(&self) -> Result<()> {
+        let (blocks, pause_us) = if self.choices.is_busy { ("64", "0") } else { ("1", "300000") };
+        for (volume, _, node) in self.overwriters() {
+            let argv = ["sh", "-euc", OVERWRITE, &volume.data(), blocks, pause_us];
+            self.lab.guest(node)?.spawn("overwrite", &argv).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn stop_overwriting(&self) -> Result<()> {
+        for (_, _, node) in self.overwriters() {
+            let guest = self.lab.guest(node)?;
+            guest.kill("overwrite").await?;
+            guest.eventually("dd has ended", PATIENCE_MS, async || guest.sh("! pidof dd").await).await?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn volume(&self, name: &str, parameter: (&str, &str)) -> Result<Volume> {
@@ -124,21 +162,26 @@ impl<'a> Mirrored<'a> {
 
     pub(crate) async fn expect_progress(&self) -> Result<()> {
         try_join_all(self.writers.iter().map(|(_, writer, _)| writer.expect_progress())).await?;
-        let ended = self.lab.guest(NODES[0])?.ended("overwrite").await?;
-        ensure!(ended.is_none(), "dd has failed (141 is SIGPIPE): {ended:?}");
+        for (_, _, node) in self.overwriters() {
+            let ended = self.lab.guest(node)?.ended("overwrite").await?;
+            ensure!(ended.is_none(), "dd on {node} has failed (141 is SIGPIPE): {ended:?}");
+        }
         Ok(())
     }
 
     pub(crate) async fn until_whole(&mut self) -> Result<()> {
-        let is_whole =
-            |pair: &Pair| pair.current_copies == 2 && pair.problem.is_empty() && pair.phase == "mirrored";
+        let is_whole = |pair: &Pair| {
+            let is_sound = pair.problem.is_empty() || pair.problem.starts_with(CACHE_PROBLEM);
+            pair.current_copies == 2 && is_sound && pair.phase == "mirrored"
+        };
         self.until("the pair is whole", is_whole).await.map(drop)
     }
 
-    /// Both copies are current, I/O goes on, and the primary has every acknowledged record.
+    /// Both copies are current and equal, I/O goes on, and the primary has every acknowledged record.
     pub(crate) async fn expect_healed(&mut self, after: &str) -> Result<()> {
         self.until_whole().await.with_context(|| after.to_owned())?;
         self.expect_records().await.with_context(|| after.to_owned())?;
+        self.expect_equal_disks().await.with_context(|| after.to_owned())?;
         println!("vm: {:6.1} s  {after}", self.began.elapsed().as_secs_f64());
         Ok(())
     }
@@ -149,6 +192,24 @@ impl<'a> Mirrored<'a> {
             writer.check(self.lab, node, writer.acknowledged().await?).await
         };
         try_join_all(self.writers.iter().map(check)).await.map(drop)
+    }
+
+    /// Compares the disks' images on the host, so it does not depend on DRBD.
+    async fn expect_equal_disks(&mut self) -> Result<()> {
+        let (primary, standby) = self.roles().await?;
+        let server = self.servers.guest(primary);
+        server.sh(&format!("fsfreeze --freeze {POOL}; sync /dev/vda")).await?;
+        self.servers.guest(standby).sh("sync /dev/vda").await?;
+        let blocks = self.servers.disk(primary).differences(self.servers.disk(standby));
+        server.sh(&format!("fsfreeze --unfreeze {POOL}")).await?;
+        let blocks = blocks?;
+        ensure!(
+            blocks.is_empty(),
+            "the copies differ in {} blocks, from block {:?} on",
+            blocks.len(),
+            blocks.first()
+        );
+        Ok(())
     }
 
     /// What `storage-server verify` prints on the primary.
@@ -178,7 +239,7 @@ impl<'a> Mirrored<'a> {
             }
             return result;
         }
-        self.lab.guest(NODES[0])?.kill("overwrite").await?;
+        self.stop_overwriting().await?;
         for (mut volume, writer, node) in self.writers.drain(..) {
             writer.stop().await?;
             volume.take(self.lab, node).await?;

@@ -19,6 +19,9 @@ const SECOND: Port = Port { address: Ipv4Addr::new(10, 0, 0, 3), ..PORT };
 const SETUP: &str = "./rds-csi storage-server setup --disk /dev/vdb --key rds-csi.pub";
 const REMOVE_TABLE: &str = "sed -i '/^.pair.$/,$d' /etc/rds-csi/storage-server.toml";
 const INTERFACE: &str = "$(ip -o route get 10.0.0.1 | cut -d' ' -f3)";
+/// What `hdparm -W0` in a rule of udev is for a SATA disk.
+const CACHES_OFF: &str = r#"echo 'ACTION=="add", KERNEL=="vd[bc]", ATTR{cache_type}="write through"' >/etc/udev/rules.d/60-cache.rules
+    udevadm control --reload; udevadm trigger --settle --action=add --subsystem-match=block"#;
 const PATIENCE_MS: u64 = 600_000;
 /// A run of `ctl` takes time that the emulated machines need.
 const POLL: Duration = Duration::from_secs(2);
@@ -46,6 +49,10 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     let program = tools::static_rds_csi()?;
     let copy = format!("for n in 2 3; do scp '{}' rds-csi.pub root@10.0.0.$n:; done", program.display());
     here(&first, &format!("rm -f rds-csi rds-csi.pub; ssh-keygen -qt ed25519 -N '' -f rds-csi; {copy}"))?;
+    let found = format!("{SETUP} --pair-with 10.0.0.3 --floating-address 10.0.0.4");
+    expect_unchanged(&first, &found, 2, &["it says `write back`", "power-loss protection"]).await?;
+    first.sh(CACHES_OFF).await?;
+    second.sh(CACHES_OFF).await?;
     for (flags, words) in [
         ("--pair-with 10.0.0.3 --floating-address 10.9.0.4", "is in no network of this machine"),
         ("--pair-with 10.0.0.3 --floating-address 10.0.0.2", "is in this machine's network settings"),
@@ -63,6 +70,9 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     )
     .await?;
     expect(&second, SETUP, 0, &["nothing to change"]).await?;
+    for server in [&first, &second] {
+        server.sh("test -e /var/lib/rds-csi-server/pair-4420/no-cache").await?;
+    }
     pass("a pair from two bare systems, as in the manual");
 
     let mut cluster = Cluster::builder().appliance(Appliance::Linux).controllers(1).nodes(0).start().await?;

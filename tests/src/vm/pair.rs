@@ -1,5 +1,5 @@
-//! Two more Linux servers in the lab, which mirror one pool. They have a cable of their own for that, and disks that lose
-//! unflushed writes with the power.
+//! Two more Linux servers in the lab, which mirror one pool. They have a cable of their own for that, and simulated disks that lose
+//! unflushed writes with the power. Like SATA disks, these have a cache at each boot, unless it is switched off.
 //!
 //! The controllers reach the floating address through the lab's first server, which only passes the bytes on.
 
@@ -30,6 +30,10 @@ pub const FLOATING_ADDRESS: &str = "10.0.0.9";
 /// The agent's name for `storage-server pair`.
 pub const MEMBER: &str = "pair";
 
+/// The last release whose set-up accepted a disk with a cache, and its program's path in a guest.
+const RELEASE: &str = "3d33e8b";
+const RELEASED_PROGRAM: &str = "bin/rds-csi-released";
+
 /// Less than `mkfs.xfs` supports, as a resynchronization manages only a few MiB/s in emulation.
 const DISK_BYTES: u64 = 144 << 20;
 const PAIR_ID: u32 = 7;
@@ -38,9 +42,20 @@ const FILE_SYSTEM: &str = "5ca1ab1e-0000-4000-8000-000000000001";
 const NUMBERS: [u8; 2] = [3, 4];
 const FLOATING_NUMBER: u8 = 9;
 
+/// Which version has set the pair up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// The disks' caches are off, and have to be.
+    Present,
+    /// The caches are on. The members are those of 0.3.0 until [`ServerPair::upgrade`].
+    Released,
+}
+
 #[derive(Debug)]
 struct Server {
     vm: Vm,
+    boots_with_cache: bool,
+    runs_release: bool,
     /// The pool's, and the one for the state directory.
     disks: [HostDisk; 2],
 }
@@ -49,6 +64,7 @@ struct Server {
 #[derive(Debug)]
 pub struct ServerPair {
     servers: [Server; 2],
+    origin: Origin,
     ssh_port: u16,
     _floating_login: Relay,
 }
@@ -60,11 +76,14 @@ fn on_host(number: u8) -> Ipv4Addr {
 
 impl ServerPair {
     /// Boots the first server as a single one that has the floating address, and adds its pool to the cluster.
-    pub async fn add_single_to(lab: &mut VmLab, kernel: Kernel) -> Result<Self> {
+    pub async fn add_single_to(lab: &mut VmLab, kernel: Kernel, origin: Origin) -> Result<Self> {
         let (maker, ssh_port) = (lab.maker(), free_port()?);
         let directory = maker.directory.join(PAIR);
         fs::create_dir_all(&directory)?;
-        let programs = maker.artifacts.drbd_tools()?;
+        let mut programs = Vec::from(maker.artifacts.drbd_tools()?);
+        if origin == Origin::Released {
+            programs.push((RELEASED_PROGRAM, stripped(&tools::released(RELEASE)?, &directory)?));
+        }
         let contents = Contents {
             agent: tools::vm_agent()?,
             more_modules: &["drbd"],
@@ -77,12 +96,13 @@ impl ServerPair {
         };
         initrd::write_with(maker.artifacts, kernel, &contents, &initrd_path(&directory, kernel))?;
         let maker = Maker { directory: &directory, extras: None, ..maker };
-        let mut servers = [Server::new(&maker, 0, ssh_port)?, Server::new(&maker, 1, ssh_port)?];
+        let mut servers =
+            [Server::new(&maker, 0, ssh_port, origin)?, Server::new(&maker, 1, ssh_port, origin)?];
         servers.iter_mut().for_each(|server| server.vm.machine.set_kernel(kernel));
         let login = SocketAddrV4::new(on_host(FLOATING_NUMBER), ssh_port).into();
         let _floating_login =
             lab.target().relay_at(login, &format!("{FLOATING_ADDRESS}:{}", target::SSH_PORT)).await?;
-        let mut pair = Self { servers, ssh_port, _floating_login };
+        let mut pair = Self { servers, origin, ssh_port, _floating_login };
         pair.boot_machine(lab, 0).await?;
         pair.guest(0).write(SERVER_SETTINGS, "overcommit_percent = 900\n").await?;
         let single = format!(
@@ -102,6 +122,9 @@ impl ServerPair {
             let guest = self.guest(index);
             guest.write(&Self::kept("secret"), &secret).await?;
             guest.write(&Self::kept("note.json"), &serde_json::to_string(note)?).await?;
+            if self.origin == Origin::Present {
+                guest.write(&Self::kept("no-cache"), "").await?;
+            }
             guest.sh("sync").await?;
             self.start_member(index).await?;
         }
@@ -140,6 +163,7 @@ impl ServerPair {
     }
 
     async fn boot_machine(&mut self, lab: &mut VmLab, index: usize) -> Result<()> {
+        let switch_cache = cache_switch(self.servers[index].boots_with_cache);
         let (vm, number) = (&mut self.servers[index].vm, NUMBERS[index]);
         vm.machine.start()?;
         vm.wait_until_up().await?;
@@ -147,6 +171,7 @@ impl ServerPair {
         let client_key = target::copy_keys(&vm.guest, &lab.cluster().directory().join("ssh")).await?;
         let script = format!(
             "ip addr add 10.0.1.{number}/24 dev eth2; ip link set eth2 mtu 9000 up
+            mount -t debugfs debugfs /sys/kernel/debug; {switch_cache}
             mkdir -p {POOL} {STATE_DIRECTORY} /var/lock /var/lib/drbd; mount /dev/vdb {STATE_DIRECTORY}"
         );
         vm.guest.sh(&script).await?;
@@ -158,9 +183,32 @@ impl ServerPair {
     pub async fn start_member(&self, index: usize) -> Result<()> {
         self.guest(index).write(SERVER_SETTINGS, &settings(index)).await?;
         // The console outlasts a power cut.
-        self.guest(index)
-            .spawn(MEMBER, &["sh", "-c", "exec rds-csi --log info storage-server pair >>/dev/console 2>&1"])
-            .await
+        let program = if self.servers[index].runs_release { RELEASED_PROGRAM } else { "bin/rds-csi" };
+        let command = format!("exec /{program} --log info storage-server pair >>/dev/console 2>&1");
+        self.guest(index).spawn(MEMBER, &["sh", "-c", &command]).await
+    }
+
+    /// Replaces the member's program, as the package does.
+    pub async fn upgrade(&mut self, index: usize) -> Result<()> {
+        self.servers[index].runs_release = false;
+        self.guest(index).kill(MEMBER).await?;
+        self.start_member(index).await
+    }
+
+    /// From the next boot on.
+    pub fn boot_with_cache(&mut self, index: usize, has_cache: bool) {
+        self.servers[index].boots_with_cache = has_cache;
+    }
+
+    /// Now, and at each boot.
+    pub async fn switch_cache(&mut self, index: usize, has_cache: bool) -> Result<()> {
+        self.boot_with_cache(index, has_cache);
+        self.guest(index).sh(&cache_switch(has_cache)).await.map(drop)
+    }
+
+    /// As if 0.3.0 had set this server up.
+    pub async fn allow_cache(&self, index: usize) -> Result<()> {
+        self.guest(index).sh(&format!("rm {}; sync", Self::kept("no-cache"))).await.map(drop)
     }
 
     pub async fn boot(&mut self, lab: &mut VmLab, index: usize) -> Result<()> {
@@ -170,7 +218,11 @@ impl ServerPair {
 
     /// Returns at once. The member's log is in the machine's console.
     pub fn cut_power(&mut self, index: usize) -> Result<()> {
-        self.servers[index].vm.machine.kill()
+        // The machine must not notice that its disks are gone.
+        let server = &mut self.servers[index];
+        server.vm.machine.set_frozen(true)?;
+        server.disks.iter().for_each(HostDisk::cut_power);
+        server.vm.machine.kill()
     }
 
     pub fn set_frozen(&self, index: usize, is_frozen: bool) -> Result<()> {
@@ -214,6 +266,20 @@ impl ServerPair {
     }
 }
 
+/// A copy in this directory. A guest keeps its programs in memory.
+fn stripped(program: &Path, directory: &Path) -> Result<PathBuf> {
+    let copy = directory.join("released");
+    let status =
+        Command::new("strip").args(["--strip-all", "-o"]).args([copy.as_path(), program]).status()?;
+    ensure!(status.success(), "cannot strip {}", program.display());
+    Ok(copy)
+}
+
+/// A command that makes the disk itself use its cache or not.
+fn cache_switch(has_cache: bool) -> String {
+    format!("echo write {} >/sys/block/vda/cache_type", if has_cache { "back" } else { "through" })
+}
+
 fn settings(index: usize) -> String {
     format!(
         "overcommit_percent = 900\n[pair]\nid = {PAIR_ID}\nside = '{}'\ndisk = '/dev/vda'\nfile_system = '{FILE_SYSTEM}'\n\
@@ -225,7 +291,7 @@ fn settings(index: usize) -> String {
 }
 
 impl Server {
-    fn new(maker: &Maker<'_>, index: usize, ssh_port: u16) -> Result<Self> {
+    fn new(maker: &Maker<'_>, index: usize, ssh_port: u16, origin: Origin) -> Result<Self> {
         let (name, number) = (format!("pair-{index}"), NUMBERS[index]);
         let path = |what: &str| maker.directory.join(format!("{name}-{what}"));
         let mkfs_xfs = format!("mkfs.xfs -q --unsupported -s size=4096 -m {XFS_FEATURES},uuid={FILE_SYSTEM}");
@@ -236,8 +302,14 @@ impl Server {
         let mut arguments =
             Vec::from_iter((0..).zip(&disks).flat_map(|(number, disk)| disk.arguments(number)));
         arguments.extend(cable(maker.directory, index));
+        if origin == Origin::Released {
+            // The initial RAM disk has two programs.
+            arguments.extend(["-m", "1280"].map(str::to_owned));
+        }
         let ssh = SocketAddrV4::new(on_host(number), ssh_port);
-        Ok(Self { vm: maker.server_of_pair(&name, number, ssh, arguments)?, disks })
+        let (vm, is_released) =
+            (maker.server_of_pair(&name, number, ssh, arguments)?, origin == Origin::Released);
+        Ok(Self { vm, boots_with_cache: is_released, runs_release: is_released, disks })
     }
 }
 

@@ -8,12 +8,14 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use super::nbd::{self, Cache, Command, Request};
 
 const BLOCK_BYTES: usize = 4096;
+const FLUSH_POLL: Duration = Duration::from_millis(5);
 
 struct Disk {
     image: File,
@@ -70,7 +72,8 @@ pub fn serve(image: &str, kind: &str) -> io::Result<()> {
     }
 }
 
-/// Such a disk for a whole machine. It runs on the host, and loses its cache when QEMU ends.
+/// Such a disk for a whole machine. It runs on the host, and loses its cache when QEMU ends. If the guest switches the
+/// cache off, QEMU flushes after each write.
 #[derive(Debug)]
 pub struct HostDisk {
     image: PathBuf,
@@ -82,6 +85,29 @@ pub struct HostDisk {
 struct Faults {
     is_broken: AtomicBool,
     fails_next_flush: AtomicBool,
+    flush_ms: AtomicU64,
+    holds_flushes: AtomicBool,
+    /// A flush waits for the end of `holds_flushes`.
+    is_holding: AtomicBool,
+    is_off: AtomicBool,
+}
+
+impl Faults {
+    /// Lets a flush take its time. Fails if the power is cut meanwhile.
+    fn await_flush(&self) -> io::Result<()> {
+        let end = Instant::now() + Duration::from_millis(self.flush_ms.load(Relaxed));
+        loop {
+            let (is_off, is_held) = (self.is_off.load(Relaxed), self.holds_flushes.load(Relaxed));
+            self.is_holding.store(is_held && !is_off, Relaxed);
+            if is_off {
+                return Err(io::Error::other("the power is cut"));
+            }
+            if !is_held && Instant::now() >= end {
+                return Ok(());
+            }
+            thread::sleep(FLUSH_POLL);
+        }
+    }
 }
 
 impl HostDisk {
@@ -123,6 +149,31 @@ impl HostDisk {
         self.faults.fails_next_flush.store(true, Relaxed);
     }
 
+    pub fn set_flush_ms(&self, flush_ms: u64) {
+        self.faults.flush_ms.store(flush_ms, Relaxed);
+    }
+
+    /// Meanwhile no flush ends, and no request behind it. The next power-on ends that too.
+    pub fn hold_flushes(&self, holds: bool) {
+        self.faults.holds_flushes.store(holds, Relaxed);
+    }
+
+    pub fn is_holding_a_flush(&self) -> bool {
+        self.faults.is_holding.load(Relaxed)
+    }
+
+    /// A flush that is in progress writes nothing.
+    pub(super) fn cut_power(&self) {
+        self.faults.is_off.store(true, Relaxed);
+    }
+
+    /// The numbers of the blocks in which the durable contents of two disks differ.
+    pub fn differences(&self, other: &Self) -> io::Result<Vec<usize>> {
+        let (own, other) = (std::fs::read(&self.image)?, std::fs::read(&other.image)?);
+        let blocks = own.chunks(BLOCK_BYTES).zip(other.chunks(BLOCK_BYTES)).enumerate();
+        Ok(blocks.filter(|(_, (own, other))| own != other).map(|(number, _)| number).collect())
+    }
+
     pub fn damage_last_block(&self) -> io::Result<()> {
         let image = OpenOptions::new().write(true).open(&self.image)?;
         image.write_all_at(b"damage", image.metadata()?.len() - BLOCK_BYTES as u64)
@@ -131,6 +182,9 @@ impl HostDisk {
 
 fn serve_qemu(image: &Path, mut socket: UnixStream, faults: &Faults) -> io::Result<()> {
     let image = OpenOptions::new().read(true).write(true).open(image)?;
+    if faults.is_off.swap(false, Relaxed) {
+        faults.holds_flushes.store(false, Relaxed);
+    }
     socket.write_all(&nbd::greeting(image.metadata()?.len()))?;
     let mut disk = Disk { image, cache: Some(BTreeMap::new()) };
     loop {
@@ -141,6 +195,9 @@ fn serve_qemu(image: &Path, mut socket: UnixStream, faults: &Faults) -> io::Resu
         if request.command == Command::Flush && faults.fails_next_flush.swap(false, Relaxed) {
             socket.write_all(&request.failure())?;
             continue;
+        }
+        if request.command == Command::Flush {
+            faults.await_flush()?;
         }
         disk.answer(&mut socket, request)?;
     }

@@ -225,7 +225,7 @@ async fn killed_members(pair: &mut Mirrored<'_>) -> Result<()> {
     pair.expect_healed("a stop of each server's program").await
 }
 
-async fn both_without_power(pair: &mut Mirrored<'_>, standby_is_first: bool) -> Result<()> {
+pub(super) async fn both_without_power(pair: &mut Mirrored<'_>, standby_is_first: bool) -> Result<()> {
     let (primary, standby) = pair.roles().await?;
     pair.servers.set_frozen(standby, true)?;
     pair.servers.cut_power(primary)?;
@@ -249,7 +249,9 @@ async fn both_without_power(pair: &mut Mirrored<'_>, standby_is_first: bool) -> 
 async fn deaths_during_a_resynchronization(pair: &mut Mirrored<'_>) -> Result<()> {
     const WRITTEN_BYTES: u64 = 24 << 20;
     let (primary, standby) = pair.roles().await?;
+    pair.servers.allow_cache(standby).await?;
     pair.servers.cut_power(standby)?;
+    pair.servers.boot_with_cache(standby, true);
     pair.until_alone().await?;
     let write =
         format!("xfs_io -fd -c 'pwrite -q -b 1m 0 {WRITTEN_BYTES}' -c fsync {POOL}/filler; rm {POOL}/filler");
@@ -273,7 +275,8 @@ async fn deaths_during_a_resynchronization(pair: &mut Mirrored<'_>) -> Result<()
     pair.until("I/O waits for the primary", |now| now.problem.contains("Bring the primary back")).await?;
     pair.expect_refused(&["take-over"], "the standby is stale").await?;
     pair.servers.boot(pair.lab, primary).await?;
-    pair.expect_healed("each server's death during a resynchronization").await
+    pair.expect_healed("each server's death during a resynchronization").await?;
+    pair.servers.switch_cache(standby, false).await
 }
 
 async fn failed_disk(pair: &mut Mirrored<'_>) -> Result<()> {

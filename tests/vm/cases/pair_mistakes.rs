@@ -12,6 +12,7 @@ pub(super) async fn are_harmless(lab: &mut VmLab) -> Result<()> {
     let result = async {
         wrong_secret(&mut pair).await?;
         other_disk(&mut pair).await?;
+        cache_after_a_reboot(&mut pair).await?;
         interrupted_stop(&mut pair).await?;
         failed_flush(&mut pair).await?;
         mounted_by_hand(&mut pair).await
@@ -60,6 +61,28 @@ async fn other_disk(pair: &mut Mirrored<'_>) -> Result<()> {
     pair.expect_healed("a disk with another hardware name").await
 }
 
+/// Nothing switches the cache off at boot. A new label does not help, and the real switch needs no restart.
+async fn cache_after_a_reboot(pair: &mut Mirrored<'_>) -> Result<()> {
+    let (_, standby) = pair.roles().await?;
+    pair.servers.cut_power(standby)?;
+    pair.servers.boot_with_cache(standby, true);
+    pair.servers.boot(pair.lab, standby).await?;
+    let server = pair.servers.guest(standby).clone();
+    for (label, words) in [("write back", "it says `write back`"), ("write through", "only relabelled")] {
+        server.sh(&format!("echo {label} >/sys/block/vda/queue/write_cache")).await?;
+        pair.until("the disk is refused", |now| {
+            let problem = &now.servers[standby].problem;
+            now.current_copies == 1 && problem.contains(words) && problem.contains("hdparm -W0")
+        })
+        .await?;
+        server.sh("! grep 4420: /proc/drbd").await?;
+    }
+    pair.expect_progress().await?;
+    server.sh("echo write back >/sys/block/vda/queue/write_cache").await?;
+    pair.servers.switch_cache(standby, false).await?;
+    pair.expect_healed("a cache that is on after a reboot").await
+}
+
 /// The program dies after it has detached the disk on purpose. Its successor must not take that for a failed disk.
 async fn interrupted_stop(pair: &mut Mirrored<'_>) -> Result<()> {
     let (primary, standby) = pair.roles().await?;
@@ -80,6 +103,8 @@ async fn interrupted_stop(pair: &mut Mirrored<'_>) -> Result<()> {
 async fn failed_flush(pair: &mut Mirrored<'_>) -> Result<()> {
     let (primary, standby) = pair.roles().await?;
     let (server, epoch) = (pair.servers.guest(primary).clone(), pair.state().await?.epoch);
+    pair.servers.allow_cache(standby).await?;
+    pair.servers.switch_cache(standby, true).await?;
     // A flush that belongs to a node's write would fail that write, which DRBD does notice.
     pair.set_nodes_frozen(true)?;
     server.sh(&format!("xfs_io -fd -c 'pwrite -q 0 4k' {POOL}/filler; sync")).await?;

@@ -17,7 +17,7 @@ fn print(what: &str, mut pauses: Vec<Duration>) {
 }
 
 pub(super) async fn measure(lab: &mut VmLab) -> Result<()> {
-    let mut pair = Mirrored::start(lab, Choices::AUTOMATIC).await?;
+    let mut pair = Mirrored::start(lab, Choices { is_busy: false, ..Choices::AUTOMATIC }).await?;
     let result = of_pair(&mut pair).await;
     pair.finish(result).await?;
     of_single_server(lab).await
