@@ -14,7 +14,7 @@ pub(crate) struct Node {
     pub(crate) acknowledged: [u32; BLOCKS],
     pub(crate) acknowledged_at: u64,
     /// The node repeats a write until a server acknowledges it.
-    pending: Option<(usize, u32)>,
+    pub(crate) pending: Option<(usize, u32)>,
     last_number: u32,
     pub(crate) idle_until: u64,
     /// For each server, the lineage for which it was forced to take over with a copy that may lack cuts.

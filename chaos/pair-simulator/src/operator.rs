@@ -27,6 +27,8 @@ impl World {
         self.replicas.iter_mut().for_each(|replica| replica.deposed_until = 0);
         self.network.calls.retain(|call| call.server == at);
         self.commit(newest, self.record().map_or(0, |pair| pair.epoch), change);
+        // The pods are stopped first, so a write in flight, which may end up only on the other server, is never acknowledged.
+        self.node.pending = None;
         let server = &self.servers[at];
         for (acknowledged, kept) in self.node.acknowledged.iter_mut().zip(server.drbd.blocks.durable) {
             *acknowledged = kept.min(*acknowledged);
