@@ -93,6 +93,8 @@ fn faults(bug: Bug) -> &'static [&'static str] {
         | Bug::StalePromotion
         | Bug::LatePermission
         | Bug::ResyncTrusted
+        | Bug::CacheTrusted
+        | Bug::StuckFlushIgnored
         | Bug::OwnerIgnored => &[],
     }
 }
@@ -102,7 +104,8 @@ const OF_LINUX: [Bug; 4] =
     [Bug::UnansweredCutIsProof, Bug::CutExportReturns, Bug::OwnerIgnored, Bug::PodDeletedBeforeCut];
 
 /// The bugs that only `chaos pair` finds.
-const OF_PAIR: [Bug; 3] = [Bug::StalePromotion, Bug::LatePermission, Bug::ResyncTrusted];
+const OF_PAIR: [Bug; 5] =
+    [Bug::StalePromotion, Bug::LatePermission, Bug::ResyncTrusted, Bug::CacheTrusted, Bug::StuckFlushIgnored];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finder {

@@ -233,6 +233,7 @@ impl Nvmet {
         }
         self.check_owner(nqn)?;
         self.check_pool_of(nqn)?;
+        crate::pair::refuse_stuck(self.listen.port())?;
         let ports = self.configfs.join("ports");
         for port in names(&ports)? {
             unlink(&ports.join(port).join("subsystems").join(nqn.as_str()))?;
@@ -249,12 +250,18 @@ impl Nvmet {
 
     /// Ends all exports of this pool without reading it, and removes their hosts with the keys.
     pub(crate) fn withdraw_all(&self) -> io::Result<()> {
+        self.withdraw_all_after(|| Ok(()))
+    }
+
+    /// The same, but once the hosts are disconnected, it goes on only if `wait` succeeds.
+    pub(crate) fn withdraw_all_after(&self, wait: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let mut own = self.own_subsystems(|_| true)?;
         own.retain(|subsystem| {
             subsystem.file.starts_with(&self.directory) || self.is_offered(&subsystem.nqn)
         });
         // All hosts are disconnected first: the end of a namespace waits for its I/O.
         own.iter().try_for_each(|subsystem| unlink(&self.link(&subsystem.nqn)))?;
+        wait()?;
         own.iter().try_for_each(|subsystem| self.withdraw(&subsystem.nqn))?;
         for host in own.iter().flat_map(|subsystem| &subsystem.hosts) {
             // Fails while a subsystem of another program allows it.

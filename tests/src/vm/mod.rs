@@ -52,6 +52,6 @@ pub use initrd::Contents;
 pub use isolated::run_isolated;
 pub use lab::{NODES, NodeOptions, VmLab};
 pub use machines::free_port;
-pub use pair::{FLOATING_ADDRESS, MEMBER, PAIR, ServerPair};
+pub use pair::{FLOATING_ADDRESS, MEMBER, Origin, PAIR, ServerPair};
 pub use second_server::{SECOND_POOLS, SecondServer};
 pub use target::{POOL, SERVER_SETTINGS};

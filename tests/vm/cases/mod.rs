@@ -14,6 +14,7 @@ mod life_cycle;
 mod migration;
 mod outage;
 mod pair;
+mod pair_caches;
 mod pair_mistakes;
 mod pair_pauses;
 mod pair_recovery;
@@ -94,6 +95,7 @@ const LINUX: &[Case] = &[
     case!("linux_pair_with_old_kernel_long", pair::with_old_kernel),
     case!("linux_pair_loses_its_ledger_long", pair_recovery::loses_its_ledger),
     case!("linux_pair_mistakes_long", pair_mistakes::are_harmless),
+    case!("linux_pair_released_with_caches_long", pair_caches::released),
     case!("linux_pair_pauses_long", pair_pauses::measure),
     case!("linux_deposed_leader", cuts::deposed_leader),
     case!("linux_unflushed_write_survives", server::unflushed_write),

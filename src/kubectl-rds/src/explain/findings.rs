@@ -62,7 +62,9 @@ impl Facts {
 
     fn of_pair(&self) -> Option<Finding> {
         let found = self.pair()?;
-        let next = if pair::is_served(found) {
+        let next = if pair::is_served(found) && found.number("/current_copies") == 2 {
+            "I/O goes on. Do what the message says. See docs/pair.md."
+        } else if pair::is_served(found) {
             "I/O goes on, but no takeover is possible. `kubectl rds pair` shows the progress. See \
              docs/troubleshooting.md#rdscsipaironecopy."
         } else {
