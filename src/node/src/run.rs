@@ -39,6 +39,9 @@ const PREDECESSOR_POLL_MS: u64 = 100;
 /// is open to all.
 const HTTP_CONNECTIONS: usize = 64;
 
+/// How often the settings of all devices are checked, also while the controllers are away.
+const QUEUE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Why the node plugin could not run.
 #[derive(Debug, Error)]
 pub enum RunError {
@@ -98,6 +101,7 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
         key_locks: Arc::default(),
     };
     let exports = volumes.clone().maintain_exports(settings.reconcile_interval);
+    let queues = maintain_queues(fabric.clone());
     let reconciler = Reconciler::new(
         volumes.clone(),
         operations.clone(),
@@ -149,13 +153,22 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
         server.node(service).serve(socket, serving).await
     };
     let observed = bounded_http::serve(http, routes(observable), HTTP_CONNECTIONS, ending.clone());
-    let (served, (), _) = tokio::join!(served, observed, ending.run_until_cancelled(exports));
+    let maintained = ending.run_until_cancelled(async { tokio::join!(exports, queues) });
+    let (served, (), _) = tokio::join!(served, observed, maintained);
     operations.drain(settings.drain_limit).await;
     // They end with `ending`, and a panic in one has been logged.
     register.await.ok();
     reconcile.await.ok();
     report.await.ok();
     Ok(served?)
+}
+
+/// Runs for ever. Its first round reaches the volumes that an earlier release has staged.
+async fn maintain_queues(fabric: Arc<dyn Fabric>) {
+    loop {
+        fabric.restore_queue_settings().await;
+        sleep(QUEUE_INTERVAL).await;
+    }
 }
 
 /// Locks out a new plugin process until this one has ended. While its operations run, no other process may

@@ -173,7 +173,7 @@ pub(crate) trait Fabric: Send + Sync + 'static {
     /// the current size, which may be smaller.
     async fn rescan(&self, device: &Device, at_least_bytes: u64) -> Result<Device, FabricError>;
 
-    /// Restores device settings that the kernel resets when it reconnects.
+    /// Makes the device settings that a reconnect has reset, or an earlier release has not made.
     async fn restore_queue_settings(&self) {}
 
     /// Whether a large request to write zeros to the device would succeed, but leave old data.

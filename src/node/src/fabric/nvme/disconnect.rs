@@ -55,7 +55,7 @@ impl NvmeFabric {
                 Ok(seen) => {
                     for controller in seen.controllers {
                         let (name, state) = (controller.name.clone(), controller.state.clone());
-                        match self.delete(&mut deletions, controller) {
+                        match self.delete(&mut deletions, controller).await {
                             Ok(true) => deleted.push(name),
                             Ok(false) if cause.is_none() => cause = Some(format!("{name} is {state}")),
                             Ok(false) => {}
@@ -82,7 +82,7 @@ impl NvmeFabric {
 
     /// Starts the deletion of the NVMe controller; `false` if one is in progress. After a failure the next
     /// call starts a new one.
-    fn delete(&self, deletions: &mut Deletions, controller: NvmeController) -> io::Result<bool> {
+    async fn delete(&self, deletions: &mut Deletions, controller: NvmeController) -> io::Result<bool> {
         match deletions.entry(controller.name.clone()) {
             Entry::Occupied(mut begun) => match begun.get_mut().try_recv() {
                 Ok(Err(error)) => {
@@ -93,6 +93,10 @@ impl NvmeFabric {
                 Ok(Ok(())) | Err(TryRecvError::Empty | TryRecvError::Closed) => Ok(false),
             },
             Entry::Vacant(place) => {
+                // Otherwise the kernel has cancelled its commands.
+                if controller.is_live() {
+                    self.prepare_deletion(&controller).await?;
+                }
                 let machine = self.machine.clone();
                 let work = move || machine.trigger(&controller, "delete_controller");
                 place.insert(own_thread::start("nvme-delete", work, drop).map_err(io::Error::other)?);

@@ -34,6 +34,7 @@ mod read_only;
 mod simulated;
 #[cfg(test)]
 mod tests;
+mod timeout;
 mod tree;
 mod zeroing;
 
@@ -307,10 +308,10 @@ impl Fabric for NvmeFabric {
         // An earlier plugin may have been killed between its connect and this step.
         self.machine.hide_key(connect);
         let device = self.connect_volume(connect).await?;
-        if connect.is_read_only {
-            self.make_read_only(&device).await?;
-        }
         self.tune_queues(&connect.volume).await;
+        if connect.is_read_only {
+            self.make_read_only(connect, &device).await?;
+        }
         self.check_zeroing(&device);
         Ok(device)
     }

@@ -1,4 +1,5 @@
-//! The settings of a volume's block queues: no needless flushes, and at most [`MAX_TRANSFER_KB`] in one command.
+//! The settings of a volume's block queues: [no timeout](super::timeout), no needless flushes, and at most [`MAX_TRANSFER_KB`] in
+//! one command.
 //!
 //! Linux' target always announces a volatile cache. If the export says that it has none ([`DURABLE_FIRMWARE`]), the
 //! node's kernel completes a guest's flush without a round trip and a flush of the server's disk.
@@ -9,8 +10,8 @@
 //! kernel derives from theirs. A lower limit, set by the kernel or the administrator, is kept.
 //!
 //! Linux 6.1 resets the limit of the paths whenever it reads the namespace again, as after a reconnect or a
-//! rescan; 6.12 does not. So it is set after each connect and rescan, and whenever the node reads its
-//! connections for a report.
+//! rescan; 6.12 does not. So it is set after each connect and rescan, whenever the node reads its
+//! connections for a report, and regularly.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,11 +23,14 @@ use proto::DURABLE_FIRMWARE;
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
 use state_machine::VolumeId;
+use tokio::time::{Instant, sleep};
 
+use super::timeout::remove_timeout;
 use super::tree::{NvmeController, Tree, is_device, is_path, read_attribute};
-use super::{Machine, NvmeFabric};
+use super::{Machine, NvmeFabric, POLL_MS};
 use crate::own_thread;
 use crate::sysfs::{at, is_gone, names_in};
+use crate::under_way::Mark;
 
 const MAX_TRANSFER_KB: u64 = 1024;
 const NO_CACHE: &str = "write through";
@@ -36,10 +40,21 @@ const LIMIT_MS: u64 = 5_000;
 impl NvmeFabric {
     /// The volume works without the settings, so a failure is only logged.
     pub(super) async fn tune_queues(&self, volume: &VolumeId) {
-        if let Err(error) = self.try_to_tune(volume).await {
+        let until = Instant::now() + Duration::from_millis(LIMIT_MS);
+        // An attempt that is under way may have begun before the device existed.
+        let tuned = loop {
+            match self.tuning.begin(volume.clone()) {
+                Some(mark) => break self.try_to_tune(volume, mark).await,
+                None if Instant::now() >= until => {
+                    break Err(io::Error::other("an earlier attempt still waits"));
+                }
+                None => sleep(Duration::from_millis(POLL_MS)).await,
+            }
+        };
+        if let Err(error) = tuned {
             tracing::warn!(
                 %volume, %error, max_transfer_kb = MAX_TRANSFER_KB,
-                "cannot tune the queues; large reads and writes may fail if the appliance is short of memory"
+                "cannot tune the queues; until a retry succeeds, slow writes may be repeated and large commands may fail"
             );
         }
     }
@@ -50,16 +65,16 @@ impl NvmeFabric {
         let live = controllers.iter().filter(|found| self.machine.is_own(found) && found.is_live());
         let volumes = live.filter_map(|controller| self.machine.volume_of(controller));
         for volume in volumes.collect::<BTreeSet<_>>() {
+            // The previous attempt may still wait for commands on a lost path.
+            let Some(mark) = self.tuning.begin(volume.clone()) else { continue };
             // Retried every few seconds; the first failure was logged after the connect.
-            if let Err(error) = self.try_to_tune(&volume).await {
+            if let Err(error) = self.try_to_tune(&volume, mark).await {
                 tracing::debug!(%volume, %error, "cannot tune the queues");
             }
         }
     }
 
-    async fn try_to_tune(&self, volume: &VolumeId) -> io::Result<()> {
-        // The previous attempt may still wait for commands on a lost path.
-        let Some(mark) = self.tuning.begin(volume.clone()) else { return Ok(()) };
+    async fn try_to_tune(&self, volume: &VolumeId, mark: Mark<VolumeId>) -> io::Result<()> {
         let (machine, id) = (self.machine.clone(), volume.clone());
         let work = move || {
             let changed = machine.tune_queues(&id);
@@ -127,6 +142,9 @@ fn tune_below(
 
 /// Returns whether a setting of the device was changed.
 fn tune(directory: &OwnedFd, device: &str, is_durable: bool) -> rustix::io::Result<bool> {
+    // First, as the other changes wait for commands in flight. A device above paths has no timeout.
+    let had_timeout = remove_timeout(directory, device)
+        .or_else(|errno| if is_gone(errno) { Ok(false) } else { Err(errno) })?;
     let [limit, cache] = ["max_sectors_kb", "write_cache"].map(|name| format!("{device}/queue/{name}"));
     let is_too_high =
         read_attribute(directory, &limit)?.parse::<u64>().map_err(|_| Errno::INVAL)? > MAX_TRANSFER_KB;
@@ -137,10 +155,10 @@ fn tune(directory: &OwnedFd, device: &str, is_durable: bool) -> rustix::io::Resu
     if flushes_needlessly {
         write(directory, &cache, NO_CACHE)?;
     }
-    Ok(is_too_high || flushes_needlessly)
+    Ok(had_timeout || is_too_high || flushes_needlessly)
 }
 
-fn write(directory: &OwnedFd, attribute: &str, value: &str) -> rustix::io::Result<()> {
+pub(super) fn write(directory: &OwnedFd, attribute: &str, value: &str) -> rustix::io::Result<()> {
     let file = openat(directory, attribute, OFlags::WRONLY | OFlags::TRUNC | OFlags::CLOEXEC, Mode::empty())?;
     rustix::io::write(file, value.as_bytes()).map(drop)
 }

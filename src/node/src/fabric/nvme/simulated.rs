@@ -91,11 +91,21 @@ pub(super) fn add_controller(machine: &SimulatedMachine, name: &str, nqn: &str, 
 /// Default transfer limit of the simulated kernel, in KiB.
 pub(super) const DEFAULT_TRANSFER_KB: &str = "32764\n";
 
+/// Default timeout of its commands, in ms.
+pub(super) const DEFAULT_TIMEOUT_MS: &str = "30000\n";
+
+/// Adds the attributes of an idle device that sends commands itself.
+fn add_command_queue(machine: &SimulatedMachine, device: &str) {
+    machine.write(&format!("{device}/queue/max_sectors_kb"), DEFAULT_TRANSFER_KB);
+    machine.write(&format!("{device}/queue/io_timeout"), DEFAULT_TIMEOUT_MS);
+    machine.write(&format!("{device}/inflight"), "       0        0\n");
+}
+
 /// Adds a device without multipath, below its NVMe controller.
 pub(super) fn add_plain_device(machine: &SimulatedMachine, controller: &str, name: &str, number: &str) {
     let directory = format!("sys/devices/virtual/nvme-fabrics/ctl/{controller}");
     machine.block_device(&directory, name, number, 2048);
-    machine.write(&format!("{directory}/{name}/queue/max_sectors_kb"), DEFAULT_TRANSFER_KB);
+    add_command_queue(machine, &format!("{directory}/{name}"));
     machine.link(&format!("sys/block/{name}"), &machine.path(&format!("{directory}/{name}")));
 }
 
@@ -116,7 +126,7 @@ pub(super) fn add_head(
     let hidden = format!("sys/devices/virtual/nvme-fabrics/ctl/{controller}/{path}");
     machine.write(&format!("{hidden}/size"), "2048\n");
     machine.write(&format!("{hidden}/hidden"), "1\n");
-    machine.write(&format!("{hidden}/queue/max_sectors_kb"), DEFAULT_TRANSFER_KB);
+    add_command_queue(machine, &hidden);
     let directory = format!("sys/devices/virtual/nvme-subsystem/{subsystem}");
     machine.block_device(&directory, name, number, 2048);
     machine.write(&format!("{directory}/{name}/queue/max_sectors_kb"), DEFAULT_TRANSFER_KB);

@@ -4,6 +4,7 @@ mod connecting;
 mod disconnecting;
 mod finding;
 mod queues;
+mod timeout;
 mod zeroing;
 
 use std::fs;
