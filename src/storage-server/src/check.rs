@@ -104,6 +104,7 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
             ("volumes", pool::volumes(&pool)),
             ("files", pool::unrecorded_files(&pool)),
             ("exports", pool::exports(&pool)),
+            ("reconnects", pool::barriers(&pool)),
             ("snapshots", pool::snapshots(&pool)),
         ]);
         if has_own_disk(config) && FileSystem::of(&config.directory).is_ok_and(|kind| kind == FileSystem::Xfs)

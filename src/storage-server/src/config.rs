@@ -12,7 +12,7 @@ use crate::pair::PairConfig;
 const DEFAULT_STATE_DIRECTORY: &str = "/var/lib/rds-csi-server";
 const MAX_OVERCOMMIT_PERCENT: u32 = 10_000;
 
-/// Nodes give up on a command after 30 s, and TCP may double a pause.
+/// Nodes with a plugin before 0.4.0 give up on a command after 30 s, and TCP may double a pause.
 const MAX_PAUSE_MS: u64 = 12_000;
 
 /// Settings of a Linux server.
@@ -36,6 +36,9 @@ pub struct ServerConfig {
     /// How long a group snapshot may pause the I/O of all volumes, in ms; it fails if it needs longer. Above a quarter of
     /// `keepAliveTmo`, a pause can make nodes reconnect.
     pub max_group_pause_ms: u64,
+    /// Let a node reconnect only when all writes of its last connection have ended. Without it, one of those can land on top of
+    /// a later write. A change applies only to new exports.
+    pub reconnect_barrier: bool,
     /// A directory outside the pool, in which the machine remembers the pool's last cut, and a pair's state. Without it: /var/lib/rds-csi-server.
     pub state_directory: Option<PathBuf>,
     /// For development: a plain directory in place of the kernel's target. Nothing is exported, and any file system will do.
@@ -53,6 +56,7 @@ impl Default for ServerConfig {
             overcommit_percent: 0,
             capacity_bytes: None,
             max_group_pause_ms: 1_250,
+            reconnect_barrier: true,
             state_directory: None,
             simulated_nvmet: None,
             pair: None,

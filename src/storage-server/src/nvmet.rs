@@ -2,6 +2,8 @@
 //!
 //! Subsystems of other programs are never changed: ours have the model [`MODEL`].
 
+mod barrier;
+
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
@@ -19,6 +21,7 @@ use crate::durable::{at, if_there, names};
 use crate::failing_device::FailingDevice;
 use crate::store::{Store, TargetIo};
 use crate::{firewall, peers};
+use barrier::Barriers;
 
 const CONFIGFS: &str = "/sys/kernel/config/nvmet";
 const TCP_MODULE: &str = "/sys/module/nvmet_tcp";
@@ -51,6 +54,7 @@ pub(crate) struct Nvmet {
     is_simulated: bool,
     /// Locked during the probe: two threads of this process would remove each other's.
     can_authenticate: Mutex<Option<bool>>,
+    barriers: Barriers,
 }
 
 /// A subsystem with this program's model, as the kernel has it.
@@ -86,6 +90,7 @@ impl Nvmet {
             listen,
             is_simulated,
             can_authenticate: Mutex::default(),
+            barriers: Barriers::default(),
         })
     }
 

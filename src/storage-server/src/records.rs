@@ -6,6 +6,7 @@
 //! .rds-csi/exports/pvc-1/7.json   the export of its attachment with generation 7
 //! .rds-csi/exports/pvc-1/5.cut    an export that was cut
 //! .rds-csi/snapshots/snapshot-1/  a snapshot: snapshot.json, and pvc-1.img
+//! .rds-csi/bases/pvc-2.img        the data with which a read-only restore began, if its snapshot may be gone
 //! .rds-csi/hosts/NQN.json         a host with exports, and its key
 //! .rds-csi/ledger/000007.backup   a backup of the ledger; `latest` links to the newest
 //! .rds-csi/fence                  the highest fence number that was accepted; also the lock
@@ -19,6 +20,7 @@
 //! A damaged record affects only its own object: reading it fails with [`is_damage`], and listings leave it out.
 
 mod ballast;
+mod bases;
 mod identity;
 mod ledger_backups;
 mod snapshots;
@@ -39,6 +41,7 @@ use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, PoolId, Vol
 use crate::durable::{self, at, if_there, names};
 use crate::file_system::is_written_in_place;
 use crate::store::Store;
+pub(crate) use ballast::BALLAST_BYTES;
 pub(crate) use snapshots::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
 
 /// [`AppliancePath`] has no hidden components, so no volume is in it.

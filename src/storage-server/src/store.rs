@@ -6,6 +6,7 @@
 
 mod allocation;
 mod files;
+mod sharing;
 mod survey;
 
 use std::fmt::Debug;
@@ -13,7 +14,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use appliance::BlockPage;
 use state_machine::{AppliancePath, VolumeId};
@@ -45,6 +46,12 @@ pub(crate) trait Store: Debug + Send + Sync {
 
     /// Finds that range again, gives back its space, and returns its end. A node's write in between would be lost.
     fn free_zeroed(&self, path: &Path, start: u64) -> io::Result<Option<u64>>;
+
+    /// Gives an image that never changes a second path, unless that exists. The image stays until both are removed.
+    fn link(&self, image: &Path, path: &Path) -> io::Result<()>;
+
+    /// The space that an image takes beside the one of which it is a copy. The time depends on their fragmentation.
+    fn own_bytes(&self, copy: &Path, base: &Path) -> io::Result<u64>;
 
     /// Removes an image, if it exists.
     fn remove(&self, path: &Path) -> io::Result<()>;
@@ -122,6 +129,8 @@ pub(crate) struct Stored {
     pub(crate) allocated_bytes: u64,
     /// Changes when the image is replaced. A file's inode.
     pub(crate) id: u64,
+    /// When the last write began, if the store knows that.
+    pub(crate) modified_at: Option<SystemTime>,
 }
 
 impl Stored {

@@ -188,6 +188,25 @@ pub(super) fn exports(pool: &Pool) -> Outcome {
     }
 }
 
+pub(super) fn barriers(pool: &Pool) -> Outcome {
+    let risk = "a write that the disk holds while a node reconnects can land on top of a later one";
+    if !pool.config.reconnect_barrier {
+        return warning(format!("reconnect_barrier is off: {risk}; remove that setting"));
+    }
+    let _lock = pool.records.lock_for_reading()?;
+    let mut without = 0;
+    for export in pool.records.all_exports()?.iter().filter(|export| pool.nvmet.is_offered(&export.nqn)) {
+        without += usize::from(!pool.nvmet.has_barrier(&export.nqn)?);
+    }
+    if without == 0 {
+        return ok("no export lacks the barrier");
+    }
+    warning(format!(
+        "{without} exports have no barrier: {risk}. Restart the unit rds-csi-exports, or switch a pair over; if that does \
+         not help, install Linux 6.12 or newer"
+    ))
+}
+
 pub(super) fn snapshots(pool: &Pool) -> Outcome {
     let _lock = pool.records.lock_for_reading()?;
     let snapshots = pool.records.snapshots()?;

@@ -22,8 +22,9 @@ use crate::nvmet::conflict;
 use crate::records::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
 use crate::store::{ImageCopy, Turn};
 
-/// The longest estimated time for which a copy may hold back an attached volume's writes. Nodes give up on a command after 30 s.
-const MAX_STALL: Duration = Duration::from_secs(10);
+/// The longest estimated time for which a copy may hold back an attached volume's writes. Guests commonly give up on a command
+/// after 30 s.
+pub(super) const MAX_STALL: Duration = Duration::from_secs(10);
 
 /// The magic numbers of the file systems, with their offsets in a volume. XFS is first: its metadata may look like the other.
 const MAGIC_NUMBERS: [(FsType, usize, &[u8]); 2] =
@@ -135,6 +136,9 @@ impl Pool {
                     .records
                     .volume(volume)?
                     .ok_or_else(|| conflict(format!("it has no volume {volume}")))?;
+                if self.is_revoked(&record) {
+                    return Ok(self.records.base_file(volume));
+                }
                 self.intact_file(&record)?;
                 self.file_of(&record)
             }
@@ -145,7 +149,7 @@ impl Pool {
         })
     }
 
-    fn intact_member(&self, id: &SnapshotId, volume: &VolumeId) -> io::Result<Origin> {
+    pub(super) fn intact_member(&self, id: &SnapshotId, volume: &VolumeId) -> io::Result<Origin> {
         let absent = || conflict(format!("it has no snapshot {id} of {volume}"));
         let record = self.records.snapshot(id)?.ok_or_else(absent)?;
         let member = record.members().find(|member| member.volume == *volume).ok_or_else(absent)?;
@@ -293,6 +297,8 @@ impl Pool {
                 return rejected(format!("{source} has {source_bytes} bytes; request at least that size"));
             }
             copy.grow(spec.size.bytes())?;
+            // An earlier release removes a restore of this name without its base.
+            self.remove_base(&spec.volume)?;
             Ok(copy.persist(path)?)
         });
         if is_gone { created } else { created.map_err(not_retried) }
@@ -354,6 +360,7 @@ impl Pool {
 
     /// Removes a snapshot or a member of a group, unless it is of other volumes. A damaged record does not prevent that.
     pub(super) fn remove_snapshot(&self, spec: &SnapshotSpec) -> io::Result<()> {
+        self.keep_bases_of(spec)?;
         let group = spec.id.whole();
         if group != spec.id {
             return spec.volumes.iter().try_for_each(|volume| self.remove_member(&group, &spec.id, volume));

@@ -27,7 +27,7 @@ const MAX_MARGIN_PERCENT: u64 = 10;
 /// The next look at the file system comes before guests that write this fast can have reached the margin.
 const FASTEST_BYTES_PER_MS: u64 = 10 << 20;
 const MIN_PAUSE: Duration = Duration::from_millis(20);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 const PROBE_BYTES: u64 = 1 << 20;
 
@@ -45,6 +45,12 @@ impl Usage {
     pub(super) fn spare_bytes(self) -> Option<u64> {
         self.writable_bytes.checked_sub(self.margin_bytes())
     }
+
+    /// Until the next look at the file system.
+    pub(super) fn pause(self) -> Duration {
+        Duration::from_millis(self.spare_bytes().unwrap_or(0) / FASTEST_BYTES_PER_MS)
+            .clamp(MIN_PAUSE, MAX_PAUSE)
+    }
 }
 
 pub(super) fn given_up(snapshot: &SnapshotId) -> io::Error {
@@ -55,8 +61,19 @@ pub(super) fn given_up(snapshot: &SnapshotId) -> io::Error {
 }
 
 impl Pool {
-    /// Gives up snapshots whenever space runs short, for as long as the process runs. Several processes may do this at once.
+    /// What a server does on its own, for as long as the process runs. Several processes may do this at once.
+    ///
+    /// Each task has a thread, as the others can take seconds.
     pub fn guard_space(&self) -> ! {
+        thread::scope(|scope| {
+            scope.spawn(|| self.guard_restores());
+            scope.spawn(|| self.nvmet.keep_barrier_rule(|| self.config.reconnect_barrier));
+            self.guard_expendables()
+        })
+    }
+
+    /// Gives up snapshots whenever space runs short.
+    fn guard_expendables(&self) -> ! {
         let (mut nothing_after, mut last_failure) = (None, String::new());
         loop {
             let pause = self.guard_once(&mut nothing_after).unwrap_or_else(|error| {
@@ -76,8 +93,9 @@ impl Pool {
         if self.witness.is_stopped() {
             return Ok(MAX_PAUSE);
         }
-        if let Some(spare_bytes) = self.store.usage()?.spare_bytes() {
-            return Ok(Duration::from_millis(spare_bytes / FASTEST_BYTES_PER_MS).clamp(MIN_PAUSE, MAX_PAUSE));
+        let usage = self.store.usage()?;
+        if usage.spare_bytes().is_some() {
+            return Ok(usage.pause());
         }
         let last_change = self.records.lock_for_reading().and_then(|_lock| self.records.fence())?;
         if *nothing_after == Some(last_change) || self.expendables()?.is_empty() {
@@ -128,7 +146,7 @@ impl Pool {
     }
 
     /// Hosts must not find their subsystem missing meanwhile: they would remove the device.
-    fn fail_exports(&self, restore: &VolumeRecord) -> io::Result<()> {
+    pub(super) fn fail_exports(&self, restore: &VolumeRecord) -> io::Result<()> {
         let exports = self.records.exports_of(&restore.volume)?;
         self.withdraw_all(&self.unrecorded_of(&restore.volume, &exports)?)?;
         for export in &exports {
@@ -175,13 +193,14 @@ impl Pool {
         member.is_expendable && !self.has_image(&self.records.snapshot_file(&member.snapshot, &member.volume))
     }
 
+    /// With its snapshot, or by itself.
     pub(super) fn is_restore_given_up(&self, record: &VolumeRecord) -> bool {
-        record.origin.as_ref().is_some_and(|origin| origin.is_expendable)
-            && !self.has_image(&self.file_of(record))
+        let is_expendable = record.origin.as_ref().is_some_and(|origin| origin.is_expendable);
+        (is_expendable && !self.has_image(&self.file_of(record))) || self.is_revoked(record)
     }
 
     /// In doubt it is there.
-    fn has_image(&self, path: &Path) -> bool {
+    pub(super) fn has_image(&self, path: &Path) -> bool {
         !matches!(self.store.find(path), Ok(None))
     }
 

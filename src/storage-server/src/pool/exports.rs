@@ -286,7 +286,11 @@ impl Pool {
             self.records.store_export(&ExportRecord { inode, ..export.clone() })?;
         }
         self.load_host(&export.host)?;
-        self.nvmet.make(&export.nqn, &*self.store, &file, &export.host)
+        self.nvmet.make(&export.nqn, &*self.store, &file, &export.host)?;
+        if self.config.reconnect_barrier {
+            self.nvmet.add_barrier(&export.nqn);
+        }
+        Ok(())
     }
 
     /// The path and the inode. Without the volume's record, only the very file that was exported before will do.

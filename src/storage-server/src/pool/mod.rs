@@ -10,6 +10,7 @@ mod inventory;
 mod keys;
 mod ledger_backups;
 mod preallocation;
+mod restores;
 mod space;
 mod strays;
 mod thinning;
@@ -35,6 +36,7 @@ use chores::Chores;
 use copies::Prepared;
 pub use copies::{PreparedCopy, Purpose};
 pub use exports::Restored;
+use restores::Measurements;
 use space::Space;
 pub(crate) use space::size;
 
@@ -52,6 +54,7 @@ pub struct Pool {
     /// Copies that wait for their change, by handle.
     prepared: Mutex<BTreeMap<u64, Prepared>>,
     chores: Chores,
+    restores: Measurements,
     /// Marks this process as one to end before a pair unmounts the pool.
     _registration: Option<File>,
 }
@@ -88,6 +91,7 @@ impl Pool {
             space: Mutex::default(),
             prepared: Mutex::default(),
             chores: Chores::default(),
+            restores: Measurements::default(),
             _registration,
         })
     }

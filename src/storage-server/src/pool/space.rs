@@ -15,7 +15,7 @@ use crate::store::{Usage, VolumeImage};
 pub(super) const RESERVE_PERCENT: u64 = 2;
 
 impl Usage {
-    fn reserve_bytes(self) -> u64 {
+    pub(super) fn reserve_bytes(self) -> u64 {
         self.size_bytes / 100 * RESERVE_PERCENT
     }
 
@@ -30,8 +30,13 @@ impl Usage {
             return 0;
         }
         // A shared block was counted for each of its files, which hides whatever else takes space.
-        let most_bytes = (self.size_bytes - self.own_bytes).saturating_sub(other_bytes);
-        self.writable_bytes.saturating_add(written_bytes).min(most_bytes).saturating_sub(self.reserve_bytes())
+        let found_bytes = self.writable_bytes.saturating_add(written_bytes);
+        found_bytes.saturating_sub(self.reserve_bytes()).min(self.most_space_bytes(other_bytes))
+    }
+
+    /// The most that [`Usage::space_bytes`] can be. It does not depend on what is free at the moment.
+    fn most_space_bytes(self, other_bytes: u64) -> u64 {
+        (self.size_bytes - self.own_bytes).saturating_sub(other_bytes).saturating_sub(self.reserve_bytes())
     }
 
     /// Whether the reserve covers the difference, whoever has written or freed it.
@@ -48,6 +53,8 @@ pub(crate) struct Space {
     promised_bytes: u64,
     /// The snapshots' part of that.
     snapshot_bytes: u64,
+    /// What read-only restores have written, as far as the pool could not have promised it without overcommitment.
+    overdraft_bytes: u64,
     /// The largest allowed sum.
     limit_bytes: u64,
     usage: Usage,
@@ -63,6 +70,10 @@ impl Space {
 
     pub(crate) fn limit_bytes(self) -> u64 {
         self.limit_bytes
+    }
+
+    pub(super) fn is_overdrawn_by_restores(self) -> bool {
+        self.usage.spare_bytes().is_none() && self.overdraft_bytes > self.usage.allowance_bytes()
     }
 
     /// Counts a new volume.
@@ -127,6 +138,7 @@ pub(crate) fn size(bytes: u64) -> String {
 
 impl Pool {
     pub fn capacity(&self) -> Result<Capacity, BackendError> {
+        self.refresh_restores()?;
         let _lock = self.records.lock_for_reading()?;
         self.config.reload();
         let space = self.measure()?;
@@ -188,11 +200,13 @@ impl Pool {
         let unlisted_bytes = self.records.bytes_of_other_snapshots(&*self.store, &snapshots)?;
         let survey = self.survey()?;
         let members = snapshots.iter().flat_map(SnapshotRecord::members).filter(|one| !self.is_given_up(one));
-        let of_restores = survey.recorded.iter().filter_map(|image| image.origin.clone());
-        let reserved = BTreeSet::from_iter(members.chain(of_restores));
+        let restores = self.space_of_restores(&survey)?;
+        let reserved = BTreeSet::from_iter(members.chain(restores.origins));
+        let unlisted_bytes = unlisted_bytes.saturating_add(restores.base_bytes);
         let snapshot_bytes =
             reserved.iter().map(|one| one.reserved_bytes).fold(unlisted_bytes, u64::saturating_add);
-        let (mut promised_bytes, mut written_bytes) = (snapshot_bytes, snapshot_bytes);
+        let mut promised_bytes = snapshot_bytes.saturating_add(restores.own_bytes);
+        let mut written_bytes = promised_bytes;
         for VolumeImage { stored, growing_to_bytes, is_inside, .. } in
             survey.recorded.iter().chain(&survey.unrecorded).filter(|image| image.origin.is_none())
         {
@@ -209,7 +223,17 @@ impl Pool {
             capacity_bytes.unwrap_or_else(|| usage.space_bytes(written_bytes, survey.other_bytes));
         let limit_bytes =
             space_bytes.saturating_add((space_bytes / 100).saturating_mul(overcommit_percent.into()));
-        Ok(Space { promised_bytes, snapshot_bytes, limit_bytes, usage, overcommit_percent, capacity_bytes })
+        let most_bytes = usage.most_space_bytes(survey.other_bytes).min(capacity_bytes.unwrap_or(u64::MAX));
+        let overdraft_bytes = promised_bytes.saturating_sub(most_bytes).min(restores.own_bytes);
+        Ok(Space {
+            promised_bytes,
+            snapshot_bytes,
+            overdraft_bytes,
+            limit_bytes,
+            usage,
+            overcommit_percent,
+            capacity_bytes,
+        })
     }
 
     /// Gives a pool of an earlier release, or a copy of a pool, what keeps its space in bounds: the ballast, and the limit for

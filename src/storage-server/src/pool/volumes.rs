@@ -11,6 +11,7 @@ use state_machine::{AppliancePath, VolumeId};
 
 use super::Pool;
 use super::expendable::given_up;
+use super::restores::revoked;
 use super::space::Space;
 use crate::durable::{self, names};
 use crate::nvmet::conflict;
@@ -138,6 +139,7 @@ impl Pool {
         self.end_all_exports(volume)?;
         self.chores.take_failure(volume);
         self.records.with_room(|| {
+            self.remove_base(volume)?;
             self.records.remove_volume(volume)?;
             self.store.remove(&self.store.device_path(directory, volume))
         })
@@ -210,6 +212,7 @@ impl Pool {
     pub(super) fn intact_file(&self, record: &VolumeRecord) -> io::Result<Stored> {
         let file = self.file_of(record);
         let problem = match self.store.find(&file)? {
+            None if self.is_revoked(record) => return Err(revoked(&record.volume)),
             None => match record.origin.as_ref().filter(|origin| origin.is_expendable) {
                 Some(origin) => return Err(given_up(&origin.snapshot)),
                 None => "is missing".to_owned(),

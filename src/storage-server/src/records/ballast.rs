@@ -16,7 +16,7 @@ use crate::file_system::FileSystem;
 const FILE: &str = "ballast";
 /// Given up piece by piece, because the volumes' writes may take what is freed.
 const PIECE_BYTES: u64 = 128 << 10;
-const BALLAST_BYTES: u64 = 32 * PIECE_BYTES;
+pub(crate) const BALLAST_BYTES: u64 = 32 * PIECE_BYTES;
 
 impl Records {
     /// Repeats `change` while it fails for lack of space, and frees a piece of the ballast before each attempt.

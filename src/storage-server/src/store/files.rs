@@ -10,7 +10,7 @@ use appliance::{BlockPage, file_path};
 use state_machine::{AppliancePath, VolumeId};
 
 use super::allocation::{self, LockedFile};
-use super::{ImageCopy, Preallocator, Store, Stored, Survey, TargetIo, Usage};
+use super::{ImageCopy, Preallocator, Store, Stored, Survey, TargetIo, Usage, sharing};
 use crate::config::ServerConfig;
 use crate::differences;
 use crate::durable::{self, BLOCK_BYTES, at, if_there};
@@ -47,6 +47,7 @@ impl From<&Metadata> for Stored {
             size_bytes: file.len(),
             allocated_bytes: file.blocks().saturating_mul(BLOCK_BYTES),
             id: file.ino(),
+            modified_at: file.modified().ok(),
         }
     }
 }
@@ -98,6 +99,22 @@ impl Store for Files {
 
     fn free_zeroed(&self, path: &Path, start: u64) -> io::Result<Option<u64>> {
         allocation::free_zeroed(path, start).map_err(at(path))
+    }
+
+    fn link(&self, image: &Path, path: &Path) -> io::Result<()> {
+        if self.find(path)?.is_none() {
+            fs::hard_link(image, path).map_err(at(path))?;
+        }
+        durable::sync_parent(path)
+    }
+
+    fn own_bytes(&self, copy: &Path, base: &Path) -> io::Result<u64> {
+        // A simulated pool elsewhere only pretends to share blocks.
+        if self.is_simulated && !matches!(FileSystem::of(copy)?, FileSystem::Xfs | FileSystem::Btrfs) {
+            return Ok(0);
+        }
+        let open = |path| File::open(path).map_err(at(path));
+        sharing::own_bytes(&open(copy)?, &open(base)?).map_err(at(copy))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {

@@ -15,7 +15,7 @@ const VOLUMES: [&str; 4] = ["pvc-1", "pvc-2", "pvc-3", "pvc-4"];
 const SHARE: Option<u8> = Some(10);
 const GIVEN_UP: &str = "was given up, because the pool ran short of space";
 
-fn image(volume: &str, snapshot: Option<&str>) -> CopySource {
+pub(crate) fn image(volume: &str, snapshot: Option<&str>) -> CopySource {
     CopySource {
         volume: spec(volume, MIB).volume,
         snapshot: snapshot.map(|id| SnapshotId::parse(id).unwrap()),
@@ -33,17 +33,22 @@ fn take(
     make(pool, &Change::CreateSnapshot(spec, Some(copy.handle())))
 }
 
-fn read_only(name: &str, bytes: u64) -> DiskSpec {
+pub(crate) fn read_only(name: &str, bytes: u64) -> DiskSpec {
     DiskSpec { is_read_only: true, ..spec(name, bytes) }
 }
 
-fn restore(pool: &Arc<Pool>, snapshot: &str, volume: &str, to: DiskSpec) -> Result<(), BackendError> {
+pub(crate) fn restore(
+    pool: &Arc<Pool>,
+    snapshot: &str,
+    volume: &str,
+    to: DiskSpec,
+) -> Result<(), BackendError> {
     let copy =
         pool.prepare_copy(&[image(volume, Some(snapshot))], Purpose::Volume { bytes: to.reserved_bytes() })?;
     make(pool, &Change::CloneVolume(to, Some(copy.handle())))
 }
 
-fn attach_read_only(name: &str, generation: u64) -> Change {
+pub(crate) fn attach_read_only(name: &str, generation: u64) -> Change {
     let Change::Attach(_, export) = attach(name, "a", generation) else { unreachable!() };
     Change::Attach(read_only(name, MIB), export)
 }
@@ -53,22 +58,22 @@ fn device_of(machine: &Machine, generation: u64) -> String {
 }
 
 /// `tests/vm` reads from the real device.
-fn fails(machine: &Machine, generation: u64) -> bool {
+pub(crate) fn fails(machine: &Machine, generation: u64) -> bool {
     device_of(machine, generation) == "/dev/failing"
 }
 
-fn create_written(machine: &Machine, pool: &Pool, volume: &str, bytes: u64) {
+pub(crate) fn create_written(machine: &Machine, pool: &Pool, volume: &str, bytes: u64) {
     make(pool, &Change::Create(spec(volume, bytes))).unwrap();
     write_all(machine, volume).unwrap();
 }
 
 /// XFS frees the blocks of deleted files in the background; a freeze waits for that.
-fn settle(machine: &Machine) {
+pub(crate) fn settle(machine: &Machine) {
     shell(&machine.config.directory, "xfs_freeze -f .; xfs_freeze -u .");
 }
 
 /// Leaves less than the margin, and more than the reserve.
-fn run_short(machine: &Machine, pool: &Pool) {
+pub(crate) fn run_short(machine: &Machine, pool: &Pool) {
     let capacity = pool.capacity().unwrap();
     let bytes = capacity.writable_bytes - capacity.total_bytes / 20;
     shell(&machine.config.directory, &format!("fallocate -l {bytes} other"));

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod allocation;
+mod barrier;
 mod block_lists;
 mod copies;
 mod damage;
@@ -13,6 +14,7 @@ mod groups;
 mod helpers;
 mod identity;
 mod ledger_backups;
+mod restores;
 mod space;
 mod speed;
 mod target;
