@@ -3,10 +3,13 @@
 //! - Without arguments, it serves requests of the test over TCP ([`tests::vm::protocol`]). The guest's init
 //!   starts it.
 //! - `vm-agent write PATH COUNT` and `vm-agent check PATH COUNT` write and check records in the guest.
-//! - `vm-agent disk IMAGE KIND` simulates a disk for power cuts.
+//! - `vm-agent disk IMAGE KIND` simulates a disk for power cuts, and `vm-agent holding-disk IMAGE` one that holds writes back.
+//! - `vm-agent nvme-write DEVICE MIB` writes by NVMe's ioctl.
 //! - `vm-agent ask ADDRESS PROGRAM ARGUMENT...`, on the host, runs a program in the guest with this agent
 //!   address.
 
+mod holding_disk;
+mod passthrough;
 mod processes;
 mod records;
 
@@ -34,10 +37,12 @@ fn main() -> ExitCode {
         ["count", path] => records::count(Path::new(path)),
         ["check", path, count] => with_count(count, |count| records::check(Path::new(path), count)),
         ["disk", image, kind] => tests::vm::volatile_disk::serve(image, kind),
+        ["holding-disk", image] => holding_disk::serve(image),
+        ["nvme-write", device, mib] => with_count(mib, |mib| passthrough::write(device, mib)),
         ["ask", address, argv @ ..] => return ask(address, argv),
         _ => Err(io::Error::other(
             "usage: vm-agent [write|check PATH COUNT | write-slowly PATH | write-in-turn PATH... | count PATH | \
-             disk IMAGE KIND | ask ADDRESS PROGRAM ...]",
+             disk IMAGE KIND | holding-disk IMAGE | nvme-write DEVICE MIB | ask ADDRESS PROGRAM ...]",
         )),
     };
     exit_code(outcome.map(|()| 0))

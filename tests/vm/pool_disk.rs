@@ -29,14 +29,25 @@ pub(crate) enum FileSystem {
 pub(crate) struct PoolDisk {
     server: Guest,
     file_system: FileSystem,
+    holds_writes: bool,
 }
 
 impl PoolDisk {
-    /// The pool must have no volumes. It is copied, because `init` accepts only XFS.
+    /// The pool must have no volumes.
     pub(crate) async fn insert(lab: &VmLab, file_system: FileSystem, cache: Cache) -> Result<Self> {
-        let disk = Self { server: lab.target(), file_system };
+        Self::move_pool(Self { server: lab.target(), file_system, holds_writes: false }, cache).await
+    }
+
+    /// The same for the disk of `tests/vm-agent/holding_disk.rs`.
+    pub(crate) async fn insert_holding(lab: &VmLab) -> Result<Self> {
+        let disk = Self { server: lab.target(), file_system: FileSystem::Xfs, holds_writes: true };
+        Self::move_pool(disk, Cache::None).await
+    }
+
+    /// The pool is copied, because `init` accepts only XFS.
+    async fn move_pool(disk: Self, cache: Cache) -> Result<Self> {
         disk.server.load_extra_module("nbd").await?;
-        let mkfs = match file_system {
+        let mkfs = match disk.file_system {
             FileSystem::Xfs => format!("mkfs.xfs -q -s size=4096 -m {XFS_FEATURES}"),
             FileSystem::Btrfs => {
                 disk.server.load_extra_module("btrfs").await?;
@@ -88,7 +99,9 @@ impl PoolDisk {
             Cache::WithFua => "write back\n1",
             Cache::WithoutFua => "write back\n0",
         };
-        self.server.spawn(PROCESS, &["/bin/vm-agent", "disk", IMAGE, kind]).await?;
+        let arguments: &[&str] =
+            if self.holds_writes { &["holding-disk", IMAGE] } else { &["disk", IMAGE, kind] };
+        self.server.spawn(PROCESS, &[&["/bin/vm-agent"], arguments].concat()).await?;
         let script = "cd /sys/block/nbd0; [ -e pid ]; [ $(cat size) != 0 ]; cat queue/write_cache queue/fua";
         let found = self
             .server

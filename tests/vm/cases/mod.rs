@@ -9,6 +9,7 @@ mod export;
 mod grow;
 mod keys;
 mod kills;
+mod late_writes;
 mod leftovers;
 mod life_cycle;
 mod migration;
@@ -18,6 +19,7 @@ mod pair_mistakes;
 mod pair_pauses;
 mod pair_recovery;
 mod power_cuts;
+mod read_only;
 mod refusals;
 mod sanity;
 mod server;
@@ -83,6 +85,9 @@ const LINUX: &[Case] = &[
     case!("linux_snapshot_of_a_group_long", copies::group),
     case!("linux_backup_reads_file_systems_long", backups::file_systems),
     case!("linux_backup_is_given_up_long", backups::given_up),
+    case!("linux_restore_is_written_by_ioctl_long", read_only::written_by_ioctl),
+    case!("linux_late_write_of_a_slow_disk_long", late_writes::slow_disk),
+    case!("linux_late_write_after_a_lost_link_long", late_writes::lost_link),
     case!("linux_cut_while_writing", cuts::while_writing),
     case!("linux_silent_node_loses_its_volume", cuts::silent_node),
     case!("linux_dead_node_was_frozen", dead_nodes::wakes, dead_nodes::Death::Frozen),
