@@ -50,6 +50,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use kernel::{Kernel, LinuxKernel};
+use read_only::ReadOnlyConnections;
 use tree::{BlockDevice, NvmeController, Tree};
 
 use super::{
@@ -122,6 +123,7 @@ struct Machine {
     kernel: Arc<dyn Kernel>,
     prefix: Nqn,
     host_nqn: Nqn,
+    read_only: ReadOnlyConnections,
 }
 
 impl Machine {
@@ -190,7 +192,13 @@ impl NvmeFabric {
         let (sysfs, dev) = (roots.sysfs.clone(), roots.dev.clone());
         let tree = Tree { sysfs, dev, blocks: blocks.clone() };
         Self {
-            machine: Arc::new(Machine { tree, kernel, prefix, host_nqn }),
+            machine: Arc::new(Machine {
+                tree,
+                kernel,
+                prefix,
+                host_nqn,
+                read_only: ReadOnlyConnections::default(),
+            }),
             host_id,
             in_use: InUse::new(roots, Coverage::Complete, blocks),
             timeouts,

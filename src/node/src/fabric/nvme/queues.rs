@@ -62,6 +62,7 @@ impl NvmeFabric {
     /// For all volumes with a live connection, in case the kernel has reset the settings.
     pub(super) async fn tune_all_queues(&self) {
         let Ok(controllers) = self.machine.tree.controllers() else { return };
+        self.machine.read_only.forget_all_but(&controllers);
         let live = controllers.iter().filter(|found| self.machine.is_own(found) && found.is_live());
         let volumes = live.filter_map(|controller| self.machine.volume_of(controller));
         for volume in volumes.collect::<BTreeSet<_>>() {
@@ -110,6 +111,7 @@ impl Machine {
             let opened = Tree::open_if(&path, &[("subsysnqn", Some(&nqn))]);
             changed.extend(tune_below(&path, opened, is_device)?);
         }
+        self.protect_exports(&controllers)?;
         Ok(changed)
     }
 }
