@@ -4,7 +4,7 @@
 //!   starts it.
 //! - `vm-agent write PATH COUNT` and `vm-agent check PATH COUNT` write and check records in the guest.
 //! - `vm-agent disk IMAGE KIND` simulates a disk for power cuts, and `vm-agent holding-disk IMAGE` one that holds writes back.
-//! - `vm-agent nvme-write DEVICE MIB` writes by NVMe's ioctl.
+//! - `vm-agent nvme-zero DEVICE MIB` writes by NVMe's ioctl.
 //! - `vm-agent ask ADDRESS PROGRAM ARGUMENT...`, on the host, runs a program in the guest with this agent
 //!   address.
 
@@ -38,11 +38,11 @@ fn main() -> ExitCode {
         ["check", path, count] => with_count(count, |count| records::check(Path::new(path), count)),
         ["disk", image, kind] => tests::vm::volatile_disk::serve(image, kind),
         ["holding-disk", image] => holding_disk::serve(image),
-        ["nvme-write", device, mib] => with_count(mib, |mib| passthrough::write(device, mib)),
+        ["nvme-zero", device, mib] => with_count(mib, |mib| passthrough::zero(device, mib)),
         ["ask", address, argv @ ..] => return ask(address, argv),
         _ => Err(io::Error::other(
             "usage: vm-agent [write|check PATH COUNT | write-slowly PATH | write-in-turn PATH... | count PATH | \
-             disk IMAGE KIND | holding-disk IMAGE | nvme-write DEVICE MIB | ask ADDRESS PROGRAM ...]",
+             disk IMAGE KIND | holding-disk IMAGE | nvme-zero DEVICE MIB | ask ADDRESS PROGRAM ...]",
         )),
     };
     exit_code(outcome.map(|()| 0))

@@ -6,23 +6,23 @@ use std::io;
 
 use rustix::ioctl::{Ioctl, IoctlOutput, Opcode, ioctl, opcode};
 
-const WRITE: u32 = 0x01;
+const WRITE_ZEROES: u32 = 0x08;
 const NAMESPACE: u32 = 1;
 const BLOCK_BYTES: u32 = 4096;
-const COMMAND_BLOCKS: u32 = 32;
+const COMMAND_BLOCKS: u32 = 256;
 
-/// Overwrites the first `mib` of a Linux server's volume.
-pub(crate) fn write(device: &str, mib: u64) -> io::Result<()> {
+/// Zeroes the first `mib` of a Linux server's volume. That takes space as any write does, and little time in emulation.
+pub(crate) fn zero(device: &str, mib: u64) -> io::Result<()> {
     let device = File::options().read(true).write(true).open(device)?;
-    let data = vec![b'!'; (COMMAND_BLOCKS * BLOCK_BYTES) as usize];
     let blocks = u32::try_from((mib << 20) / u64::from(BLOCK_BYTES)).map_err(io::Error::other)?;
     for first in (0..blocks).step_by(COMMAND_BLOCKS as usize) {
-        let mut command = IoCommand {
-            head: [WRITE, NAMESPACE, 0, 0, 0, 0],
-            data: data.as_ptr().expose_provenance() as u64,
-            tail: [0, COMMAND_BLOCKS * BLOCK_BYTES, first, 0, COMMAND_BLOCKS - 1, 0, 0, 0, 0, 0],
-        };
-        #[expect(unsafe_code, reason = "ioctl(2); the kernel only reads the data, which outlives the call")]
+        let mut command = IoCommand([0; 18]);
+        command.0[..2].copy_from_slice(&[WRITE_ZEROES, NAMESPACE]);
+        command.0[10..13].copy_from_slice(&[first, 0, COMMAND_BLOCKS - 1]);
+        #[expect(
+            unsafe_code,
+            reason = "ioctl(2); the command has the kernel's layout, and points to no data"
+        )]
         let status = unsafe { ioctl(&device, &mut command) }?;
         if status != 0 {
             return Err(io::Error::other(format!("NVMe status {:#x}", status & 0x7ff)));
@@ -31,15 +31,9 @@ pub(crate) fn write(device: &str, mib: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// `struct nvme_passthru_cmd` of linux/nvme_ioctl.h, on a little-endian machine.
-#[repr(C)]
-struct IoCommand {
-    /// The opcode, the namespace, and what is not used.
-    head: [u32; 6],
-    data: u64,
-    /// The lengths of metadata and data, command dwords 10 to 15, the timeout and the result.
-    tail: [u32; 10],
-}
+/// `struct nvme_passthru_cmd` of linux/nvme_ioctl.h, on a little-endian machine: a command's 16 dwords, its timeout and its result.
+#[repr(C, align(8))]
+struct IoCommand([u32; 18]);
 
 #[expect(
     unsafe_code,

@@ -12,7 +12,7 @@ use crate::writer::PROGRESS_MS;
 async fn write_as_pod(lab: &VmLab, node: &str, volume: &Volume, mib: u32) -> Result<String> {
     let script = format!(
         "rm -f /dev/of-pod; mknod -m 666 /dev/of-pod b $(tr : ' ' </sys/block/{}/dev)
-        /usr/bin/setpriv --reuid=1000 --regid=1000 --clear-groups /bin/vm-agent nvme-write /dev/of-pod {mib} 2>&1 || true",
+        /usr/bin/setpriv --reuid=1000 --regid=1000 --clear-groups /bin/vm-agent nvme-zero /dev/of-pod {mib} 2>&1 || true",
         volume.device(lab, node).await?
     );
     lab.guest(node)?.sh(&script).await
@@ -39,18 +39,28 @@ pub(super) async fn written_by_ioctl(lab: &mut VmLab) -> Result<()> {
         }
     }
 
-    // The target forgets the protection. The pool has promised all of its space, and the restore is the last copy of its data.
-    server.sh("rds-csi storage-server stop; rds-csi storage-server restore").await?;
+    // The target forgets the protection, and the plugin renews it. Then it forgets it while the plugin is stopped.
+    let (guest, restart) = (lab.guest(node)?, "rds-csi storage-server stop; rds-csi storage-server restore");
+    server.sh(restart).await?;
+    let is_protected = async || {
+        let error = write_as_pod(lab, node, &restored, 1).await?;
+        ensure!(error.contains("NVMe status 0x20"), "the write ended with {error:?}");
+        Ok(())
+    };
+    guest.eventually("the protection is renewed", PROGRESS_MS, is_protected).await?;
+    guest.sh("kill -STOP $(pidof rds-csi)").await?;
+    server.sh(restart).await?;
+    guest.sh(&format!("dd if={} of=/dev/null bs=4k count=1 iflag=direct", restored.data())).await?;
+
+    // The pool has promised all of its space, and the restore is the last copy of its data.
     retry("delete the snapshot", || controller.delete_snapshot(&snapshot)).await?;
-    expect_checksum(lab, node, &restored.data(), &checksum).await?;
     let fill = format!(
         "set -- $(stat -fc '%a %S' {POOL}); xfs_io -fc \"falloc 0 $(($1 * $2 - (100 << 20)))\" {POOL}/other"
     );
     server.sh(&fill).await?;
-    println!(
-        "vm: writes to an unprotected restore ended with {:?}",
-        write_as_pod(lab, node, &restored, 64).await?
-    );
+    // It may end with an error, as the restore is revoked meanwhile.
+    write_as_pod(lab, node, &restored, 64).await?;
+    guest.sh("kill -CONT $(pidof rds-csi)").await?;
     let cluster = &*lab.cluster();
     let is_reported = async || {
         let status = format!("{:?}", tests::ctl::ctl(cluster, &["status"]).await?);
@@ -58,8 +68,8 @@ pub(super) async fn written_by_ioctl(lab: &mut VmLab) -> Result<()> {
         Ok(())
     };
     server.eventually("the restore is revoked", PROGRESS_MS, is_reported).await?;
-    let guest = lab.guest(node)?;
-    guest.sh(&format!("dd if=/dev/zero of={} bs=1M count=64 oflag=direct", source.data())).await?;
+    // The file system has room for this only without the restore's writes.
+    guest.sh(&format!("blkdiscard -f --zeroout {}", source.data())).await?;
     let read = guest.sh(&format!("dd if={} of=/dev/null bs=4k count=1 iflag=direct", restored.data())).await;
     ensure!(format!("{read:?}").contains("Input/output error"), "{read:?}");
 

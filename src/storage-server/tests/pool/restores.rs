@@ -161,6 +161,7 @@ fn a_revoked_restore_keeps_its_snapshots_data_until_it_is_deleted() {
         write(machine, "pvc-a", 0..DATA_MIB, || {}).unwrap();
         run_short(machine, &pool);
         assert!(pool.revoke_if_overdrawn().unwrap().is_some(), "{snapshot:?}");
+        assert_refused(&pool, &attach_read_only("pvc-a", 2), REVOKED);
         if snapshot == Deleted::After {
             delete_snapshot(&pool);
         }
