@@ -153,7 +153,7 @@ pub(super) async fn lost_link(lab: &mut VmLab) -> Result<()> {
     hold_and_lose_links(&blocks).await?;
     for block in &blocks {
         // 385 is "controller busy". A node that took it as final would not try a second time.
-        wait_for(&block.guest, "test $(dmesg | grep -c 'Connect command failed.* 385') -ge 3").await?;
+        wait_for(&block.guest, "test $(dmesg | grep -c 'failed to connect queue: 0 ret=385') -ge 3").await?;
     }
     expect_newer(lab, blocks).await?;
     server.sh("echo 120 >/proc/sys/kernel/hung_task_timeout_secs").await?;
