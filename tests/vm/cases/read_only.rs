@@ -69,7 +69,7 @@ pub(super) async fn written_by_ioctl(lab: &mut VmLab) -> Result<()> {
     };
     server.eventually("the restore is revoked", PROGRESS_MS, is_reported).await?;
     // The file system has room for this only without the restore's writes.
-    guest.sh(&format!("blkdiscard -f --zeroout {}", source.data())).await?;
+    guest.sh(&format!("/usr/sbin/blkdiscard -f --zeroout {}", source.data())).await?;
     let read = guest.sh(&format!("dd if={} of=/dev/null bs=4k count=1 iflag=direct", restored.data())).await;
     ensure!(format!("{read:?}").contains("Input/output error"), "{read:?}");
 
