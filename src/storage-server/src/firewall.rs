@@ -118,6 +118,19 @@ pub(crate) fn open_after_takeover(port: u16) -> io::Result<()> {
     )])
 }
 
+/// Clears the bit "do not retry" in the target's answer "controller busy" to a Connect command. The rule stays.
+///
+/// That answer is a packet of exactly 24 bytes: the header of a response capsule, and a completion of the admin queue.
+pub(crate) fn let_hosts_retry_when_busy(port: u16) -> io::Result<()> {
+    let table = format!("{TABLE}_barrier_{port}");
+    let response = format!("add rule {table} output tcp sport {port} @ih,0,64 0x0500180018000000");
+    nft(&[&format!(
+        "add table {table}; add chain {table} output {{ type filter hook output priority filter; }}; \
+         flush chain {table} output; {response} @ih,192,8 <= 0xff return; \
+         {response} @ih,144,16 0 @ih,176,16 0x0283 counter @ih,176,16 set 0x0203"
+    )])
+}
+
 /// Checks that the port can be blocked, without doing so.
 pub(crate) fn check(port: u16) -> io::Result<()> {
     nft(&["--check", &rules(port)])
