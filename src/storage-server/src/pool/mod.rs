@@ -10,6 +10,7 @@ mod inventory;
 mod keys;
 mod ledger_backups;
 mod preallocation;
+mod restores;
 mod second_key;
 mod space;
 mod strays;
@@ -36,6 +37,7 @@ use chores::Chores;
 use copies::Prepared;
 pub use copies::{PreparedCopy, Purpose};
 pub use exports::Restored;
+use restores::Measurements;
 use space::Space;
 pub(crate) use space::size;
 
@@ -53,6 +55,7 @@ pub struct Pool {
     /// Copies that wait for their change, by handle.
     prepared: Mutex<BTreeMap<u64, Prepared>>,
     chores: Chores,
+    restores: Measurements,
     /// Marks this process as one to end before a pair unmounts the pool.
     _registration: Option<File>,
 }
@@ -89,6 +92,7 @@ impl Pool {
             space: Mutex::default(),
             prepared: Mutex::default(),
             chores: Chores::default(),
+            restores: Measurements::default(),
             _registration,
         })
     }

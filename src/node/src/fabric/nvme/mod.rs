@@ -34,6 +34,7 @@ mod read_only;
 mod simulated;
 #[cfg(test)]
 mod tests;
+mod timeout;
 mod tree;
 mod zeroing;
 
@@ -49,6 +50,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use kernel::{Kernel, LinuxKernel};
+use read_only::ReadOnlyConnections;
 use tree::{BlockDevice, NvmeController, Tree};
 
 use super::{
@@ -121,6 +123,7 @@ struct Machine {
     kernel: Arc<dyn Kernel>,
     prefix: Nqn,
     host_nqn: Nqn,
+    read_only: ReadOnlyConnections,
 }
 
 impl Machine {
@@ -189,7 +192,13 @@ impl NvmeFabric {
         let (sysfs, dev) = (roots.sysfs.clone(), roots.dev.clone());
         let tree = Tree { sysfs, dev, blocks: blocks.clone() };
         Self {
-            machine: Arc::new(Machine { tree, kernel, prefix, host_nqn }),
+            machine: Arc::new(Machine {
+                tree,
+                kernel,
+                prefix,
+                host_nqn,
+                read_only: ReadOnlyConnections::default(),
+            }),
             host_id,
             in_use: InUse::new(roots, Coverage::Complete, blocks),
             timeouts,
@@ -307,10 +316,10 @@ impl Fabric for NvmeFabric {
         // An earlier plugin may have been killed between its connect and this step.
         self.machine.hide_key(connect);
         let device = self.connect_volume(connect).await?;
-        if connect.is_read_only {
-            self.make_read_only(&device).await?;
-        }
         self.tune_queues(&connect.volume).await;
+        if connect.is_read_only {
+            self.make_read_only(connect, &device).await?;
+        }
         self.check_zeroing(&device);
         Ok(device)
     }
