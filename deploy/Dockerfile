@@ -1,5 +1,7 @@
 # One image for controllers, nodes and the certificates' Job. deploy/build builds it; by hand, from the root of the tree:
-#   docker buildx build --platform linux/amd64,linux/arm64 -f deploy/Dockerfile -t REGISTRY/rds-csi:VERSION --push .
+#   version=$(deploy/version)
+#   docker buildx build --platform linux/amd64,linux/arm64 -f deploy/Dockerfile --build-arg VERSION=$version \
+#       -t REGISTRY/rds-csi:$version --push .
 
 ARG RUST_VERSION=1.95
 # The same Debian for building and running: the C library has to be no newer than where it runs.
@@ -30,6 +32,9 @@ ENV CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
     CC_x86_64_unknown_linux_gnu=x86_64-linux-gnu-gcc \
     CARGO_PROFILE_IMAGE_STRIP=true
 COPY . .
+# What the programs print and report. Without it, they are named after a hash of their sources.
+ARG VERSION=
+ENV RDS_CSI_VERSION=$VERSION
 
 # Each architecture has its own caches: they are built at the same time, and Cargo's lock is not in `registry`. Without the default
 # feature `development`: no `dev`, `bench` and `simulator`.

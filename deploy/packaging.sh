@@ -1,5 +1,6 @@
-# What deploy/build and deploy/release share. It changes to the root of the tree, and sets `version`, `machine` (this machine's
-# architecture as Debian and Docker name it) and `work` (a directory that is removed at the end).
+# What deploy/build and deploy/release share. It changes to the root of the tree, and sets `release` (the workspace's version),
+# `version` (this build's), `machine` (this machine's architecture as Debian and Docker name it) and `work` (a directory that is
+# removed at the end).
 # shellcheck shell=bash disable=SC2034
 
 fail() {
@@ -11,10 +12,24 @@ start() {
     cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
     PATH=$PATH:$PWD/target/tools
     command -v helm >/dev/null || fail "helm is not installed; install Helm 3 or newer, or build it with tests/install-tool helm"
-    version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)
+    release=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)
+    version=$(deploy/version)
     machine=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
     work=$(mktemp --directory)
     trap 'rm -rf "$work"' EXIT
+}
+
+# use_version_of PROGRAM: for a compiled program, whose version the chart and the package then get.
+use_version_of() {
+    version=$(deploy/version "$1")
+    [ "${version%%-*}" = "$release" ] || fail "$1 has version $version, and this tree $release; compile it from this tree"
+}
+
+# expect_version PROGRAM
+expect_version() {
+    local found
+    found=$(deploy/version "$1")
+    [ "$found" = "$version" ] || fail "$1 has version $found instead of $version; compile all programs from the same sources"
 }
 
 # check_registry REGISTRY: its name also ends up in YAML and in a script of sed.
@@ -27,12 +42,25 @@ has_docker() { docker buildx version >/dev/null 2>&1; }
 
 # build_image ARCHITECTURES NAME OPTION...: ARCHITECTURES is a list such as amd64,arm64.
 build_image() {
-    docker buildx build --file deploy/Dockerfile --platform "linux/${1//,/,linux/}" --tag "$2" "${@:3}" .
+    docker buildx build --file deploy/Dockerfile --build-arg "VERSION=$version" --platform "linux/${1//,/,linux/}" \
+        --tag "$2" "${@:3}" .
+}
+
+# push_image ARCHITECTURES NAME: sets `pushed` to a sentence for the user. It never overwrites a tag, as nodes would then run
+# different programs under one name. Only a release can have been pushed before.
+push_image() {
+    if docker buildx imagetools inspect "$2" >/dev/null 2>&1; then
+        pushed="Not pushed: $2 exists, and is kept. For other architectures than it has, use another REGISTRY."
+    else
+        build_image "$1" "$2" --push
+        pushed="Pushed: $2 for $1."
+    fi
 }
 
 # export_stage STAGE ARCHITECTURE DIRECTORY: writes the files of a stage of the Dockerfile.
 export_stage() {
-    docker buildx build --file deploy/Dockerfile --platform "linux/$2" --target "$1" --output "type=local,dest=$3" .
+    docker buildx build --file deploy/Dockerfile --build-arg "VERSION=$version" --platform "linux/$2" --target "$1" \
+        --output "type=local,dest=$3" .
 }
 
 # package_chart REPOSITORY DIRECTORY: writes rds-csi-VERSION.tgz, with REPOSITORY, which may be empty, as image.repository. With
@@ -44,7 +72,7 @@ package_chart() {
         [[ $RUNBOOK_URL =~ ^https?://[A-Za-z0-9._~:/%+@-]+$ ]] || fail "RUNBOOK_URL: '$RUNBOOK_URL' is not a URL without a query"
         sed -i "s|^  runbook: \"\"|  runbook: \"$RUNBOOK_URL\"|" "$work/chart/values.yaml"
     fi
-    helm package "$work/chart" --destination "$2" >/dev/null
+    helm package "$work/chart" --version "$version" --app-version "$version" --destination "$2" >/dev/null
 }
 
 # install_plugin PROGRAM DIRECTORY: kubectl completes the plugin's arguments by running the link.

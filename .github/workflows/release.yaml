@@ -1,4 +1,4 @@
-# Builds and publishes a release when a tag such as v0.2.0 is pushed. deploy/release does the work.
+# Builds and publishes a release when a tag such as v0.4.0 is pushed. deploy/release does the work.
 #
 # Once, a person has to:
 # 1. create an account at an OCI registry, and a token that may push;

@@ -15,14 +15,22 @@ use crate::objects::text;
 use crate::pages::Page;
 use crate::root;
 
-const REGISTRY: &str = "registry.example:5000/team";
-const IMAGE: &str = concat!("registry.example:5000/team/rds-csi:", env!("CARGO_PKG_VERSION"));
+pub(crate) const REGISTRY: &str = "registry.example:5000/team";
+pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
+/// Its registry is the file `pushed`, and its programs have the mark of a version.
 const DOCKER: &str = r#"#!/bin/sh -e
 echo "$*" >>"$WORK/calls"
-for word; do case $word in type=local,dest=*) to=${word#*dest=} && mkdir -p "$to" ;; esac; done
+for word; do
+    case $word in
+    type=local,dest=*) to=${word#*dest=} && mkdir -p "$to" ;;
+    VERSION=*) mark="<rds-csi version ${word#*=}>" ;;
+    */rds-csi:*) image=$word ;;
+    esac
+done
 case "$*" in
-*--push*) [ ! -e "$WORK/denied" ] ;;
-*"--target program"*) cp /bin/true "$to/rds-csi" && echo static >"$to/rds-csi-static" ;;
+*"imagetools inspect"*) grep -qsxF "$image" "$WORK/pushed" ;;
+*--push*) [ ! -e "$WORK/denied" ] && echo "$image" >>"$WORK/pushed" ;;
+*"--target program"*) echo "$mark" | cat /bin/true - >"$to/rds-csi" && echo "static $mark" >"$to/rds-csi-static" ;;
 *"--target plugin"*) echo plugin >"$to/kubectl-rds" ;;
 esac
 "#;
@@ -31,38 +39,50 @@ const SERVER_VALUES: &str =
     "appliance:\n  kind: linux\n  address: \"10.0.0.2\"\n  hostKeys: |\n    ssh-ed25519 AAAA\n";
 
 /// A working directory, whose `bin` is first in the `PATH`.
-struct Work(TempDir);
+pub(crate) struct Work(TempDir);
 
 impl Work {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let work = Self(tempfile::tempdir().expect("a directory"));
         fs::create_dir(work.path("bin")).expect("a directory");
-        fs::write(work.path("bin/docker"), DOCKER).expect("a program");
-        fs::set_permissions(work.path("bin/docker"), Permissions::from_mode(0o755)).expect("a program");
+        work.define_command("docker", DOCKER);
         symlink(tools::helm().expect("helm"), work.path("bin/helm")).expect("a link");
         work
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn define_command(&self, name: &str, script: &str) {
+        let file = self.path("bin").join(name);
+        fs::write(&file, script).expect("a program");
+        fs::set_permissions(file, Permissions::from_mode(0o755)).expect("a program");
+    }
+
+    /// Puts a small program with the mark of this version into `bin`.
+    pub(crate) fn add_program(&self, name: &str, version: &str) {
+        let mut program = fs::read("/bin/true").expect("a program");
+        program.extend(format!("<rds-csi version {version}>").bytes());
+        fs::write(self.path("bin").join(name), program).expect("a program");
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    fn read(&self, name: &str) -> String {
+    pub(crate) fn read(&self, name: &str) -> String {
         fs::read_to_string(self.path(name)).unwrap_or_default()
     }
 
-    fn run(&self, program: &Path, arguments: &[&str]) -> Output {
+    pub(crate) fn run(&self, program: &Path, arguments: &[&str]) -> Output {
         let path = format!("{}:{}", self.path("bin").display(), std::env::var("PATH").unwrap_or_default());
         let mut command = Command::new(program);
         command.args(arguments).current_dir(self.0.path()).env("PATH", path).env("WORK", self.0.path());
         command.output().expect("a program")
     }
 
-    fn build(&self, arguments: &[&str]) -> Output {
+    pub(crate) fn build(&self, arguments: &[&str]) -> Output {
         self.run(&root().join("deploy/build"), &[&["--output", "target/install"], arguments].concat())
     }
 
-    fn built(&self) -> Vec<String> {
+    pub(crate) fn built(&self) -> Vec<String> {
         let entries = fs::read_dir(self.path("target/install")).into_iter().flatten();
         let mut names: Vec<_> =
             entries.map(|entry| entry.expect("a file").file_name().display().to_string()).collect();
@@ -77,7 +97,9 @@ fn one_command_pushes_the_image_and_writes_all_files() {
     let output = work.build(&["--nodes=amd64,arm64", &format!("{REGISTRY}/")]);
     assert!(output.status.success(), "{}", stderr(&output));
     let calls = work.read("calls");
-    assert!(calls.contains(&format!("--platform linux/amd64,linux/arm64 --tag {IMAGE} --push")), "{calls}");
+    let image = work.read("pushed").trim().to_owned();
+    let version = image.strip_prefix(&format!("{REGISTRY}/rds-csi:")).expect("the image's name");
+    assert!(calls.contains(&format!("--platform linux/amd64,linux/arm64 --tag {image} --push")), "{calls}");
     let dockerfile = fs::read_to_string(root().join("deploy/Dockerfile")).expect("the Dockerfile");
     for stage in calls.split("--target ").skip(1).filter_map(|rest| rest.split(' ').next()) {
         assert!(dockerfile.contains(&format!(" AS {stage}\n")), "there is no stage {stage}");
@@ -86,7 +108,7 @@ fn one_command_pushes_the_image_and_writes_all_files() {
     let package = built.remove(3);
     assert!(package.starts_with("rds-csi-server_") && package.ends_with(".deb"), "{package}");
     assert_eq!(built, ["kubectl-rds", "kubectl_complete-rds", "rds-csi", "rds-csi.tgz"]);
-    assert_eq!(work.read("target/install/rds-csi"), "static\n");
+    assert_eq!(work.read("target/install/rds-csi"), format!("static <rds-csi version {version}>\n"));
     let link = fs::read_link(work.path("target/install/kubectl_complete-rds")).expect("a link");
     assert_eq!(link, Path::new("kubectl-rds"));
 }
@@ -94,8 +116,9 @@ fn one_command_pushes_the_image_and_writes_all_files() {
 #[test]
 fn the_five_commands_install_the_archive_of_compiled_programs() {
     let work = Work::new();
+    let version = format!("{RELEASE}-dev.src0123");
     for program in ["rds-csi", "kubectl-rds"] {
-        fs::copy("/bin/true", work.path("bin").join(program)).expect("a program");
+        work.add_program(program, &version);
     }
     // A second run replaces the files of the first.
     for registry in ["other.example", REGISTRY] {
@@ -115,7 +138,10 @@ fn the_five_commands_install_the_archive_of_compiled_programs() {
     let template = commands[3].replace("helm install", &format!("helm template --kube-version {KUBERNETES}"));
     let objects = objects_of(&work.run(Path::new("bash"), &["-c", &template]));
     let controllers = objects.find("StatefulSet", "rds-csi-controller").expect("controllers");
-    assert_eq!(text(controllers, "spec/template/spec/containers/0/image"), IMAGE);
+    assert_eq!(
+        text(controllers, "spec/template/spec/containers/0/image"),
+        format!("{REGISTRY}/rds-csi:{version}")
+    );
     assert_eq!((objects.of_kind("PersistentVolume").count(), objects.of_kind("Secret").count()), (3, 1));
 }
 

@@ -8,6 +8,7 @@
 //! - `pair`: an appliance that is a mirrored pair of servers
 //! - `platforms`: CDI, Argo CD, wrapper charts and distributions
 //! - `build`: the script `deploy/build`, and the five commands of the installation
+//! - `versions`: each build has a version of its own
 //! - `strict`: each object fits its type in the Kubernetes API, without unknown fields; `custom` does this
 //!   for CRDs
 //! - `policy`: rules for the rendered objects; `broken` tests that each rule detects violations
@@ -43,6 +44,7 @@ mod policy;
 mod recovery;
 mod settings;
 mod strict;
+mod versions;
 
 use std::path::{Path, PathBuf};
 

@@ -92,7 +92,7 @@ const TABLE: &[Row] = &[
         ],
     ),
     // Only the feature `development` needs `lab`. The tests write the reference of the settings.
-    row_with_tests("rds-csi", &["commands", "lab"], &["controller", "node", "storage-server"]),
+    row_with_tests("rds-csi", &["commands", "lab", "proto"], &["controller", "node", "storage-server"]),
     Row { package: "lab", dependencies: None, dev_dependencies: &[] },
     Row { package: "tests", dependencies: None, dev_dependencies: &[] },
     Row { package: "chaos", dependencies: None, dev_dependencies: &[] },

@@ -32,7 +32,7 @@ pub(crate) fn write(kubectl: &Kubectl, path: Option<PathBuf>) -> Result<String> 
     let file = NamedTempFile::new_in(path.parent().unwrap_or(Path::new("."))).with_context(not_written)?;
     let mut bundle = Bundle {
         archive: tar::Builder::new(GzEncoder::new(file, Compression::default())),
-        contents: format!("Collected at {now} by kubectl-rds {}\n\n", env!("CARGO_PKG_VERSION")),
+        contents: format!("Collected at {now} by kubectl-rds {}\n\n", env!("BUILD_VERSION")),
     };
     let namespace = kubectl.driver_namespace()?;
     bundle.add_objects(kubectl, &namespace)?;

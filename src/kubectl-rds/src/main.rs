@@ -31,7 +31,7 @@ const DEFAULT_APPLIANCE: &str = "default";
 /// Inspect and operate the CSI driver rds-csi
 #[derive(Debug, Parser)]
 #[command(
-    version,
+    version = env!("BUILD_VERSION"),
     bin_name = "kubectl rds",
     after_help = "Every other command is passed to `rds-csi ctl` in a controller's pod; `kubectl rds ctl --help` lists them.
 

@@ -16,8 +16,8 @@ use lab::dev::DevArguments;
 use lab::simulator::SimulatorArguments;
 
 /// A build with planted bugs and failpoints is marked, so that it is not mistaken for a release.
-const VERSION: &str =
-    if cfg!(planted) { concat!(env!("CARGO_PKG_VERSION"), " planted") } else { env!("CARGO_PKG_VERSION") };
+const PRINTED_VERSION: &str =
+    if cfg!(planted) { concat!(env!("BUILD_VERSION"), " planted") } else { crate::VERSION };
 
 const EXAMPLES: &str = if cfg!(feature = "development") {
     "Examples:
@@ -44,7 +44,7 @@ const EXAMPLES: &str = if cfg!(feature = "development") {
 #[derive(Debug, Parser)]
 #[command(
     name = "rds-csi",
-    version = VERSION,
+    version = PRINTED_VERSION,
     after_long_help = EXAMPLES
 )]
 pub struct Arguments {

@@ -6,3 +6,6 @@ mod manual;
 mod program;
 
 pub use arguments::{Arguments, Program};
+
+/// The version of this build, from `build.rs`.
+pub const VERSION: &str = env!("BUILD_VERSION");

@@ -10,10 +10,15 @@ use lab::{bench, dev, simulator};
 use crate::arguments::{Arguments, Program};
 use crate::manual;
 
+/// `deploy/version` looks for this in the program's file: it cannot run a program of another architecture.
+const VERSION_MARK: &str = concat!("<rds-csi version ", env!("BUILD_VERSION"), ">");
+
 impl Arguments {
     /// Not `async`: an `async` function is compiled again in each crate that awaits it, and this one contains
     /// most of the driver.
     pub fn run(self) -> Result<(), Failure> {
+        std::hint::black_box(VERSION_MARK);
+        proto::version::set_own(crate::VERSION);
         let is_interactive = match &self.program {
             #[cfg(feature = "development")]
             Program::Dev(_) => true,
