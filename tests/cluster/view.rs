@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::dev::{Cluster, STORAGE_SERVER};
+use proto::csi::v1::GetPluginInfoRequest;
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_ok};
@@ -160,6 +161,48 @@ async fn nodes_and_their_io_are_shown_and_a_dead_node_is_named() -> Result<()> {
         lab.kill("node-a")?;
         eventually("node-a has no session", async || node_a(lab, "none").await).await?;
         expect(lab, &["top"], &["no figures from node-a"]).await?;
+        lab.start_again("node-a").await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_program_reports_the_version_that_it_prints() -> Result<()> {
+    Lab::run_on(crate::linux::cluster().controllers(1).status_pages(), async |lab| {
+        let printed = Running::start(&["--version"])?.line_with("rds-csi").await?;
+        let version = printed.strip_prefix("rds-csi ").context("no version")?;
+        let page = lab.page_url("controller-0").context("no page")?;
+        let address = page.trim_start_matches("http://").trim_end_matches('/');
+        eventually("all lists have the version", async || {
+            let (status, nodes) = (shown(lab, &["status"]).await?, shown(lab, &["nodes"]).await?);
+            let appliances = shown(lab, &["appliances"]).await?;
+            let page: Value = serde_json::from_str(&lab::http::get(address, "/status.json").await?.text())?;
+            let found = [
+                &status["answers"][0]["version"],
+                &status["node_versions"]["node-b"],
+                &nodes["nodes"][0]["version"],
+                &appliances["appliances"][0]["version"],
+                &page["version"],
+                &page["nodes"][0]["version"],
+            ];
+            ensure!(found == [version; 6] && status["incomplete_upgrade"] == "", "{found:?}, {status}");
+            Ok(())
+        })
+        .await?;
+        for list in ["nodes", "appliances"] {
+            expect(lab, &[list], &["VERSION", version]).await?;
+        }
+        let lines = [format!("server version     {version}\n"), format!("2 with {version}\n")];
+        expect(lab, &["status"], &[&lines[0], &lines[1]]).await?;
+        let info = lab.csi_identity("node-a")?.get_plugin_info(GetPluginInfoRequest {}).await?;
+        ensure!(info.get_ref().vendor_version == version, "{info:?}");
+
+        lab.kill("node-a")?;
+        eventually("a node without a session has no version", async || {
+            ensure!(shown(lab, &["nodes"]).await?["nodes"][0]["version"].is_null());
+            Ok(())
+        })
+        .await?;
         lab.start_again("node-a").await
     })
     .await

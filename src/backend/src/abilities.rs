@@ -185,6 +185,11 @@ pub trait Inspection: Send + Sync {
     /// Everything that the appliance has, at one moment. Read-only.
     async fn inventory(&self) -> Result<Inventory, BackendError>;
 
+    /// The version of the server's program, which is empty before 0.4.0; `None` if it runs no such program. Read-only.
+    async fn version(&self) -> Result<Option<String>, BackendError> {
+        Ok(None)
+    }
+
     /// The addresses that have storage connections, each with the time since it last sent something. Fails while no host could
     /// connect. Read-only.
     async fn peers(&self) -> Result<BTreeMap<HostAddress, Duration>, BackendError>;
@@ -204,6 +209,11 @@ pub trait Inspection: Send + Sync {
 /// One of the two servers that mirror a pool. It has its own fence, so no term is needed.
 #[async_trait]
 pub trait PairServer: Send + Sync {
+    /// As [`Inspection::version`].
+    async fn version(&self) -> Result<Option<String>, BackendError> {
+        Ok(None)
+    }
+
     /// Returns when the server has done what it can for the order. Without an order, read-only.
     async fn follow(&self, order: Option<&Order>) -> Result<Report, BackendError>;
 }

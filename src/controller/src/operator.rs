@@ -146,6 +146,8 @@ impl Operator for OperatorService {
         };
         let reply = self.replica.read_local(|state| v1::StatusReply {
             cluster_version: state.cluster_version(),
+            version: proto::version::own().to_owned(),
+            node_versions: self.view.node_versions(state),
             pool_id: state.appliance(&ApplianceName::default()).pool.map(String::from),
             findings: findings(&self.view.appliances, &replica, state),
             ledger_time_ms: state.clock().0,

@@ -127,7 +127,9 @@ impl View {
 
     pub(crate) async fn appliances(&self, ledger: &State) -> Vec<v1::Appliance> {
         let describe = |one: Arc<Appliance>| async move {
-            v1::Appliance { pair: self.pair(&one), ..describe(&one, ledger).await }
+            let (described, version, pair_versions) =
+                tokio::join!(describe(&one, ledger), one.version(), one.pair_versions());
+            v1::Appliance { pair: self.pair(&one), version, pair_versions, ..described }
         };
         join_all(self.appliances_of(ledger, None).into_iter().map(describe)).await
     }
@@ -135,6 +137,12 @@ impl View {
     /// Only the leader has them.
     pub(crate) fn has_sessions(&self) -> bool {
         self.sessions.leader_since().is_some()
+    }
+
+    /// Of the nodes that have a session.
+    pub(crate) fn node_versions(&self, ledger: &State) -> BTreeMap<String, String> {
+        let version = |node: &NodeId| Some((node.to_string(), self.sessions.version_of(node)?));
+        ledger.nodes().keys().filter_map(version).collect()
     }
 
     /// `exports` is a result of [`View::exports`].
@@ -157,6 +165,7 @@ impl View {
                 authentication: authentication(ledger, id, &exports).to_owned(),
                 volume_ids: ledger.volumes().attached_to(id).map(|volume| volume.id.to_string()).collect(),
                 max_volumes: node.max_volumes,
+                version: self.sessions.version_of(id),
                 storage_addresses: ledger
                     .dead_nodes()
                     .addresses
@@ -223,6 +232,8 @@ async fn describe(appliance: &Appliance, ledger: &State) -> v1::Appliance {
     let snapshots = ledger.snapshots().values().filter(|snapshot| snapshot.appliance == *name);
     v1::Appliance {
         pair: None,
+        version: None,
+        pair_versions: BTreeMap::new(),
         kind: settings.login.kind.name().to_owned(),
         address: settings.login.address.to_string(),
         problem,

@@ -108,6 +108,8 @@ impl Kubectl {
             !pods.is_empty(),
             "namespace {namespace} has no controller of rds-csi; if the driver is in another one, add --driver-namespace"
         );
+        // An upgrade begins with the last pod, and only the newer `ctl` can show all of the cluster.
+        pods.reverse();
         pods.sort_by_key(|pod| (pod.is_being_deleted(), !pod.is_ready()));
         let mut errors = Vec::new();
         for pod in pods {

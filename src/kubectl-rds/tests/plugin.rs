@@ -209,6 +209,21 @@ fn a_namespace_and_the_status_of_a_watch_are_passed_through() {
 }
 
 #[test]
+fn ctl_runs_in_the_ready_pod_that_an_upgrade_replaces_first() {
+    let cluster = Cluster::new();
+    let pod = |(name, ready)| {
+        json!({"metadata": {"name": name, "namespace": "rds-csi"},
+               "status": {"conditions": [{"type": "Ready", "status": ready}]}})
+    };
+    let pods = [("controller-0", "True"), ("controller-1", "True"), ("controller-2", "False")];
+    cluster.list("pods", json!(pods.map(pod)));
+    cluster.set_ctl("true");
+    assert_eq!(cluster.run("status").0, 0);
+    let calls = cluster.read("calls");
+    assert!(calls.lines().last().unwrap().contains(" controller-1 "), "{calls}");
+}
+
+#[test]
 fn a_watch_without_a_terminal_ends_with_the_plugin() {
     let cluster = Cluster::new();
     cluster.set_ctl(

@@ -155,7 +155,7 @@ impl StorageServer for Service {
     }
 
     async fn get_capabilities(&self, _: Request<GetCapabilitiesRequest>) -> Answer<Capabilities> {
-        let version = env!("CARGO_PKG_VERSION").to_owned();
+        let version = proto::version::own().to_owned();
         Ok(Response::new(Capabilities {
             cuts: true,
             is_thin: true,

@@ -437,6 +437,11 @@ impl Inspection for LinuxServer {
         messages::inventory(found).map_err(BackendError::unavailable)
     }
 
+    async fn version(&self) -> Result<Option<String>, BackendError> {
+        let found = self.ask(self.client.clone().get_capabilities(GetCapabilitiesRequest {})).await?;
+        Ok(Some(proto::version::received(&found.version)))
+    }
+
     async fn peers(&self) -> Result<BTreeMap<HostAddress, Duration>, BackendError> {
         let listed = self.ask(self.client.clone().list_peers(v1::ListPeersRequest {})).await?;
         let parse = |text: &String| {

@@ -3,6 +3,7 @@
 use proto::operator::v1::{Appliance, Space};
 use text::units;
 
+use super::versions;
 use crate::table::Table;
 
 /// The name of the appliance of an installation that names none.
@@ -24,6 +25,7 @@ pub(super) fn render(appliances: &[Appliance]) -> String {
         "TOTAL",
         "FREE",
         "LABELS",
+        "VERSION",
         "PROBLEM",
     ]);
     for one in appliances {
@@ -47,6 +49,7 @@ pub(super) fn render(appliances: &[Appliance]) -> String {
             size(|space| space.total_bytes),
             size(|space| space.free_bytes),
             Vec::from_iter(one.labels.iter().map(|(key, value)| format!("{key}={value}"))).join(","),
+            versions::of_appliance(one),
             one.problem.clone(),
         ]);
     }

@@ -21,6 +21,7 @@ mod select;
 mod snapshots;
 mod status;
 mod top;
+mod versions;
 mod view;
 mod volumes;
 mod watch;

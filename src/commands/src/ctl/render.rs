@@ -8,8 +8,8 @@ use proto::operator::v1::{
 };
 
 use super::appliances::{self, is_named};
-use super::select;
 use super::status::Report;
+use super::{select, versions};
 use crate::table::Table;
 use text::units;
 
@@ -29,7 +29,7 @@ fn name_of(replicas: &[ReplicaStatus], id: u64) -> String {
 }
 
 pub(super) fn status(report: &Report) -> String {
-    let Report { reply, answers, appliances } = report;
+    let Report { reply, answers, appliances, incomplete_upgrade } = report;
     let has_names = appliances.iter().any(|one| is_named(&one.name));
     let leader = match reply.leader_id {
         Some(id) => name_of(&reply.replicas, id),
@@ -42,6 +42,10 @@ pub(super) fn status(report: &Report) -> String {
     }
     if let Some(appliance) = appliances.first().filter(|_| !has_names) {
         facts.row(["appliance".to_owned(), health(appliance, &reply.findings)]);
+        let version = versions::of_appliance(appliance);
+        if !version.is_empty() {
+            facts.row(["server version".to_owned(), version]);
+        }
         appliance.space.iter().flat_map(space_rows).for_each(|row| facts.row(row));
     }
     for Appliance { name, pair, .. } in appliances {
@@ -61,6 +65,12 @@ pub(super) fn status(report: &Report) -> String {
     facts.row(["applied".to_owned(), optional(reply.applied_index)]);
     facts.row(["state hash".to_owned(), short(&reply.state_hash)]);
     facts.row(["cluster version".to_owned(), reply.cluster_version.to_string()]);
+    if !reply.node_versions.is_empty() {
+        facts.row(["node versions".to_owned(), versions::counted(reply.node_versions.values())]);
+    }
+    if !incomplete_upgrade.is_empty() {
+        facts.row(["upgrade".to_owned(), format!("INCOMPLETE: {incomplete_upgrade}")]);
+    }
     facts.row(["volumes".to_owned(), reply.volumes.to_string()]);
     facts.row(["attachments".to_owned(), reply.attachments.to_string()]);
     facts.row(["active migrations".to_owned(), reply.active_migrations.to_string()]);
@@ -135,7 +145,8 @@ fn short(hash: &str) -> String {
 /// The members as the reply lists them, with the applied index and the state hash that each one reported
 /// itself.
 fn status_table(report: &Report) -> String {
-    let columns = ["REPLICA", "ID", "ADDRESS", "ROLE", "VOTER", "MATCHED", "LAG", "APPLIED", "STATE HASH"];
+    let columns =
+        ["REPLICA", "ID", "ADDRESS", "ROLE", "VOTER", "MATCHED", "LAG", "APPLIED", "STATE HASH", "VERSION"];
     let mut table = Table::new(columns);
     let by_leader = report.reply.leader_id == Some(report.reply.responder_id);
     for replica in by_name(&report.reply.replicas) {
@@ -147,7 +158,8 @@ fn status_table(report: &Report) -> String {
         let [name, id, address, _, voter, matched, lag] = cells(replica);
         let applied = optional(answer.and_then(|answer| answer.applied_index));
         let hash = answer.and_then(|answer| answer.state_hash.as_deref()).map(short).unwrap_or_default();
-        table.row([name, id, address, role.to_owned(), voter, matched, lag, applied, hash]);
+        let version = versions::shown(answer.and_then(|answer| answer.version.as_deref()));
+        table.row([name, id, address, role.to_owned(), voter, matched, lag, applied, hash, version]);
     }
     table.render()
 }
@@ -386,6 +398,7 @@ controller-22  22  127.0.0.1:22  unreachable  yes    -        -
             replica_id,
             applied_index: replica_id.map(|_| 99),
             state_hash: replica_id.map(|_| "0123456789abcdef0123".to_owned()),
+            version: replica_id.map(|_| "0.4.0".to_owned()),
             error: error.map(str::to_owned),
         }
     }
@@ -395,12 +408,12 @@ controller-22  22  127.0.0.1:22  unreachable  yes    -        -
         let replicas = vec![replica(1, "leader", Some(0)), replica(2, "follower", Some(0))];
         let reply = StatusReply { leader_id: Some(1), responder_id: 1, replicas, ..Default::default() };
         let answers = vec![answer(Some(1), "127.0.0.1:1", None), answer(Some(2), "127.0.0.1:2", None)];
-        let text = status(&Report { reply, answers, appliances: Vec::new() });
+        let text = status(&Report { reply, answers, ..Report::default() });
         assert!(
             text.contains("leader             controller-1 (1)\n") && !text.contains("trouble"),
             "{text}"
         );
-        assert_eq!(text.matches(" 99       0123456789abcdef\n").count(), 2, "{text}");
+        assert_eq!(text.matches(" 99       0123456789abcdef  0.4.0\n").count(), 2, "{text}");
     }
 
     #[test]
@@ -412,7 +425,7 @@ controller-22  22  127.0.0.1:22  unreachable  yes    -        -
             answer(Some(1), "127.0.0.1:1", None),
             answer(None, "127.0.0.1:2", Some("UNAVAILABLE: refused")),
         ];
-        let text = status(&Report { reply, answers, appliances: Vec::new() });
+        let text = status(&Report { reply, answers, ..Report::default() });
         for part in [
             "leader             none known\n",
             "trouble            no quorum: 1 of 2 members answer\n",
@@ -443,7 +456,7 @@ controller-22  22  127.0.0.1:22  unreachable  yes    -        -
         for (name, label) in [("default", "pair"), ("fast", "pair fast")] {
             let pair = Some(Pair { servers: servers.clone(), ..Pair::default() });
             let appliances = vec![Appliance { name: name.to_owned(), pair, ..Appliance::default() }];
-            let text = status(&Report { reply: StatusReply::default(), answers: Vec::new(), appliances });
+            let text = status(&Report { appliances, ..Report::default() });
             for side in [
                 format!(
                     "a: role primary, copy current, link waiting, serves, {} to copy",

@@ -9,14 +9,14 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::access::Access;
-use super::call;
+use super::{call, versions};
 use crate::failure::Failure;
 
 /// How long to wait for the others after the first reply.
 const STRAGGLERS_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// The leader's reply if there is one, otherwise any, and a summary of each replica's reply.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct Report {
     #[serde(flatten)]
     pub(super) reply: StatusReply,
@@ -25,6 +25,8 @@ pub(super) struct Report {
     /// As the replica of `reply` finds them. Absent if that replica is of release 0.2.0, or does not answer again.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) appliances: Vec<Appliance>,
+    /// What is left of an upgrade; otherwise empty.
+    pub(super) incomplete_upgrade: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -34,6 +36,8 @@ pub(super) struct Answer {
     pub(super) applied_index: Option<u64>,
     /// Equal on replicas with the same `applied_index`.
     pub(super) state_hash: Option<String>,
+    /// Of its program; empty before 0.4.0.
+    pub(super) version: Option<String>,
     /// Set if there was no reply.
     pub(super) error: Option<String>,
 }
@@ -50,6 +54,7 @@ pub(super) async fn fetch_with_appliance(access: &Access, deadline: Duration) ->
         report.appliances =
             reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().appliances).unwrap_or_default();
     }
+    report.incomplete_upgrade = versions::incomplete_upgrade(&report);
     Ok(report)
 }
 
@@ -91,13 +96,14 @@ fn report(results: Vec<(String, Result<StatusReply, Status>)>) -> Result<Report,
             replica_id: reply.map(|reply| reply.responder_id),
             applied_index: reply.and_then(|reply| reply.applied_index),
             state_hash: reply.map(|reply| reply.state_hash.clone()),
+            version: reply.map(|reply| reply.version.clone()),
             error: result.as_ref().err().map(call::describe),
         }
     };
     Ok(Report {
         reply: preferred.clone(),
         answers: results.iter().map(answer).collect(),
-        appliances: Vec::new(),
+        ..Report::default()
     })
 }
 

@@ -2,9 +2,11 @@
 //!
 //! - `roster`: whether the replicas have the same appliances, and all that the ledger needs
 //! - `room`: each appliance's free space, for the choice between them
+//! - `versions`: the versions of the program on their servers
 
 pub(crate) mod room;
 pub(crate) mod roster;
+mod versions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

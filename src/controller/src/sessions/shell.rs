@@ -68,6 +68,8 @@ struct Inner {
     io_wanted: BTreeMap<SessionId, Vec<oneshot::Sender<v1::IoSample>>>,
     /// Of the nodes that are being probed.
     answers: BTreeMap<NodeId, Answers>,
+    /// Of the plugins.
+    versions: BTreeMap<SessionId, String>,
     last_session: u64,
 }
 
@@ -137,13 +139,19 @@ impl<P: Platform> NodeSessions<P> {
     }
 
     /// Starts a session with the node's first report.
-    pub(super) fn start_session(&self, node: &NodeId, report: Report) -> (SessionId, Orders) {
+    pub(super) fn start_session(
+        &self,
+        node: &NodeId,
+        report: Report,
+        version: String,
+    ) -> (SessionId, Orders) {
         let (sender, orders) = mpsc::channel(ORDERS_QUEUED);
         let session = {
             let mut inner = self.lock();
             inner.last_session += 1;
             let session = SessionId(inner.last_session);
             inner.outgoing.insert(session, sender);
+            inner.versions.insert(session, version);
             session
         };
         self.receive(session, node, report);
@@ -167,6 +175,7 @@ impl<P: Platform> NodeSessions<P> {
         self.step(Event::Ended { session, node: node.clone() });
         self.lock().outgoing.remove(&session);
         self.lock().io_wanted.remove(&session);
+        self.lock().versions.remove(&session);
         self.shared.changed.notify_waiters();
     }
 
@@ -223,6 +232,12 @@ impl<P: Platform> NodeSessions<P> {
 
     pub(crate) fn has_session(&self, node: &NodeId) -> bool {
         self.lock().core.session_of(node).is_some()
+    }
+
+    /// The version of the node's plugin; `None` if it has no session.
+    pub(crate) fn version_of(&self, node: &NodeId) -> Option<String> {
+        let inner = self.lock();
+        inner.versions.get(&inner.core.session_of(node)?).cloned()
     }
 
     /// Changes with each report.

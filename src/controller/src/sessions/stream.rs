@@ -60,9 +60,10 @@ impl<P: Platform> NodeSessions<P> {
             first.ok_or_else(|| Status::invalid_argument("the stream ended before its first report"))??;
         check_own_node(&node, &first.node_id)?;
         self.note_answer(&node, &first);
+        let version = proto::version::received(&first.version);
         let report = Report::parse(first).map_err(Status::invalid_argument)?;
         let recheck = token.map(|token| Recheck::of(token, &node, callers, P::now()));
-        let (session, orders) = self.start_session(&node, report);
+        let (session, orders) = self.start_session(&node, report, version);
         let sessions = self.clone();
         let mut stream = SessionStream {
             sessions,

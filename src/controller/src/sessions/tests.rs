@@ -153,6 +153,7 @@ impl Fixture {
     /// A report of the node's state at this moment.
     fn report(&mut self, name: &str, echo: u64, volumes: &[VolumeReport]) -> NodeReport {
         NodeReport {
+            version: String::new(),
             cleaned_up: None,
             storage_addresses: Vec::new(),
             node_id: name.to_owned(),

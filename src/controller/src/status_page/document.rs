@@ -58,6 +58,7 @@ impl Page {
         replicas.sort_by(|one, other| one.name.cmp(&other.name));
         json!({
             "name": status.name,
+            "version": proto::version::own(),
             "term": status.term,
             "leads": status.leader == Some(status.id),
             "problems": problems,

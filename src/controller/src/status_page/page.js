@@ -77,6 +77,9 @@ const claim = (names, id) => (names ? `${names.namespace}/${names.claim}` : id);
 /** @type {(row: any) => string} */
 const vms = (row) => row.names?.vms.join(", ") ?? "";
 
+/** @type {(version: string | null) => string} */
+const release = (version) => (version === "" ? "before 0.4.0" : version ?? "");
+
 /** @type {(status: any) => void} */
 function renderVerdict({ problems, replicas, leads }) {
   const leader = replicas.find((replica) => replica.role === "leader");
@@ -107,7 +110,7 @@ function describePair({ servers, current_copies, automatic_takeover }) {
 }
 
 /** @type {(appliance: any, isNamed: boolean) => HTMLElement[]} */
-function describeAppliance({ name, kind, address, space, closed, pair }, isNamed) {
+function describeAppliance({ name, kind, address, space, closed, pair, version }, isNamed) {
   const type = pair ? "Mirrored pair" : kind === "linux" ? "Linux server" : "RouterOS";
   const machine = `${type} ${address}${closed ? " (closed)" : ""}`;
   const sides = pair ? describePair(pair) : [];
@@ -118,7 +121,8 @@ function describeAppliance({ name, kind, address, space, closed, pair }, isNamed
   const writable = space.writable_bytes === null ? "" : ` ${size(space.writable_bytes)} of the disk are free.`;
   return [title, meter,
     element("p", `Of ${size(space.total_bytes)}, volumes have ${size(space.volume_bytes)} and snapshots ${size(space.snapshot_bytes)}.`),
-    element("p", `New volumes can get ${size(space.free_bytes)}.${writable}`), ...sides];
+    element("p", `New volumes can get ${size(space.free_bytes)}.${writable}`),
+    ...(version === null ? [] : [element("p", `Version: ${release(version)}`)]), ...sides];
 }
 
 /** @type {(status: any) => void} */
@@ -151,6 +155,7 @@ function renderLists(status) {
   list("nodes", "Nodes", status.nodes, status.node_count, {
     "Name": (node) => node.id,
     "Session": (node) => node.session,
+    "Version": (node) => release(node.version),
     "Access": (node) => node.authentication,
     "Volumes": (node) => `${node.volume_ids.length}`,
   });
@@ -159,7 +164,7 @@ function renderLists(status) {
 /** @type {(status: any) => void} */
 function render(status) {
   latest = status;
-  show("source", `As seen by ${status.name} in term ${status.term}, at ${new Date().toLocaleTimeString()}`);
+  show("source", `As seen by ${status.name} (version ${status.version}) in term ${status.term}, at ${new Date().toLocaleTimeString()}`);
   renderVerdict(status);
   show("appliance", ...status.appliances.flatMap((one) => describeAppliance(one, hasNames(status))));
   show("replicas", element("h2", "Replicas"), table(status.replicas, {

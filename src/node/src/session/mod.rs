@@ -159,7 +159,8 @@ impl Session {
         let Observation { since_boot_ns, content, connections } = observation;
         let (reports, outgoing) = mpsc::channel(REPORTS_QUEUED);
         let host_nqn = self.observer.volumes.identity.host_nqn.to_string();
-        let first = NodeReport { host_nqn, ..self.report(since_boot_ns, 0, Some(content.clone())) };
+        let version = proto::version::own().to_owned();
+        let first = NodeReport { host_nqn, version, ..self.report(since_boot_ns, 0, Some(content.clone())) };
         let limit = Duration::from_millis(ANSWER_LIMIT_MS);
         let request = async {
             // This cannot fail: the queue is empty.
