@@ -192,6 +192,17 @@ fn the_values_of_the_previous_release_are_accepted() {
     assert_eq!(controller(&old).replace("after_seconds = 10", "after_seconds = 60"), controller(&new));
 }
 
+/// Else `helm upgrade` leaves the old pods running.
+#[test]
+fn an_upgrade_from_the_last_release_changes_the_image_of_each_pod() {
+    let objects = objects_of(&template_reusing("3d33e8b", &[]));
+    for (kind, name) in [("StatefulSet", "rds-csi-controller"), ("DaemonSet", "rds-csi-node")] {
+        let containers = list(objects.find(kind, name).expect(name), "spec/template/spec/containers");
+        let image = text(&containers[0], "image");
+        assert!(image.ends_with(concat!("rds-csi:", env!("CARGO_PKG_VERSION"))), "{image}");
+    }
+}
+
 #[test]
 fn an_older_kubernetes_is_refused() {
     let values = values("minimal");

@@ -1,5 +1,6 @@
 //! The files of a released version.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,14 +12,8 @@ use tempfile::TempDir;
 use tests::Lab;
 use tests::ctl::ctl_ok;
 
-/// The first released commit.
-pub(crate) const RELEASED: &str = "bf9d5ca";
-
-/// The commits of all releases.
-pub(crate) const RELEASES: [&str; 2] = [RELEASED, "fe73838"];
-
-/// Fields that depend on the time of the request or on the node's boot.
-const PASSING: [&str; 3] = ["ledger_time_ms", "by_leader", "connection"];
+/// Fields that depend on the time of the request, on the node's boot or on this machine's disk.
+const PASSING: [&str; 4] = ["ledger_time_ms", "by_leader", "connection", "writable_bytes"];
 
 /// Adds a third node, which the recorded cluster did not have.
 const THIRD_NODE: &str = r#"
@@ -31,6 +26,10 @@ host_nqn = "nqn.2014-08.org.nvmexpress:uuid:5a0ad7a5-64b8-4f4b-a9f0-0a1c0d3b2c11
 /// The next free port. Settings files contain the ports, so clusters that run at the same time need different
 /// ones.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
+
+pub(crate) fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
 
 /// Path of a file of a release, given as `COMMIT/NAME`.
 pub(crate) fn path(name: &str) -> PathBuf {
@@ -54,6 +53,11 @@ pub(crate) fn unpack(recorded: &str) -> Result<TempDir> {
     Ok(directory)
 }
 
+/// Removes the replicas' data from an unpacked cluster. The appliances keep theirs.
+pub(crate) fn lose_ledger(directory: &Path) -> Result<()> {
+    Ok((0..3).try_for_each(|number| fs::remove_dir_all(directory.join(format!("controller-{number}"))))?)
+}
+
 /// Fails unless the ledger has the recorded volumes, attachments and migrations.
 pub(crate) async fn expect_recorded(lab: &Lab, recorded: &str) -> Result<()> {
     for command in ["volumes", "migrations"] {
@@ -70,6 +74,24 @@ pub(crate) async fn expect_output(lab: &Lab, recorded: &str, command: &str) -> R
     compare(command, &serde_json::from_str(&recorded)?, &serde_json::from_str(&shown)?, &mut differences);
     ensure!(differences.is_empty(), "the output differs from the recorded one:\n{}", differences.join("\n"));
     Ok(())
+}
+
+/// Fails unless `rds-csi ctl` prints each recorded field for this command, with any value.
+pub(crate) async fn expect_fields(lab: &Lab, recorded: &str, command: &str) -> Result<()> {
+    let recorded = fs::read_to_string(path(&format!("{recorded}.{command}.json")))?;
+    let shown = fields(&serde_json::from_str(&ctl_ok(lab, &[command, "-o", "json"]).await?)?);
+    let missing = &fields(&serde_json::from_str(&recorded)?) - &shown;
+    ensure!(missing.is_empty(), "{command} lacks {missing:?}");
+    Ok(())
+}
+
+/// The paths of all fields, without the indexes of lists.
+fn fields(value: &Value) -> BTreeSet<String> {
+    let of_field = |(name, value): (&String, &Value)| {
+        Vec::from_iter(fields(value).iter().map(|inner| format!("{name}.{inner}")).chain([name.clone()]))
+    };
+    let of_items = value.as_array().into_iter().flatten().flat_map(fields);
+    value.as_object().into_iter().flatten().flat_map(of_field).chain(of_items).collect()
 }
 
 /// Lists the differences. A newer program may print more fields, but not more list items.

@@ -11,8 +11,9 @@ use tests::connected::ConnectedVolume;
 use tests::requests::{delete, eventually, retry, unpublish};
 use tests::{Lab, tools};
 
-use crate::files::{RELEASED, expect_recorded, unpack};
+use crate::files::{expect_recorded, unpack};
 use crate::opens::expect_limit;
+use crate::releases::V0_1;
 use crate::upgrade::{
     CALL_MS, expect_downgrade_refused, expect_node_works, kill_leaders_until, replace, serve_once,
 };
@@ -26,7 +27,7 @@ const CHECK_MS: u64 = 200;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_upgrade_does_not_interrupt_the_service() -> Result<()> {
-    let (old, new) = (tools::released(RELEASED)?, tools::rds_csi()?);
+    let (old, new) = (tools::released(V0_1.commit)?, tools::rds_csi()?);
     let directory = unpack("bf9d5ca/log-only")?;
     serve_once(&old, directory.path(), &[]).await?;
     Lab::run_on(Cluster::builder().directory(directory.path()).released(&old), async |lab| {
@@ -68,7 +69,7 @@ async fn a_rolling_upgrade_does_not_interrupt_the_service() -> Result<()> {
             Ok(())
         })
         .await?;
-        expect_downgrade_refused(lab, &controllers[1], &old, &new).await?;
+        expect_downgrade_refused(lab, &controllers[1], V0_1, &new).await?;
         expect_node_works(lab, &controllers[0], "node-c").await?;
 
         for node in lab.nodes() {
@@ -97,7 +98,7 @@ async fn a_rolling_upgrade_does_not_interrupt_the_service() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_without_data_accepts_a_snapshot_of_the_other_version() -> Result<()> {
-    let (old, new) = (tools::released(RELEASED)?, tools::rds_csi()?);
+    let (old, new) = (tools::released(V0_1.commit)?, tools::rds_csi()?);
     let directory = unpack("bf9d5ca/with-snapshot")?;
     serve_once(&old, directory.path(), &[]).await?;
     Lab::run_on(Cluster::builder().directory(directory.path()).released(&old), async |lab| {
@@ -140,7 +141,7 @@ async fn expect_version_stays(lab: &Lab, version: u32) -> Result<()> {
     while Instant::now() < observed_until {
         for name in lab.controllers() {
             let found = lab.status(&name).await?.cluster_version;
-            ensure!(found == version, "{name} reports cluster version {found} although {RELEASED} is in use");
+            ensure!(found == version, "{name} reports cluster version {found} although 0.1.0 is in use");
         }
         tokio::time::sleep(Duration::from_millis(CHECK_MS)).await;
     }

@@ -11,20 +11,35 @@
 //! - `*.volumes.json`, `*.migrations.json`: the output of `rds-csi ctl -o json` for each
 //!
 //! `fe73838` (0.2.0) has the same kinds of files for a Linux server: `linux.tar.xz` with 6 volumes, 5 attachments, an active
-//! migration, two snapshots and a group, and `content.txt` with the size and the first line of each file in its pool. The keys of
+//! migration, two snapshots and a group, and `linux.content.txt` with the size and the first line of each file in its pool. The keys of
 //! its hosts are all zeros.
+//!
+//! `3d33e8b` (0.3.0) has `linux.tar.xz` with 9 volumes of all kinds, 6 attachments, an active and an ended migration and 5
+//! snapshots, and `pools.tar.xz` with the same cluster later, which has a second appliance. Each has a backup, lists and
+//! `*.content.txt`, with each file's SHA-256 too. Of `status`, `nodes` and `orphans` only the names of the fields count. Its servers
+//! are as on a new machine, and the keys of its hosts were made for the recording.
 //!
 //! `prepare` builds the released programs. The modules:
 //! - `files`: unpacks and compares the files
-//! - `linux`: the data of 0.2.0 opens, and its programs are replaced under load
+//! - `formats`: a format rises only with the version
+//! - `linux`: the data of 0.2.0 opens
 //! - `long_run`: the programs of 0.1.0 are replaced under load
-//! - `opens`: the new program opens released data
+//! - `opens`: the data of 0.1.0 opens
+//! - `pool`: starts and compares a recorded Linux server
+//! - `pools`: the data of 0.3.0 opens
+//! - `releases`: the releases with their formats
+//! - `rolling`: the programs of later releases are replaced under load
 //! - `settings`: released settings and chart values are accepted
 //! - `upgrade`: the steps of these replacements
 
 mod files;
+mod formats;
 mod linux;
 mod long_run;
 mod opens;
+mod pool;
+mod pools;
+mod releases;
+mod rolling;
 mod settings;
 mod upgrade;

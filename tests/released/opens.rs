@@ -1,7 +1,5 @@
 //! The new program opens the data of a released version, and continues to work with it.
 
-use std::fs;
-
 use anyhow::{Context, Result, bail, ensure};
 use lab::dev::Cluster;
 use tests::connected::ConnectedVolume;
@@ -10,7 +8,7 @@ use tests::requests::{delete, eventually, expand, publish, retry, unpublish};
 use tests::{Csi, Lab};
 use tonic::Code;
 
-use crate::files::{self, expect_output, expect_recorded, unpack};
+use crate::files::{self, expect_output, expect_recorded, lose_ledger, unpack};
 
 const GIB: i64 = 1 << 30;
 
@@ -44,9 +42,7 @@ async fn a_snapshot_is_opened() -> Result<()> {
 async fn a_backup_is_restored() -> Result<()> {
     let directory = unpack("bf9d5ca/log-only")?;
     // The replicas lose their data, but the appliance still has the volumes.
-    for number in 0..3 {
-        fs::remove_dir_all(directory.path().join(format!("controller-{number}")))?;
-    }
+    lose_ledger(directory.path())?;
     Lab::run_on(Cluster::builder().directory(directory.path()), async |lab| {
         ensure!(lab.ledger().await?.is_empty(), "the ledger still has volumes");
         let backup = files::path("bf9d5ca/ledger.backup");

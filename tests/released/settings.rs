@@ -2,20 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use tests::tools;
 
-use crate::files::{RELEASES, path};
+use crate::files::{path, root};
+use crate::releases::{RELEASES, Release};
 
 /// Type and default of each setting, by the heading of its table and its name.
 type Settings = BTreeMap<(String, String), [String; 2]>;
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
 
 /// Parses the tables of a `configuration.md`, which is generated from the programs' settings structs.
 fn settings(text: &str) -> Settings {
@@ -63,7 +59,7 @@ fn refusals(released: &Settings, now: &Settings) -> Vec<String> {
 #[test]
 fn released_settings_files_are_accepted() -> Result<()> {
     let now = settings(&fs::read_to_string(root().join("docs/configuration.md"))?);
-    for commit in RELEASES {
+    for Release { commit, .. } in RELEASES {
         let released = settings(&fs::read_to_string(path(&format!("{commit}/configuration.md")))?);
         ensure!(released.len() > 60, "found only {} released settings", released.len());
         let refusals = refusals(&released, &now);
@@ -83,7 +79,7 @@ fn incompatible_settings_are_reported() {
 
 #[test]
 fn released_chart_values_are_accepted() -> Result<()> {
-    for commit in RELEASES {
+    for Release { commit, .. } in RELEASES {
         let mut helm = Command::new(tools::helm()?);
         helm.current_dir(root()).args(["template", "rds-csi", "deploy/chart", "--kube-version", "1.32.0"]);
         // The released defaults, and the values without a default.

@@ -7,12 +7,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use tests::Lab;
 use tests::connected::ConnectedVolume;
 use tests::requests::{PATIENCE_MS, delete, eventually, retry, unpublish};
+use tests::{Lab, tools};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
+
+use crate::formats;
+use crate::releases::Release;
 
 /// How long the released program may take to start its cluster.
 const START_MS: u64 = 60_000;
@@ -69,18 +72,26 @@ pub(crate) async fn kill_leaders_until(lab: &mut Lab, wanted: &[String]) -> Resu
 pub(crate) async fn expect_downgrade_refused(
     lab: &mut Lab,
     name: &str,
-    old: &Path,
+    from: Release,
     new: &Path,
 ) -> Result<()> {
+    let old = &tools::released(from.commit)?;
     let format = lab.state_directory(name).join("FORMAT");
-    eventually("the data directory has the new format", async || {
-        let found = fs::read_to_string(&format)?;
-        ensure!(found.contains("format 3"), "{found}");
+    let present = formats::present()?;
+    eventually("the data directory has the new formats", async || {
+        let (found, status) = (fs::read_to_string(&format)?, lab.status(name).await?);
+        ensure!(found.contains(&format!("format {}", present.disk)), "{found}");
+        ensure!(status.cluster_version == present.cluster, "{status:?}");
         Ok(())
     })
     .await?;
     let refused = replace(lab, name, old).await.err().map(|error| format!("{error:#}")).unwrap_or_default();
-    ensure!(refused.contains("start the version that wrote it"), "{refused}");
+    let remedy = if from.formats.disk < present.disk {
+        "start the version that wrote it"
+    } else {
+        "Start the program that wrote this data"
+    };
+    ensure!(refused.contains(remedy), "{refused}");
     lab.set_binary(name, new)?;
     lab.start_again(name).await
 }
