@@ -23,10 +23,10 @@ const LOADER: &str =
     if cfg!(target_arch = "aarch64") { "lib/ld-linux-aarch64.so.1" } else { "lib64/ld-linux-x86-64.so.2" };
 pub(crate) const FIO: &str = "localhost/fio:1";
 const DNS: &str = "localhost/coredns:1";
-/// Repository of the driver's image, with the tags of this tree and of the release before it.
+/// Repository of the driver's image.
 pub(crate) const DRIVER: &str = "localhost/rds-csi";
-pub(crate) const CURRENT: &str = env!("CARGO_PKG_VERSION");
-pub(crate) const RELEASED: &str = "bf9d5ca";
+/// The tag of this tree's image.
+pub(crate) const CURRENT: &str = rds_csi::VERSION;
 /// The simulated virt-launcher, which only waits.
 pub(crate) const LAUNCHER: &str = "localhost/virt-launcher:1";
 /// KubeVirt's commands in virt-launcher's and attachment pods, and what they execute here.
@@ -39,8 +39,7 @@ pub(crate) fn create(directory: &Path) -> Result<Vec<PathBuf>> {
         busybox(&directory.join("busybox"))?,
         launcher(&directory.join("virt-launcher"), json!(["PATH=/bin"]))?,
         program(&directory.join("coredns"), DNS, &built("coredns")?)?,
-        built(&format!("images/{CURRENT}.tar"))?,
-        built(&format!("images/{RELEASED}.tar"))?,
+        of_driver(CURRENT)?,
     ];
     for reference in of_others()? {
         let (repository, _) = reference.rsplit_once(':').context("an image without a tag")?;
@@ -48,6 +47,11 @@ pub(crate) fn create(directory: &Path) -> Result<Vec<PathBuf>> {
         archives.push(program(&directory.join(name), &reference, &built(name)?)?);
     }
     Ok(archives)
+}
+
+/// The archive that `tests/kubernetes/build-image` has written for this tag.
+pub(crate) fn of_driver(tag: &str) -> Result<PathBuf> {
+    built(&format!("images/{tag}.tar"))
 }
 
 /// The archives for a node that runs no controller, after [`create`]. Its virt-launcher also has QEMU and `vm-agent`.
@@ -58,7 +62,7 @@ pub(crate) fn for_virtual_nodes(directory: &Path) -> Result<Vec<PathBuf>> {
     // For the loader.
     symlink(EXTRAS, root.join("lib64"))?;
     let environment = json!([format!("PATH=/bin:{EXTRAS}"), format!("LD_LIBRARY_PATH={EXTRAS}")]);
-    let mut archives = vec![launcher(&with_qemu, environment)?, built(&format!("images/{CURRENT}.tar"))?];
+    let mut archives = vec![launcher(&with_qemu, environment)?, of_driver(CURRENT)?];
     archives.extend(
         ["busybox", "csi-node-driver-registrar", "livenessprobe"]
             .map(|name| directory.join(format!("{name}.tar"))),

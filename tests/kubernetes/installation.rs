@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tests::tools;
 
 use crate::cluster::{Cluster, NODES, elapsed_since};
-use crate::driver::RELEASE;
+use crate::driver::{RELEASE, chart};
 use crate::objects;
 use crate::program::{run as run_command, tree};
 
@@ -79,7 +79,7 @@ async fn validate(cluster: &Cluster, objects: &[Value]) -> Result<usize> {
 /// Renders the chart with `deploy/render`.
 fn render(into: &Path, values: &Path) -> Result<Vec<Value>> {
     let mut command = Command::new(tree().join("deploy/render"));
-    command.arg(into).arg(values).env("HELM", tools::helm()?);
+    command.arg(into).arg(values).env("HELM", tools::helm()?).env("CHART", chart());
     run_command(&mut command)?;
     parse(&fs::read_to_string(into.join("rds-csi.yaml"))?)
 }

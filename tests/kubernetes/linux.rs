@@ -2,6 +2,7 @@
 //! snapshot controller and virt-controller. The server's NVMe target is simulated.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -12,7 +13,7 @@ use crate::cluster::{Cluster, create_appliance_keys};
 use crate::program::{Program, built, run as run_command, tree};
 use crate::{changed_blocks, driver, images, network};
 
-const SSH_PORT: u16 = 2223;
+pub(crate) const SSH_PORT: u16 = 2223;
 
 pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
     cluster.helm_uninstall()?;
@@ -50,7 +51,7 @@ pub(crate) fn install_first(cluster: &mut Cluster, settings: &[&str]) -> Result<
 
 /// Installs the driver with a Linux server and these settings.
 fn install(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
-    cluster.services.push(start_server(cluster)?);
+    cluster.services.push(start_server(cluster, &tools::rds_csi()?)?);
     cluster.start_snapshot_controller("snapshot-controller", &[])?;
     let port = format!("appliance.sshPort={SSH_PORT}");
     let ours = ["appliance.sshUser=root", "snapshots.groups=true", &port];
@@ -59,7 +60,8 @@ fn install(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn start_server(cluster: &Cluster) -> Result<Program> {
+/// Each login starts `program`.
+pub(crate) fn start_server(cluster: &Cluster, program: &Path) -> Result<Program> {
     let file = |name: &str| cluster.directory.join(name).display().to_string();
     let settings = format!(
         "directory = {:?}\nsimulated_nvmet = {:?}\ncapacity_bytes = {}",
@@ -68,7 +70,7 @@ fn start_server(cluster: &Cluster) -> Result<Program> {
         1_u64 << 40
     );
     fs::write(file("server.toml"), settings)?;
-    let server = format!("{} storage-server --config {}", tools::rds_csi()?.display(), file("server.toml"));
+    let server = format!("{} storage-server --config {}", program.display(), file("server.toml"));
     // sshd needs a user and a directory of its own. The mounts exist only in this test's namespace.
     let script = format!(
         "{server} init; mkdir -p /run/sshd; chmod 600 appliance-user appliance-host

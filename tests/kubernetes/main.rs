@@ -28,6 +28,7 @@ mod hotplug;
 mod images;
 mod installation;
 mod kubevirt;
+mod last_release;
 mod life_cycle;
 mod linux;
 mod machine;
@@ -76,12 +77,13 @@ enum Scenario {
     /// Replaces the ledger, as [`Self::Upgrade`] does.
     GoDriver,
     Upgrade,
-    /// Last, because it replaces the appliance.
+    /// At the end, because it replaces the appliance, as [`Self::LastRelease`] does.
     Linux,
+    LastRelease,
 }
 
 impl Scenario {
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 15] = [
         Self::Check,
         Self::Examples,
         Self::Explain,
@@ -96,6 +98,7 @@ impl Scenario {
         Self::GoDriver,
         Self::Upgrade,
         Self::Linux,
+        Self::LastRelease,
     ];
 
     fn name(self) -> &'static str {
@@ -114,6 +117,7 @@ impl Scenario {
             Self::GoDriver => "go-driver",
             Self::Upgrade => "upgrade",
             Self::Linux => "linux",
+            Self::LastRelease => "last-release",
         }
     }
 
@@ -133,6 +137,7 @@ impl Scenario {
             Self::GoDriver => go_driver::run(cluster).await,
             Self::Upgrade => upgrade::run(cluster).await,
             Self::Linux => linux::run(cluster).await,
+            Self::LastRelease => last_release::run(cluster).await,
         }
     }
 }

@@ -1,6 +1,7 @@
-//! `helm upgrade` from the released chart and program, with their data, under a running pod.
+//! `helm upgrade` from the chart and the program of 0.1.0, with their data, under a running pod.
 
 use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
@@ -13,25 +14,20 @@ use crate::images;
 use crate::objects;
 use crate::program::{run as run_command, tree};
 
+const RELEASED: &str = "bf9d5ca";
 const FENCE: &str = "rds.fenceName=before-the-upgrade";
 
 pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     cluster.helm_uninstall()?;
     cluster.empty_ledgers()?;
-    let source = cluster.directory.join("released");
-    fs::create_dir_all(&source)?;
-    let archive = source.join("chart.tar");
-    let export = ["archive", images::RELEASED, "deploy/chart", "--output"];
-    run_command(Command::new("git").arg("-C").arg(tree()).args(export).arg(&archive))?;
-    run_command(
-        Command::new("tar").arg("--extract").arg("--directory").arg(&source).arg("--file").arg(archive),
-    )?;
-    let image = format!("image.tag={}", images::RELEASED);
-    cluster.helm_apply_as_released("install", &source.join("deploy/chart"), &[FENCE, &image])?;
+    cluster.import(&[images::of_driver(RELEASED)?])?;
+    let chart = released_chart(cluster, RELEASED)?;
+    let image = format!("image.tag={RELEASED}");
+    cluster.helm_apply_as_released("install", &chart, &[FENCE, &image])?;
     cluster.claim(&objects::claim(CLAIM, "rds-xfs", "ReadWriteOnce", "Filesystem")).await?;
     cluster.start_pod(&pod("upgraded", NODES[0]))?;
     cluster.write_data("upgraded")?;
-    cluster.print(&format!("release {} is installed, and a pod uses a volume", images::RELEASED));
+    cluster.print(&format!("release {RELEASED} is installed, and a pod uses a volume"));
 
     let begun = Instant::now();
     cluster.helm_apply_as_released("upgrade", &driver::chart(), &[FENCE])?;
@@ -43,4 +39,17 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     cluster.print("the pod kept its volume, and the next one on another node has its data");
     cluster.stop_pod("next").await?;
     cluster.delete_claims().await
+}
+
+/// Extracts the chart of a commit.
+pub(crate) fn released_chart(cluster: &Cluster, commit: &str) -> Result<PathBuf> {
+    let source = cluster.directory.join(commit);
+    fs::create_dir_all(&source)?;
+    let archive = source.join("chart.tar");
+    let export = ["archive", commit, "deploy/chart", "--output"];
+    run_command(Command::new("git").arg("-C").arg(tree()).args(export).arg(&archive))?;
+    run_command(
+        Command::new("tar").arg("--extract").arg("--directory").arg(&source).arg("--file").arg(archive),
+    )?;
+    Ok(source.join("deploy/chart"))
 }
