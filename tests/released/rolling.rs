@@ -97,6 +97,7 @@ async fn upgrade(from: Release, is_server_first: bool) -> Result<()> {
                 .await?;
                 // A downgrade is possible until the cluster version is raised.
                 replace(lab, name, &old).await?;
+                callers.wait_for_progress().await?;
                 replace(lab, name, &new).await?;
             }
         }
