@@ -4,6 +4,7 @@
 //! are only the wire [`codec`] and the constants that both sides need; messages are interpreted by the packages that receive them.
 
 pub mod codec;
+pub mod version;
 
 /// The most volumes in one `DescribeVolumes` request of a node.
 pub const MAX_DESCRIBED_VOLUMES: usize = 256;

@@ -150,12 +150,37 @@ async fn the_controllers_learn_why_the_program_on_the_server_does_not_work() -> 
 }
 
 mod long_run {
-    use super::{Result, expect_cause, tools};
+    use super::*;
 
     #[tokio::test]
     async fn the_first_release_on_the_server_is_named_as_too_old() -> Result<()> {
         let serve = format!("'{}' storage-server serve", tools::released("bf9d5ca")?.display());
         expect_cause(serve, "rds-csi on the server is too old").await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_server_of_0_2_0_refuses_preallocation_and_attaches_many_volumes_at_once() -> Result<()> {
+        Lab::run_on(cluster().controllers(1).server_program(tools::released("fe73838")?), async |lab| {
+            let csi = lab.csi("controller-0")?;
+            // A new ledger refuses the parameter itself until it has raised its version.
+            eventually("the server's age is named", async || {
+                let refused = csi.create(preallocated()).await;
+                ensure!(
+                    format!("{refused:?}").contains("needs a newer rds-csi on the server"),
+                    "{refused:?}"
+                );
+                Ok(())
+            })
+            .await?;
+            let mut ids = Vec::new();
+            for index in 0..16 {
+                ids.push(volume_id(retry("create", || csi.create(create(&format!("v{index}"), MIB))).await?));
+            }
+            try_join_all(ids.iter().map(|id| retry("publish", || csi.publish(publish(id, NODE))))).await?;
+            ensure!(offered(lab)?.len() == ids.len());
+            Ok(())
+        })
+        .await
     }
 }
 
@@ -204,29 +229,6 @@ async fn routeros_refuses_preallocation() -> Result<()> {
     Lab::run_on(Cluster::builder().controllers(1).nodes(0), async |lab| {
         let refused = lab.csi("controller-0")?.create(preallocated()).await;
         ensure!(format!("{refused:?}").contains("parameters[preallocated]"), "{refused:?}");
-        Ok(())
-    })
-    .await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_server_of_the_last_release_refuses_preallocation_and_attaches_many_volumes_at_once() -> Result<()>
-{
-    Lab::run_on(cluster().controllers(1).server_program(tools::released("fe73838")?), async |lab| {
-        let csi = lab.csi("controller-0")?;
-        // A new ledger refuses the parameter itself until it has raised its version.
-        eventually("the server's age is named", async || {
-            let refused = csi.create(preallocated()).await;
-            ensure!(format!("{refused:?}").contains("needs a newer rds-csi on the server"), "{refused:?}");
-            Ok(())
-        })
-        .await?;
-        let mut ids = Vec::new();
-        for index in 0..16 {
-            ids.push(volume_id(retry("create", || csi.create(create(&format!("v{index}"), MIB))).await?));
-        }
-        try_join_all(ids.iter().map(|id| retry("publish", || csi.publish(publish(id, NODE))))).await?;
-        ensure!(offered(lab)?.len() == ids.len());
         Ok(())
     })
     .await

@@ -28,7 +28,7 @@ impl Identity for PluginIdentity {
     ) -> Result<Response<v1::GetPluginInfoResponse>, Status> {
         Ok(Response::new(v1::GetPluginInfoResponse {
             name: DRIVER_NAME.to_owned(),
-            vendor_version: env!("CARGO_PKG_VERSION").to_owned(),
+            vendor_version: proto::version::own().to_owned(),
             manifest: Default::default(),
         }))
     }

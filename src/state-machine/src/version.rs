@@ -12,7 +12,7 @@ use thiserror::Error;
 use crate::state::State;
 
 /// The newest cluster version that this program knows.
-pub const CLUSTER_VERSION: u32 = 7;
+pub const CLUSTER_VERSION: u32 = 8;
 
 /// From this cluster version on, the state has the pool's ID and the findings, and the rules of version 7 apply.
 pub const POOL_VERSION: u32 = 7;

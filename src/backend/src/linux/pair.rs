@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use proto::storage::v1::GetVersionRequest;
 use proto::storage::v1::pair_server_client::PairServerClient;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
@@ -51,6 +52,16 @@ impl PairLogin {
 
 #[async_trait]
 impl PairServer for PairLogin {
+    async fn version(&self) -> Result<Option<String>, BackendError> {
+        let mut client = self.client.clone();
+        let answer = timeout(self.change_timeout, client.get_version(GetVersionRequest {})).await;
+        match answer.map_err(|_| timed_out(self.change_timeout))? {
+            Ok(reply) => Ok(Some(proto::version::received(&reply.get_ref().version))),
+            Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Some(String::new())),
+            Err(status) => Err(status.into()),
+        }
+    }
+
     async fn follow(&self, order: Option<&Order>) -> Result<Report, BackendError> {
         let mut client = self.client.clone();
         let answer = timeout(self.change_timeout, client.follow(messages::of_order(order))).await;

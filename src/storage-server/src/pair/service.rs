@@ -94,6 +94,13 @@ struct Service(Sender<Message>);
 
 #[tonic::async_trait]
 impl PairServer for Service {
+    async fn get_version(
+        &self,
+        _: Request<v1::GetVersionRequest>,
+    ) -> Result<Response<v1::GetVersionReply>, Status> {
+        Ok(Response::new(v1::GetVersionReply { version: proto::version::own().to_owned() }))
+    }
+
     async fn follow(&self, request: Request<v1::FollowRequest>) -> Result<Response<v1::PairReport>, Status> {
         let order = messages::order(request.into_inner()).map_err(Status::invalid_argument)?;
         let (reply, report) = oneshot::channel();
