@@ -320,7 +320,7 @@ fn settle(state: &State, pick: usize, how: usize) -> Command {
             return match (kind, how) {
                 (_, 0) => Command::SnapshotFailed { id, generation, problem },
                 (_, 1) => Command::SnapshotAbandoned { id, generation, problem },
-                (SnapshotStepKind::Take, _) => {
+                (SnapshotStepKind::Take | SnapshotStepKind::Adopt, _) => {
                     Command::SnapshotTaken { content: state.snapshots()[&id].content.clone(), id, generation }
                 }
                 (SnapshotStepKind::Delete, _) => Command::SnapshotDeleted { id, generation },
