@@ -537,7 +537,11 @@ fn reason_to_disconnect(
     node: &NodeId,
     reporting_boot: &BootId,
 ) -> Option<Reason> {
-    match state.volume(volume)?.attachments.get(node) {
+    let known = state.volume(volume)?;
+    match known.attachments.get(node) {
+        None if state.is_importing() => None,
+        // The lost ledger may have attached it after the backup.
+        None if state.is_inherited(known.generation) && !known.force_detached.contains_key(node) => None,
         None => Some(Reason::NotAttached),
         Some(attachment) => match attachment.phase {
             AttachmentPhase::Granting | AttachmentPhase::Granted => None,

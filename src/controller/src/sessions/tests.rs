@@ -507,6 +507,18 @@ fn a_new_leader_continues_with_pending_disconnects() {
 }
 
 #[test]
+fn a_connection_that_a_lost_ledger_may_have_granted_is_kept() {
+    for command in
+        [Command::RaiseEpoch { epoch: 1 }, Command::BeginRebuild { appliances: [Default::default()].into() }]
+    {
+        let mut leader = Fixture::cutting();
+        leader.apply(command);
+        assert_eq!(leader.report_now(1, "a", 0, &[idle()]), []);
+        assert_eq!(leader.report_now(1, "a", 1, &[idle()]), []);
+    }
+}
+
+#[test]
 fn a_connection_without_attachment_is_disconnected_after_a_second_report() {
     let mut leader = Fixture::new();
     leader.attach("a");
