@@ -22,7 +22,10 @@ pub(super) async fn nqns_open_nothing(lab: &mut VmLab) -> Result<()> {
     let guest = lab.guest(node)?;
     let mut volume = Volume::create(lab, "closed", Kind::Block, &FAST_RECONNECT).await?;
     lab.target().sh(LOG_QUEUES).await?;
+    // The barrier would refuse any second connection, whatever its key. The export gets it with the restart below.
+    configure(lab, "reconnect_barrier = false").await?;
     volume.bring(lab, node).await?;
+    configure(lab, "").await?;
     // From Linux 6.16 on, only queue 0 is, and a key then protects no data.
     let authenticated = lab.target().sh("dmesg | grep 'host authenticated'").await?;
     ensure!(authenticated.contains("qid 1 "), "the I/O queue is not authenticated:\n{authenticated}");
