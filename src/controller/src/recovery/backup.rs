@@ -270,7 +270,11 @@ mod tests {
         let text = encode(&state, String::new()).unwrap();
         assert!(text.starts_with(FORMAT_WITH_NAMES), "{text}");
         let restored = decode(text.as_bytes()).unwrap().rehearse().unwrap();
-        assert_eq!(restored.volumes()[&id].attachments, state.volumes()[&id].attachments);
+        let mut attachments = restored.volumes()[&id].attachments.clone();
+        for unfinished in attachments.values_mut() {
+            assert_eq!(unfinished.problem.take().unwrap().kind, state_machine::ProblemKind::Restoring);
+        }
+        assert_eq!(attachments, state.volumes()[&id].attachments);
 
         state.apply(Entry {
             at,

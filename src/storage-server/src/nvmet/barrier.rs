@@ -53,12 +53,12 @@ impl Nvmet {
         Ok(!lowest.is_empty() && lowest == read(&subsystem.join(HIGHEST_ID))?)
     }
 
-    /// Sets the rule again and again, while `is_wanted`.
-    pub(crate) fn keep_barrier_rule(&self, is_wanted: impl Fn() -> bool) -> ! {
+    /// Sets the rule again and again while an export has a barrier, which it keeps after the setting is switched off.
+    pub(crate) fn keep_barrier_rule(&self) -> ! {
         loop {
             thread::sleep(RULE_RENEWAL);
-            if is_wanted()
-                && self.has_port()
+            if self.has_port()
+                && !self.taken_ids(&self.configfs.join("subsystems")).is_ok_and(|ids| ids.is_empty())
                 && let Err(error) = self.set_rule_if_due()
             {
                 tracing::error!(%error, "cannot renew the rule of the reconnect barrier; early reconnects may fail for good");

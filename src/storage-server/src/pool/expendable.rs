@@ -67,7 +67,7 @@ impl Pool {
     pub fn guard_space(&self) -> ! {
         thread::scope(|scope| {
             scope.spawn(|| self.guard_restores());
-            scope.spawn(|| self.nvmet.keep_barrier_rule(|| self.config.reconnect_barrier));
+            scope.spawn(|| self.nvmet.keep_barrier_rule());
             self.guard_expendables()
         })
     }
