@@ -125,6 +125,7 @@ fn a_restore_is_revoked_only_for_its_own_writes_and_only_in_a_pool_that_is_short
     promise_the_rest(&pool);
     write(machine, "pvc-b", 0..20, || {}).unwrap();
     assert_eq!(pool.revoke_if_overdrawn().unwrap(), None, "the pool has room");
+    make(&pool, &cut("pvc-b", "a", 2)).unwrap();
     make(&pool, &removal("pvc-b")).unwrap();
 
     // The restore now shares nothing with a volume or a snapshot, and another file breaks the pool's promises.
@@ -175,6 +176,7 @@ fn a_revoked_restore_keeps_its_snapshots_data_until_it_is_deleted() {
         make(&pool, &removal("pvc-rest")).unwrap();
         settle(machine);
         assert_clone_has_original_data(machine, &pool, "pvc-a");
+        make(&pool, &cut("pvc-a", "a", 1)).unwrap();
         make(&pool, &removal("pvc-a")).unwrap();
         assert_eq!(pool.capacity().unwrap().snapshot_bytes, 0);
     }
