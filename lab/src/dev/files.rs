@@ -233,7 +233,10 @@ impl<'a> Writer<'a> {
         let (config, path) = (server_config(self.layout), self.layout.config_path(STORAGE_SERVER));
         create_directory(&config.directory)?;
         Pool::init(&config).context("cannot create the pool")?;
-        write_toml(&path, &config)?;
+        let mut settings = toml::Table::try_from(&config)?;
+        // It has its default, and a released program that serves this directory would refuse the name.
+        settings.remove("reconnect_barrier");
+        write_toml(&path, &settings)?;
         Ok(vec![program.to_owned(), "storage-server".into(), "serve".into(), "--config".into(), path])
     }
 
