@@ -9,6 +9,7 @@ mod identity;
 mod inventory;
 pub mod messages;
 pub mod pair;
+mod remedy;
 pub mod rules;
 mod snapshots;
 mod volumes;
@@ -19,6 +20,7 @@ pub use exports::{ExportSpec, ExportStatus, Host, IssuedKey, KeyChange};
 pub use fence::{FenceIssuer, FenceNumber, MAX_TERM};
 pub use identity::{Claim, Claimant, PoolIdentity};
 pub use inventory::{ExportId, ExportReport, Inventory};
+pub use remedy::{POOL_USER_PREFIX, Remedy, Site};
 pub use snapshots::{SnapshotSpec, StoredSnapshot};
 pub use volumes::{
     Capacity, Disk, DiskSpec, Presence, file_path, parse_driver_volume, volume_of_file, volume_of_file_name,

@@ -1,8 +1,5 @@
 //! Messages quote the commands and the unit of a Linux server's first pool. Followed for a further pool, they would act on the wrong one.
 
-/// What the name of a further pool's user has before the pool's name.
-pub const POOL_USER_PREFIX: &str = "rds-csi-";
-
 /// The message with the commands and the unit of this further pool, if there is one.
 pub fn for_pool(message: &str, pool: Option<&str>) -> String {
     let is_reworded = message.contains("storage-server --pool ") || message.contains("rds-csi-exports@");

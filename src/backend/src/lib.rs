@@ -32,7 +32,7 @@ pub use abilities::{
 // The terms of the abilities, so that their callers need only this package.
 pub use appliance::*;
 pub use config::{ApplianceConfig, ApplianceKind, ConfigErrors, PairConfig};
-pub use further_pool::{POOL_USER_PREFIX, for_pool};
+pub use further_pool::for_pool;
 pub use linux::LinuxServer;
 #[cfg(feature = "fake")]
 pub use memory::{Memory, MemoryAppliance};

@@ -1,0 +1,91 @@
+//! The commands that messages recommend. A server can have several pools, and a command for the wrong one would do harm.
+
+use state_machine::{NodeId, VolumeId};
+
+/// What the name of a further pool's user has before the pool's name.
+pub const POOL_USER_PREFIX: &str = "rds-csi-";
+
+/// Something that an operator can do on a Linux server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remedy<'a> {
+    Init,
+    Check,
+    /// Creates the missing exports.
+    Restore,
+    RestoreUnconfirmed,
+    /// Creates all exports anew.
+    RestartExports,
+    /// Without a node if that is not known.
+    Cut(&'a VolumeId, Option<&'a NodeId>),
+    EndLogins,
+    StartService,
+    ServiceLog,
+    StopService,
+}
+
+/// Which of a server's pools a message is about.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Site {
+    /// `None` for the first pool.
+    pub pool: Option<String>,
+    pub is_pair: bool,
+}
+
+impl Site {
+    /// The pool that this user's login leads to.
+    pub fn of_login(user: &str, is_pair: bool) -> Self {
+        Self { pool: user.strip_prefix(POOL_USER_PREFIX).map(str::to_owned), is_pair }
+    }
+
+    /// The command for this pool, in backticks.
+    pub fn command(&self, remedy: Remedy<'_>) -> String {
+        let own = |words: &str| {
+            let flag = self.pool.as_ref().map(|pool| format!("--pool {pool} ")).unwrap_or_default();
+            format!("`rds-csi storage-server {flag}{words}`")
+        };
+        match remedy {
+            Remedy::Init => own("init"),
+            Remedy::Check => own("check"),
+            Remedy::Restore => own("restore"),
+            Remedy::RestoreUnconfirmed => own("restore --unconfirmed"),
+            // On a pair that unit is off.
+            Remedy::RestartExports if self.is_pair => own("restore"),
+            Remedy::RestartExports => format!("`systemctl restart {}`", self.unit("exports")),
+            Remedy::Cut(volume, node) => own(&format!("cut {volume} {}", node.map_or("NODE", NodeId::as_str))),
+            Remedy::EndLogins => own("end-logins"),
+            Remedy::StartService => format!("`systemctl start {}`", self.service_unit()),
+            Remedy::ServiceLog => format!("`journalctl -u {}`", self.service_unit()),
+            Remedy::StopService => format!("`systemctl stop {}`", self.service_unit()),
+        }
+    }
+
+    /// The unit of the process that owns the pool.
+    pub fn service_unit(&self) -> String {
+        self.unit(if self.is_pair { "pair" } else { "pool" })
+    }
+
+    /// The name of this pool's unit of one kind, without `.service`.
+    pub fn unit(&self, kind: &str) -> String {
+        let instance = self.pool.as_ref().map(|pool| format!("@{pool}")).unwrap_or_default();
+        format!("rds-csi-{kind}{instance}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_name_a_further_pool_and_suit_a_pair() {
+        for (user, is_pair, remedy, command) in [
+            ("rds-csi", false, Remedy::Check, "`rds-csi storage-server check`"),
+            ("rds-csi", false, Remedy::RestartExports, "`systemctl restart rds-csi-exports`"),
+            ("rds-csi-fast", false, Remedy::Check, "`rds-csi storage-server --pool fast check`"),
+            ("rds-csi-fast", false, Remedy::RestartExports, "`systemctl restart rds-csi-exports@fast`"),
+            ("rds-csi-fast", true, Remedy::RestartExports, "`rds-csi storage-server --pool fast restore`"),
+            ("rds-csi-fast", true, Remedy::ServiceLog, "`journalctl -u rds-csi-pair@fast`"),
+        ] {
+            assert_eq!(Site::of_login(user, is_pair).command(remedy), command);
+        }
+    }
+}
