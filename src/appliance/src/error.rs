@@ -69,8 +69,8 @@ impl From<io::Error> for BackendError {
 }
 
 impl BackendError {
-    /// The same error, with a changed text.
-    pub fn reworded(mut self, change: impl FnOnce(&str) -> String) -> Self {
+    /// The same error, with words before and after its text.
+    pub fn framed(mut self, before: &str, after: &str) -> Self {
         match &mut self {
             Self::Full { detail: text }
             | Self::Unavailable { reason: text }
@@ -78,7 +78,7 @@ impl BackendError {
             | Self::Busy { message: text }
             | Self::Unfinished { progress: text }
             | Self::Conflict { reason: text }
-            | Self::Rejected { message: text } => *text = change(text),
+            | Self::Rejected { message: text } => *text = format!("{before}{text}{after}"),
             Self::StaleTerm { .. } => {}
         }
         self

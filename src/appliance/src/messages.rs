@@ -1,5 +1,7 @@
 //! Identities, inventories and errors as messages of `rdscsi.storage.v1`. A failure to parse one names the field.
 
+use std::error::Error;
+
 use proto::storage::v1;
 use state_machine::{
     ClusterId, Finding, Generation, IdError, NodeId, PoolId, Severity, SnapshotId, VolumeId,
@@ -139,13 +141,10 @@ pub fn result(
 
 impl From<Status> for BackendError {
     fn from(status: Status) -> Self {
-        let message =
-            text::with_causes(status.message().to_owned(), &status).replace(": transport error", "");
+        // This wrapper has no description of its own, only causes.
+        let wrapper = status.source().filter(|cause| cause.is::<tonic::transport::Error>());
+        let message = text::with_causes(status.message().to_owned(), wrapper.unwrap_or(&status));
         match status.code() {
-            // A server of 0.2.0 sends only the words that this error has itself.
-            Code::ResourceExhausted if message == "the appliance has not enough space" => {
-                Self::full("`rds-csi storage-server check` on the server has the figures")
-            }
             Code::ResourceExhausted => Self::Full { detail: message },
             Code::PermissionDenied => Self::Foreign { reason: message },
             Code::FailedPrecondition => Self::Conflict { reason: message },

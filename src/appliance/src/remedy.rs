@@ -51,12 +51,32 @@ impl Site {
             // On a pair that unit is off.
             Remedy::RestartExports if self.is_pair => own("restore"),
             Remedy::RestartExports => format!("`systemctl restart {}`", self.unit("exports")),
-            Remedy::Cut(volume, node) => own(&format!("cut {volume} {}", node.map_or("NODE", NodeId::as_str))),
+            Remedy::Cut(volume, node) => {
+                own(&format!("cut {volume} {}", node.map_or("NODE", NodeId::as_str)))
+            }
             Remedy::EndLogins => own("end-logins"),
             Remedy::StartService => format!("`systemctl start {}`", self.service_unit()),
             Remedy::ServiceLog => format!("`journalctl -u {}`", self.service_unit()),
             Remedy::StopService => format!("`systemctl stop {}`", self.service_unit()),
         }
+    }
+
+    /// What to append to a message of a server before 0.4.0, which quotes the commands for a first pool that is not mirrored.
+    /// Empty if those are right.
+    pub fn note_for_old_server(&self) -> String {
+        let mut note = String::new();
+        if let Some(pool) = &self.pool {
+            note += &format!(
+                ". For this pool, add `--pool {pool}` after `storage-server`, and `@{pool}` to a unit's name"
+            );
+        }
+        if self.is_pair {
+            note += &format!(
+                ". On a pair, {} replaces a restart of the exports' unit",
+                self.command(Remedy::Restore)
+            );
+        }
+        note
     }
 
     /// The unit of the process that owns the pool.
@@ -74,6 +94,14 @@ impl Site {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_old_server_needs_a_note_unless_it_has_a_first_pool_without_a_mirror() {
+        let note = |user, is_pair| Site::of_login(user, is_pair).note_for_old_server();
+        assert_eq!(note("rds-csi", false), "");
+        assert!(note("rds-csi-fast", false).contains("`--pool fast`"));
+        assert!(note("rds-csi", true).contains("`rds-csi storage-server restore`"));
+    }
 
     #[test]
     fn commands_name_a_further_pool_and_suit_a_pair() {

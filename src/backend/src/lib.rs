@@ -16,7 +16,6 @@ mod abilities;
 mod acting;
 mod backend;
 mod config;
-mod further_pool;
 mod linux;
 #[cfg(feature = "fake")]
 mod memory;
@@ -32,7 +31,6 @@ pub use abilities::{
 // The terms of the abilities, so that their callers need only this package.
 pub use appliance::*;
 pub use config::{ApplianceConfig, ApplianceKind, ConfigErrors, PairConfig};
-pub use further_pool::for_pool;
 pub use linux::LinuxServer;
 #[cfg(feature = "fake")]
 pub use memory::{Memory, MemoryAppliance};

@@ -1,13 +1,11 @@
 //! An appliance as the controller's services use it. The executor makes the changes that the ledger plans.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use backend::{Backend, BackendError, ExportStatus};
 use replica::Replica;
 use state_machine::{Command, FIRST_VERSION, Response, State, VolumeId};
 use tokio::sync::watch;
-use tokio::time::sleep;
 use tonic::Status;
 
 use crate::appliances::{Appliance, roster};
@@ -18,8 +16,6 @@ use crate::problems::problem_of;
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request that can do without the appliance's answer waits for it.
 pub(crate) const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time between two measurements of a thin pool.
-const POOL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The executor's backend while this replica leads. Only that one has the fence numbers for changes.
 pub(crate) type LeaderBackend = watch::Receiver<Option<Backend>>;
@@ -95,31 +91,6 @@ pub(crate) async fn if_known<P: Platform, T>(
     read: impl Future<Output = Result<T, BackendError>>,
 ) -> Option<T> {
     before::<P, _>(P::now() + OPTIONAL_READ_TIMEOUT, read).await?.ok()
-}
-
-/// Keeps the metrics of a thin pool current while this replica leads.
-pub(crate) async fn measure_pool(appliance: Arc<Appliance>) {
-    let (mut leader_backend, metrics) = (appliance.leader_backend.subscribe(), &appliance.metrics);
-    loop {
-        let backend = leader_backend.borrow_and_update().clone();
-        let mut capacity = None;
-        if let Some(backend) = backend {
-            if !backend.is_thin {
-                return;
-            }
-            let measured = backend.volumes.capacity(&appliance.defaults.volume_path).await;
-            metrics.reached(measured.is_ok());
-            let name = &appliance.name;
-            capacity = measured
-                .inspect_err(|error| tracing::warn!(appliance = %name, %error, "cannot measure the pool"))
-                .ok();
-        }
-        metrics.pool(capacity);
-        tokio::select! {
-            () = sleep(POOL_INTERVAL) => {}
-            changed = leader_backend.changed() => if changed.is_err() { return },
-        }
-    }
 }
 
 pub(crate) fn status_of(error: &BackendError) -> Status {

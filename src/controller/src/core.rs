@@ -142,7 +142,7 @@ impl<P: Platform> Core<P> {
             if appliance.pair.is_some() {
                 endless.push(pair::run(replica.clone(), appliance.clone()).boxed());
             }
-            if appliances.are_several() {
+            if appliances.are_several() || appliance.backend().is_thin {
                 endless.push(room::measure(replica.clone(), appliance.clone()).boxed());
             }
         }

@@ -12,7 +12,6 @@ use state_machine::{
 };
 
 use crate::appliances::{Appliances, roster};
-use crate::comparison::NOT_SERVING;
 use crate::sessions::{ConnectionState, Usage};
 use crate::view::Answers;
 
@@ -127,10 +126,20 @@ pub(crate) fn add_exports(volumes: &mut [v1::Volume], ledger: &State, exports: &
         // This answer is newer than the leader's last comparison.
         let is_offered =
             |attachment: &v1::Attachment| found.contains_key(&(volume.id.as_str(), attachment.generation));
-        if volume.problem.starts_with(NOT_SERVING) && volume.attachments.iter().any(is_offered) {
+        if volume.attachments.iter().any(is_offered) && shows_stopped_exports(ledger, &volume.id) {
             volume.problem.clear();
         }
     }
+}
+
+/// Whether the volume's only problem is that its server exports nothing.
+fn shows_stopped_exports(ledger: &State, id: &str) -> bool {
+    let Some(volume) = VolumeId::parse(id).ok().and_then(|id| ledger.volume(&id)) else { return false };
+    let findings = ledger.appliance(&volume.appliance).findings;
+    volume.problem.is_none()
+        && findings
+            .get(&Topic::Exports)
+            .is_some_and(|stopped| ledger.finding_for(&volume.id) == Some(stopped))
 }
 
 fn problem_text(problem: Option<&Problem>) -> String {

@@ -19,7 +19,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use crate::appliance::measure_pool;
 use crate::appliances::Appliances;
 use crate::config::{ControllerConfig, LimitsConfig, count};
 use crate::core::{Core, Surroundings};
@@ -145,7 +144,6 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
     for appliance in appliances.iter() {
         let backing_up = recovery.clone().back_up_regularly(config.ledger_backups, appliance.clone());
         tokio::spawn(stop.clone().run_until_cancelled_owned(backing_up));
-        tokio::spawn(stop.clone().run_until_cancelled_owned(measure_pool(appliance.clone())));
     }
     let operator = OperatorService {
         replica: replica.clone(),

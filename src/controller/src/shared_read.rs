@@ -1,6 +1,6 @@
 //! A read of the appliance that callers share, and that runs to its end even if they stop waiting.
 //!
-//! A server goes on with a request that its client has dropped, and changes wait for some reads. Without this, a watch that
+//! A server before 0.4.0 goes on with a request that its client has dropped, and its changes wait for some reads. Without this, a watch that
 //! asks faster than the server answers would keep cuts from ever getting their turn.
 
 use std::sync::{Arc, Mutex, PoisonError};

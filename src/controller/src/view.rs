@@ -226,7 +226,7 @@ async fn describe(appliance: &Appliance, ledger: &State) -> v1::Appliance {
     let (space, problem) =
         match before::<TypeConfig, _>(Instant::now() + OPTIONAL_READ_TIMEOUT, measured).await.flatten() {
             Some(Ok(capacity)) => (Some(space(capacity)), String::new()),
-            Some(Err(error)) => (None, appliance.with_own_commands(&error.to_string())),
+            Some(Err(error)) => (None, error.to_string() + &appliance.note()),
             None => (None, format!("no answer within {} s", OPTIONAL_READ_TIMEOUT.as_secs())),
         };
     let snapshots = ledger.snapshots().values().filter(|snapshot| snapshot.appliance == *name);

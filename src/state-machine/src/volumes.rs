@@ -34,17 +34,17 @@ struct Indexes {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
     pub count: usize,
-    /// The sum of their sizes.
+    /// The sum of their [`Volume::assigned_bytes`].
     pub bytes: u128,
 }
 
 impl Totals {
     fn with(self, volume: &Volume) -> Self {
-        Self { count: self.count + 1, bytes: self.bytes + u128::from(volume.size.bytes()) }
+        Self { count: self.count + 1, bytes: self.bytes + u128::from(volume.assigned_bytes()) }
     }
 
     fn without(self, volume: &Volume) -> Self {
-        Self { count: self.count - 1, bytes: self.bytes - u128::from(volume.size.bytes()) }
+        Self { count: self.count - 1, bytes: self.bytes - u128::from(volume.assigned_bytes()) }
     }
 }
 
@@ -81,6 +81,11 @@ impl Indexes {
 }
 
 impl Volume {
+    /// What it takes of its pool's space. A read-only restore shares its snapshot's blocks, and reserves nothing.
+    pub fn assigned_bytes(&self) -> u64 {
+        if self.parameters.is_read_only { 0 } else { self.size.bytes() }
+    }
+
     fn is_unsettled(&self) -> bool {
         self.phase != VolumePhase::Ready
             || self.migration.is_some()
@@ -309,5 +314,26 @@ impl<'a> IntoIterator for &'a Volumes {
 
     fn into_iter(self) -> Self::IntoIter {
         self.all.iter()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::Ledger;
+
+    #[test]
+    fn a_read_only_restore_is_counted_without_its_size() {
+        let plain = Ledger::with_volume().volume().clone();
+        let mut restore = Volume { id: VolumeId::parse("pvc-restore").unwrap(), ..plain.clone() };
+        restore.parameters.is_read_only = true;
+        let (mut volumes, bytes) = (Volumes::default(), plain.size.bytes().into());
+        for volume in [&plain, &restore] {
+            volumes.insert(volume.id.clone(), volume.clone());
+        }
+        volumes.reindex();
+        assert_eq!(volumes.totals(&plain.appliance), Totals { count: 2, bytes });
+        volumes.remove(&restore.id);
+        assert_eq!(volumes.totals(&plain.appliance), Totals { count: 1, bytes });
     }
 }

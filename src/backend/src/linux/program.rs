@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use appliance::{GREETING, SERVE_COMMAND};
+use appliance::{GREETING, Remedy, SERVE_COMMAND, Site};
 use russh::ChannelMsg;
 use tokio::io::{
     AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Join, duplex, join,
@@ -48,15 +48,18 @@ pub(super) fn starter(
     logins: watch::Sender<()>,
 ) -> impl Fn() -> Starting + Clone + Send + 'static {
     let limit = settings.connect_timeout;
+    // The command is the same on a pair.
+    let site = Site::of_login(&settings.user, false);
     let session = Arc::new(Session::new(settings, Arc::new(on_connect)));
     move || {
-        let (command, session, logins) = (command.clone(), session.clone(), logins.clone());
+        let (command, session, logins, site) =
+            (command.clone(), session.clone(), logins.clone(), site.clone());
         Box::pin(async move {
             let program = match command.split_first() {
                 Some((program, arguments)) => Program::start_here(program, arguments)?,
                 None => Program::start_by_ssh(&session).await?,
             };
-            let connected = timeout(limit, program.connect(logins)).await;
+            let connected = timeout(limit, program.connect(logins, &site)).await;
             connected.map_err(|_| io::Error::other("the storage server did not start in time"))?
         })
     }
@@ -102,7 +105,7 @@ impl Program {
 
     /// Waits for the greeting. From then on, the program's log goes to this one's. `logins` changes now and at the
     /// program's end.
-    async fn connect(self, logins: watch::Sender<()>) -> io::Result<Join<Output, Input>> {
+    async fn connect(self, logins: watch::Sender<()>, site: &Site) -> io::Result<Join<Output, Input>> {
         let Self { stdin, mut stdout, mut stderr } = self;
         let problem = match read_line(&mut stdout).await? {
             Some(line) if line == GREETING => {
@@ -122,20 +125,19 @@ impl Program {
             None => {
                 let mut printed = Vec::new();
                 let _ = timeout(ERROR_WAIT, stderr.take(MAX_LINE_BYTES).read_to_end(&mut printed)).await;
-                explain_exit(&String::from_utf8_lossy(&printed))
+                explain_exit(&String::from_utf8_lossy(&printed), site)
             }
         };
         Err(io::Error::other(problem))
     }
 }
 
-fn explain_exit(printed: &str) -> String {
-    if printed.contains("unrecognized subcommand") {
-        return "rds-csi on the server is too old: it has no command `storage-server`; upgrade it".to_owned();
-    }
+fn explain_exit(printed: &str, site: &Site) -> String {
     let printed = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     format!(
-        "the storage server did not start; run `rds-csi storage-server check` there. Its output: {printed}"
+        "the storage server did not start; run {} there (if that command is unknown, rds-csi on the server is too old). Its \
+         output: {printed}",
+        site.command(Remedy::Check)
     )
 }
 

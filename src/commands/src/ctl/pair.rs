@@ -97,7 +97,7 @@ impl PairArguments {
         }
         crate::output::print(&text::printable(&text))?;
         Err(anyhow!(
-            "the change was given up, and the primary stays; see `journalctl -u rds-csi-pair` on both servers"
+            "the change was given up, and the primary stays; see `journalctl -u 'rds-csi-pair*'` on both servers"
         )
         .into())
     }

@@ -1,7 +1,7 @@
 //! The appliances in this replica's settings. Each has its own client and its own loops, so none waits for another one.
 //!
 //! - `roster`: whether the replicas have the same appliances, and all that the ledger needs
-//! - `room`: each appliance's free space, for the choice between them
+//! - `room`: each appliance's free space and health, measured in the background
 //! - `versions`: the versions of the program on their servers
 
 pub(crate) mod room;
@@ -10,8 +10,9 @@ mod versions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use backend::{Backend, BackendError, Capacity};
+use backend::{Backend, BackendError, Capacity, Site};
 use csi::Topology;
 use csi::parse::ClassDefaults;
 use state_machine::{ApplianceName, Severity, State, Topic};
@@ -24,8 +25,6 @@ use crate::metrics::{ApplianceMetrics, Metrics};
 use crate::pair::Servers;
 use crate::shared_read::SharedRead;
 use room::Room;
-
-const RESTART_EXPORTS: &str = "`systemctl restart rds-csi-exports`";
 
 pub(crate) struct Appliance {
     pub(crate) name: ApplianceName,
@@ -46,6 +45,10 @@ pub(crate) struct Appliance {
     /// The measurement that operators wait for.
     pub(crate) capacity: SharedRead<Result<Capacity, BackendError>>,
     pub(crate) metrics: ApplianceMetrics,
+    /// For the remedies in messages.
+    pub(crate) site: Site,
+    /// Its server is known to be of a release before 0.4.0.
+    is_old: AtomicBool,
     /// Messages have to say which appliance they mean.
     is_named: bool,
 }
@@ -56,21 +59,21 @@ impl Appliance {
     }
 
     pub(crate) fn named(&self, error: BackendError) -> BackendError {
-        error.reworded(|text| self.about(text.to_owned()))
+        error.framed(&self.prefix(), &self.note())
     }
 
     /// A message that begins with the appliance's name, if there is a need.
     pub(crate) fn about(&self, message: String) -> String {
-        let message = self.with_own_commands(&message);
-        if self.is_named { format!("appliances.{}: {message}", self.name) } else { message }
+        self.prefix() + &message + &self.note()
     }
 
-    /// A message whose remedies act on this pool, also if its server has others.
-    pub(crate) fn with_own_commands(&self, message: &str) -> String {
-        let pool = self.settings.login.user.strip_prefix(backend::POOL_USER_PREFIX);
-        // On a pair that unit is off.
-        let restore = if self.pair.is_some() { "`rds-csi storage-server restore`" } else { RESTART_EXPORTS };
-        backend::for_pool(&message.replace(RESTART_EXPORTS, restore), pool.filter(|_| self.is_named))
+    fn prefix(&self) -> String {
+        if self.is_named { format!("appliances.{}: ", self.name) } else { String::new() }
+    }
+
+    /// What has to follow a message that may quote the server; usually nothing.
+    pub(crate) fn note(&self) -> String {
+        if self.is_old.load(Ordering::Relaxed) { self.site.note_for_old_server() } else { String::new() }
     }
 
     /// The first of the leader's errors about these topics.
@@ -103,6 +106,8 @@ impl Appliances {
             let pair = settings.login.pair.clone().zip(backend.pair.clone());
             let appliance = Appliance {
                 name: name.clone(),
+                site: Site::of_login(&settings.login.user, pair.is_some()),
+                is_old: AtomicBool::new(false),
                 pair: pair.map(|(config, logins)| Servers::new(config, logins)),
                 defaults: settings.class_defaults(),
                 topology,

@@ -1,17 +1,30 @@
-//! The versions of the program on an appliance's servers, for `ctl` and the status page.
+//! The versions of the program on an appliance's servers, for `ctl`, the status page and messages.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
+use backend::Site;
 use futures::future::join_all;
 use storage::TypeConfig;
 
 use super::Appliance;
 use crate::appliance::if_known;
+use crate::platform::Platform;
 
 impl Appliance {
     /// Of the process that serves this replica's login; `None` for RouterOS, and without an answer.
     pub(crate) async fn version(&self) -> Option<String> {
         if_known::<TypeConfig, _>(self.backend().inspection.as_ref()?.version()).await.flatten()
+    }
+
+    /// Finds out whether the server's messages need [`Appliance::note`].
+    pub(super) async fn check_age<P: Platform>(&self) {
+        if self.site != Site::default()
+            && let Some(inspection) = &self.backend().inspection
+            && let Some(Some(version)) = if_known::<P, _>(inspection.version()).await
+        {
+            self.is_old.store(version.is_empty(), Ordering::Relaxed);
+        }
     }
 
     /// By the addresses of those servers of a pair that answer.

@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use backend::{ExportId, ExportReport, Inventory};
+use backend::{ExportId, ExportReport, Inventory, Remedy, Site};
 use state_machine::{
     ApplianceName, AttachmentPhase, ByteSize, Generation, NodeId, State, Topic, Volume, VolumeId, VolumePhase,
 };
 
 use super::{Findings, error};
 
-pub(crate) const NOT_SERVING: &str = "the server exports nothing, so I/O to all attached volumes waits";
+const NOT_SERVING: &str = "the server exports nothing, so I/O to all attached volumes waits";
 const WAITS_FOR_IMPORT: &str = "the pool may be an older copy, and has exports that a lost ledger made; import them with \
     `rds-csi ctl rebuild`, or end each as its volume's problem says";
 
@@ -90,6 +90,7 @@ pub(crate) struct Differences {
 /// `before` and `after` are the leader's states before the inventory was requested and after it arrived.
 pub(crate) fn compare(
     name: &ApplianceName,
+    site: &Site,
     before: &State,
     inventory: &Inventory,
     after: &State,
@@ -100,7 +101,7 @@ pub(crate) fn compare(
     }
     let of_server = inventory.findings.iter();
     found.findings.extend(of_server.map(|(name, finding)| (Topic::Server(name.clone()), finding.clone())));
-    found.compare_exports(name, inventory, after);
+    found.compare_exports(name, site, inventory, after);
     for volume in after.volumes().on(name).filter(|volume| volume.phase == VolumePhase::Ready) {
         let earlier = before.volume(&volume.id);
         if let Some(earlier) =
@@ -120,7 +121,7 @@ impl Differences {
         self.findings.entry(Topic::Volume(volume.clone())).or_insert(error(message));
     }
 
-    fn compare_exports(&mut self, name: &ApplianceName, inventory: &Inventory, ledger: &State) {
+    fn compare_exports(&mut self, name: &ApplianceName, site: &Site, inventory: &Inventory, ledger: &State) {
         let (mut kept, mut has_unknown) = (BTreeSet::new(), false);
         let is_held_back = inventory.needs_confirmation && !inventory.is_serving;
         for (id, export) in &inventory.exports {
@@ -141,8 +142,8 @@ impl Differences {
                 let (volume, node) = (&id.volume, export.node.as_ref().map_or("NODE", NodeId::as_str));
                 let message = format!(
                     "the server exports {volume} to node {node} for a ledger that was lost, and to no other node meanwhile; \
-                     import the volume with `rds-csi ctl rebuild`, or stop its pod there and run `rds-csi storage-server \
-                     cut {volume} {node}` on the server"
+                     import the volume with `rds-csi ctl rebuild`, or stop its pod there and run {} on the server",
+                    site.command(Remedy::Cut(volume, export.node.as_ref()))
                 );
                 self.report(volume, message);
                 has_unknown |= export.node.is_some();
@@ -156,7 +157,8 @@ impl Differences {
         } else if inventory.needs_confirmation {
             self.repairs.push(Repair::Confirm(kept));
         } else if !inventory.is_serving && !kept.is_empty() {
-            let remedy = "run `systemctl restart rds-csi-exports` there, and `rds-csi storage-server check` if that fails";
+            let [restart, check] = [Remedy::RestartExports, Remedy::Check].map(|remedy| site.command(remedy));
+            let remedy = format!("run {restart} there, and {check} if that fails");
             self.findings.insert(Topic::Exports, error(format!("{NOT_SERVING}; {remedy}")));
         }
     }

@@ -8,18 +8,20 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use backend::{BackendError, DiskSpec, Inventory};
+use backend::{BackendError, DiskSpec, Inventory, Remedy, Site};
 use state_machine::{ApplianceName, Command, Finding, Severity, State, Topic, VolumeId};
 
 use crate::executor::StepRunner;
 use crate::ownership::{Member, Standing};
-pub(crate) use decide::NOT_SERVING;
 pub(crate) use decide::{Differences, Repair, compare};
 pub(crate) use shell::{Shell, Term};
 
 /// The most findings in the ledger; a last one counts the rest.
 const MAX_FINDINGS: usize = 1_000;
 const MAX_MESSAGE_BYTES: usize = 1_000;
+/// The [`Topic::Server`] of a failed comparison with a server that is available. An error under [`Topic::Comparison`] means that
+/// the appliance is away: placement, waits and the recovery of dead nodes then go on without it.
+const INVENTORY: &str = "inventory";
 
 type Findings = BTreeMap<Topic, Finding>;
 
@@ -27,9 +29,20 @@ fn error(message: impl Into<String>) -> Finding {
     Finding { severity: Severity::Error, message: message.into() }
 }
 
+/// [`compare_and_repair_at`] for a server's first pool.
+#[cfg(test)]
+pub(crate) async fn compare_and_repair(
+    runner: &StepRunner,
+    member: &Member,
+    ledger: impl Fn() -> State,
+) -> Result<Vec<Command>, BackendError> {
+    compare_and_repair_at(&Site::default(), runner, member, ledger).await
+}
+
 /// Compares once, with a runner whose term has begun, and makes the repairs. `ledger` returns the leader's present state.
 /// Returns what the ledger has to learn.
-pub(crate) async fn compare_and_repair(
+async fn compare_and_repair_at(
+    site: &Site,
     runner: &StepRunner,
     member: &Member,
     ledger: impl Fn() -> State,
@@ -51,24 +64,35 @@ pub(crate) async fn compare_and_repair(
         match inspection.inventory().await {
             // A server of 0.2.0 has none, and the finding above says so.
             Err(BackendError::Rejected { .. }) if !findings.is_empty() => {}
-            read => findings.extend(repair_all(runner, name, &before, &read?, &ledger, &mut commands).await?),
+            read => findings
+                .extend(repair_all(runner, name, site, &before, &read?, &ledger, &mut commands).await?),
         }
     }
-    commands.extend(record(&ledger(), name, findings));
+    commands.extend(record(&ledger(), name, bounded(findings, site)));
     Ok(commands)
 }
 
 /// What the ledger has to learn when no comparison was possible. Earlier findings about single objects stay.
-pub(crate) fn after_failure(ledger: &State, name: &ApplianceName, failure: &BackendError) -> Vec<Command> {
+/// `is_available`: the server has answered a cheap request since.
+fn after_failure(
+    ledger: &State,
+    name: &ApplianceName,
+    failure: &BackendError,
+    is_available: bool,
+) -> Vec<Command> {
+    let inventory = Topic::Server(INVENTORY.to_owned());
     let (topic, message) = if matches!(failure, BackendError::Foreign { .. } | BackendError::StaleTerm { .. })
     {
         (Topic::Identity, failure.to_string())
     } else {
-        (Topic::Comparison, format!("the leader cannot compare the ledger with the appliance: {failure}"))
+        let topic = if is_available { inventory.clone() } else { Topic::Comparison };
+        (topic, format!("the leader cannot compare the ledger with the appliance: {failure}"))
     };
     let mut findings: Findings =
         ledger.appliance(name).findings.iter().map(|(topic, found)| (topic.clone(), found.clone())).collect();
-    findings.remove(&Topic::Comparison);
+    findings.retain(|topic, found| {
+        *topic != inventory && (topic, found.severity) != (&Topic::Comparison, Severity::Error)
+    });
     findings.insert(topic, error(message));
     record(ledger, name, findings)
 }
@@ -77,13 +101,14 @@ pub(crate) fn after_failure(ledger: &State, name: &ApplianceName, failure: &Back
 async fn repair_all(
     runner: &StepRunner,
     name: &ApplianceName,
+    site: &Site,
     before: &State,
     inventory: &Inventory,
     ledger: impl Fn() -> State,
     commands: &mut Vec<Command>,
 ) -> Result<Findings, BackendError> {
     let after = ledger();
-    let Differences { repairs, mut findings } = compare(name, before, inventory, &after);
+    let Differences { repairs, mut findings } = compare(name, site, before, inventory, &after);
     for repair in repairs {
         let topic = repair.topic();
         // An export that should have ended may still be recorded, and must not be offered.
@@ -156,14 +181,18 @@ async fn make(
     Ok(None)
 }
 
+/// The count of the rest is only a warning, because the appliance is not away.
+fn bounded(mut findings: Findings, site: &Site) -> Findings {
+    if let Some(first_left_out) = findings.keys().nth(MAX_FINDINGS).cloned() {
+        let (more, check) = (findings.split_off(&first_left_out).len(), site.command(Remedy::Check));
+        let message = format!("{more} more findings are not listed; run {check} on the server");
+        findings.insert(Topic::Comparison, Finding { severity: Severity::Warning, message });
+    }
+    findings
+}
+
 /// The commands after which the ledger has exactly these findings about the appliance.
 fn record(ledger: &State, name: &ApplianceName, mut findings: Findings) -> Vec<Command> {
-    if let Some(first_left_out) = findings.keys().nth(MAX_FINDINGS).cloned() {
-        let more = findings.split_off(&first_left_out).len();
-        let message =
-            format!("{more} more findings are not listed; run `rds-csi storage-server check` on the server");
-        findings.entry(Topic::Comparison).or_insert(error(message));
-    }
     // The arbiter has that topic.
     findings.remove(&Topic::Pair);
     let known = ledger.appliance(name).findings.remove(&Topic::Pair);

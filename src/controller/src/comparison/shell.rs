@@ -1,4 +1,4 @@
-//! Compares when a term has begun, after each login to the appliance, and regularly.
+//! Compares when a term has begun, after each login to the appliance, when its health changes, and regularly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,8 @@ use replica::Replica;
 use state_machine::{ApplianceName, Command, POOL_VERSION, State, Topic};
 use tokio::sync::watch;
 
-use super::{after_failure, compare_and_repair};
+use super::{after_failure, compare_and_repair_at};
+use crate::appliance::if_known;
 use crate::appliances::Appliance;
 use crate::executor::StepRunner;
 use crate::ownership::Member;
@@ -21,7 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const OWNER_INTERVAL: Duration = Duration::from_secs(30);
 /// Pause after a failure, and while nothing is exported. A server that has rebooted may be holding its exports back.
 const RETRY: Duration = Duration::from_secs(2);
-/// Changes wait while the server reads its inventory, so a large pool is compared less often.
+/// The inventory and the comparison grow with the pool, so a large pool is compared less often.
 const INTERVAL_PER_VOLUME: Duration = Duration::from_millis(2);
 /// Shortest time between two comparisons, in case the connection keeps breaking.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
@@ -63,6 +64,7 @@ impl<P: Platform> Shell<P> {
     async fn lead(&self, term: &Term) {
         let mut applied = self.replica.watch_applied();
         let mut logins = term.runner.backend.inspection.as_ref().and_then(|inspection| inspection.logins());
+        let mut health = self.appliance.room.watch_health();
         loop {
             while self
                 .replica
@@ -76,10 +78,11 @@ impl<P: Platform> Shell<P> {
             P::sleep(SHORTEST_PAUSE).await;
             let login = async { logins.as_mut()?.changed().await.ok() };
             tokio::select! {
-            biased;
-                           () = P::sleep(pause) => {}
-                           Some(()) = login => {}
-                       }
+                biased;
+                () = P::sleep(pause) => {}
+                Some(()) = login => {}
+                Ok(()) = health.changed() => {}
+            }
         }
     }
 
@@ -88,7 +91,7 @@ impl<P: Platform> Shell<P> {
             self.replica.read_local(State::clone)
         });
         match &term.result {
-            Ok(()) => compare_and_repair(&term.runner, &member, ledger).await,
+            Ok(()) => compare_and_repair_at(&self.appliance.site, &term.runner, &member, ledger).await,
             // A restore or a rebuild may have taken the pool over since the executor's attempt.
             Err(BackendError::Foreign { .. }) => {
                 member.establish(&term.runner.backend, &ledger()).await.map(|_| Vec::new())
@@ -97,19 +100,33 @@ impl<P: Platform> Shell<P> {
         }
     }
 
+    /// Whether the appliance works although the comparison has failed, as when a large inventory times out.
+    async fn is_available(&self, term: &Term, failure: &BackendError) -> bool {
+        let backend = &term.runner.backend;
+        term.result.is_ok()
+            && backend.inspection.is_some()
+            && matches!(failure, BackendError::Unavailable { .. })
+            && if_known::<P, _>(backend.volumes.capacity(&self.appliance.defaults.volume_path))
+                .await
+                .is_some()
+    }
+
     /// Returns the pause before the next round.
     async fn round(&self, term: &Term) -> Duration {
-        let (mut commands, has_failed) = match self.compare(term).await {
-            Ok(commands) => (commands, false),
-            Err(failure) => (
-                self.replica.read_local(|ledger| after_failure(ledger, &self.appliance.name, &failure)),
-                true,
-            ),
+        let began = P::now();
+        let (mut commands, failed_after) = match self.compare(term).await {
+            Ok(commands) => (commands, None),
+            Err(failure) => {
+                let (is_available, name) = (self.is_available(term, &failure).await, &self.appliance.name);
+                let commands =
+                    self.replica.read_local(|ledger| after_failure(ledger, name, &failure, is_available));
+                (commands, Some(P::since(began)))
+            }
         };
         commands.extend(self.replica.read_local(|ledger| pair::without_arbiter(ledger, &self.appliance)));
         for mut command in commands {
             if let Command::SetFinding { topic, finding: Some(finding), appliance } = &mut command {
-                finding.message = self.appliance.with_own_commands(&finding.message);
+                finding.message += &self.appliance.note();
                 if self.replica.read_local(|ledger| ledger.appliance(appliance)).findings.get(topic)
                     == Some(finding)
                 {
@@ -121,15 +138,15 @@ impl<P: Platform> Shell<P> {
                 return RETRY;
             }
         }
-        if has_failed {
-            RETRY
-        } else {
-            self.replica.read_local(|ledger| interval(ledger, &self.appliance.name))
-        }
+        self.replica.read_local(|ledger| pause(ledger, &self.appliance.name, failed_after))
     }
 }
 
-fn interval(ledger: &State, name: &ApplianceName) -> Duration {
+pub(super) fn pause(ledger: &State, name: &ApplianceName, failed_after: Option<Duration>) -> Duration {
+    // A server before 0.4.0 goes on with an inventory that has timed out, and overlapping ones keep its changes waiting.
+    if let Some(took) = failed_after {
+        return RETRY.max(took);
+    }
     let known = ledger.appliance(name);
     if !known.has_cuts {
         return OWNER_INTERVAL;

@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use backend::{BackendError, ExportId, ExportReport, Inventory};
 use state_machine::*;
 
@@ -87,7 +89,7 @@ fn held_back(inventory: Inventory) -> Inventory {
 }
 
 fn expect(state: &State, inventory: &Inventory, repairs: &[Repair], findings: &[&str]) {
-    let found = compare(&ApplianceName::default(), state, inventory, state);
+    let found = compare(&ApplianceName::default(), &Site::default(), state, inventory, state);
     assert_eq!(found.repairs, repairs);
     assert_eq!(found.findings.len(), findings.len(), "{found:?}");
     for (finding, words) in found.findings.values().zip(findings) {
@@ -152,7 +154,7 @@ fn nothing_is_compared_while_an_import_is_unfinished() {
     let (inventory, mut importing) = (held_back(serving(&[(&export, "a")])), state.clone());
     apply(&mut importing, Command::BeginRebuild { appliances: [name.clone()].into() });
     for (before, after) in [(&state, &importing), (&importing, &state)] {
-        assert_eq!(compare(&name, before, &inventory, after), Differences::default());
+        assert_eq!(compare(&name, &Site::default(), before, &inventory, after), Differences::default());
     }
 }
 
@@ -172,10 +174,13 @@ fn what_changes_while_the_inventory_is_read_is_no_difference() {
     let (before, mut after) = (ledger(), ledger());
     let export = attach(&mut after, "a");
     for inventory in [serving(&[]), serving(&[(&export, "a")])] {
-        assert_eq!(compare(&ApplianceName::default(), &before, &inventory, &after), Differences::default());
+        assert_eq!(
+            compare(&ApplianceName::default(), &Site::default(), &before, &inventory, &after),
+            Differences::default()
+        );
     }
     assert_eq!(
-        compare(&ApplianceName::default(), &empty(), &Inventory::default(), &before),
+        compare(&ApplianceName::default(), &Site::default(), &empty(), &Inventory::default(), &before),
         Differences::default()
     );
 }
@@ -195,12 +200,49 @@ fn files_are_compared_with_the_sizes_in_the_ledger() {
     expect(&state, &with(Some(Err("it is gone".to_owned()))), &[], &["it is gone"]);
 }
 
+fn is_away(state: &State) -> bool {
+    let findings = state.appliance(&ApplianceName::default()).findings;
+    findings.get(&Topic::Comparison).is_some_and(|found| found.severity == Severity::Error)
+}
+
+#[test]
+fn a_failed_comparison_is_one_error_and_means_away_only_without_a_cheap_answer() {
+    let (mut state, name) = (ledger(), ApplianceName::default());
+    for is_available in [true, false, true] {
+        for command in after_failure(&state, &name, &BackendError::unavailable("timed out"), is_available) {
+            apply(&mut state, command);
+        }
+        assert_eq!(is_away(&state), !is_available);
+        let severities = Vec::from_iter(state.appliance(&name).findings.values().map(|found| found.severity));
+        assert_eq!(severities, [Severity::Error]);
+    }
+}
+
+#[test]
+fn the_pause_after_a_failure_is_at_least_as_long_as_the_attempt() {
+    for (took, pause) in [(0, 2), (12, 12)] {
+        let found = shell::pause(&ledger(), &ApplianceName::default(), Some(Duration::from_secs(took)));
+        assert_eq!(found, Duration::from_secs(pause));
+    }
+}
+
+#[test]
+fn remedies_name_a_further_pool() {
+    let mut state = ledger();
+    let export = attach(&mut state, "a");
+    let stopped = Inventory { is_serving: false, ..serving(&[(&export, "a")]) };
+    let site = Site::of_login("rds-csi-fast", false);
+    let found = compare(&ApplianceName::default(), &site, &state, &stopped, &state);
+    let message = &found.findings[&Topic::Exports].message;
+    assert!(message.contains("rds-csi-exports@fast`") && message.contains("--pool fast check`"), "{message}");
+}
+
 #[test]
 fn findings_are_bounded_recorded_once_and_outlast_a_failed_comparison() {
     let mut state = ledger();
     let many =
         (0..MAX_FINDINGS + 5).map(|number| (Topic::Server(number.to_string()), error("é".repeat(2_000))));
-    record(&state, &ApplianceName::default(), many.clone().collect())
+    record(&state, &ApplianceName::default(), bounded(many.clone().collect(), &Site::default()))
         .into_iter()
         .for_each(|command| apply(&mut state, command));
     assert_eq!(state.appliance(&ApplianceName::default()).findings.size(), MAX_FINDINGS + 1);
@@ -220,12 +262,13 @@ fn findings_are_bounded_recorded_once_and_outlast_a_failed_comparison() {
             .iter()
             .all(|(_, finding)| finding.message.len() <= MAX_MESSAGE_BYTES)
     );
-    assert_eq!(record(&state, &ApplianceName::default(), many.collect()), []);
+    assert_eq!(record(&state, &ApplianceName::default(), bounded(many.collect(), &Site::default())), []);
+    assert!(!is_away(&state));
 
     let one = Findings::from([(Topic::Exports, error("stopped"))]);
     record(&state, &ApplianceName::default(), one).into_iter().for_each(|command| apply(&mut state, command));
     let failure = BackendError::foreign("another pool");
-    after_failure(&state, &ApplianceName::default(), &failure)
+    after_failure(&state, &ApplianceName::default(), &failure, false)
         .into_iter()
         .for_each(|command| apply(&mut state, command));
     assert_eq!(
@@ -243,6 +286,6 @@ fn a_lost_snapshot_is_reported_unless_it_is_newer_than_the_inventory() {
     apply(&mut after, Command::AdoptSnapshot { id: id.clone(), content, appliance: Default::default() });
     expect(&after, &serving(&[]), &[], &["the server does not have snapshot snapshot-1"]);
     expect(&after, &Inventory { snapshots: [(id, None)].into(), ..serving(&[]) }, &[], &[]);
-    let found = compare(&ApplianceName::default(), &before, &serving(&[]), &after);
+    let found = compare(&ApplianceName::default(), &Site::default(), &before, &serving(&[]), &after);
     assert!(found.findings.is_empty(), "{found:?}");
 }

@@ -1,7 +1,6 @@
 //! The metrics of one appliance. They have the label `appliance` unless the default one is the only one.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use backend::{Capacity, PairConfig};
@@ -42,7 +41,7 @@ impl Families {
             reached: GaugeVec::new(
                 Opts::new(
                     "rds_csi_rds_connection_state",
-                    "1 if the appliance responded to the last command, else 0.",
+                    "1 if the appliance responded to the last command and its pool works, else 0.",
                 ),
                 &labels(&["address"]),
             )?,
@@ -104,18 +103,25 @@ fn with_first<'a>(first: Option<&'a str>, rest: &[&'a str]) -> Vec<&'a str> {
     first.into_iter().chain(rest.iter().copied()).collect()
 }
 
+/// Two facts, because a server whose disk hangs still answers some requests.
+#[derive(Debug, Default)]
+struct Contact {
+    is_unreached: bool,
+    is_failing: bool,
+}
+
 /// Clones share the metrics.
 #[derive(Debug, Clone)]
 pub(crate) struct ApplianceMetrics {
     all: Arc<Families>,
     name: ApplianceName,
     address: HostAddress,
-    is_unreached: Arc<AtomicBool>,
+    contact: Arc<Mutex<Contact>>,
 }
 
 impl ApplianceMetrics {
     pub(super) fn new(all: Arc<Families>, name: ApplianceName, address: HostAddress) -> Self {
-        Self { all, name, address, is_unreached: Arc::default() }
+        Self { all, name, address, contact: Arc::default() }
     }
 
     fn labels<'a>(&'a self, own: &'a str) -> Vec<&'a str> {
@@ -128,14 +134,24 @@ impl ApplianceMetrics {
     }
 
     pub(crate) fn reached(&self, reached: bool) {
-        self.is_unreached.store(!reached, Ordering::Relaxed);
+        self.update(|contact| contact.is_unreached = !reached);
+    }
+
+    /// Whether the pool was available at its last measurement.
+    pub(crate) fn measured(&self, is_available: bool) {
+        self.update(|contact| *contact = Contact { is_unreached: !is_available, is_failing: !is_available });
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Contact)) {
+        let mut contact = self.contact.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut contact);
         let gauge = self.all.reached.with_label_values(&self.labels(self.address.as_str()));
-        gauge.set(f64::from(u8::from(reached)));
+        gauge.set(f64::from(u8::from(!contact.is_unreached && !contact.is_failing)));
     }
 
     /// Whether the last attempt to reach the appliance failed.
     pub(crate) fn is_unreached(&self) -> bool {
-        self.is_unreached.load(Ordering::Relaxed)
+        self.contact.lock().unwrap_or_else(PoisonError::into_inner).is_unreached
     }
 
     /// `None`: this replica does not know the pool's space.
@@ -189,5 +205,25 @@ impl ApplianceMetrics {
             // It fails only for a series that does not exist.
             None => drop(family.remove_label_values(&labels)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_answer_does_not_hide_a_failing_pool() {
+        let (all, address) =
+            (Arc::new(Families::new(false).unwrap()), HostAddress::parse("192.0.2.1").unwrap());
+        let metrics = ApplianceMetrics::new(all.clone(), ApplianceName::default(), address);
+        let is_up = || all.reached.with_label_values(&["192.0.2.1"]).get() > 0.0;
+        metrics.measured(false);
+        metrics.reached(true);
+        assert!(!is_up());
+        metrics.measured(true);
+        assert!(is_up());
+        metrics.reached(false);
+        assert!(!is_up());
     }
 }

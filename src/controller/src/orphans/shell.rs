@@ -80,9 +80,7 @@ impl Orphans {
                     all.orphans.extend(reply.orphans);
                     all.removal = reply.removal;
                 }
-                Err(why) => {
-                    drop(all.problems.insert(appliance.name.to_string(), appliance.with_own_commands(&why)))
-                }
+                Err(why) => drop(all.problems.insert(appliance.name.to_string(), why + &appliance.note())),
             }
         }
         if all.problems.len() == self.requests.len() {

@@ -131,7 +131,8 @@ fn finding(appliance: &Appliance, situation: &Situation<'_>, servers: &[v1::Pair
     if is_silent && standby_report.is_some_and(|report| report.facts.peer_is_primary) {
         let message = format!(
             "the primary {at} mirrors, but does not answer the controllers, so I/O would stop if it lost the standby; check \
-             sshd and the unit rds-csi-pair there"
+             sshd and the unit {} there",
+            appliance.site.service_unit()
         );
         return found(Severity::Warning, message);
     }

@@ -10,6 +10,7 @@ mod blank_ledger;
 mod block_lists;
 mod conflict_event;
 mod ledger_limit;
+mod lost_snapshots;
 mod observation;
 mod placement;
 mod queries;

@@ -121,6 +121,13 @@ impl<P: Platform> ControllerService<P> {
             });
         }
         let Some(appliance) = usable.first() else { return Ok(v1::GetCapacityResponse::default()) };
+        // The exact figure is cheap, except on a server before 0.4.0, which reads its whole pool for it.
+        if is_measured
+            && appliance.room.is_slow()
+            && let Some(bytes) = self.replica.read_local(|ledger| appliance.free_bytes(ledger))
+        {
+            return Ok(v1::GetCapacityResponse { available_capacity: signed(bytes), ..Default::default() });
+        }
         let answer =
             before::<P, _>(deadline, appliance.backend().volumes.capacity(&wanted.volume_path)).await;
         let capacity = answer

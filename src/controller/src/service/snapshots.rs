@@ -1,4 +1,5 @@
-//! Snapshots of one volume and of groups. A request waits until the snapshot is taken, so every returned one is ready to use.
+//! Snapshots of one volume and of groups. A request waits until the snapshot is taken, so a returned one is ready to use unless it was
+//! lost since.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -7,6 +8,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use backend::BackendError;
 use csi::parse::Access;
 use csi::{parse, status};
+use futures::future::join_all;
 use proto::csi::v1;
 use proto::csi::v1::list_snapshots_response::Entry;
 use replica::Decided;
@@ -18,6 +20,7 @@ use tonic::Status;
 
 use super::ControllerService;
 use super::ledger_limit::{MAX_VOLUMES, check_room};
+use super::lost_snapshots::recorded_loss;
 use super::queries::take_page;
 use super::wait::{accepted, wait_for};
 use crate::appliances::Appliance;
@@ -95,7 +98,7 @@ impl<P: Platform> ControllerService<P> {
         deadline: Instant,
     ) -> Result<v1::CreateSnapshotResponse, Status> {
         let taken = self.take(parse::CreateSnapshot::parse(&request)?, deadline).await?;
-        Ok(v1::CreateSnapshotResponse { snapshot: taken.members().next().map(message) })
+        Ok(v1::CreateSnapshotResponse { snapshot: self.members(&taken, deadline).await.pop() })
     }
 
     pub(super) async fn do_delete_snapshot(
@@ -113,8 +116,9 @@ impl<P: Platform> ControllerService<P> {
         deadline: Instant,
     ) -> Result<v1::GetSnapshotResponse, Status> {
         let id = parse::snapshot_id(&request.snapshot_id)?;
-        let find = |state: &State| state.snapshot_member(&id).filter(is_ready).map(message);
-        let snapshot = self.read(deadline, find).await?.ok_or_else(|| not_found(id))?;
+        let find = |state: &State| state.snapshot_member(&id).filter(is_ready).map(|it| message(it, true));
+        let mut snapshot = self.read(deadline, find).await?.ok_or_else(|| not_found(id.clone()))?;
+        snapshot.ready_to_use = self.why_lost(&id, deadline).await.is_none();
         Ok(v1::GetSnapshotResponse { snapshot: Some(snapshot) })
     }
 
@@ -134,9 +138,16 @@ impl<P: Platform> ControllerService<P> {
         };
         let list = |state: &State| {
             let members = state.snapshots().range(range).flat_map(|(_, snapshot)| snapshot.members());
-            take_page(members.filter(is_wanted).map(message), page.max_entries, |last| &last.snapshot_id)
+            let listed = members.filter(is_wanted).map(|member| {
+                let is_intact = recorded_loss(state, member.snapshot).is_none();
+                message(member, is_intact)
+            });
+            take_page(listed, page.max_entries, |last| &last.snapshot_id)
         };
-        let (snapshots, next_token) = self.read(deadline, list).await?;
+        let (mut snapshots, next_token) = self.read(deadline, list).await?;
+        if let (Some(id), [snapshot]) = (&only, &mut snapshots[..]) {
+            snapshot.ready_to_use = self.why_lost(id, deadline).await.is_none();
+        }
         let entries = snapshots.into_iter().map(|snapshot| Entry { snapshot: Some(snapshot) }).collect();
         Ok(v1::ListSnapshotsResponse { entries, next_token })
     }
@@ -147,7 +158,9 @@ impl<P: Platform> ControllerService<P> {
         deadline: Instant,
     ) -> Result<v1::CreateVolumeGroupSnapshotResponse, Status> {
         let taken = self.take(parse::CreateSnapshot::parse_group(&request)?, deadline).await?;
-        Ok(v1::CreateVolumeGroupSnapshotResponse { group_snapshot: Some(group_message(&taken)) })
+        Ok(v1::CreateVolumeGroupSnapshotResponse {
+            group_snapshot: Some(self.group_message(&taken, deadline).await),
+        })
     }
 
     pub(super) async fn do_delete_group(
@@ -175,7 +188,35 @@ impl<P: Platform> ControllerService<P> {
             .await?
             .filter(Snapshot::has_ready_members)
             .ok_or_else(|| not_found(wanted.id))?;
-        Ok(v1::GetVolumeGroupSnapshotResponse { group_snapshot: Some(group_message(&group)) })
+        Ok(v1::GetVolumeGroupSnapshotResponse {
+            group_snapshot: Some(self.group_message(&group, deadline).await),
+        })
+    }
+
+    /// Asks the server only after a finding, which may be about another member, or about an earlier snapshot of this name.
+    async fn members(&self, snapshot: &Snapshot, deadline: Instant) -> Vec<v1::Snapshot> {
+        let is_doubted = self.replica.read_local(|state| recorded_loss(state, snapshot).is_some());
+        let mut messages = Vec::new();
+        for member in snapshot.members().filter(is_ready) {
+            messages.push(async move {
+                let is_lost = is_doubted && self.why_lost(&member.id, deadline).await.is_some();
+                message(member, !is_lost)
+            });
+        }
+        join_all(messages).await
+    }
+
+    async fn group_message(&self, group: &Snapshot, deadline: Instant) -> v1::VolumeGroupSnapshot {
+        let mut snapshots = self.members(group, deadline).await;
+        for member in &mut snapshots {
+            member.group_snapshot_id = group.id.to_string();
+        }
+        v1::VolumeGroupSnapshot {
+            group_snapshot_id: group.id.to_string(),
+            creation_time: snapshots.first().and_then(|first| first.creation_time),
+            ready_to_use: snapshots.iter().all(|member| member.ready_to_use),
+            snapshots,
+        }
     }
 
     /// Fails if the caller lists other members than the group has. It may list those that were deleted, or omit them.
@@ -265,25 +306,16 @@ pub(super) fn not_found(snapshot: SnapshotId) -> Status {
 }
 
 /// Without its group: csi-snapshotter never deletes a snapshot that is listed with one, and waits for that group's objects.
-fn message(SnapshotMember { id, snapshot, volume, size, .. }: SnapshotMember<'_>) -> v1::Snapshot {
+fn message(
+    SnapshotMember { id, snapshot, volume, size, .. }: SnapshotMember<'_>,
+    ready_to_use: bool,
+) -> v1::Snapshot {
     v1::Snapshot {
         snapshot_id: id.into(),
         source_volume_id: volume.to_string(),
         size_bytes: i64::try_from(size.bytes()).unwrap_or(i64::MAX),
         creation_time: Some((UNIX_EPOCH + Duration::from_millis(snapshot.content.taken_at_ms)).into()),
-        ready_to_use: true,
+        ready_to_use,
         group_snapshot_id: String::new(),
-    }
-}
-
-fn group_message(group: &Snapshot) -> v1::VolumeGroupSnapshot {
-    let in_group = |member| v1::Snapshot { group_snapshot_id: group.id.to_string(), ..message(member) };
-    let snapshots: Vec<_> = group.members().filter(is_ready).map(in_group).collect();
-    let creation_time = snapshots.first().and_then(|first| first.creation_time);
-    v1::VolumeGroupSnapshot {
-        group_snapshot_id: group.id.to_string(),
-        snapshots,
-        creation_time,
-        ready_to_use: true,
     }
 }

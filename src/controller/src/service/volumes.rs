@@ -47,6 +47,7 @@ impl<P: Platform> ControllerService<P> {
         }
         let id = wanted.volume.clone();
         self.replica.read_local(|state| check_room(state, &Subject::Volume(id.clone()), MAX_VOLUMES))?;
+        self.refuse_lost_source(&wanted, deadline).await?;
         self.check_file_system_of_source(appliance, &wanted, deadline).await?;
         let Decided { response, index, .. } =
             self.propose_creation(&class, &appliance.name, &wanted, deadline).await?;

@@ -36,7 +36,7 @@ pub(super) fn storage_from_node(facts: &Facts, appliance: &Appliance, node: &Val
         Port::Open => ok(format!("{endpoint} is open")),
         Port::Refused if facts.has_attachments(appliance)? => Failed.with(
             format!("{endpoint} refuses connections, although volumes are attached"),
-            format!("Check {section}.nvmePort and the appliance's firewall. On a Linux server, run `rds-csi storage-server check`."),
+            format!("Check {section}.nvmePort and the appliance's firewall. On a Linux server, run `rds-csi storage-server check`, with `--pool` for a further pool."),
         ),
         // The kernel's target listens only while it has an export.
         Port::Refused => ok(format!("{endpoint} is reached; nothing listens there until a volume is attached")),

@@ -98,7 +98,7 @@ pub(super) fn state(facts: &Facts, appliance: &Appliance) -> Vec<Verdict> {
             ok(pair::side(server))
         } else {
             let remedy = format!(
-                "Check that server's sshd and `journalctl -u rds-csi-pair`, and that {}.hostKeys has the keys of both servers.",
+                "Check that server's sshd and `journalctl -u 'rds-csi-pair*'`, and that {}.hostKeys has the keys of both servers.",
                 appliance.section
             );
             Warning.with(pair::side(server), remedy)
