@@ -21,8 +21,17 @@ enum Subject {
     Snapshot(SnapshotId),
     Node(NodeId),
     Ledger,
+    /// A piece of a backup. A restore proposes many at once, so they do not delay each other.
+    Piece(Box<Subject>),
     /// Ticks and findings delay no other command.
     Time,
+}
+
+impl Subject {
+    fn overlaps(&self, other: &Self) -> bool {
+        self == other
+            || matches!((self, other), (Self::Ledger, Self::Piece(_)) | (Self::Piece(_), Self::Ledger))
+    }
 }
 
 /// The point after which another command for the same subject makes a forwarded one stale.
@@ -87,14 +96,14 @@ impl RecentProposals {
             Since::Count(count) => {
                 let newer = usize::try_from(self.count.saturating_sub(count)).unwrap_or(usize::MAX);
                 newer > self.latest.len()
-                    || self.latest.iter().rev().take(newer).any(|other| other.subject == *subject)
+                    || self.latest.iter().rev().take(newer).any(|other| other.subject.overlaps(subject))
             }
             Since::Index(index) => {
                 // Proposals are in log order; one without an index counts as newer.
                 let is_newer = |other: &&Proposal| other.index.is_none_or(|other| other > index);
                 let mut newer = self.latest.iter().rev().take_while(is_newer);
                 let may_be_forgotten = newer.clone().count() == MAX_REMEMBERED;
-                may_be_forgotten || newer.any(|other| other.subject == *subject)
+                may_be_forgotten || newer.any(|other| other.subject.overlaps(subject))
             }
         }
     }
@@ -103,9 +112,15 @@ impl RecentProposals {
 fn subject(command: &Command) -> Subject {
     match command {
         Command::Tick | Command::SetFinding { .. } => Subject::Time,
+        Command::Restore { piece, volumes: None, .. } => {
+            let volume = piece.volumes().keys().next().cloned().map(Subject::Volume);
+            let snapshot = piece.snapshots().keys().next().cloned().map(Subject::Snapshot);
+            let node = piece.nodes().keys().next().cloned().map(Subject::Node);
+            volume.or(snapshot).or(node).map_or(Subject::Ledger, |one| Subject::Piece(Box::new(one)))
+        }
         Command::SetClusterVersion { .. }
         | Command::RaiseClusterVersion { .. }
-        | Command::Restore { .. }
+        | Command::Restore { volumes: Some(_), .. }
         | Command::SetApplianceCuts { .. }
         | Command::RecordPool { .. }
         | Command::ListAppliances { .. }
@@ -165,7 +180,7 @@ fn subject(command: &Command) -> Subject {
 
 #[cfg(test)]
 mod tests {
-    use state_machine::Generation;
+    use state_machine::{BootId, Entry, Generation, Nqn, State};
 
     use super::*;
 
@@ -227,6 +242,30 @@ mod tests {
         }
         assert!(admits(&mut recent, &delete("a"), sent));
         assert!(!admits(&mut recent, &Command::RaiseEpoch { epoch: 2 }, sent));
+    }
+
+    #[test]
+    fn a_piece_of_a_backup_is_stale_after_itself_and_after_the_end_of_the_restore() {
+        let restore =
+            |piece, volumes| Command::Restore { backup: String::new(), piece: Box::new(piece), volumes };
+        let [a, b, c] = ["a", "b", "c"].map(|name| {
+            let command = Command::RegisterNode {
+                node: NodeId::parse(name).unwrap(),
+                boot: BootId::parse("boot").unwrap(),
+                replaces: None,
+                host_nqn: Nqn::parse("nqn.2014-08.host").unwrap(),
+                max_volumes: 0,
+            };
+            let mut piece = State::default();
+            piece.apply(Entry { at: piece.clock(), command });
+            restore(piece, None)
+        });
+        let (mut recent, end) = (RecentProposals::default(), restore(State::default(), Some(0)));
+        let sent = Some(Since::Index(10));
+        assert!(admits(&mut recent, &a, sent) && admits(&mut recent, &b, sent));
+        assert!(!admits(&mut recent, &a, sent) && !admits(&mut recent, &end, sent));
+        assert!(admits(&mut recent, &end, None));
+        assert!(!admits(&mut recent, &c, sent));
     }
 
     #[test]

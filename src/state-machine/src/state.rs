@@ -141,15 +141,15 @@ impl State {
 
     /// Divides the ledger into pieces that are restored one after the other. If a piece does not fit, the
     /// volume's oldest records are left out.
-    pub fn pieces(&self, fits: impl Fn(&Self) -> bool) -> Vec<Self> {
+    pub fn pieces(&self, fits: impl Fn(&Self) -> bool) -> impl Iterator<Item = Self> {
         let Self { clock, last_generation, last_migration, last_record, .. } = *self;
-        let bare = Self { clock, last_generation, last_migration, last_record, ..Self::default() };
+        let bare = move || Self { clock, last_generation, last_migration, last_record, ..Self::default() };
         let node =
-            |(id, n): (&NodeId, &Node)| Self { nodes: [(id.clone(), n.clone())].into(), ..bare.clone() };
-        let volume = |(id, volume): (&VolumeId, &Volume)| {
+            move |(id, n): (&NodeId, &Node)| Self { nodes: [(id.clone(), n.clone())].into(), ..bare() };
+        let volume = move |(id, volume): (&VolumeId, &Volume)| {
             let mut volume = self.for_backup(volume);
             loop {
-                let mut piece = bare.clone();
+                let mut piece = bare();
                 piece.volumes.insert(id.clone(), volume.clone());
                 let piece = piece.into_oldest_layout(self.cluster_version);
                 if fits(&piece) || volume.history.pop_front().is_none() {
@@ -157,14 +157,14 @@ impl State {
                 }
             }
         };
-        let snapshot = |snapshot: &Snapshot| {
-            let mut piece = bare.clone();
+        let snapshot = move |snapshot: &Snapshot| {
+            let mut piece = bare();
             piece.copies.snapshots.insert(Snapshot { problem: None, ..snapshot.clone() });
             piece.into_oldest_layout(self.cluster_version)
         };
         // Snapshots come last: the first volume marks the ledger as being restored.
         let pieces = self.nodes.iter().map(node).chain(self.volumes.iter().map(volume));
-        pieces.chain(self.snapshots().values().map(snapshot)).collect()
+        pieces.chain(self.snapshots().values().map(snapshot))
     }
 
     /// The volume for a backup, which has neither the nodes' earlier boots nor the pending cuts. An attachment that an earlier

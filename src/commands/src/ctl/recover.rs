@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use flate2::bufread::GzDecoder;
 use proto::operator::v1::{
     BackupRequest, FilePart, ListVolumesReply, RestorePart, RestoreReply, TakeInPart, TakeInReply,
 };
+use tonic::Code;
 
 use super::access::Access;
 use super::{call, render};
@@ -24,6 +26,9 @@ const STANDARD: &str = "-";
 const MAX_FILE_BYTES: u64 = 256 << 20;
 /// Minimum deadline for a restore, an import or a rebuild, because they write thousands of log entries.
 const MIN_DEADLINE: Duration = Duration::from_secs(600);
+/// Added for each MiB of the file, which can have 20,000 objects. The replicas share the deadline.
+const DEADLINE_PER_MIB: Duration = Duration::from_secs(120);
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 
 #[derive(Debug, Clone, Args)]
 pub(super) struct Backup {
@@ -92,16 +97,16 @@ impl Backup {
         let request = async |client: &mut call::Client| client.backup(BackupRequest {}).await;
         let mut parts = call::any_replica(access, deadline, request).await?;
         let mut file = Vec::new();
-        while let Some(FilePart { data }) = parts.message().await.map_err(|status| {
-            Failure::Unavailable(format!(
+        while let Some(FilePart { data }) = parts.message().await.map_err(|status| match status.code() {
+            Code::ResourceExhausted => anyhow::anyhow!("{}", call::describe(&status)).into(),
+            _ => Failure::Unavailable(format!(
                 "the backup was interrupted; try again: {}",
                 call::describe(&status)
-            ))
+            )),
         })? {
             file.extend(data);
         }
-        // A complete backup ends with its checksum, which the restore verifies.
-        if !file.ends_with(b"\n") || !last_line(&file).starts_with(b"sha256 ") {
+        if !is_complete(&file) {
             return Err(Failure::Unavailable("the backup is incomplete; try again".to_owned()));
         }
         if file.len() as u64 > MAX_FILE_BYTES {
@@ -115,6 +120,18 @@ impl Backup {
             .with_context(|| format!("cannot write the backup to {}", self.file))?;
         Ok(format!("{} bytes written to {}\n", file.len(), self.file))
     }
+}
+
+/// A complete backup ends with its checksum, which the restore verifies.
+fn is_complete(file: &[u8]) -> bool {
+    if file.starts_with(GZIP_MAGIC) {
+        return io::copy(&mut GzDecoder::new(file), &mut io::sink()).is_ok();
+    }
+    file.ends_with(b"\n") && last_line(file).starts_with(b"sha256 ")
+}
+
+fn deadline_for(file: &[u8], given: Duration) -> Duration {
+    given.max(MIN_DEADLINE + DEADLINE_PER_MIB * (file.len() >> 20) as u32)
 }
 
 fn last_line(file: &[u8]) -> &[u8] {
@@ -167,7 +184,8 @@ impl Restore {
             let parts = [Vec::new()].into_iter().chain(parts).map(move |data| RestorePart { apply, data });
             client.restore(tokio_stream::iter(parts)).await
         };
-        call::send_file(access, deadline.max(MIN_DEADLINE), read(&self.file)?, request).await
+        let file = read(&self.file)?;
+        call::send_file(access, deadline_for(&file, deadline), file, request).await
     }
 }
 
@@ -198,7 +216,7 @@ impl Import {
                 [first].into_iter().chain(parts.map(|data| TakeInPart { data, ..TakeInPart::default() }));
             client.take_in(tokio_stream::iter(parts)).await
         };
-        call::send_file(access, deadline.max(MIN_DEADLINE), file, request).await
+        call::send_file(access, deadline_for(&file, deadline), file, request).await
     }
 }
 
@@ -270,6 +288,16 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"two");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "a temporary file was left");
         assert!(write_durably(Path::new("/nonexistent/ledger.backup"), b"three").is_err());
+    }
+
+    #[test]
+    fn a_truncated_backup_is_noticed_also_if_it_is_compressed() {
+        let text = b"rds-csi backup 1\n{}\nsha256 0\n";
+        let mut compressed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        compressed.write_all(text).unwrap();
+        for file in [text.to_vec(), compressed.finish().unwrap()] {
+            assert!(is_complete(&file) && !is_complete(&file[..file.len() - 1]));
+        }
     }
 
     #[test]

@@ -1,10 +1,14 @@
 //! The format of a backup: lines of text. First the format's name and version, then a header, the ledger's
-//! pieces as JSON, and the SHA-256 of all previous lines.
+//! pieces as JSON, and the SHA-256 of all previous lines. A large backup is that text in gzip, and is never in memory as text.
 
 use std::collections::BTreeMap;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::iter;
 
-use futures::StreamExt;
-use futures::stream;
+use flate2::Compression;
+use flate2::bufread::MultiGzDecoder;
+use flate2::write::GzEncoder;
+use futures::{StreamExt, TryStreamExt, stream};
 use proto::operator::v1::FilePart;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -13,7 +17,7 @@ use state_machine::{
 };
 use tonic::Status;
 
-use super::{BackupStream, Recovery};
+use super::{BackupStream, MAX_FILE_BYTES, Recovery};
 
 /// The first line. A later version of the format needs another number, and must still read this one.
 const FORMAT: &str = "rds-csi backup 1";
@@ -30,6 +34,14 @@ const PART_BYTES: usize = 64 << 10;
 const SHA256_HEX_BYTES: usize = 64;
 /// A piece fits into a log entry. As JSON it has names, and up to 6 bytes for each byte of its texts.
 const MAX_LINE_BYTES: usize = 16 * storage::MAX_ENTRY_BYTES as usize;
+/// Of volumes and snapshots together.
+const MAX_OBJECTS: usize = 500_000;
+/// Before compression. It bounds the time and the memory of a rehearsal. A full history has about 5 KiB, a snapshot 630 bytes.
+const MAX_TEXT_BYTES: usize = 1 << 30;
+/// A backup with more pieces is compressed. Releases before 0.4.0 read only text.
+const MAX_PLAIN_PIECES: usize = 10_000;
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
+const TRUNCATED: &str = "the file is truncated: copy it again";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Header {
@@ -54,10 +66,10 @@ impl Header {
 
 /// A backup whose checksum is correct.
 #[derive(Debug)]
-pub(super) struct Backup<'a> {
+pub(super) struct Backup {
     pub(super) header: Header,
-    /// One on each line. They are parsed when they are used, one at a time.
-    pieces: &'a str,
+    /// Its pieces are parsed when they are used, one at a time.
+    file: Vec<u8>,
     is_named: bool,
     /// In hexadecimal. Identifies the backup in the restore commands.
     pub(super) sha256: String,
@@ -68,49 +80,112 @@ impl Recovery {
         if let Some(why) = state.unfinished_import() {
             return Err(Status::failed_precondition(why.to_string()));
         }
-        let file = encode(&state, self.cluster_id()).map_err(Status::internal)?;
-        let parts: Vec<_> =
-            file.into_bytes().chunks(PART_BYTES).map(|data| Ok(FilePart { data: data.to_vec() })).collect();
-        Ok(stream::iter(parts).boxed())
+        check_count(object_count(&state)).map_err(Status::resource_exhausted)?;
+        // Inside the stream, because the caller waits only briefly for a replica's first answer.
+        let recovery = self.clone();
+        let parts = async move {
+            let file = recovery.encode(state).await.map_err(Status::resource_exhausted)?;
+            let starts = stream::iter((0..file.len()).step_by(PART_BYTES));
+            let part = move |start: usize| {
+                Ok(FilePart { data: file[start..file.len().min(start + PART_BYTES)].to_vec() })
+            };
+            Ok::<_, Status>(starts.map(part))
+        };
+        Ok(stream::once(parts).try_flatten().boxed())
+    }
+
+    pub(super) async fn encode(&self, state: State) -> Result<Vec<u8>, String> {
+        let cluster_id = self.cluster_id();
+        self.in_turn(move || encode(&state, cluster_id)).await
     }
 }
 
-pub(super) fn encode(state: &State, cluster_id: String) -> Result<String, String> {
-    let pieces = state.pieces(fits);
-    if let Some(piece) = pieces.iter().find(|piece| !fits(piece)) {
+fn object_count(state: &State) -> usize {
+    state.volumes().len() + state.snapshots().len()
+}
+
+fn check_count(objects: usize) -> Result<(), String> {
+    if objects > MAX_OBJECTS {
         return Err(format!(
-            "cannot back up {:?}: too large for a log entry",
-            Vec::from_iter(piece.volumes().keys())
+            "the ledger has {objects} volumes and snapshots, and a backup holds at most {MAX_OBJECTS}; delete some, or \
+             rely on `rds-csi ctl rebuild`"
         ));
     }
+    Ok(())
+}
+
+pub(super) fn encode(state: &State, cluster_id: String) -> Result<Vec<u8>, String> {
+    check_count(object_count(state))?;
+    let pieces = state.nodes().len() + object_count(state);
+    let file = if pieces > MAX_PLAIN_PIECES {
+        let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
+        write_text(state, cluster_id, &mut compressed)?;
+        compressed.finish().map_err(|error| error.to_string())?
+    } else {
+        let mut text = Vec::new();
+        write_text(state, cluster_id, &mut text)?;
+        text
+    };
+    if file.len() > MAX_FILE_BYTES {
+        return Err(format!(
+            "the backup has {} bytes, and a restore accepts only {MAX_FILE_BYTES}",
+            file.len()
+        ));
+    }
+    Ok(file)
+}
+
+/// The oldest format that holds all pieces.
+fn format_of(state: &State) -> &'static str {
+    let mut format = FORMAT;
+    for piece in state.pieces(fits) {
+        match piece.cluster_version() {
+            NAMED_VERSION.. => return FORMAT_WITH_NAMES,
+            1 => {}
+            _ => format = FORMAT_WITH_COPIES,
+        }
+    }
+    format
+}
+
+fn write_text(state: &State, cluster_id: String, file: &mut impl Write) -> Result<(), String> {
+    let (format, mut sum, mut bytes) = (format_of(state), Sha256::new(), 0);
+    let pieces = state.pieces(fits).map(|piece| {
+        if !fits(&piece) {
+            let volumes = Vec::from_iter(piece.volumes().keys());
+            return Err(format!("cannot back up {volumes:?}: too large for a log entry"));
+        }
+        if format == FORMAT_WITH_NAMES { json(&NamedPiece(piece)) } else { json(&ReleasedPiece(piece)) }
+    });
+    for line in [Ok(format.to_owned()), json(&header_of(state, cluster_id))].into_iter().chain(pieces) {
+        let line = line? + "\n";
+        bytes += line.len();
+        check_text_size(bytes)?;
+        sum.update(&line);
+        file.write_all(line.as_bytes()).map_err(|error| error.to_string())?;
+    }
+    writeln!(file, "{CHECKSUM_PREFIX}{}", hex(&sum.finalize())).map_err(|error| error.to_string())
+}
+
+fn check_text_size(bytes: usize) -> Result<(), String> {
+    if bytes > MAX_TEXT_BYTES {
+        return Err(format!("the text of the backup has more than {MAX_TEXT_BYTES} bytes"));
+    }
+    Ok(())
+}
+
+fn header_of(state: &State, cluster_id: String) -> Header {
     let mut pools = BTreeMap::from_iter(
         state.appliances().filter_map(|(name, one)| Some((name.clone(), one.pool.clone()?))),
     );
-    let header = Header {
+    Header {
         cluster_id,
         pool_id: pools.remove(&ApplianceName::default()),
         pools,
         ledger_time_ms: state.clock().0,
-        pieces: pieces.len() as u64,
+        pieces: (state.nodes().len() + object_count(state)) as u64,
         volumes: state.volumes().len() as u64,
-    };
-    let format = match pieces.iter().map(State::cluster_version).max() {
-        None | Some(1) => FORMAT,
-        Some(NAMED_VERSION..) => FORMAT_WITH_NAMES,
-        Some(_) => FORMAT_WITH_COPIES,
-    };
-    let mut text = format!("{format}\n{}\n", json(&header)?);
-    for piece in pieces {
-        text += &if format == FORMAT_WITH_NAMES {
-            json(&NamedPiece(piece))
-        } else {
-            json(&ReleasedPiece(piece))
-        }?;
-        text.push('\n');
     }
-    let sha256 = hex(&Sha256::digest(&text));
-    text += &format!("{CHECKSUM_PREFIX}{sha256}\n");
-    Ok(text)
 }
 
 /// Whether the command that restores the piece fits into a log entry.
@@ -124,43 +199,89 @@ fn json(value: &impl Serialize) -> Result<String, String> {
     serde_json::to_string(value).map_err(|error| error.to_string())
 }
 
+/// The lines of a backup's text, each with its line feed. A line that is too long is cut off, and so has none.
+fn lines(file: &[u8]) -> impl Iterator<Item = Result<Vec<u8>, String>> + Send {
+    let mut text: Box<dyn BufRead + Send> = if file.starts_with(GZIP_MAGIC) {
+        Box::new(BufReader::new(MultiGzDecoder::new(file)))
+    } else {
+        Box::new(file)
+    };
+    let describe = |error: io::Error| {
+        let is_truncated = error.kind() == ErrorKind::UnexpectedEof;
+        if is_truncated {
+            TRUNCATED.to_owned()
+        } else {
+            format!("the file is damaged: {error}; use another copy")
+        }
+    };
+    iter::from_fn(move || {
+        let mut line = Vec::new();
+        let read = (&mut text).take(MAX_LINE_BYTES as u64 + 1).read_until(b'\n', &mut line);
+        read.map(|bytes| (bytes > 0).then_some(line)).map_err(describe).transpose()
+    })
+}
+
 /// Parses a backup; the error says what is wrong with the file.
-pub(super) fn decode(file: &[u8]) -> Result<Backup<'_>, String> {
-    let text = std::str::from_utf8(file).map_err(|_| "the file is not a backup of rds-csi".to_owned())?;
-    let Some((format @ (FORMAT | FORMAT_WITH_COPIES | FORMAT_WITH_NAMES), _)) = text.split_once('\n') else {
+pub(super) fn decode(file: Vec<u8>) -> Result<Backup, String> {
+    let mut rest = lines(&file);
+    let first = rest.next().transpose()?.unwrap_or_default();
+    let Some(format @ (FORMAT | FORMAT_WITH_COPIES | FORMAT_WITH_NAMES)) =
+        str::from_utf8(&first).ok().and_then(|line| line.strip_suffix('\n'))
+    else {
         return Err(format!(
             "the first line is not {FORMAT:?}, {FORMAT_WITH_COPIES:?} or {FORMAT_WITH_NAMES:?}: the file is not a \
              backup, or was made by a newer version"
         ));
     };
-    let (content, last) = text
-        .strip_suffix('\n')
-        .and_then(|text| text.rsplit_once('\n'))
-        .ok_or("the file is truncated: copy it again")?;
-    let sha256 =
-        last.strip_prefix(CHECKSUM_PREFIX).ok_or("the file is truncated: its last line is not a checksum")?;
-    if hex(&Sha256::new_with_prefix(content).chain_update("\n").finalize()) != sha256 {
-        return Err("the file is damaged: its checksum is wrong; use another copy".to_owned());
-    }
-    let body = content.get(format.len() + 1..).unwrap_or_default();
-    let (header, pieces) = body.split_once('\n').unwrap_or((body, ""));
-    let header: Header = line(header, "header")?;
-    let count = pieces.lines().count();
-    if count as u64 != header.pieces {
+    let second = whole(rest.next().ok_or(TRUNCATED)??)?;
+    let (count, sha256) = verify(&first, second.clone(), rest)?;
+    let header: Header = line(&second, "header")?;
+    if count != header.pieces {
         return Err(format!("the file has {count} pieces, but its header says {}", header.pieces));
     }
-    Ok(Backup { header, pieces, is_named: format == FORMAT_WITH_NAMES, sha256: sha256.to_owned() })
+    Ok(Backup { header, file, is_named: format == FORMAT_WITH_NAMES, sha256 })
 }
 
-fn line<'a, T: Deserialize<'a>>(text: &'a str, what: &str) -> Result<T, String> {
-    if text.len() > MAX_LINE_BYTES {
-        return Err(format!("a {what} has {} bytes; the limit is {MAX_LINE_BYTES}", text.len()));
+fn whole(line: Vec<u8>) -> Result<Vec<u8>, String> {
+    match line.last() {
+        Some(b'\n') => Ok(line),
+        _ if line.len() > MAX_LINE_BYTES => {
+            Err(format!("a line is too long; the limit is {MAX_LINE_BYTES} bytes"))
+        }
+        _ => Err(TRUNCATED.to_owned()),
     }
-    serde_json::from_str(text).map_err(|error| truncate(format!("cannot parse a {what}: {error}")))
+}
+
+/// Returns the number of pieces, and the checksum if it is correct.
+fn verify(
+    format: &[u8],
+    header: Vec<u8>,
+    rest: impl Iterator<Item = Result<Vec<u8>, String>>,
+) -> Result<(u64, String), String> {
+    let (mut sum, mut bytes, mut last, mut lines) =
+        (Sha256::new_with_prefix(format), format.len(), header, 0_u64);
+    for line in rest {
+        sum.update(&last);
+        bytes += last.len();
+        check_text_size(bytes)?;
+        (last, lines) = (whole(line?)?, lines + 1);
+    }
+    let sha256 = hex(&sum.finalize());
+    match last.strip_prefix(CHECKSUM_PREFIX.as_bytes()) {
+        None => Err("the file is truncated: its last line is not a checksum".to_owned()),
+        Some(written) if written.trim_ascii_end() == sha256.as_bytes() => {
+            Ok((lines.saturating_sub(1), sha256))
+        }
+        Some(_) => Err("the file is damaged: its checksum is wrong; use another copy".to_owned()),
+    }
+}
+
+fn line<'a, T: Deserialize<'a>>(text: &'a [u8], what: &str) -> Result<T, String> {
+    serde_json::from_slice(text).map_err(|error| truncate(format!("cannot parse a {what}: {error}")))
 }
 
 /// Accepts only what [`encode`] writes. Many small objects on one line would take several times its size in memory.
-fn piece(text: &str, is_named: bool) -> Result<State, String> {
+fn piece(text: &[u8], is_named: bool) -> Result<State, String> {
     let piece =
         if is_named { line::<NamedPiece>(text, "piece")?.0 } else { line::<ReleasedPiece>(text, "piece")?.0 };
     if piece.nodes().len() + piece.volumes().len() + piece.snapshots().values().count() > 1 {
@@ -176,16 +297,18 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-impl Backup<'_> {
+impl Backup {
     /// The commands that restore the backup, in order. None is an error if the rehearsal has succeeded.
-    pub(super) fn commands(&self) -> impl Iterator<Item = Result<Command, String>> {
+    pub(super) fn commands(&self) -> impl Iterator<Item = Result<Command, String>> + Send {
         let restore = |piece: State, volumes| Command::Restore {
             backup: self.sha256.clone(),
             piece: Box::new(piece),
             volumes,
         };
         let end = restore(State::default(), Some(self.header.volumes));
-        self.pieces.lines().map(move |text| Ok(restore(piece(text, self.is_named)?, None))).chain([Ok(end)])
+        let pieces =
+            lines(&self.file).skip(2).take(usize::try_from(self.header.pieces).unwrap_or(usize::MAX));
+        pieces.map(move |text| Ok(restore(piece(&text?, self.is_named)?, None))).chain([Ok(end)])
     }
 
     /// Restores the backup into a temporary ledger, to check it before the real one is changed.
@@ -200,6 +323,7 @@ impl Backup<'_> {
             if let state_machine::Response::Refused(refusal) = state.apply(Entry { at, command: command? }) {
                 return Err(refusal.to_string());
             }
+            check_count(object_count(&state))?;
         }
         match state.violations().first() {
             Some(broken) => Err(format!("the ledger in it is inconsistent: {broken}")),
@@ -217,11 +341,23 @@ mod tests {
 
     use super::*;
 
+    fn encode(state: &State, cluster_id: String) -> Result<String, String> {
+        super::encode(state, cluster_id).map(|file| String::from_utf8(file).unwrap())
+    }
+
+    fn decode(file: &[u8]) -> Result<Backup, String> {
+        super::decode(file.to_vec())
+    }
+
     fn ledger() -> State {
+        ledger_with(["a", "b"].map(String::from))
+    }
+
+    fn ledger_with(nodes: impl IntoIterator<Item = String>) -> State {
         let mut state = State::default();
-        for node in ["a", "b"] {
+        for node in nodes {
             let command = Command::RegisterNode {
-                node: NodeId::parse(node).unwrap(),
+                node: NodeId::parse(&node).unwrap(),
                 boot: BootId::parse("boot-1").unwrap(),
                 replaces: None,
                 host_nqn: Nqn::parse(&format!("nqn.2014-08.{node}")).unwrap(),
@@ -315,6 +451,30 @@ mod tests {
         assert!(refusal(1, "not JSON\nnot JSON").contains("has 2 pieces, but its header says 1"));
         assert!(refusal(1, &" ".repeat(MAX_LINE_BYTES + 1)).contains("the limit is"));
         assert!(refusal(1, &json(&ReleasedPiece(ledger())).unwrap()).contains("more than one node"));
+    }
+
+    #[test]
+    fn a_large_backup_is_the_same_text_in_gzip() {
+        let state = ledger_with((0..=MAX_PLAIN_PIECES).map(|number| format!("node-{number}")));
+        let (file, mut text) = (super::encode(&state, String::new()).unwrap(), Vec::new());
+        MultiGzDecoder::new(&file[..]).read_to_end(&mut text).unwrap();
+        assert!(file.len() < text.len() / 5, "{} of {} bytes", file.len(), text.len());
+        let backup = decode(&file).unwrap();
+        assert_eq!(backup.sha256, decode(&text).unwrap().sha256, "either file continues a restore");
+        assert!(backup.rehearse().unwrap().nodes().keys().eq(state.nodes().keys()));
+
+        assert!(decode(&file[..file.len() - 1]).unwrap_err().contains("truncated"));
+        let mut damaged = file.clone();
+        damaged[file.len() - 5] ^= 1;
+        assert!(decode(&damaged).unwrap_err().contains("damaged"));
+    }
+
+    #[test]
+    fn the_limits_leave_room_for_100_000_volumes_with_three_snapshots_each() {
+        check_count(400_000).unwrap();
+        check_text_size(100_000 * (storage::MAX_ENTRY_BYTES as usize + 3 * 700)).unwrap();
+        assert!(check_count(MAX_OBJECTS + 1).unwrap_err().contains("at most 500000"));
+        assert!(check_text_size(MAX_TEXT_BYTES + 1).is_err());
     }
 
     #[test]

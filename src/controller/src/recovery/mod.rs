@@ -45,6 +45,8 @@ use crate::sessions::LeaderQueries;
 const MAX_FILE_BYTES: usize = 256 << 20;
 /// For all parts of a file, so that a caller that stalls does not keep others waiting.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Proposals or queries of a restore or an import that run at once. They share the disk's syncs.
+const MAX_CONCURRENT: usize = 128;
 /// How long a restore or a rebuild waits for the version of a new cluster.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Distance between the terms of the lost cluster and the new one. If a part of the lost cluster still runs,
@@ -53,7 +55,7 @@ const EPOCH_MARGIN: u64 = 1 << 16;
 
 /// For tests/fuzz: parses a backup, and restores it into a temporary ledger.
 pub fn rehearse_backup(file: &[u8]) -> Result<state_machine::State, String> {
-    backup::decode(file)?.rehearse()
+    backup::decode(file.to_vec())?.rehearse()
 }
 
 pub(crate) type BackupStream = BoxStream<'static, Result<FilePart, Status>>;
@@ -64,13 +66,15 @@ pub(crate) struct Recovery {
     appliances: Appliances,
     /// Locked while a file is in memory.
     upload: Arc<Mutex<()>>,
-    /// The same for the regular backups, of which each server gets one.
+    /// Locked while a backup is encoded or rehearsed.
+    coding: Arc<Mutex<()>>,
+    /// Locked while a regular backup is in memory, of which each server gets one.
     storing: Arc<Mutex<()>>,
 }
 
 impl Recovery {
     pub(crate) fn new(leader: LeaderQueries<TypeConfig>, appliances: Appliances) -> Self {
-        Self { leader, appliances, upload: Arc::default(), storing: Arc::default() }
+        Self { leader, appliances, upload: Arc::default(), coding: Arc::default(), storing: Arc::default() }
     }
 
     /// Waits until no other request has a file in memory. Until then, the caller's file stays unread.
@@ -79,6 +83,19 @@ impl Recovery {
         locked.map_err(|_| {
             Status::unavailable("another restore or import is running on this replica; try again")
         })
+    }
+
+    /// Runs work on a whole ledger, which takes seconds, on a thread of its own. It keeps its turn if the caller gives up.
+    async fn in_turn<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        let turn = self.coding.clone().lock_owned().await;
+        let running = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            work()
+        });
+        running.await.map_err(|error| error.to_string())?
     }
 
     fn cluster_id(&self) -> String {

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::try_join_all;
 use proto::operator::v1::{RestorePart, RestoreReply};
 use state_machine::{ApplianceName, Command, SnapshotStepKind, State, Step, StepKind, plan};
 use tonic::{Status, Streaming};
 
 use super::backup::{Backup, Header, decode};
-use super::{Recovery, collect};
+use super::{MAX_CONCURRENT, Recovery, collect};
 use crate::appliances::Appliance;
 use crate::operator_messages::volume_message;
 use crate::service::wait_for;
@@ -17,6 +18,14 @@ use crate::service::wait_for;
 const MAX_LISTED_VOLUMES: usize = 40_000;
 /// A preallocation that the backup caught may go on for hours.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a restore needs of the temporary ledger. The real one needs that ledger's memory.
+struct Rehearsed {
+    backup: Backup,
+    content: RestoreReply,
+    epoch: u64,
+    used: Vec<ApplianceName>,
+}
 
 impl Recovery {
     /// Checks the file, and restores it if the first part has `apply`. An interrupted restore is continued by
@@ -30,15 +39,8 @@ impl Recovery {
             parts.message().await?.ok_or_else(|| Status::invalid_argument("the request has no backup"))?;
         let apply = first.apply;
         let file = collect(&mut parts, first.data, |part| part.data).await?;
-        let invalid = |why| Status::invalid_argument(format!("the backup: {why}"));
-        let backup = decode(&file).map_err(invalid)?;
-        let restored = backup.rehearse().map_err(invalid)?;
-        let (content, epoch) = (content(&backup, &restored), restored.epoch());
-        let used = Vec::from_iter(
-            restored.appliances().map(|(name, _)| name.clone()).filter(|name| restored.is_in_use(name)),
-        );
-        // The real ledger needs this memory.
-        drop(restored);
+        let Rehearsed { backup, content, epoch, used } =
+            self.in_turn(|| rehearse(file)).await.map_err(invalid)?;
         let present =
             if apply { self.state_for_takeover(deadline).await? } else { self.state(deadline).await? };
         let allowed = match refuse_if_in_use(&present) {
@@ -65,8 +67,10 @@ impl Recovery {
                     self.take_pool(appliance, &present, deadline).await?;
                 }
             }
-            for command in backup.commands() {
-                self.propose(command.map_err(invalid)?, deadline).await?;
+            for batch in batches(backup.commands()) {
+                let proposals =
+                    batch.map_err(invalid)?.into_iter().map(|command| self.propose(command, deadline));
+                try_join_all(proposals).await?;
             }
             self.await_adoptions(deadline).await;
         }
@@ -107,7 +111,42 @@ impl Recovery {
     }
 }
 
-fn content(backup: &Backup<'_>, restored: &State) -> RestoreReply {
+fn invalid(why: String) -> Status {
+    Status::invalid_argument(format!("the backup: {why}"))
+}
+
+fn rehearse(file: Vec<u8>) -> Result<Rehearsed, String> {
+    let backup = decode(file)?;
+    let restored = backup.rehearse()?;
+    let used =
+        restored.appliances().map(|(name, _)| name.clone()).filter(|name| restored.is_in_use(name)).collect();
+    Ok(Rehearsed { content: content(&backup, &restored), epoch: restored.epoch(), used, backup })
+}
+
+/// Groups the commands that may be applied in any order. Nodes, volumes, snapshots and the end have to follow each other.
+fn batches(
+    commands: impl Iterator<Item = Result<Command, String>>,
+) -> impl Iterator<Item = Result<Vec<Command>, String>> {
+    let mut commands = commands.peekable();
+    std::iter::from_fn(move || {
+        let mut batch = vec![commands.next()?];
+        let kind = kind_of(&batch[0]);
+        while batch.len() < MAX_CONCURRENT
+            && let Some(next) = commands.next_if(|next| kind_of(next) == kind)
+        {
+            batch.push(next);
+        }
+        Some(batch.into_iter().collect())
+    })
+}
+
+/// The piece's numbers of nodes, volumes and snapshots; `None` for the end.
+fn kind_of(command: &Result<Command, String>) -> Option<[usize; 3]> {
+    let Ok(Command::Restore { piece, volumes: None, .. }) = command else { return None };
+    Some([piece.nodes().len(), piece.volumes().len(), piece.snapshots().len()])
+}
+
+fn content(backup: &Backup, restored: &State) -> RestoreReply {
     let listed = restored.volumes().values().take(MAX_LISTED_VOLUMES);
     RestoreReply {
         cluster_id: backup.header.cluster_id.clone(),
@@ -130,4 +169,43 @@ fn refuse_if_in_use(present: &State) -> Result<(), Status> {
          a new cluster",
         present.volumes().len()
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use state_machine::*;
+
+    use super::*;
+    use crate::recovery::backup::encode;
+
+    #[test]
+    fn a_batch_has_pieces_of_one_kind_and_their_order_does_not_matter() {
+        let mut lost = State::default();
+        let mut commit = |command| lost.apply(Entry { at: LedgerTime(0), command }).into_result().unwrap();
+        commit(Command::SetClusterVersion { version: CLUSTER_VERSION });
+        let (node, boot) = (NodeId::parse("a").unwrap(), BootId::parse("boot").unwrap());
+        let host_nqn = Nqn::parse("nqn.2014-08.a").unwrap();
+        commit(Command::RegisterNode { node, boot, replaces: None, host_nqn, max_volumes: 0 });
+        let parameters = VolumeParameters::with_defaults(
+            AppliancePath::parse("/pool").unwrap(),
+            HostAddress::parse("192.0.2.1").unwrap(),
+            4420,
+        );
+        for number in 0..=MAX_CONCURRENT {
+            let (name, size) =
+                (VolumeName::parse(&format!("v{number}")).unwrap(), ByteSize::at_least(1).unwrap());
+            let volume = Volume::new(VolumeId::for_name(&name), name, size, parameters.clone());
+            commit(Command::AdoptVolume { volume: Box::new(volume), from: String::new() });
+        }
+        let backup = decode(encode(&lost, String::new()).unwrap()).unwrap();
+        let batches = Vec::from_iter(batches(backup.commands()).map(Result::unwrap));
+        assert_eq!(Vec::from_iter(batches.iter().map(Vec::len)), [1, MAX_CONCURRENT, 1, 1]);
+
+        let mut restored = State::default();
+        let reversed = batches.into_iter().flat_map(|batch| batch.into_iter().rev());
+        for command in [Command::SetClusterVersion { version: CLUSTER_VERSION }].into_iter().chain(reversed) {
+            restored.apply(Entry { at: LedgerTime(0), command }).into_result().unwrap();
+        }
+        assert_eq!(restored, backup.rehearse().unwrap());
+    }
 }

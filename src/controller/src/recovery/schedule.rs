@@ -8,15 +8,15 @@ use backend::LedgerBackups;
 use state_machine::State;
 use tokio::time::timeout;
 
-use super::{MAX_FILE_BYTES, Recovery};
+use super::Recovery;
 use crate::appliances::Appliance;
 use crate::config::LedgerBackupsConfig;
 
 /// The longest time between two checks whether a backup is due. It also passes before a leader's first one.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// Of volumes and snapshots. A backup is made in memory, and this many may have the largest size that a restore accepts.
-const MOST_OBJECTS: usize = 40_000;
+/// After a failure, the next attempt waits this many times as long as the last one took. A large ledger takes seconds of CPU.
+const RETRY_PAUSE_FACTOR: u32 = 20;
 
 impl Recovery {
     /// Returns only if the appliance gets no backups, or when the controller stops.
@@ -25,17 +25,25 @@ impl Recovery {
         if config.interval_seconds == 0 || appliance.backend().ledger_backups.is_none() {
             return;
         }
-        let pause = CHECK_INTERVAL.min(Duration::from_secs(config.interval_seconds.into()));
-        let mut last_problem = None;
+        let interval = Duration::from_secs(config.interval_seconds.into());
+        let pause = CHECK_INTERVAL.min(interval);
+        let (mut last_problem, mut retry_pause) = (None, Duration::ZERO);
         loop {
             let store =
                 leader_backend.borrow_and_update().as_ref().and_then(|own| own.ledger_backups.clone());
-            if let Ok(changed) = timeout(pause, leader_backend.changed()).await {
+            if let Ok(changed) = timeout(pause.max(retry_pause), leader_backend.changed()).await {
                 if changed.is_err() {
                     return;
                 }
             } else if let Some(store) = store {
-                let problem = match self.back_up_if_due(&*store, config).await {
+                let begun = Instant::now();
+                let stored = self.back_up_if_due(&*store, config).await;
+                retry_pause = if stored.is_ok() {
+                    Duration::ZERO
+                } else {
+                    (begun.elapsed() * RETRY_PAUSE_FACTOR).min(interval)
+                };
+                let problem = match stored {
                     Ok(false) => continue,
                     stored => stored.err(),
                 };
@@ -63,20 +71,8 @@ impl Recovery {
         if age.is_some_and(|age| age.as_secs() < config.interval_seconds.into()) {
             return Ok(false);
         }
-        if ledger.volumes().len() + ledger.snapshots().values().count() > MOST_OBJECTS {
-            return Err(format!(
-                "it has more than {MOST_OBJECTS} volumes and snapshots; use `kubectl rds backup`, and set \
-                 ledger_backups.interval_seconds to 0"
-            ));
-        }
         let _one_in_memory = self.storing.lock().await;
-        let cluster_id = self.cluster_id();
-        let encoded = tokio::task::spawn_blocking(move || super::backup::encode(&ledger, cluster_id)).await;
-        let file = encoded.map_err(|error| error.to_string())??;
-        if file.len() > MAX_FILE_BYTES {
-            return Err(format!("it has {} bytes, and a restore accepts only {MAX_FILE_BYTES}", file.len()));
-        }
-        store.store(file.into_bytes(), config.keep).await.map_err(|error| error.to_string())?;
+        store.store(self.encode(ledger).await?, config.keep).await.map_err(|error| error.to_string())?;
         Ok(true)
     }
 }
@@ -115,7 +111,7 @@ mod tests {
         let in_use = applied(vec![Command::AdoptVolume { volume: Box::new(volume), from: String::new() }]);
         let restore =
             |piece| Command::Restore { backup: "sum".to_owned(), piece: Box::new(piece), volumes: None };
-        let half_restored = applied(in_use.pieces(|_| true).into_iter().map(restore).collect());
+        let half_restored = applied(in_use.pieces(|_| true).map(restore).collect());
 
         assert_eq!(half_restored.volumes().len(), 1);
         assert_eq!(

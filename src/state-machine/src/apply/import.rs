@@ -199,7 +199,7 @@ mod tests {
         let mut ledger = Ledger::of_new_version();
         done(&mut ledger, Command::BeginRestore);
         done(&mut ledger, Command::RaiseEpoch { epoch: 9 });
-        lost.pieces(|_| true).into_iter().for_each(|one| done(&mut ledger, piece(one, None)));
+        lost.pieces(|_| true).for_each(|one| done(&mut ledger, piece(one, None)));
         done(&mut ledger, piece(State::default(), Some(lost.volumes().len() as u64)));
         ledger
     }
@@ -253,11 +253,7 @@ mod tests {
         done(&mut ledger, Command::BeginRestore);
         done(&mut ledger, rebuild());
         done(&mut ledger, Command::BeginRestore);
-        Ledger::with_volume()
-            .state
-            .pieces(|_| true)
-            .into_iter()
-            .for_each(|one| done(&mut ledger, piece(one, None)));
+        Ledger::with_volume().state.pieces(|_| true).for_each(|one| done(&mut ledger, piece(one, None)));
         assert_eq!(ledger.apply(rebuild()).refusal(), Refusal::Restoring);
     }
 

@@ -173,7 +173,7 @@ mod tests {
             piece: Box::new(piece),
             volumes,
         };
-        let pieces = of.pieces(|_| true).into_iter().map(|piece| restore(piece, None));
+        let pieces = of.pieces(|_| true).map(|piece| restore(piece, None));
         pieces.chain([restore(State::default(), Some(of.volumes.len() as u64))]).collect()
     }
 
@@ -300,7 +300,7 @@ mod tests {
         let mut lost = lost();
         lost.apply(Command::Unpublish { volume: volume(V), node: None, require_proof: false });
         let short = |piece: &State| piece.volumes.values().all(|volume| volume.history.len() <= 2);
-        let pieces = lost.state.pieces(short);
+        let pieces = Vec::from_iter(lost.state.pieces(short));
         let piece = pieces.iter().find(|piece| piece.volumes.contains_key(&volume(V))).unwrap();
         assert!(
             piece.volumes[&volume(V)].history.iter().eq(lost.volume().history.iter().rev().take(2).rev())

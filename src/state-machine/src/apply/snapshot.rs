@@ -532,7 +532,7 @@ mod tests {
         let (mut lost, group) = with_group(POOL_VERSION);
         lost.apply(Command::DeleteSnapshot { id: group.member(0) });
         lost.apply(planned_deletion(&lost, &group.member(0), &[V]));
-        let piece = Box::new(lost.state.pieces(|_| true).pop().unwrap());
+        let piece = Box::new(lost.state.pieces(|_| true).last().unwrap());
         let restore = Command::Restore { backup: "b".to_owned(), piece, volumes: Some(0) };
         assert_eq!(restore.since_version(), POOL_VERSION);
         let mut ledger = Ledger::of_new_version();
@@ -567,7 +567,7 @@ mod tests {
         lost.apply(clone(Source::Snapshot(single()), 1, None));
 
         let mut ledger = Ledger::of_new_version();
-        let pieces = lost.state.pieces(|_| true).into_iter().map(|piece| (piece, None));
+        let pieces = lost.state.pieces(|_| true).map(|piece| (piece, None));
         for (piece, volumes) in pieces.chain([(State::default(), Some(2))]) {
             let restore = Command::Restore { backup: "b".to_owned(), piece: Box::new(piece), volumes };
             assert_eq!(ledger.apply(restore), Response::Done);

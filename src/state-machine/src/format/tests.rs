@@ -133,7 +133,7 @@ fn from_version_7_on_no_decision_needs_the_history_or_a_problem() {
 #[test]
 fn a_command_is_named_exactly_if_it_needs_version_7() {
     let restore = |ledger: Ledger| {
-        let piece = Box::new(ledger.state.pieces(|_| true).pop().unwrap());
+        let piece = Box::new(ledger.state.pieces(|_| true).last().unwrap());
         Command::Restore { backup: "b".to_owned(), piece, volumes: None }
     };
     let adopt = |source| {

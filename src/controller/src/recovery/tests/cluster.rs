@@ -74,7 +74,7 @@ impl Cluster {
         cluster.begin_term().await;
         // The leader's loops run between the commits.
         cluster.compare().await;
-        for command in backup::decode(file.as_bytes()).unwrap().commands() {
+        for command in backup::decode(file.into()).unwrap().commands() {
             cluster.commit(command.unwrap());
         }
         cluster.settle().await;

@@ -106,7 +106,10 @@ impl History {
                 file.write_all_at(format!("after request {number}").as_bytes(), 0).unwrap();
             }
         }
-        let backups = cluster.states.iter().map(|state| backup::encode(state, "lost".to_owned()).unwrap());
+        let backups = cluster
+            .states
+            .iter()
+            .map(|state| String::from_utf8(backup::encode(state, "lost".to_owned()).unwrap()).unwrap());
         Self { backups: backups.collect(), kubernetes }
     }
 }
