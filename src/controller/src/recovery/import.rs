@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use backend::{BackendError, Disk, Inventory, StoredSnapshot};
+use futures::future::try_join_all;
 use proto::operator::v1::{TakeInPart, TakeInReply, TakeInRow};
 use state_machine::{ApplianceName, Command, NodeId, Refusal, SnapshotId, State, VolumeId, truncate};
 use tonic::{Code, Status, Streaming};
@@ -13,14 +14,27 @@ use tonic::{Code, Status, Streaming};
 use super::import_plan::{Planned, Planner};
 use super::import_rules::{Facts, NodeReports};
 use super::objects::{Objects, PersistentVolume};
-use super::{Recovery, collect, unreached};
+use super::{MAX_CONCURRENT, Recovery, collect, unreached};
 use crate::appliances::Appliance;
+use crate::sessions::ConnectionState;
+
+/// What the operator has asked for.
+struct Request {
+    apply: bool,
+    rebuild: bool,
+    drop_deleted: bool,
+    objects: Objects,
+    /// The source of the import, for the volumes' histories.
+    from: String,
+    deadline: Instant,
+}
 
 /// What was read from one appliance.
 struct Survey {
     appliance: Arc<Appliance>,
     foreign_term: Option<u64>,
     other_identity: Option<String>,
+    /// Sorted by volume.
     disks: Vec<Disk>,
     /// Of a Linux server.
     inventory: Option<Inventory>,
@@ -29,11 +43,18 @@ struct Survey {
 impl Survey {
     /// Whether the pool is or was another cluster's, and nothing shows that this cluster is the successor.
     fn may_be_in_other_use(&self, objects: &Objects) -> bool {
-        let handles = BTreeSet::from_iter(
-            objects.volumes.iter().filter_map(|volume| Some(volume.csi()?.volume_handle.as_str())),
-        );
         (self.other_identity.is_some() || self.foreign_term.is_some())
-            && !self.disks.iter().any(|disk| handles.contains(disk.volume.as_str()))
+            && self.disks.iter().all(|disk| objects.volumes_with(disk.volume.as_str()).is_empty())
+    }
+
+    fn has_disk(&self, handle: &str) -> bool {
+        self.disks.binary_search_by(|disk| disk.volume.as_str().cmp(handle)).is_ok()
+    }
+
+    fn warnings(&self, request: &Request) -> impl Iterator<Item = String> {
+        let of_identity = self.other_identity.clone().filter(|_| !(request.apply && request.rebuild));
+        let found = of_identity.into_iter().chain(warnings(self.foreign_term, request.rebuild));
+        found.map(|warning| self.appliance.about(warning))
     }
 }
 
@@ -50,90 +71,99 @@ impl Recovery {
             .message()
             .await?
             .ok_or_else(|| Status::invalid_argument("the request has no Kubernetes objects"))?;
-        let (apply, rebuild, drop_deleted) = (first.apply, first.rebuild, first.drop_deleted);
-        let chosen = self.chosen(&first.appliance)?;
-        let file = collect(&mut parts, first.data, |part| part.data).await?;
-        let objects = Objects::parse(&file, csi::DRIVER_NAME);
-        let objects =
-            objects.map_err(|why| Status::invalid_argument(format!("the Kubernetes objects: {why}")))?;
-        let takes_over = apply && rebuild;
-        let state =
-            if takes_over { self.state_for_takeover(deadline).await? } else { self.state(deadline).await? };
+        let TakeInPart { apply, rebuild, drop_deleted, appliance, data } = first;
+        let chosen = self.chosen(&appliance)?;
+        let objects = Objects::parse(&collect(&mut parts, data, |part| part.data).await?, csi::DRIVER_NAME)
+            .map_err(|why| Status::invalid_argument(format!("the Kubernetes objects: {why}")))?;
+        let from = truncate(format!("the appliance and Kubernetes, requested by {operator}"));
+        let request = Request { apply, rebuild, drop_deleted, objects, from, deadline };
+        let state = if apply && rebuild {
+            self.state_for_takeover(deadline).await?
+        } else {
+            self.state(deadline).await?
+        };
         let mut surveys = Vec::new();
         for appliance in chosen {
             surveys.push(self.survey(appliance, &state).await?);
         }
-        let mut reply = TakeInReply { applied: apply, ..TakeInReply::default() };
-        if rebuild && surveys.len() > 1 {
-            for Survey { appliance, .. } in
-                surveys.extract_if(.., |survey| survey.may_be_in_other_use(&objects))
-            {
-                let name = &appliance.name;
-                reply.warnings.push(format!(
-"appliances.{name}: is left alone, as its pool is not this ledger's and has none of the PersistentVolumes; \
-                     check its address. To take it over, repeat this with `--appliance {name}`"
-));
-            }
-        }
-        let from = truncate(format!("the appliance and Kubernetes, requested by {operator}"));
+        let warnings = leave_out_foreign_pools(&mut surveys, &request);
         let mut planned = Vec::new();
-        for Survey { appliance, disks, inventory, other_identity, .. } in &surveys {
-            let is_here = |volume: &&PersistentVolume| {
-                self.place_of(volume, &state, &surveys).as_ref() == Some(&appliance.name)
-            };
-            let objects = Objects {
-                volumes: objects.volumes.iter().filter(is_here).cloned().collect(),
-                attachments: objects.attachments.clone(),
-                snapshot_handles: objects.snapshot_handles.clone(),
-            };
-            // What another pool lacks was not deleted.
-            let is_own_pool = other_identity.is_none();
-            let facts = Facts {
-                disks,
-                exports: inventory.as_ref().map(|inventory| &inventory.exports),
-                objects: &objects,
-                reports: &self.node_reports(&objects, disks, rebuild, deadline).await?,
-                state: &state,
-                nqn_prefix: &appliance.reader.nqn_prefix,
-                defaults: &appliance.defaults,
-                rebuild,
-            };
-            let (inventory, drop_deleted) = (inventory.as_ref(), drop_deleted && is_own_pool);
-            let planner = Planner { facts, appliance: &appliance.name, inventory, from: &from, drop_deleted };
-            planned.extend(planner.volumes());
-            if rebuild && is_own_pool {
-                planned.extend(
-                    planner
-                        .deleted(appliance.backend())
-                        .await
-                        .map_err(|error| unreached(appliance, &error))?,
-                );
-            }
+        for survey in &surveys {
+            planned.extend(self.plan(survey, &surveys, &state, &request).await?);
         }
-        if apply {
+        let rows = if apply {
             self.take_over(&surveys, &state, rebuild, deadline).await?;
+            self.apply_all(planned, deadline).await?
+        } else {
+            planned.into_iter().map(|one| one.row).collect()
+        };
+        self.finish(TakeInReply { applied: apply, rows, warnings }, &surveys, &state, &request).await
+    }
+
+    /// The verdicts on one appliance's volumes.
+    async fn plan(
+        &self,
+        survey: &Survey,
+        surveys: &[Survey],
+        state: &State,
+        request: &Request,
+    ) -> Result<Vec<Planned>, Status> {
+        let Survey { appliance, disks, inventory, other_identity, .. } = survey;
+        let Request { rebuild, deadline, .. } = *request;
+        let is_here = |volume: &&PersistentVolume| {
+            self.place_of(volume, state, surveys).as_ref() == Some(&appliance.name)
+        };
+        let objects = Objects {
+            volumes: request.objects.volumes.iter().filter(is_here).cloned().collect(),
+            attachments: request.objects.attachments.clone(),
+            snapshot_handles: request.objects.snapshot_handles.clone(),
+        };
+        // What another pool lacks was not deleted.
+        let is_own_pool = other_identity.is_none();
+        let facts = Facts {
+            disks,
+            exports: inventory.as_ref().map(|inventory| &inventory.exports),
+            objects: &objects,
+            reports: &self.node_reports(&objects, disks, rebuild, deadline).await?,
+            state,
+            nqn_prefix: &appliance.reader.nqn_prefix,
+            defaults: &appliance.defaults,
+            rebuild,
+        };
+        let (inventory, drop_deleted) = (inventory.as_ref(), request.drop_deleted && is_own_pool);
+        let planner =
+            Planner { facts, appliance: &appliance.name, inventory, from: &request.from, drop_deleted };
+        let mut planned = planner.volumes();
+        if rebuild && is_own_pool {
+            planned.extend(
+                planner.deleted(appliance.backend()).await.map_err(|error| unreached(appliance, &error))?,
+            );
         }
-        for one in planned {
-            reply.rows.push(if apply { self.apply(one, deadline).await? } else { one.row });
-        }
+        Ok(planned)
+    }
+
+    /// Imports the snapshots, and ends a rebuild.
+    async fn finish(
+        &self,
+        mut reply: TakeInReply,
+        surveys: &[Survey],
+        state: &State,
+        request: &Request,
+    ) -> Result<TakeInReply, Status> {
+        let Request { apply, rebuild, deadline, .. } = *request;
         let mut deleted_members = Vec::new();
-        for Survey { appliance, foreign_term, other_identity, .. } in &surveys {
+        for survey in surveys {
             // The fence admits one cluster to a pool, so all snapshots there are of the cluster that has it.
-            if rebuild || foreign_term.is_none() {
-                reply.rows.extend(
-                    self.import_snapshots(appliance, &state, apply, &mut deleted_members, deadline).await?,
-                );
+            if rebuild || survey.foreign_term.is_none() {
+                let rows =
+                    self.import_snapshots(&survey.appliance, state, apply, &mut deleted_members, deadline);
+                reply.rows.extend(rows.await?);
             }
-            let found = other_identity
-                .clone()
-                .filter(|_| !takes_over)
-                .into_iter()
-                .chain(warnings(*foreign_term, rebuild));
-            reply.warnings.extend(found.map(|warning| appliance.about(warning)));
+            reply.warnings.extend(survey.warnings(request));
         }
-        if takes_over
-            && let Some(unfinished) =
-                self.end_rebuild(&surveys, &state, &mut reply.warnings, deadline).await?
+        if apply
+            && rebuild
+            && let Some(unfinished) = self.end_rebuild(surveys, state, &mut reply.warnings, deadline).await?
         {
             reply.warnings.push(unfinished.to_string());
             return Ok(reply);
@@ -195,13 +225,12 @@ impl Recovery {
                 read => Some(read.map_err(|error| unreached(&appliance, &error))?),
             },
         };
-        Ok(Survey {
-            inventory,
-            foreign_term: self.foreign_term(&appliance, state).await?,
-            other_identity: self.other_identity(&appliance, state).await?,
-            disks: appliance.backend().volumes.list().await.map_err(|error| unreached(&appliance, &error))?,
-            appliance,
-        })
+        let foreign_term = self.foreign_term(&appliance, state).await?;
+        let other_identity = self.other_identity(&appliance, state).await?;
+        let mut disks =
+            appliance.backend().volumes.list().await.map_err(|error| unreached(&appliance, &error))?;
+        disks.sort_by(|one, other| one.volume.as_str().cmp(other.volume.as_str()));
+        Ok(Survey { appliance, foreign_term, other_identity, disks, inventory })
     }
 
     /// The appliance that the ledger names for a volume, or else its PersistentVolume. If that name is not in the settings, the
@@ -220,9 +249,7 @@ impl Recovery {
         if let Some(name) = named.filter(|name| self.appliances.get(name).is_some()) {
             return Some(name);
         }
-        let has_disk =
-            |survey: &&Survey| survey.disks.iter().any(|disk| disk.volume.as_str() == csi.volume_handle);
-        match Vec::from_iter(surveys.iter().filter(has_disk))[..] {
+        match Vec::from_iter(surveys.iter().filter(|survey| survey.has_disk(&csi.volume_handle)))[..] {
             // There it gets its refusal.
             [] => self.appliances.main().map(|main| main.name.clone()),
             [only] if known.is_none() => Some(only.appliance.name.clone()),
@@ -264,7 +291,7 @@ impl Recovery {
         deleted_members: &mut Vec<SnapshotId>,
         deadline: Instant,
     ) -> Result<Vec<TakeInRow>, Status> {
-        let mut rows = Vec::new();
+        let (mut rows, mut proposals) = (Vec::new(), Vec::new());
         for stored in on.backend().snapshots().await.map_err(|error| unreached(on, &error))? {
             let deleted = stored.deleted_members();
             let StoredSnapshot { id, content, .. } = stored;
@@ -276,11 +303,11 @@ impl Recovery {
             let verdict = if state.snapshots().contains_key(&id) {
                 "known"
             } else if apply {
-                self.propose(
-                    Command::AdoptSnapshot { id: id.clone(), content, appliance: on.name.clone() },
-                    deadline,
-                )
-                .await?;
+                let command = Command::AdoptSnapshot { id: id.clone(), content, appliance: on.name.clone() };
+                proposals.push(self.propose(command, deadline));
+                if proposals.len() == MAX_CONCURRENT {
+                    try_join_all(std::mem::take(&mut proposals)).await?;
+                }
                 "adopted"
             } else {
                 "adopt"
@@ -295,6 +322,7 @@ impl Recovery {
                 ..TakeInRow::default()
             });
         }
+        try_join_all(proposals).await?;
         Ok(rows)
     }
 
@@ -314,6 +342,16 @@ impl Recovery {
         };
         tracing::warn!(above, "raising the epoch to take over the appliance from a lost cluster");
         self.raise_epoch(above, deadline).await
+    }
+
+    async fn apply_all(&self, planned: Vec<Planned>, deadline: Instant) -> Result<Vec<TakeInRow>, Status> {
+        let (mut rows, mut left) = (Vec::new(), planned.into_iter());
+        while left.len() > 0 {
+            let batch =
+                Vec::from_iter(left.by_ref().take(MAX_CONCURRENT).map(|one| self.apply(one, deadline)));
+            rows.extend(try_join_all(batch).await?);
+        }
+        Ok(rows)
     }
 
     async fn apply(
@@ -346,24 +384,34 @@ impl Recovery {
         deadline: Instant,
     ) -> Result<NodeReports, Status> {
         let mut reports = NodeReports::new();
-        for disk in disks {
-            let volume = &disk.volume;
-            let mut reported = self.reports_on(volume, &[], deadline).await?;
-            let named: BTreeSet<NodeId> = objects
-                .volumes
-                .iter()
-                .filter(|v| v.csi().is_some_and(|csi| csi.volume_handle == volume.as_str()))
-                .flat_map(|v| objects.attachments.iter().filter(move |a| a.is_of(v)))
-                .filter_map(|attachment| NodeId::parse(&attachment.spec.node_name).ok())
-                .filter(|node| !reported.contains_key(node))
-                .collect();
-            if rebuild && !named.is_empty() {
-                let named: Vec<NodeId> = named.into_iter().collect();
-                reported.extend(self.reports_on(volume, &named, deadline).await?);
-            }
-            reports.insert(volume.clone(), reported);
+        for batch in disks.chunks(MAX_CONCURRENT) {
+            let queries = Vec::from_iter(
+                batch.iter().map(|disk| self.reports_for(&disk.volume, objects, rebuild, deadline)),
+            );
+            reports.extend(try_join_all(queries).await?);
         }
         Ok(reports)
+    }
+
+    async fn reports_for(
+        &self,
+        volume: &VolumeId,
+        objects: &Objects,
+        rebuild: bool,
+        deadline: Instant,
+    ) -> Result<(VolumeId, BTreeMap<NodeId, ConnectionState>), Status> {
+        let mut reported = self.reports_on(volume, &[], deadline).await?;
+        let named: BTreeSet<NodeId> = objects
+            .volumes_with(volume.as_str())
+            .iter()
+            .flat_map(|object| objects.attachments_of(object))
+            .filter_map(|attachment| NodeId::parse(&attachment.spec.node_name).ok())
+            .filter(|node| !reported.contains_key(node))
+            .collect();
+        if rebuild && !named.is_empty() {
+            reported.extend(self.reports_on(volume, &Vec::from_iter(named), deadline).await?);
+        }
+        Ok((volume.clone(), reported))
     }
 
     async fn reports_on(
@@ -371,13 +419,28 @@ impl Recovery {
         volume: &VolumeId,
         nodes: &[NodeId],
         deadline: Instant,
-    ) -> Result<BTreeMap<NodeId, crate::sessions::ConnectionState>, Status> {
+    ) -> Result<BTreeMap<NodeId, ConnectionState>, Status> {
         let reports = self.leader.connection_states(volume, nodes, false, deadline).await;
         Ok(reports
             .map_err(|why| Status::unavailable(format!("cannot read node reports from the leader: {why}")))?
             .into_iter()
             .collect())
     }
+}
+
+/// A rebuild of several appliances takes no pool that may be another cluster's. Returns a warning for each.
+fn leave_out_foreign_pools(surveys: &mut Vec<Survey>, request: &Request) -> Vec<String> {
+    if !request.rebuild || surveys.len() < 2 {
+        return Vec::new();
+    }
+    let warning = |Survey { appliance, .. }| {
+        let name = &appliance.name;
+        format!(
+            "appliances.{name}: is left alone, as its pool is not this ledger's and has none of the PersistentVolumes; \
+             check its address. To take it over, repeat this with `--appliance {name}`"
+        )
+    };
+    surveys.extract_if(.., |survey| survey.may_be_in_other_use(&request.objects)).map(warning).collect()
 }
 
 fn names_of(surveys: &[Survey]) -> BTreeSet<ApplianceName> {

@@ -6,7 +6,7 @@
 //! migration that starts now, from the older VolumeAttachment to the newer. If the direction is wrong, the
 //! reaper or an unpublish still removes the right side.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use backend::{Disk, ExportId, ExportReport, file_path};
 use csi::context::{VolumeContext, class_parameters};
@@ -67,14 +67,13 @@ pub(super) struct Row {
 
 /// The verdicts on all volumes of the appliance and of Kubernetes, sorted by ID.
 pub(super) fn evaluate(facts: &Facts<'_>) -> Vec<Row> {
-    let mut rows: Vec<Row> =
-        facts.objects.volumes.iter().map(|volume| facts.evaluate_volume(volume)).collect();
-    let handles: BTreeSet<&str> =
-        facts.objects.volumes.iter().filter_map(|v| v.csi()).map(|csi| csi.volume_handle.as_str()).collect();
-    let without_object = facts
-        .disks
-        .iter()
-        .filter(|disk| !handles.contains(disk.volume.as_str()) && facts.state.volume(&disk.volume).is_none());
+    let disks = BTreeMap::from_iter(facts.disks.iter().rev().map(|disk| (&disk.volume, disk)));
+    let mut rows =
+        Vec::from_iter(facts.objects.volumes.iter().map(|volume| facts.evaluate_volume(volume, &disks)));
+    let without_object = facts.disks.iter().filter(|disk| {
+        facts.objects.volumes_with(disk.volume.as_str()).is_empty()
+            && facts.state.volume(&disk.volume).is_none()
+    });
     rows.extend(without_object.map(|disk| Row {
         size_bytes: disk.size_bytes,
         ..Row::refused(
@@ -109,7 +108,7 @@ struct Holder {
 }
 
 impl Facts<'_> {
-    fn evaluate_volume(&self, volume: &PersistentVolume) -> Row {
+    fn evaluate_volume(&self, volume: &PersistentVolume, disks: &BTreeMap<&VolumeId, &Disk>) -> Row {
         let object = &volume.metadata.name;
         let Some(csi) = volume.csi() else {
             return Row::refused(object, "it is not a CSI volume".to_owned());
@@ -120,7 +119,7 @@ impl Facts<'_> {
             return Row::refused(&csi.volume_handle, why);
         };
         let mut row = Row { reasons: Vec::new(), ..Row::refused(id.as_str(), String::new()) };
-        let Some(disk) = self.disks.iter().find(|disk| disk.volume == id) else {
+        let Some(disk) = disks.get(&id) else {
             row.reasons
                 .push("a PersistentVolume refers to it, but the appliance does not have it".to_owned());
             return row;
@@ -234,12 +233,7 @@ impl Facts<'_> {
         if !disk.exported && self.exports.is_none() {
             row.reasons.push("the appliance does not export it".to_owned());
         }
-        let same = self
-            .objects
-            .volumes
-            .iter()
-            .filter(|other| other.csi().is_some_and(|csi| csi.volume_handle == id.as_str()));
-        if same.count() > 1 {
+        if self.objects.volumes_with(id.as_str()).len() > 1 {
             row.reasons.push("several PersistentVolumes refer to it".to_owned());
         }
         if context.parameters.ctrl_loss_tmo_seconds == Some(0) {
@@ -255,7 +249,7 @@ impl Facts<'_> {
     /// The nodes that have the volume: by age of their VolumeAttachments, oldest first, then those without
     /// one.
     fn holders(&self, id: &VolumeId, volume: &PersistentVolume, row: &mut Row) -> Vec<Holder> {
-        let attached = self.objects.attachments.iter().filter(|a| a.is_of(volume) && a.status.attached);
+        let attached = self.objects.attachments_of(volume).iter().filter(|a| a.status.attached);
         let mut holders = Vec::new();
         for attachment in attached {
             match holder(attachment) {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-/// This driver's objects.
+/// This driver's objects. The volumes are sorted by their handles, and the attachments by the names of their volumes.
 #[derive(Debug, Default)]
 pub(super) struct Objects {
     pub(super) volumes: Vec<PersistentVolume>,
@@ -81,7 +81,31 @@ pub(super) struct AttachmentStatus {
     snapshot_handle: Option<String>,
 }
 
+impl Objects {
+    fn sort(&mut self) {
+        self.volumes.sort_by(|one, other| one.handle().cmp(&other.handle()));
+        self.attachments.sort_by(|one, other| one.volume_name().cmp(&other.volume_name()));
+    }
+
+    pub(super) fn volumes_with(&self, handle: &str) -> &[PersistentVolume] {
+        equal_range(&self.volumes, PersistentVolume::handle, handle)
+    }
+
+    pub(super) fn attachments_of(&self, volume: &PersistentVolume) -> &[VolumeAttachment] {
+        equal_range(&self.attachments, VolumeAttachment::volume_name, &volume.metadata.name)
+    }
+}
+
+fn equal_range<'a, T>(sorted: &'a [T], key: fn(&T) -> Option<&str>, wanted: &str) -> &'a [T] {
+    let start = sorted.partition_point(|one| key(one) < Some(wanted));
+    &sorted[start..sorted.partition_point(|one| key(one) <= Some(wanted))]
+}
+
 impl PersistentVolume {
+    fn handle(&self) -> Option<&str> {
+        Some(&self.csi()?.volume_handle)
+    }
+
     /// Always present for volumes in [`Objects`].
     pub(super) fn csi(&self) -> Option<&CsiSource> {
         self.spec.csi.as_ref()
@@ -89,7 +113,7 @@ impl PersistentVolume {
 }
 
 impl VolumeAttachment {
-    pub(super) fn is_of(&self, volume: &PersistentVolume) -> bool {
-        self.spec.source.persistent_volume_name.as_ref() == Some(&volume.metadata.name)
+    fn volume_name(&self) -> Option<&str> {
+        self.spec.source.persistent_volume_name.as_deref()
     }
 }

@@ -38,7 +38,7 @@ fn correction(
 ) -> Option<Correction> {
     let id = &known.id;
     let object_on = |node: &NodeId| {
-        facts.objects.attachments.iter().find(|one| one.is_of(object) && one.spec.node_name == node.as_str())
+        facts.objects.attachments_of(object).iter().find(|one| one.spec.node_name == node.as_str())
     };
     let is_later = |(generation, node, is_offered): &(Generation, &NodeId, bool)| {
         let is_unknown = known.attachments.get(*node).is_none_or(|held| held.generation < *generation)

@@ -94,6 +94,7 @@ impl Objects {
                 }));
             }
         }
+        kept.objects.sort();
         Ok(kept.objects)
     }
 }
@@ -294,6 +295,22 @@ mod tests {
             Objects::parse(format!("{first}\n{{\"items\": [{attachment}]}}\n").as_bytes(), "ours").unwrap();
         assert_eq!((objects.volumes.len(), objects.attachments.len()), (1, 1));
         assert!(Objects::parse(format!("{first} {{}}").as_bytes(), "ours").unwrap_err().contains("`items`"));
+    }
+
+    #[test]
+    fn objects_are_found_whatever_their_order_in_the_file() {
+        let attachment = |volume: &str, node: &str| {
+            let spec =
+                json!({"attacher": "ours", "nodeName": node, "source": {"persistentVolumeName": volume}});
+            json!({"kind": "VolumeAttachment", "metadata": {"name": node}, "spec": spec})
+        };
+        let volumes = ["c", "a", "b", "a"].map(|handle| volume("ours", handle));
+        let attachments =
+            [attachment("a", "2"), attachment("b", "3"), attachment("0", "4"), attachment("a", "1")];
+        let objects = parse(&[volumes, attachments].concat()).unwrap();
+        assert_eq!(["a", "b", "c", "d"].map(|handle| objects.volumes_with(handle).len()), [2, 1, 1, 0]);
+        let nodes = objects.attachments_of(&objects.volumes[0]).iter().map(|one| one.spec.node_name.as_str());
+        assert_eq!(Vec::from_iter(nodes), ["2", "1"]);
     }
 
     #[test]
