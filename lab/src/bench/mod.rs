@@ -7,6 +7,7 @@ mod appliances;
 mod block_lists;
 mod cluster;
 mod copies;
+mod cuts;
 mod disk;
 #[cfg(feature = "etcd")]
 mod etcd;
@@ -15,10 +16,13 @@ mod hotplug_cluster;
 mod pools;
 mod reap;
 mod reconnect;
+mod requests;
 mod samples;
 mod scale;
 mod sessions;
+mod temporary_pool;
 mod timers;
+mod volumes;
 mod webhook;
 
 use std::fs;
@@ -89,12 +93,15 @@ enum Measurement {
     Appliances(appliances::AppliancesArguments),
     Blocks(block_lists::BlocksArguments),
     Copies(copies::CopiesArguments),
+    Cuts(cuts::CutsArguments),
     Pools(pools::PoolsArguments),
     Reap(reap::ReapArguments),
+    Requests(requests::RequestsArguments),
     Scale(scale::ScaleArguments),
     Sessions(sessions::SessionsArguments),
     Reconnect(reconnect::ReconnectArguments),
     Timers(timers::TimersArguments),
+    Volumes(volumes::VolumesArguments),
     Webhook(webhook::WebhookArguments),
 }
 
@@ -121,6 +128,15 @@ pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(
                 let copies = copies.clone();
                 tokio::task::spawn_blocking(move || copies::measure(&copies)).await?
             }
+            Some(Measurement::Cuts(cuts)) => {
+                let cuts = cuts.clone();
+                tokio::task::spawn_blocking(move || cuts::measure(&cuts)).await?
+            }
+            Some(Measurement::Requests(requests)) => {
+                let requests = requests.clone();
+                tokio::task::spawn_blocking(move || requests::measure(&requests)).await?
+            }
+            Some(Measurement::Volumes(volumes)) => volumes::measure(volumes).await,
             Some(Measurement::Pools(pools)) => pools::measure(pools).await,
             Some(Measurement::Scale(scale)) => scale::measure(scale).await,
             Some(Measurement::Timers(timers)) => timers::measure(timers).await,

@@ -2,7 +2,7 @@
 //!
 //! The Linux servers are the real program, without SSH and with a simulated NVMe target.
 
-use std::fs::{self, File};
+use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
@@ -57,9 +57,9 @@ pub(super) async fn measure(arguments: &PoolsArguments) -> anyhow::Result<()> {
     commands::output::print(&compare(["ONE SERVER", "MANY SERVERS"], many))
 }
 
-type Rows = Vec<(&'static str, f64)>;
+pub(super) type Rows = Vec<(&'static str, f64)>;
 
-fn compare([first, second]: [&'static str; 2], [base, other]: [Rows; 2]) -> String {
+pub(super) fn compare([first, second]: [&'static str; 2], [base, other]: [Rows; 2]) -> String {
     let mut table = Table::new(["WHAT", first, second, "RATIO"]);
     for ((what, base), (_, other)) in base.into_iter().zip(other) {
         table.row([
@@ -157,7 +157,8 @@ async fn create_in(
 /// A second without the hang and one with it take turns.
 async fn beside_a_hang(seconds: u64) -> anyhow::Result<[Rows; 2]> {
     let other = "other".to_owned();
-    let bench = start(std::slice::from_ref(&other)).await?;
+    let mut bench = start(std::slice::from_ref(&other)).await?;
+    let service = format!("server-{other}");
     let volumes = create_in(&bench, &other, WAITING, CONCURRENT_CREATIONS).await?;
     let leader = bench.cluster.leader(LEADER_LIMIT).await?.name;
     let (mut usual, mut beside) = (Samples::default(), Samples::default());
@@ -166,9 +167,7 @@ async fn beside_a_hang(seconds: u64) -> anyhow::Result<[Rows; 2]> {
         let [samples, _] = bench.publishes(&leader, 1, 1).await?;
         usual.extend(samples);
 
-        // Each request to a pool waits for this lock.
-        let hang = File::open(bench.cluster.named_server_config(&other).directory.join(".rds-csi/fence"))?;
-        hang.lock()?;
+        bench.cluster.suspend(&service)?;
         let mut waiting = JoinSet::new();
         for (id, _) in volumes.clone() {
             let mut client = bench.cluster.csi_controller(&leader)?;
@@ -188,7 +187,7 @@ async fn beside_a_hang(seconds: u64) -> anyhow::Result<[Rows; 2]> {
         let [samples, _] = bench.publishes(&leader, 1, 1).await?;
         beside.extend(samples);
         ensure!(waiting.try_join_next().is_none(), "a request to the server that hangs has ended");
-        drop(hang);
+        bench.cluster.resume(&service)?;
         waiting.join_all().await.into_iter().try_for_each(|answer| answer.map(drop))?;
     }
     Ok([usual, beside].map(|samples| quantiles(&samples)))

@@ -1,0 +1,194 @@
+//! A pool on this machine, with the requests of a controller as function calls.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use backend::{DiskSpec, ExportSpec, FenceNumber, Host, SnapshotSpec};
+use state_machine::{AppliancePath, ByteSize, CopySource, Generation, NodeId, Nqn, SnapshotId, VolumeId};
+use storage_server::{Change, Pool, Purpose, ServerConfig};
+use tempfile::TempDir;
+use uuid::Uuid;
+
+use super::copies::BLOCK_BYTES;
+
+/// How long the background work of a pool may take before the pool is opened again.
+const CLOSE_LIMIT: Duration = Duration::from_secs(10);
+const CLOSE_POLL: Duration = Duration::from_millis(10);
+
+pub(super) struct TemporaryPool {
+    pub(super) pool: Arc<Pool>,
+    config: ServerConfig,
+    /// The last fence number or generation.
+    counter: AtomicU64,
+    _directories: [TempDir; 2],
+}
+
+pub(super) fn host(node: &str) -> anyhow::Result<Host> {
+    Ok(Host { node: NodeId::parse(node)?, nqn: Nqn::parse(&format!("nqn.bench:{node}"))? })
+}
+
+impl TemporaryPool {
+    pub(super) fn within(parent: &Path) -> anyhow::Result<Self> {
+        let directory = tempfile::tempdir_in(parent).context("cannot create the pool")?;
+        // The kernel's target is not on a disk either.
+        let memory = tempfile::tempdir_in("/dev/shm")?;
+        let config = ServerConfig {
+            directory: directory.path().canonicalize()?,
+            capacity_bytes: Some(1 << 50),
+            simulated_nvmet: Some(memory.path().join("target")),
+            ..ServerConfig::default()
+        };
+        Pool::init(&config)?;
+        let pool = Arc::new(Pool::open(config.clone())?);
+        Ok(Self { pool, config, counter: AtomicU64::new(0), _directories: [directory, memory] })
+    }
+
+    /// Opens the pool again, so that it finds the files of [`Self::multiply`].
+    pub(super) fn reopen(self) -> anyhow::Result<Self> {
+        let Self { pool, config, counter, _directories } = self;
+        let begun = Instant::now();
+        while Arc::strong_count(&pool) > 1 && begun.elapsed() < CLOSE_LIMIT {
+            thread::sleep(CLOSE_POLL);
+        }
+        drop(pool);
+        rustix::fs::syncfs(File::open(&config.directory)?)?;
+        let pool = Arc::new(Pool::open(config.clone())?);
+        pool.restore()?;
+        pool.capacity()?;
+        Ok(Self { pool, config, counter, _directories })
+    }
+
+    fn next_number(&self) -> u64 {
+        self.counter.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Repeats a change that another thread's higher number has overtaken, as a controller does.
+    pub(super) fn change(&self, change: Change) -> anyhow::Result<()> {
+        let mut group = [(FenceNumber::from_raw(self.next_number()), change)];
+        while let Some(stored) = self.pool.change_group(None, &group)?.remove(0)? {
+            self.counter.fetch_max(stored.raw(), Ordering::Relaxed);
+            group[0].0 = FenceNumber::from_raw(self.next_number());
+        }
+        Ok(())
+    }
+
+    fn new_spec(&self, bytes: u64) -> anyhow::Result<DiskSpec> {
+        let volume = VolumeId::parse(&format!("pvc-{}", Uuid::new_v4()))?;
+        Ok(DiskSpec {
+            has_legacy_name: false,
+            is_preallocated: false,
+            is_read_only: false,
+            nqn: Nqn::of_volume(&Nqn::parse("nqn.bench")?, &volume)?,
+            volume,
+            directory: AppliancePath::parse("/bench")?,
+            size: ByteSize::try_from(bytes)?,
+            nvme_port: self.config.listen.port(),
+        })
+    }
+
+    pub(super) fn create(&self, bytes: u64) -> anyhow::Result<DiskSpec> {
+        let spec = self.new_spec(bytes)?;
+        self.change(Change::Create(spec.clone()))?;
+        Ok(spec)
+    }
+
+    /// A volume with what a guest's scattered first writes leave.
+    pub(super) fn create_with_extents(&self, extents: u64) -> anyhow::Result<DiskSpec> {
+        let step_bytes = 2 * BLOCK_BYTES as u64;
+        let spec =
+            self.create(ByteSize::at_least(extents * step_bytes).context("too many extents")?.bytes())?;
+        let file = File::options().write(true).open(self.file_of(&spec))?;
+        (0..extents).try_for_each(|number| file.write_all_at(&[1; BLOCK_BYTES], number * step_bytes))?;
+        file.sync_all()?;
+        Ok(spec)
+    }
+
+    pub(super) fn remove(&self, spec: DiskSpec) -> anyhow::Result<()> {
+        self.change(Change::Remove(spec.volume, spec.directory))
+    }
+
+    /// Returns the change that cuts the attachment.
+    pub(super) fn attach(&self, spec: &DiskSpec, node: &str) -> anyhow::Result<Change> {
+        let (generation, host) = (Generation(self.next_number()), host(node)?);
+        let nqn = Nqn::of_attachment(&Nqn::parse("nqn.bench")?, &spec.volume, generation)?;
+        let cut = Change::Cut(spec.volume.clone(), host.node.clone(), nqn.clone());
+        let attached = [host.node.clone()].into();
+        self.change(Change::Attach(spec.clone(), ExportSpec { generation, nqn, host, attached }))?;
+        Ok(cut)
+    }
+
+    pub(super) fn snapshot(
+        &self,
+        of: &DiskSpec,
+        reserved_percent: Option<u8>,
+    ) -> anyhow::Result<SnapshotSpec> {
+        let image = CopySource { volume: of.volume.clone(), snapshot: None };
+        let prepared = self.pool.prepare_copy(&[image], Purpose::Snapshot { reserved_percent })?;
+        let (id, volumes) = (new_snapshot_id()?, [of.volume.clone()].into());
+        let spec = SnapshotSpec { id, volumes, reserved_percent, taken_at_ms: None };
+        self.change(Change::CreateSnapshot(spec.clone(), Some(prepared.handle())))?;
+        Ok(spec)
+    }
+
+    pub(super) fn restore_read_only(&self, of: &DiskSpec, snapshot: &SnapshotId) -> anyhow::Result<DiskSpec> {
+        let image = CopySource { volume: of.volume.clone(), snapshot: Some(snapshot.clone()) };
+        let prepared = self.pool.prepare_copy(&[image], Purpose::Volume { bytes: 0 })?;
+        let spec = DiskSpec { is_read_only: true, ..self.new_spec(of.size.bytes())? };
+        self.change(Change::CloneVolume(spec.clone(), Some(prepared.handle())))?;
+        Ok(spec)
+    }
+
+    fn file_of(&self, spec: &DiskSpec) -> PathBuf {
+        self.config.directory.join(spec.file_path().trim_start_matches('/'))
+    }
+
+    /// Writes the files of one more volume like this one, with its exports and snapshots. Requests would take 35 syncs for that.
+    pub(super) fn multiply(&self, like: &DiskSpec, snapshots: &[SnapshotSpec]) -> anyhow::Result<()> {
+        let (new, state) = (self.new_spec(like.size.bytes())?, self.config.directory.join(".rds-csi"));
+        let (from, to) = (like.volume.as_str(), new.volume.as_str());
+        let read = |path: PathBuf| {
+            let text =
+                fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+            anyhow::Ok(text.replace(from, to))
+        };
+        let image = File::create_new(self.file_of(&new))?;
+        image.set_len(new.size.bytes())?;
+        fs::write(
+            state.join(format!("volumes/{to}.json")),
+            read(state.join(format!("volumes/{from}.json")))?,
+        )?;
+        for entry in fs::read_dir(state.join("exports").join(from)).into_iter().flatten() {
+            let (entry, directory) = (entry?, state.join("exports").join(to));
+            let mut record: serde_json::Value = serde_json::from_str(&read(entry.path())?)?;
+            ensure!(record.is_object(), "{} is not a record", entry.path().display());
+            record["inode"] = image.metadata()?.ino().into();
+            fs::create_dir_all(&directory)?;
+            fs::write(directory.join(entry.file_name()), record.to_string())?;
+        }
+        for SnapshotSpec { id: old, .. } in snapshots {
+            let id = new_snapshot_id()?;
+            let directory = state.join(format!("snapshots/{id}"));
+            fs::create_dir(&directory)?;
+            File::create_new(directory.join(format!("{to}.img")))?.set_len(new.size.bytes())?;
+            let record = read(state.join(format!("snapshots/{old}/snapshot.json")))?;
+            fs::write(directory.join("snapshot.json"), record.replace(old.as_str(), id.as_str()))?;
+        }
+        Ok(())
+    }
+}
+
+fn new_snapshot_id() -> anyhow::Result<SnapshotId> {
+    Ok(SnapshotId::parse(&format!("snapshot-{}", Uuid::new_v4()))?)
+}
+
+pub(super) fn timed<T>(work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<Duration> {
+    let begun = Instant::now();
+    work()?;
+    Ok(begun.elapsed())
+}
