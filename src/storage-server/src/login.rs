@@ -9,6 +9,8 @@ use sha2::{Digest, Sha256};
 
 const NEW_KEY: &str = "create a key with `ssh-keygen -t ed25519 -N '' -f rds-csi`, and use rds-csi.pub";
 const RSA: &str = "ssh-rsa";
+/// The forced command of new lines. It is the user's shell too, so older lines with [`SERVE_COMMAND`] need no sudo either.
+const COMMAND: &str = "/usr/lib/rds-csi/serve";
 
 /// The types of keys, each with the number of fields after its name, and the length of the last one in bytes if that is fixed.
 const TYPES: [(&str, usize, Option<usize>); 5] = [
@@ -83,7 +85,7 @@ impl PublicKey {
 
     /// The line of `authorized_keys` that lets this key run the server, and nothing else.
     pub fn authorized_line(&self) -> String {
-        format!("{} {self}", options())
+        format!("{} {self}", options(COMMAND))
     }
 }
 
@@ -109,19 +111,21 @@ fn content_lines(text: &str) -> impl Iterator<Item = (u32, &str)> {
     (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
 }
 
-fn options() -> String {
-    format!("restrict,command=\"{SERVE_COMMAND}\"")
+fn options(command: &str) -> String {
+    format!("restrict,command=\"{command}\"")
 }
 
 pub(crate) fn line_form() -> String {
-    format!("`{} ssh-ed25519 AAAA...`", options())
+    format!("`{} ssh-ed25519 AAAA...`", options(COMMAND))
 }
 
 /// The key or the mistake in each line of an `authorized_keys` file, with the line's number.
 pub fn authorized_keys(content: &[u8]) -> Vec<(u32, Result<PublicKey, String>)> {
     let parse = |line: &str| {
+        let rest =
+            [COMMAND, SERVE_COMMAND].into_iter().find_map(|command| line.strip_prefix(&options(command)));
         // Further options, such as `from`, may follow ours.
-        let key = line.strip_prefix(&options()).and_then(|rest| {
+        let key = rest.and_then(|rest| {
             TYPES.iter().find_map(|(kind, ..)| rest.get(rest.find(&format!(" {kind} "))?..))
         });
         PublicKey::parse(key.ok_or_else(|| format!("not of the form {}", line_form()))?)?.for_signing()

@@ -1,9 +1,10 @@
 //! The names that differ between the pools of one machine. Each pool has its own settings, port, units and user, so the login
 //! selects the pool, and one that fails leaves the others alone.
 
+use std::fs;
 use std::path::PathBuf;
 
-use backend::POOL_USER_PREFIX;
+use backend::{POOL_USER_PREFIX, Site};
 use state_machine::ApplianceName;
 
 use super::SETTINGS;
@@ -38,6 +39,15 @@ pub(super) fn parse_pool(text: &str) -> Result<ApplianceName, String> {
 }
 
 impl Instance {
+    /// The pools that have a settings file.
+    pub(super) fn all() -> Vec<Self> {
+        let files = fs::read_dir(POOLS_DIRECTORY).into_iter().flatten().flatten();
+        let names =
+            files.filter_map(|file| parse_pool(file.file_name().to_str()?.strip_suffix(".toml")?).ok());
+        let first = Some(Self::default()).filter(|first| first.settings().exists());
+        first.into_iter().chain(names.map(|name| Self(Some(name)))).collect()
+    }
+
     pub(super) fn settings(&self) -> PathBuf {
         self.0.as_ref().map_or(SETTINGS.into(), |name| format!("{POOLS_DIRECTORY}/{name}.toml").into())
     }
@@ -47,8 +57,19 @@ impl Instance {
         self.0.as_ref().map_or(USER.to_owned(), |name| format!("{POOL_USER_PREFIX}{name}"))
     }
 
-    pub(super) fn with_own_commands(&self, message: &str) -> String {
-        backend::for_pool(message, self.0.as_ref().map(ApplianceName::as_str))
+    pub(super) fn site(&self, is_pair: bool) -> Site {
+        Site { pool: self.0.as_ref().map(ToString::to_string), is_pair }
+    }
+
+    /// Where the service accepts logins. Its units create the directory.
+    pub(super) fn socket(&self) -> PathBuf {
+        format!("/run/rds-csi-pool/{}.socket", self.user()).into()
+    }
+
+    /// The rule of sudo that the login had up to 0.3.0.
+    pub(super) fn old_sudoers(&self) -> PathBuf {
+        let pool = self.0.as_ref().map(|name| format!("-pool-{name}")).unwrap_or_default();
+        format!("/etc/sudoers.d/rds-csi{pool}").into()
     }
 
     pub(super) fn home(&self) -> String {
@@ -68,18 +89,21 @@ impl Instance {
         self.unit("exports")
     }
 
+    pub(super) fn pool_unit(&self) -> String {
+        self.unit("pool")
+    }
+
     pub(super) fn pair_unit(&self) -> String {
         self.unit("pair")
     }
 
     fn unit(&self, name: &str) -> String {
-        let instance = self.0.as_ref().map(|pool| format!("@{pool}")).unwrap_or_default();
-        format!("rds-csi-{name}{instance}.service")
+        format!("{}.service", self.site(false).unit(name))
     }
 
-    /// The whole command line of a login's process, as `/proc` shows it.
-    pub(super) fn login_command_line(&self) -> String {
+    /// The whole command line of a login's process as `/proc` shows it, and that of a login up to 0.3.0.
+    pub(super) fn login_command_lines(&self) -> [String; 2] {
         let pool = self.0.as_ref().map(|name| format!("--pool={name}\0")).unwrap_or_default();
-        format!("rds-csi\0storage-server\0serve\0{pool}")
+        ["login", "serve"].map(|command| format!("rds-csi\0storage-server\0{command}\0{pool}"))
     }
 }

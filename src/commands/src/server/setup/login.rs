@@ -11,6 +11,11 @@ use super::step::Step;
 use super::system::{self, tool};
 use crate::server::instance::Instance;
 
+/// The login shell of the pools' users: `deploy/server/serve`.
+pub(super) const SHELL: &str = "/usr/lib/rds-csi/serve";
+/// Each login waits some seconds for the service, which set-up has just started.
+const LOGIN_ATTEMPTS: usize = 6;
+
 pub(super) struct Sshd {
     pub(super) port: u16,
     pub(super) host_keys: Vec<PublicKey>,
@@ -48,11 +53,19 @@ pub(super) fn examine(plan: &mut Plan, instance: &Instance, key: &PublicKey) {
     }
 }
 
+/// `None` if the pool's user does not exist.
+pub(super) fn shell_of(instance: &Instance) -> Option<String> {
+    let entry = tool("getent", &["passwd", &instance.user()]).run().ok()?;
+    match entry.split(':').collect::<Vec<_>>()[..] {
+        [_, _, _, _, _, home, shell] if home == instance.home() => Some(shell.to_owned()),
+        _ => None,
+    }
+}
+
 /// The same user as that of `deploy/server/postinst`, which has the reasons.
 pub(super) fn create_user(instance: &Instance) -> Result<()> {
     let (user, home) = (instance.user(), instance.home());
-    let options =
-        ["--system", "--no-create-home", "--home-dir", &home, "--shell", "/bin/sh", "--password", "*"];
+    let options = ["--system", "--no-create-home", "--home-dir", &home, "--shell", SHELL, "--password", "*"];
     let has_group = tool("getent", &["group", &user]).succeeds();
     let group = if has_group { format!("--gid={user}") } else { "--user-group".to_owned() };
     tool("useradd", &options).with(group).with(user).run().map(drop)
@@ -95,21 +108,16 @@ fn host_keys(paths: &[&str]) -> Result<Vec<PublicKey>> {
     Ok(keys)
 }
 
-/// Runs the login's command as its user, which shows whether sudo admits it.
+/// Runs the user's shell as sshd does, which shows whether the service admits the user.
 pub(super) fn try_out(user: &str) -> Finding {
-    let as_user =
-        ["--reuid", user, "--regid", user, "--clear-groups", "--reset-env", "sh", "-c", SERVE_COMMAND];
-    let (verdict, detail) = match tool("setpriv", &as_user).run() {
-        Ok(printed) if printed.starts_with(GREETING) => {
-            (Verdict::Ok, format!("{user} can run `{SERVE_COMMAND}`"))
-        }
-        Ok(_) => (Verdict::Failed, format!("`{SERVE_COMMAND}` is of another version; upgrade the package")),
-        Err(error) => (
-            Verdict::Failed,
-            format!(
-                "{user} cannot run `{SERVE_COMMAND}`: {error:#}. /etc/sudoers has to include /etc/sudoers.d"
-            ),
-        ),
+    let as_user = ["--reuid", user, "--regid", user, "--clear-groups", "--reset-env"];
+    let login = ["sh", "-c", r#"exec "$SHELL" -c "$0""#, SERVE_COMMAND];
+    let attempt = || tool("setpriv", &[&as_user[..], &login[..]].concat()).run();
+    let printed = (1..LOGIN_ATTEMPTS).fold(attempt(), |last, _| last.or_else(|_| attempt()));
+    let (verdict, detail) = match printed {
+        Ok(printed) if printed.starts_with(GREETING) => (Verdict::Ok, format!("{user} can run `{SHELL}`")),
+        Ok(_) => (Verdict::Failed, format!("`{SHELL}` is of another version; upgrade the package")),
+        Err(error) => (Verdict::Failed, format!("{user} cannot run `{SHELL}`: {error:#}")),
     };
     Finding { subject: "login", verdict, detail }
 }

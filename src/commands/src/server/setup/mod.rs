@@ -6,9 +6,11 @@
 //! - `software`, `settings`, `login`, `pool`: each examines its part, and adds its steps to the [`Plan`]
 //! - `disk`, `fstab`: whether the disk may be erased; where it is mounted at boot
 //! - `pair`, `invitation`, `network`, `mount_users`: the same for a server of a mirrored pair
+//! - `activation`: the last change, for all pools: the running processes become those of the installed program
 //! - `step`, `system`: the changes; this machine's tools and files
 //! - `values`: what the cluster needs to know
 
+mod activation;
 mod disk;
 mod fstab;
 mod invitation;
@@ -37,6 +39,7 @@ use super::SETTINGS;
 use super::instance::{self, Instance};
 use crate::failure::Failure;
 use crate::output::print;
+pub(super) use activation::{activate, restart_service};
 use step::Step;
 use values::{Endpoint, Login, Servers, Values};
 
@@ -102,13 +105,13 @@ impl SetupArguments {
             done.with_context(|| format!("step {number} failed; correct the cause, and run setup again"))?;
         }
         // With the table of a pair that the steps have made.
-        let config = super::read(settings).map_err(Failure::Usage)?;
+        let config = super::read(instance, settings).map_err(Failure::Usage)?;
         let mut findings = storage_server::check(&config, &instance.authorized_keys());
         findings.push(login::try_out(&instance.user()));
         // Also after a failed check: the values are right, and the shell has already emptied their file.
         print(&values.to_string())?;
         Ok(super::report(findings, |table| {
-            say(&instance.with_own_commands(table.trim_end()));
+            say(table.trim_end());
             Ok(())
         })?)
     }
@@ -163,7 +166,7 @@ impl SetupArguments {
             login::examine(&mut plan, instance, &key);
         }
         if !is_pair {
-            software::examine_unit(&mut plan, instance);
+            software::examine_unit(&mut plan, instance, &config);
         }
         let sshd = login::examine_sshd(&mut plan, &instance.user());
         let Some((endpoint, sshd)) = endpoint.zip(sshd).filter(|_| plan.problems.is_empty()) else {

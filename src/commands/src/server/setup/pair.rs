@@ -21,7 +21,7 @@ use super::invitation::Invitation;
 use super::step::Step;
 use super::system::{self, tool};
 use super::values::Login;
-use super::{Plan, mount_users, network};
+use super::{Plan, activation, mount_users, network};
 use crate::server::instance::Instance;
 
 /// DRBD's usual port belongs to the usual port of NVMe/TCP, and each further pool has the next one.
@@ -127,7 +127,10 @@ impl PairArguments {
         }
         let only_invites =
             |step: &Step| matches!(step, Step::Pair(PairStep::Invite(_)) | Step::Authorize(..));
-        if !plan.steps.iter().all(only_invites) || !super::software::is_running(&here.instance.pair_unit()) {
+        if !plan.steps.iter().all(only_invites)
+            || !super::software::is_running(&here.instance.pair_unit())
+            || !activation::is_done(here.instance, here.config)
+        {
             plan.steps.push(Step::Pair(PairStep::Start(here.instance.clone())));
         }
         Ok(joined)
@@ -439,16 +442,15 @@ impl PairStep {
 
 /// The exports stay in the kernel until the new unit takes the disk.
 fn start(instance: &Instance) -> Result<()> {
-    let config =
-        crate::server::read(&instance.settings()).map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
+    let config = crate::server::read(instance, &instance.settings())
+        .map_err(|mistakes| anyhow::anyhow!(mistakes.join("; ")))?;
     let (single, unit) = (instance.exports_unit(), instance.pair_unit());
-    tool("systemctl", &["daemon-reload"]).run()?;
+    // This also ends the service of the single server.
+    activation::activate()?;
     tool("systemctl", &["disable", "--now", &single]).run()?;
     tool("systemctl", &["reset-failed", &single]).succeeds();
     tool("udevadm", &["trigger", "--settle", "--subsystem-match=block"]).succeeds();
-    super::software::restart_processes();
     tool("systemctl", &["enable", "--now", &unit]).run()?;
-    crate::server::logins::end(instance)?;
     Ok(pair::await_start(&config)?)
 }
 

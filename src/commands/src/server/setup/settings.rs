@@ -22,11 +22,11 @@ pub(super) fn examine(
     let path = instance.settings();
     let others = other_pools(plan, &path);
     let read = if path.exists() {
-        server::read(&path)
+        server::read(instance, &path)
     } else {
         let text = new_settings(instance, is_ipv6, port.unwrap_or_else(|| free_port(instance, &others)));
         plan.steps.push(Step::Write { path: path.clone(), content: text.clone().into(), mode: 0o644 });
-        server::parse(&text)
+        server::parse(&text).map(|config| ServerConfig { name: instance.site(false).pool, ..config })
     };
     let config = read.map_err(|mistakes| plan.problems.extend(mistakes)).ok()?;
     let (file, port) = (path.display(), config.listen.port());
@@ -74,7 +74,7 @@ pub(super) fn other_pools(plan: &mut Plan, own: &Path) -> Vec<(PathBuf, ServerCo
     let files = further.filter(|path| path.extension().is_some_and(|extension| extension == "toml"));
     let files = files.chain([SETTINGS.into()]).filter(|path| path != own && path.exists());
     let read = |path: PathBuf| {
-        let config = server::read(&path).map_err(|mistakes| plan.problems.extend(mistakes)).ok()?;
+        let config = server::read_file(&path).map_err(|mistakes| plan.problems.extend(mistakes)).ok()?;
         Some((path, config))
     };
     files.filter_map(read).collect()

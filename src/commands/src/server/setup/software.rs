@@ -7,17 +7,18 @@ use std::path::Path;
 use anyhow::{Context, Result, anyhow, ensure};
 use storage_server::ServerConfig;
 
-use super::Plan;
+use super::login::SHELL;
 use super::step::Step;
-use super::system::{self, has, tool};
+use super::system::{self, has, has_systemd, tool};
+use super::{Plan, activation};
 use crate::server::instance::Instance;
 
 pub(super) const PROGRAM: &str = "/usr/bin/rds-csi";
 const THIS_PROGRAM: &str = "/proc/self/exe";
-const SUDOERS: &str = include_str!("../../../../../deploy/server/sudoers");
+const POOL_UNIT: &str = "/usr/lib/systemd/system/rds-csi-pool.service";
 
 /// Path, content and mode.
-const FILES: [(&str, &str, u32); 9] = [
+const FILES: [(&str, &str, u32); 8] = [
     ("/usr/lib/rds-csi/drbd-handler", include_str!("../../../../../deploy/server/drbd-handler"), 0o755),
     (
         "/usr/lib/systemd/system/rds-csi-pair.service",
@@ -29,16 +30,14 @@ const FILES: [(&str, &str, u32); 9] = [
         include_str!("../../../../../deploy/server/rds-csi-pair@.service"),
         0o644,
     ),
-    ("/usr/lib/rds-csi/serve", include_str!("../../../../../deploy/server/serve"), 0o755),
-    ("/etc/sudoers.d/rds-csi", SUDOERS, 0o440),
     (
         "/usr/lib/systemd/system/rds-csi-exports@.service",
         include_str!("../../../../../deploy/server/rds-csi-exports@.service"),
         0o644,
     ),
     (
-        "/usr/lib/systemd/system/rds-csi-space@.service",
-        include_str!("../../../../../deploy/server/rds-csi-space@.service"),
+        "/usr/lib/systemd/system/rds-csi-pool@.service",
+        include_str!("../../../../../deploy/server/rds-csi-pool@.service"),
         0o644,
     ),
     (
@@ -46,19 +45,21 @@ const FILES: [(&str, &str, u32); 9] = [
         include_str!("../../../../../deploy/server/rds-csi-exports.service"),
         0o644,
     ),
-    (
-        "/usr/lib/systemd/system/rds-csi-space.service",
-        include_str!("../../../../../deploy/server/rds-csi-space.service"),
-        0o644,
-    ),
+    (POOL_UNIT, include_str!("../../../../../deploy/server/rds-csi-pool.service"), 0o644),
+    (SHELL, include_str!("../../../../../deploy/server/serve"), 0o755),
+];
+
+/// The units' names up to 0.3.0, and their present ones.
+const ALIASES: [(&str, &str); 2] = [
+    ("/usr/lib/systemd/system/rds-csi-space.service", "rds-csi-pool.service"),
+    ("/usr/lib/systemd/system/rds-csi-space@.service", "rds-csi-pool@.service"),
 ];
 
 /// A tool, its package for apt-get, and its package for dnf.
-const TOOLS: [(&str, &str, &str); 5] = [
+const TOOLS: [(&str, &str, &str); 4] = [
     ("mkfs.xfs", "xfsprogs", "xfsprogs"),
     ("nft", "nftables", "nftables"),
     ("setpriv", "util-linux", "util-linux"),
-    ("sudo", "sudo", "sudo"),
     ("useradd", "passwd", "shadow-utils"),
 ];
 
@@ -105,7 +106,7 @@ impl Installer {
 }
 
 pub(super) fn examine_system(plan: &mut Plan) {
-    if !Path::new("/run/systemd/system").is_dir() {
+    if !has_systemd() {
         plan.problems.push(
             "systemd does not run on this machine; the server needs it to restore its exports at boot"
                 .to_owned(),
@@ -155,13 +156,6 @@ fn module(name: &'static str) -> Result<Vec<Step>> {
 }
 
 pub(super) fn examine_files(plan: &mut Plan, instance: &Instance, config: &ServerConfig, is_pair: bool) {
-    if let Some(name) = &instance.0 {
-        let content =
-            SUDOERS.replace(&format!("{} ", Instance::default().user()), &format!("{} ", instance.user()));
-        let content =
-            content.replace(&format!("{}:", Instance::default().user()), &format!("{}:", instance.user()));
-        plan.add(file(&format!("/etc/sudoers.d/rds-csi-pool-{name}"), content.into(), 0o440));
-    }
     if config.directory != instance.usual_directory() {
         let content = format!("[Unit]\nRequiresMountsFor={}\n", config.directory.display());
         plan.add(file(
@@ -177,6 +171,10 @@ pub(super) fn examine_files(plan: &mut Plan, instance: &Instance, config: &Serve
         } else if !is_installed && instance.0.is_some() {
             // An older package would serve its first pool to the new user.
             plan.problems.push(format!("--pool: {PROGRAM} belongs to a package of another version; run setup with {PROGRAM}, after an upgrade of the package"));
+        } else if !Path::new(POOL_UNIT).exists() {
+            plan.problems.push(format!(
+                "{PROGRAM} belongs to an older package, which lacks the pool's service; upgrade the package"
+            ));
         } else if !is_installed {
             plan.warnings
                 .push(format!("{PROGRAM} belongs to a package, and stays; upgrade it with a new package"));
@@ -188,6 +186,11 @@ pub(super) fn examine_files(plan: &mut Plan, instance: &Instance, config: &Serve
     }
     for (path, content, mode) in FILES {
         plan.add(file(path, content.into(), mode));
+    }
+    for (path, target) in ALIASES {
+        if !std::fs::read_link(path).is_ok_and(|found| found == Path::new(target)) {
+            plan.steps.push(Step::Link { path, target });
+        }
     }
 }
 
@@ -205,13 +208,6 @@ fn is_this_program_installed() -> Result<bool> {
 pub(super) fn install_program() -> Result<()> {
     let program = std::fs::read(THIS_PROGRAM).context("cannot read this program")?;
     system::write(Path::new(PROGRAM), &program, 0o755)
-}
-
-/// For a new program, which all pools share. No export ends.
-pub(super) fn restart_processes() {
-    tool("systemctl", &["try-restart", "rds-csi-space*.service"]).succeeds();
-    // A stop would unmount a pair's pool. After a kill it goes on serving, and the unit starts the new program.
-    tool("systemctl", &["kill", "--signal=KILL", "rds-csi-pair*.service"]).succeeds();
 }
 
 fn refuse_downgrade() -> Result<()> {
@@ -238,9 +234,15 @@ pub(super) fn is_running(unit: &str) -> bool {
 }
 
 /// Has to be last, because it looks at the other steps.
-pub(super) fn examine_unit(plan: &mut Plan, instance: &Instance) {
+pub(super) fn examine_unit(plan: &mut Plan, instance: &Instance, config: &ServerConfig) {
     if !is_running(&instance.exports_unit())
-        || plan.steps.iter().any(|step| matches!(step, Step::Write { .. } | Step::InstallProgram))
+        || !activation::is_done(instance, config)
+        || plan.steps.iter().any(|step| {
+            matches!(
+                step,
+                Step::Write { .. } | Step::Link { .. } | Step::InstallProgram | Step::CreateUser(_)
+            )
+        })
     {
         plan.steps.push(Step::StartUnit(instance.clone()));
     }

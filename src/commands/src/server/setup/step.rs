@@ -7,6 +7,7 @@ use anyhow::Result;
 use storage_server::{Pool, PublicKey, ServerConfig};
 use uuid::Uuid;
 
+use super::activation;
 use super::disk::Disk;
 use super::fstab::FSTAB;
 use super::login;
@@ -21,6 +22,7 @@ pub(super) enum Step {
     LoadModule(&'static str),
     InstallProgram,
     Write { path: PathBuf, content: Vec<u8>, mode: u32 },
+    Link { path: &'static str, target: &'static str },
     Format(Disk, Uuid),
     Unmark(Disk),
     AddToFstab(String),
@@ -40,6 +42,7 @@ impl Step {
             Self::LoadModule(module) => tool("modprobe", &[module]).run().map(drop),
             Self::InstallProgram => software::install_program(),
             Self::Write { path, content, mode } => system::write(path, content, *mode),
+            Self::Link { path, target } => system::link(Path::new(path), Path::new(target)),
             Self::Format(disk, uuid) => disk.format(*uuid).await,
             Self::Unmark(disk) => disk.unmark(),
             Self::AddToFstab(line) => system::append(Path::new(FSTAB), line),
@@ -48,8 +51,7 @@ impl Step {
             Self::CreateUser(instance) => login::create_user(instance),
             Self::Authorize(file, key) => system::append(file, &key.authorized_line()),
             Self::StartUnit(instance) => {
-                tool("systemctl", &["daemon-reload"]).run()?;
-                software::restart_processes();
+                activation::activate()?;
                 tool("systemctl", &["enable", "--now", &instance.exports_unit()]).run().map(drop)
             }
         }
@@ -66,6 +68,7 @@ impl fmt::Display for Step {
             Self::LoadModule(module) => write!(f, "load the kernel module {module}"),
             Self::InstallProgram => write!(f, "write {PROGRAM}"),
             Self::Write { path, .. } => write!(f, "write {}", path.display()),
+            Self::Link { path, target } => write!(f, "link {path} to {target}"),
             Self::Format(disk, _) => {
                 write!(f, "format {disk} ({}) with XFS", text::units::size(disk.size_bytes))
             }
@@ -76,7 +79,8 @@ impl fmt::Display for Step {
             Self::CreateUser(instance) => write!(f, "create the user {}", instance.user()),
             Self::Authorize(_, key) => write!(f, "authorize the key {}", key.fingerprint()),
             Self::StartUnit(instance) => {
-                write!(f, "enable and start {}; existing exports stay", instance.exports_unit())
+                let (service, exports) = (instance.pool_unit(), instance.exports_unit());
+                write!(f, "enable and start {service} and {exports}; existing exports stay")
             }
         }
     }

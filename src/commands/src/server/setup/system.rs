@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -18,6 +18,10 @@ fn search_path() -> String {
 
 pub(super) fn has(tool: &str) -> bool {
     std::env::split_paths(&search_path()).any(|directory| directory.join(tool).is_file())
+}
+
+pub(super) fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
 }
 
 /// A call of a tool, without a shell and without questions. It has no time limit: the operator watches, and may interrupt it.
@@ -65,7 +69,7 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     let replace = || {
         let directory = path.parent().ok_or(ErrorKind::InvalidInput)?;
         fs::create_dir_all(directory)?;
-        // sudo and systemd ignore this name, and the next run reuses it.
+        // systemd ignores this name, and the next run reuses it.
         let next: PathBuf = directory.join(".rds-csi.next");
         let mut file = File::create(&next)?;
         file.set_permissions(Permissions::from_mode(mode))?;
@@ -81,6 +85,20 @@ pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {
         tool("restorecon", &[]).with(directory).with(path).run()?;
     }
     Ok(())
+}
+
+/// The file may be missing.
+pub(super) fn remove(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        other => other.with_context(|| format!("cannot remove {}", path.display())),
+    }
+}
+
+/// Replaces a file by a symbolic link.
+pub(super) fn link(path: &Path, target: &Path) -> Result<()> {
+    remove(path)?;
+    symlink(target, path).with_context(|| format!("cannot create {}", path.display()))
 }
 
 /// Adds a line to a file, and keeps all others as they are.
