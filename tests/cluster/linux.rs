@@ -110,7 +110,7 @@ async fn the_pool_has_metrics_and_orphans() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_login_follows_the_settings_file() -> Result<()> {
+async fn the_service_follows_the_settings_file() -> Result<()> {
     Lab::run_on(cluster(), async |lab| {
         let (server, path) = (client(lab)?, AppliancePath::parse("/csi")?);
         let (file, mut settings) = (lab.config_path(STORAGE_SERVER), lab.server_config());
@@ -160,7 +160,7 @@ mod long_run {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_server_of_0_2_0_refuses_preallocation_and_attaches_many_volumes_at_once() -> Result<()> {
-        Lab::run_on(cluster().controllers(1).server_program(tools::released("fe73838")?), async |lab| {
+        Lab::run_on(cluster().controllers(1).released_server(tools::released("fe73838")?), async |lab| {
             let csi = lab.csi("controller-0")?;
             // A new ledger refuses the parameter itself until it has raised its version.
             eventually("the server's age is named", async || {

@@ -37,8 +37,10 @@ fn objects(lab: &Lab, volumes: &[&ConnectedVolume]) -> Result<String> {
 
 async fn lose_ledger_and_machine(lab: &mut Lab) -> Result<()> {
     lose_everything(lab).await?;
+    lab.kill(STORAGE_SERVER)?;
     fs::remove_dir_all(lab.state_directory(STORAGE_SERVER))?;
     fs::remove_dir_all(lab.state_directory(STORAGE_SERVER).with_extension("state"))?;
+    lab.start_again(STORAGE_SERVER).await?;
     let printed = on_server(lab, &["restore"])?;
     ensure!(offered(lab)?.is_empty() && printed.contains("older copy"), "{printed}");
     Ok(())

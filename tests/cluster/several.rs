@@ -276,7 +276,7 @@ async fn an_appliance_is_added_closed_and_removed_once_it_is_empty() -> Result<(
         let (replicas, csi) = (lab.controllers(), lab.csi("controller-0")?);
         let old = ConnectedVolume::create(lab, &csi, "old", NODE).await?;
         let exports = server::offered(lab)?;
-        let mut settings = lab.create_server(&Server::named("new"))?;
+        let mut settings = lab.create_server(&Server::named("new")).await?;
         roll_out(lab, &replicas[..2], put("new", &settings)).await?;
         let differs = "appliances.new: is not in the settings of replica controller-2";
         expect_in_status(lab, differs).await?;
@@ -342,7 +342,7 @@ async fn a_pool_has_one_name_and_a_name_has_one_pool() -> Result<()> {
         let (first, second) = (file("first"), file("second"));
 
         // Another way to the same pool, which the settings do not show.
-        let settings = lab.create_server(&Server::named("second"))?;
+        let settings = lab.create_server(&Server::named("second")).await?;
         let empty_pool = fs::read_to_string(&second)?;
         fs::copy(&first, &second)?;
         roll_out(lab, &replicas, put("second", &settings)).await?;

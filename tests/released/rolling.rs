@@ -39,7 +39,7 @@ fn count_attachments(recorded: &str) -> Result<usize> {
 
 /// Node c has the new plugin, node a the old one.
 async fn add_a_server(lab: &mut Lab, callers: &mut Callers, from: Release) -> Result<()> {
-    let settings = lab.create_server(&Server::named("new"))?;
+    let settings = lab.create_server(&Server::named("new")).await?;
     for name in lab.controllers() {
         callers.wait_for_progress().await?;
         lab.terminate(&name).await?;

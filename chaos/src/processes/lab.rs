@@ -103,7 +103,7 @@ impl Lab {
         let root = directory.path().canonicalize()?;
         let network = capabilities.network.is_ok().then(|| Network::create(CONTROLLERS)).transpose()?;
         let own = network.as_ref().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), Network::outside);
-        let appliance = Appliance::start(capabilities.appliance, program, &root, own, recorder.epoch).await?;
+        let appliance = Appliance::start(capabilities.appliance, &root, own, recorder.epoch).await?;
         let names: Vec<String> = (0..CONTROLLERS).map(|index| format!("controller-{index}")).collect();
         let mut disks = BTreeMap::new();
         if capabilities.disks.is_ok() {
@@ -242,7 +242,8 @@ impl Lab {
     /// Log lines of all processes that report a panic.
     pub(super) fn panics(&self) -> Vec<String> {
         let cluster = self.cluster();
-        let names = self.endpoints.controllers().into_iter().chain(self.endpoints.nodes());
+        let names =
+            self.endpoints.controllers().into_iter().chain(self.endpoints.nodes()).chain(cluster.services());
         let lines_of = |name: String| {
             let text = fs::read(cluster.log_path(&name)).unwrap_or_default();
             let text = String::from_utf8_lossy(&text).into_owned();
@@ -273,7 +274,8 @@ impl Lab {
                 disk.free_space()?;
             }
         }
-        for name in self.endpoints.controllers().iter().chain(&self.endpoints.nodes()) {
+        let services = self.cluster().services();
+        for name in services.iter().chain(&self.endpoints.controllers()).chain(&self.endpoints.nodes()) {
             self.ensure_running(name)?;
             if self.process_state(name) == Some('T') {
                 self.cluster().resume(name)?;

@@ -44,7 +44,7 @@ use tokio::time::{Instant, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
 use lab::{Capabilities, Lab};
-use nemesis::{ALL, Kind, Nemesis, Plan};
+use nemesis::{ALL, Kind, Nemesis, Plan, SERVICE_KILL};
 use report::Totals;
 
 pub use sanity::{AccessType, SanityArguments, sanity};
@@ -92,6 +92,9 @@ pub struct RunArguments {
     /// three times its duration
     #[arg(long, default_value_t = 30)]
     min_kills: usize,
+    /// The same for the service of a Linux server
+    #[arg(long, default_value_t = 0)]
+    min_service_kills: usize,
     /// Seed for the choice of faults and client actions [default: random]. Runs with real processes are not
     /// reproducible
     #[arg(long)]
@@ -177,9 +180,13 @@ pub async fn run(arguments: RunArguments) -> Result<()> {
     let capabilities = arguments.processes.capabilities(&program)?;
     let seed = arguments.seed.unwrap_or_else(|| rand::rng().random());
     let kinds = kinds_of(&arguments.faults, &capabilities)?;
+    if let Err(reason) = SERVICE_KILL.check_support(&capabilities) {
+        ensure!(arguments.min_service_kills == 0, "--min-service-kills {reason}");
+    }
     let plan = Plan {
         duration: Duration::from_secs(arguments.seconds),
         kills: arguments.min_kills,
+        service_kills: arguments.min_service_kills,
         kinds,
         patience: Duration::from_secs(arguments.patience),
     };
@@ -187,7 +194,10 @@ pub async fn run(arguments: RunArguments) -> Result<()> {
     until_signal(round(&program, capabilities, seed, &plan, &mut totals, arguments.history.as_deref()))
         .await?;
     totals.print();
-    verdict_of(&totals, arguments.min_kills)
+    verdict_of(&totals, arguments.min_kills)?;
+    let (killed, wanted) = (totals.service_kills_in_migration, arguments.min_service_kills);
+    ensure!(killed >= wanted, "the service was killed only {killed} of {wanted} times during migrations");
+    Ok(())
 }
 
 /// Runs round after round, each with a new cluster, until enough leaders were killed.
@@ -195,7 +205,7 @@ pub async fn soak(arguments: SoakArguments) -> Result<()> {
     let program = arguments.processes.program()?;
     let capabilities = arguments.processes.capabilities(&program)?;
     let patience = Duration::from_secs(CLIENTS_LIMIT_S);
-    let plan = Plan { duration: ROUND, kills: ROUND_KILLS, kinds: ALL.to_vec(), patience };
+    let plan = Plan { duration: ROUND, kills: ROUND_KILLS, service_kills: 0, kinds: ALL.to_vec(), patience };
     let mut totals = Totals::default();
     while totals.kills_in_migration < arguments.kills {
         until_signal(round(&program, capabilities.clone(), rand::rng().random(), &plan, &mut totals, None))

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::nemesis::{ALL, is_kill_of_leader};
+use super::nemesis::{ALL, is_kill_of_leader, is_kill_of_service};
 use invariants::history::{Answer, FaultRecord, History, Installed, LedgerFact, Operation, Request};
 
 /// The results of one or more runs.
@@ -15,6 +15,7 @@ pub(super) struct Totals {
     skipped: BTreeMap<&'static str, &'static str>,
     pub(super) kills: usize,
     pub(super) kills_in_migration: usize,
+    pub(super) service_kills_in_migration: usize,
     migrations: BTreeMap<String, usize>,
     reaps: usize,
     pub(super) problems: Vec<String>,
@@ -63,6 +64,7 @@ impl Totals {
         }
         let is_in_migration = fault.installed == Installed::Yes && fault.in_migration;
         faults.in_migration += usize::from(is_in_migration);
+        self.service_kills_in_migration += usize::from(is_kill_of_service(fault) && fault.in_migration);
         if is_kill_of_leader(fault) {
             self.kills += 1;
             self.kills_in_migration += usize::from(fault.in_migration);

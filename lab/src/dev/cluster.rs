@@ -1,4 +1,4 @@
-//! A cluster of real processes on this machine: simulated appliance, controllers and nodes.
+//! A cluster of real processes on this machine: simulated appliance or Linux servers, controllers and nodes.
 //!
 //! [`ClusterBuilder::start`] writes the files, starts the processes and waits until all are ready. Tests can
 //! then kill, suspend and restart processes by name. [`Cluster::stop`] stops them in order; dropping the
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use super::environment::ProcessEnvironment;
 use super::external_appliance::ExternalAppliance;
 use super::files;
-use super::layout::{Appliance, Fabric, Layout, LayoutOptions, SIMULATOR};
+use super::layout::{Appliance, Fabric, Layout, LayoutOptions, SIMULATOR, STORAGE_SERVER};
 use super::process::Process;
 use super::readiness::Probe;
 use super::servers::{self, Server};
@@ -46,6 +46,8 @@ pub struct ClusterBuilder {
     binary: Option<PathBuf>,
     released: Option<PathBuf>,
     server_program: Option<PathBuf>,
+    has_released_server: bool,
+    has_json_server_logs: bool,
     log_filter: Option<String>,
     settings: files::Settings,
     environments: BTreeMap<String, ProcessEnvironment>,
@@ -88,9 +90,27 @@ impl ClusterBuilder {
         self
     }
 
-    /// The program that the controllers start as their Linux server, in place of their own.
+    /// The program of the Linux servers, in place of that of the controllers.
     pub fn server_program(mut self, program: impl Into<PathBuf>) -> Self {
         self.server_program = Some(program.into());
+        self
+    }
+
+    /// The same for a release without a service: each login serves the pool by itself.
+    pub fn released_server(mut self, program: impl Into<PathBuf>) -> Self {
+        self.has_released_server = true;
+        self.server_program(program).with_serve()
+    }
+
+    /// Writes settings with which the controllers also work if nothing starts the pools' services.
+    pub(crate) fn with_serve(mut self) -> Self {
+        self.settings.uses_serve = true;
+        self
+    }
+
+    /// The services of the Linux servers log JSON.
+    pub fn json_server_logs(mut self) -> Self {
+        self.has_json_server_logs = true;
         self
     }
 
@@ -217,7 +237,16 @@ impl ClusterBuilder {
         let layout = Layout::open_or_create(&directory, &self.layout)?;
         let server_program = self.server_program.unwrap_or_else(|| binary.clone());
         files::write_all(&layout, self.settings.clone(), &server_program)?;
-        let mut processes = processes(&layout, &binary, self.log_filter.as_deref().unwrap_or("info"));
+        let log_filter = self.log_filter.unwrap_or_else(|| "info".to_owned());
+        let services = Services {
+            program: server_program,
+            login_command: self.settings.login_command(),
+            log_format: if self.has_json_server_logs { "json" } else { "human" },
+            log_filter,
+            is_released: self.has_released_server,
+            names: Vec::new(),
+        };
+        let mut processes = processes(&layout, &binary, &services.log_filter);
         if self.settings.external_appliance.is_some() || layout.appliance == Appliance::Linux {
             processes.retain(|process| process.name() != SIMULATOR);
         }
@@ -231,7 +260,16 @@ impl ClusterBuilder {
                 process.with_environment(environment)
             })
             .collect();
-        let mut cluster = Cluster { processes, layout, server_program, _lock: lock, _temporary: temporary };
+        let mut cluster = Cluster { processes, layout, services, _lock: lock, _temporary: temporary };
+        // The settings of a release name that release's `serve`.
+        if self.released.is_none() {
+            let is_linux =
+                cluster.layout.appliance == Appliance::Linux && self.settings.external_appliance.is_none();
+            let default = is_linux.then(|| STORAGE_SERVER.to_owned());
+            for name in default.into_iter().chain(self.settings.servers.iter().filter_map(Server::service)) {
+                cluster.start_service(&name).await?;
+            }
+        }
         cluster.start_all().await?;
         Ok(cluster)
     }
@@ -291,13 +329,25 @@ fn processes(layout: &Layout, binary: &Path, log_filter: &str) -> Vec<Process> {
     std::iter::once(process("simulator", SIMULATOR, &[])).chain(controllers).chain(nodes).collect()
 }
 
+/// How the pools of the Linux servers are served.
+#[derive(Debug)]
+struct Services {
+    program: PathBuf,
+    login_command: &'static str,
+    log_format: &'static str,
+    log_filter: String,
+    is_released: bool,
+    /// Of the processes.
+    names: Vec<String>,
+}
+
 /// A running cluster.
 #[derive(Debug)]
 pub struct Cluster {
     // Dropped in this order: the processes have to be killed before the directory is deleted.
     processes: Vec<Process>,
     layout: Layout,
-    server_program: PathBuf,
+    services: Services,
     _lock: File,
     _temporary: Option<TempDir>,
 }
@@ -308,13 +358,36 @@ impl Cluster {
     }
 
     async fn start_all(&mut self) -> anyhow::Result<()> {
-        for process in &mut self.processes {
-            process.start()?;
+        let mut names = self.process_names();
+        names.retain(|name| !self.services.names.contains(name));
+        for name in &names {
+            self.start(name)?;
         }
-        for name in self.process_names() {
-            self.wait_until_ready(&name).await?;
+        for name in &names {
+            self.wait_until_ready(name).await?;
         }
         Ok(())
+    }
+
+    /// Adds the service of the pool with the settings `name`, and waits until it is ready.
+    async fn start_service(&mut self, name: &str) -> anyhow::Result<()> {
+        let Services { program, log_format, log_filter, is_released, names, .. } = &mut self.services;
+        if *is_released || names.iter().any(|known| known == name) {
+            return Ok(());
+        }
+        let logging = ["--log-format", *log_format, "--log", log_filter.as_str()];
+        let command = ["storage-server", "run", "--exit-with-parent", "--config"];
+        let mut arguments: Vec<OsString> = logging.into_iter().chain(command).map(Into::into).collect();
+        arguments.push(self.layout.config_path(name).into());
+        self.processes.insert(0, Process::new(name, program, arguments, self.layout.log_path(name)));
+        names.push(name.to_owned());
+        self.start(name)?;
+        self.wait_until_ready(name).await
+    }
+
+    /// The names of the processes that serve the pools of Linux servers.
+    pub fn services(&self) -> Vec<String> {
+        self.services.names.clone()
     }
 
     /// The directory with all files of the cluster.
@@ -327,7 +400,7 @@ impl Cluster {
         self.processes.iter().map(|process| process.name().to_owned()).collect()
     }
 
-    /// The settings of the Linux server that the controllers start.
+    /// The settings of the default Linux server.
     pub fn server_config(&self) -> ServerConfig {
         files::server_config(&self.layout)
     }
@@ -337,9 +410,13 @@ impl Cluster {
         servers::config(&self.layout, name)
     }
 
-    /// Creates a server's pool, and returns its `[appliances.NAME]` for [`Self::change_appliances`].
-    pub fn create_server(&self, server: &Server) -> anyhow::Result<toml::Table> {
-        server.create(&self.layout, &self.server_program)
+    /// Creates and serves a server's pool, and returns its `[appliances.NAME]` for [`Self::change_appliances`].
+    pub async fn create_server(&mut self, server: &Server) -> anyhow::Result<toml::Table> {
+        let settings = server.create(&self.layout, &self.services.program, self.services.login_command)?;
+        if let Some(name) = server.service() {
+            self.start_service(&name).await?;
+        }
+        Ok(settings)
     }
 
     /// Changes a controller's `[appliances]`, from its next start on.
@@ -475,6 +552,12 @@ impl Cluster {
         if name == SIMULATOR {
             return Ok(Probe::Tcp(self.layout.simulator_address()));
         }
+        if self.services.names.iter().any(|service| service == name) {
+            return Ok(Probe::Login {
+                program: self.services.program.clone(),
+                settings: self.config_path(name),
+            });
+        }
         let controllers = self.layout.controllers.iter().map(|one| (&one.name, one.metrics_address()));
         let nodes = self.layout.nodes.iter().map(|node| (&node.name, node.metrics_address()));
         let mut all = controllers.chain(nodes);
@@ -499,16 +582,17 @@ impl Cluster {
         self.processes.iter_mut().filter_map(exited).collect()
     }
 
-    /// Stops the nodes, then the controllers, then the simulated appliance, and returns how each exited. A
+    /// Stops the nodes, then the controllers, then the appliances, and returns how each exited. A
     /// process that does not exit in time is killed.
     pub async fn stop(mut self) -> Vec<(String, anyhow::Result<ExitStatus>)> {
-        let controllers = self.controllers();
-        let (simulator, others): (Vec<_>, Vec<_>) =
-            self.processes.drain(..).partition(|process| process.name() == SIMULATOR);
+        let (controllers, services) = (self.controllers(), self.services());
+        let is_appliance = |name: &str| name == SIMULATOR || services.iter().any(|service| service == name);
+        let (appliances, others): (Vec<_>, Vec<_>) =
+            self.processes.drain(..).partition(|process| is_appliance(process.name()));
         let (controllers, nodes): (Vec<_>, Vec<_>) =
             others.into_iter().partition(|process| controllers.iter().any(|name| name == process.name()));
         let mut outcomes = Vec::new();
-        for group in [nodes, controllers, simulator] {
+        for group in [nodes, controllers, appliances] {
             outcomes.extend(stop_group(group).await);
         }
         outcomes

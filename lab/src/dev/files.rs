@@ -155,6 +155,15 @@ pub(crate) struct Settings {
     pub(crate) reboot_silence_seconds: u32,
     /// Beside the default appliance.
     pub(crate) servers: Vec<Server>,
+    /// Controllers start `serve` in place of `login`, which also works without the pool's service.
+    pub(crate) uses_serve: bool,
+}
+
+impl Settings {
+    /// The command of `storage-server` that controllers start.
+    pub(super) fn login_command(&self) -> &'static str {
+        if self.uses_serve { "serve" } else { "login" }
+    }
 }
 
 impl Default for Settings {
@@ -171,6 +180,7 @@ impl Default for Settings {
             keep_existing: false,
             reboot_silence_seconds: REBOOT_SILENCE_SECONDS,
             servers: Vec::new(),
+            uses_serve: false,
         }
     }
 }
@@ -203,7 +213,9 @@ pub(crate) fn write_all(layout: &Layout, settings: Settings, server_program: &Pa
     if settings.keep_existing {
         return writer.operator();
     }
-    let create = |server: &Server| Ok((server.name.clone(), server.create(layout, server_program)?.into()));
+    let login = settings.login_command();
+    let create =
+        |server: &Server| Ok((server.name.clone(), server.create(layout, server_program, login)?.into()));
     let appliances = settings.servers.iter().map(create).collect::<anyhow::Result<_>>()?;
     for controller in &layout.controllers {
         writer.controller(controller, &command, &appliances)?;
@@ -233,11 +245,9 @@ impl<'a> Writer<'a> {
         let (config, path) = (server_config(self.layout), self.layout.config_path(STORAGE_SERVER));
         create_directory(&config.directory)?;
         Pool::init(&config).context("cannot create the pool")?;
-        let mut settings = toml::Table::try_from(&config)?;
-        // It has its default, and a released program that serves this directory would refuse the name.
-        settings.remove("reconnect_barrier");
-        write_toml(&path, &settings)?;
-        Ok(vec![program.to_owned(), "storage-server".into(), "serve".into(), "--config".into(), path])
+        write_server_config(&path, &config)?;
+        let login = self.settings.login_command();
+        Ok(vec![program.to_owned(), "storage-server".into(), login.into(), "--config".into(), path])
     }
 
     fn simulator(&self, client: String) -> anyhow::Result<()> {
@@ -380,6 +390,14 @@ impl<'a> Writer<'a> {
 pub(super) fn create_directory(path: &Path) -> anyhow::Result<PathBuf> {
     fs::create_dir_all(path).with_context(|| format!("cannot create {}", path.display()))?;
     Ok(path.to_owned())
+}
+
+/// Leaves out the defaults, as a released program refuses the settings that it does not know.
+pub(super) fn write_server_config(path: &Path, config: &ServerConfig) -> anyhow::Result<()> {
+    let defaults = toml::Table::try_from(ServerConfig::default())?;
+    let settings = toml::Table::try_from(config)?.into_iter();
+    let changed: toml::Table = settings.filter(|(name, value)| defaults.get(name) != Some(value)).collect();
+    write_toml(path, &changed)
 }
 
 pub(super) fn write_toml(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {

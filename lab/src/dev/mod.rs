@@ -155,7 +155,8 @@ impl DevArguments {
             builder = builder.log_filter(filter);
         }
         if let Some(directory) = &self.data_dir {
-            builder = builder.directory(directory);
+            // The programs can then be started by hand with these files.
+            builder = builder.directory(directory).with_serve();
         }
         Ok(builder.layout_options(options))
     }
@@ -188,7 +189,11 @@ async fn run_until_stopped(
             samples.update_io(&cluster)?;
         }
         for (name, status) in cluster.ended() {
-            if !reported.contains(&name) {
+            if cluster.services().contains(&name) && status.code().is_none() {
+                // As its unit does. A service that exits by itself would do so again.
+                cluster.start(&name)?;
+                print_progress(&format!("{name} exited ({status}), and was restarted\n"));
+            } else if !reported.contains(&name) {
                 let log = cluster.log_path(&name);
                 print_progress(&format!("{name} exited ({status}); log: {}\n", log.display()));
                 reported.push(name);

@@ -77,5 +77,8 @@ fn rows(cluster: &Cluster) -> Vec<[String; 5]> {
         ]
     });
     let simulator = (layout.appliance == Appliance::RouterOs).then_some(simulator);
-    simulator.into_iter().chain(controllers).chain(nodes).collect()
+    let services = cluster.services().into_iter();
+    let services =
+        services.map(|name| ["appliance".to_owned(), name, String::new(), String::new(), String::new()]);
+    simulator.into_iter().chain(services).chain(controllers).chain(nodes).collect()
 }

@@ -1,38 +1,56 @@
 //! Readiness probes for the cluster's processes, like kubelet's.
 
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpStream;
+use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::http;
 
 const PROBE_TIMEOUT_MS: u64 = 1_000;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(crate) enum Probe {
     /// The process accepts TCP connections.
     Tcp(SocketAddr),
     /// `GET /readyz` returns 200.
     Http(SocketAddr),
+    /// A login gets the greeting of a pool's service.
+    Login { program: PathBuf, settings: PathBuf },
 }
 
 impl Probe {
     /// Probes once; the error is the reason why the process is not ready.
-    pub(crate) async fn run(self) -> anyhow::Result<()> {
+    pub(crate) async fn run(&self) -> anyhow::Result<()> {
         let probe = async {
             match self {
                 Self::Tcp(address) => {
-                    TcpStream::connect(address).await.context("the process does not accept connections")?;
+                    TcpStream::connect(*address).await.context("the process does not accept connections")?;
                     Ok(())
                 }
-                Self::Http(address) => get_readyz(address).await,
+                Self::Http(address) => get_readyz(*address).await,
+                Self::Login { program, settings } => log_in(program, settings).await,
             }
         };
         timeout(Duration::from_millis(PROBE_TIMEOUT_MS), probe).await.context("the probe timed out")?
     }
+}
+
+async fn log_in(program: &Path, settings: &Path) -> anyhow::Result<()> {
+    let mut command = Command::new(program);
+    command.args(["storage-server", "login", "--config"]).arg(settings).kill_on_drop(true);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut login = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
+    let output = login.stdout.take().context("the login has no output")?;
+    let greeting = BufReader::new(output).lines().next_line().await?;
+    ensure!(greeting.is_some(), "the login exited without a greeting");
+    Ok(())
 }
 
 async fn get_readyz(address: SocketAddr) -> anyhow::Result<()> {

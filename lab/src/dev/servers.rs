@@ -25,14 +25,19 @@ impl Server {
         Self { name: name.to_owned(), capacity_bytes: None, settings: toml::Table::new() }
     }
 
-    /// Creates the pool, and returns the controllers' `[appliances.NAME]`.
-    pub(super) fn create(&self, layout: &Layout, program: &Path) -> anyhow::Result<toml::Table> {
+    /// The name of its settings file and its service. `None` if its settings have a login that leads elsewhere.
+    pub(super) fn service(&self) -> Option<String> {
+        (!self.settings.contains_key("login")).then(|| format!("server-{}", self.name))
+    }
+
+    /// Creates the pool, and returns the controllers' `[appliances.NAME]`. `login` is the command that they start.
+    pub(super) fn create(&self, layout: &Layout, program: &Path, login: &str) -> anyhow::Result<toml::Table> {
         let (name, usual) = (&self.name, config(layout, &self.name));
         let config = ServerConfig { capacity_bytes: self.capacity_bytes.or(usual.capacity_bytes), ..usual };
         files::create_directory(&config.directory)?;
         Pool::init(&config).with_context(|| format!("cannot create the pool {name}"))?;
         let file = layout.config_path(&format!("server-{name}"));
-        files::write_toml(&file, &config)?;
+        files::write_server_config(&file, &config)?;
         let link = layout.backing_directory().join(name);
         if layout.fabric == Fabric::Loop && !link.is_symlink() {
             symlink(config.directory.join(name), link)?;
@@ -40,12 +45,13 @@ impl Server {
 
         let text = |path: &Path| path.display().to_string();
         let (program, file, volume_path) = (text(program), text(&file), format!("/{name}"));
+        let subcommand = login.to_owned();
         let keys = layout.directory().join("ssh");
         let (client_key, host_key) = (text(&keys.join("client")), text(&keys.join("host.pub")));
         let mut table = toml::toml! {
             [login]
             kind = "linux"
-            command = [program, "storage-server", "serve", "--config", file]
+            command = [program, "storage-server", subcommand, "--config", file]
             address = "127.0.0.1"
             private_key_file = client_key
             host_key_file = host_key

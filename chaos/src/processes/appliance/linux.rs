@@ -1,49 +1,48 @@
-//! The real storage server, with a simulated NVMe target. Each controller starts its own process, and all append to one log.
+//! The real storage server, with a simulated NVMe target. The log of its service has the changes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs::{self, File};
+use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use invariants::history::{ApplianceChange, Connection, ConnectionChange, History};
 use jiff::{SignedDuration, Timestamp};
-use lab::dev::Cluster;
+use lab::dev::{Cluster, STORAGE_SERVER};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use storage_server::Pool;
 
 use crate::processes::clock::Epoch;
 
+/// What the log has for each change of the pool.
+const CHANGE: &str = "change completed";
+
 #[derive(Debug)]
 pub(in crate::processes) struct Linux {
-    /// The script that controllers start.
-    pub(super) wrapper: PathBuf,
     log: PathBuf,
     /// The start of the run by the wall clock, which the log uses.
     began: Timestamp,
 }
 
 impl Linux {
-    pub(super) fn prepare(program: &Path, directory: &Path, epoch: Epoch) -> Result<Self> {
-        let (wrapper, log) = (directory.join("storage-server.sh"), directory.join("storage-server.log"));
-        // The server does not share its controller's wrong clock.
-        let script = format!(
-            "#!/bin/sh\nunset LD_PRELOAD\nexec '{}' --log storage_server=info \"$@\" 2>>'{}'\n",
-            program.display(),
-            log.display()
-        );
-        fs::write(&wrapper, script)?;
-        fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
+    pub(super) fn prepare(directory: &Path, epoch: Epoch) -> Result<Self> {
         Ok(Self {
-            wrapper,
-            log,
+            log: directory.join(format!("{STORAGE_SERVER}.log")),
             began: Timestamp::now() - SignedDuration::from_micros(epoch.now().try_into()?),
         })
     }
 
-    /// Kills the server's process that a controller has started, its only child. Returns whether there was one.
-    pub(in crate::processes) fn kill_process_of(controller: u32) -> Result<bool> {
+    /// Whether the service's `log` has a change after its first `offset_bytes`.
+    pub(in crate::processes) fn has_changed(log: &Path, offset_bytes: u64) -> Result<bool> {
+        let (mut file, mut rest) = (File::open(log)?, Vec::new());
+        file.seek(SeekFrom::Start(offset_bytes))?;
+        file.read_to_end(&mut rest)?;
+        Ok(String::from_utf8_lossy(&rest).contains(CHANGE))
+    }
+
+    /// Kills the login that a controller has started, its only child. Returns whether there was one.
+    pub(in crate::processes) fn kill_login_of(controller: u32) -> Result<bool> {
         let mut has_killed = false;
         for entry in fs::read_dir("/proc")? {
             let Ok(stat) = fs::read_to_string(entry?.path().join("stat")) else { continue };
@@ -63,7 +62,7 @@ impl Linux {
             seen.machine != 0 || matches!(seen.change, Connection::Opened | Connection::Closed)
         });
         let mut exports_at_end = BTreeSet::new();
-        for line in fs::read_to_string(&self.log)?.lines().filter(|line| line.contains("change completed")) {
+        for line in fs::read_to_string(&self.log)?.lines().filter(|line| line.contains(CHANGE)) {
             let entry: Value = serde_json::from_str(line).with_context(|| format!("cannot parse {line}"))?;
             let text = |field: &str| entry[field].as_str().unwrap_or_default().to_owned();
             let at =

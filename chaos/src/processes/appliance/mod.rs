@@ -25,24 +25,18 @@ pub(super) enum Appliance {
 }
 
 impl Appliance {
-    /// For the cluster of `program` that will be created in `directory`, and that reaches this process at `ip`.
-    pub(super) async fn start(
-        kind: Kind,
-        program: &Path,
-        directory: &Path,
-        ip: IpAddr,
-        epoch: Epoch,
-    ) -> Result<Self> {
+    /// For the cluster that will be created in `directory`, and that reaches this process at `ip`.
+    pub(super) async fn start(kind: Kind, directory: &Path, ip: IpAddr, epoch: Epoch) -> Result<Self> {
         Ok(match kind {
             Kind::RouterOs => Self::RouterOs(RouterOs::start(directory, ip, epoch).await?),
-            Kind::Linux => Self::Linux(Linux::prepare(program, directory, epoch)?),
+            Kind::Linux => Self::Linux(Linux::prepare(directory, epoch)?),
         })
     }
 
     pub(super) fn cluster(&self) -> ClusterBuilder {
         match self {
             Self::RouterOs(simulated) => Cluster::builder().external_appliance(simulated.addresses()),
-            Self::Linux(server) => Cluster::builder().appliance(Kind::Linux).server_program(&server.wrapper),
+            Self::Linux(_) => Cluster::builder().appliance(Kind::Linux).json_server_logs(),
         }
     }
 

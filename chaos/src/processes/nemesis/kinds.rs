@@ -71,7 +71,9 @@ pub(in crate::processes) enum Cut {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::processes) enum ServerFault {
+    /// The pool's service.
     Killed,
+    LoginKilled,
     Hangs,
     LeaderKilledInCut,
     NodeSilent,
@@ -118,6 +120,7 @@ pub(in crate::processes) const ALL: &[Kind] = &[
     Kind::Appliance(ApplianceFault::IsLate),
     Kind::Appliance(ApplianceFault::StopsHalfWay),
     Kind::Server(ServerFault::Killed),
+    Kind::Server(ServerFault::LoginKilled),
     Kind::Server(ServerFault::Hangs),
     Kind::Server(ServerFault::LeaderKilledInCut),
     Kind::Server(ServerFault::NodeSilent),
@@ -171,6 +174,7 @@ impl Kind {
             Self::Appliance(ApplianceFault::IsLate) => "appliance commands late and twice",
             Self::Appliance(ApplianceFault::StopsHalfWay) => "appliance command half done",
             Self::Server(ServerFault::Killed) => "storage server killed",
+            Self::Server(ServerFault::LoginKilled) => "leader's login killed",
             Self::Server(ServerFault::Hangs) => "storage server hangs",
             Self::Server(ServerFault::LeaderKilledInCut) => "leader killed in mid-cut",
             Self::Server(ServerFault::NodeSilent) => "node silent",

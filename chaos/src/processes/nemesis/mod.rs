@@ -48,11 +48,15 @@ const KILLS_WITHIN_PERCENT: u64 = 85;
 /// How many times its planned duration a run may take to reach its number of kills.
 const LONGEST_RUN_FACTOR: u32 = 3;
 
+pub(super) const SERVICE_KILL: Kind = Kind::Server(ServerFault::Killed);
+
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
     pub(super) duration: Duration,
     /// Number of leaders to kill during migrations, if `kinds` includes that.
     pub(super) kills: usize,
+    /// The same for the service of a Linux server.
+    pub(super) service_kills: usize,
     pub(super) kinds: Vec<Kind>,
     /// How long clients may take to finish after all faults are healed.
     pub(super) patience: Duration,
@@ -60,7 +64,7 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn longest(&self) -> Duration {
-        if self.kills == 0 { self.duration } else { self.duration * LONGEST_RUN_FACTOR }
+        if self.kills + self.service_kills == 0 { self.duration } else { self.duration * LONGEST_RUN_FACTOR }
     }
 }
 
@@ -93,6 +97,14 @@ impl Nemesis {
         self.lab.recorder.hit_in_migration(is_kill_of_leader)
     }
 
+    fn service_kills(&self) -> usize {
+        self.lab.recorder.hit_in_migration(is_kill_of_service)
+    }
+
+    fn lacks_kills(&self, plan: &Plan) -> bool {
+        self.kills() < plan.kills || self.service_kills() < plan.service_kills
+    }
+
     /// Injects faults for the planned duration, and longer if a busy machine has left kills undone.
     pub(super) async fn run(&mut self, plan: &Plan) -> Result<()> {
         let began = Instant::now();
@@ -105,14 +117,16 @@ impl Nemesis {
             .collect();
         let mut kills = kills.into_iter().cycle();
         let mut deck: Vec<Kind> = Vec::new();
-        while began.elapsed() < if self.kills() < plan.kills { plan.longest() } else { plan.duration } {
+        while began.elapsed() < if self.lacks_kills(plan) { plan.longest() } else { plan.duration } {
             let share = began.elapsed().as_millis() * 100
                 / (plan.duration.as_millis() * u128::from(KILLS_WITHIN_PERCENT) / 100).max(1);
-            let due = plan.kills as u128 * share.min(100) / 100;
-            let kind = if (self.kills() as u128) < due.max(1)
+            let due = |count: usize| count as u128 * share.min(100) / 100;
+            let kind = if (self.kills() as u128) < due(plan.kills).max(1)
                 && let Some(kill) = kills.next()
             {
                 kill
+            } else if (self.service_kills() as u128) < due(plan.service_kills) {
+                SERVICE_KILL
             } else {
                 if deck.is_empty() {
                     deck.clone_from(&plan.kinds);
@@ -184,6 +198,13 @@ impl Nemesis {
         let names = self.lab.endpoints.controllers();
         let until = Instant::now() + SETTLE_LIMIT;
         self.deliver_late();
+        let services = self.lab.cluster().services();
+        for name in services.iter().filter(|name| !self.lab.is_running(name)) {
+            self.lab
+                .recorder
+                .problem(format!("{name} exited unexpectedly during the fault \"{}\"", kind.name()));
+            self.lab.ensure_running(name)?;
+        }
         loop {
             // A controller may exit some time after the fault that caused it.
             for name in names.iter().filter(|name| !self.lab.is_running(name)) {
@@ -264,6 +285,10 @@ impl Nemesis {
         let (at, target) = (self.lab.recorder.now(), target.to_owned());
         vec![FaultOutcome { target, at, installed: Installed::Skipped, hit_leader: false, healed: false }]
     }
+}
+
+pub(super) fn is_kill_of_service(fault: &FaultRecord) -> bool {
+    fault.kind == SERVICE_KILL.name() && fault.installed == Installed::Yes
 }
 
 /// Whether the fault killed the leader's process.
