@@ -1,11 +1,11 @@
-//! The Debian package, installed in a throwaway overlay of this machine, behind a real sshd and sudo. The kernel's target is
+//! The Debian package, installed in a throwaway overlay of this machine, behind a real sshd. The kernel's target is
 //! simulated, and systemd does not run.
 
 use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
-use backend::{ApplianceConfig, ApplianceKind, SERVE_COMMAND};
+use backend::{ApplianceConfig, ApplianceKind, GREETING, SERVE_COMMAND};
 use routeros_simulator::generate_client_key;
 use state_machine::HostAddress;
 use tests::requests::eventually;
@@ -36,9 +36,12 @@ fn installation(client_key: &str, port: u16) -> String {
         rds-csi storage-server init >&2
         echo 'restrict,command="{SERVE_COMMAND}" {client_key}' >>/var/lib/rds-csi/.ssh/authorized_keys
         rds-csi storage-server check >&2
-        for forbidden in 'sudo -n true' '{SERVE_COMMAND} --help' 'ls /srv/rds-csi/.rds-csi' 'touch ~/.ssh/authorized_keys'; do
-            if su rds-csi -c "$forbidden"; then exit 1; fi
+        rds-csi storage-server run >&2 &
+        test ! -e /etc/sudoers.d/rds-csi; test -L /usr/lib/systemd/system/rds-csi-space.service
+        for forbidden in 'sudo -n true' '{SERVE_COMMAND}' 'ls /srv/rds-csi/.rds-csi' 'touch ~/.ssh/authorized_keys'; do
+            if su rds-csi -s /bin/sh -c "$forbidden"; then exit 1; fi
         done
+        su rds-csi -c 'echo a shell' | grep -x '{GREETING}' >&2
         echo installed
         exec /usr/sbin/sshd -De -f /dev/null -h /mnt/host -o ListenAddress=127.0.0.1:{port}"#
     )

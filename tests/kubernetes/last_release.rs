@@ -73,11 +73,11 @@ pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
 fn install_release(cluster: &mut Cluster) -> Result<()> {
     cluster.helm_uninstall()?;
     cluster.empty_ledgers()?;
-    cluster.services.retain(|service| service.name != "sshd");
+    cluster.services.retain(|service| service.name != "sshd" && service.name != lab::dev::STORAGE_SERVER);
     cluster.shell("rm -rf volumes/.rds-csi nvmet nvmet.state")?;
     let program = cluster.directory.join(SERVER_PROGRAM);
     symlink(tools::released(COMMIT)?, &program)?;
-    cluster.services.push(linux::start_server(cluster, &program)?);
+    cluster.services.push(linux::start_server(cluster, &program, "serve")?);
     cluster.import(&[images::of_driver(TAG)?])?;
     // The manual of that release has users pin the image, and the upgrade keeps their values.
     let (port, tag) = (format!("appliance.sshPort={}", linux::SSH_PORT), format!("image.tag={TAG}"));

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use lab::dev::STORAGE_SERVER;
 use serde_json::json;
 use tests::tools;
 
@@ -51,7 +52,9 @@ pub(crate) fn install_first(cluster: &mut Cluster, settings: &[&str]) -> Result<
 
 /// Installs the driver with a Linux server and these settings.
 fn install(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
-    cluster.services.push(start_server(cluster, &tools::rds_csi()?)?);
+    let program = tools::rds_csi()?;
+    cluster.services.push(start_server(cluster, &program, "login")?);
+    cluster.services.push(start_service(cluster, &program)?);
     cluster.start_snapshot_controller("snapshot-controller", &[])?;
     let port = format!("appliance.sshPort={SSH_PORT}");
     let ours = ["appliance.sshUser=root", "snapshots.groups=true", &port];
@@ -60,8 +63,16 @@ fn install(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Each login starts `program`.
-pub(crate) fn start_server(cluster: &Cluster, program: &Path) -> Result<Program> {
+/// Restarts the pool's service whenever it exits, as its unit does. `service.pid` has its process ID.
+fn start_service(cluster: &Cluster, program: &Path) -> Result<Program> {
+    let script = r#"while :; do "$0" --log info storage-server --config server.toml run & echo $! >service.pid; wait; sleep 1; done"#;
+    let mut service = Command::new("sh");
+    service.args(["-c", script]).arg(program).current_dir(&cluster.directory);
+    Program::start(STORAGE_SERVER, service, &cluster.logs())
+}
+
+/// Each login starts `program`, with this command of `storage-server`.
+pub(crate) fn start_server(cluster: &Cluster, program: &Path, login: &str) -> Result<Program> {
     let file = |name: &str| cluster.directory.join(name).display().to_string();
     let settings = format!(
         "directory = {:?}\nsimulated_nvmet = {:?}\ncapacity_bytes = {}",
@@ -75,7 +86,7 @@ pub(crate) fn start_server(cluster: &Cluster, program: &Path) -> Result<Program>
     let script = format!(
         "{server} init; mkdir -p /run/sshd; chmod 600 appliance-user appliance-host
         printf 'root:*:0:0::/:/bin/sh\\nsshd:*:1:1::/:/bin/false\\n' >passwd; mount --bind passwd /etc/passwd
-        echo 'restrict,command=\"{server} serve\"' $(ssh-keygen -yf appliance-user) >authorized_keys"
+        echo 'restrict,command=\"{server} {login}\"' $(ssh-keygen -yf appliance-user) >authorized_keys"
     );
     run_command(Command::new("sh").args(["-ec", &script]).current_dir(&cluster.directory))?;
     let root = tree().join("target/vm/server");

@@ -1,8 +1,9 @@
 //! `rds-csi storage-server setup` on Debian with systemd, over SSH: `tests/long setup` runs it. It needs root, for a network
 //! namespace in which the machine has the manual's address. `tests/cluster/setup.rs` has the refusals that need no machine.
-//! With the argument `pair`, it sets up two such machines as a mirrored pair instead.
+//! With the argument `pair`, it sets up two such machines as a mirrored pair instead, and with `upgrade` it upgrades two.
 
 mod setup_pair;
+mod setup_upgrade;
 
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
@@ -26,17 +27,21 @@ const POOLS_MANUAL: &str = include_str!("../../docs/pools.md");
 const SETUP: &str = "./rds-csi storage-server setup --disk /dev/vdb --key rds-csi.pub";
 
 /// Prints what a run could change, with inodes and times.
-const STATE: &str = "ls -ilR --full-time /etc/fstab /etc/passwd /etc/rds-csi /etc/sudoers.d /usr/bin/rds-csi /usr/lib/rds-csi \
+const STATE: &str = "ls -ilR --full-time /etc/fstab /etc/passwd /etc/rds-csi /usr/bin/rds-csi /usr/lib/rds-csi \
                      /var/lib/rds-csi/.ssh /var/lib/dpkg/status /srv/rds-csi 2>&1 || true; blkid -p /dev/vdb || true";
 
-/// The second unit runs the installed program, and has never failed.
-const SPACE_IS_GUARDED: &str = "test $(systemctl show --value --property NRestarts rds-csi-space) = 0
+/// The service runs the installed program, has never failed, and also has its old name.
+const SERVICE_IS_CURRENT: &str = "test $(systemctl show --value --property NRestarts rds-csi-pool) = 0
     cmp /usr/bin/rds-csi /proc/$(systemctl show --value --property MainPID rds-csi-space)/exe";
 
+/// Of the machine's files, the service can change only its own.
+const SERVICE_IS_CONFINED: &str = r#"root=/proc/$(systemctl show --value --property MainPID rds-csi-pool)/root
+    for path in etc run srv usr var/lib; do if touch $root/$path/written; then exit 1; fi; done"#;
+
 /// Makes the machine bare again, but for its tools.
-const UNDO: &str = "systemctl disable --now rds-csi-exports; rds-csi storage-server end-logins
+const UNDO: &str = "systemctl disable --now rds-csi-exports rds-csi-pool
     while ! umount /srv/rds-csi; do sleep 1; done; blkdiscard -f /dev/vdb; sed -i /rds-csi/d /etc/fstab; userdel -f rds-csi
-    rm -rf /etc/rds-csi /etc/sudoers.d/rds-csi /usr/bin/rds-csi /usr/lib/rds-csi /usr/lib/systemd/system/rds-csi* /var/lib/rds-csi*
+    rm -rf /etc/rds-csi /usr/bin/rds-csi /usr/lib/rds-csi /usr/lib/systemd/system/rds-csi* /var/lib/rds-csi*
     systemctl daemon-reload";
 
 fn main() -> Result<()> {
@@ -59,6 +64,9 @@ async fn run() -> Result<()> {
     if std::env::args().any(|argument| argument == "pair") {
         return setup_pair::run(pass).await;
     }
+    if std::env::args().any(|argument| argument == "upgrade") {
+        return setup_upgrade::run(pass).await;
+    }
     let mut server = DebianMachine::start(&Artifacts::find()?, "setup", Role::Server, PORT).await?;
     pass("boot");
     let values = as_in_the_manual(&server).await?;
@@ -70,12 +78,15 @@ async fn run() -> Result<()> {
     refusals(&server).await?;
     pass("another disk, an older program, a firewall");
     server.reboot().await?;
-    server.sh(SPACE_IS_GUARDED).await?;
+    server.sh(SERVICE_IS_CURRENT).await?;
     server
         .sh("rds-csi storage-server check; ls /sys/kernel/config/nvmet/ports/4420/subsystems/*volume")
         .await?;
     ensure!(controller(&values, "rds-csi")?.fencing.highest_term().await? == 7);
     pass("a reboot");
+    server.sh(SERVICE_IS_CONFINED).await?;
+    remount(&server, &values).await?;
+    pass("the pool is unmounted and mounted while the service runs");
     a_further_pool(&mut server, &values).await?;
     pass("a further pool, and a reboot with both");
     server.sh(UNDO).await?;
@@ -132,7 +143,7 @@ async fn as_in_the_manual(server: &DebianMachine) -> Result<String> {
     std::fs::create_dir_all("target/install")?;
     std::fs::copy(tools::static_rds_csi()?, "target/install/rds-csi")?;
     here(server, preparation)?;
-    let plan = ["install xfsprogs, nftables, sudo with apt-get", "format /dev/vdb (8 GiB)", "dry run"];
+    let plan = ["install xfsprogs, nftables with apt-get", "format /dev/vdb (8 GiB)", "dry run"];
     expect_unchanged(server, &format!("{SETUP} --dry-run"), 0, &plan).await?;
     here(server, setup)?;
     Ok(std::fs::read_to_string("server.yaml")?)
@@ -195,7 +206,7 @@ async fn second_runs(server: &DebianMachine, values: &str) -> Result<()> {
         "echo >>rds-csi; echo '# old' >>/usr/lib/systemd/system/rds-csi-exports.service; {SETUP}; cmp rds-csi /usr/bin/rds-csi"
     );
     expect(server, &upgrade, 0, &["step 1 of 3: write /usr/bin/rds-csi"]).await?;
-    server.sh(SPACE_IS_GUARDED).await?;
+    server.sh(SERVICE_IS_CURRENT).await?;
     let leader = controller(values, "rds-csi")?;
     ensure!(leader.volumes.list().await?.iter().map(|disk| disk.exported).eq([true]));
     let ended = server.sh("rds-csi storage-server end-logins").await?;
@@ -203,6 +214,19 @@ async fn second_runs(server: &DebianMachine, values: &str) -> Result<()> {
     // The first call may only find that its login has ended.
     let _ = leader.fencing.highest_term().await;
     ensure!(leader.fencing.highest_term().await? == 7);
+    Ok(())
+}
+
+/// The service has a mount namespace of its own, which has to follow the machine's.
+async fn remount(server: &DebianMachine, values: &str) -> Result<()> {
+    let process = "systemctl show --value --property MainPID rds-csi-pool";
+    let before = server.sh(process).await?;
+    server
+        .sh("systemctl stop rds-csi-exports; until umount /srv/rds-csi; do sleep 1; done
+        while [ -e /sys/fs/xfs/vdb ]; do sleep 1; done; systemctl start rds-csi-exports")
+        .await?;
+    controller(values, "rds-csi")?.fencing.begin_term(8).await?;
+    ensure!(server.sh(process).await? == before, "the service has restarted");
     Ok(())
 }
 
@@ -223,13 +247,17 @@ async fn a_further_pool(server: &mut DebianMachine, first: &str) -> Result<()> {
     expect_unchanged(server, SETUP, 0, &["nothing to change"]).await?;
     server.reboot().await?;
     server
-        .sh("systemctl is-active rds-csi-space@large; rds-csi storage-server --pool large check
+        .sh("systemctl is-active rds-csi-pool@large; rds-csi storage-server --pool large check
         cd /sys/kernel/config/nvmet/ports; ls 4420/subsystems/*volume 4421/subsystems/*volume
-        systemctl disable --now rds-csi-exports@large; ls 4420/subsystems/*volume; test ! -e 4421")
+        systemctl disable --now rds-csi-exports@large; ls 4420/subsystems/*volume; test ! -e 4421
+        systemctl is-active rds-csi-pool@large; systemctl disable --now rds-csi-pool@large")
         .await?;
     ensure!(controller(first, "rds-csi")?.volumes.list().await?.iter().map(|disk| disk.exported).eq([true]));
-    server.sh("rds-csi storage-server --pool large end-logins; while ! umount /srv/rds-csi-large; do sleep 1; done
-        userdel -f rds-csi-large; rm /etc/sudoers.d/rds-csi-pool-large").await.map(drop)
+    server
+        .sh("while ! umount /srv/rds-csi-large; do sleep 1; done
+        userdel -f rds-csi-large")
+        .await
+        .map(drop)
 }
 
 async fn refusals(server: &DebianMachine) -> Result<()> {
@@ -276,7 +304,7 @@ async fn disks_in_use(server: &DebianMachine) -> Result<()> {
 
 async fn killed_runs(server: &DebianMachine) -> Result<()> {
     // As an installation that was killed leaves it.
-    server.sh("dpkg --unpack /srv/packages/sudo_*.deb").await?;
+    server.sh("dpkg --unpack /srv/packages/nftables_*.deb").await?;
     // Simulates what `mkfs.xfs` leaves when it is killed with setup: nothing before the mark, an unfinished superblock, or
     // all of it.
     for (damage, next) in [
@@ -303,7 +331,7 @@ async fn killed_runs(server: &DebianMachine) -> Result<()> {
     );
     expect(server, &script, 0, &["can run"]).await?;
     expect(server, SETUP, 0, &["nothing to change"]).await?;
-    server.sh("dpkg-query --show -f '${Status}' sudo | grep 'ok installed'").await?;
+    server.sh("dpkg-query --show -f '${Status}' nftables | grep 'ok installed'").await?;
     server.sh("! head -c 16M /dev/vdb | grep -q 'setup is formatting'").await.map(drop)
 }
 

@@ -1,14 +1,14 @@
 //! A mirrored pair on two Debian machines with systemd, with the commands of docs/pair.md and real controllers.
 
 use std::net::Ipv4Addr;
-use std::path::absolute;
+use std::path::{Path, absolute};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::dev::{Appliance, Cluster};
 use serde_json::Value;
 use tests::ctl::ctl_ok;
-use tests::requests::{MIB, create, eventually_within, retry_for};
+use tests::requests::{MIB, create, eventually_within, retry_for, volume_id};
 use tests::vm::{Artifacts, DebianMachine, Port, Role};
 use tests::{Csi, tools};
 
@@ -20,35 +20,48 @@ const SETUP: &str = "./rds-csi storage-server setup --disk /dev/vdb --key rds-cs
 const REMOVE_TABLE: &str = "sed -i '/^.pair.$/,$d' /etc/rds-csi/storage-server.toml";
 const INTERFACE: &str = "$(ip -o route get 10.0.0.1 | cut -d' ' -f3)";
 /// What `hdparm -W0` in a rule of udev is for a SATA disk.
-const CACHES_OFF: &str = r#"echo 'ACTION=="add", KERNEL=="vd[bc]", ATTR{cache_type}="write through"' >/etc/udev/rules.d/60-cache.rules
+pub(crate) const CACHES_OFF: &str = r#"echo 'ACTION=="add", KERNEL=="vd[bc]", ATTR{cache_type}="write through"' >/etc/udev/rules.d/60-cache.rules
     udevadm control --reload; udevadm trigger --settle --action=add --subsystem-match=block"#;
-const PATIENCE_MS: u64 = 600_000;
+pub(crate) const PATIENCE_MS: u64 = 600_000;
 /// A run of `ctl` takes time that the emulated machines need.
 const POLL: Duration = Duration::from_secs(2);
 /// The names of the appliances.
-const FIRST_POOL: &str = "pair";
-const FURTHER_POOL: &str = "large";
+pub(crate) const FIRST_POOL: &str = "pair";
+pub(crate) const FURTHER_POOL: &str = "large";
 
 /// The commands of the first block below this heading.
-fn commands(heading: &str) -> Result<&'static str> {
+pub(crate) fn commands(heading: &str) -> Result<&'static str> {
     let block = MANUAL.split(heading).nth(1).and_then(|section| section.split("```sh\n").nth(1));
     block
         .and_then(|block| block.split("```").next())
         .with_context(|| format!("the manual has no commands for {heading}"))
 }
 
-pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
+/// Boots two bare machines, and copies `program` and the controllers' key to them.
+pub(crate) async fn start_machines(program: &Path) -> Result<(DebianMachine, DebianMachine)> {
     let artifacts = Artifacts::find()?;
-    let mut first =
+    let first =
         DebianMachine::start(&artifacts, "pair-0", Role::ServerOfPair { disk_mib: 320 }, PORT).await?;
-    let mut second =
+    let second =
         DebianMachine::start(&artifacts, "pair-1", Role::ServerOfPair { disk_mib: 336 }, SECOND).await?;
     // One set of options has to reach both.
     let both = [first.ssh_config(), second.ssh_config()].map(std::fs::read_to_string);
     std::fs::write(first.ssh_config(), both.into_iter().collect::<Result<String, _>>()?)?;
-    let program = tools::static_rds_csi()?;
-    let copy = format!("for n in 2 3; do scp '{}' rds-csi.pub root@10.0.0.$n:; done", program.display());
+    let copy = format!(
+        "for n in 2 3; do scp '{}' root@10.0.0.$n:rds-csi; scp rds-csi.pub root@10.0.0.$n:; done",
+        program.display()
+    );
     here(&first, &format!("rm -f rds-csi rds-csi.pub; ssh-keygen -qt ed25519 -N '' -f rds-csi; {copy}"))?;
+    Ok((first, second))
+}
+
+/// The same commands for the further pool.
+pub(crate) fn of_further(commands: &str) -> String {
+    commands.replace("setup --disk /dev/vdb", "--pool large setup --disk /dev/vdc")
+}
+
+pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
+    let (mut first, mut second) = start_machines(&tools::static_rds_csi()?).await?;
     let found = format!("{SETUP} --pair-with 10.0.0.3 --floating-address 10.0.0.4");
     expect_unchanged(&first, &found, 2, &["it says `write back`", "power-loss protection"]).await?;
     first.sh(CACHES_OFF).await?;
@@ -129,11 +142,11 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     Ok(())
 }
 
-/// A script that installs another program. The unit then has to run that program, and to guard its pool's space.
+/// A script that installs another program. The unit then has to run that program.
 fn upgrade(unit: &str) -> String {
     format!(
         r#"echo >>rds-csi; {SETUP}; timeout 300 sh -c 'until process=/proc/$(systemctl show --value -p MainPID {unit})
-        cmp -s rds-csi $process/exe && grep -qx space $process/task/*/comm && ls -l $process/fd | grep -q /users
+        cmp -s rds-csi $process/exe
         do sleep 2; done'"#
     )
 }
@@ -144,8 +157,6 @@ async fn further_pool_in_use(
     second: &DebianMachine,
     cluster: &mut Cluster,
 ) -> Result<()> {
-    let of_further =
-        |commands: &str| commands.replace("setup --disk /dev/vdb", "--pool large setup --disk /dev/vdc");
     let single = of_further(SETUP);
     // Not the port that the other server would choose.
     first.sh("mkdir -p /etc/rds-csi/pools; printf 'directory = \"/srv/rds-csi-large\"\\nlisten = \"0.0.0.0:4425\"\\n' >/etc/rds-csi/pools/large.toml").await?;
@@ -171,11 +182,12 @@ async fn further_pool_in_use(
     second.sh(&format!("ls /srv/rds-csi-large/volumes/*.img; {}", upgrade("rds-csi-pair@large"))).await?;
     expect_whole(cluster, FURTHER_POOL, "10.0.0.3").await?;
     create_volume(cluster, FURTHER_POOL, "mirrored").await?;
+    first.sh("test $(systemctl show --value -p ActiveState rds-csi-pool@large) = inactive").await?;
     expect_whole(cluster, FIRST_POOL, "10.0.0.2").await
 }
 
 /// As the chart would, but with the timeouts that emulated machines need.
-async fn apply_values(cluster: &mut Cluster, pool: &str, with_pair: bool) -> Result<()> {
+pub(crate) async fn apply_values(cluster: &mut Cluster, pool: &str, with_pair: bool) -> Result<()> {
     let values: Value = serde_saphyr::from_str(&std::fs::read_to_string("server.yaml")?)?;
     let printed = values.get("appliance").unwrap_or(&values["appliances"][pool]);
     let mut settings = serde_json::json!({
@@ -199,7 +211,7 @@ async fn apply_values(cluster: &mut Cluster, pool: &str, with_pair: bool) -> Res
     cluster.wait_until_ready(&name).await
 }
 
-async fn expect_whole(cluster: &Cluster, pool: &str, primary: &str) -> Result<()> {
+pub(crate) async fn expect_whole(cluster: &Cluster, pool: &str, primary: &str) -> Result<()> {
     eventually_within(PATIENCE_MS, "both copies are current", async || {
         tokio::time::sleep(POLL).await;
         let shown = ctl_ok(cluster, &["pair", "--appliance", pool]).await?;
@@ -210,10 +222,15 @@ async fn expect_whole(cluster: &Cluster, pool: &str, primary: &str) -> Result<()
     .await
 }
 
-async fn create_volume(cluster: &Cluster, pool: &str, name: &str) -> Result<()> {
+pub(crate) fn csi(cluster: &Cluster) -> Result<Csi> {
     let controller = &cluster.controllers()[0];
-    let csi = Csi::new(cluster.csi_controller(controller)?, cluster.csi_identity(controller)?);
+    Ok(Csi::new(cluster.csi_controller(controller)?, cluster.csi_identity(controller)?))
+}
+
+/// Returns its ID.
+pub(crate) async fn create_volume(cluster: &Cluster, pool: &str, name: &str) -> Result<String> {
+    let csi = csi(cluster)?;
     let mut request = create(name, MIB);
     request.parameters.insert("pools".to_owned(), pool.to_owned());
-    retry_for(PATIENCE_MS, "create", || csi.create(request.clone())).await.map(drop)
+    retry_for(PATIENCE_MS, "create", || csi.create(request.clone())).await.map(volume_id)
 }

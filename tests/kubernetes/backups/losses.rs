@@ -33,7 +33,7 @@ pub(super) fn define_commands(cluster: &Cluster) -> Result<()> {
 
 /// Removes the pool, the exports, and what the machine remembers.
 pub(super) fn server(cluster: &Cluster) -> Result<()> {
-    cluster.shell("find volumes nvmet nvmet.state -mindepth 1 -delete")?;
+    cluster.shell("find volumes nvmet nvmet.state -mindepth 1 -delete; kill -KILL $(cat service.pid)")?;
     cluster.print("the server is lost");
     Ok(())
 }

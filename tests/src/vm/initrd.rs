@@ -88,7 +88,8 @@ pub(super) fn write_with(
     let server_root = artifacts.server_root();
     files.extend(libraries_with(&artifacts.sshd(), &library_path(&server_root))?);
     files.insert(artifacts.sshd());
-    archive.add("usr/lib/rds-csi/serve", include_bytes!("../../../deploy/server/serve"));
+    let (login, script) = super::target::LOGIN;
+    archive.add(login.trim_start_matches('/'), script.as_bytes());
     for (name, program) in [("rds-csi", tools::rds_csi()?), ("vm-agent", contents.agent.clone())] {
         archive.add(&format!("bin/{name}"), &stripped(&program, &scratch.join(name))?);
         files.extend(libraries(&program)?);

@@ -33,6 +33,9 @@ pub const MEMBER: &str = "pair";
 /// The last release whose set-up accepted a disk with a cache, and its program's path in a guest.
 const RELEASE: &str = "3d33e8b";
 const RELEASED_PROGRAM: &str = "bin/rds-csi-released";
+/// A member of that release is no service for `login`.
+const RELEASED_LOGIN: &str =
+    "#!/bin/sh\nexec /usr/bin/setpriv --bounding-set=-all,+net_admin rds-csi storage-server serve\n";
 
 /// Less than `mkfs.xfs` supports, as a resynchronization manages only a few MiB/s in emulation.
 const DISK_BYTES: u64 = 144 << 20;
@@ -110,6 +113,7 @@ impl ServerPair {
             ip addr add {FLOATING_ADDRESS}/32 dev eth1"
         );
         pair.guest(0).sh(&single).await?;
+        pair.guest(0).spawn(target::SERVICE, &Vec::from_iter(target::RUN_SERVICE.split(' '))).await?;
         pair.set_settings(lab, None).await?;
         Ok(pair)
     }
@@ -126,6 +130,11 @@ impl ServerPair {
                 guest.write(&Self::kept("no-cache"), "").await?;
             }
             guest.sh("sync").await?;
+            if index == 0 {
+                // With the pair's settings first, so that no login goes on as that of a single server.
+                guest.write(SERVER_SETTINGS, &settings(index)).await?;
+                guest.kill(target::SERVICE).await?;
+            }
             self.start_member(index).await?;
         }
         self.set_automatic_takeover(lab, takes_over_automatically).await
@@ -164,6 +173,7 @@ impl ServerPair {
 
     async fn boot_machine(&mut self, lab: &mut VmLab, index: usize) -> Result<()> {
         let switch_cache = cache_switch(self.servers[index].boots_with_cache);
+        let runs_release = self.servers[index].runs_release;
         let (vm, number) = (&mut self.servers[index].vm, NUMBERS[index]);
         vm.machine.start()?;
         vm.wait_until_up().await?;
@@ -176,6 +186,9 @@ impl ServerPair {
         );
         vm.guest.sh(&script).await?;
         vm.guest.write(SERVER_SETTINGS, &settings(index)).await?;
+        if runs_release {
+            vm.guest.write(target::LOGIN.0, RELEASED_LOGIN).await?;
+        }
         target::start_sshd(&vm.guest, &client_key).await?;
         vm.wait_for_ssh((on_host(number), self.ssh_port).into()).await
     }
@@ -188,10 +201,13 @@ impl ServerPair {
         self.guest(index).spawn(MEMBER, &["sh", "-c", &command]).await
     }
 
-    /// Replaces the member's program, as the package does.
+    /// Replaces the member's program and ends the logins, as the package does.
     pub async fn upgrade(&mut self, index: usize) -> Result<()> {
         self.servers[index].runs_release = false;
-        self.guest(index).kill(MEMBER).await?;
+        let (guest, (login, script)) = (self.guest(index), target::LOGIN);
+        guest.write(login, script).await?;
+        guest.kill(MEMBER).await?;
+        guest.sh("for id in $(pidof rds-csi); do kill -9 $id || true; done").await?;
         self.start_member(index).await
     }
 

@@ -9,6 +9,14 @@ use super::guest::Guest;
 
 /// Name of the process that serves SSH, for the agent.
 pub(super) const PROGRAM: &str = "appliance";
+/// The same for a pool's service.
+pub(super) const SERVICE: &str = "service";
+/// A pool's service with the capability that its unit leaves it.
+pub(super) const RUN_SERVICE: &str =
+    "/usr/bin/setpriv --no-new-privs --bounding-set=-all,+net_admin rds-csi --log info storage-server run";
+/// The login's shell, and its script.
+pub(super) const LOGIN: (&str, &str) =
+    ("/usr/lib/rds-csi/serve", include_str!("../../../deploy/server/serve"));
 pub(super) const SSH_PORT: u16 = 22;
 /// Size of the target's disk. The file is sparse.
 pub(super) const DISK_BYTES: u64 = 4 << 30;
@@ -49,7 +57,7 @@ pub(super) async fn start_simulator(guest: &Guest, client_key: &str) -> Result<(
         .await
 }
 
-/// Does what the package and its unit do, without systemd and sudo: the user has ID 0. The disk has no special mount option.
+/// Does what the package and its units do, without systemd: the user has ID 0. The disk has no special mount option.
 pub(super) async fn start_server(guest: &Guest, client_key: &str) -> Result<()> {
     guest.write(SERVER_SETTINGS, "").await?;
     let script = format!(
@@ -60,7 +68,13 @@ pub(super) async fn start_server(guest: &Guest, client_key: &str) -> Result<()> 
         /usr/bin/setpriv --bounding-set=-all,+net_admin rds-csi storage-server restore"#
     );
     guest.sh(&script).await?;
+    supervise(guest, SERVICE, RUN_SERVICE).await?;
     start_sshd(guest, client_key).await
+}
+
+/// Runs the command again whenever it exits.
+async fn supervise(guest: &Guest, name: &str, command: &str) -> Result<()> {
+    guest.spawn(name, &["sh", "-c", &format!("while :; do {command}; sleep 0.2; done")]).await
 }
 
 pub(super) async fn start_sshd(guest: &Guest, client_key: &str) -> Result<()> {
@@ -77,7 +91,7 @@ pub(super) async fn start_sshd(guest: &Guest, client_key: &str) -> Result<()> {
     guest.spawn(PROGRAM, &sshd.split(' ').collect::<Vec<_>>()).await
 }
 
-/// Adds a pool on the third disk to a running server. The login sets the variable that sudo would.
+/// Adds a pool on the third disk to a running server.
 pub(super) async fn start_further_pool(guest: &Guest, client_key: &str) -> Result<()> {
     let user = format!("rds-csi-{FURTHER_POOL}");
     let (directory, home) = (format!("/srv/{user}"), format!("/var/lib/rds-csi/pools/{FURTHER_POOL}"));
@@ -88,7 +102,9 @@ pub(super) async fn start_further_pool(guest: &Guest, client_key: &str) -> Resul
         [ -d {directory}/.rds-csi ] || rds-csi storage-server --pool {FURTHER_POOL} init
         rds-csi storage-server --pool {FURTHER_POOL} restore
         echo '{user}:*:0:0::{home}:/bin/sh' >>/etc/passwd
-        echo 'restrict,command="SUDO_USER={user} /usr/lib/rds-csi/serve" {client_key}' >{home}/.ssh/authorized_keys"#
+        echo 'restrict,command="/usr/lib/rds-csi/serve" {client_key}' >{home}/.ssh/authorized_keys"#
     );
-    guest.sh(&script).await.map(drop)
+    guest.sh(&script).await?;
+    supervise(guest, &format!("{SERVICE}-{FURTHER_POOL}"), &format!("{RUN_SERVICE} --pool={FURTHER_POOL}"))
+        .await
 }

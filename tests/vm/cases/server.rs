@@ -7,7 +7,7 @@ use super::outage::{FAST_RECONNECT, Outage, under_load};
 use crate::volume::{Kind, Volume, expect_refused};
 use crate::writer::{PROGRESS_MS, Writer};
 
-/// Replaces the server's settings. The controllers' programs are ended, so that they read them.
+/// Replaces the server's settings. The service and the logins are killed, and read them when they restart.
 pub(super) async fn configure(lab: &VmLab, settings: &str) -> Result<()> {
     lab.target().write(SERVER_SETTINGS, settings).await?;
     lab.target().sh("for id in $(pidof rds-csi); do kill -9 $id || true; done").await.map(drop)
