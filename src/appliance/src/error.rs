@@ -37,7 +37,7 @@ pub enum BackendError {
 
 const FULL: [ErrorKind; 3] = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::FileTooLarge];
 
-/// What no retry resolves: somebody has to change the request or the appliance. A damaged record is `InvalidData`.
+/// What no retry resolves: somebody has to change the request or the appliance.
 const PERMANENT: [ErrorKind; 11] = [
     ErrorKind::CrossesDevices,
     ErrorKind::DirectoryNotEmpty,

@@ -2,19 +2,17 @@
 
 mod instance;
 mod logins;
+mod service;
 mod setup;
 
-use std::io::{Cursor, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Context, anyhow, bail, ensure};
-use backend::pair::PAIR_LOGIN;
+use anyhow::{bail, ensure};
+use backend::{Remedy, Site};
 use clap::{Args, Subcommand};
 use state_machine::{ApplianceName, NodeId, VolumeId};
 use storage_server::{Finding, Pool, Restored, ServerConfig, Verdict};
-use tokio::io::{AsyncReadExt, join, stdin, stdout};
 
 use crate::failure::Failure;
 use crate::output::print;
@@ -46,6 +44,11 @@ pub struct ServerArguments {
 enum Command {
     /// Make this machine a storage server, and print the Helm values for it. It can be repeated, and upgrades a static program
     Setup(setup::SetupArguments),
+    /// Carry one controller's requests from standard input to the pool's service; its SSH login runs this
+    Login,
+    /// Bring the units and logins of all pools up to date; the package runs this
+    #[command(hide = true)]
+    Activate,
     #[command(flatten)]
     Configured(Action),
 }
@@ -61,11 +64,16 @@ enum Action {
         #[arg(long, value_name = "FILE")]
         authorized_keys: Option<PathBuf>,
     },
-    /// Serve one controller on standard input and output; its SSH login runs this
+    /// Own the pool: answer the controllers' logins, and guard its space; the unit rds-csi-pool runs this
+    #[command(alias = "guard-space")]
+    Run {
+        /// End when standard input is closed
+        #[arg(long, hide = true)]
+        exit_with_parent: bool,
+    },
+    /// Like `login`, but serve the pool in this process if no service does
     Serve,
-    /// Give up snapshots with `reservedPercent` whenever the pool runs short of space; the unit rds-csi-space runs this
-    GuardSpace,
-    /// Follow the ledger as one server of a mirrored pair; the unit rds-csi-pair runs this
+    /// Own the pool as one server of a mirrored pair, and follow the ledger; the unit rds-csi-pair runs this
     Pair,
     /// Compare the two copies of a mirrored pool while they serve; blocks that differ are then copied from the primary
     Verify,
@@ -77,7 +85,7 @@ enum Action {
     },
     /// Remove all exports from the kernel until the next restore, which takes 12 s; I/O on the nodes waits meanwhile
     Stop,
-    /// End the controllers' logins. They log in again at once, with the present settings and program; exports stay
+    /// End the controllers' logins, and restart the service with the present settings and program; exports stay
     EndLogins,
     /// Remove an export that the ledger does not know; I/O to the volume fails on that node. For others, use `ctl detach --cut`
     Cut {
@@ -101,15 +109,20 @@ pub async fn run(arguments: ServerArguments) -> Result<(), Failure> {
     let path = if instance.0.is_some() { instance.settings() } else { arguments.config };
     match arguments.command {
         Command::Setup(setup) => setup.run(&instance, &path).await,
+        Command::Activate => Ok(setup::activate()?),
+        Command::Login => service::login(&instance, &path).await,
         Command::Configured(action) => {
-            let config = read(&path).map_err(Failure::Usage)?;
-            let done = action.run(&instance, config, path).await;
-            Ok(done.map_err(|error| anyhow!(instance.with_own_commands(&format!("{error:#}"))))?)
+            let config = read(&instance, &path).map_err(Failure::Usage)?;
+            Ok(action.run(&instance, config, path).await?)
         }
     }
 }
 
-pub(crate) fn read(path: &Path) -> Result<ServerConfig, Vec<String>> {
+fn read(instance: &Instance, path: &Path) -> Result<ServerConfig, Vec<String>> {
+    Ok(ServerConfig { name: instance.0.as_ref().map(ToString::to_string), ..read_file(path)? })
+}
+
+pub(crate) fn read_file(path: &Path) -> Result<ServerConfig, Vec<String>> {
     settings::read::<ServerConfig, _>(path, "", parse)
 }
 
@@ -132,16 +145,23 @@ impl Action {
             }
             Self::Check { authorized_keys } => {
                 let keys = authorized_keys.unwrap_or_else(|| instance.authorized_keys());
-                report(storage_server::check(&config, &keys), |text| print(&instance.with_own_commands(text)))
+                report(storage_server::check(&config, &keys), print)
             }
-            Self::Serve if config.pair.is_some() => serve_on_pair(config, path).await,
-            Self::Serve => {
-                let pool = open_for_login(config, path)?;
-
-                print(&format!("{}\n", backend::GREETING))?;
-                storage_server::serve(pool, join(stdin(), stdout())).await.context("the connection failed")
+            Self::Run { .. } if config.pair.is_some() => {
+                bail!("this pool is mirrored, so the unit {} owns it", config.site().service_unit())
             }
-            Self::Pair => Ok(storage_server::pair::run(config, termination::on_signal()?).await?),
+            Self::Run { exit_with_parent } => {
+                if exit_with_parent {
+                    termination::with_parent();
+                }
+                let (stop, owner) = (termination::on_signal()?, service::owner(instance, config, path));
+                Ok(stop.run_until_cancelled(owner.run()).await.unwrap_or(Ok(()))?)
+            }
+            Self::Serve => service::serve(instance, config, path).await,
+            Self::Pair => {
+                let owner = service::owner(instance, config, path);
+                Ok(storage_server::pair::run(owner, termination::on_signal()?).await?)
+            }
             Self::Verify => {
                 eprintln!("comparing the copies; this reads both disks completely");
                 let differing_bytes = storage_server::pair::verify(&config)?;
@@ -153,14 +173,14 @@ impl Action {
                 print("the copies are equal\n")
             }
             Self::Stop if config.pair.is_some() => {
-                bail!(
-                    "this pool is mirrored; use `ctl pair switch-over`, and `systemctl stop rds-csi-pair` on the standby"
-                )
+                let stop = config.site().command(Remedy::StopService);
+                bail!("this pool is mirrored; use `ctl pair switch-over`, and {stop} on the standby")
             }
-            Self::GuardSpace => Pool::open(config)?.guard_space(),
-            Self::Restore { unconfirmed } => restore(instance, &Pool::open(config)?, unconfirmed),
+            Self::Restore { unconfirmed } => restore(&config.site(), &Pool::open(config)?, unconfirmed),
             Self::Stop => Ok(Pool::open(config)?.stop()?),
-            Self::EndLogins => print(&format!("ended {} logins\n", logins::end(instance)?)),
+            Self::EndLogins => {
+                print(&format!("ended {} logins\n", logins::end(instance, config.pair.is_some())?))
+            }
             Self::CutAll { .. } => {
                 print(&format!("ended {} exports\n", Pool::open(config)?.cut_all_by_operator()?))
             }
@@ -175,30 +195,7 @@ impl Action {
     }
 }
 
-fn open_for_login(config: ServerConfig, path: PathBuf) -> anyhow::Result<Arc<Pool>> {
-    let pool = Arc::new(Pool::open(config)?.following(move || read(&path)));
-    // The unit does the same while no controller is logged in.
-    let guard = pool.clone();
-    std::thread::Builder::new().name("space".to_owned()).spawn(move || guard.guard_space())?;
-    Ok(pool)
-}
-
-/// A forced command has no arguments, so the login's first bytes say whether it is about the pair or the pool.
-async fn serve_on_pair(config: ServerConfig, path: PathBuf) -> anyhow::Result<()> {
-    print(&format!("{}\n", backend::GREETING))?;
-    let mut start = vec![0; PAIR_LOGIN.len()];
-    match stdin().read_exact(&mut start).await {
-        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(()),
-        read => read?,
-    };
-    if start == PAIR_LOGIN {
-        return Ok(storage_server::pair::relay(&config, join(stdin(), stdout())).await?);
-    }
-    let login = join(Cursor::new(start).chain(stdin()), stdout());
-    storage_server::serve(open_for_login(config, path)?, login).await.context("the connection failed")
-}
-
-fn restore(instance: &Instance, pool: &Pool, unconfirmed: bool) -> anyhow::Result<()> {
+fn restore(site: &Site, pool: &Pool, unconfirmed: bool) -> anyhow::Result<()> {
     let begun = Instant::now();
     let Restored { exports, withdrawn, problems, is_held_back } =
         if unconfirmed { pool.restore_unconfirmed() } else { pool.restore() }?;
@@ -206,16 +203,16 @@ fn restore(instance: &Instance, pool: &Pool, unconfirmed: bool) -> anyhow::Resul
     for nqn in withdrawn {
         eprintln!("warning: removed the export {nqn}, which has no record");
     }
-    let warn = |text: &str| eprintln!("warning: {}", instance.with_own_commands(text));
     if is_held_back {
-        warn(
-            "the pool may be an older copy, with exports that were cut since; the controllers compare them with the \
-             ledger and restore them within seconds. Without controllers: `rds-csi storage-server restore --unconfirmed`",
+        eprintln!(
+            "warning: the pool may be an older copy, with exports that were cut since; the controllers compare them with the \
+             ledger and restore them within seconds. Without controllers: {}",
+            site.command(Remedy::RestoreUnconfirmed)
         );
     }
     // Not a failure: systemd would not stop the other exports with a unit that has failed.
     for problem in problems {
-        warn(&format!("an export was not restored: {problem}"));
+        eprintln!("warning: an export was not restored: {problem}");
     }
     Ok(())
 }

@@ -43,7 +43,13 @@ impl Arguments {
             .enable_all()
             .build()
             .map_err(|error| anyhow::Error::new(error).context("cannot start the runtime"))?;
-        runtime.block_on(self.dispatch())
+        let is_server = matches!(self.program, Program::StorageServer(_));
+        let result = runtime.block_on(self.dispatch());
+        if is_server {
+            // A thread may be waiting for standard input, or for a disk that hangs. The pool tolerates an end at any time.
+            runtime.shutdown_background();
+        }
+        result
     }
 
     async fn dispatch(self) -> Result<(), Failure> {

@@ -74,7 +74,7 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
     if pair::check::has_pool(config) {
         outcomes.extend([
             ("file system", file_system::probe(config).and_then(machine::file_system)),
-            ("pool", Records::open(&config.directory).and(ok(config.directory.display()))),
+            ("pool", Records::open(config).map_err(Into::into).and(ok(config.directory.display()))),
         ]);
     }
     match Nvmet::open(config) {
@@ -82,12 +82,12 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
             ("modules", ok("nvmet-tcp")),
             ("authentication", machine::authentication(config, &nvmet)),
             ("zeroing", machine::zeroing(config, &nvmet)),
-            ("port", nvmet.check_port().and(ok(config.listen))),
+            ("port", nvmet.check_port().map_err(Into::into).and(ok(config.listen))),
         ]),
         Err(error) => {
             let bound = TcpListener::bind(config.listen)
                 .map_err(|error| io::Error::other(format!("{}: {error}", config.listen)));
-            outcomes.extend([("modules", Err(error)), ("port", bound.and(ok(config.listen)))]);
+            outcomes.extend([("modules", Err(error.into())), ("port", bound.and(ok(config.listen)))]);
         }
     }
     outcomes.extend(machine::other_programs(config));
@@ -99,14 +99,7 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
     }
     if let Ok(pool) = Pool::open(config.clone()) {
         outcomes.push(("identity", pool::identity(&pool)));
-        outcomes.extend(pool::standing(&pool, true));
-        outcomes.extend([
-            ("volumes", pool::volumes(&pool)),
-            ("files", pool::unrecorded_files(&pool)),
-            ("exports", pool::exports(&pool)),
-            ("reconnects", pool::barriers(&pool)),
-            ("snapshots", pool::snapshots(&pool)),
-        ]);
+        outcomes.extend(pool::all(&pool));
         if has_own_disk(config) && FileSystem::of(&config.directory).is_ok_and(|kind| kind == FileSystem::Xfs)
         {
             outcomes.extend(speed::of_pool(config));
@@ -120,9 +113,17 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
 ///
 /// This runs regularly beside the changes: it writes nothing to the pool, and does not bind the port.
 pub fn standing_findings(pool: &Pool) -> Vec<Finding> {
+    match pool.look_around() {
+        Ok(()) => indexed_findings(pool),
+        Err(error) => findings(vec![("pool", Err(error.into()))]),
+    }
+}
+
+/// [`standing_findings`] by the index as it is.
+pub(crate) fn indexed_findings(pool: &Pool) -> Vec<Finding> {
     let settings = match pool.config.reload() {
         None => ok("as in the file"),
-        Some(why @ Unapplied::Fixed(_)) => warning(why),
+        Some(why @ Unapplied::Fixed(..)) => warning(why),
         Some(why @ Unapplied::Invalid(_)) => failed(why),
     };
     let config: &ServerConfig = &pool.config;
@@ -133,7 +134,7 @@ pub fn standing_findings(pool: &Pool) -> Vec<Finding> {
         outcomes.push(("file system", file_system::inspect(config).and_then(machine::file_system)));
     }
     outcomes.extend(machine::other_programs(config));
-    outcomes.extend(pool::standing(pool, has_own_disk));
+    outcomes.extend(pool::standing(pool, has_own_disk, &[]));
     findings(outcomes).into_iter().filter(|finding| finding.verdict != Verdict::Ok).collect()
 }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+use appliance::{Remedy, Site};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -19,10 +20,10 @@ const MAX_PAUSE_MS: u64 = 12_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServerConfig {
-    /// The pool: a directory on XFS with reflink. A StorageClass's `volumePath` is a path inside it. A change applies only to
-    /// new logins.
+    /// The pool: a directory on XFS with reflink. A StorageClass's `volumePath` is a path inside it. A change needs
+    /// `end-logins`.
     pub directory: PathBuf,
-    /// Address and port for NVMe/TCP. The port is the `nvmePort` of all StorageClasses. A change applies only to new logins.
+    /// Address and port for NVMe/TCP. The port is the `nvmePort` of all StorageClasses. A change needs `end-logins`.
     pub listen: SocketAddr,
     /// Export volumes only with DH-HMAC-CHAP. Otherwise it is used where the kernels of server and node have it.
     pub require_authentication: bool,
@@ -44,6 +45,9 @@ pub struct ServerConfig {
     /// For development: a plain directory in place of the kernel's target. Nothing is exported, and any file system will do.
     pub simulated_nvmet: Option<PathBuf>,
     pub pair: Option<PairConfig>,
+    /// The name of a further pool, for messages. It is not in the file.
+    #[serde(skip)]
+    pub name: Option<String>,
 }
 
 impl Default for ServerConfig {
@@ -60,11 +64,25 @@ impl Default for ServerConfig {
             state_directory: None,
             simulated_nvmet: None,
             pair: None,
+            name: None,
         }
     }
 }
 
 impl ServerConfig {
+    pub fn site(&self) -> Site {
+        Site { pool: self.name.clone(), is_pair: self.pair.is_some() }
+    }
+
+    pub(crate) fn command(&self, remedy: Remedy<'_>) -> String {
+        self.site().command(remedy)
+    }
+
+    /// Where the service listens if its settings are not in their usual place.
+    pub fn private_socket(&self) -> PathBuf {
+        self.state_directory().join(format!("service-{}.socket", self.listen.port()))
+    }
+
     pub(crate) fn state_directory(&self) -> PathBuf {
         let simulated = self.simulated_nvmet.as_ref().map(|target| target.with_extension("state"));
         self.state_directory.clone().or(simulated).unwrap_or_else(|| DEFAULT_STATE_DIRECTORY.into())

@@ -6,17 +6,31 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, IFlags, Mode, OFlags, ioctl_getflags, ioctl_setflags, linkat, open};
+use rustix::io::Errno;
 use tempfile::NamedTempFile;
 
 /// The unit of `st_blocks`, in bytes.
 pub(crate) const BLOCK_BYTES: u64 = 512;
 
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {error}", path.display())]
+struct AtPath {
+    path: PathBuf,
+    error: io::Error,
+}
+
 /// Adds the path to an error.
 pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+    move |error| io::Error::new(error.kind(), AtPath { path: path.to_owned(), error })
+}
+
+/// Also of an error that has got a path.
+pub(crate) fn errno_of(error: &io::Error) -> Option<Errno> {
+    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<AtPath>());
+    inner.map_or_else(|| Errno::from_io_error(error), |inner| errno_of(&inner.error))
 }
 
 /// `None` if the file does not exist, also because its directory is a file.
@@ -83,6 +97,27 @@ pub(crate) fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
 /// A file in the file system of `directory` that leaves no trace, unless it gets a name by [`link`].
 pub(crate) fn create_unnamed(directory: &Path) -> io::Result<File> {
     Ok(open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
+}
+
+/// Sends the file's data to the disk, without waiting.
+pub(crate) fn begin_writeback(file: &File) -> io::Result<()> {
+    write_back(file, libc::SYNC_FILE_RANGE_WRITE)
+}
+
+/// Returns when the disk has the file's data, which may still be in its cache.
+pub(crate) fn await_writeback(file: &File) -> io::Result<()> {
+    write_back(
+        file,
+        libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER,
+    )
+}
+
+#[expect(unsafe_code, reason = "sync_file_range(2) takes no pointer, and the descriptor is open")]
+fn write_back(file: &File, flags: libc::c_uint) -> io::Result<()> {
+    match unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
 }
 
 /// Fails if the path exists. Does not sync.

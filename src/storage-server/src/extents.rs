@@ -50,17 +50,40 @@ pub(crate) enum Place {
     Unknown,
 }
 
+/// An extent that takes space, with or without data.
+pub(crate) struct Span {
+    pub(crate) bytes: Range<u64>,
+    pub(crate) place: Place,
+    pub(crate) is_shared: bool,
+}
+
+/// In ascending order, and read as the iterator advances.
+pub(crate) fn spans(file: &File) -> impl Iterator<Item = io::Result<Span>> {
+    let (mut position, mut page) = (Some(0), Vec::new().into_iter());
+    iter::from_fn(move || {
+        if page.as_slice().is_empty() {
+            let start = position.take()?;
+            let read =
+                file.metadata().and_then(|found| read_extents(file, start..found.len(), FIEMAP_FLAG_SYNC));
+            page = match read {
+                Ok(found) => found.into_iter(),
+                Err(error) => return Some(Err(error)),
+            };
+            position = page.as_slice().get(PIECE_EXTENTS - 1).map(|last| last.bytes().end);
+        }
+        let extent = page.next()?;
+        let (place, is_shared) =
+            (extent.place().unwrap_or(Place::Unknown), extent.flags & FIEMAP_EXTENT_SHARED != 0);
+        Some(Ok(Span { bytes: extent.bytes(), place, is_shared }))
+    })
+}
+
 /// At most [`PIECE_EXTENTS`]. The first one may begin before `start`.
 pub(crate) fn layout_from(file: &File, start: u64) -> io::Result<Layout> {
     // Without the sync, data that is only in the page cache could pass for zeros.
     let found = read_extents(file, start..file.metadata()?.len(), FIEMAP_FLAG_SYNC)?;
-    let place = |extent: &Extent| match extent.flags & !(FIEMAP_EXTENT_LAST | FIEMAP_EXTENT_SHARED) {
-        0 => Some(Place::Shifted(extent.physical.wrapping_sub(extent.logical))),
-        FIEMAP_EXTENT_UNWRITTEN => None,
-        _ => Some(Place::Unknown),
-    };
     Ok(Layout {
-        data: found.iter().filter_map(|extent| Some((extent.bytes(), place(extent)?))).collect(),
+        data: found.iter().filter_map(|extent| Some((extent.bytes(), extent.place()?))).collect(),
         known_until: found.get(PIECE_EXTENTS - 1).map_or(u64::MAX, |last| last.bytes().end),
     })
 }
@@ -145,6 +168,15 @@ struct Extent {
 }
 
 impl Extent {
+    /// `None` if it reads as zeros.
+    fn place(&self) -> Option<Place> {
+        match self.flags & !(FIEMAP_EXTENT_LAST | FIEMAP_EXTENT_SHARED) {
+            0 => Some(Place::Shifted(self.physical.wrapping_sub(self.logical))),
+            FIEMAP_EXTENT_UNWRITTEN => None,
+            _ => Some(Place::Unknown),
+        }
+    }
+
     fn bytes(&self) -> Range<u64> {
         self.logical..self.logical.saturating_add(self.length)
     }

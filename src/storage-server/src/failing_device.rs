@@ -7,12 +7,12 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use crate::durable::{at, if_there};
+use crate::tool::tool;
 
 const SECTOR_BYTES: usize = 4096;
 
@@ -54,10 +54,5 @@ impl FailingDevice {
 }
 
 fn losetup(options: &[&str], path: &Path) -> io::Result<String> {
-    let output =
-        Command::new("losetup").args(options).arg(path).output().map_err(at(Path::new("losetup")))?;
-    if !output.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    tool("losetup", &[options, &[&path.display().to_string()]].concat())
 }

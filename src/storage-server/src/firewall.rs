@@ -1,9 +1,10 @@
 //! Holds back packets on the NVMe/TCP port. The kernel's target has no pause of its own, and hosts simply wait for TCP.
 
 use std::io;
-use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
+
+use crate::tool::tool;
 
 const TABLE: &str = "inet rds_csi";
 
@@ -153,12 +154,8 @@ fn nft(arguments: &[&str]) -> io::Result<()> {
 }
 
 fn output_of_nft(arguments: &[&str]) -> io::Result<String> {
-    let output = Command::new("nft").args(arguments).output();
-    let output =
-        output.map_err(|error| io::Error::other(format!("cannot run nft: {error}; install nftables")))?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-    }
-    let printed = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("nft failed: {}", printed.lines().next().unwrap_or_default())))
+    tool("nft", arguments).map_err(|error| {
+        let remedy = if error.kind() == io::ErrorKind::NotFound { "; install nftables" } else { "" };
+        io::Error::other(format!("{error}{remedy}"))
+    })
 }

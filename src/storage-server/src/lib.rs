@@ -1,10 +1,11 @@
 //! A Linux machine as the storage appliance: each volume is a sparse file, exported through the kernel's NVMe/TCP target.
 //!
-//! Controllers start this program through SSH, and send it requests over its standard streams ([`serve`]). So there may be several
-//! processes at once, also of deposed leaders. Each change compares its fence number, stores it and is made under one lock: a
-//! deposed leader's change is refused, whenever it arrives.
+//! One process owns a pool ([`Owner`]). Controllers log in through SSH, and each login carries their requests to it ([`relay`]).
+//! There may be several logins at once, also of deposed leaders. Each change carries a fence number: a deposed leader's change is
+//! refused, whenever it arrives.
 //!
-//! - `pool`: the lock and the fence; volumes, copies, exports and keys
+//! - `owner`, `relay`: the service, and a login
+//! - `pool`: the fence and the order of changes; the index; volumes, copies, exports and keys; the background work
 //! - `store`, `reflink`, `extents`, `differences`: what holds the data of volumes and snapshots
 //! - `records`, `durable`: the pool's other files, which a power cut leaves whole
 //! - `witness`: what the machine remembers outside the pool, to notice an older copy
@@ -14,31 +15,42 @@
 //! - `pair`: this machine as one of two that mirror the pool
 //! - `login`: the SSH keys of the controllers
 //! - `check`: what the machine lacks
-//! - `service`: the protocol
+//! - `service`, `workers`, `caller`: the protocol, the threads for its requests, and their end when nobody waits
+//! - `error`, `tool`: why something has failed; other programs, with a deadline
 
+mod caller;
 mod check;
 mod config;
 mod differences;
 mod durable;
+mod error;
 mod extents;
 mod failing_device;
 mod file_system;
 mod firewall;
 mod login;
 mod nvmet;
+mod owner;
 pub mod pair;
 mod peers;
 mod pool;
 mod records;
 mod reflink;
+mod relay;
 mod service;
 mod settings;
 mod store;
+mod tool;
 mod witness;
+mod workers;
 
 pub use check::{Finding, Verdict, check, standing_findings};
 pub use config::ServerConfig;
+pub use error::PoolError;
 pub use file_system::{XFS_OPTION_WITH_CACHE, has_volatile_cache};
 pub use login::{PublicKey, authorized_keys};
-pub use pool::{Change, Changed, Pool, PreparedCopy, Purpose, Restored};
+pub use owner::{Door, Owner};
+pub use pool::{Change, Changed, Guard, Pool, PreparedCopy, Purpose, Restored};
+pub use relay::{connect, relay};
 pub use service::serve;
+pub use settings::ReadSettings;

@@ -3,25 +3,29 @@
 //! Subsystems of other programs are never changed: ours have the model [`MODEL`].
 
 mod barrier;
+mod listing;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use state_machine::{HostKey, Nqn};
+use appliance::Remedy;
+use parking_lot::{Mutex, MutexGuard};
+use state_machine::{HostKey, Nqn, VolumeId};
 use uuid::Uuid;
 
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there, names};
+use crate::error::{PoolError, Result};
 use crate::failing_device::FailingDevice;
 use crate::store::{Store, TargetIo};
 use crate::{firewall, peers};
-use barrier::Barriers;
+pub(crate) use barrier::RULE_RENEWAL;
+use listing::Listing;
 
 const CONFIGFS: &str = "/sys/kernel/config/nvmet";
 const TCP_MODULE: &str = "/sys/module/nvmet_tcp";
@@ -54,7 +58,11 @@ pub(crate) struct Nvmet {
     is_simulated: bool,
     /// Locked during the probe: two threads of this process would remove each other's.
     can_authenticate: Mutex<Option<bool>>,
-    barriers: Barriers,
+    listing: Mutex<Listing>,
+    /// That of the reconnect barrier.
+    rule_set_at: Mutex<Option<Instant>>,
+    /// The command that checks this pool.
+    check: String,
 }
 
 /// A subsystem with this program's model, as the kernel has it.
@@ -65,23 +73,16 @@ pub(crate) struct Subsystem {
     pub(crate) hosts: Vec<Nqn>,
 }
 
-/// An error that a retry does not resolve.
-pub(crate) fn conflict(reason: String) -> io::Error {
-    io::Error::new(io::ErrorKind::AlreadyExists, reason)
-}
-
 impl Nvmet {
-    pub(crate) fn open(config: &ServerConfig) -> io::Result<Self> {
+    pub(crate) fn open(config: &ServerConfig) -> Result<Self> {
         let (configfs, listen) = (config.simulated_nvmet.clone(), config.listen);
         let is_simulated = configfs.is_some();
         if !is_simulated && !Path::new(TCP_MODULE).exists() {
-            return Err(io::Error::other(
-                "the kernel module nvmet-tcp is not loaded; run `modprobe nvmet-tcp`. Ubuntu has it in the package \
-                 linux-modules-extra, which linux-image-generic keeps installed",
-            ));
+            return Err(PoolError::Failed("the kernel module nvmet-tcp is not loaded; run `modprobe nvmet-tcp`. Ubuntu has it in the package \
+                 linux-modules-extra, which linux-image-generic keeps installed".to_owned()));
         }
         if !is_simulated && !Path::new(CONFIGFS).exists() {
-            return Err(io::Error::other(format!("{CONFIGFS} does not exist; mount configfs")));
+            return Err(PoolError::Failed(format!("{CONFIGFS} does not exist; mount configfs")));
         }
         let configfs = configfs.unwrap_or_else(|| CONFIGFS.into());
         Ok(Self {
@@ -90,7 +91,9 @@ impl Nvmet {
             listen,
             is_simulated,
             can_authenticate: Mutex::default(),
-            barriers: Barriers::default(),
+            listing: Mutex::default(),
+            rule_set_at: Mutex::default(),
+            check: config.command(Remedy::Check),
         })
     }
 
@@ -104,15 +107,43 @@ impl Nvmet {
         self.is_offered(nqn) && self.hosts_of(nqn).is_ok_and(|hosts| hosts == std::slice::from_ref(host))
     }
 
-    fn hosts_of(&self, nqn: &Nqn) -> io::Result<Vec<Nqn>> {
+    fn hosts_of(&self, nqn: &Nqn) -> Result<Vec<Nqn>> {
         let names = names(&self.subsystem(nqn).join("allowed_hosts"))?;
         Ok(names.iter().filter_map(|name| Nqn::parse(name).ok()).collect())
     }
 
     /// This program's subsystems with a wanted name, also those of other pools on this machine.
-    pub(crate) fn own_subsystems(&self, is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<Subsystem>> {
+    pub(crate) fn own_subsystems(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Subsystem>> {
+        self.own_among(&names(&self.configfs.join("subsystems"))?, is_wanted)
+    }
+
+    /// The same among the subsystems that may be this volume's. It costs no more in a large pool.
+    pub(crate) fn own_subsystems_of(
+        &self,
+        volume: &VolumeId,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Vec<Subsystem>> {
+        let names = self.listing()?.candidates_for(volume);
+        self.own_among(&names, is_wanted)
+    }
+
+    pub(crate) fn own_subsystem(&self, nqn: &Nqn) -> Result<Option<Subsystem>> {
+        Ok(self.own_among(&[nqn.to_string()], |_| true)?.pop())
+    }
+
+    fn listing(&self) -> Result<MutexGuard<'_, Listing>> {
+        let mut listing = self.listing.lock();
+        listing.update(&self.configfs.join("subsystems"))?;
+        Ok(listing)
+    }
+
+    /// The names of the subsystems to which hosts can connect.
+    pub(crate) fn offered(&self) -> Result<BTreeSet<String>> {
+        Ok(names(&self.port().join("subsystems"))?.into_iter().collect())
+    }
+
+    fn own_among(&self, names: &[String], is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Subsystem>> {
         let mut own = Vec::new();
-        let names = names(&self.configfs.join("subsystems"))?;
         for nqn in names.iter().filter(|name| is_wanted(name)).filter_map(|name| Nqn::parse(name).ok()) {
             let subsystem = self.subsystem(&nqn);
             if read(&subsystem.join("attr_model"))? == MODEL {
@@ -124,27 +155,27 @@ impl Nvmet {
     }
 
     /// Whether the kernel writes this export's data through its page cache.
-    pub(crate) fn is_buffered(&self, nqn: &Nqn) -> io::Result<bool> {
+    pub(crate) fn is_buffered(&self, nqn: &Nqn) -> Result<bool> {
         Ok(read(&self.subsystem(nqn).join(NAMESPACE).join(BUFFERED))? == "1")
     }
 
     /// Whether another program has a subsystem with this name. An empty one is what a crash leaves of ours before it is marked.
-    pub(crate) fn is_foreign(&self, nqn: &Nqn) -> io::Result<bool> {
+    pub(crate) fn is_foreign(&self, nqn: &Nqn) -> Result<bool> {
         let subsystem = self.subsystem(nqn);
         let is_marked = read(&subsystem.join("attr_model"))? == MODEL;
         let has = |group| names(&subsystem.join(group)).map(|names| !names.is_empty());
         Ok(!is_marked && (has("namespaces")? || has("allowed_hosts")?))
     }
 
-    pub(crate) fn check_owner(&self, nqn: &Nqn) -> io::Result<()> {
+    pub(crate) fn check_owner(&self, nqn: &Nqn) -> Result<()> {
         if self.is_foreign(nqn)? {
-            return Err(conflict(format!("the subsystem {nqn} belongs to another program")));
+            return Err(PoolError::Conflict(format!("the subsystem {nqn} belongs to another program")));
         }
         Ok(())
     }
 
     /// A copy of a pool has the same records, and must not end the exports of the original on the same machine.
-    fn check_pool_of(&self, nqn: &Nqn) -> io::Result<()> {
+    fn check_pool_of(&self, nqn: &Nqn) -> Result<()> {
         let file = PathBuf::from(read(&self.subsystem(nqn).join(NAMESPACE).join("device_path"))?);
         if self.is_offered(nqn) || file.starts_with(&self.directory) || file.starts_with("/dev") {
             return Ok(());
@@ -154,7 +185,7 @@ impl Nvmet {
             .into_iter()
             .find(|port| ports.join(port).join("subsystems").join(nqn.as_str()).is_symlink())
         {
-            Some(port) => Err(conflict(format!(
+            Some(port) => Err(PoolError::Conflict(format!(
                 "another pool exports {} as {nqn} on port {port}; this pool may be a copy of it",
                 file.display()
             ))),
@@ -163,19 +194,13 @@ impl Nvmet {
     }
 
     /// Creates a subsystem for one existing host, without a port.
-    pub(crate) fn make(&self, nqn: &Nqn, store: &dyn Store, file: &Path, host: &Nqn) -> io::Result<()> {
+    pub(crate) fn make(&self, nqn: &Nqn, store: &dyn Store, file: &Path, host: &Nqn) -> Result<()> {
         self.withdraw(nqn)?;
         self.make_new(nqn, file, store.prepare_export(file)?, host)
     }
 
     /// The same for a [`FailingDevice`] in place of a file. Nothing changes if there is none.
-    pub(crate) fn make_failing(
-        &self,
-        nqn: &Nqn,
-        scratch: &Path,
-        size_bytes: u64,
-        host: &Nqn,
-    ) -> io::Result<()> {
+    pub(crate) fn make_failing(&self, nqn: &Nqn, scratch: &Path, size_bytes: u64, host: &Nqn) -> Result<()> {
         let device = self.failing_device(scratch, size_bytes)?;
         self.withdraw(nqn)?;
         let path = device.as_ref().map_or(Path::new(SIMULATED_FAILING_DEVICE), |device| &device.path);
@@ -183,15 +208,11 @@ impl Nvmet {
     }
 
     /// `None` for a simulated target.
-    pub(crate) fn failing_device(
-        &self,
-        scratch: &Path,
-        size_bytes: u64,
-    ) -> io::Result<Option<FailingDevice>> {
-        (!self.is_simulated).then(|| FailingDevice::create(scratch, size_bytes)).transpose()
+    pub(crate) fn failing_device(&self, scratch: &Path, size_bytes: u64) -> Result<Option<FailingDevice>> {
+        Ok((!self.is_simulated).then(|| FailingDevice::create(scratch, size_bytes)).transpose()?)
     }
 
-    fn make_new(&self, nqn: &Nqn, file: &Path, target_io: TargetIo, host: &Nqn) -> io::Result<()> {
+    fn make_new(&self, nqn: &Nqn, file: &Path, target_io: TargetIo, host: &Nqn) -> Result<()> {
         let subsystem = self.subsystem(nqn);
         create_group(&subsystem)?;
         // First, as it marks the subsystem as ours.
@@ -213,17 +234,17 @@ impl Nvmet {
         write(&namespace.join("enable"), "1")?;
         let allowed = subsystem.join("allowed_hosts");
         create_group(&allowed)?;
-        symlink(self.host(host), allowed.join(host.as_str())).map_err(at(&allowed))
+        Ok(symlink(self.host(host), allowed.join(host.as_str())).map_err(at(&allowed))?)
     }
 
     /// Adds a subsystem to the port, so that its host can connect.
-    pub(crate) fn offer(&self, nqn: &Nqn) -> io::Result<()> {
+    pub(crate) fn offer(&self, nqn: &Nqn) -> Result<()> {
         self.check_port_settings()?;
         symlink(self.subsystem(nqn), self.link(nqn)).map_err(|error| self.cannot_listen(&error))
     }
 
     /// Makes the kernel read the size of a volume's file again, and notify the host.
-    pub(crate) fn announce_size(&self, nqn: &Nqn) -> io::Result<()> {
+    pub(crate) fn announce_size(&self, nqn: &Nqn) -> Result<()> {
         write(&self.subsystem(nqn).join(NAMESPACE).join("revalidate_size"), "1")
     }
 
@@ -231,7 +252,7 @@ impl Nvmet {
     ///
     /// The links go first, which disconnects the host. In the opposite order, a frozen host would delay the namespace's end
     /// until its keep-alive timeout.
-    pub(crate) fn withdraw(&self, nqn: &Nqn) -> io::Result<()> {
+    pub(crate) fn withdraw(&self, nqn: &Nqn) -> Result<()> {
         let subsystem = self.subsystem(nqn);
         if !subsystem.try_exists()? {
             return Ok(());
@@ -254,12 +275,12 @@ impl Nvmet {
     }
 
     /// Ends all exports of this pool without reading it, and removes their hosts with the keys.
-    pub(crate) fn withdraw_all(&self) -> io::Result<()> {
+    pub(crate) fn withdraw_all(&self) -> Result<()> {
         self.withdraw_all_after(|| Ok(()))
     }
 
     /// The same, but once the hosts are disconnected, it goes on only if `wait` succeeds.
-    pub(crate) fn withdraw_all_after(&self, wait: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    pub(crate) fn withdraw_all_after(&self, wait: impl FnOnce() -> Result<()>) -> Result<()> {
         let mut own = self.own_subsystems(|_| true)?;
         own.retain(|subsystem| {
             subsystem.file.starts_with(&self.directory) || self.is_offered(&subsystem.nqn)
@@ -276,8 +297,8 @@ impl Nvmet {
     }
 
     /// Whether the kernel has DH-HMAC-CHAP. Only a host's attributes show that.
-    pub(crate) fn can_authenticate(&self) -> io::Result<bool> {
-        let mut known = self.can_authenticate.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn can_authenticate(&self) -> Result<bool> {
+        let mut known = self.can_authenticate.lock();
         if let Some(known) = self.is_simulated.then_some(true).or(*known) {
             return Ok(known);
         }
@@ -288,10 +309,11 @@ impl Nvmet {
         Ok(*known.insert(has_attribute?))
     }
 
-    pub(crate) fn key_of(&self, host: &Nqn) -> io::Result<Option<HostKey>> {
+    pub(crate) fn key_of(&self, host: &Nqn) -> Result<Option<HostKey>> {
         let path = self.host(host).join(KEY);
         let secret = read(&path)?;
-        let invalid = |_| conflict(format!("{} has a key that this program did not make", path.display()));
+        let invalid =
+            |_| PoolError::Conflict(format!("{} has a key that this program did not make", path.display()));
         (!secret.is_empty()).then(|| HostKey::parse(&secret).map_err(invalid)).transpose()
     }
 
@@ -300,7 +322,7 @@ impl Nvmet {
     }
 
     /// Creates a host if it is missing, and sets its key. The kernel removes a key only with its host.
-    pub(crate) fn set_host(&self, host: &Nqn, key: Option<&HostKey>) -> io::Result<()> {
+    pub(crate) fn set_host(&self, host: &Nqn, key: Option<&HostKey>) -> Result<()> {
         let path = self.host(host);
         create_group(&path)?;
         let Some(key) = key else { return Ok(()) };
@@ -313,7 +335,7 @@ impl Nvmet {
     }
 
     /// Fails while a subsystem allows the host.
-    pub(crate) fn remove_host(&self, host: &Nqn) -> io::Result<()> {
+    pub(crate) fn remove_host(&self, host: &Nqn) -> Result<()> {
         self.remove_group(&self.host(host))
     }
 
@@ -322,7 +344,7 @@ impl Nvmet {
     }
 
     /// Creates the port. The kernel listens only while it has a subsystem.
-    pub(crate) fn make_port(&self) -> io::Result<()> {
+    pub(crate) fn make_port(&self) -> Result<()> {
         self.check_port_settings()?;
         let port = self.port();
         create_group(&port.join("subsystems"))?;
@@ -339,18 +361,18 @@ impl Nvmet {
     }
 
     /// Whether the port limits the size of commands; `None` if there is no port, or the kernel cannot.
-    pub(crate) fn limits_transfers(&self) -> io::Result<Option<bool>> {
+    pub(crate) fn limits_transfers(&self) -> Result<Option<bool>> {
         Ok(read(&self.port().join(MAX_TRANSFER))?.parse::<i32>().ok().map(|exponent| exponent > 0))
     }
 
     /// Removes the port, unless another program has subsystems there.
-    pub(crate) fn remove_port(&self) -> io::Result<()> {
+    pub(crate) fn remove_port(&self) -> Result<()> {
         self.check_port_settings()?;
         if self.is_listening()? { Ok(()) } else { self.remove_group(&self.port()) }
     }
 
     /// Checks that the kernel listens, or could.
-    pub(crate) fn check_port(&self) -> io::Result<()> {
+    pub(crate) fn check_port(&self) -> Result<()> {
         self.check_port_settings()?;
         if !self.is_listening()? {
             TcpListener::bind(self.listen).map_err(|error| self.cannot_listen(&error))?;
@@ -359,32 +381,36 @@ impl Nvmet {
     }
 
     /// Runs `work` while no host can begin to connect.
-    pub(crate) fn with_port_blocked<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
-        if self.is_simulated { Ok(work()) } else { firewall::with_port_blocked(self.listen.port(), work) }
-    }
-
-    /// The same for a moment, during which other exports are in use.
-    pub(crate) fn with_port_blocked_briefly<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
+    pub(crate) fn with_port_blocked<T>(&self, work: impl FnOnce() -> T) -> Result<T> {
         if self.is_simulated {
             Ok(work())
         } else {
-            firewall::with_port_blocked_briefly(self.listen.port(), work)
+            Ok(firewall::with_port_blocked(self.listen.port(), work)?)
+        }
+    }
+
+    /// The same for a moment, during which other exports are in use.
+    pub(crate) fn with_port_blocked_briefly<T>(&self, work: impl FnOnce() -> T) -> Result<T> {
+        if self.is_simulated {
+            Ok(work())
+        } else {
+            Ok(firewall::with_port_blocked_briefly(self.listen.port(), work)?)
         }
     }
 
     /// Runs `work`, which ends connections, so that their hosts time out instead of finding them closed.
-    pub(crate) fn with_hosts_timing_out<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
+    pub(crate) fn with_hosts_timing_out<T>(&self, work: impl FnOnce() -> T) -> Result<T> {
         if self.is_simulated || !self.is_listening()? {
             return Ok(work());
         }
-        firewall::with_port_silent(self.listen.port(), work)
+        Ok(firewall::with_port_silent(self.listen.port(), work)?)
     }
 
     /// The addresses of the connected hosts, and how long each has been silent. A simulated target has a directory for each in
     /// `peers`; that host is silent since the file `silent` was written there.
-    pub(crate) fn peers(&self) -> io::Result<BTreeMap<String, Duration>> {
+    pub(crate) fn peers(&self) -> Result<BTreeMap<String, Duration>> {
         if !self.is_listening()? {
-            return Err(io::Error::other("the server exports nothing"));
+            return Err(PoolError::Failed("the server exports nothing".to_owned()));
         }
         if self.is_simulated {
             let directory = self.configfs.join("peers");
@@ -402,16 +428,19 @@ impl Nvmet {
             .collect())
     }
 
-    pub(crate) fn is_listening(&self) -> io::Result<bool> {
-        Ok(!names(&self.port().join("subsystems"))?.is_empty())
+    pub(crate) fn is_listening(&self) -> Result<bool> {
+        let links = self.port().join("subsystems");
+        Ok(if_there(fs::read_dir(&links))
+            .map_err(at(&links))?
+            .is_some_and(|mut links| links.next().is_some()))
     }
 
-    fn check_port_settings(&self) -> io::Result<()> {
+    fn check_port_settings(&self) -> Result<()> {
         for (name, wanted) in self.port_settings() {
             let path = self.port().join(name);
             let found = read(&path)?;
             if !found.is_empty() && found != wanted {
-                return Err(conflict(format!(
+                return Err(PoolError::Conflict(format!(
                     "{} is {found}, not {wanted}: the port belongs to another program, or the setting `listen` was changed \
                      since the last boot",
                     path.display()
@@ -431,8 +460,8 @@ impl Nvmet {
         ]
     }
 
-    fn cannot_listen(&self, error: &io::Error) -> io::Error {
-        conflict(format!("cannot listen on {} (setting `listen`): {error}", self.listen))
+    fn cannot_listen(&self, error: &io::Error) -> PoolError {
+        PoolError::Conflict(format!("cannot listen on {} (setting `listen`): {error}", self.listen))
     }
 
     fn subsystem(&self, nqn: &Nqn) -> PathBuf {
@@ -453,25 +482,25 @@ impl Nvmet {
     }
 
     /// Removes a group, if it exists. The kernel removes its attributes with it.
-    fn remove_group(&self, path: &Path) -> io::Result<()> {
+    fn remove_group(&self, path: &Path) -> Result<()> {
         let removed = if self.is_simulated { fs::remove_dir_all(path) } else { fs::remove_dir(path) };
-        if_there(removed).map(drop).map_err(at(path))
+        Ok(if_there(removed).map(drop).map_err(at(path))?)
     }
 }
 
-fn create_group(path: &Path) -> io::Result<()> {
-    fs::create_dir_all(path).map_err(at(path))
+fn create_group(path: &Path) -> Result<()> {
+    Ok(fs::create_dir_all(path).map_err(at(path))?)
 }
 
 /// An attribute; empty if it is not set or does not exist.
-fn read(path: &Path) -> io::Result<String> {
+fn read(path: &Path) -> Result<String> {
     Ok(if_there(fs::read_to_string(path)).map_err(at(path))?.unwrap_or_default().trim().to_owned())
 }
 
-fn write(path: &Path, value: &str) -> io::Result<()> {
-    fs::write(path, value).map_err(at(path))
+fn write(path: &Path, value: &str) -> Result<()> {
+    Ok(fs::write(path, value).map_err(at(path))?)
 }
 
-fn unlink(path: &Path) -> io::Result<()> {
-    if_there(fs::remove_file(path)).map(drop).map_err(at(path))
+fn unlink(path: &Path) -> Result<()> {
+    Ok(if_there(fs::remove_file(path)).map(drop).map_err(at(path))?)
 }

@@ -5,11 +5,12 @@
 //! .rds-csi/volumes/pvc-1.json     its record
 //! .rds-csi/exports/pvc-1/7.json   the export of its attachment with generation 7
 //! .rds-csi/exports/pvc-1/5.cut    an export that was cut
-//! .rds-csi/snapshots/snapshot-1/  a snapshot: snapshot.json, and pvc-1.img
+//! .rds-csi/snapshots/snapshot-1/  a snapshot: snapshot.json and pvc-1.img, or `lost` once it is given up
 //! .rds-csi/bases/pvc-2.img        the data with which a read-only restore began, if its snapshot may be gone
 //! .rds-csi/hosts/NQN.json         a host with exports, and its key
 //! .rds-csi/ledger/000007.backup   a backup of the ledger; `latest` links to the newest
 //! .rds-csi/fence                  the highest fence number that was accepted; also the lock
+//! .rds-csi/probe                  overwritten every few seconds, to see that the disk works
 //! .rds-csi/ballast                space that is given up when the file system is full
 //! .rds-csi/identity.json          the pool's ID, and the cluster that owns it
 //! .rds-csi/takeover.json          the fence's term when the pool was last taken from another owner
@@ -19,32 +20,33 @@
 //!
 //! Cuts and deletions create no file, so that they work on a full file system.
 //!
-//! A damaged record affects only its own object: reading it fails with [`is_damage`], and listings leave it out.
+//! A damaged record affects only its own object: reading it fails with [`PoolError::Damaged`], and listings leave it out.
 
 mod ballast;
 mod bases;
+mod fence;
 mod identity;
 mod ledger_backups;
+mod locks;
 mod provenance;
 mod snapshots;
 mod syncs;
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
-use appliance::{ExportId, FenceNumber, PoolIdentity};
-use rustix::io::Errno;
+use appliance::{ExportId, FenceNumber, PoolIdentity, Remedy};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, PoolId, VolumeId};
 
+use crate::config::ServerConfig;
 use crate::durable::{self, at, if_there, names};
-use crate::file_system::is_written_in_place;
-use crate::store::Store;
+use crate::error::{PoolError, Result};
 pub(crate) use ballast::BALLAST_BYTES;
+pub(crate) use locks::Lock;
 pub(crate) use snapshots::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
 
 /// [`AppliancePath`] has no hidden components, so no volume is in it.
@@ -56,14 +58,14 @@ const REPAIRED_SUFFIX: &str = ".repaired";
 const CUT_SUFFIX: &str = ".cut";
 /// Number of a volume's last cuts that are kept.
 const CUTS_KEPT: usize = 32;
+const USUAL_RECORD_BYTES: usize = 1 << 10;
 const MAX_RECORD_BYTES: u64 = 1 << 20;
-/// btrfs keeps a smaller file in its tree, and cannot overwrite it there without free space.
-const PADDED_FENCE_BYTES: usize = 4096;
+const PROBE_BYTES: usize = 4096;
 
 /// The damaged records of one kind: whose each is, and an error that names its file.
-pub(crate) type Damaged<K> = Vec<(K, io::Error)>;
+pub(crate) type Damaged<K> = Vec<(K, PoolError)>;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct VolumeRecord {
     pub(crate) volume: VolumeId,
     pub(crate) directory: AppliancePath,
@@ -126,40 +128,43 @@ pub(crate) struct HostRecord {
     pub(crate) issued_at: u64,
 }
 
-/// Released when it is dropped or the process ends.
-pub(crate) struct Lock(#[expect(dead_code, reason = "closing the file releases the lock")] File);
-
 #[derive(Debug)]
 pub(crate) struct Records {
     root: PathBuf,
     state: PathBuf,
     /// During [`Records::syncing_once`].
     group: Mutex<Option<syncs::Group>>,
+    /// See [`Records::has_foreign_change`].
+    last_fence: Mutex<Option<FenceNumber>>,
+    /// The command that creates this pool.
+    init: String,
 }
 
 impl Records {
-    fn at(root: &Path) -> Self {
-        Self { root: root.to_owned(), state: root.join(STATE_DIRECTORY), group: Mutex::default() }
+    fn of(config: &ServerConfig) -> Self {
+        Self {
+            root: config.directory.clone(),
+            state: config.directory.join(STATE_DIRECTORY),
+            group: Mutex::default(),
+            last_fence: Mutex::default(),
+            init: config.command(Remedy::Init),
+        }
     }
 
-    pub(crate) fn exist(root: &Path) -> io::Result<bool> {
-        Self::at(root).state.join("format").try_exists()
+    pub(crate) fn exist(config: &ServerConfig) -> Result<bool> {
+        Ok(Self::of(config).state.join("format").try_exists()?)
     }
 
-    /// Makes `root` a pool. Returns false if it is one already.
-    pub(crate) fn create(root: &Path) -> io::Result<bool> {
-        let records = Self::at(root);
-        if Self::exist(root)? {
+    /// Makes the directory a pool. Returns false if it is one already.
+    pub(crate) fn create(config: &ServerConfig) -> Result<bool> {
+        let (records, root) = (Self::of(config), &config.directory);
+        if Self::exist(config)? {
             return Ok(false);
         }
         for directory in ["volumes", "exports", "hosts"] {
             durable::create_directory(root, &records.state.join(directory))?;
         }
-        if !records.fence_path().try_exists()? {
-            let zero = fence_text(FenceNumber::from_raw(0));
-            durable::create_sparse(&records.fence_path(), zero.len() as u64)?;
-            durable::overwrite(&records.fence_path(), zero.as_bytes())?;
-        }
+        records.create_fence()?;
         records.fill_ballast();
         let pool = PoolId::parse(&uuid::Uuid::new_v4().to_string()).map_err(io::Error::other)?;
         records.store_identity(&PoolIdentity { pool: Some(pool), owner: None })?;
@@ -168,77 +173,47 @@ impl Records {
     }
 
     /// Never creates a pool: the mount point of a missing disk would look like one without volumes.
-    pub(crate) fn open(root: &Path) -> io::Result<Self> {
-        let records = Self::at(root);
-        let path = records.state.join("format");
+    pub(crate) fn open(config: &ServerConfig) -> Result<Self> {
+        let records = Self::of(config);
+        records.check_format().map(|()| records)
+    }
+
+    /// Also fails if the pool was unmounted since it was opened.
+    pub(crate) fn check_format(&self) -> Result<()> {
+        let path = self.state.join("format");
         let problem = match if_there(fs::read_to_string(&path)).map_err(at(&path))? {
-            Some(format) if format == FORMAT => return Ok(records),
-            Some(format) => format!("has {:?}, which this program does not know; upgrade rds-csi", format.trim()),
-            None if !root.is_dir() => "is not a directory; create it, and mount the pool's disk there".to_owned(),
-            None => "is not a pool; mount the pool's disk there, or create a new pool with `rds-csi storage-server init`".to_owned(),
+            Some(format) if format == FORMAT => return Ok(()),
+            Some(format) => {
+                format!("has {:?}, which this program does not know; upgrade rds-csi", format.trim())
+            }
+            None if !self.root.is_dir() => {
+                "is not a directory; create it, and mount the pool's disk there".to_owned()
+            }
+            None => {
+                format!("is not a pool; mount the pool's disk there, or create a new pool with {}", self.init)
+            }
         };
-        Err(io::Error::other(format!("{} {problem}", root.display())))
+        Err(PoolError::Failed(format!("{} {problem}", self.root.display())))
     }
 
-    /// For a file that exists only while its creator has the lock.
-    pub(crate) fn scratch_path(&self) -> PathBuf {
-        self.state.join("scratch")
+    /// For a file that exists only during one turn. Turns that may run at once need different names.
+    pub(crate) fn scratch_path(&self, name: &str) -> PathBuf {
+        self.state.join(name)
     }
 
-    pub(crate) fn lock(&self) -> io::Result<Lock> {
-        self.locked(File::lock)
-    }
-
-    pub(crate) fn lock_for_reading(&self) -> io::Result<Lock> {
-        self.locked(File::lock_shared)
-    }
-
-    /// A second lock, held while replies to the nodes are held back.
-    pub(crate) fn lock_for_pause(&self) -> io::Result<Lock> {
-        lock_directory(&self.state)
-    }
-
-    /// A third one, held during a piece of work in the background and the pause after it.
-    pub(crate) fn lock_for_chore(&self) -> io::Result<Lock> {
-        lock_directory(&self.state.join("volumes"))
-    }
-
-    fn locked(&self, lock: fn(&File) -> io::Result<()>) -> io::Result<Lock> {
-        let path = self.fence_path();
-        let Some(file) = if_there(File::open(&path)).map_err(at(&path))? else {
-            // Usually the pool was unmounted after this process had started.
-            Self::open(&self.root)?;
-            return Err(io::Error::other(format!(
-                "cannot read the fence number: {} is missing",
-                path.display()
-            )));
-        };
-        lock(&file).map_err(at(&path))?;
-        Ok(Lock(file))
+    /// Makes a write durable, in a file without a meaning.
+    pub(crate) fn write_probe(&self) -> Result<()> {
+        let (path, content) = (self.state.join("probe"), [b'\n'; PROBE_BYTES]);
+        if !fs::symlink_metadata(&path).is_ok_and(|found| found.is_file()) {
+            self.check_format()?;
+            durable::remove_tree(&path)?;
+            durable::create_sparse(&path, 0)?;
+        }
+        Ok(durable::overwrite(&path, &content)?)
     }
 
     pub(crate) fn is_state_directory(&self, path: &Path) -> bool {
         path == self.state
-    }
-
-    fn fence_path(&self) -> PathBuf {
-        self.state.join("fence")
-    }
-
-    pub(crate) fn fence(&self) -> io::Result<FenceNumber> {
-        let path = self.fence_path();
-        let number = fs::read_to_string(&path).and_then(|text| text.trim().parse().map_err(io::Error::other));
-        number.map(FenceNumber::from_raw).map_err(|error| {
-            io::Error::other(format!("cannot read the fence number in {}: {error}", path.display()))
-        })
-    }
-
-    pub(crate) fn store_fence(&self, number: FenceNumber) -> io::Result<()> {
-        let (path, text) = (self.fence_path(), fence_text(number));
-        // Readers of all releases ignore the spaces.
-        let is_padded = File::open(&path).is_ok_and(|file| is_written_in_place(&file));
-        let width = if is_padded { PADDED_FENCE_BYTES } else { 0 };
-        self.with_room(|| durable::overwrite(&path, format!("{text:width$}").as_bytes()))
     }
 
     /// The place of a path that the controllers know.
@@ -250,23 +225,17 @@ impl Records {
         self.state.join(format!("volumes/{volume}{RECORD_SUFFIX}"))
     }
 
-    pub(crate) fn volume(&self, volume: &VolumeId) -> io::Result<Option<VolumeRecord>> {
+    pub(crate) fn volume(&self, volume: &VolumeId) -> Result<Option<VolumeRecord>> {
         read_checked(&self.volume_path(volume), |record: &VolumeRecord| record.volume == *volume)
     }
 
-    pub(crate) fn volumes(&self) -> io::Result<Vec<VolumeRecord>> {
-        Ok(self.read_volumes()?.0)
+    /// The volumes with a record, readable or not.
+    pub(crate) fn volume_ids(&self) -> Result<Vec<VolumeId>> {
+        let names = names(&self.state.join("volumes"))?;
+        Ok(names.iter().filter_map(|name| VolumeId::parse(name.strip_suffix(RECORD_SUFFIX)?).ok()).collect())
     }
 
-    pub(crate) fn damaged_volumes(&self) -> io::Result<Damaged<VolumeId>> {
-        Ok(self.read_volumes()?.1)
-    }
-
-    fn read_volumes(&self) -> io::Result<(Vec<VolumeRecord>, Damaged<VolumeId>)> {
-        read_all(&self.state.join("volumes"), |name| VolumeId::parse(name).ok(), |volume| self.volume(volume))
-    }
-
-    pub(crate) fn store_volume(&self, record: &VolumeRecord) -> io::Result<()> {
+    pub(crate) fn store_volume(&self, record: &VolumeRecord) -> Result<()> {
         write(&self.volume_path(&record.volume), record)
     }
 
@@ -275,12 +244,12 @@ impl Records {
     }
 
     /// A repair must not hide that the file system has lost a record.
-    pub(crate) fn mark_repaired(&self, volume: &VolumeId) -> io::Result<()> {
-        durable::replace(&self.repair_mark(volume), b"")
+    pub(crate) fn mark_repaired(&self, volume: &VolumeId) -> Result<()> {
+        Ok(durable::replace(&self.repair_mark(volume), b"")?)
     }
 
     /// The records of volumes that were written again.
-    pub(crate) fn repaired(&self) -> io::Result<Vec<PathBuf>> {
+    pub(crate) fn repaired(&self) -> Result<Vec<PathBuf>> {
         let directory = self.state.join("volumes");
         let names = names(&directory)?;
         Ok(names
@@ -290,13 +259,13 @@ impl Records {
     }
 
     /// Removes the records of a volume that the kernel does not export.
-    pub(crate) fn remove_volume(&self, volume: &VolumeId) -> io::Result<()> {
+    pub(crate) fn remove_volume(&self, volume: &VolumeId) -> Result<()> {
         let record = self.volume_path(volume);
         durable::remove_tree(&self.exports_path(volume))?;
         durable::sync_parent(&self.exports_path(volume))?;
         durable::remove_tree(&self.repair_mark(volume))?;
         durable::remove_tree(&record)?;
-        durable::sync_parent(&record)
+        Ok(durable::sync_parent(&record)?)
     }
 
     fn exports_path(&self, volume: &VolumeId) -> PathBuf {
@@ -307,18 +276,15 @@ impl Records {
         self.exports_path(volume).join(format!("{generation}{suffix}"))
     }
 
-    pub(crate) fn exports_of(&self, volume: &VolumeId) -> io::Result<Vec<ExportRecord>> {
+    pub(crate) fn exports_of(&self, volume: &VolumeId) -> Result<Vec<ExportRecord>> {
         Ok(self.read_exports(volume)?.0)
     }
 
-    pub(crate) fn damaged_exports_of(&self, volume: &VolumeId) -> io::Result<Damaged<Generation>> {
+    pub(crate) fn damaged_exports_of(&self, volume: &VolumeId) -> Result<Damaged<Generation>> {
         Ok(self.read_exports(volume)?.1)
     }
 
-    pub(crate) fn read_exports(
-        &self,
-        volume: &VolumeId,
-    ) -> io::Result<(Vec<ExportRecord>, Damaged<Generation>)> {
+    pub(crate) fn read_exports(&self, volume: &VolumeId) -> Result<(Vec<ExportRecord>, Damaged<Generation>)> {
         let read = |generation: &Generation| {
             let is_own = |record: &ExportRecord| record.volume == *volume && record.generation == *generation;
             read_checked(&self.export_path(volume, *generation, RECORD_SUFFIX), is_own)
@@ -327,33 +293,42 @@ impl Records {
     }
 
     /// The volumes that have or had an export.
-    pub(crate) fn exported_volumes(&self) -> io::Result<Vec<VolumeId>> {
+    pub(crate) fn exported_volumes(&self) -> Result<Vec<VolumeId>> {
         Ok(names(&self.state.join("exports"))?.iter().filter_map(|name| VolumeId::parse(name).ok()).collect())
     }
 
     /// The directory outlasts the volume's last export.
-    pub(crate) fn was_exported(&self, volume: &VolumeId) -> io::Result<bool> {
-        self.exports_path(volume).try_exists()
+    pub(crate) fn was_exported(&self, volume: &VolumeId) -> Result<bool> {
+        Ok(self.exports_path(volume).try_exists()?)
     }
 
-    pub(crate) fn all_exports(&self) -> io::Result<Vec<ExportRecord>> {
+    pub(crate) fn all_exports(&self) -> Result<Vec<ExportRecord>> {
         let exports = self.exported_volumes()?.into_iter().map(|volume| self.exports_of(&volume));
-        Ok(exports.collect::<io::Result<Vec<_>>>()?.concat())
+        Ok(exports.collect::<Result<Vec<_>>>()?.concat())
     }
 
-    pub(crate) fn store_export(&self, export: &ExportRecord) -> io::Result<()> {
+    /// Stops at the first one.
+    pub(crate) fn has_exports(&self) -> Result<bool> {
+        for volume in self.exported_volumes()? {
+            if !self.exports_of(&volume)?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    pub(crate) fn store_export(&self, export: &ExportRecord) -> Result<()> {
         durable::create_directory_unsynced(&self.exports_path(&export.volume))?;
-        self.sync_directory(&self.state.join("exports"))?;
         self.write_in_group(&self.export_path(&export.volume, export.generation, RECORD_SUFFIX), export)
     }
 
     /// Removes an export that no host could connect to yet.
-    pub(crate) fn remove_export(&self, export: &ExportRecord) -> io::Result<()> {
-        durable::remove(&self.export_path(&export.volume, export.generation, RECORD_SUFFIX))
+    pub(crate) fn remove_export(&self, export: &ExportRecord) -> Result<()> {
+        Ok(durable::remove(&self.export_path(&export.volume, export.generation, RECORD_SUFFIX))?)
     }
 
     /// Records that these exports of the volume were cut.
-    pub(crate) fn store_cuts(&self, volume: &VolumeId, generations: &[Generation]) -> io::Result<()> {
+    pub(crate) fn store_cuts(&self, volume: &VolumeId, generations: &[Generation]) -> Result<()> {
         for generation in generations {
             let [from, to] =
                 [RECORD_SUFFIX, CUT_SUFFIX].map(|suffix| self.export_path(volume, *generation, suffix));
@@ -368,84 +343,54 @@ impl Records {
         for old in cuts.into_iter().rev().skip(CUTS_KEPT) {
             durable::remove_tree(&self.export_path(volume, Generation(old), CUT_SUFFIX))?;
         }
-        self.sync_directory(&directory)
+        Ok(self.sync_directory(&directory)?)
     }
 
-    pub(crate) fn was_cut(&self, volume: &VolumeId, generation: Generation) -> io::Result<bool> {
-        self.export_path(volume, generation, CUT_SUFFIX).try_exists()
+    pub(crate) fn was_cut(&self, volume: &VolumeId, generation: Generation) -> Result<bool> {
+        Ok(self.export_path(volume, generation, CUT_SUFFIX).try_exists()?)
     }
 
     fn host_path(&self, host: &Nqn) -> PathBuf {
         self.state.join(format!("hosts/{host}{RECORD_SUFFIX}"))
     }
 
-    pub(crate) fn host(&self, host: &Nqn) -> io::Result<Option<HostRecord>> {
+    pub(crate) fn host(&self, host: &Nqn) -> Result<Option<HostRecord>> {
         read(&self.host_path(host))
     }
 
-    pub(crate) fn damaged_hosts(&self) -> io::Result<Damaged<Nqn>> {
+    pub(crate) fn damaged_hosts(&self) -> Result<Damaged<Nqn>> {
         Ok(read_all(&self.state.join("hosts"), |name| Nqn::parse(name).ok(), |host| self.host(host))?.1)
     }
 
-    pub(crate) fn store_host(&self, host: &Nqn, record: &HostRecord) -> io::Result<()> {
+    pub(crate) fn store_host(&self, host: &Nqn, record: &HostRecord) -> Result<()> {
         self.write_in_group(&self.host_path(host), record)
     }
 
-    pub(crate) fn remove_host(&self, host: &Nqn) -> io::Result<()> {
-        durable::remove(&self.host_path(host))
-    }
-
-    /// What the files of the snapshots occupy that are not `listed`, as their records are damaged or missing.
-    pub(crate) fn bytes_of_other_snapshots(
-        &self,
-        store: &dyn Store,
-        listed: &[SnapshotRecord],
-    ) -> io::Result<u64> {
-        let directory = self.state.join("snapshots");
-        let listed: BTreeSet<&str> = listed.iter().map(|record| record.id.as_str()).collect();
-        let others = names(&directory)?.into_iter().filter(|name| !listed.contains(name.as_str()));
-        let files = others.filter_map(|name| fs::read_dir(directory.join(name)).ok());
-        let files = files.flat_map(|entries| entries.map_while(Result::ok));
-        Ok(files.filter_map(|file| store.find(&file.path()).ok()?).map(|found| found.allocated_bytes).sum())
+    pub(crate) fn remove_host(&self, host: &Nqn) -> Result<()> {
+        Ok(durable::remove(&self.host_path(host))?)
     }
 }
 
-fn lock_directory(path: &Path) -> io::Result<Lock> {
-    File::open(path).and_then(|directory| directory.lock().map(|()| Lock(directory))).map_err(at(path))
+fn damage(path: &Path, cause: impl ToString) -> PoolError {
+    PoolError::Damaged { path: path.to_owned(), cause: cause.to_string() }
 }
 
-/// Always of the same length.
-fn fence_text(number: FenceNumber) -> String {
-    format!("{:020}\n", number.raw())
-}
-
-/// Whether reading failed because of that record itself, so that a retry does not help.
-pub(crate) fn is_damage(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::InvalidData
-}
-
-fn damage(path: &Path, cause: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the record {} is damaged: {cause}", path.display()))
-}
-
-fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
-    let mut json = Vec::new();
-    let is_of_process = |error: &io::Error| {
-        [Errno::MFILE, Errno::NFILE, Errno::NOMEM].map(Some).contains(&Errno::from_io_error(error))
-    };
-    match if_there(File::open(path).and_then(|file| file.take(MAX_RECORD_BYTES).read_to_end(&mut json))) {
+fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    let mut json = Vec::with_capacity(USUAL_RECORD_BYTES);
+    let read = if_there(File::open(path).and_then(|file| file.take(MAX_RECORD_BYTES).read_to_end(&mut json)));
+    match read.map_err(PoolError::from) {
         Ok(None) => Ok(None),
         Ok(Some(0)) => Err(damage(path, "it is empty")),
         // serde's own message may quote a value, which may be a key.
         Ok(Some(_)) => serde_json::from_slice(&json).map(Some).map_err(|error| {
             damage(path, format_args!("it is invalid at line {}, column {}", error.line(), error.column()))
         }),
-        Err(error) if is_of_process(&error) => Err(at(path)(error)),
+        Err(error) if error.is_of_process() => Err(error),
         Err(error) => Err(damage(path, error)),
     }
 }
 
-fn read_checked<T: DeserializeOwned>(path: &Path, is_own: impl Fn(&T) -> bool) -> io::Result<Option<T>> {
+fn read_checked<T: DeserializeOwned>(path: &Path, is_own: impl Fn(&T) -> bool) -> Result<Option<T>> {
     match read(path)? {
         Some(record) if !is_own(&record) => Err(damage(path, "its content does not match its name")),
         record => Ok(record),
@@ -456,20 +401,24 @@ fn read_checked<T: DeserializeOwned>(path: &Path, is_own: impl Fn(&T) -> bool) -
 fn read_all<K, T>(
     directory: &Path,
     key_of: impl Fn(&str) -> Option<K>,
-    read: impl Fn(&K) -> io::Result<Option<T>>,
-) -> io::Result<(Vec<T>, Damaged<K>)> {
+    read: impl Fn(&K) -> Result<Option<T>>,
+) -> Result<(Vec<T>, Damaged<K>)> {
     let (mut records, mut damaged) = (Vec::new(), Vec::new());
     // A process that was killed may have left temporary files.
     for key in names(directory)?.iter().filter_map(|name| key_of(name.strip_suffix(RECORD_SUFFIX)?)) {
         match read(&key) {
             Ok(record) => records.extend(record),
-            Err(error) if is_damage(&error) => damaged.push((key, error)),
+            Err(error) if error.is_damage() => damaged.push((key, error)),
             Err(error) => return Err(error),
         }
     }
     Ok((records, damaged))
 }
 
-fn write(path: &Path, record: &impl Serialize) -> io::Result<()> {
-    durable::replace(path, &serde_json::to_vec_pretty(record)?)
+fn write(path: &Path, record: &impl Serialize) -> Result<()> {
+    Ok(durable::replace(path, &to_json(record)?)?)
+}
+
+fn to_json(record: &impl Serialize) -> Result<Vec<u8>> {
+    Ok(serde_json::to_vec_pretty(record).map_err(io::Error::from)?)
 }

@@ -1,52 +1,56 @@
 //! Copies of files that share their blocks with the original until one of them is written.
 //!
 //! The kernel locks the source while it shares extents, and writes to it wait. A copy has the source's `flock` for just that
-//! time. So a write waits for one copy at most, and a change can find out that it would have to wait: [`hold_off_copies`].
+//! time. So a write waits for one copy at most, and a change can find out that it would have to wait: [`ImageLocks`].
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{
-    IFlags, Mode, OFlags, SeekFrom, copy_file_range, ioctl_ficlone, ioctl_getflags, ioctl_setflags, open,
-    seek,
-};
+use rustix::fs::{IFlags, SeekFrom, copy_file_range, ioctl_ficlone, ioctl_getflags, ioctl_setflags, seek};
 
+use crate::caller;
 use crate::durable::{at, by_descriptor, create_unnamed, link, sync_parent};
 use crate::extents::{Extents, PIECE_EXTENTS, data_from, pieces};
 use crate::file_system::FileSystem;
-use crate::store::{ImageCopy, Stored, Turn};
+use crate::store::{Estimate, ImageCopy, ImageLocks, Stored, Turn, while_sharing};
 
 /// What one extent adds to the time of a capture, in microseconds, as measured on a busy machine. XFS skips an extent that the
 /// copy has already.
 const XFS_SKIP_US: u64 = 4;
 const XFS_SHARE_US: u64 = 100;
 const BTRFS_SHARE_US: u64 = 50;
+/// The least that was measured for XFS to skip an extent, in nanoseconds.
+const XFS_FASTEST_SKIP_NS: u64 = 1_500;
 
 /// Each pass shares what was written during the one before.
 const MAX_PASSES: usize = 4;
 /// The most that one call of copy_file_range(2) shares is a little under 2 GiB.
 const CALL_BYTES: u64 = 1 << 30;
 
-/// How long a change waits for a copy. The leader's other changes wait as long.
-const HOLD_OFF_WAIT: Duration = Duration::from_millis(250);
-const HOLD_OFF_POLL: Duration = Duration::from_millis(1);
-
 /// A copy without a name: it disappears when it is dropped, or the machine crashes.
 #[derive(Debug)]
 pub(crate) struct FileCopy {
     source: File,
     file: File,
+    directory: PathBuf,
+    locks: Arc<ImageLocks>,
     /// For simulated pools, which may lack reflink.
     may_copy_bytes: bool,
 }
 
 impl FileCopy {
     /// An empty file in the file system of `directory`.
-    pub(crate) fn begin(source: File, directory: &Path, may_copy_bytes: bool) -> io::Result<Self> {
+    pub(crate) fn begin(
+        source: File,
+        directory: &Path,
+        locks: Arc<ImageLocks>,
+        may_copy_bytes: bool,
+    ) -> io::Result<Self> {
         let file = create_unnamed(directory)?;
         // btrfs shares blocks only between files that agree in this flag.
         if let (Ok(wanted), Ok(flags)) = (ioctl_getflags(&source), ioctl_getflags(&file))
@@ -54,30 +58,34 @@ impl FileCopy {
         {
             ioctl_setflags(&file, flags ^ IFlags::NOCOW)?;
         }
-        Ok(Self { source, file, may_copy_bytes })
+        Ok(Self { source, file, directory: directory.to_owned(), locks, may_copy_bytes })
     }
 
-    fn prepare_on_xfs(&self, limit_us: u64) -> io::Result<Option<String>> {
+    fn prepare_on_xfs(&self, limit_us: u64, is_of_group: bool) -> io::Result<Estimate> {
         let most = limit_us / XFS_SKIP_US;
         let found = self.count(most)?;
-        if let Some(reason) = too_fragmented(found, most, "run `xfs_fsr` on its file while it is detached") {
-            return Ok(Some(reason));
+        let least = Duration::from_nanos(found.all * XFS_FASTEST_SKIP_NS);
+        if let too_slow @ Some(_) =
+            too_fragmented(found, most, "run `xfs_fsr` on its file while it is detached")
+        {
+            return Ok(Estimate { least, too_slow });
         }
         // What other files share, this copy still lacks.
         let mut left = Extents { unshared: found.all, ..found };
         for pass in 0..MAX_PASSES {
-            if left.unshared <= PIECE_EXTENTS as u64 {
+            if left.unshared <= PIECE_EXTENTS as u64 && (pass > 0 || !is_of_group) {
                 break;
             }
             self.share_pieces(pass == 0)?;
             left = self.count(most)?;
         }
-        Ok((left.all * XFS_SKIP_US + left.unshared * XFS_SHARE_US > limit_us).then(|| {
+        let too_slow = (left.all * XFS_SKIP_US + left.unshared * XFS_SHARE_US > limit_us).then(|| {
             format!(
                 "it is written faster than it is copied: {} of its {} extents are new; retry when it is written less",
                 left.unshared, left.all
             )
-        }))
+        });
+        Ok(Estimate { least, too_slow })
     }
 
     /// Stops soon after `most` extents.
@@ -99,10 +107,11 @@ impl FileCopy {
     fn share_pieces(&self, is_first_pass: bool) -> io::Result<()> {
         for piece in pieces(&self.source, 0) {
             let piece = piece?;
+            caller::check()?;
             if is_first_pass || piece.extents.unshared > 0 {
                 let turn = self.lock_source()?;
                 let begun = Instant::now();
-                self.share(piece.bytes)?;
+                while_sharing(&self.directory, || self.share(piece.bytes))??;
                 drop(turn);
                 // For the writes and changes that have waited.
                 sleep(begun.elapsed() / 4);
@@ -123,7 +132,7 @@ impl FileCopy {
     }
 
     fn lock_source(&self) -> io::Result<SourceLock<'_>> {
-        self.source.lock().map(|()| SourceLock(self))
+        self.locks.lock(&self.source).map(|()| SourceLock(self))
     }
 
     /// Not consistent if the source is written meanwhile.
@@ -145,16 +154,20 @@ impl ImageCopy for FileCopy {
         Ok(Stored::from(&self.source.metadata()?))
     }
 
-    fn prepare(&self, limit: Duration) -> io::Result<Option<String>> {
+    fn prepare(&self, limit: Duration, is_of_group: bool) -> io::Result<Estimate> {
         let limit_us = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
         match FileSystem::of(Path::new(&by_descriptor(&self.source)))? {
-            FileSystem::Xfs => self.prepare_on_xfs(limit_us),
+            FileSystem::Xfs => self.prepare_on_xfs(limit_us, is_of_group),
             FileSystem::Btrfs => {
                 let remedy = "run `btrfs filesystem defragment` on its file, or move the pool to XFS";
-                Ok(too_fragmented(self.count(limit_us / BTRFS_SHARE_US)?, limit_us / BTRFS_SHARE_US, remedy))
+                let most = limit_us / BTRFS_SHARE_US;
+                Ok(Estimate {
+                    too_slow: too_fragmented(self.count(most)?, most, remedy),
+                    ..Estimate::default()
+                })
             }
             // A simulated pool.
-            FileSystem::Zfs | FileSystem::Ext4 | FileSystem::Other => Ok(None),
+            FileSystem::Zfs | FileSystem::Ext4 | FileSystem::Other => Ok(Estimate::default()),
         }
     }
 
@@ -187,7 +200,7 @@ impl Turn for SourceLock<'_> {
     /// The kernel holds back writes meanwhile.
     fn capture(self: Box<Self>) -> io::Result<()> {
         let copy = self.0;
-        let cloned = ioctl_ficlone(&copy.file, &copy.source);
+        let cloned = while_sharing(&copy.directory, || ioctl_ficlone(&copy.file, &copy.source))?;
         drop(self);
         cloned.or_else(|error| if copy.may_copy_bytes { copy.copy_bytes() } else { Err(error.into()) })
     }
@@ -197,23 +210,6 @@ impl Drop for SourceLock<'_> {
     fn drop(&mut self) {
         // Closing the file releases the lock, too.
         let _ = self.0.source.unlock();
-    }
-}
-
-/// Keeps copies, of any process, from locking a file until the result is dropped. Fails if one has it locked for long.
-///
-/// A file that cannot be opened is not being copied, and must not stop a cut.
-pub(crate) fn hold_off_copies(path: &Path) -> Result<Option<File>, TryLockError> {
-    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let Ok(file) = open(path, flags, Mode::empty()).map(File::from) else { return Ok(None) };
-    let begun = Instant::now();
-    loop {
-        match file.try_lock_shared() {
-            Ok(()) => return Ok(Some(file)),
-            Err(TryLockError::Error(_)) => return Ok(None),
-            Err(TryLockError::WouldBlock) if begun.elapsed() < HOLD_OFF_WAIT => sleep(HOLD_OFF_POLL),
-            Err(locked) => return Err(locked),
-        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::num::NonZeroU32;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use appliance::messages::MAX_GROUP_CHANGES;
 use appliance::{
@@ -24,6 +25,7 @@ use state_machine::{
     SnapshotId, VolumeId,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::sleep;
 use tokio_stream::StreamExt;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::codegen::BoxStream;
@@ -32,13 +34,16 @@ use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status};
 
 use crate::pool::{Change, Pool, Purpose};
+use crate::workers::{self, Work};
 
 /// The largest request is a backup of the ledger, and a restore accepts no larger one.
 const MAX_REQUEST_BYTES: usize = 256 << 20;
+/// How soon a request that waits for a hung disk is answered, once that is known.
+const HEALTH_POLL: Duration = Duration::from_millis(250);
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// Serves one connection until the other side closes it. Changes that run then are completed.
+/// Serves one connection until the other side closes it. Changes that have begun then are completed.
 pub async fn serve<S>(pool: Arc<Pool>, connection: S) -> Result<(), tonic::transport::Error>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -58,14 +63,32 @@ struct Service {
 }
 
 impl Service {
-    /// Runs a task that waits for locks and disks.
     async fn run<T: Send + 'static>(
         &self,
-        task: impl FnOnce(&Pool) -> Result<T, BackendError> + Send + 'static,
+        work: Work,
+        task: impl FnOnce(&Arc<Pool>) -> Result<T, BackendError> + Send + 'static,
     ) -> Result<T, Status> {
-        let pool = self.pool.clone();
-        let done = tokio::task::spawn_blocking(move || task(&pool)).await;
-        done.map_err(|error| Status::internal(error.to_string()))?.map_err(to_status)
+        workers::run(&self.pool, work, task).await.map_err(to_status)
+    }
+
+    /// For the answers by which the controllers judge the server.
+    async fn run_if_healthy<T: Send + 'static>(
+        &self,
+        task: fn(&Pool) -> Result<T, BackendError>,
+    ) -> Result<T, Status> {
+        let failure = async {
+            loop {
+                if let Err(error) = self.pool.check_health(Instant::now()) {
+                    return to_status(error);
+                }
+                sleep(HEALTH_POLL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            status = failure => Err(status),
+            result = self.run(Work::List, move |pool| task(pool)) => result,
+        }
     }
 
     /// One result for each request.
@@ -79,9 +102,11 @@ impl Service {
         let numbered = |request: ChangeRequest| {
             Ok((FenceNumber::from_raw(request.fence_number), parse_change(request.change)?))
         };
-        let (pool, claimant) = (self.pool.clone(), parse_claimant(claimant)?);
+        let claimant = parse_claimant(claimant)?;
         let changes = requests.into_iter().map(numbered).collect::<Result<Vec<_>, Status>>()?;
-        let results = self.run(move |_| pool.change_group(claimant.as_ref(), &changes)).await?;
+        let work =
+            if changes.iter().all(|(_, change)| change.is_urgent()) { Work::Urgent } else { Work::Change };
+        let results = self.run(work, move |pool| pool.change_group(claimant.as_ref(), &changes)).await?;
         let reply = |refused: Option<FenceNumber>| ChangeReply { refused_by: refused.map(FenceNumber::raw) };
         Ok(results.into_iter().map(|result| result.map(reply).map_err(to_status)).collect())
     }
@@ -92,7 +117,7 @@ impl StorageServer for Service {
     type PrepareCopyStream = BoxStream<v1::PreparedCopy>;
 
     async fn get_fence(&self, _: Request<GetFenceRequest>) -> Answer<Fence> {
-        let (number, identity) = self.run(|pool| Ok((pool.fence()?, pool.identity()?))).await?;
+        let (number, identity) = self.run(Work::Urgent, |pool| Ok((pool.fence()?, pool.identity()?))).await?;
         Ok(Response::new(Fence {
             number: number.raw(),
             claimant: None,
@@ -103,22 +128,24 @@ impl StorageServer for Service {
     async fn raise_fence(&self, request: Request<Fence>) -> Answer<Fence> {
         let Fence { number, claimant, .. } = request.into_inner();
         let (to, claimant) = (FenceNumber::from_raw(number), parse_claimant(claimant)?);
-        let number = self.run(move |pool| pool.raise_fence_for(claimant.as_ref(), to)).await?;
+        let number = self.run(Work::Urgent, move |pool| pool.raise_fence_for(claimant.as_ref(), to)).await?;
         Ok(Response::new(Fence { number: number.raw(), ..Fence::default() }))
     }
 
     async fn claim(&self, request: Request<v1::ClaimRequest>) -> Answer<v1::Identity> {
         let claim = messages::claim(request.into_inner()).map_err(Status::invalid_argument)?;
-        Ok(Response::new(messages::of_identity(self.run(move |pool| pool.claim(&claim)).await?)))
+        Ok(Response::new(messages::of_identity(
+            self.run(Work::Urgent, move |pool| pool.claim(&claim)).await?,
+        )))
     }
 
     async fn get_inventory(&self, _: Request<v1::GetInventoryRequest>) -> Answer<v1::Inventory> {
-        Ok(Response::new(messages::of_inventory(self.run(Pool::inventory).await?)))
+        Ok(Response::new(messages::of_inventory(self.run_if_healthy(Pool::inventory).await?)))
     }
 
     async fn get_volume(&self, request: Request<VolumeLocation>) -> Answer<GetVolumeReply> {
         let (volume, directory) = parse_location(request.into_inner())?;
-        let presence = self.run(move |pool| pool.presence(&volume, &directory)).await?;
+        let presence = self.run(Work::Read, move |pool| pool.presence(&volume, &directory)).await?;
         Ok(Response::new(match presence {
             Presence::Absent => GetVolumeReply { volume: None, is_file_only: false },
             Presence::FileOnly => GetVolumeReply { volume: None, is_file_only: true },
@@ -127,7 +154,8 @@ impl StorageServer for Service {
     }
 
     async fn list_volumes(&self, _: Request<ListVolumesRequest>) -> Answer<ListVolumesReply> {
-        let volumes = self.run(Pool::volumes).await?.into_iter().map(to_message).collect();
+        let volumes =
+            self.run(Work::List, |pool| pool.volumes()).await?.into_iter().map(to_message).collect();
         Ok(Response::new(ListVolumesReply { volumes }))
     }
 
@@ -136,20 +164,20 @@ impl StorageServer for Service {
         request: Request<ListUnusedFilesRequest>,
     ) -> Answer<ListUnusedFilesReply> {
         let directory = parse("directory", &request.into_inner().directory, AppliancePath::parse)?;
-        let names = self.run(move |pool| pool.unused_files(&directory)).await?;
+        let names = self.run(Work::List, move |pool| pool.unused_files(&directory)).await?;
         Ok(Response::new(ListUnusedFilesReply { names }))
     }
 
     async fn get_capacity(&self, _: Request<GetCapacityRequest>) -> Answer<GetCapacityReply> {
         let appliance::Capacity { total_bytes, free_bytes, writable_bytes, snapshot_bytes } =
-            self.run(Pool::capacity).await?;
+            self.run_if_healthy(Pool::capacity).await?;
         Ok(Response::new(GetCapacityReply { total_bytes, free_bytes, writable_bytes, snapshot_bytes }))
     }
 
     async fn get_written(&self, request: Request<v1::GetWrittenRequest>) -> Answer<v1::GetWrittenReply> {
         let only =
             request.into_inner().volume_id.map(|id| parse("volume_id", &id, VolumeId::parse)).transpose()?;
-        let written = self.run(move |pool| pool.written_bytes(only.as_ref())).await?;
+        let written = self.run(reading(only.as_ref()), move |pool| pool.written_bytes(only.as_ref())).await?;
         let bytes = written.into_iter().map(|(volume, bytes)| (volume.into(), bytes)).collect();
         Ok(Response::new(v1::GetWrittenReply { bytes }))
     }
@@ -169,7 +197,7 @@ impl StorageServer for Service {
     async fn list_exports(&self, request: Request<ListExportsRequest>) -> Answer<ListExportsReply> {
         let volume =
             request.into_inner().volume_id.map(|id| parse("volume_id", &id, VolumeId::parse)).transpose()?;
-        let exports = self.run(move |pool| pool.exports(volume.as_ref())).await?;
+        let exports = self.run(reading(volume.as_ref()), move |pool| pool.exports(volume.as_ref())).await?;
         let message = |export: ExportStatus| v1::ExportStatus {
             volume_id: export.volume.into(),
             generation: export.generation.0,
@@ -180,14 +208,14 @@ impl StorageServer for Service {
     }
 
     async fn list_peers(&self, _: Request<v1::ListPeersRequest>) -> Answer<v1::ListPeersReply> {
-        let peers = self.run(Pool::peers).await?.into_iter();
+        let peers = self.run(Work::Urgent, |pool| pool.peers()).await?.into_iter();
         let silence_ms = peers.map(|(address, silence)| (address, silence.as_millis() as u64)).collect();
         Ok(Response::new(v1::ListPeersReply { silence_ms }))
     }
 
     async fn get_host_key(&self, request: Request<v1::Host>) -> Answer<GetHostKeyReply> {
         let host = parse_host(Some(request.into_inner()))?;
-        let issued = self.run(move |pool| pool.host_key(&host)).await?;
+        let issued = self.run(Work::Urgent, move |pool| pool.host_key(&host)).await?;
         let reply = issued.map(|issued| GetHostKeyReply {
             key: Some(issued.key.secret().to_owned()),
             is_due: issued.is_due,
@@ -200,7 +228,7 @@ impl StorageServer for Service {
         request: Request<v1::ListSnapshotsRequest>,
     ) -> Answer<v1::ListSnapshotsReply> {
         let only = parse_snapshot_id(request.into_inner().snapshot_id)?;
-        let snapshots = self.run(move |pool| pool.snapshots(only.as_ref())).await?;
+        let snapshots = self.run(reading(only.as_ref()), move |pool| pool.snapshots(only.as_ref())).await?;
         Ok(Response::new(v1::ListSnapshotsReply {
             snapshots: snapshots.into_iter().map(snapshot_message).collect(),
         }))
@@ -208,7 +236,7 @@ impl StorageServer for Service {
 
     async fn get_file_system(&self, request: Request<v1::Image>) -> Answer<v1::GetFileSystemReply> {
         let image = parse_image(request.into_inner())?;
-        let found = self.run(move |pool| pool.file_system_of(&image)).await?;
+        let found = self.run(Work::Copy, move |pool| pool.file_system_of(&image)).await?;
         Ok(Response::new(v1::GetFileSystemReply {
             fs_type: found.map(|fs_type| fs_type.as_str().to_owned()),
         }))
@@ -222,7 +250,7 @@ impl StorageServer for Service {
             base: base_id.map(|id| parse("base_id", &id, SnapshotId::parse)).transpose()?,
             start_bytes,
         };
-        let BlockPage { ranges, next_bytes } = self.run(move |pool| pool.blocks(&query)).await?;
+        let BlockPage { ranges, next_bytes } = self.run(Work::Copy, move |pool| pool.blocks(&query)).await?;
         let bounds = ranges.into_iter().flat_map(|bytes| [bytes.start, bytes.end]).collect();
         Ok(Response::new(v1::ListBlocksReply { bounds, next_bytes }))
     }
@@ -231,7 +259,8 @@ impl StorageServer for Service {
         &self,
         _: Request<v1::GetLedgerBackupAgeRequest>,
     ) -> Answer<v1::GetLedgerBackupAgeReply> {
-        let age_ms = self.run(Pool::ledger_backup_age).await?.map(|age| age.as_millis() as u64);
+        let age_ms =
+            self.run(Work::Read, |pool| pool.ledger_backup_age()).await?.map(|age| age.as_millis() as u64);
         Ok(Response::new(v1::GetLedgerBackupAgeReply { age_ms }))
     }
 
@@ -243,7 +272,7 @@ impl StorageServer for Service {
         let keep =
             NonZeroU32::new(keep).ok_or_else(|| Status::invalid_argument("keep: must be at least 1"))?;
         let claimant = parse_claimant(claimant)?;
-        self.run(move |pool| pool.store_ledger_backup(claimant.as_ref(), &content, keep)).await?;
+        self.run(Work::Copy, move |pool| pool.store_ledger_backup(claimant.as_ref(), &content, keep)).await?;
         Ok(Response::new(v1::StoreLedgerBackupReply {}))
     }
 
@@ -255,13 +284,12 @@ impl StorageServer for Service {
         if !(1..=MAX_GROUP_VOLUMES).contains(&images.len()) {
             return Err(Status::invalid_argument(format!("images: must be 1 to {MAX_GROUP_VOLUMES}")));
         }
-        let (pool, images) =
-            (self.pool.clone(), images.into_iter().map(parse_image).collect::<Result<Vec<_>, _>>()?);
+        let images = images.into_iter().map(parse_image).collect::<Result<Vec<_>, _>>()?;
         let purpose = match volume_bytes {
             Some(bytes) => Purpose::Volume { bytes },
             None => Purpose::Snapshot { reserved_percent: parse_share(reserved_percent)? },
         };
-        let copy = self.run(move |_| pool.prepare_copy(&images, purpose)).await?;
+        let copy = self.run(Work::Copy, move |pool| pool.prepare_copy(&images, purpose)).await?;
         let until_closed = tokio_stream::once(()).chain(tokio_stream::pending());
         Ok(Response::new(Box::pin(
             until_closed.map(move |()| Ok(v1::PreparedCopy { handle: copy.handle() })),
@@ -278,6 +306,11 @@ impl StorageServer for Service {
             results: results.into_iter().map(messages::of_result).collect(),
         }))
     }
+}
+
+/// A request about one object, or about all.
+fn reading<T>(only: Option<&T>) -> Work {
+    if only.is_some() { Work::Read } else { Work::List }
 }
 
 fn to_status(error: BackendError) -> Status {

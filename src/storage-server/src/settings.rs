@@ -2,19 +2,22 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use appliance::Remedy;
+use parking_lot::Mutex;
 
 use crate::config::ServerConfig;
 
 /// Reads the settings file, or returns its mistakes.
-pub(crate) type ReadSettings = Box<dyn Fn() -> Result<ServerConfig, Vec<String>> + Send + Sync>;
+pub type ReadSettings = Arc<dyn Fn() -> Result<ServerConfig, Vec<String>> + Send + Sync>;
 
 /// Why the settings in effect differ from the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Unapplied {
     Invalid(String),
-    /// The names of changed settings that a process reads only at its start.
-    Fixed(Vec<&'static str>),
+    /// The names of changed settings that a process reads only at its start, and the command that restarts it.
+    Fixed(Vec<&'static str>, String),
 }
 
 /// Dereferences to the settings in effect, so that there is no stale copy to read by mistake.
@@ -43,8 +46,8 @@ impl Settings {
     /// Applies what the file has now. Returns what could not be applied.
     pub(crate) fn reload(&self) -> Option<Unapplied> {
         let read = self.read.as_ref()?;
-        let mut latest = self.latest();
-        let unapplied = match read() {
+        let (found, mut latest) = (read(), self.latest.lock());
+        let unapplied = match found {
             Err(mistakes) => Some(Unapplied::Invalid(mistakes.join("; "))),
             Ok(new) => {
                 let (new, fixed) = self.with_fixed_settings(new);
@@ -52,7 +55,7 @@ impl Settings {
                     tracing::info!(settings = ?new, "applied changed settings");
                     latest.changed = Some(Box::leak(Box::new(new)));
                 }
-                (!fixed.is_empty()).then_some(Unapplied::Fixed(fixed))
+                (!fixed.is_empty()).then(|| Unapplied::Fixed(fixed, self.first.command(Remedy::EndLogins)))
             }
         };
         if let Some(why) = unapplied.as_ref().filter(|_| unapplied != latest.unapplied) {
@@ -76,17 +79,13 @@ impl Settings {
         let fixed = differences.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name).collect();
         (ServerConfig { directory, listen, state_directory, simulated_nvmet, pair, ..new }, fixed)
     }
-
-    fn latest(&self) -> MutexGuard<'_, Latest> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Deref for Settings {
     type Target = ServerConfig;
 
     fn deref(&self) -> &ServerConfig {
-        self.latest().changed.unwrap_or(&self.first)
+        self.latest.lock().changed.unwrap_or(&self.first)
     }
 }
 
@@ -101,11 +100,11 @@ impl fmt::Display for Unapplied {
         match self {
             Self::Invalid(mistakes) => write!(
                 formatter,
-                "{mistakes}; the last valid settings stay in effect, but the next login or reboot fails: correct the file"
+                "{mistakes}; the last valid settings stay in effect, but the next start of the service fails: correct the file"
             ),
-            Self::Fixed(names) => write!(
+            Self::Fixed(names, restart) => write!(
                 formatter,
-                "the change of {} applies only to new logins; run `rds-csi storage-server end-logins` on the server",
+                "the change of {} applies only after a restart of the service; run {restart} on the server",
                 names.join(" and ")
             ),
         }

@@ -5,10 +5,12 @@
 //! A snapshot appears and disappears by a rename of the directory with its images' paths.
 
 mod allocation;
+mod copying;
 mod files;
 mod sharing;
 mod survey;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::fs::{File, TryLockError};
 use std::io;
@@ -19,7 +21,8 @@ use std::time::{Duration, SystemTime};
 use appliance::BlockPage;
 use state_machine::{AppliancePath, VolumeId};
 
-use crate::records::{Origin, Records};
+use crate::records::Records;
+pub(crate) use copying::{ImageLocks, while_sharing};
 pub(crate) use files::Files;
 
 /// A change is durable when its method returns, unless the method says otherwise.
@@ -32,6 +35,12 @@ pub(crate) trait Store: Debug + Send + Sync {
 
     /// `None` if nothing has this path.
     fn find(&self, path: &Path) -> io::Result<Option<Stored>>;
+
+    /// What a path leads to, also through a link.
+    fn follow(&self, path: &Path) -> Option<Stored>;
+
+    /// Whether the image takes space of this store.
+    fn is_inside(&self, image: Stored) -> bool;
 
     /// Creates an image that reads as zeros, in a directory that exists. Fails if the path exists.
     fn create(&self, path: &Path, size_bytes: u64) -> io::Result<()>;
@@ -53,6 +62,10 @@ pub(crate) trait Store: Debug + Send + Sync {
     /// The space that an image takes beside the one of which it is a copy. The time depends on their fragmentation.
     fn own_bytes(&self, copy: &Path, base: &Path) -> io::Result<u64>;
 
+    /// The space that becomes free when some of these images are all removed, by their positions in the list. An image that is
+    /// missing holds nothing. The time depends on their fragmentation.
+    fn holdings(&self, images: &[&Path]) -> io::Result<BTreeMap<Vec<usize>, u64>>;
+
     /// Removes an image, if it exists.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
@@ -70,14 +83,21 @@ pub(crate) trait Store: Debug + Send + Sync {
     /// One page of the ranges in which an image may differ from another one, or from zeros. Nothing may write to them.
     fn differences(&self, target: &Path, base: Option<&Path>, start: u64) -> io::Result<BlockPage>;
 
-    /// Keeps copies, of any process, off an image until the result is dropped. Fails if one holds back its writes for long.
+    /// Keeps copies, of any process, off an image until the result is dropped. Fails at once if one works on it, which
+    /// then lets the next attempt through.
     fn hold_off_copies(&self, path: &Path) -> Result<Option<File>, TryLockError>;
+
+    /// The same for work that can wait, and so takes no precedence. `None` if a copy works on the image.
+    fn unless_copied(&self, path: &Path) -> Option<File>;
 
     /// Cheap enough for each change.
     fn usage(&self) -> io::Result<Usage>;
 
-    /// The images of all volumes. Leaves out what cannot be read: one damaged image must not stop the pool.
-    fn survey(&self, records: &Records) -> io::Result<Survey>;
+    /// The same, but a figure that is not enough is not one that a copy has lowered for a moment.
+    fn steady_usage(&self, is_enough: &dyn Fn(Usage) -> bool) -> io::Result<Usage>;
+
+    /// All but the images with these IDs. Leaves out what cannot be read: one damaged image must not stop the pool.
+    fn survey(&self, records: &Records, known: BTreeSet<u64>) -> io::Result<Survey>;
 }
 
 /// Gives an image blocks of its own. What it writes is durable when the method returns.
@@ -95,8 +115,8 @@ pub(crate) trait Preallocator {
 pub(crate) trait ImageCopy: Debug + Send + Sync {
     fn source(&self) -> io::Result<Stored>;
 
-    /// Does what can be done while writes go on. Returns why the capture would still take longer than `limit`, if it would.
-    fn prepare(&self, limit: Duration) -> io::Result<Option<String>>;
+    /// Does what can be done while writes go on. For a group that is all of it: the captures share one pause.
+    fn prepare(&self, limit: Duration, is_of_group: bool) -> io::Result<Estimate>;
 
     /// Waits until no other copy and no change works on the source.
     fn turn(&self) -> io::Result<Box<dyn Turn + '_>>;
@@ -129,6 +149,8 @@ pub(crate) struct Stored {
     pub(crate) allocated_bytes: u64,
     /// Changes when the image is replaced. A file's inode.
     pub(crate) id: u64,
+    /// The file system that has it.
+    device: u64,
     /// When the last write began, if the store knows that.
     pub(crate) modified_at: Option<SystemTime>,
 }
@@ -158,27 +180,21 @@ pub(crate) struct Usage {
     pub(crate) own_bytes: u64,
 }
 
-#[derive(Debug)]
-pub(crate) struct VolumeImage {
-    pub(crate) volume: VolumeId,
-    pub(crate) path: PathBuf,
-    pub(crate) stored: Stored,
-    /// The size that a running preallocation leads to; 0 without one.
-    pub(crate) growing_to_bytes: u64,
-    /// False if a link leads out of the store, whose space the image then does not take.
-    pub(crate) is_inside: bool,
-    /// Of a read-only restore.
-    pub(crate) origin: Option<Origin>,
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
-    /// The images of the volumes with a readable record.
-    pub(crate) recorded: Vec<VolumeImage>,
-    /// Images that are named like a volume's, and have no readable record.
-    pub(crate) unrecorded: Vec<VolumeImage>,
+    /// Images that are named like a volume's.
+    pub(crate) unrecorded: Vec<(VolumeId, PathBuf)>,
     /// What everything else occupies, except snapshots and records.
     pub(crate) other_bytes: u64,
+}
+
+/// What a capture would take.
+#[derive(Debug, Default)]
+pub(crate) struct Estimate {
+    /// On an idle machine.
+    pub(crate) least: Duration,
+    /// Why it would exceed its limit on a busy one.
+    pub(crate) too_slow: Option<String>,
 }
 
 /// The volume whose data an image with this path has.

@@ -2,11 +2,12 @@
 //! older copy, whose records would bring back exports that were cut.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use appliance::{FenceNumber, PoolIdentity};
+use parking_lot::Mutex;
 use state_machine::{PoolId, SnapshotId};
 
 use crate::config::ServerConfig;
@@ -35,11 +36,13 @@ pub(crate) struct Witness {
     directory: PathBuf,
     /// A machine has one pool for each port.
     port: u16,
+    /// A read must not meet a write of another turn.
+    writing: Mutex<()>,
 }
 
 impl Witness {
     pub(crate) fn of(config: &ServerConfig) -> Self {
-        Self { directory: config.state_directory(), port: config.listen.port() }
+        Self { directory: config.state_directory(), port: config.listen.port(), writing: Mutex::default() }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -48,6 +51,7 @@ impl Witness {
 
     /// `None` if there is no such file. One that cannot be read vouches for no pool.
     fn last_cut(&self) -> Option<LastCut> {
+        let _not_half_written = self.writing.lock();
         let text = if_there(fs::read_to_string(self.path("last-cut"))).unwrap_or(Some(String::new()))?;
         let parse = || {
             let [number, pool, state] = text.split_whitespace().collect::<Vec<_>>().try_into().ok()?;
@@ -80,7 +84,11 @@ impl Witness {
         let (path, text) = (self.path("last-cut"), format!("{:020} {pool} {state}\n", number.raw()));
         // In place if possible, which also works on a full file system.
         if fs::metadata(&path).is_ok_and(|found| found.len() == text.len() as u64) {
-            return durable::overwrite(&path, text.as_bytes());
+            let mut file = fs::File::options().write(true).open(&path).map_err(at(&path))?;
+            let writing = self.writing.lock();
+            let written = file.write_all(text.as_bytes());
+            drop(writing);
+            return written.and_then(|()| file.sync_data()).map_err(at(&path));
         }
         self.create_directory()?;
         durable::replace(&path, text.as_bytes())

@@ -1,6 +1,6 @@
 //! A Linux machine as the appliance: the client of `rds-csi storage-server`.
 //!
-//! The server makes each change whole, and compares the fence number under the same lock. So its response decides; after a lost
+//! The server makes each change whole, and compares the fence number before it begins. So its response decides; after a lost
 //! one, the change is sent again with a higher number.
 
 mod block_lists;
@@ -21,13 +21,13 @@ use hyper_util::rt::TokioIo;
 use proto::storage::v1::change_request::Change;
 use proto::storage::v1::storage_server_client::StorageServerClient;
 use proto::storage::v1::{
-    self, ChangeRequest, Fence, GetCapabilitiesRequest, GetCapacityRequest, GetFenceRequest,
-    ListExportsRequest, ListUnusedFilesRequest, ListVolumesRequest, Volume, VolumeLocation, VolumeSpec,
+    self, Fence, GetCapabilitiesRequest, GetCapacityRequest, GetFenceRequest, ListExportsRequest,
+    ListUnusedFilesRequest, ListVolumesRequest, Volume, VolumeLocation, VolumeSpec,
 };
 use state_machine::{AppliancePath, Generation, HostAddress, HostKey, NodeId, Nqn, VolumeId};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Response, Status};
 
@@ -41,21 +41,25 @@ use crate::{
     parse_driver_volume, volume_of_file,
 };
 pub(crate) use pair::PairLogin;
-use queue::Queue;
+use queue::{Draft, Queue};
 
 /// Maximum number of attempts for a change.
 const CHANGE_ATTEMPTS: u32 = 3;
+/// How often a change is repeated at once because one on the other lane has arrived before it.
+const MAX_OVERTAKINGS: u32 = 16;
+/// How long a change is repeated while its volume is being copied.
+const BUSY_PATIENCE: Duration = Duration::from_millis(300);
 /// Pause before a change is sent again after a lost response.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// A server that lost its power closes no connection. It is noticed by a ping after this much silence.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum size of a response, in bytes: about 50,000 volumes.
-const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// Maximum size of a response, in bytes: about 400,000 volumes, or as many snapshots.
+const MAX_RESPONSE_BYTES: usize = 128 << 20;
 
 /// The client of one leader.
 pub struct LinuxServer {
     client: StorageServerClient<Channel>,
-    fence: FenceIssuer,
+    fence: Arc<FenceIssuer>,
     acting: Acting,
     /// Changes when the program on the server starts or ends.
     logins: watch::Sender<()>,
@@ -91,7 +95,7 @@ impl LinuxServer {
         Self {
             changes: Queue::new(client.clone(), change_timeout),
             client,
-            fence: FenceIssuer::default(),
+            fence: Arc::default(),
             acting: Acting::default(),
             logins: watch::Sender::new(()),
             read_timeout,
@@ -136,38 +140,31 @@ impl LinuxServer {
         change: Change,
         check: impl Fn() -> Result<(), BackendError> + Send + Sync,
     ) -> Result<(), BackendError> {
-        let term = self.fence.term()?;
+        let (term, busy_until) = (self.fence.term()?, Instant::now() + BUSY_PATIENCE);
         let (mut failure, mut refusal) = (None, String::new());
-        for _ in 0..CHANGE_ATTEMPTS {
-            let mut number = FenceNumber::from_raw(0);
-            let answer = self.changes.add(|| {
-                number = self.fence.next()?;
-                if number.term() != term {
-                    // A new term has begun since this call started.
-                    return Err(BackendError::StaleTerm { highest: number.term() });
-                }
-                check()?;
-                Ok(ChangeRequest {
-                    fence_number: number.raw(),
-                    claimant: self.claimant(),
-                    change: Some(change.clone()),
-                })
-            })?;
-            // One limit for the wait in the queue, and one for the request.
-            let Ok(Ok(answer)) = timeout(2 * self.change_timeout, answer).await else {
-                return Err(timed_out(self.change_timeout));
-            };
-            match answer.map(|reply| reply.refused_by) {
+        let (mut attempts, mut overtakings) = (0, 0);
+        while attempts < CHANGE_ATTEMPTS {
+            let draft =
+                Draft { change: change.clone(), claimant: self.claimant(), fence: self.fence.clone(), term };
+            let (number, answer) = self.changes.send(draft, &check).await?;
+            match answer.map(|reply| reply.refused_by).map_err(BackendError::from) {
                 Ok(None) => return Ok(()),
                 Ok(Some(stored)) => {
                     self.fence.refused(number, FenceNumber::from_raw(stored))?;
                     refusal = format!("it has accepted the later change {stored}");
+                    overtakings += 1;
+                    if overtakings <= MAX_OVERTAKINGS {
+                        continue;
+                    }
+                    attempts += 1;
                 }
-                Err(status) => {
-                    let error = BackendError::from(status);
-                    let BackendError::Unavailable { reason } = error else { return Err(error) };
+                // The server keeps the volume free after the present piece of its copy.
+                Err(BackendError::Busy { .. }) if Instant::now() < busy_until => {}
+                Err(BackendError::Unavailable { reason }) => {
                     failure.get_or_insert(reason);
+                    attempts += 1;
                 }
+                Err(error) => return Err(error),
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
@@ -261,7 +258,7 @@ impl Fencing for LinuxServer {
         let (client, changes) = (self.client.clone(), self.changes.clone());
         Backend::from(Self {
             client,
-            fence: FenceIssuer::default(),
+            fence: Arc::default(),
             acting: Acting::default(),
             logins: self.logins.clone(),
             changes,

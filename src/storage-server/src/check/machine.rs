@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use appliance::Remedy;
+
 use super::{Outcome, failed, ok, warning};
 use crate::config::ServerConfig;
 use crate::durable::names;
@@ -58,7 +60,9 @@ pub(super) fn zeroing(config: &ServerConfig, nvmet: &Nvmet) -> Outcome {
     let fault = "zeroing more than 256 MiB of a volume at once succeeds and leaves old data";
     let will_limit = || !nvmet.has_port() && kernel_version(config) >= Some(TRANSFER_LIMIT);
     match nvmet.limits_transfers()? {
-        Some(false) => warning(format!("{fault}; run `systemctl restart rds-csi-exports` to prevent that")),
+        Some(false) => {
+            warning(format!("{fault}; run {} to prevent that", config.command(Remedy::RestartExports)))
+        }
         None if config.simulated_nvmet.is_some() => ok("the target is simulated"),
         None if !will_limit() => {
             warning(format!("{fault}; Linux 7.1 or newer on this machine prevents that"))

@@ -1,15 +1,17 @@
-//! Checks of the pool's space, records and files. Each takes the lock for itself, so that changes wait only briefly.
+//! Checks of the pool's space, records and files. They read the index, so no change waits for them.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
+use std::path::PathBuf;
 
-use appliance::PoolIdentity;
+use appliance::{PoolIdentity, Remedy};
 
 use super::{Outcome, Verdict, failed, list, ok, warning};
 use crate::config::ServerConfig;
 use crate::file_system::{FileSystem, is_written_in_place};
 use crate::pool::{Pool, size};
+use crate::records::ExportRecord;
 use crate::witness::Witness;
 
 /// A pool with less unwritten space is nearly full, as for the alert. So is one that can promise less.
@@ -17,10 +19,35 @@ const NEARLY_FULL_PERCENT: u64 = 10;
 /// A smaller `capacity_bytes` was meant in another unit.
 const MIN_CAPACITY_BYTES: u64 = 1 << 20;
 
-/// The checks whose findings the cluster shows, too.
-pub(super) fn standing(pool: &Pool, has_own_disk: bool) -> Vec<(&'static str, Outcome)> {
-    let mut outcomes =
-        vec![("space", space(pool, has_own_disk)), ("records", records(pool)), ("volume paths", paths(pool))];
+/// Reads the whole pool first.
+pub(super) fn all(pool: &Pool) -> Vec<(&'static str, Outcome)> {
+    match pool.look_around().and_then(|()| pool.confirm_problems()).and_then(|()| pool.records.repaired()) {
+        Err(error) => vec![("records", Err(error.into()))],
+        Ok(repaired) => {
+            let mut outcomes = standing(pool, true, &repaired);
+            outcomes.extend([
+                ("volumes", volumes(pool)),
+                ("files", unrecorded_files(pool)),
+                ("exports", exports(pool)),
+                ("reconnects", barriers(pool)),
+                ("snapshots", snapshots(pool)),
+            ]);
+            outcomes
+        }
+    }
+}
+
+/// The checks whose findings the cluster shows, too. `repaired` are records that were written again.
+pub(super) fn standing(
+    pool: &Pool,
+    has_own_disk: bool,
+    repaired: &[PathBuf],
+) -> Vec<(&'static str, Outcome)> {
+    let mut outcomes = vec![
+        ("space", space(pool, has_own_disk)),
+        ("records", records(pool, repaired)),
+        ("volume paths", paths(pool)),
+    ];
     if has_own_disk && FileSystem::of(&pool.config.directory).is_ok_and(|kind| kind == FileSystem::Btrfs) {
         outcomes.push(("btrfs", btrfs(pool)));
     }
@@ -30,7 +57,6 @@ pub(super) fn standing(pool: &Pool, has_own_disk: bool) -> Vec<(&'static str, Ou
 
 /// Not a standing finding: the leader reads the identity itself, and reports why it cannot.
 pub(super) fn identity(pool: &Pool) -> Outcome {
-    let _lock = pool.records.lock_for_reading()?;
     match pool.records.identity() {
         Err(damage) => failed(format!("{damage}. Until then, the pool refuses all changes, including cuts")),
         Ok(PoolIdentity { pool: Some(id), owner: Some(owner) }) => {
@@ -51,8 +77,7 @@ pub(super) fn identity(pool: &Pool) -> Outcome {
 }
 
 fn space(pool: &Pool, has_own_disk: bool) -> Outcome {
-    let _lock = pool.records.lock_for_reading()?;
-    let space = pool.measure()?;
+    let space = pool.indexed_space()?;
     let capacity = space.capacity();
     let [total, writable, free] =
         [capacity.total_bytes, capacity.writable_bytes, capacity.free_bytes].map(size);
@@ -86,35 +111,44 @@ fn doubt_about_capacity(config: &ServerConfig) -> io::Result<Option<(Verdict, St
     Ok((bytes > size_bytes && config.simulated_nvmet.is_none()).then_some((Verdict::Warning, detail)))
 }
 
-fn records(pool: &Pool) -> Outcome {
-    let (records, _lock) = (&pool.records, pool.records.lock_for_reading()?);
-    let of_volume =
-        |(_, error)| format!("{error} (the controllers write it again if the ledger has the volume)");
-    let of_export = |(_, error)| format!("{error} (delete the pod, so that the volume is attached again)");
-    let mut problems: Vec<_> = records.damaged_volumes()?.into_iter().map(of_volume).collect();
-    let mut hosts = BTreeSet::new();
-    for volume in records.exported_volumes()? {
-        let (exports, damaged) = records.read_exports(&volume)?;
-        hosts.extend(exports.into_iter().map(|export| export.host));
-        problems.extend(damaged.into_iter().map(of_export));
+/// Each with whether the kernel offers it.
+fn all_exports(pool: &Pool) -> Vec<(ExportRecord, bool)> {
+    let exported = pool.index().exported();
+    exported.values().flat_map(|entry| entry.exports.clone()).collect()
+}
+
+fn records(pool: &Pool, repaired: &[PathBuf]) -> Outcome {
+    let volumes = pool.index().volumes();
+    let of_volumes = volumes.iter().filter_map(|(_, entry)| entry.damage.as_ref());
+    let of_exports = volumes.iter().flat_map(|(_, entry)| &entry.damaged_exports);
+    let mut problems = Vec::from_iter(
+        of_volumes.map(|why| format!("{why} (the controllers write it again if the ledger has the volume)")),
+    );
+    problems.extend(
+        of_exports.map(|(_, why)| format!("{why} (delete the pod, so that the volume is attached again)")),
+    );
+    let restore = pool.config.command(Remedy::Restore);
+    problems.extend(pool.records.damaged_hosts()?.iter().map(|(_, why)| format!("{why} (run {restore})")));
+    for host in BTreeSet::from_iter(all_exports(pool).into_iter().map(|(export, _)| export.host)) {
+        if pool.lacks_record(&host)? {
+            problems.push(format!("the record of the host {host} is missing (run {restore})"));
+        }
     }
-    let damaged = records.damaged_hosts()?.into_iter().map(|(_, error)| error.to_string());
-    let missing = hosts.iter().filter(|host| matches!(records.host(host), Ok(None)));
-    let of_hosts = damaged.chain(missing.map(|host| format!("the record of the host {host} is missing")));
-    problems.extend(of_hosts.map(|problem| format!("{problem} (run `rds-csi storage-server restore`)")));
-    problems.extend(records.damaged_snapshots()?.into_iter().map(|(_, problem)| problem));
-    let repaired = Vec::from_iter(records.repaired()?.iter().map(|path| path.display().to_string()));
+    let snapshots = pool.index().snapshots();
+    problems.extend(snapshots.iter().filter_map(|(_, entry)| entry.damage.clone()));
+    let repaired = Vec::from_iter(repaired.iter().map(|path| path.display().to_string()));
     let note = list(&repaired)
         .map(|names| format!("; these were lost and written again, so check the disk: {names}"));
     list(&problems).map_or_else(|| ok(format!("all are readable{}", note.unwrap_or_default())), failed)
 }
 
 fn paths(pool: &Pool) -> Outcome {
-    let _lock = pool.records.lock_for_reading()?;
-    let directories: BTreeSet<_> =
-        pool.records.volumes()?.into_iter().map(|record| record.directory).collect();
+    let volumes = pool.index().volumes();
+    let directories = BTreeSet::from_iter(
+        volumes.iter().filter_map(|(_, entry)| Some(&entry.recorded.as_ref()?.record.directory)),
+    );
     let flaws = directories.iter().filter_map(|directory| pool.flaw_of(directory).transpose());
-    match list(&flaws.collect::<io::Result<Vec<_>>>()?) {
+    match list(&flaws.collect::<Result<Vec<_>, _>>()?) {
         None => ok("all are on the pool's file system"),
         Some(flaws) => warning(format!(
             "{flaws}. New volumes are refused there, and the space of the existing ones is not checked; move their files \
@@ -124,50 +158,52 @@ fn paths(pool: &Pool) -> Outcome {
 }
 
 fn btrfs(pool: &Pool) -> Outcome {
-    let _lock = pool.records.lock_for_reading()?;
     let mut problems = Vec::new();
-    let mut exports = pool.records.all_exports()?;
-    exports.retain(|export| {
-        pool.nvmet.is_offered(&export.nqn) && !pool.nvmet.is_buffered(&export.nqn).unwrap_or(false)
+    let mut exports = all_exports(pool);
+    exports.retain(|(export, _)| {
+        !pool.nvmet.is_buffered(&export.nqn).unwrap_or(false) && pool.nvmet.is_offered(&export.nqn)
     });
     if !exports.is_empty() {
         problems.push(format!(
-            "{} exports lack buffered_io, and lose acknowledged writes in a power cut: run `systemctl restart rds-csi-exports`",
-            exports.len()
+            "{} exports lack buffered_io, and lose acknowledged writes in a power cut: run {}",
+            exports.len(),
+            pool.config.command(Remedy::RestartExports)
         ));
     }
-    let mut files = pool.survey()?.recorded;
-    files.retain(|file| {
-        file.stored.is_image && File::open(&file.path).is_ok_and(|file| !is_written_in_place(&file))
-    });
+    let volumes = pool.index().volumes();
+    let recorded = volumes.iter().filter_map(|(_, entry)| entry.recorded.as_ref());
+    let images = recorded.filter(|one| one.image.is_some_and(|image| image.is_image));
+    let mut files = Vec::from_iter(images.map(|one| pool.file_of(&one.record)));
+    files.retain(|path| File::open(path).is_ok_and(|file| !is_written_in_place(&file)));
     if let Some(file) = files.first() {
         problems.push(format!(
             "{} files lack `chattr +C`, so each overwrite needs new space, such as {}: move the pool to XFS",
             files.len(),
-            file.path.display()
+            file.display()
         ));
     }
     list(&problems).map_or_else(|| ok("all exports are buffered, and all files have `chattr +C`"), warning)
 }
 
-pub(super) fn volumes(pool: &Pool) -> Outcome {
-    let disks = pool.volumes().map_err(io::Error::other)?;
-    let damaged = disks.iter().filter_map(|disk| pool.presence(&disk.volume, &disk.directory()?).err());
-    let mut problems: Vec<String> = damaged.map(|error| error.to_string()).collect();
-    let unexported = disks.iter().filter(|disk| !disk.exported).count();
+fn volumes(pool: &Pool) -> Outcome {
+    let mut volumes = pool.index().volumes();
+    volumes.retain(|(_, entry)| entry.recorded.is_some());
+    let mut problems =
+        Vec::from_iter(volumes.iter().filter_map(|(_, entry)| entry.recorded.as_ref()?.problem.clone()));
+    let unexported =
+        volumes.iter().filter(|(_, entry)| entry.exports.iter().any(|(_, is_offered)| !is_offered)).count();
     if unexported > 0 {
-        problems.insert(
-            0,
-            format!("{unexported} are attached but not exported; run `rds-csi storage-server restore`"),
-        );
+        let restore = pool.config.command(Remedy::Restore);
+        problems.insert(0, format!("{unexported} are attached but not exported; run {restore}"));
     }
-    list(&problems).map_or_else(|| ok(disks.len()), failed)
+    list(&problems).map_or_else(|| ok(volumes.len()), failed)
 }
 
-pub(super) fn unrecorded_files(pool: &Pool) -> Outcome {
-    let _lock = pool.records.lock_for_reading()?;
-    let files: Vec<_> =
-        pool.survey()?.unrecorded.iter().map(|file| file.path.display().to_string()).collect();
+fn unrecorded_files(pool: &Pool) -> Outcome {
+    let volumes = pool.index().volumes();
+    let files = Vec::from_iter(
+        volumes.iter().flat_map(|(_, entry)| &entry.loose).map(|(path, _)| path.display().to_string()),
+    );
     match list(&files) {
         None => ok("each has its record"),
         Some(files) => warning(format!(
@@ -177,43 +213,39 @@ pub(super) fn unrecorded_files(pool: &Pool) -> Outcome {
     }
 }
 
-pub(super) fn exports(pool: &Pool) -> Outcome {
-    let _lock = pool.records.lock_for_reading()?;
+fn exports(pool: &Pool) -> Outcome {
     let strays: Vec<_> = pool.stray_subsystems()?.iter().map(ToString::to_string).collect();
     match list(&strays) {
-        None => ok(pool.records.all_exports()?.len()),
-        Some(strays) => {
-            failed(format!("without a record: {strays}. `rds-csi storage-server restore` removes them"))
-        }
+        None => ok(all_exports(pool).len()),
+        Some(strays) => failed(format!(
+            "without a record: {strays}. {} removes them",
+            pool.config.command(Remedy::Restore)
+        )),
     }
 }
 
-pub(super) fn barriers(pool: &Pool) -> Outcome {
+fn barriers(pool: &Pool) -> Outcome {
     let risk = "a write that the disk holds while a node reconnects can land on top of a later one";
     if !pool.config.reconnect_barrier {
         return warning(format!("reconnect_barrier is off: {risk}; remove that setting"));
     }
-    let _lock = pool.records.lock_for_reading()?;
     let mut without = 0;
-    for export in pool.records.all_exports()?.iter().filter(|export| pool.nvmet.is_offered(&export.nqn)) {
-        without += usize::from(!pool.nvmet.has_barrier(&export.nqn)?);
+    for (export, _) in all_exports(pool) {
+        without += usize::from(!pool.nvmet.has_barrier(&export.nqn)? && pool.nvmet.is_offered(&export.nqn));
     }
     if without == 0 {
         return ok("no export lacks the barrier");
     }
     warning(format!(
-        "{without} exports have no barrier: {risk}. Restart the unit rds-csi-exports, or switch a pair over; if that does \
-         not help, install Linux 6.12 or newer"
+        "{without} exports have no barrier: {risk}. Restart the unit {}, or switch a pair over; if that does not \
+         help, install Linux 6.12 or newer",
+        pool.config.site().unit("exports")
     ))
 }
 
-pub(super) fn snapshots(pool: &Pool) -> Outcome {
-    let _lock = pool.records.lock_for_reading()?;
-    let snapshots = pool.records.snapshots()?;
-    let mut problems = Vec::new();
-    for snapshot in &snapshots {
-        let checked = snapshot.members().map(|member| pool.check_member(snapshot, &member));
-        problems.extend(checked.filter_map(Result::err).map(|error| error.to_string()));
-    }
+fn snapshots(pool: &Pool) -> Outcome {
+    let mut snapshots = pool.index().snapshots();
+    snapshots.retain(|(_, entry)| entry.damage.is_none());
+    let problems = Vec::from_iter(snapshots.iter().flat_map(|(_, entry)| entry.problems()).cloned());
     list(&problems).map_or_else(|| ok(snapshots.len()), failed)
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use appliance::Remedy;
 use appliance::pair::messages::link_name;
 
 use super::cache::{self, CACHE_REMEDY};
@@ -29,7 +30,10 @@ pub fn await_start(config: &ServerConfig) -> io::Result<()> {
     loop {
         let problem = match state(config, pair) {
             Ok(_) if !is_founder || has_pool(config) => return Ok(()),
-            Ok(_) => io::Error::other("the pool is not served; see `journalctl -u rds-csi-pair`"),
+            Ok(_) => io::Error::other(format!(
+                "the pool is not served; see {}",
+                config.command(Remedy::ServiceLog)
+            )),
             Err(error) => error,
         };
         if Instant::now() > deadline {
@@ -41,7 +45,7 @@ pub fn await_start(config: &ServerConfig) -> io::Result<()> {
 
 /// Whether the kernel's target has DH-HMAC-CHAP.
 pub fn can_authenticate(config: &ServerConfig) -> io::Result<bool> {
-    Nvmet::open(config)?.can_authenticate()
+    Ok(Nvmet::open(config)?.can_authenticate()?)
 }
 
 /// Whether this server has the pool mounted. The standby cannot read it.
@@ -65,9 +69,8 @@ pub(crate) fn state(config: &ServerConfig, pair: &PairConfig) -> Outcome {
     }
     refuse_stuck(port)?;
     let facts = facts.ok_or_else(|| {
-        io::Error::other(
-            "the unit rds-csi-pair does not run, or has no disk; see `journalctl -u rds-csi-pair`",
-        )
+        let (unit, log) = (config.site().service_unit(), config.command(Remedy::ServiceLog));
+        io::Error::other(format!("the unit {unit} does not run, or has no disk; see {log}"))
     })?;
     let role = if facts.is_primary { "primary" } else { "not the primary" };
     let (peer, link) = (pair.peer, link_name(facts.link));

@@ -13,6 +13,7 @@ use super::config::PairConfig;
 use super::files::{METADATA, PairFiles, RUNTIME_DIRECTORY};
 use super::{requests, tool};
 use crate::durable::{self, at, if_there};
+use crate::tool::tool_within;
 
 const STATUS: &str = "/proc/drbd";
 /// `deploy/server/drbd-handler`.
@@ -27,6 +28,8 @@ const FIXED_METADATA_BYTES: u64 = 1 << 20;
 
 /// How long a deposed primary waits for its disk before it reports the problem, and tries again.
 const DISK_TIMEOUT: Duration = Duration::from_secs(20);
+/// The bitmap of a large pool has gigabytes.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(900);
 const DISK_POLL: Duration = Duration::from_millis(10);
 
 pub const DISK_OPTIONS: [&str; 6] = [
@@ -168,7 +171,12 @@ impl Drbd {
     }
 
     fn meta(&self, device: &str, command: &str) -> io::Result<()> {
-        tool("drbdmeta", &["--force", &self.minor, "v08", device, "flex-external", command]).map(drop)
+        tool_within(
+            METADATA_TIMEOUT,
+            "drbdmeta",
+            &["--force", &self.minor, "v08", device, "flex-external", command],
+        )
+        .map(drop)
     }
 
     pub(super) fn forget(&self) -> io::Result<()> {

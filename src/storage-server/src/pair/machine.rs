@@ -20,6 +20,7 @@ use crate::durable::{at, if_there};
 use crate::file_system::is_mount_point;
 use crate::firewall;
 use crate::nvmet::Nvmet;
+use crate::owner::Owner;
 use crate::pool::Pool;
 use crate::witness::Witness;
 
@@ -30,7 +31,8 @@ const ABANDONING: &str = "abandoning";
 pub(super) const EXPORTING: &str = "exporting";
 
 const JOB_POLL: Duration = Duration::from_millis(10);
-const POOL_POLL: Duration = Duration::from_secs(1);
+/// How long the changes that are running may take when the pool is released.
+const CHANGES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a deposed primary waits for its connections to be shut down. Its port is closed in any case.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A former primary that wakes up may draw the neighbours to itself until it has noticed.
@@ -38,6 +40,7 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// What the jobs share.
 struct Parts {
+    owner: Arc<Owner>,
     config: ServerConfig,
     pair: PairConfig,
     files: PairFiles,
@@ -58,14 +61,17 @@ pub(super) struct ThisMachine {
 }
 
 impl ThisMachine {
-    pub(super) fn new(config: ServerConfig, pair: PairConfig) -> io::Result<Self> {
+    pub(super) fn new(owner: Arc<Owner>, pair: PairConfig) -> io::Result<Self> {
+        let config = owner.config().clone();
         let files = PairFiles::of(&config);
         let drbd = Drbd::new(pair.clone(), files.clone(), config.listen.port());
         drbd.install_handler()?;
         let address = FloatingAddress::of(&pair);
-        let parts = Arc::new(Parts { config, pair, files, drbd });
-        let guarded = parts.clone();
-        thread::Builder::new().name("space".to_owned()).spawn(move || guarded.guard_space())?;
+        // An earlier process may have mounted the pool.
+        if files.transient(EXPORTING).exists() && !files.transient(ABANDONING).exists() {
+            owner.allow();
+        }
+        let parts = Arc::new(Parts { owner, config, pair, files, drbd });
         let now = Instant::now();
         Ok(Self {
             parts,
@@ -122,6 +128,7 @@ impl ThisMachine {
         let parts = self.parts.clone();
         parts.drbd.disconnect()?;
         if parts.drbd.facts()?.is_some_and(|facts| facts.is_primary) {
+            parts.owner.close();
             mount::kill_users(&parts.files)?;
             parts.files.open_transient(ABANDONING)?;
             parts.drbd.hold_io(*self.holding_since.get_or_insert_with(Instant::now))?;
@@ -186,7 +193,8 @@ impl Parts {
         let (nvmet, withdrawing) = (Nvmet::open(&self.config)?, Nvmet::open(&self.config)?);
         // The end of an export waits for its requests with the target's lock, which the machine's other pools need too.
         let (go_on, may_go_on) = mpsc::channel();
-        let withdraw = move || withdrawing.withdraw_all_after(|| may_go_on.recv().map_err(io::Error::other));
+        let withdraw =
+            move || Ok(withdrawing.withdraw_all_after(|| Ok(may_go_on.recv().map_err(io::Error::other)?))?);
         let withdrawal = thread::Builder::new().spawn(withdraw)?;
         let deadline = Instant::now() + DISCONNECT_TIMEOUT;
         while nvmet.is_listening()? && Instant::now() < deadline {
@@ -212,26 +220,16 @@ impl Parts {
             tracing::warn!(problem, "an export is missing");
         }
 
-        self.set_exporting(true)
-    }
-
-    /// Begins once this server has the pool, which an earlier process may have mounted.
-    fn guard_space(&self) -> ! {
-        loop {
-            if self.files.transient(EXPORTING).exists()
-                && let Ok(pool) = Pool::open(self.config.clone())
-            {
-                pool.guard_space();
-            }
-            sleep(POOL_POLL);
-        }
+        self.set_exporting(true).map(|()| self.owner.allow())
     }
 
     fn release_pool(&self) -> io::Result<()> {
         self.set_exporting(false)?;
-        // For the guard of the pool's space, which would only log errors without this.
+        self.owner.close();
+        // For processes of earlier releases, whose guards would only log errors without this.
         let _ = Witness::of(&self.config).set_stopped(true);
         mount::kill_users(&self.files)?;
+        self.owner.await_closed(CHANGES_TIMEOUT)?;
         Nvmet::open(&self.config)?.withdraw_all()?;
         mount::unmount(&self.config.directory, &self.files)
     }

@@ -1,7 +1,6 @@
 //! This machine as one server of a mirrored pair. [`appliance::pair::Member`] decides what to do; this is the doing.
 //!
-//! A process with all of root's rights ([`run`]) owns DRBD, the mount and the floating address. The controllers' logins have
-//! none of those rights, and reach it through a socket.
+//! The pool's service ([`run`]) also owns DRBD, the mount and the floating address, for which it has all of root's rights.
 //!
 //! - `config`, `files`: the table `[pair]`; what is kept outside the pool
 //! - `drbd`, `disk`, `address`, `mount`: the engine, its disk, the floating address, the pool's file system
@@ -23,9 +22,8 @@ mod requests;
 mod service;
 mod verify;
 
-use std::io;
-use std::process::{Command, Stdio};
-
+use crate::error::PoolError;
+use crate::tool::tool;
 pub use cache::{CACHE_REMEDY, volatile_cache};
 pub use check::{await_start, can_authenticate};
 pub use config::PairConfig;
@@ -36,14 +34,8 @@ pub(crate) use requests::refuse_stuck;
 pub use service::{relay, run};
 pub use verify::verify;
 
-/// Runs a tool, and returns its output. An error names the tool and its first argument; others may be secret.
-fn tool(program: &str, arguments: &[&str]) -> io::Result<String> {
-    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
-    let output = output.map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
-    }
-    let printed = String::from_utf8_lossy(&output.stderr);
-    let printed = Vec::from_iter(printed.split_whitespace()).join(" ");
-    Err(io::Error::other(format!("`{program} {}` failed: {printed}", arguments.first().unwrap_or(&""))))
+pub(crate) fn not_primary() -> PoolError {
+    PoolError::Failed(
+        "only the primary of a pair has the pool; `ctl pair` shows which server that is".to_owned(),
+    )
 }

@@ -2,6 +2,7 @@
 
 use std::fs::{self, TryLockError};
 use std::io;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ use super::files::{NOTE, PairFiles};
 use super::machine::ThisMachine;
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there};
+use crate::owner::Owner;
+use crate::relay::carry;
 
 /// Time between two looks at the kernel.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -33,9 +36,10 @@ enum Message {
     Leave,
 }
 
-/// Runs this server's part of the pair. At `stop`, it leaves the pair and unmounts the pool. If it is killed instead, the kernel
+/// Runs this server's part of the pair, and the pool's service. At `stop`, it leaves the pair and unmounts the pool. If it is killed instead, the kernel
 /// goes on serving, and the next process continues.
-pub async fn run(config: ServerConfig, stop: CancellationToken) -> io::Result<()> {
+pub async fn run(owner: Arc<Owner>, stop: CancellationToken) -> io::Result<()> {
+    let config = owner.config().clone();
     let pair = config.require_pair()?.clone();
     let files = PairFiles::of(&config);
     let lock = files.open_transient("lock")?;
@@ -46,7 +50,7 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> io::Result<()
     check_kernel()?;
     let missing = || io::Error::other(format!("{} is missing; run setup again", files.kept(NOTE).display()));
     let member = Member::new(pair.id, pair.side, files.note()?.ok_or_else(missing)?);
-    let machine = ThisMachine::new(config, pair)?;
+    let machine = ThisMachine::new(owner.clone(), pair)?;
 
     let socket = files.transient("socket");
     if_there(fs::remove_file(&socket))?;
@@ -56,6 +60,7 @@ pub async fn run(config: ServerConfig, stop: CancellationToken) -> io::Result<()
     let server = Server::builder().add_service(PairServerServer::new(Service(sender.clone())));
     tokio::select! {
         served = server.serve_with_incoming(logins) => return served.map_err(io::Error::other),
+        failed = owner.run() => return failed,
         ended = &mut worker => return ended?,
         () = stop.cancelled() => drop(sender.send(Message::Leave)),
     }
@@ -116,14 +121,9 @@ impl PairServer for Service {
 }
 
 /// Passes a controller's login on to the process of [`run`].
-pub async fn relay(config: &ServerConfig, mut login: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+pub async fn relay(config: &ServerConfig, login: impl AsyncRead + AsyncWrite) -> io::Result<()> {
     let socket = UnixStream::connect(PairFiles::of(config).transient("socket")).await;
-    let mut socket =
-        socket.map_err(|error| io::Error::other(format!("the unit rds-csi-pair does not run: {error}")))?;
-    let ((mut from_login, mut to_login), (mut from_socket, mut to_socket)) =
-        (tokio::io::split(&mut login), socket.split());
-    tokio::select! {
-        copied = tokio::io::copy(&mut from_login, &mut to_socket) => copied.map(drop),
-        copied = tokio::io::copy(&mut from_socket, &mut to_login) => copied.map(drop),
-    }
+    let absent =
+        |error| io::Error::other(format!("the unit {} does not run: {error}", config.site().service_unit()));
+    carry(socket.map_err(absent)?, login).await
 }

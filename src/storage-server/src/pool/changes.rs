@@ -1,4 +1,4 @@
-//! The controllers' changes. Those of a group share the lock, the write of the fence number, and the final syncs.
+//! The controllers' changes. Those of a group share one [turn](super::turns), the write of the fence number, and the final syncs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use appliance::{
 };
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
 
-use super::Pool;
 use super::chores::Chore;
-use super::space::Space;
+use super::turns::Scope;
+use super::{Pool, not_stored};
 
 /// `Ok(None)` if the change was made, or the number by which the fence has refused it.
 pub type Changed = Result<Option<FenceNumber>, BackendError>;
@@ -38,9 +38,9 @@ pub enum Change {
 struct Group {
     /// The highest number, which is stored before the first change.
     fence: FenceNumber,
-    space: Option<Space>,
+    may_export: bool,
     has_cut: bool,
-    /// Hosts that may have lost their last export. Finding that out reads the exports of all volumes.
+    /// Hosts that may have lost their last export.
     hosts: BTreeSet<Nqn>,
 }
 
@@ -83,60 +83,103 @@ impl Pool {
         Ok(results)
     }
 
-    /// One result for each change. The lock is held until all are durable, so no reader sees one that a power cut could undo.
+    /// One result for each change. The turn lasts until all are durable, so no reader sees one that a power cut could undo.
     fn commit(
         &self,
         claimant: Option<&Claimant>,
         changes: &[(FenceNumber, &Change)],
     ) -> Result<Vec<Changed>, BackendError> {
-        let lock = self.records.lock()?;
-        self.admit(claimant)?;
-        let mut accepted = self.records.fence()?;
-        let fence = changes.iter().map(|(number, _)| *number).fold(accepted, Ord::max);
-        if fence == accepted {
-            return Ok(vec![Ok(Some(fence)); changes.len()]);
+        if changes.iter().any(|(_, change)| change.needs_index()) {
+            // Not in the turn, for which a new term would wait.
+            self.complete_index()?;
         }
-        self.store_fence(fence)?;
+        let scope =
+            changes.iter().fold(Scope::NOTHING, |scope, (_, change)| scope.and(self.scope_of(change)));
+        let highest = changes.iter().map(|(number, _)| *number).max().unwrap_or(FenceNumber::from_raw(0));
+        let (turn, mut accepted) = self.join_queue(scope.clone(), || self.pass_fence(claimant, highest))?;
+        if highest <= accepted {
+            return Ok(vec![Ok(Some(accepted)); changes.len()]);
+        }
+        turn.wait()?;
+        // A claim may have come first.
+        self.records.identity()?.admit(claimant)?;
+        // A power cut ends each connection, and with it each late request of this term. Only a new term has to outlast it.
+        if highest.term() > accepted.term()
+            || !changes.iter().all(|(_, change)| matches!(change, Change::Attach(..)))
+        {
+            self.records.sync_fence().map_err(not_stored)?;
+        }
+        self.config.reload();
+        let _changing = self.changing(scope.keys);
         let mut group =
-            Group { fence, space: self.space_after(accepted), has_cut: false, hosts: BTreeSet::new() };
+            Group { fence: highest, may_export: scope.exports, has_cut: false, hosts: BTreeSet::new() };
         let in_turn = |&(number, change): &(FenceNumber, &Change)| {
             if number <= accepted {
-                return Ok(Some(fence));
+                return Ok(Some(highest));
             }
             accepted = number;
-            self.make(change, &mut group).inspect_err(|_| group.space = None)?;
+            self.make(change, &mut group)?;
             change.log(number);
             Ok(None)
         };
-        let expected = Vec::from_iter(changes.iter().filter_map(|(_, change)| {
-            let Change::Attach(spec, export) = change else { return None };
-            self.export_record(spec, export).ok()
-        }));
-        let results = self.records.syncing_once(&lock, &expected, || changes.iter().map(in_turn).collect());
-        // Not final, whatever its cause: the changes may be in effect.
-        let results =
-            results.map_err(|error| BackendError::unavailable(format!("cannot commit: {error}")))?;
+        let results = self.durably(changes, scope.exports, || changes.iter().map(in_turn).collect())?;
         self.release_hosts(group.hosts);
         if group.has_cut {
-            self.after_cut(fence)?;
+            self.after_cut(highest)?;
         }
-        self.remember_space(fence, group.space);
         self.records.fill_ballast();
         Ok(results)
     }
 
+    fn durably<T>(
+        &self,
+        changes: &[(FenceNumber, &Change)],
+        may_export: bool,
+        work: impl FnOnce() -> T,
+    ) -> Result<T, BackendError> {
+        if !may_export {
+            return Ok(work());
+        }
+        let expected = Vec::from_iter(changes.iter().filter_map(|(_, change)| {
+            let Change::Attach(spec, export) = change else { return None };
+            self.export_record(spec, export).ok()
+        }));
+        // Not final, whatever its cause: the changes may be in effect.
+        let not_durable = |error| BackendError::unavailable(format!("cannot commit: {error}"));
+        self.records.syncing_once(&expected, work).map_err(not_durable)
+    }
+
+    fn scope_of(&self, change: &Change) -> Scope {
+        match change {
+            // A repeated creation also makes the volume's missing exports.
+            Change::Create(DiskSpec { volume, .. }) | Change::CloneVolume(DiskSpec { volume, .. }, _) => {
+                let was_exported = self.records.was_exported(volume).unwrap_or(true);
+                Scope::DATA.with(volume).and(if was_exported { Scope::EXPORTS } else { Scope::NOTHING })
+            }
+            Change::Resize(DiskSpec { volume, .. })
+            | Change::Remove(volume, _)
+            | Change::UndoCreate(volume, _) => Scope::DATA.with(volume),
+            Change::CreateSnapshot(spec, _) => Scope::DATA.with(&spec.id),
+            Change::RemoveSnapshot(spec) => self.scope_with_restores(&spec.id),
+            Change::Export(DiskSpec { volume, .. })
+            | Change::Attach(DiskSpec { volume, .. }, _)
+            | Change::Cut(volume, ..)
+            | Change::EndExport(ExportId { volume, .. }) => Scope::EXPORTS.with(volume),
+            Change::Key(..) => Scope::EXPORTS,
+            Change::ConfirmExports(_) => Scope::EVERYTHING,
+        }
+    }
+
     fn make(&self, change: &Change, group: &mut Group) -> Result<(), BackendError> {
         match change {
-            Change::Create(spec) => self.create(spec, &mut group.space)?,
+            Change::Create(spec) => self.create(spec)?,
             Change::Export(spec) => self.export_again(spec)?,
-            Change::Resize(spec) => self.resize(spec, &mut group.space)?,
+            Change::Resize(spec) => self.resize(spec)?,
             Change::Remove(volume, directory) => {
-                group.space = None;
                 self.check_removal(volume)?;
                 self.remove(volume, directory)?;
             }
             Change::UndoCreate(volume, directory) => {
-                group.space = None;
                 self.check_undo(volume, directory)?;
                 self.remove(volume, directory)?;
             }
@@ -153,21 +196,48 @@ impl Pool {
             }
             Change::ConfirmExports(counted) => self.confirm(counted, group.fence)?,
             Change::Key(host, change) => self.change_key(host, change)?,
-            Change::CloneVolume(spec, handle) => self.clone_volume(spec, *handle, &mut group.space)?,
-            Change::CreateSnapshot(spec, handle) => self.create_snapshot(spec, *handle, &mut group.space)?,
+            Change::CloneVolume(spec, handle) => self.clone_volume(spec, *handle)?,
+            Change::CreateSnapshot(spec, handle) => self.create_snapshot(spec, *handle)?,
             Change::RemoveSnapshot(spec) if self.is_other_snapshot(spec)? => {
                 tracing::warn!(snapshot = %spec.id, "kept a snapshot that is not the one in the ledger");
             }
-            Change::RemoveSnapshot(spec) => {
-                group.space = None;
-                self.records.with_room(|| self.remove_snapshot(spec))?;
-            }
+            Change::RemoveSnapshot(spec) => self.records.with_room(|| self.remove_snapshot(spec))?,
+        }
+        if let Change::Create(spec) | Change::CloneVolume(spec, _) = change
+            && group.may_export
+        {
+            self.export_again(spec)?;
         }
         Ok(())
     }
 }
 
 impl Change {
+    /// Whether it is about an attachment, for which a pod is waiting.
+    pub(crate) fn is_urgent(&self) -> bool {
+        matches!(
+            self,
+            Self::Export(_)
+                | Self::Attach(..)
+                | Self::Cut(..)
+                | Self::EndExport(_)
+                | Self::ConfirmExports(_)
+                | Self::Key(..)
+        )
+    }
+
+    /// Whether it asks about the pool's space, or about the restores of a snapshot.
+    fn needs_index(&self) -> bool {
+        matches!(
+            self,
+            Self::Create(_)
+                | Self::Resize(_)
+                | Self::CloneVolume(..)
+                | Self::CreateSnapshot(..)
+                | Self::RemoveSnapshot(_)
+        )
+    }
+
     /// What the change leaves to be done in the background, if it has ended with `result`.
     fn chore(&self, result: &Changed) -> Option<(&VolumeId, Chore)> {
         match (self, result) {
@@ -180,7 +250,7 @@ impl Change {
         }
     }
 
-    /// Called under the lock, so that the logs of all processes together have the changes in their order.
+    /// Called in the turn, so that the log has the changes of one volume in their order.
     fn log(&self, number: FenceNumber) {
         let of_snapshot = |change: &str, spec: &SnapshotSpec| {
             tracing::info!(change, snapshot = %spec.id, fence = number.raw(), "change completed");

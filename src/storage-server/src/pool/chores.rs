@@ -3,15 +3,19 @@
 //! The list is only in memory. The controllers repeat an unfinished change, and thinning begins again after the next cut.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::io::ErrorKind;
+use std::sync::{Arc, Weak};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
+use parking_lot::{Mutex, MutexGuard};
 use state_machine::VolumeId;
 
 use super::Pool;
+use crate::caller;
+use crate::error::{PoolError, Result};
 
-/// The shortest pause after a piece. A change that polls for an image's lock has to find it free.
+/// The shortest pause after a piece.
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +32,7 @@ struct List {
     waiting: VecDeque<(VolumeId, Chore)>,
     has_thread: bool,
     /// Of preallocations, until a change has reported them.
-    failures: BTreeMap<VolumeId, io::Error>,
+    failures: BTreeMap<VolumeId, PoolError>,
 }
 
 impl List {
@@ -42,7 +46,7 @@ impl List {
 
 impl Chores {
     fn list(&self) -> MutexGuard<'_, List> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// After `None`, the thread has to end.
@@ -52,7 +56,7 @@ impl Chores {
         list.waiting.pop_front()
     }
 
-    pub(super) fn take_failure(&self, volume: &VolumeId) -> Option<io::Error> {
+    pub(super) fn take_failure(&self, volume: &VolumeId) -> Option<PoolError> {
         self.list().failures.remove(volume)
     }
 }
@@ -62,20 +66,23 @@ impl Pool {
         let mut list = self.chores.list();
         list.add(volume.clone(), chore);
         if !list.has_thread {
-            let pool = Arc::downgrade(self);
-            let started = thread::Builder::new().name("chores".to_owned()).spawn(move || work(&pool));
+            let (pool, closed) = (Arc::downgrade(self), self.closed.clone());
+            let started = thread::Builder::new()
+                .name("chores".to_owned())
+                .spawn(move || caller::on_behalf_of(closed, || work(&pool)));
             list.has_thread =
                 started.inspect_err(|error| tracing::warn!(%error, "cannot start a thread")).is_ok();
         }
     }
 
     /// Returns what is left of the chore.
-    fn do_piece(&self, volume: &VolumeId, chore: Chore) -> io::Result<Option<Chore>> {
+    fn do_piece(&self, volume: &VolumeId, chore: Chore) -> Result<Option<Chore>> {
         // An open file would keep the operator from unmounting the pool.
         if self.witness.is_stopped() {
             return Ok(None);
         }
-        // The process of a deposed leader would work during the pauses of this one.
+        caller::check()?;
+        // The login of an earlier release would work during the pauses of this one.
         let _turn = self.records.lock_for_chore()?;
         let begun = Instant::now();
         let rest = match chore {
@@ -98,7 +105,8 @@ fn work(pool: &Weak<Pool>) {
             Ok(None) => {}
             Ok(Some(rest)) => pool.chores.list().add(volume, rest),
             // The volume was deleted meanwhile.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) if error.is_system(ErrorKind::NotFound) => {}
+            Err(PoolError::Abandoned) => {}
             Err(error) if chore == Chore::Preallocate => {
                 drop(pool.chores.list().failures.insert(volume, error))
             }

@@ -1,24 +1,25 @@
-//! Snapshots and clones. The data is copied without the pool's lock, to files without names; a change only names them. So an
+//! Snapshots and clones. The data is copied without a turn, to files without names; a change only names them. So an
 //! interrupted copy leaves nothing, and a snapshot or volume that exists is whole.
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use appliance::{BackendError, BlockPage, BlockQuery, DiskSpec, ExportId, SnapshotSpec, StoredSnapshot};
+use parking_lot::MutexGuard;
 use rustix::fs::{Advice, fadvise};
 use state_machine::{ByteSize, CopySource, FsType, SnapshotContent, SnapshotId, VolumeId};
 
-use super::expendable::given_up;
-use super::space::Space;
+use super::index::SnapshotEntry;
+use super::turns::Scope;
 use super::{Change, Pool};
+use crate::caller;
 use crate::durable::at;
+use crate::error::{PoolError, Result};
 use crate::firewall;
-use crate::nvmet::conflict;
 use crate::records::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
 use crate::store::{ImageCopy, Turn};
 
@@ -89,12 +90,16 @@ impl Pool {
         max_stall: Duration,
     ) -> Result<PreparedCopy, BackendError> {
         let files = self.begin_copies(images, purpose)?;
-        let mut too_slow = BTreeMap::new();
+        let (mut too_slow, mut least) = (BTreeMap::new(), Duration::ZERO);
         for (volume, copy) in &files {
-            let reason = copy.prepare(max_stall).map_err(as_final)?;
+            let estimate = copy.prepare(max_stall, files.len() > 1).map_err(as_final)?;
+            least += estimate.least;
             // Nothing writes to a snapshot, so it can always be restored.
             let is_live = images.iter().any(|image| image.volume == *volume && image.snapshot.is_none());
-            too_slow.extend(reason.filter(|_| is_live).map(|reason| (volume, reason)));
+            too_slow.extend(estimate.too_slow.filter(|_| is_live).map(|reason| (volume, reason)));
+        }
+        if files.len() > 1 {
+            self.check_pause(least).map_err(as_final)?;
         }
         let check =
             || too_slow.iter().try_for_each(|(volume, why)| self.check_detached(volume, why, max_stall));
@@ -109,17 +114,23 @@ impl Pool {
     }
 
     fn begin_copies(&self, images: &[CopySource], purpose: Purpose) -> Result<Copies, BackendError> {
-        let _lock = self.records.lock_for_reading()?;
-        let (mut files, mut data_bytes) = (BTreeMap::new(), 0);
+        self.complete_index()?;
+        let scope =
+            images.iter().fold(Scope::NOTHING, |scope, CopySource { volume, snapshot }| match snapshot {
+                Some(snapshot) => scope.with(snapshot),
+                None => scope.with(volume),
+            });
+        let (turn, mut files, mut data_bytes) = (self.turn(scope)?, BTreeMap::new(), 0);
         for image in images {
             let source = self.path_of_image(image).map_err(as_final)?;
             let copy = self.store.begin_copy(&source).map_err(as_final)?;
             data_bytes += copy.source().map_err(as_final)?.data_bytes();
             files.insert(image.volume.clone(), copy);
         }
+        drop(turn);
+        self.config.reload();
         // The change decides. This only spares the source a pause at each retry while the pool is full.
-        let mut space = self.space_after(self.records.fence()?);
-        let space = self.known(&mut space).map_err(as_final)?;
+        let space = self.space().map_err(as_final)?;
         match purpose {
             Purpose::Volume { bytes } => space.check(bytes)?,
             Purpose::Snapshot { reserved_percent: percent } => {
@@ -129,13 +140,13 @@ impl Pool {
         Ok(files)
     }
 
-    fn path_of_image(&self, CopySource { volume, snapshot }: &CopySource) -> io::Result<PathBuf> {
+    fn path_of_image(&self, CopySource { volume, snapshot }: &CopySource) -> Result<PathBuf> {
         Ok(match snapshot {
             None => {
                 let record = self
                     .records
                     .volume(volume)?
-                    .ok_or_else(|| conflict(format!("it has no volume {volume}")))?;
+                    .ok_or_else(|| PoolError::Conflict(format!("it has no volume {volume}")))?;
                 if self.is_revoked(&record) {
                     return Ok(self.records.base_file(volume));
                 }
@@ -149,14 +160,14 @@ impl Pool {
         })
     }
 
-    pub(super) fn intact_member(&self, id: &SnapshotId, volume: &VolumeId) -> io::Result<Origin> {
-        let absent = || conflict(format!("it has no snapshot {id} of {volume}"));
+    pub(super) fn intact_member(&self, id: &SnapshotId, volume: &VolumeId) -> Result<Origin> {
+        let absent = || PoolError::Conflict(format!("it has no snapshot {id} of {volume}"));
         let record = self.records.snapshot(id)?.ok_or_else(absent)?;
         let member = record.members().find(|member| member.volume == *volume).ok_or_else(absent)?;
         self.check_member(&record, &member).map(|()| member)
     }
 
-    /// The file system that an image begins with. Without the pool's lock, because a read may wait for a copy.
+    /// The file system that an image begins with. Without a turn, because a read may wait for a copy.
     pub fn file_system_of(&self, image: &CopySource) -> Result<Option<FsType>, BackendError> {
         let read = |path: PathBuf| {
             let file = File::open(&path).map_err(at(&path))?;
@@ -165,14 +176,14 @@ impl Pool {
             fadvise(&file, 0, None, Advice::Random)?;
             file.read_exact_at(&mut start, 0)?;
             fadvise(&file, 0, None, Advice::DontNeed)?;
-            Ok(start)
+            Result::<_>::Ok(start)
         };
         let start = self.path_of_image(image).and_then(read).map_err(as_final)?;
         let found = MAGIC_NUMBERS.iter().find(|(_, offset, magic)| start[*offset..].starts_with(magic));
         Ok(found.map(|(fs_type, ..)| *fs_type))
     }
 
-    /// Without the pool's lock, like [`Pool::file_system_of`].
+    /// Without a turn, like [`Pool::file_system_of`].
     pub fn blocks(&self, query: &BlockQuery) -> Result<BlockPage, BackendError> {
         let path = |id: &SnapshotId| {
             self.path_of_image(&CopySource { volume: query.volume.clone(), snapshot: Some(id.clone()) })
@@ -181,37 +192,40 @@ impl Pool {
         Ok(self.store.differences(&target, base.as_deref(), query.start_bytes)?)
     }
 
-    pub(crate) fn check_member(&self, record: &SnapshotRecord, member: &Origin) -> io::Result<()> {
+    pub(super) fn check_member(&self, record: &SnapshotRecord, member: &Origin) -> Result<()> {
         let path = self.records.snapshot_file(&record.id, &member.volume);
         let size_bytes = record.sizes.get(&member.volume).map(|size| size.bytes());
-        match self.store.find(&path)? {
-            Some(found) if found.is_image && Some(found.size_bytes) == size_bytes => return Ok(()),
-            None if member.is_expendable => return Err(given_up(&record.id)),
-            Some(_) | None => {}
+        if self.is_given_up(member) {
+            return Err(PoolError::GivenUp(record.id.clone()));
         }
-        Err(conflict(format!(
+        if self.store.find(&path)?.is_some_and(|found| found.is_image && Some(found.size_bytes) == size_bytes)
+        {
+            return Ok(());
+        }
+        Err(PoolError::Conflict(format!(
             "the file {} is missing or was changed: restore it from a backup, or delete the snapshot",
             path.display()
         )))
     }
 
-    fn check_detached(&self, volume: &VolumeId, why: &str, max_stall: Duration) -> io::Result<()> {
+    fn check_detached(&self, volume: &VolumeId, why: &str, max_stall: Duration) -> Result<()> {
         let (exports, damaged) = self.records.read_exports(volume)?;
         if exports.is_empty() && damaged.is_empty() {
             return Ok(());
         }
-        Err(io::Error::other(format!(
+        Err(PoolError::Failed(format!(
             "writes to {volume} would wait for more than {max_stall:?}, because {why}"
         )))
     }
 
     /// `check` runs when no volume can be attached any more.
-    fn capture(&self, files: &Copies, check: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    fn capture(&self, files: &Copies, check: impl Fn() -> Result<()>) -> Result<()> {
         let _one_group_at_a_time = (files.len() > 1).then(|| self.records.lock_for_pause()).transpose()?;
-        let turns = files.values().map(|copy| copy.turn()).collect::<io::Result<Vec<_>>>()?;
+        let turns = files.values().map(|copy| copy.turn()).collect::<Result<Vec<_>, _>>()?;
+        caller::check()?;
         check()?;
         if files.len() == 1 || self.config.simulated_nvmet.is_some() {
-            return turns.into_iter().try_for_each(Turn::capture);
+            return Ok(turns.into_iter().try_for_each(Turn::capture)?);
         }
         let limit_ms = self.config.max_group_pause_ms;
         let limit = Duration::from_millis(limit_ms);
@@ -220,16 +234,28 @@ impl Pool {
             let begun = Instant::now();
             turns.into_iter().take_while(|_| begun.elapsed() < limit).try_for_each(Turn::capture)
         })?;
-        captured.ok_or_else(|| io::Error::other(format!(
+        Ok(captured.ok_or_else(|| PoolError::Failed(format!(
                 "the group needs more than max_group_pause_ms ({limit_ms}); retry when its volumes are written less, or raise \
                  that setting on the server"
-    )))?
+    )))??)
+    }
+
+    /// A pause that cannot be long enough would only stop all volumes, and again at each retry.
+    fn check_pause(&self, least: Duration) -> Result<()> {
+        let (needed_ms, limit_ms) = (least.as_millis(), self.config.max_group_pause_ms);
+        if needed_ms <= limit_ms.into() {
+            return Ok(());
+        }
+        Err(PoolError::Failed(format!(
+            "the group needs more than max_group_pause_ms ({limit_ms}), at least {needed_ms} ms, as its volumes have too many \
+             extents; use a smaller group, run `xfs_fsr` on their files while they are detached, or raise that setting on the server"
+        )))
     }
 
     /// Keeps copies off the files that a change needs, until the result is dropped. Call it before [`Pool::change_for`].
     ///
     /// A cut waits for the volume's writes, and those wait for a copy; so do a resize, a removal and the flag of an export. With
-    /// the pool's lock and the target's, that would stop all other volumes. So such a change is refused, and is repeated later.
+    /// its turn and the target's lock, that would stop all other volumes. So such a change is refused, and is repeated later.
     pub fn hold_off_copies(&self, change: &Change) -> Result<Vec<File>, BackendError> {
         let hold = |(volume, path): (&VolumeId, PathBuf)| {
             let busy = |_| BackendError::Busy {
@@ -263,31 +289,27 @@ impl Pool {
     }
 
     fn prepared(&self) -> MutexGuard<'_, BTreeMap<u64, Prepared>> {
-        self.prepared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.prepared.lock()
     }
 
-    fn take_prepared(&self, handle: Option<u64>) -> io::Result<Prepared> {
+    fn take_prepared(&self, handle: Option<u64>) -> Result<Prepared> {
         let prepared = handle.and_then(|handle| self.prepared().remove(&handle));
-        prepared
-            .ok_or_else(|| io::Error::other("the prepared copy is gone; the next attempt makes another one"))
+        prepared.ok_or_else(|| {
+            PoolError::Failed("the prepared copy is gone; the next attempt makes another one".to_owned())
+        })
     }
 
     /// `None` unless the copy is of a snapshot. Fails if that was given up since: its blocks must not come back unreserved.
-    fn origin_of(&self, handle: Option<u64>) -> io::Result<Option<Origin>> {
+    fn origin_of(&self, handle: Option<u64>) -> Result<Option<Origin>> {
         let image = handle.and_then(|handle| self.prepared().get(&handle)?.images.first().cloned());
         let Some(CopySource { volume, snapshot: Some(id) }) = image else { return Ok(None) };
         self.intact_member(&id, &volume).map(Some)
     }
 
-    pub(super) fn clone_volume(
-        &self,
-        spec: &DiskSpec,
-        handle: Option<u64>,
-        space: &mut Option<Space>,
-    ) -> Result<(), BackendError> {
+    pub(super) fn clone_volume(&self, spec: &DiskSpec, handle: Option<u64>) -> Result<(), BackendError> {
         let mut is_gone = false;
         let origin = self.origin_of(handle.filter(|_| spec.is_read_only)).map_err(as_final)?;
-        let created = self.create_with(spec, origin, space, |path| {
+        let created = self.create_with(spec, origin, |path| {
             let rejected = |message| Err(BackendError::Rejected { message });
             let Prepared { files, .. } = self.take_prepared(handle).inspect_err(|_| is_gone = true)?;
             let Ok([(source, copy)]) = <[_; 1]>::try_from(Vec::from_iter(files)) else {
@@ -309,25 +331,25 @@ impl Pool {
         &self,
         spec: &SnapshotSpec,
         handle: Option<u64>,
-        space: &mut Option<Space>,
     ) -> Result<(), BackendError> {
         match self.records.snapshot(&spec.id)? {
             Some(record) if record.is_of(spec) => return self.records.sync_snapshots().map_err(as_final),
             Some(_) => {
-                return Err(
-                    conflict(format!("the appliance has a snapshot {} of other volumes", spec.id)).into()
-                );
+                return Err(PoolError::Conflict(format!(
+                    "the appliance has a snapshot {} of other volumes",
+                    spec.id
+                ))
+                .into());
             }
             None => {}
         }
-        self.store_snapshot(spec, self.take_prepared(handle)?, space).map_err(not_retried)
+        self.store_snapshot(spec, self.take_prepared(handle)?).map_err(not_retried)
     }
 
     fn store_snapshot(
         &self,
         spec: &SnapshotSpec,
         Prepared { files, taken_at_ms, .. }: Prepared,
-        space: &mut Option<Space>,
     ) -> Result<(), BackendError> {
         let mut record = SnapshotRecord {
             id: spec.id.clone(),
@@ -339,7 +361,7 @@ impl Pool {
         for (volume, copy) in &files {
             let found = copy.stored()?;
             let size = ByteSize::try_from(found.size_bytes)
-                .map_err(|error| conflict(format!("the size of {volume} {error}")))?;
+                .map_err(|error| PoolError::Conflict(format!("the size of {volume} {error}")))?;
             record.sizes.insert(volume.clone(), size);
             record.data_bytes.insert(volume.clone(), found.data_bytes());
         }
@@ -351,16 +373,14 @@ impl Pool {
         if spec.reserved_percent.is_some() {
             self.check_can_give_up()?;
         }
-        let space = self.known(space)?;
         let needed_bytes = record.members().map(|member| member.reserved_bytes).fold(0, u64::saturating_add);
-        space.check_snapshot(needed_bytes, spec.reserved_percent.is_some())?;
+        self.space()?.check_snapshot(needed_bytes, spec.reserved_percent.is_some())?;
         self.records.store_snapshot(&*self.store, &record, &files)?;
-        space.promise(needed_bytes);
         Ok(())
     }
 
     /// Removes a snapshot or a member of a group, unless it is of other volumes. A damaged record does not prevent that.
-    pub(super) fn remove_snapshot(&self, spec: &SnapshotSpec) -> io::Result<()> {
+    pub(super) fn remove_snapshot(&self, spec: &SnapshotSpec) -> Result<()> {
         self.keep_bases_of(spec)?;
         let group = spec.id.whole();
         if group != spec.id {
@@ -375,7 +395,7 @@ impl Pool {
         if is_of_others { Ok(()) } else { self.records.remove_snapshot(&*self.store, &spec.id) }
     }
 
-    fn remove_member(&self, group: &SnapshotId, member: &SnapshotId, volume: &VolumeId) -> io::Result<()> {
+    fn remove_member(&self, group: &SnapshotId, member: &SnapshotId, volume: &VolumeId) -> Result<()> {
         if let Ok(Some(record)) = self.records.snapshot(group) {
             let position = record.sizes.keys().position(|found| found == volume);
             if position.is_none_or(|position| group.member(position) != *member) {
@@ -387,29 +407,42 @@ impl Pool {
 
     /// The snapshots whose records cannot be read, each with a message that names the file.
     pub fn damaged_snapshots(&self) -> Result<Vec<(SnapshotId, String)>, BackendError> {
-        let _lock = self.records.lock_for_reading()?;
-        Ok(self.records.damaged_snapshots()?)
+        self.update_index()?;
+        let snapshots = self.index().snapshots();
+        Ok(snapshots.into_iter().filter_map(|(id, entry)| Some((id, entry.damage.clone()?))).collect())
     }
 
     /// One snapshot, or all; without [`Pool::damaged_snapshots`].
     pub fn snapshots(&self, only: Option<&SnapshotId>) -> Result<Vec<StoredSnapshot>, BackendError> {
-        let _lock = self.records.lock_for_reading()?;
-        let records = match only {
-            Some(id) => Vec::from_iter(self.records.snapshot(id).ok().flatten()),
-            None => self.records.snapshots()?,
-        };
-        let stored = |record: SnapshotRecord| {
-            let is_given_up = record.members().any(|member| self.is_given_up(&member));
-            let SnapshotRecord { id, taken_at_ms, sizes, data_bytes, reserved_percent } = record;
-            let (path, content) = (snapshot_path(&id), SnapshotContent { sizes, taken_at_ms });
-            StoredSnapshot { id, content, data_bytes, path, reserved_percent, is_given_up }
-        };
-        Ok(records.into_iter().map(stored).collect())
+        if let Some(id) = only {
+            let _turn = self.turn(Scope::of(id))?;
+            return Ok(Vec::from_iter(self.read_snapshot(id).and_then(|entry| stored(id.clone(), &entry))));
+        }
+        self.discover()?;
+        let snapshots = self.index().snapshots();
+        Ok(snapshots.into_iter().filter_map(|(id, entry)| stored(id, &entry)).collect())
     }
 }
 
+/// `None` if its record is damaged.
+fn stored(id: SnapshotId, entry: &SnapshotEntry) -> Option<StoredSnapshot> {
+    let members = || entry.members.iter();
+    let sizes = members().map(|member| (member.volume.clone(), member.size)).collect();
+    entry.damage.is_none().then(|| StoredSnapshot {
+        content: SnapshotContent { sizes, taken_at_ms: entry.taken_at_ms },
+        data_bytes: members()
+            .filter_map(|member| Some((member.volume.clone(), member.data_bytes?)))
+            .collect(),
+        path: snapshot_path(&id),
+        reserved_percent: entry.reserved_percent,
+        is_given_up: members().any(|member| member.is_given_up),
+        id,
+    })
+}
+
 /// The ledger would retry other errors for ever, and the source could not be deleted meanwhile. The sidecars retry this one.
-fn as_final(error: io::Error) -> BackendError {
+fn as_final(error: impl Into<PoolError>) -> BackendError {
+    let error = error.into();
     let message = format!("cannot copy: {error}");
     let error = BackendError::from(error);
     if matches!(error, BackendError::Full { .. }) { error } else { BackendError::Rejected { message } }

@@ -1,152 +1,92 @@
-//! Expendable snapshots reserve only a share of their data. When the file system runs short they are given up, oldest first, with
-//! their read-only restores: a backup has to fail before a guest's write does.
+//! Expendable snapshots reserve only a share of their data. The [guard](super::guard) gives one up with its read-only restores.
 //!
-//! A file is only ever unlinked, after its exports were moved to a [failing device](crate::failing_device). So a reader gets the
-//! right data or an error, and a copy that has begun is whole. An interrupted attempt is completed by the next one.
+//! The loss is recorded first. A file is only ever unlinked, after its exports were moved to a
+//! [failing device](crate::failing_device). So a reader gets the right data or an error, and a copy that has begun is whole. An
+//! interrupted attempt is completed by the next one.
 
-use std::collections::BTreeSet;
-use std::io;
 use std::path::Path;
-use std::thread;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use appliance::FenceNumber;
 use state_machine::SnapshotId;
 
 use super::Pool;
 use super::identity::warn_of;
-use super::space::{RESERVE_PERCENT, size};
-use crate::nvmet::conflict;
+use super::space::size;
+use super::turns::Scope;
+use crate::error::{PoolError, Result};
 use crate::records::{ExportRecord, Origin, SnapshotRecord, VolumeRecord};
 use crate::store::Usage;
-
-/// Guests go on writing while a snapshot is given up, so the margin of a small pool is this, up to [`MAX_MARGIN_PERCENT`].
-const MIN_MARGIN_BYTES: u64 = 1 << 30;
-const MAX_MARGIN_PERCENT: u64 = 10;
-
-/// The next look at the file system comes before guests that write this fast can have reached the margin.
-const FASTEST_BYTES_PER_MS: u64 = 10 << 20;
-const MIN_PAUSE: Duration = Duration::from_millis(20);
-pub(super) const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 const PROBE_BYTES: u64 = 1 << 20;
 
 /// How long the server's check warns after a snapshot was given up.
 const WARNING_LASTS: Duration = Duration::from_secs(24 * 3_600);
 
-impl Usage {
-    /// Below this much unwritten space, snapshots are given up.
-    pub(super) fn margin_bytes(self) -> u64 {
-        let percent = self.size_bytes / 100;
-        MIN_MARGIN_BYTES.clamp(percent * 2 * RESERVE_PERCENT, percent * MAX_MARGIN_PERCENT)
-    }
-
-    /// What can be written before the margin is reached; `None` if it is.
-    pub(super) fn spare_bytes(self) -> Option<u64> {
-        self.writable_bytes.checked_sub(self.margin_bytes())
-    }
-
-    /// Until the next look at the file system.
-    pub(super) fn pause(self) -> Duration {
-        Duration::from_millis(self.spare_bytes().unwrap_or(0) / FASTEST_BYTES_PER_MS)
-            .clamp(MIN_PAUSE, MAX_PAUSE)
-    }
+/// An expendable snapshot, with the other members of its group. It may live on only in its restores. The oldest sorts first.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Expendable {
+    pub(super) taken_at_ms: u64,
+    pub(super) snapshot: SnapshotId,
 }
 
-pub(super) fn given_up(snapshot: &SnapshotId) -> io::Error {
-    conflict(format!(
-        "snapshot {snapshot} was given up, because the pool ran short of space; delete it and its read-only restores, and \
-         repeat the backup when the pool has more room or is written less"
-    ))
+impl Expendable {
+    pub(super) fn of(origin: &Origin) -> Option<Self> {
+        origin
+            .is_expendable
+            .then(|| Self { taken_at_ms: origin.taken_at_ms, snapshot: origin.snapshot.clone() })
+    }
 }
 
 impl Pool {
-    /// What a server does on its own, for as long as the process runs. Several processes may do this at once.
-    ///
-    /// Each task has a thread, as the others can take seconds.
-    pub fn guard_space(&self) -> ! {
-        thread::scope(|scope| {
-            scope.spawn(|| self.guard_restores());
-            scope.spawn(|| self.nvmet.keep_barrier_rule());
-            self.guard_expendables()
-        })
-    }
-
-    /// Gives up snapshots whenever space runs short.
-    fn guard_expendables(&self) -> ! {
-        let (mut nothing_after, mut last_failure) = (None, String::new());
-        loop {
-            let pause = self.guard_once(&mut nothing_after).unwrap_or_else(|error| {
-                if error.to_string() != last_failure {
-                    tracing::error!(%error, "cannot give up snapshots");
-                    last_failure = error.to_string();
-                }
-                MAX_PAUSE
-            });
-            thread::sleep(pause);
+    pub(super) fn give_up(&self, victim: &Expendable, usage: Usage) -> Result<()> {
+        let id = &victim.snapshot;
+        let scope = self.scope_with_restores(id).and(Scope::EXPORTS);
+        let _turn = self.turn(scope.clone())?;
+        let _changing = self.changing(scope.keys);
+        let is_same = |origin: &Origin| Expendable::of(origin).as_ref() == Some(victim);
+        let snapshot = self.records.snapshot(id).ok().flatten();
+        let members = Vec::from_iter(snapshot.iter().flat_map(SnapshotRecord::members).filter(is_same));
+        let mut restores = self.restores_of(id)?;
+        restores.retain(|restore| {
+            restore.origin.as_ref().is_some_and(is_same) && !self.is_restore_given_up(restore)
+        });
+        if members.is_empty() && restores.is_empty() {
+            // It was deleted meanwhile.
+            return Ok(());
         }
-    }
-
-    /// Returns the pause. `nothing_after` is a change after which nothing was expendable: a full pool is not read again and again.
-    fn guard_once(&self, nothing_after: &mut Option<FenceNumber>) -> io::Result<Duration> {
-        // The operator may have unmounted the pool.
-        if self.witness.is_stopped() {
-            return Ok(MAX_PAUSE);
+        if !members.is_empty()
+            && let Err(error) = self.records.mark_lost(id)
+        {
+            tracing::warn!(snapshot = %id, %error, "cannot record the loss; the missing file shows it");
         }
-        let usage = self.store.usage()?;
-        if usage.spare_bytes().is_some() {
-            return Ok(usage.pause());
+        for member in &members {
+            self.store.remove(&self.records.snapshot_file(id, &member.volume))?;
         }
-        let last_change = self.records.lock_for_reading().and_then(|_lock| self.records.fence())?;
-        if *nothing_after == Some(last_change) || self.expendables()?.is_empty() {
-            *nothing_after = Some(last_change);
-            return Ok(MAX_PAUSE);
-        }
-        self.give_up_if_short().map(|_| MIN_PAUSE)
-    }
-
-    /// Gives up the oldest expendable snapshot if the file system has less than its margin, and returns its ID.
-    pub fn give_up_if_short(&self) -> io::Result<Option<SnapshotId>> {
-        let _lock = self.records.lock()?;
-        let usage = self.store.usage()?;
-        if usage.spare_bytes().is_some() {
-            return Ok(None);
-        }
-        // One that cannot be removed must not protect the others.
-        let mut result = Ok(None);
-        for oldest in self.expendables()? {
-            result = self.give_up(&oldest, usage).map(|()| Some(oldest.snapshot));
-            if result.is_ok() {
-                break;
-            }
-        }
-        result
-    }
-
-    /// With the other members of its group.
-    fn give_up(&self, oldest: &Origin, usage: Usage) -> io::Result<()> {
-        let is_same = |other: &Origin| {
-            other.is_expendable
-                && (&other.snapshot, other.taken_at_ms) == (&oldest.snapshot, oldest.taken_at_ms)
-        };
-        let snapshot = self.records.snapshot(&oldest.snapshot).ok().flatten();
-        for member in snapshot.iter().flat_map(SnapshotRecord::members).filter(is_same) {
-            self.store.remove(&self.records.snapshot_file(&member.snapshot, &member.volume))?;
-        }
-        for restore in self.records.volumes()?.iter().filter(|one| one.origin.as_ref().is_some_and(is_same)) {
-            if !self.is_restore_given_up(restore) {
-                self.fail_exports(restore)?;
-                self.store.remove(&self.file_of(restore))?;
-            }
+        for restore in &restores {
+            self.fail_exports(restore)?;
+            self.store.remove(&self.file_of(restore))?;
         }
         let left = size(usage.writable_bytes);
-        tracing::error!(snapshot = %oldest.snapshot, left, "gave up a snapshot, because the pool is nearly full");
-        warn_of(self.witness.note_given_up(&oldest.snapshot));
+        tracing::error!(snapshot = %id, left, "gave up a snapshot, because the pool is nearly full");
+        warn_of(self.witness.note_given_up(id));
         Ok(())
     }
 
+    /// The turn for a snapshot's end.
+    pub(super) fn scope_with_restores(&self, snapshot: &SnapshotId) -> Scope {
+        let restores = self.index().restores_of(&snapshot.whole());
+        restores.iter().fold(Scope::DATA.with(snapshot), Scope::with)
+    }
+
+    /// The records, as they are now, of the volumes that the index has as restores of a snapshot with this ID.
+    pub(super) fn restores_of(&self, snapshot: &SnapshotId) -> Result<Vec<VolumeRecord>> {
+        let restores = self.index().restores_of(snapshot);
+        restores.iter().filter_map(|volume| self.readable_record(volume).transpose()).collect()
+    }
+
     /// Hosts must not find their subsystem missing meanwhile: they would remove the device.
-    pub(super) fn fail_exports(&self, restore: &VolumeRecord) -> io::Result<()> {
+    pub(super) fn fail_exports(&self, restore: &VolumeRecord) -> Result<()> {
         let exports = self.records.exports_of(&restore.volume)?;
         self.withdraw_all(&self.unrecorded_of(&restore.volume, &exports)?)?;
         for export in &exports {
@@ -162,35 +102,31 @@ impl Pool {
         Ok(())
     }
 
-    pub(super) fn prepare_failing(&self, export: &ExportRecord, restore: &VolumeRecord) -> io::Result<()> {
+    pub(super) fn prepare_failing(&self, export: &ExportRecord, restore: &VolumeRecord) -> Result<()> {
         self.load_host(&export.host)?;
-        let scratch = self.records.scratch_path();
+        let scratch = self.records.scratch_path("scratch");
         self.records
             .with_room(|| self.nvmet.make_failing(&export.nqn, &scratch, restore.size_bytes, &export.host))
     }
 
-    /// Tries it for each new snapshot: when space runs short, it is too late to find out.
-    pub(super) fn check_can_give_up(&self) -> io::Result<()> {
-        self.nvmet.failing_device(&self.records.scratch_path(), PROBE_BYTES).map(drop).map_err(|error| {
-            io::Error::other(format!(
-                "reservedPercent needs losetup and the kernel module loop on the server: {error}"
-            ))
-        })
+    /// Tries it before the first such snapshot of this process: when space runs short, it is too late to find out.
+    pub(super) fn check_can_give_up(&self) -> Result<()> {
+        if !self.can_give_up.load(Ordering::Relaxed) {
+            self.nvmet.failing_device(&self.records.scratch_path("trial"), PROBE_BYTES).map_err(|error| {
+                PoolError::Failed(format!(
+                    "reservedPercent needs losetup and the kernel module loop on the server: {error}"
+                ))
+            })?;
+            self.can_give_up.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
-    /// Those that still take space, by their own files or by those of their restores.
-    fn expendables(&self) -> io::Result<BTreeSet<Origin>> {
-        let (snapshots, volumes) = (self.records.snapshots()?, self.records.volumes()?);
-        let members = snapshots.iter().flat_map(SnapshotRecord::members).filter(|one| !self.is_given_up(one));
-        let of_restores = volumes
-            .iter()
-            .filter(|one| !self.is_restore_given_up(one))
-            .filter_map(|restore| restore.origin.clone());
-        Ok(members.chain(of_restores).filter(|one| one.is_expendable).collect())
-    }
-
+    /// Earlier releases have only removed the file.
     pub(super) fn is_given_up(&self, member: &Origin) -> bool {
-        member.is_expendable && !self.has_image(&self.records.snapshot_file(&member.snapshot, &member.volume))
+        member.is_expendable
+            && (self.records.is_marked_lost(&member.snapshot)
+                || !self.has_image(&self.records.snapshot_file(&member.snapshot, &member.volume)))
     }
 
     /// With its snapshot, or by itself.

@@ -1,19 +1,20 @@
 //! One export for each attachment. Its record is made before its subsystem and removed after it, so the records name everything
 //! that a node may be connected to.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use appliance::rules::check_export;
-use appliance::{BackendError, DiskSpec, ExportSpec, ExportStatus};
+use appliance::{BackendError, DiskSpec, ExportSpec, ExportStatus, Remedy};
 use state_machine::{Generation, NodeId, Nqn, Refusal, VolumeId};
 
 use super::Pool;
 use super::identity::warn_of;
+use super::index::Key;
+use super::turns::Scope;
 use crate::durable::{at, names};
-use crate::nvmet::conflict;
+use crate::error::{PoolError, Result};
 use crate::records::ExportRecord;
 
 /// The result of [`Pool::restore`].
@@ -30,7 +31,7 @@ pub struct Restored {
 }
 
 impl Restored {
-    fn note<T>(&mut self, result: io::Result<T>) -> Option<T> {
+    fn note<T>(&mut self, result: Result<T>) -> Option<T> {
         result.map_err(|error| self.problems.push(error.to_string())).ok()
     }
 }
@@ -39,12 +40,12 @@ impl Pool {
     /// Makes the kernel's exports those of the records, as after a reboot. A damaged volume does not stop the others.
     ///
     /// A pool that may be an older copy gets no export before a leader has confirmed them.
-    pub fn restore(&self) -> io::Result<Restored> {
-        self.restore_if(|| Ok(self.is_current()? || self.records.all_exports()?.is_empty()))
+    pub fn restore(&self) -> Result<Restored> {
+        self.restore_if(|| Ok(self.is_current()? || !self.records.has_exports()?))
     }
 
     /// On a pair, the ledger has vouched for this copy. A server that is the primary for the first time knows nothing against that.
-    pub(crate) fn restore_after_promotion(&self) -> io::Result<Restored> {
+    pub(crate) fn restore_after_promotion(&self) -> Result<Restored> {
         if self.witness.is_blank() {
             self.remember(self.records.fence()?, true);
         }
@@ -52,12 +53,12 @@ impl Pool {
     }
 
     /// For an operator who cannot wait for a leader.
-    pub fn restore_unconfirmed(&self) -> io::Result<Restored> {
+    pub fn restore_unconfirmed(&self) -> Result<Restored> {
         self.restore_if(|| Ok(true))
     }
 
-    fn restore_if(&self, may_serve: impl FnOnce() -> io::Result<bool>) -> io::Result<Restored> {
-        let _lock = self.records.lock()?;
+    fn restore_if(&self, may_serve: impl FnOnce() -> Result<bool>) -> Result<Restored> {
+        let _turn = self.turn(Scope::EVERYTHING)?;
         warn_of(self.witness.set_stopped(false));
         if may_serve()? {
             return self.restore_exports();
@@ -65,7 +66,7 @@ impl Pool {
         Ok(Restored { is_held_back: true, withdrawn: self.withdraw_strays()?, ..Restored::default() })
     }
 
-    pub(super) fn restore_exports(&self) -> io::Result<Restored> {
+    pub(super) fn restore_exports(&self) -> Result<Restored> {
         self.records.fill_ballast();
         let mut restored = Restored { withdrawn: self.withdraw_strays()?, ..Restored::default() };
         self.records.damaged_hosts()?.iter().for_each(|(host, _)| self.release_host(host));
@@ -94,14 +95,14 @@ impl Pool {
     }
 
     /// Removes all exports from the kernel, so that the pool can be unmounted. Nodes wait for [`Pool::restore`].
-    pub fn stop(&self) -> io::Result<()> {
-        let lock = self.records.lock()?;
+    pub fn stop(&self) -> Result<()> {
+        let turn = self.turn(Scope::EVERYTHING)?;
         warn_of(self.witness.set_stopped(true));
         let subsystems = self.unrecorded(&[], |_| true)?;
         let exports = self.records.all_exports()?;
         self.nvmet.with_hosts_timing_out(|| {
             // Released before the wait for the hosts.
-            let _lock = lock;
+            let _turn = turn;
             self.nvmet.with_port_blocked(|| {
                 subsystems.iter().try_for_each(|subsystem| self.nvmet.withdraw(&subsystem.nqn))?;
                 exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
@@ -111,22 +112,34 @@ impl Pool {
     }
 
     pub fn exports(&self, volume: Option<&VolumeId>) -> Result<Vec<ExportStatus>, BackendError> {
-        let _lock = self.records.lock_for_reading()?;
-        let exports =
-            volume.map_or_else(|| self.records.all_exports(), |volume| self.records.exports_of(volume))?;
-        let status = |export: ExportRecord| {
-            let is_authenticated = match self.records.host(&export.host) {
-                Ok(Some(host)) => host.key.is_some(),
-                Ok(None) | Err(_) => self.nvmet.key_of(&export.host)?.is_some(),
-            };
-            Ok(ExportStatus {
-                volume: export.volume,
-                generation: export.generation,
-                is_authenticated,
-                is_offered: self.nvmet.is_offered(&export.nqn),
-            })
+        let exports = match volume {
+            Some(volume) => {
+                let _turn = self.turn(Scope::of(volume))?;
+                let exports = self.records.exports_of(volume)?.into_iter();
+                Vec::from_iter(exports.map(|export| (export.clone(), self.nvmet.is_offered(&export.nqn))))
+            }
+            None => {
+                self.update_index()?;
+                self.compare_offers()?;
+                let exported = self.index().exported();
+                exported.values().flat_map(|entry| entry.exports.clone()).collect()
+            }
         };
-        exports.into_iter().map(status).collect()
+        let mut has_key = BTreeMap::new();
+        for host in BTreeSet::from_iter(exports.iter().map(|(export, _)| &export.host)) {
+            let key = match self.records.host(host) {
+                Ok(Some(record)) => record.key,
+                Ok(None) | Err(_) => self.nvmet.key_of(host)?,
+            };
+            has_key.insert(host, key.is_some());
+        }
+        let status = |(export, is_offered): &(ExportRecord, bool)| ExportStatus {
+            volume: export.volume.clone(),
+            generation: export.generation,
+            is_authenticated: has_key.get(&export.host) == Some(&true),
+            is_offered: *is_offered,
+        };
+        Ok(exports.iter().map(status).collect())
     }
 
     pub(super) fn attach(&self, spec: &DiskSpec, wanted: &ExportSpec) -> Result<(), BackendError> {
@@ -137,7 +150,9 @@ impl Pool {
         if !spec.is_read_only
             && self.readable_record(&spec.volume)?.is_some_and(|found| found.origin.is_some())
         {
-            return Err(conflict(Refusal::ReadOnly { volume: spec.volume.clone() }.to_string()).into());
+            return Err(
+                PoolError::Conflict(Refusal::ReadOnly { volume: spec.volume.clone() }.to_string()).into()
+            );
         }
         let file = self.store.device_path(&spec.directory, &spec.volume);
         let export = self.export_record(spec, wanted)?;
@@ -147,9 +162,9 @@ impl Pool {
         if let Some(ExportRecord { volume, node, .. }) =
             present.iter().find(|other| !wanted.attached.contains(&other.node))
         {
-            return Err(conflict(format!(
-                "{volume} has an export that is not in the ledger; if node {node} does not need it, run \
-                 `rds-csi storage-server cut {volume} {node}` on the server"
+            return Err(PoolError::Conflict(format!(
+                "{volume} has an export that is not in the ledger; if node {node} does not need it, run {} on the server",
+                self.config.command(Remedy::Cut(volume, Some(node)))
             ))
             .into());
         }
@@ -178,9 +193,9 @@ impl Pool {
         Ok(exported?)
     }
 
-    pub(super) fn export_record(&self, spec: &DiskSpec, wanted: &ExportSpec) -> io::Result<ExportRecord> {
+    pub(super) fn export_record(&self, spec: &DiskSpec, wanted: &ExportSpec) -> Result<ExportRecord> {
         let file = self.store.device_path(&spec.directory, &spec.volume);
-        let image = self.store.find(&file)?.ok_or_else(|| at(&file)(io::ErrorKind::NotFound.into()))?;
+        let image = self.store.find(&file)?.ok_or_else(|| at(&file)(std::io::ErrorKind::NotFound.into()))?;
         Ok(ExportRecord {
             volume: spec.volume.clone(),
             generation: wanted.generation,
@@ -191,7 +206,7 @@ impl Pool {
         })
     }
 
-    fn check_attach(&self, export: &ExportRecord, present: &[ExportRecord], file: &Path) -> io::Result<()> {
+    fn check_attach(&self, export: &ExportRecord, present: &[ExportRecord], file: &Path) -> Result<()> {
         let ExportRecord { volume, generation, .. } = export;
         // Only a ledger that was restored from a backup asks for these. The node that was cut off may still reconnect.
         let is_of_another = |other: &ExportRecord| {
@@ -203,7 +218,7 @@ impl Pool {
         if let Some(other) =
             present.iter().find(|other| other.inode != export.inode && self.nvmet.is_offered(&other.nqn))
         {
-            return Err(conflict(format!(
+            return Err(PoolError::Conflict(format!(
                 "the file {} was replaced, and node {} still uses the old one; detach the volume there first",
                 file.display(),
                 other.node
@@ -217,7 +232,7 @@ impl Pool {
 
     /// Refuses a new export beside one whose node is unknown. Returns whether `export` is such a one itself, and only needs
     /// its record again.
-    fn check_unrecorded(&self, export: &ExportRecord, present: &[ExportRecord]) -> io::Result<bool> {
+    fn check_unrecorded(&self, export: &ExportRecord, present: &[ExportRecord]) -> Result<bool> {
         let ExportRecord { volume, generation, .. } = export;
         let (own, strays): (Vec<_>, Vec<_>) =
             self.unrecorded_of(volume, present)?.into_iter().partition(|found| found.nqn == export.nqn);
@@ -227,15 +242,16 @@ impl Pool {
         let (own_record, damaged): (Vec<_>, Vec<_>) =
             self.records.damaged_exports_of(volume)?.into_iter().partition(|(other, _)| other == generation);
         if !self.nvmet.is_offered_to(&export.nqn, &export.host) {
+            let restore = self.config.command(Remedy::Restore);
             if let Some((other, error)) = damaged.first() {
-                return Err(conflict(format!(
+                return Err(PoolError::Conflict(format!(
                     "another node may use {volume}: {error}; if `ctl volume {volume}` shows the attachment {other}, delete \
-                     its pod; otherwise delete that file and run `rds-csi storage-server restore` on the server"
+                     its pod; otherwise delete that file and run {restore} on the server"
                 )));
             }
             if let Some(stray) = strays.first() {
-                return Err(conflict(format!(
-                    "{volume} has an export without a record, {}; run `rds-csi storage-server restore` on the server, which \
+                return Err(PoolError::Conflict(format!(
+                    "{volume} has an export without a record, {}; run {restore} on the server, which \
                      removes it",
                     stray.nqn
                 )));
@@ -245,11 +261,12 @@ impl Pool {
     }
 
     /// The first export opens the port. Before a restore, the hosts of all others would be refused there, and give up.
-    pub(super) fn check_restored(&self) -> io::Result<()> {
-        if !self.nvmet.has_port() && !self.records.all_exports()?.is_empty() {
-            return Err(io::Error::other(
-                "the server has not restored its exports yet; if it has booted, run `systemctl restart rds-csi-exports` there",
-            ));
+    pub(super) fn check_restored(&self) -> Result<()> {
+        if !self.nvmet.has_port() && self.records.has_exports()? {
+            return Err(PoolError::Failed(format!(
+                "the server has not restored its exports yet; if it has booted, run {} there",
+                self.config.command(Remedy::RestartExports)
+            )));
         }
         self.nvmet.make_port()
     }
@@ -264,7 +281,7 @@ impl Pool {
         Ok(())
     }
 
-    pub(super) fn offer(&self, export: &ExportRecord) -> io::Result<()> {
+    pub(super) fn offer(&self, export: &ExportRecord) -> Result<()> {
         if self.nvmet.is_offered(&export.nqn) {
             return Ok(());
         }
@@ -274,7 +291,7 @@ impl Pool {
     }
 
     /// Does everything but the link to the port. The key comes first: a host without one needs no authentication.
-    fn prepare(&self, export: &ExportRecord) -> io::Result<()> {
+    fn prepare(&self, export: &ExportRecord) -> Result<()> {
         if let Some(restore) =
             self.readable_record(&export.volume)?.filter(|record| self.is_restore_given_up(record))
         {
@@ -294,40 +311,43 @@ impl Pool {
     }
 
     /// The path and the inode. Without the volume's record, only the very file that was exported before will do.
-    fn file_of_export(&self, export: &ExportRecord) -> io::Result<(PathBuf, u64)> {
+    fn file_of_export(&self, export: &ExportRecord) -> Result<(PathBuf, u64)> {
         if let Some(record) = self.readable_record(&export.volume)? {
             return Ok((self.file_of(&record), self.intact_file(&record)?.id));
         }
-        let mut files = self.survey()?.unrecorded.into_iter();
-        let found = files.find(|file| file.volume == export.volume && file.stored.id == export.inode);
-        found
-            .map(|file| (file.path, export.inode))
-            .ok_or_else(|| conflict(format!("the record of {} is missing or damaged", export.volume)))
+        self.complete_index()?;
+        let entry = self.index().volume(&export.volume).unwrap_or_default();
+        let found = entry.loose.iter().find(|(_, image)| image.id == export.inode);
+        found.map(|(path, _)| (path.clone(), export.inode)).ok_or_else(|| {
+            PoolError::Conflict(format!("the record of {} is missing or damaged", export.volume))
+        })
     }
 
     /// The proof must also hold if the export's record is damaged, or was deleted by hand. Returns the hosts to release.
-    pub(super) fn cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> io::Result<Vec<Nqn>> {
+    pub(super) fn cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> Result<Vec<Nqn>> {
         let is_of_another =
             self.records.exports_of(volume)?.iter().any(|other| other.nqn == *nqn && other.node != *node);
         self.cut_node(volume, node, (!is_of_another).then_some(nqn))
     }
 
     /// Ends a node's exports of a volume without the controllers. Returns whether it had one.
-    pub fn cut_by_operator(&self, volume: &VolumeId, node: &NodeId) -> io::Result<bool> {
-        let _lock = self.records.lock()?;
+    pub fn cut_by_operator(&self, volume: &VolumeId, node: &NodeId) -> Result<bool> {
+        let _turn = self.turn(Scope::EXPORTS.with(volume))?;
+        let _changing = self.changing([Key::from(volume)]);
         let hosts = self.cut_node(volume, node, None)?;
         hosts.iter().for_each(|host| self.release_host(host));
         Ok(!hosts.is_empty())
     }
 
     /// Ends all exports, for a cluster that is lost. Returns their number. Refuses while a host is connected.
-    pub fn cut_all_by_operator(&self) -> io::Result<usize> {
-        let _lock = self.records.lock()?;
+    pub fn cut_all_by_operator(&self) -> Result<usize> {
+        let _turn = self.turn(Scope::EVERYTHING)?;
         let exports = self.records.all_exports()?;
+        let _changing = self.changing(exports.iter().map(|export| Key::from(&export.volume)));
         if exports.iter().any(|export| self.nvmet.is_offered(&export.nqn))
             && let Some(address) = self.nvmet.peers()?.into_keys().next()
         {
-            return Err(conflict(format!(
+            return Err(PoolError::Conflict(format!(
                 "a node is still connected from {address}, so nothing was cut; power it off, and retry after 15 s"
             )));
         }
@@ -336,7 +356,7 @@ impl Pool {
     }
 
     /// Ends the exports that the records or the kernel show to be the node's, and the one called `named`. Returns their hosts.
-    fn cut_node(&self, volume: &VolumeId, node: &NodeId, named: Option<&Nqn>) -> io::Result<Vec<Nqn>> {
+    fn cut_node(&self, volume: &VolumeId, node: &NodeId, named: Option<&Nqn>) -> Result<Vec<Nqn>> {
         let (mut exports, damaged) = self.records.read_exports(volume)?;
         let mut unrecorded = self.unrecorded_of(volume, &exports)?;
         unrecorded.retain(|subsystem| Some(&subsystem.nqn) == named || self.admits(subsystem, node));
@@ -360,32 +380,32 @@ impl Pool {
         Ok(exports.into_iter().map(|export| export.host).chain(of_unrecorded).collect())
     }
 
-    pub(super) fn end_exports(&self, volume: &VolumeId, exports: &[ExportRecord]) -> io::Result<()> {
+    pub(super) fn end_exports(&self, volume: &VolumeId, exports: &[ExportRecord]) -> Result<()> {
         self.cut_exports(volume, exports)?;
         exports.iter().for_each(|export| self.release_host(&export.host));
         Ok(())
     }
 
-    fn cut_exports(&self, volume: &VolumeId, exports: &[ExportRecord]) -> io::Result<()> {
+    fn cut_exports(&self, volume: &VolumeId, exports: &[ExportRecord]) -> Result<()> {
         exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
         let generations: Vec<Generation> = exports.iter().map(|export| export.generation).collect();
         self.records.store_cuts(volume, &generations)
     }
 }
 
-fn existed_before(ExportRecord { volume, generation, .. }: &ExportRecord) -> io::Error {
-    conflict(format!(
+fn existed_before(ExportRecord { volume, generation, .. }: &ExportRecord) -> PoolError {
+    PoolError::Conflict(format!(
         "attachment {generation} of {volume} existed before; delete the pod, so that the volume is attached again"
     ))
 }
 
 /// The kernel's target takes no exclusive hold of a file, so it would not notice that this machine has mounted the volume.
-pub(super) fn check_no_loop_device(file: &Path) -> io::Result<()> {
+pub(super) fn check_no_loop_device(file: &Path) -> Result<()> {
     let (devices, file) = (Path::new("/sys/block"), file.canonicalize()?);
     for device in names(devices)? {
         let backing = fs::read_to_string(devices.join(&device).join("loop/backing_file"));
         if backing.is_ok_and(|backing| Path::new(backing.trim_end()) == file) {
-            return Err(conflict(format!(
+            return Err(PoolError::Conflict(format!(
                 "the server itself uses {} as /dev/{device}; unmount and detach it",
                 file.display()
             )));

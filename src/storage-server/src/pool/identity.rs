@@ -1,22 +1,22 @@
 //! Whose pool this is, and whether it is the current copy.
 
 use std::collections::BTreeSet;
-use std::io;
 
 use appliance::{BackendError, Claim, Claimant, ExportId, FenceNumber, PoolIdentity};
 
-use super::Pool;
-use crate::nvmet::conflict;
+use super::turns::Scope;
+use super::{Pool, not_stored};
+use crate::error::{PoolError, Result};
 
 impl Pool {
     pub fn identity(&self) -> Result<PoolIdentity, BackendError> {
-        let _lock = self.records.lock_for_reading()?;
+        let _turn = self.turn(Scope::NOTHING)?;
         Ok(self.records.identity()?)
     }
 
     /// Changes the owner, unless the identity is no longer the one that was found. Returns the present one.
     pub fn claim(&self, claim: &Claim) -> Result<PoolIdentity, BackendError> {
-        let _lock = self.records.lock()?;
+        let _turn = self.turn(Scope::EVERYTHING)?;
         let (present, new) = (self.records.identity()?, claim.result());
         if present != claim.found {
             return Ok(present);
@@ -27,32 +27,34 @@ impl Pool {
         }
         self.records.store_identity(&new)?;
         if was_current {
-            self.remember(self.records.fence()?, true);
+            let fence = self.records.fence()?;
+            self.records.sync_fence()?;
+            self.remember(fence, true);
         }
         tracing::info!(owner = %claim.cluster, "the pool has a new owner");
         Ok(new)
     }
 
-    /// Refuses a stranger. Called under the lock, before the fence is raised.
-    pub(super) fn admit(&self, claimant: Option<&Claimant>) -> Result<(), BackendError> {
+    /// Refuses a stranger. Called before the fence is raised, and returns its number.
+    pub(super) fn admit(&self, claimant: Option<&Claimant>) -> Result<FenceNumber, BackendError> {
         let identity = self.records.identity()?;
         identity.admit(claimant)?;
         // An older copy has an older fence, which would let a deposed leader undo the cuts of its successor.
-        let floor = self.witness.floor(&identity);
-        if self.records.fence()? < floor {
+        let (floor, fence) = (self.witness.floor(&identity), self.records.fence()?);
+        if fence < floor {
             self.remember(floor, false);
-            self.store_fence(floor)?;
+            self.records.write_fence(floor).and_then(|()| self.records.sync_fence()).map_err(not_stored)?;
         }
-        Ok(())
+        Ok(fence.max(floor))
     }
 
     /// Whether the records are known to have every cut.
-    pub fn is_current(&self) -> io::Result<bool> {
+    pub fn is_current(&self) -> Result<bool> {
         Ok(self.witness.vouches_for(&self.records.identity().unwrap_or_default(), self.records.fence()?))
     }
 
     /// Makes copies of the pool from before this cut suspect.
-    pub(super) fn after_cut(&self, number: FenceNumber) -> io::Result<()> {
+    pub(super) fn after_cut(&self, number: FenceNumber) -> Result<()> {
         self.remember(number, self.is_current()?);
         Ok(())
     }
@@ -64,10 +66,10 @@ impl Pool {
     }
 
     /// The ledger counts these exports, so the pool may serve them.
-    pub(super) fn confirm(&self, counted: &BTreeSet<ExportId>, number: FenceNumber) -> io::Result<()> {
+    pub(super) fn confirm(&self, counted: &BTreeSet<ExportId>, number: FenceNumber) -> Result<()> {
         let mut recorded = self.records.all_exports()?.into_iter();
         if let Some(other) = recorded.find(|export| !counted.contains(&export.id())) {
-            return Err(conflict(format!(
+            return Err(PoolError::Conflict(format!(
                 "the export of {} to node {} is not among them",
                 other.volume, other.node
             )));
@@ -77,12 +79,12 @@ impl Pool {
                 tracing::warn!(problem, "an export is missing");
             }
         }
-        self.records.identity()?.pool.map_or(Ok(()), |pool| self.witness.store(&pool, number, true))
+        Ok(self.records.identity()?.pool.map_or(Ok(()), |pool| self.witness.store(&pool, number, true))?)
     }
 }
 
 /// Cuts have to go on while the machine's own disk is full or read-only.
-pub(super) fn warn_of(result: io::Result<()>) {
+pub(super) fn warn_of(result: std::io::Result<()>) {
     if let Err(error) = result {
         tracing::warn!(%error, "cannot write to state_directory; an older copy of the pool may go unnoticed");
     }

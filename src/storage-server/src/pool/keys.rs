@@ -4,22 +4,22 @@
 //! request: a node that reconnects with an old key, or without one, is refused and fails all I/O.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::time::UNIX_EPOCH;
 
 use appliance::{BackendError, Host, IssuedKey, KeyChange};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use state_machine::{HostKey, Nqn};
+use state_machine::{HostKey, Nqn, VolumeId};
 
 use super::Pool;
-use crate::nvmet::conflict;
-use crate::records::{HostRecord, is_damage};
+use super::turns::Scope;
+use crate::error::{PoolError, Result};
+use crate::records::{ExportRecord, HostRecord};
 
 const NO_AUTHENTICATION: &str = "the server's kernel has no DH-HMAC-CHAP";
 
 impl Pool {
     pub fn host_key(&self, host: &Host) -> Result<Option<IssuedKey>, BackendError> {
-        let _lock = self.records.lock()?;
+        let _turn = self.turn(Scope::EXPORTS)?;
         self.config.reload();
         if self.record_of(host)?.is_none() {
             return Ok(None);
@@ -30,7 +30,7 @@ impl Pool {
         Ok(key.map(|key| IssuedKey { key, is_due }))
     }
 
-    pub(super) fn change_key(&self, host: &Host, change: &KeyChange) -> io::Result<()> {
+    pub(super) fn change_key(&self, host: &Host, change: &KeyChange) -> Result<()> {
         let Some(record) = self.record_of(host)? else { return Ok(()) };
         match change {
             KeyChange::Renew(old) => {
@@ -41,8 +41,7 @@ impl Pool {
             }
             KeyChange::Remove => {
                 self.check_may_be_open(&format!("the kernel of node {} has no DH-HMAC-CHAP", host.node))?;
-                let mut exports = self.records.all_exports()?;
-                exports.retain(|export| export.host == host.nqn);
+                let exports = self.exports_to(&host.nqn)?;
                 if record.key.is_some() {
                     // The node cannot be connected to them without the key.
                     exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
@@ -60,7 +59,7 @@ impl Pool {
     }
 
     /// Creates the record of a host that is about to get an export, unless it has one.
-    pub(super) fn admit_host(&self, host: &Host) -> io::Result<()> {
+    pub(super) fn admit_host(&self, host: &Host) -> Result<()> {
         if self.record_of(host).is_err() {
             // An interrupted cut may have left it to a node that had this host NQN before.
             self.release_host(&host.nqn);
@@ -69,7 +68,7 @@ impl Pool {
             return Ok(());
         }
         if self.nvmet.has_host(&host.nqn) && !self.is_own_host(&host.nqn)? {
-            return Err(conflict(format!(
+            return Err(PoolError::Conflict(format!(
                 "another program on the server uses the host NQN {}, and a key would lock it out; give node {} another host_nqn",
                 host.nqn, host.node
             )));
@@ -82,13 +81,13 @@ impl Pool {
     }
 
     /// Whether a host without a readable record is this pool's.
-    fn is_own_host(&self, host: &Nqn) -> io::Result<bool> {
-        Ok(self.records.host(host).is_err_and(|error| is_damage(&error))
+    fn is_own_host(&self, host: &Nqn) -> Result<bool> {
+        Ok(self.records.host(host).is_err_and(|error| error.is_damage())
             || self.unrecorded(&[], |_| true)?.iter().any(|subsystem| subsystem.hosts.contains(host)))
     }
 
     /// The key for a new record: the kernel's, with which the node may be connected, or else a new one.
-    fn key_for(&self, host: &Nqn) -> io::Result<Option<HostKey>> {
+    fn key_for(&self, host: &Nqn) -> Result<Option<HostKey>> {
         if self.nvmet.has_host(host) {
             return self.nvmet.key_of(host);
         }
@@ -96,17 +95,17 @@ impl Pool {
     }
 
     /// A host's record. If that is damaged, or missing although the kernel has the host, it is repaired first.
-    pub(super) fn read_host(&self, host: &Nqn) -> io::Result<Option<HostRecord>> {
+    pub(super) fn read_host(&self, host: &Nqn) -> Result<Option<HostRecord>> {
         match self.records.host(host) {
             Ok(None) if self.nvmet.has_host(host) => self.repair_host(host),
-            Err(error) if is_damage(&error) => self.repair_host(host),
+            Err(error) if error.is_damage() => self.repair_host(host),
             record => record,
         }
     }
 
     /// Writes a host's record again, if an export names its node.
-    fn repair_host(&self, nqn: &Nqn) -> io::Result<Option<HostRecord>> {
-        let Some(export) = self.records.all_exports()?.into_iter().find(|export| export.host == *nqn) else {
+    fn repair_host(&self, nqn: &Nqn) -> Result<Option<HostRecord>> {
+        let Some(export) = self.exports_to(nqn)?.pop() else {
             return Ok(None);
         };
         let record = new_record(&Host { node: export.node, nqn: export.host }, self.key_for(nqn)?);
@@ -116,13 +115,13 @@ impl Pool {
     }
 
     /// Gives the kernel a host as its record has it.
-    pub(super) fn load_host(&self, host: &Nqn) -> io::Result<HostRecord> {
+    pub(super) fn load_host(&self, host: &Nqn) -> Result<HostRecord> {
         let record = match self.read_host(host)? {
             None => self.repair_host(host)?,
             record => record,
         };
         let mut record =
-            record.ok_or_else(|| conflict(format!("the record of the host {host} is missing")))?;
+            record.ok_or_else(|| PoolError::Conflict(format!("the record of the host {host} is missing")))?;
         if record.key.is_none() {
             self.check_may_be_open(&format!(
                 "node {} has no key until all its volumes are detached",
@@ -144,30 +143,70 @@ impl Pool {
 
     /// Removes those of the hosts that have no export left. One that stays opens nothing, so a failure is only logged.
     pub(super) fn release_hosts(&self, hosts: BTreeSet<Nqn>) {
-        let unused = self.without_exports(hosts);
-        for host in
-            unused.inspect_err(|error| tracing::warn!(%error, "cannot read the exports")).unwrap_or_default()
-        {
-            if let Err(error) = self.nvmet.remove_host(&host).and_then(|()| self.records.remove_host(&host)) {
+        // A cut does not wait until the whole pool is read.
+        if self.is_patrolled() && !self.index().is_complete() {
+            return self.later_hosts.lock().extend(hosts);
+        }
+        for host in hosts {
+            if let Err(error) = self.release_if_unused(&host) {
                 tracing::warn!(%host, %error, "cannot remove a host without exports");
             }
         }
     }
 
-    fn without_exports(&self, mut hosts: BTreeSet<Nqn>) -> io::Result<BTreeSet<Nqn>> {
-        let mut volumes = if hosts.is_empty() { Vec::new() } else { self.records.exported_volumes()? };
-        while let Some(volume) = volumes.pop().filter(|_| !hosts.is_empty()) {
+    pub(super) fn release_later_hosts(&self) -> Result<()> {
+        if !self.later_hosts.lock().is_empty() {
+            let _turn = self.turn(Scope::EXPORTS)?;
+            let hosts = std::mem::take(&mut *self.later_hosts.lock());
+            self.release_hosts(hosts);
+        }
+        Ok(())
+    }
+
+    fn release_if_unused(&self, host: &Nqn) -> Result<()> {
+        for volume in self.may_be_exported_to(host)? {
             // A damaged record may be any host's.
             let (exports, damaged) = self.records.read_exports(&volume)?;
-            hosts.retain(|host| damaged.is_empty() && exports.iter().all(|export| export.host != *host));
+            if !damaged.is_empty() || exports.iter().any(|export| export.host == *host) {
+                return Ok(());
+            }
         }
-        Ok(hosts)
+        self.nvmet.remove_host(host)?;
+        self.records.remove_host(host)
+    }
+
+    /// The caller has the turn for exports.
+    fn exports_to(&self, host: &Nqn) -> Result<Vec<ExportRecord>> {
+        let mut exports = Vec::new();
+        for volume in BTreeSet::from_iter(self.may_be_exported_to(host)?) {
+            exports
+                .extend(self.records.exports_of(&volume)?.into_iter().filter(|export| export.host == *host));
+        }
+        Ok(exports)
+    }
+
+    fn may_be_exported_to(&self, host: &Nqn) -> Result<Vec<VolumeId>> {
+        self.complete_index()?;
+        Ok(self.index().may_be_exported_to(host))
+    }
+
+    /// Whether a host with an export has no record.
+    pub(crate) fn lacks_record(&self, host: &Nqn) -> Result<bool> {
+        let is_missing = || matches!(self.records.host(host), Ok(None));
+        if !is_missing() {
+            return Ok(false);
+        }
+        // Its last export may just have ended.
+        let _turn = self.turn(Scope::EXPORTS)?;
+        let volumes = self.index().may_be_exported_to(host);
+        let exports = volumes.iter().flat_map(|volume| self.records.exports_of(volume).unwrap_or_default());
+        Ok(is_missing() && exports.into_iter().any(|export| export.host == *host))
     }
 
     /// Fails if the host NQN is another node's: a node chooses its host NQN, and must not get the key of another one.
-    fn record_of(&self, host: &Host) -> io::Result<Option<HostRecord>> {
+    fn record_of(&self, host: &Host) -> Result<Option<HostRecord>> {
         match self.read_host(&host.nqn)? {
-            Some(record) if record.node != host.node => Err(conflict(format!(
+            Some(record) if record.node != host.node => Err(PoolError::Conflict(format!(
                 "nodes {} and {} have the same host NQN {}; give each its own machine ID, or its own host_nqn",
                 record.node, host.node, host.nqn
             ))),
@@ -175,9 +214,9 @@ impl Pool {
         }
     }
 
-    fn check_may_be_open(&self, why: &str) -> io::Result<()> {
+    fn check_may_be_open(&self, why: &str) -> Result<()> {
         if self.config.require_authentication {
-            return Err(conflict(format!("the server has require_authentication, but {why}")));
+            return Err(PoolError::Conflict(format!("the server has require_authentication, but {why}")));
         }
         Ok(())
     }
@@ -188,10 +227,10 @@ fn new_record(host: &Host, key: Option<HostKey>) -> HostRecord {
 }
 
 /// 32 random bytes and their checksum, to be used without a transformation (`00`).
-fn new_key() -> io::Result<HostKey> {
+fn new_key() -> Result<HostKey> {
     let secret: [u8; 32] = rand::random();
     let encoded = BASE64_STANDARD.encode([&secret[..], &crc32fast::hash(&secret).to_le_bytes()].concat());
-    HostKey::parse(&format!("DHHC-1:00:{encoded}:")).map_err(io::Error::other)
+    HostKey::parse(&format!("DHHC-1:00:{encoded}:")).map_err(|error| PoolError::Failed(error.to_string()))
 }
 
 fn now_seconds() -> u64 {

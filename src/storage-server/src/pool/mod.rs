@@ -1,45 +1,67 @@
-//! The pool, its lock and its fence. Public methods take the lock, and everything is on disk before they return.
+//! The pool and its fence. Public methods take a turn, and everything is on disk before they return.
+//!
+//! - `turns`, `changes`, `identity`: who may change what, and in which order
+//! - `index`, `patrol`, `space`, `inventory`: what the pool has, and how that is kept up to date
+//! - `volumes`, `copies`, `exports`, `keys`, `strays`, `second_key`: the changes themselves
+//! - `background`, `health`, `chores`, `preallocation`, `thinning`: what the server does on its own
+//! - `guard`, `victims`, `expendable`, `restores`: what is given up when space runs short
 
+mod background;
 mod changes;
 mod chores;
 mod copies;
 mod expendable;
 mod exports;
+mod guard;
+mod health;
 mod identity;
+mod index;
 mod inventory;
 mod keys;
 mod ledger_backups;
+mod patrol;
 mod preallocation;
 mod restores;
 mod second_key;
 mod space;
 mod strays;
 mod thinning;
+mod turns;
+mod victims;
 mod volumes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io;
-use std::sync::{Mutex, Once};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Once};
 
 use appliance::{BackendError, Claimant, FenceNumber};
+use parking_lot::Mutex;
+use state_machine::Nqn;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::ServerConfig;
+use crate::error::{PoolError, Result};
 use crate::file_system;
 use crate::nvmet::Nvmet;
-use crate::pair::PairFiles;
+use crate::pair::{self, PairFiles};
 use crate::records::Records;
 use crate::settings::Settings;
 use crate::store::{Files, Store};
 use crate::witness::Witness;
+use crate::workers::Workers;
 pub use changes::{Change, Changed};
 use chores::Chores;
 use copies::Prepared;
 pub use copies::{PreparedCopy, Purpose};
 pub use exports::Restored;
+pub use guard::Guard;
+use health::Health;
+use index::Index;
+use patrol::Patrol;
 use restores::Measurements;
-use space::Space;
 pub(crate) use space::size;
+use turns::{Scope, Turns};
 
 #[derive(Debug)]
 pub struct Pool {
@@ -48,10 +70,19 @@ pub struct Pool {
     pub(crate) nvmet: Nvmet,
     store: Box<dyn Store>,
     witness: Witness,
+    turns: Turns,
+    index: Mutex<Index>,
+    patrol: Mutex<Patrol>,
+    is_patrolled: AtomicBool,
+    health: Mutex<Health>,
+    pub(crate) workers: Workers,
+    pub(crate) closed: CancellationToken,
     /// Done when this process has looked at the files that were attached before it started.
     provided: Once,
-    /// The space after the change with this number, so that a series of creations does not read all records each time.
-    space: Mutex<Option<(FenceNumber, Space)>>,
+    /// A failing device was tried.
+    can_give_up: AtomicBool,
+    /// Hosts that may have lost their last export while the index was incomplete.
+    later_hosts: Mutex<BTreeSet<Nqn>>,
     /// Copies that wait for their change, by handle.
     prepared: Mutex<BTreeMap<u64, Prepared>>,
     chores: Chores,
@@ -62,34 +93,41 @@ pub struct Pool {
 
 impl Pool {
     /// Makes the configured directory a pool. Returns false if it is one already.
-    pub fn init(config: &ServerConfig) -> io::Result<bool> {
+    pub fn init(config: &ServerConfig) -> Result<bool> {
         if config.pair.is_some() {
             open_on_pair(config)?;
         }
         let kind = file_system::probe(config)?;
-        if config.simulated_nvmet.is_none() && !Records::exist(&config.directory)? {
+        if config.simulated_nvmet.is_none() && !Records::exist(config)? {
             kind.check_for_new_pool(&config.directory)?;
         }
-        Records::create(&config.directory)
+        Records::create(config)
     }
 
-    pub fn exists(config: &ServerConfig) -> io::Result<bool> {
-        Records::exist(&config.directory)
+    pub fn exists(config: &ServerConfig) -> Result<bool> {
+        Records::exist(config)
     }
 
-    pub fn open(config: ServerConfig) -> io::Result<Self> {
+    pub fn open(config: ServerConfig) -> Result<Self> {
         let _registration = config.pair.as_ref().map(|_| open_on_pair(&config)).transpose()?;
-        let (records, nvmet) = (Records::open(&config.directory)?, Nvmet::open(&config)?);
+        let (records, nvmet) = (Records::open(&config)?, Nvmet::open(&config)?);
         let (store, witness) = (Box::new(Files::of(&config)), Witness::of(&config));
-        let (config, provided) = (Settings::new(config), Once::new());
         Ok(Self {
-            config,
+            config: Settings::new(config),
             records,
             nvmet,
             store,
             witness,
-            provided,
-            space: Mutex::default(),
+            turns: Turns::default(),
+            index: Mutex::default(),
+            patrol: Mutex::default(),
+            is_patrolled: AtomicBool::default(),
+            health: Mutex::default(),
+            workers: Workers::default(),
+            closed: CancellationToken::new(),
+            provided: Once::new(),
+            can_give_up: AtomicBool::default(),
+            later_hosts: Mutex::default(),
             prepared: Mutex::default(),
             chores: Chores::default(),
             restores: Measurements::default(),
@@ -102,12 +140,17 @@ impl Pool {
         mut self,
         read: impl Fn() -> Result<ServerConfig, Vec<String>> + Send + Sync + 'static,
     ) -> Self {
-        self.config.follow(Box::new(read));
+        self.config.follow(Arc::new(read));
         self
     }
 
+    /// Ends the background work and each request that waits. No caller gets an answer any more.
+    pub(crate) fn close(&self) {
+        self.closed.cancel();
+    }
+
     pub fn fence(&self) -> Result<FenceNumber, BackendError> {
-        let _lock = self.records.lock_for_reading()?;
+        let _turn = self.turn(Scope::NOTHING)?;
         Ok(self.records.fence()?.max(self.witness.floor(&self.records.identity()?)))
     }
 
@@ -116,31 +159,41 @@ impl Pool {
         self.raise_fence_for(None, to)
     }
 
-    /// Raises the fence number, unless it is higher already. Returns the present one.
+    /// Raises the fence number, unless it is higher already. Returns the present one, when all earlier changes have ended.
     pub fn raise_fence_for(
         &self,
         claimant: Option<&Claimant>,
         to: FenceNumber,
     ) -> Result<FenceNumber, BackendError> {
-        let _lock = self.records.lock()?;
-        self.admit(claimant)?;
-        let number = self.records.fence()?.max(to);
-        self.records.store_fence(number)?;
-        self.renew_provisions();
-        Ok(number)
+        let (turn, before) = self.join_queue(Scope::EVERYTHING, || self.pass_fence(claimant, to))?;
+        turn.wait()?;
+        self.records.sync_fence().map_err(not_stored)?;
+        self.records.fill_ballast();
+        drop(turn);
+        if !self.is_patrolled() {
+            self.complete_index()?;
+            self.renew_provisions();
+        }
+        Ok(before.max(to))
     }
 
-    /// No error is final before the number is stored: an earlier attempt could still take effect.
-    fn store_fence(&self, number: FenceNumber) -> Result<(), BackendError> {
-        let failed =
-            |error| BackendError::Unavailable { reason: format!("cannot store the fence number: {error}") };
-        self.records.store_fence(number).map_err(failed)
+    /// Admits the caller and raises the number, as the caller joins the queue. Returns the number before.
+    fn pass_fence(&self, claimant: Option<&Claimant>, to: FenceNumber) -> Result<FenceNumber, BackendError> {
+        let before = self.admit(claimant)?;
+        // The same number is written again, as its sync may have failed.
+        if to >= before {
+            self.records.write_fence(to).map_err(not_stored)?;
+        }
+        Ok(before)
     }
 }
 
-fn open_on_pair(config: &ServerConfig) -> io::Result<File> {
+/// No error is final before the number is stored: an earlier attempt could still take effect.
+fn not_stored(error: PoolError) -> BackendError {
+    BackendError::unavailable(format!("cannot store the fence number: {error}"))
+}
+
+fn open_on_pair(config: &ServerConfig) -> Result<File> {
     let registration = PairFiles::of(config).register_user()?;
-    let elsewhere =
-        || io::Error::other("only the primary of a pair has the pool; `ctl pair` shows which server that is");
-    file_system::is_mount_point(&config.directory).then_some(registration).ok_or_else(elsewhere)
+    file_system::is_mount_point(&config.directory).then_some(registration).ok_or_else(pair::not_primary)
 }

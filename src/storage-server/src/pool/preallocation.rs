@@ -5,12 +5,12 @@
 //!
 //! No piece races with a guest. A new volume is not exported before it is whole, and a growth only appends.
 
-use std::io;
-
 use appliance::BackendError;
 use state_machine::VolumeId;
 
+use super::turns::Scope;
 use super::{Pool, size};
+use crate::error::Result;
 use crate::records::{Preallocation, VolumeRecord};
 
 /// Each piece of a new volume also costs a new record.
@@ -36,7 +36,7 @@ impl Pool {
                 let given_up = VolumeRecord { unfinished: None, ..record };
                 self.records.with_room(|| self.records.store_volume(&given_up))?;
             }
-            return Err(io::Error::new(error.kind(), format!("cannot preallocate {volume}: {error}")).into());
+            return Err(error.during(&format!("cannot preallocate {volume}")).into());
         }
         let percent = written_bytes.saturating_mul(100) / all_bytes.max(1);
         let progress = format!(
@@ -54,9 +54,9 @@ impl Pool {
     }
 
     /// Writes the next piece of a volume. Returns false if there was none.
-    pub fn preallocate_piece(&self, volume: &VolumeId) -> io::Result<bool> {
+    pub fn preallocate_piece(&self, volume: &VolumeId) -> Result<bool> {
         let unfinished =
-            || io::Result::Ok(self.readable_record(volume)?.filter(|record| record.unfinished.is_some()));
+            || Result::<_>::Ok(self.readable_record(volume)?.filter(|record| record.unfinished.is_some()));
         let Some(record) = unfinished()? else { return Ok(false) };
         let image = self.store.begin_preallocation(&self.file_of(&record))?;
         // Another process may have finished the volume, or replaced it, during the wait for the lock.
@@ -75,7 +75,8 @@ impl Pool {
                 }
                 let left =
                     (end < record.size_bytes).then_some(Preallocation::Creation { written_bytes: end });
-                let _lock = self.records.lock()?;
+                let _turn = self.turn(Scope::of(volume))?;
+                let _changing = self.changing([volume.into()]);
                 self.records.store_volume(&VolumeRecord { unfinished: left, ..record })?;
             }
             Some(Preallocation::Growth { to_bytes }) if stored.size_bytes < to_bytes => {
@@ -85,7 +86,8 @@ impl Pool {
             }
             // No change may follow: the leader's comparison is content once the file has its size.
             Some(Preallocation::Growth { to_bytes }) => {
-                let _lock = self.records.lock()?;
+                let _turn = self.turn(Scope::of(volume))?;
+                let _changing = self.changing([volume.into()]);
                 self.end_growth(&VolumeRecord { size_bytes: to_bytes, unfinished: None, ..record })?;
             }
             None => return Ok(false),

@@ -6,22 +6,22 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::io;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use appliance::SnapshotSpec;
+use parking_lot::{Mutex, MutexGuard};
 use state_machine::VolumeId;
 
 use super::Pool;
 use super::copies::MAX_STALL;
-use super::expendable::MAX_PAUSE;
+use super::guard::MAX_PAUSE;
 use super::space::size;
-use crate::nvmet::conflict;
+use super::turns::Scope;
+use crate::caller;
+use crate::error::{PoolError, Result};
 use crate::records::{BALLAST_BYTES, Origin, VolumeRecord};
-use crate::store::{Stored, Survey, Usage};
+use crate::store::{Stored, Usage};
 
 /// A write changes a file's time when it begins, and its extents when it ends.
 const SETTLING_TIME: Duration = Duration::from_secs(60);
@@ -31,12 +31,12 @@ const REVIEWS_PER_ALLOWANCE: u64 = 4;
 /// The process of an earlier release may still delete snapshots, and keeps no bases.
 const BASES_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The last measurement of each restore. It reads all extents, which must not happen under the pool's lock.
+/// The last measurement of each restore. It reads all extents, which must not happen in a turn.
 #[derive(Debug, Default)]
 pub(super) struct Measurements(Mutex<BTreeMap<VolumeId, Measured>>);
 
 #[derive(Debug, Clone, Copy)]
-struct Measured {
+pub(super) struct Measured {
     stored: Stored,
     own_bytes: u64,
     /// The result holds until the file is changed.
@@ -45,7 +45,16 @@ struct Measured {
 
 impl Measurements {
     fn all(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Measured>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
+    }
+
+    /// What the restores have written, and revoking them would free.
+    pub(super) fn own_bytes(&self) -> u64 {
+        self.all().values().map(|measured| measured.own_bytes).fold(0, u64::saturating_add)
+    }
+
+    pub(super) fn forget(&self, volume: &VolumeId) {
+        self.all().remove(volume);
     }
 
     fn of(&self, volume: &VolumeId, stored: Stored) -> Option<Measured> {
@@ -53,15 +62,13 @@ impl Measurements {
     }
 }
 
-/// What restores add to the pool's promises.
+/// What the guard of the restores remembers between two looks.
 #[derive(Debug, Default)]
-pub(super) struct RestoreSpace {
-    /// Their snapshots, whose reservations stay.
-    pub(super) origins: Vec<Origin>,
-    /// What they have written, and revoking them would free.
-    pub(super) own_bytes: u64,
-    /// What their bases have beyond those reservations.
-    pub(super) base_bytes: u64,
+pub(super) struct Reviews {
+    /// The time of a review that found nothing, and the most free space since.
+    last: Option<(Instant, u64)>,
+    measured_at: Option<Instant>,
+    bases_at: Option<Instant>,
 }
 
 impl Usage {
@@ -71,8 +78,8 @@ impl Usage {
     }
 }
 
-pub(super) fn revoked(restore: &VolumeId) -> io::Error {
-    conflict(format!(
+pub(super) fn revoked(restore: &VolumeId) -> PoolError {
+    PoolError::Conflict(format!(
         "the read-only restore {restore} was revoked, because it was written to and the pool had no space for that; its \
          snapshot's data is intact: restore the snapshot again, or clone this claim, and then delete the claim"
     ))
@@ -84,56 +91,45 @@ fn kept_origin(record: &VolumeRecord) -> Option<&Origin> {
 }
 
 impl Pool {
-    /// Revokes restores whenever that is needed, for as long as the process runs. Several processes may do this at once.
-    pub(super) fn guard_restores(&self) -> ! {
-        let (mut last_review, mut last_bases, mut last_failure) = (None, None::<Instant>, String::new());
-        loop {
-            let mut once = || {
-                // The operator may have unmounted the pool.
-                if self.witness.is_stopped() {
-                    return Ok(MAX_PAUSE);
-                }
-                if last_bases.is_none_or(|at| at.elapsed() >= BASES_INTERVAL) {
-                    last_bases = Some(Instant::now());
-                    self.copy_missing_bases()?;
-                }
-                self.review_if_due(&mut last_review)
-            };
-            let pause = once().unwrap_or_else(|error| {
-                if error.to_string() != last_failure {
-                    tracing::error!(%error, "cannot bound the writes to read-only restores");
-                    last_failure = error.to_string();
-                }
-                MAX_PAUSE
-            });
-            thread::sleep(pause);
+    /// Looks at the file system once, and revokes a restore if that is needed. Returns the pause until the next look.
+    pub(super) fn guard_restores(&self, reviews: &mut Reviews, now: Instant) -> Result<Duration> {
+        // The operator may have unmounted the pool.
+        if self.witness.is_stopped() || !self.index().has_restores() {
+            return Ok(MAX_PAUSE);
         }
-    }
-
-    /// Returns the pause. `last` has the time of a review that found nothing, and the most free space since.
-    fn review_if_due(&self, last: &mut Option<(Instant, u64)>) -> io::Result<Duration> {
-        let usage = self.store.usage()?;
+        let is_due = |last: &mut Option<Instant>, interval| {
+            last.take_if(|at| now - *at >= interval);
+            last.is_none() && last.replace(now).is_none()
+        };
+        if is_due(&mut reviews.bases_at, BASES_INTERVAL) {
+            self.copy_missing_bases()?;
+        }
+        if is_due(&mut reviews.measured_at, REVIEW_INTERVAL) {
+            self.measure_restores();
+        }
+        let (usage, last) = (self.usage()?, &mut reviews.last);
         let (left_bytes, step_bytes) =
             (usage.writable_bytes, usage.allowance_bytes() / REVIEWS_PER_ALLOWANCE);
-        *last = last.map(|(at, most_bytes)| (at, most_bytes.max(left_bytes))).filter(|(at, most_bytes)| {
-            at.elapsed() < REVIEW_INTERVAL && most_bytes - left_bytes < step_bytes
-        });
+        *last = last
+            .map(|(at, most_bytes)| (at, most_bytes.max(left_bytes)))
+            .filter(|(at, most_bytes)| now - *at < REVIEW_INTERVAL && most_bytes - left_bytes < step_bytes);
         if last.is_none() && usage.spare_bytes().is_none() && self.revoke_if_overdrawn()?.is_none() {
-            *last = Some((Instant::now(), left_bytes));
+            *last = Some((now, left_bytes));
         }
         Ok(usage.pause())
     }
 
     /// Revokes the restore that has written most, and returns it, if all of this holds: the file system has less than its margin,
     /// the restores have written more than their allowance, and the pool's promises exceed its space by more than that.
-    pub fn revoke_if_overdrawn(&self) -> io::Result<Option<VolumeId>> {
-        let mut restores = self.measure_restores()?;
+    pub fn revoke_if_overdrawn(&self) -> Result<Option<VolumeId>> {
+        self.update_index()?;
+        let mut restores = self.measure_restores();
         let own_bytes = restores.iter().map(|(_, measured)| measured.own_bytes).fold(0, u64::saturating_add);
         if own_bytes <= self.store.usage()?.allowance_bytes() {
             return Ok(None);
         }
-        let _lock = self.records.lock()?;
-        if self.witness.is_stopped() || !self.measure()?.is_overdrawn_by_restores() {
+        let _turn = self.turn(Scope::DATA.and(Scope::EXPORTS))?;
+        if self.witness.is_stopped() || !self.space()?.is_overdrawn_by_restores() {
             return Ok(None);
         }
         restores.sort_by_key(|(_, measured)| Reverse(measured.own_bytes));
@@ -151,7 +147,7 @@ impl Pool {
     }
 
     /// Returns false if the volume is no longer the restore that was measured.
-    fn revoke(&self, volume: &VolumeId, measured: Measured) -> io::Result<bool> {
+    fn revoke(&self, volume: &VolumeId, measured: Measured) -> Result<bool> {
         let Some(restore) = self.readable_record(volume)?.filter(|found| kept_origin(found).is_some()) else {
             return Ok(false);
         };
@@ -159,9 +155,11 @@ impl Pool {
         if self.store.find(&file)?.is_none_or(|found| found.id != measured.stored.id) {
             return Ok(false);
         }
+        let _changing = self.changing([volume.into()]);
         self.keep_base(&restore)?;
         self.fail_exports(&restore)?;
         self.store.remove(&file)?;
+        self.restores.forget(volume);
         let written = size(measured.own_bytes);
         tracing::error!(%volume, written, "revoked a read-only restore, because the pool has no space for its writes");
         Ok(true)
@@ -173,25 +171,29 @@ impl Pool {
             && matches!(self.store.find(&self.records.base_file(&record.volume)), Ok(Some(_)))
     }
 
-    /// Call it without the lock. Leaves out what cannot be read: one damaged file must not protect the others.
-    fn measure_restores(&self) -> io::Result<Vec<(VolumeId, Measured)>> {
+    /// The records of the restores that are not expendable, as the index has them.
+    fn kept_restores(&self) -> Vec<VolumeRecord> {
+        let restores = self.index().restores();
+        let records = restores.iter().filter_map(|entry| Some(&entry.recorded.as_ref()?.record));
+        records.filter(|record| kept_origin(record).is_some()).cloned().collect()
+    }
+
+    /// Call it without a turn. Leaves out what cannot be read: one damaged file must not protect the others.
+    pub(super) fn measure_restores(&self) -> Vec<(VolumeId, Measured)> {
         let mut restores = Vec::new();
-        for restore in self.records.volumes()?.into_iter().filter(|found| kept_origin(found).is_some()) {
+        for restore in self.kept_restores().into_iter().take_while(|_| caller::check().is_ok()) {
             match self.measure_restore(&restore) {
                 Ok(measured) => restores.extend(measured.map(|measured| (restore.volume, measured))),
                 Err(error) => tracing::debug!(volume = %restore.volume, %error, "cannot measure a restore"),
             }
         }
+        // One may have been deleted meanwhile.
+        restores.retain(|(volume, _)| self.index().volume(volume).is_some());
         *self.restores.all() = restores.iter().cloned().collect();
-        Ok(restores)
+        restores
     }
 
-    /// Brings [`Pool::space_of_restores`] up to date. Call it without the lock.
-    pub(super) fn refresh_restores(&self) -> io::Result<()> {
-        self.measure_restores().map(drop)
-    }
-
-    fn measure_restore(&self, restore: &VolumeRecord) -> io::Result<Option<Measured>> {
+    fn measure_restore(&self, restore: &VolumeRecord) -> Result<Option<Measured>> {
         let file = self.file_of(restore);
         let (Some(stored), Some(base)) = (self.store.find(&file)?, self.base_of(restore)?) else {
             return Ok(None);
@@ -205,26 +207,8 @@ impl Pool {
         Ok(Some(Measured { stored, own_bytes: self.store.own_bytes(&file, &base)?, is_settled }))
     }
 
-    pub(super) fn space_of_restores(&self, survey: &Survey) -> io::Result<RestoreSpace> {
-        let mut space = RestoreSpace::default();
-        for image in &survey.recorded {
-            space.origins.extend(image.origin.clone());
-            let measured = self.restores.of(&image.volume, image.stored).filter(|_| image.origin.is_some());
-            space.own_bytes = space.own_bytes.saturating_add(measured.map_or(0, |known| known.own_bytes));
-        }
-        for volume in self.records.volumes_with_base_file()? {
-            let origin = self.records.volume(&volume).ok().flatten().and_then(|record| record.origin);
-            let base = self.store.find(&self.records.base_file(&volume)).ok().flatten();
-            let reserved_bytes = origin.as_ref().map_or(0, |origin| origin.reserved_bytes);
-            let more_bytes = base.map_or(0, Stored::data_bytes).saturating_sub(reserved_bytes);
-            space.base_bytes = space.base_bytes.saturating_add(more_bytes);
-            space.origins.extend(origin);
-        }
-        Ok(space)
-    }
-
     /// `None` if an earlier release has deleted the snapshot, or if that is damaged.
-    fn base_of(&self, restore: &VolumeRecord) -> io::Result<Option<PathBuf>> {
+    fn base_of(&self, restore: &VolumeRecord) -> Result<Option<PathBuf>> {
         let own = self.records.base_file(&restore.volume);
         if self.store.find(&own)?.is_some() {
             return Ok(Some(own));
@@ -237,18 +221,25 @@ impl Pool {
     }
 
     /// Gives the base a name that lasts as long as the restore.
-    fn keep_base(&self, restore: &VolumeRecord) -> io::Result<()> {
-        let missing = || conflict(format!("the snapshot of {} is missing or damaged", restore.volume));
+    fn keep_base(&self, restore: &VolumeRecord) -> Result<()> {
+        let missing =
+            || PoolError::Conflict(format!("the snapshot of {} is missing or damaged", restore.volume));
         let base = self.base_of(restore)?.ok_or_else(missing)?;
-        self.records.with_room(|| self.store.link(&base, &self.records.new_base_file(&restore.volume)?))
+        self.records.with_room(|| {
+            Result::<()>::Ok(self.store.link(&base, &self.records.new_base_file(&restore.volume)?)?)
+        })
     }
 
     /// Before a snapshot is deleted. A failure must not prevent that, and [`Pool::copy_missing_bases`] makes up for it.
-    pub(super) fn keep_bases_of(&self, snapshot: &SnapshotSpec) -> io::Result<()> {
+    pub(super) fn keep_bases_of(&self, snapshot: &SnapshotSpec) -> Result<()> {
         let is_deleted = |origin: &Origin| {
             origin.snapshot == snapshot.id.whole() && snapshot.volumes.contains(&origin.volume)
         };
-        for restore in self.records.volumes()?.iter().filter(|one| kept_origin(one).is_some_and(is_deleted)) {
+        for restore in self
+            .restores_of(&snapshot.id.whole())?
+            .iter()
+            .filter(|one| kept_origin(one).is_some_and(is_deleted))
+        {
             if let Err(error) = self.keep_base(restore) {
                 tracing::warn!(volume = %restore.volume, %error, "cannot keep the base of a read-only restore");
             }
@@ -257,23 +248,25 @@ impl Pool {
     }
 
     /// Gives each restore without a base one with its present data.
-    pub fn copy_missing_bases(&self) -> io::Result<()> {
-        let restores = self.records.volumes()?.into_iter().filter(|found| kept_origin(found).is_some());
+    pub fn copy_missing_bases(&self) -> Result<()> {
+        self.update_index()?;
+        let restores = self.kept_restores().into_iter();
         // One that fails must not keep the others from theirs.
         Vec::from_iter(restores.map(|restore| self.copy_base_if_missing(&restore))).into_iter().collect()
     }
 
-    fn copy_base_if_missing(&self, restore: &VolumeRecord) -> io::Result<()> {
+    fn copy_base_if_missing(&self, restore: &VolumeRecord) -> Result<()> {
         let file = self.file_of(restore);
         if self.base_of(restore)?.is_some() || !self.has_image(&file) {
             return Ok(());
         }
         let copy = self.store.begin_copy(&file)?;
         // A long capture only delays the restore's readers, and happens once.
-        copy.prepare(MAX_STALL)?;
+        copy.prepare(MAX_STALL, false)?;
         copy.turn()?.capture()?;
         copy.sync()?;
-        let _lock = self.records.lock()?;
+        let _turn = self.turn(Scope::DATA.with(&restore.volume))?;
+        let _changing = self.changing([(&restore.volume).into()]);
         let is_same = self.store.find(&file)?.map(|found| found.id) == Some(copy.source()?.id);
         if is_same && self.base_of(restore)?.is_none() {
             copy.persist(&self.records.new_base_file(&restore.volume)?)?;
@@ -281,8 +274,8 @@ impl Pool {
         Ok(())
     }
 
-    pub(super) fn remove_base(&self, volume: &VolumeId) -> io::Result<()> {
+    pub(super) fn remove_base(&self, volume: &VolumeId) -> Result<()> {
         let base = self.records.base_file(volume);
-        if self.has_image(&base) { self.store.remove(&base) } else { Ok(()) }
+        if self.has_image(&base) { Ok(self.store.remove(&base)?) } else { Ok(()) }
     }
 }

@@ -1,29 +1,28 @@
 //! What the server checks by itself before it removes data or ends an export (`docs/design.md`, Destroying takes two keys).
 //! The request is the first key. It may come from a ledger that is older than the pool.
 
-use std::io;
-
 use appliance::rules::not_undone;
-use appliance::{BackendError, ExportId, SnapshotSpec};
+use appliance::{BackendError, ExportId, Remedy, SnapshotSpec};
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
 
 use super::Pool;
-use crate::nvmet::{Subsystem, conflict};
+use crate::error::{PoolError, Result};
+use crate::nvmet::Subsystem;
 
 const IMPORT: &str = "import the attachment with `rds-csi ctl rebuild`";
 
 impl Pool {
     /// A ledger deletes only a volume without attachments, so an export shows that it lacks one.
-    pub(super) fn check_removal(&self, volume: &VolumeId) -> io::Result<()> {
+    pub(super) fn check_removal(&self, volume: &VolumeId) -> Result<()> {
         let (exports, damaged) = self.records.read_exports(volume)?;
         let node = match exports.first() {
-            Some(export) => export.node.as_str(),
+            Some(export) => Some(&export.node),
             None if damaged.is_empty() && self.unrecorded_of(volume, &[])?.is_empty() => return Ok(()),
-            None => "NODE",
+            None => None,
         };
-        Err(conflict(format!(
-            "{volume} is not deleted, because it has an export that is not in the ledger; if no pod uses it, run `rds-csi \
-             storage-server cut {volume} {node}` on the server"
+        Err(PoolError::Conflict(format!(
+            "{volume} is not deleted, because it has an export that is not in the ledger; if no pod uses it, run {} on the server",
+            self.config.command(Remedy::Cut(volume, node))
         )))
     }
 
@@ -44,7 +43,7 @@ impl Pool {
     }
 
     /// A ledger gives a node a new attachment only after the cut of the last one, so it does not know a newer export.
-    pub(super) fn check_cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> io::Result<()> {
+    pub(super) fn check_cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> Result<()> {
         let Some(named) = Nqn::attachment_of(nqn.as_str()) else { return Ok(()) };
         let exports = self.records.exports_of(volume)?;
         let unrecorded = self.unrecorded_of(volume, &exports)?;
@@ -53,15 +52,16 @@ impl Pool {
         let of_kernel = of_kernel.filter_map(|subsystem| Nqn::attachment_of(subsystem.nqn.as_str()));
         match of_records.chain(of_kernel).find(|generation| *generation > named) {
             None => Ok(()),
-            Some(newer) => Err(conflict(format!(
+            Some(newer) => Err(PoolError::Conflict(format!(
                 "node {node} has the attachment {newer} of {volume}, which is newer than the ledger's; {IMPORT}, or stop its \
-                 pod and run `rds-csi storage-server cut {volume} {node}` on the server"
+                 pod and run {} on the server",
+                self.config.command(Remedy::Cut(volume, Some(node)))
             ))),
         }
     }
 
     /// That the new owner's ledger lacks an export does not show that its attachment has ended.
-    pub(super) fn check_end(&self, ExportId { volume, generation }: &ExportId) -> io::Result<()> {
+    pub(super) fn check_end(&self, ExportId { volume, generation }: &ExportId) -> Result<()> {
         if !self.records.is_of_earlier_owner(*generation)? || self.records.was_cut(volume, *generation)? {
             return Ok(());
         }
@@ -72,15 +72,14 @@ impl Pool {
         if node.is_none() && !self.unrecorded_of(volume, &exports)?.iter().any(is_it) {
             return Ok(());
         }
-        Err(conflict(format!(
-            "an earlier owner of the pool made that export; {IMPORT}, or stop its pod and run `rds-csi storage-server cut \
-             {volume} {}` on the server",
-            node.map_or("NODE", NodeId::as_str)
+        Err(PoolError::Conflict(format!(
+            "an earlier owner of the pool made that export; {IMPORT}, or stop its pod and run {} on the server",
+            self.config.command(Remedy::Cut(volume, node))
         )))
     }
 
     /// Whether the pool has another snapshot under this ID than the one that the ledger removes.
-    pub(super) fn is_other_snapshot(&self, spec: &SnapshotSpec) -> io::Result<bool> {
+    pub(super) fn is_other_snapshot(&self, spec: &SnapshotSpec) -> Result<bool> {
         let id = spec.id.whole();
         Ok(match (spec.taken_at_ms, self.records.snapshot(&id)) {
             (None, _) | (_, Ok(None)) => false,

@@ -1,48 +1,58 @@
-//! The pool's space. Files are sparse, so free space is what is not promised to a volume or a snapshot yet.
+//! The pool's space. Files are sparse, so free space is what is not promised to a volume or a snapshot yet. It is computed from
+//! the sums in the [index](super::index).
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::sync::PoisonError;
+use std::collections::BTreeMap;
 
-use appliance::{BackendError, Capacity, FenceNumber};
+use appliance::{BackendError, Capacity};
 use state_machine::VolumeId;
 
 use super::Pool;
-use crate::records::{SnapshotRecord, VolumeRecord};
-use crate::store::{Usage, VolumeImage};
+use super::index::Surroundings;
+use crate::error::{PoolError, Result};
+use crate::store::Usage;
 
 /// The part of the file system that is never promised: records and the extent maps of fragmented files need it.
 pub(super) const RESERVE_PERCENT: u64 = 2;
+
+/// Guests go on writing while a snapshot is given up, so the margin of a small pool is this, up to [`MAX_MARGIN_PERCENT`].
+const MIN_MARGIN_BYTES: u64 = 1 << 30;
+const MAX_MARGIN_PERCENT: u64 = 10;
 
 impl Usage {
     pub(super) fn reserve_bytes(self) -> u64 {
         self.size_bytes / 100 * RESERVE_PERCENT
     }
 
+    /// Below this much unwritten space, the pool is *short*, and snapshots are given up.
+    pub(super) fn margin_bytes(self) -> u64 {
+        let percent = self.size_bytes / 100;
+        MIN_MARGIN_BYTES.clamp(percent * 2 * RESERVE_PERCENT, percent * MAX_MARGIN_PERCENT)
+    }
+
+    /// What can be written before the margin is reached; `None` if it is.
+    pub(super) fn spare_bytes(self) -> Option<u64> {
+        self.writable_bytes.checked_sub(self.margin_bytes())
+    }
+
     fn is_full(self) -> bool {
         self.writable_bytes < self.reserve_bytes()
     }
 
-    /// What volumes and snapshots may occupy, if their files have `written_bytes` and other files `other_bytes`.
-    fn space_bytes(self, written_bytes: u64, other_bytes: u64) -> u64 {
+    /// What volumes and snapshots may occupy, if their files have `written_bytes`.
+    fn space_bytes(self, written_bytes: u64, around: Surroundings) -> u64 {
         // With overcommitment, the limit alone would admit new volumes to a full file system.
         if self.is_full() {
             return 0;
         }
+        // What guests have written since their files were read is in neither figure.
+        let found_bytes = self.writable_bytes.saturating_add(written_bytes).max(around.found_bytes);
         // A shared block was counted for each of its files, which hides whatever else takes space.
-        let found_bytes = self.writable_bytes.saturating_add(written_bytes);
-        found_bytes.saturating_sub(self.reserve_bytes()).min(self.most_space_bytes(other_bytes))
+        found_bytes.saturating_sub(self.reserve_bytes()).min(self.most_space_bytes(around.other_bytes))
     }
 
     /// The most that [`Usage::space_bytes`] can be. It does not depend on what is free at the moment.
     fn most_space_bytes(self, other_bytes: u64) -> u64 {
         (self.size_bytes - self.own_bytes).saturating_sub(other_bytes).saturating_sub(self.reserve_bytes())
-    }
-
-    /// Whether the reserve covers the difference, whoever has written or freed it.
-    fn is_close_to(self, other: Self) -> bool {
-        (self.size_bytes, self.is_full()) == (other.size_bytes, other.is_full())
-            && self.writable_bytes.abs_diff(other.writable_bytes) <= self.reserve_bytes() / 4
     }
 }
 
@@ -74,17 +84,6 @@ impl Space {
 
     pub(super) fn is_overdrawn_by_restores(self) -> bool {
         self.usage.spare_bytes().is_none() && self.overdraft_bytes > self.usage.allowance_bytes()
-    }
-
-    /// Counts a new volume.
-    pub(super) fn promise_volume(&mut self, bytes: u64) {
-        self.promised_bytes = self.promised_bytes.saturating_add(bytes);
-    }
-
-    /// Counts a new snapshot's data.
-    pub(super) fn promise(&mut self, bytes: u64) {
-        self.promised_bytes = self.promised_bytes.saturating_add(bytes);
-        self.snapshot_bytes = self.snapshot_bytes.saturating_add(bytes);
     }
 
     /// [`Space::check`] for a snapshot that reserves `needed_bytes`. An expendable one must not be given up at once.
@@ -138,98 +137,75 @@ pub(crate) fn size(bytes: u64) -> String {
 
 impl Pool {
     pub fn capacity(&self) -> Result<Capacity, BackendError> {
-        self.refresh_restores()?;
-        let _lock = self.records.lock_for_reading()?;
+        self.update_index()?;
         self.config.reload();
-        let space = self.measure()?;
-        self.remember_space(self.records.fence()?, Some(space));
-        Ok(space.capacity())
+        Ok(self.indexed_space()?.capacity())
+    }
+
+    /// A figure below the margin is not a momentary one.
+    pub(super) fn usage(&self) -> Result<Usage> {
+        Ok(self.store.steady_usage(&|usage| usage.spare_bytes().is_some())?)
     }
 
     /// For what the server writes itself. With overcommitment, that must not fill the pool under the guests.
-    pub(super) fn check_writable(&self, needed_bytes: u64) -> io::Result<()> {
-        let usage = self.store.usage()?;
-        let left_bytes = usage.writable_bytes.saturating_sub(usage.reserve_bytes());
+    pub(super) fn check_writable(&self, needed_bytes: u64) -> Result<()> {
+        let left_bytes = |usage: Usage| usage.writable_bytes.saturating_sub(usage.reserve_bytes());
+        let left_bytes = left_bytes(self.store.steady_usage(&|usage| needed_bytes <= left_bytes(usage))?);
         if needed_bytes <= left_bytes {
             return Ok(());
         }
         let [needed, left] = [needed_bytes, left_bytes].map(size);
-        let problem =
-            format!("{needed} are to be written, and the file system has {left} left; enlarge the pool");
-        Err(io::Error::new(io::ErrorKind::StorageFull, problem))
+        Err(PoolError::Full(format!(
+            "{needed} are to be written, and the file system has {left} left; enlarge the pool"
+        )))
     }
 
-    /// The space that the data of one volume takes, or of each. It is only shown, so it takes no lock, which would delay cuts.
+    /// The space that the data of one volume takes now, or that of each when it was last read.
     pub fn written_bytes(&self, only: Option<&VolumeId>) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
-        let records = match only {
-            Some(volume) => Vec::from_iter(self.readable_record(volume)?),
-            None => self.records.volumes()?,
-        };
-        let written = |record: VolumeRecord| {
-            let stored = self.store.find(&self.file_of(&record)).ok()??;
-            Some((record.volume, stored.data_bytes()))
-        };
-        Ok(records.into_iter().filter_map(written).collect())
-    }
-
-    /// Reloads the settings. Returns the remembered space, unless they, the file system or another process have changed it.
-    pub(super) fn space_after(&self, last_change: FenceNumber) -> Option<Space> {
-        self.config.reload();
-        let (number, space) = (*self.space.lock().unwrap_or_else(PoisonError::into_inner))?;
-        let is_current = number == last_change
-            && space.overcommit_percent == self.config.overcommit_percent
-            && space.capacity_bytes == self.config.capacity_bytes
-            && self.store.usage().is_ok_and(|usage| usage.is_close_to(space.usage));
-        is_current.then_some(space)
-    }
-
-    pub(super) fn remember_space(&self, last_change: FenceNumber, space: Option<Space>) {
-        *self.space.lock().unwrap_or_else(PoisonError::into_inner) = space.map(|space| (last_change, space));
-    }
-
-    /// Measures the space unless it is known.
-    pub(super) fn known<'a>(&self, space: &'a mut Option<Space>) -> io::Result<&'a mut Space> {
-        Ok(match space {
-            Some(known) => known,
-            None => space.insert(self.measure()?),
-        })
-    }
-
-    pub(crate) fn measure(&self) -> io::Result<Space> {
-        let snapshots = self.records.snapshots()?;
-        let unlisted_bytes = self.records.bytes_of_other_snapshots(&*self.store, &snapshots)?;
-        let survey = self.survey()?;
-        let members = snapshots.iter().flat_map(SnapshotRecord::members).filter(|one| !self.is_given_up(one));
-        let restores = self.space_of_restores(&survey)?;
-        let reserved = BTreeSet::from_iter(members.chain(restores.origins));
-        let unlisted_bytes = unlisted_bytes.saturating_add(restores.base_bytes);
-        let snapshot_bytes =
-            reserved.iter().map(|one| one.reserved_bytes).fold(unlisted_bytes, u64::saturating_add);
-        let mut promised_bytes = snapshot_bytes.saturating_add(restores.own_bytes);
-        let mut written_bytes = promised_bytes;
-        for VolumeImage { stored, growing_to_bytes, is_inside, .. } in
-            survey.recorded.iter().chain(&survey.unrecorded).filter(|image| image.origin.is_none())
-        {
-            promised_bytes = promised_bytes
-                .saturating_add(stored.size_bytes.max(stored.allocated_bytes).max(*growing_to_bytes));
-            if *is_inside {
-                written_bytes = written_bytes.saturating_add(stored.allocated_bytes);
-            }
+        if let Some(volume) = only {
+            let image = self
+                .readable_record(volume)?
+                .and_then(|record| self.store.find(&self.file_of(&record)).ok()?);
+            return Ok(BTreeMap::from_iter(image.map(|image| (volume.clone(), image.data_bytes()))));
         }
-        let usage = self.store.usage()?;
+        self.update_index()?;
+        let volumes = self.index().volumes();
+        Ok(volumes
+            .into_iter()
+            .filter_map(|(volume, entry)| Some((volume, entry.image()?.data_bytes())))
+            .collect())
+    }
+
+    /// For a decision.
+    pub(super) fn space(&self) -> Result<Space> {
+        self.complete_index()?;
+        self.indexed_space()
+    }
+
+    /// What the index has as written, with the reservations of snapshots.
+    pub(super) fn written_in_all(&self) -> u64 {
+        let sums = self.index().sums();
+        narrow(sums.written_bytes + sums.snapshot_bytes).saturating_add(self.restores.own_bytes())
+    }
+
+    pub(crate) fn indexed_space(&self) -> Result<Space> {
+        let (usage, written_bytes, own_bytes) =
+            (self.usage()?, self.written_in_all(), self.restores.own_bytes());
+        let (sums, around) = {
+            let index = self.index();
+            (index.sums(), index.surroundings)
+        };
+        let promised_bytes = narrow(sums.volume_bytes + sums.snapshot_bytes).saturating_add(own_bytes);
         let (overcommit_percent, capacity_bytes) =
             (self.config.overcommit_percent, self.config.capacity_bytes);
-        let space_bytes =
-            capacity_bytes.unwrap_or_else(|| usage.space_bytes(written_bytes, survey.other_bytes));
-        let limit_bytes =
-            space_bytes.saturating_add((space_bytes / 100).saturating_mul(overcommit_percent.into()));
-        let most_bytes = usage.most_space_bytes(survey.other_bytes).min(capacity_bytes.unwrap_or(u64::MAX));
-        let overdraft_bytes = promised_bytes.saturating_sub(most_bytes).min(restores.own_bytes);
+        let space_bytes = capacity_bytes.unwrap_or_else(|| usage.space_bytes(written_bytes, around));
+        let most_bytes = usage.most_space_bytes(around.other_bytes).min(capacity_bytes.unwrap_or(u64::MAX));
         Ok(Space {
             promised_bytes,
-            snapshot_bytes,
-            overdraft_bytes,
-            limit_bytes,
+            snapshot_bytes: narrow(sums.snapshot_bytes),
+            overdraft_bytes: promised_bytes.saturating_sub(most_bytes).min(own_bytes),
+            limit_bytes: space_bytes
+                .saturating_add((space_bytes / 100).saturating_mul(overcommit_percent.into())),
             usage,
             overcommit_percent,
             capacity_bytes,
@@ -239,16 +215,20 @@ impl Pool {
     /// Gives a pool of an earlier release, or a copy of a pool, what keeps its space in bounds: the ballast, and the limit for
     /// copy-on-write of the volumes that are attached already.
     pub(super) fn renew_provisions(&self) {
-        self.records.fill_ballast();
         self.provided.call_once(|| {
-            for export in self.records.all_exports().unwrap_or_default() {
-                if let Ok(Some(record)) = self.records.volume(&export.volume)
-                    && self.intact_file(&record).is_ok()
-                    && let Err(error) = self.store.limit_space(&self.file_of(&record))
+            self.records.fill_ballast();
+            let exported = self.index().exported();
+            for recorded in exported.values().filter_map(|entry| entry.recorded.as_ref()) {
+                if recorded.problem.is_none()
+                    && let Err(error) = self.store.limit_space(&self.file_of(&recorded.record))
                 {
                     tracing::warn!(%error, "cannot limit the space for copy-on-write");
                 }
             }
         });
     }
+}
+
+fn narrow(bytes: u128) -> u64 {
+    bytes.try_into().unwrap_or(u64::MAX)
 }

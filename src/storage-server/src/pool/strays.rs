@@ -2,25 +2,26 @@
 //! also those that were cut since; a record may also be damaged, or lost with a restore of the pool.
 
 use std::collections::BTreeSet;
-use std::io;
 
 use state_machine::{NodeId, Nqn, VolumeId};
 
 use super::Pool;
+use super::turns::Scope;
+use crate::error::Result;
 use crate::nvmet::Subsystem;
 use crate::records::ExportRecord;
 use crate::store::volume_of_file;
 
 impl Pool {
     /// The subsystems with this program's model and a file in this pool, but without a record. The subsystem of a damaged
-    /// record is not among them: its node may use it by right. The caller holds the lock.
-    pub(crate) fn stray_subsystems(&self) -> io::Result<Vec<Nqn>> {
-        Ok(self.strays()?.into_iter().map(|stray| stray.nqn).collect())
+    /// record is not among them: its node may use it by right.
+    pub(crate) fn stray_subsystems(&self) -> Result<Vec<Nqn>> {
+        Ok(self.strays_among(self.unrecorded_now()?)?.into_iter().map(|stray| stray.nqn).collect())
     }
 
-    /// Ends [`Pool::stray_subsystems`], and returns them. The caller holds the lock.
-    pub(crate) fn withdraw_strays(&self) -> io::Result<Vec<Nqn>> {
-        let strays = self.strays()?;
+    /// Ends [`Pool::stray_subsystems`], and returns them. The caller has the turn for everything.
+    pub(crate) fn withdraw_strays(&self) -> Result<Vec<Nqn>> {
+        let strays = self.strays_among(self.unrecorded(&self.records.all_exports()?, |_| true)?)?;
         self.withdraw_all(&strays)?;
         for Subsystem { nqn, .. } in &strays {
             tracing::warn!(%nqn, "removed an export without a record");
@@ -28,9 +29,29 @@ impl Pool {
         Ok(strays.into_iter().map(|stray| stray.nqn).collect())
     }
 
-    fn strays(&self) -> io::Result<Vec<Subsystem>> {
+    /// The subsystems without a readable record. Only those that the index lacks are checked, each in its volume's turn.
+    pub(super) fn unrecorded_now(&self) -> Result<Vec<Subsystem>> {
+        let (exported, mut found) = (self.index().exported(), Vec::new());
+        let indexed = Vec::from_iter(
+            exported.values().flat_map(|entry| &entry.exports).map(|(export, _)| export.clone()),
+        );
+        for suspect in self.unrecorded(&indexed, |_| true)? {
+            let Some(volume) = volume_of_file(&suspect.file) else {
+                found.push(suspect);
+                continue;
+            };
+            let _turn = self.turn(Scope::of(&volume))?;
+            self.refresh(&(&volume).into());
+            if self.records.exports_of(&volume)?.iter().all(|export| export.nqn != suspect.nqn) {
+                found.extend(self.nvmet.own_subsystem(&suspect.nqn)?);
+            }
+        }
+        Ok(found)
+    }
+
+    fn strays_among(&self, unrecorded: Vec<Subsystem>) -> Result<Vec<Subsystem>> {
         let mut strays = Vec::new();
-        for subsystem in self.unrecorded(&self.records.all_exports()?, |_| true)? {
+        for subsystem in unrecorded {
             let damaged =
                 volume_of_file(&subsystem.file).map(|volume| self.records.damaged_exports_of(&volume));
             let generation = Nqn::attachment_of(subsystem.nqn.as_str());
@@ -46,12 +67,13 @@ impl Pool {
         &self,
         volume: &VolumeId,
         exports: &[ExportRecord],
-    ) -> io::Result<Vec<Subsystem>> {
-        // An attachment's NQN ends with its volume, which spares reading the attributes of all others.
-        let suffix = format!(":{volume}");
-        let mut found =
-            self.unrecorded(exports, |nqn| nqn.ends_with(&suffix) || Nqn::attachment_of(nqn).is_none())?;
-        found.retain(|subsystem| volume_of_file(&subsystem.file).as_ref() == Some(volume));
+    ) -> Result<Vec<Subsystem>> {
+        let is_unrecorded = |nqn: &str| exports.iter().all(|export| export.nqn.as_str() != nqn);
+        let mut found = self.nvmet.own_subsystems_of(volume, is_unrecorded)?;
+        found.retain(|subsystem| {
+            subsystem.file.starts_with(&self.config.directory)
+                && volume_of_file(&subsystem.file).as_ref() == Some(volume)
+        });
         Ok(found)
     }
 
@@ -59,7 +81,7 @@ impl Pool {
         &self,
         exports: &[ExportRecord],
         is_wanted: impl Fn(&str) -> bool,
-    ) -> io::Result<Vec<Subsystem>> {
+    ) -> Result<Vec<Subsystem>> {
         let recorded: BTreeSet<&str> = exports.iter().map(|export| export.nqn.as_str()).collect();
         let mut found = self.nvmet.own_subsystems(|nqn| !recorded.contains(nqn) && is_wanted(nqn))?;
         found.retain(|subsystem| subsystem.file.starts_with(&self.config.directory));
@@ -72,7 +94,7 @@ impl Pool {
         subsystem.hosts.iter().any(is_of_node)
     }
 
-    pub(super) fn withdraw_all(&self, subsystems: &[Subsystem]) -> io::Result<()> {
+    pub(super) fn withdraw_all(&self, subsystems: &[Subsystem]) -> Result<()> {
         subsystems.iter().try_for_each(|subsystem| self.nvmet.withdraw(&subsystem.nqn))?;
         subsystems.iter().flat_map(|subsystem| &subsystem.hosts).for_each(|host| self.release_host(host));
         Ok(())

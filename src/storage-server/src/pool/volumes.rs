@@ -1,8 +1,6 @@
 //! Volumes. A file is made before its record and removed after it, so what an interrupted change leaves is a file without a
 //! volume, which the controllers remove.
 
-use std::collections::BTreeSet;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use appliance::rules::{check_create, check_resize, check_size};
@@ -10,58 +8,72 @@ use appliance::{BackendError, Disk, DiskSpec, Presence, file_path};
 use state_machine::{AppliancePath, VolumeId};
 
 use super::Pool;
-use super::expendable::given_up;
+use super::index::{Recorded, VolumeEntry};
 use super::restores::revoked;
-use super::space::Space;
+use super::turns::Scope;
 use crate::durable::{self, names};
-use crate::nvmet::conflict;
-use crate::records::{Origin, Preallocation, VolumeRecord, is_damage};
-use crate::store::{Stored, Survey};
+use crate::error::{PoolError, Result};
+use crate::records::{Origin, Preallocation, VolumeRecord};
+use crate::store::{Stored, volume_of_file};
 
-/// The free space for the shared rules: [`Space::check`] decides afterwards, as it can explain a refusal.
+/// The free space for the shared rules: [`super::space::Space::check`] decides afterwards, as it can explain a refusal.
 const UNLIMITED_BYTES: u64 = u64::MAX;
 
 impl Pool {
     pub fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError> {
-        let _lock = self.records.lock_for_reading()?;
+        let _turn = self.turn(Scope::of(volume))?;
         Ok(self.find(volume, directory)?)
     }
 
     /// All volumes with a readable record, sorted.
     pub fn volumes(&self) -> Result<Vec<Disk>, BackendError> {
-        let _lock = self.records.lock_for_reading()?;
-        self.records.volumes()?.iter().map(|record| Ok(self.disk_of(record)?)).collect()
+        self.discover()?;
+        self.compare_offers()?;
+        let volumes = self.index().volumes();
+        let disk = |entry: &VolumeEntry| {
+            let Recorded { record, image, .. } = entry.recorded.as_ref()?;
+            Some(disk(record, *image, entry.exports.iter().all(|(_, is_offered)| *is_offered)))
+        };
+        Ok(volumes.iter().filter_map(|(_, entry)| disk(entry)).collect())
     }
 
     /// Names of the files in a directory that no volume uses, sorted.
     pub fn unused_files(&self, directory: &AppliancePath) -> Result<Vec<String>, BackendError> {
-        let _lock = self.records.lock_for_reading()?;
-        let path = self.records.path(directory.as_str());
-        let used: BTreeSet<_> = self.records.volumes()?.iter().map(|record| self.file_of(record)).collect();
-        Ok(names(&path)?.into_iter().filter(|name| !used.contains(&path.join(name))).collect())
+        self.update_index()?;
+        let (path, mut unused) = (self.records.path(directory.as_str()), Vec::new());
+        for name in names(&path)? {
+            let Some(volume) = volume_of_file(name.as_ref()) else {
+                unused.push(name);
+                continue;
+            };
+            let entry = self.index().volume(&volume).unwrap_or_default();
+            if entry.recorded.as_ref().is_none_or(|recorded| recorded.record.directory != *directory) {
+                // The controllers may delete it, so the files decide.
+                let (_turn, file) = (self.turn(Scope::of(&volume))?, path.join(&name));
+                let is_used =
+                    self.readable_record(&volume)?.is_some_and(|record| self.file_of(&record) == file);
+                unused.extend((!is_used && self.has_image(&file)).then_some(name));
+            }
+        }
+        Ok(unused)
     }
 
-    pub(crate) fn survey(&self) -> io::Result<Survey> {
-        self.store.survey(&self.records)
+    pub(crate) fn flaw_of(&self, directory: &AppliancePath) -> Result<Option<String>> {
+        Ok(self.store.flaw_of(directory)?)
     }
 
-    pub(crate) fn flaw_of(&self, directory: &AppliancePath) -> io::Result<Option<String>> {
-        self.store.flaw_of(directory)
-    }
-
-    pub(super) fn file_of(&self, record: &VolumeRecord) -> PathBuf {
+    pub(crate) fn file_of(&self, record: &VolumeRecord) -> PathBuf {
         self.store.device_path(&record.directory, &record.volume)
     }
 
-    pub(super) fn create(&self, spec: &DiskSpec, space: &mut Option<Space>) -> Result<(), BackendError> {
-        self.create_with(spec, None, space, |path| Ok(self.store.create(path, spec.size.bytes())?))
+    pub(super) fn create(&self, spec: &DiskSpec) -> Result<(), BackendError> {
+        self.create_with(spec, None, |path| Ok(self.store.create(path, spec.size.bytes())?))
     }
 
     pub(super) fn create_with(
         &self,
         spec: &DiskSpec,
         origin: Option<Origin>,
-        space: &mut Option<Space>,
         make_file: impl FnOnce(&Path) -> Result<(), BackendError>,
     ) -> Result<(), BackendError> {
         self.check_port_of(spec)?;
@@ -73,16 +85,14 @@ impl Pool {
                     format!("{flaw}; use a StorageClass whose volumePath is a plain directory of the pool");
                 return Err(BackendError::Rejected { message });
             }
-            let space = self.known(space)?;
             let needed_bytes = if origin.is_some() { 0 } else { spec.size.bytes() };
-            space.check(needed_bytes)?;
+            self.space()?.check(needed_bytes)?;
             if spec.is_preallocated {
                 self.check_writable(spec.size.bytes())?;
             }
             durable::create_directory(&self.config.directory, &self.records.path(spec.directory.as_str()))?;
             self.records.store_maker(spec.volume.as_str())?;
             make_file(&file)?;
-            space.promise_volume(needed_bytes);
         }
         self.store.limit_space(&file)?;
         let (unfinished, origin) = match self.readable_record(&spec.volume)? {
@@ -91,12 +101,10 @@ impl Pool {
         };
         let record = VolumeRecord { unfinished, origin, ..record_of(spec) };
         self.records.store_volume(&record)?;
-        self.check_preallocated(record)?;
-        self.export_again(spec)
+        self.check_preallocated(record)
     }
 
-    pub(super) fn resize(&self, spec: &DiskSpec, space: &mut Option<Space>) -> Result<(), BackendError> {
-        *space = None;
+    pub(super) fn resize(&self, spec: &DiskSpec) -> Result<(), BackendError> {
         // The request has only the new size, so the old one is the file's.
         if let Some(file_bytes) = self.unrecorded_bytes(spec)?.filter(|bytes| *bytes > 0) {
             self.repair_record(spec, file_bytes)?;
@@ -107,7 +115,9 @@ impl Pool {
         if let (Presence::Disk(disk), Some(record)) = (found, self.readable_record(&spec.volume)?) {
             let (to_bytes, promised_bytes) =
                 (spec.size.bytes(), disk.size_bytes.max(record.growing_to_bytes()));
-            self.measure()?.check(to_bytes.saturating_sub(promised_bytes))?;
+            // The file may have been grown by hand.
+            self.refresh(&(&spec.volume).into());
+            self.space()?.check(to_bytes.saturating_sub(promised_bytes))?;
             if spec.is_preallocated && disk.size_bytes < to_bytes {
                 if record.unfinished.is_none() {
                     self.check_writable(to_bytes - disk.size_bytes)?;
@@ -123,7 +133,7 @@ impl Pool {
     }
 
     /// Stores the new size, and notifies the nodes.
-    pub(super) fn end_growth(&self, record: &VolumeRecord) -> io::Result<()> {
+    pub(super) fn end_growth(&self, record: &VolumeRecord) -> Result<()> {
         self.records.store_volume(record)?;
         for export in self.records.exports_of(&record.volume)? {
             if self.nvmet.is_offered(&export.nqn) {
@@ -134,11 +144,15 @@ impl Pool {
     }
 
     /// The caller has checked that the volume has no export.
-    pub(super) fn remove(&self, volume: &VolumeId, directory: &AppliancePath) -> io::Result<()> {
+    pub(super) fn remove(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<()> {
         if let Some(record) = self.readable_record(volume)?.filter(|record| record.directory != *directory) {
-            return Err(conflict(format!("{volume} is in {}, not in {directory}", record.directory)));
+            return Err(PoolError::Conflict(format!(
+                "{volume} is in {}, not in {directory}",
+                record.directory
+            )));
         }
         self.chores.take_failure(volume);
+        self.restores.forget(volume);
         self.records.with_room(|| {
             self.remove_base(volume)?;
             self.records.remove_volume(volume)?;
@@ -147,15 +161,15 @@ impl Pool {
         })
     }
 
-    pub(super) fn end_all_exports(&self, volume: &VolumeId) -> io::Result<()> {
+    pub(super) fn end_all_exports(&self, volume: &VolumeId) -> Result<()> {
         let exports = self.records.exports_of(volume)?;
         self.withdraw_all(&self.unrecorded_of(volume, &exports)?)?;
         self.end_exports(volume, &exports)
     }
 
     /// `None` if the record is missing or damaged.
-    pub(super) fn readable_record(&self, volume: &VolumeId) -> io::Result<Option<VolumeRecord>> {
-        self.records.volume(volume).or_else(|error| if is_damage(&error) { Ok(None) } else { Err(error) })
+    pub(super) fn readable_record(&self, volume: &VolumeId) -> Result<Option<VolumeRecord>> {
+        self.records.volume(volume).or_else(|error| if error.is_damage() { Ok(None) } else { Err(error) })
     }
 
     /// Finds a volume that the ledger has. Writes its record again if that is missing or damaged, and the file has the size.
@@ -168,7 +182,7 @@ impl Pool {
     }
 
     /// The size of a volume's file, if that is a regular one without a readable record.
-    fn unrecorded_bytes(&self, spec: &DiskSpec) -> io::Result<Option<u64>> {
+    fn unrecorded_bytes(&self, spec: &DiskSpec) -> Result<Option<u64>> {
         if self.readable_record(&spec.volume)?.is_some() {
             return Ok(None);
         }
@@ -179,7 +193,7 @@ impl Pool {
             .map(|found| found.size_bytes))
     }
 
-    fn repair_record(&self, spec: &DiskSpec, file_bytes: u64) -> io::Result<()> {
+    fn repair_record(&self, spec: &DiskSpec, file_bytes: u64) -> Result<()> {
         let size_bytes = file_bytes.min(spec.size.bytes());
         self.records.mark_repaired(&spec.volume)?;
         self.records.store_volume(&VolumeRecord { size_bytes, ..record_of(spec) })?;
@@ -196,13 +210,13 @@ impl Pool {
         Err(BackendError::Rejected { message })
     }
 
-    pub(super) fn find(&self, volume: &VolumeId, directory: &AppliancePath) -> io::Result<Presence> {
+    pub(super) fn find(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence> {
         let has_file =
             || self.store.find(&self.store.device_path(directory, volume)).map(|found| found.is_some());
         let record = match self.records.volume(volume) {
             Ok(Some(record)) => record,
             Ok(None) => return Ok(if has_file()? { Presence::FileOnly } else { Presence::Absent }),
-            Err(error) if is_damage(&error) && has_file()? => return Ok(Presence::FileOnly),
+            Err(error) if error.is_damage() && has_file()? => return Ok(Presence::FileOnly),
             // The file may be in another directory.
             Err(error) => return Err(error),
         };
@@ -211,12 +225,12 @@ impl Pool {
     }
 
     /// Fails if the volume's file was changed by hand so that it cannot have the volume's data.
-    pub(super) fn intact_file(&self, record: &VolumeRecord) -> io::Result<Stored> {
+    pub(super) fn intact_file(&self, record: &VolumeRecord) -> Result<Stored> {
         let file = self.file_of(record);
         let problem = match self.store.find(&file)? {
             None if self.is_revoked(record) => return Err(revoked(&record.volume)),
             None => match record.origin.as_ref().filter(|origin| origin.is_expendable) {
-                Some(origin) => return Err(given_up(&origin.snapshot)),
+                Some(origin) => return Err(PoolError::GivenUp(origin.snapshot.clone())),
                 None => "is missing".to_owned(),
             },
             Some(found) if !found.is_image => "is not a regular file".to_owned(),
@@ -225,28 +239,28 @@ impl Pool {
             }
             Some(found) => return Ok(found),
         };
-        Err(conflict(format!(
+        Err(PoolError::Conflict(format!(
             "the file {} {problem}: stop its pod and then restore it from a backup, or delete the claim",
             file.display()
         )))
     }
 
-    fn disk_of(&self, record: &VolumeRecord) -> io::Result<Disk> {
+    fn disk_of(&self, record: &VolumeRecord) -> Result<Disk> {
         let exports = self.records.exports_of(&record.volume)?;
-        Ok(Disk {
-            volume: record.volume.clone(),
-            file_path: file_path(&record.directory, &record.volume),
-            size_bytes: self
-                .store
-                .find(&self.file_of(record))
-                .ok()
-                .flatten()
-                .map_or(0, |found| found.size_bytes),
-            exported: exports.iter().all(|export| self.nvmet.is_offered(&export.nqn)),
-            nqn: Some(record.nqn.clone()),
-            nvme_port: Some(record.nvme_port),
-            hazard: None,
-        })
+        let is_exported = exports.iter().all(|export| self.nvmet.is_offered(&export.nqn));
+        Ok(disk(record, self.store.find(&self.file_of(record)).ok().flatten(), is_exported))
+    }
+}
+
+fn disk(record: &VolumeRecord, image: Option<Stored>, is_exported: bool) -> Disk {
+    Disk {
+        volume: record.volume.clone(),
+        file_path: file_path(&record.directory, &record.volume),
+        size_bytes: image.map_or(0, |found| found.size_bytes),
+        exported: is_exported,
+        nqn: Some(record.nqn.clone()),
+        nvme_port: Some(record.nvme_port),
+        hazard: None,
     }
 }
 

@@ -4,13 +4,14 @@
 //! shares that block. A rename may need one for the directory.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use super::Records;
 use crate::durable::{BLOCK_BYTES, at};
+use crate::error::{PoolError, Result};
 use crate::file_system::FileSystem;
 
 const FILE: &str = "ballast";
@@ -20,11 +21,13 @@ pub(crate) const BALLAST_BYTES: u64 = 32 * PIECE_BYTES;
 
 impl Records {
     /// Repeats `change` while it fails for lack of space, and frees a piece of the ballast before each attempt.
-    pub(crate) fn with_room<T>(&self, mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-        let is_full =
-            |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    pub(crate) fn with_room<T, E: Into<PoolError>>(
+        &self,
+        mut change: impl FnMut() -> Result<T, E>,
+    ) -> Result<T> {
+        let mut change = || change().map_err(Into::into);
         let (mut result, mut has_freed) = (change(), false);
-        while result.as_ref().is_err_and(is_full) && self.free_piece().unwrap_or(false) {
+        while result.as_ref().is_err_and(PoolError::is_full) && self.free_piece().unwrap_or(false) {
             (result, has_freed) = (change(), true);
         }
         if has_freed {
@@ -32,8 +35,9 @@ impl Records {
             let _ = self.allocate();
         }
         result.map_err(|error| {
+            let lacks_remedy = error.is_full() && matches!(error, PoolError::System(_));
             let remedy = "enlarge the pool's file system, or remove other files from it";
-            if is_full(&error) { io::Error::new(error.kind(), format!("{error}; {remedy}")) } else { error }
+            if lacks_remedy { PoolError::Full(format!("{error}; {remedy}")) } else { error }
         })
     }
 

@@ -1,13 +1,13 @@
 //! The *base* of a read-only restore is the data with which it began: its snapshot's image. It gets a name of its own when the
 //! snapshot's name is about to go.
 
-use std::io;
 use std::path::PathBuf;
 
 use state_machine::VolumeId;
 
 use super::Records;
 use crate::durable::{self, names};
+use crate::error::Result;
 use crate::store::volume_of_file;
 
 const DIRECTORY: &str = "bases";
@@ -18,12 +18,12 @@ impl Records {
     }
 
     /// The same, for a file that is to be made.
-    pub(crate) fn new_base_file(&self, restore: &VolumeId) -> io::Result<PathBuf> {
+    pub(crate) fn new_base_file(&self, restore: &VolumeId) -> Result<PathBuf> {
         durable::create_directory(&self.state, &self.state.join(DIRECTORY))?;
         Ok(self.base_file(restore))
     }
 
-    pub(crate) fn volumes_with_base_file(&self) -> io::Result<Vec<VolumeId>> {
+    pub(crate) fn volumes_with_base_file(&self) -> Result<Vec<VolumeId>> {
         Ok(names(&self.state.join(DIRECTORY))?
             .iter()
             .filter_map(|name| volume_of_file(name.as_ref()))

@@ -1,27 +1,27 @@
 //! The pool's ID and its owner. A pool of 0.2.0 has no such record, and that program ignores it.
 
-use std::io;
 use std::path::PathBuf;
 
 use appliance::PoolIdentity;
 
 use super::{Records, read, write};
+use crate::error::{PoolError, Result};
 
 impl Records {
     fn identity_path(&self) -> PathBuf {
         self.state.join("identity.json")
     }
 
-    pub(crate) fn identity(&self) -> io::Result<PoolIdentity> {
-        let remedy = |error: io::Error| {
-            io::Error::other(format!(
+    pub(crate) fn identity(&self) -> Result<PoolIdentity> {
+        let remedy = |error: PoolError| {
+            PoolError::Failed(format!(
                 "{error}; restore it from a backup, or remove it and run `rds-csi ctl rebuild`"
             ))
         };
         Ok(read(&self.identity_path()).map_err(remedy)?.unwrap_or_default())
     }
 
-    pub(crate) fn store_identity(&self, identity: &PoolIdentity) -> io::Result<()> {
+    pub(crate) fn store_identity(&self, identity: &PoolIdentity) -> Result<()> {
         self.with_room(|| write(&self.identity_path(), identity))
     }
 }

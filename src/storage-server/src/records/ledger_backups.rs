@@ -3,14 +3,16 @@
 //! They are numbered, so that a clock that was set back does not make the newest one seem the oldest.
 
 use std::fs;
-use std::io::{self, ErrorKind, Write};
+use std::io::Write;
 use std::num::NonZeroU32;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::{Records, lock_directory};
+use super::Records;
+use super::locks::lock_directory;
 use crate::durable::{self, at, if_there, names};
+use crate::error::{PoolError, Result};
 
 const DIRECTORY: &str = "ledger";
 const SUFFIX: &str = ".backup";
@@ -23,7 +25,7 @@ impl Records {
     }
 
     /// `None` without a backup, and for one from the future.
-    pub(crate) fn ledger_backup_age(&self) -> io::Result<Option<Duration>> {
+    pub(crate) fn ledger_backup_age(&self) -> Result<Option<Duration>> {
         let path = self.backup_path(LATEST);
         let written_at = if_there(path.metadata().and_then(|file| file.modified())).map_err(at(&path))?;
         Ok(written_at.and_then(|time| time.elapsed().ok()))
@@ -35,11 +37,11 @@ impl Records {
         content: &[u8],
         keep: NonZeroU32,
         room_bytes: u64,
-    ) -> io::Result<()> {
+    ) -> Result<()> {
         let Some(mut left_bytes) = room_bytes.checked_sub(content.len() as u64) else {
             let why =
                 format!("the backup has {} bytes, and all backups may have {room_bytes}", content.len());
-            return Err(io::Error::new(ErrorKind::StorageFull, why));
+            return Err(PoolError::Full(why));
         };
         let directory = self.state.join(DIRECTORY);
         durable::create_directory(&self.state, &directory)?;

@@ -1,7 +1,6 @@
 //! Which of the pool's owners made what. A ledger cannot supply these facts, so they guard against an old or a wrong one.
 
 use std::fs;
-use std::io;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
@@ -9,6 +8,7 @@ use state_machine::Generation;
 
 use super::{Records, read, write};
 use crate::durable::{self, at, if_there};
+use crate::error::Result;
 
 /// The maker in a pool without an owner.
 const NO_OWNER: &str = "-";
@@ -18,25 +18,25 @@ impl Records {
         self.state.join("makers").join(id)
     }
 
-    fn owner_name(&self) -> io::Result<PathBuf> {
+    fn owner_name(&self) -> Result<PathBuf> {
         Ok(self.identity()?.owner.map_or(NO_OWNER.to_owned(), String::from).into())
     }
 
     /// Call it before the first file of a volume or a snapshot gets its name. A link has no data, so the sync of that file
     /// makes it durable in XFS's ordered log. A link that is lost only prevents an undo.
-    pub(crate) fn store_maker(&self, id: &str) -> io::Result<()> {
+    pub(crate) fn store_maker(&self, id: &str) -> Result<()> {
         let path = self.maker_path(id);
         durable::create_directory_unsynced(&self.state.join("makers"))?;
         self.remove_maker(id)?;
-        symlink(self.owner_name()?, &path).map_err(at(&path))
+        Ok(symlink(self.owner_name()?, &path).map_err(at(&path))?)
     }
 
-    pub(crate) fn remove_maker(&self, id: &str) -> io::Result<()> {
-        durable::remove_tree(&self.maker_path(id))
+    pub(crate) fn remove_maker(&self, id: &str) -> Result<()> {
+        Ok(durable::remove_tree(&self.maker_path(id))?)
     }
 
     /// False also for what a release before 0.4.0 made.
-    pub(crate) fn is_made_by_owner(&self, id: &str) -> io::Result<bool> {
+    pub(crate) fn is_made_by_owner(&self, id: &str) -> Result<bool> {
         let path = self.maker_path(id);
         Ok(if_there(fs::read_link(&path)).map_err(at(&path))? == Some(self.owner_name()?))
     }
@@ -47,13 +47,13 @@ impl Records {
 
     /// Call it before the pool gets another owner. The epochs of the earlier ledgers are below the fence's term, and the new
     /// ledger has raised its own above it.
-    pub(crate) fn store_takeover(&self) -> io::Result<()> {
+    pub(crate) fn store_takeover(&self) -> Result<()> {
         let term = self.fence()?.term();
         self.with_room(|| write(&self.takeover_path(), &term))
     }
 
     /// Whether the generation is of a ledger from which the pool was taken over.
-    pub(crate) fn is_of_earlier_owner(&self, generation: Generation) -> io::Result<bool> {
+    pub(crate) fn is_of_earlier_owner(&self, generation: Generation) -> Result<bool> {
         Ok(read::<u64>(&self.takeover_path())?.is_some_and(|term| generation.epoch() < term))
     }
 }

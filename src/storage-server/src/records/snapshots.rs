@@ -1,11 +1,10 @@
 //! Each snapshot is a directory with its record and one file for each volume. It appears and disappears by one rename.
 //!
 //! The record never changes, because the order of its volumes gives a group's members their IDs. A deleted member has a marker,
-//! `pvc-1.del`, in place of `pvc-1.img`: that tells it from a lost file.
+//! `pvc-1.del`, in place of `pvc-1.img`: that tells it from a lost file. A snapshot that was given up has the marker `lost`.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io;
 use std::path::PathBuf;
 
 use appliance::SnapshotSpec;
@@ -14,11 +13,12 @@ use state_machine::{ByteSize, SnapshotId, VolumeId};
 
 use super::{Records, STATE_DIRECTORY, read, write};
 use crate::durable::{self, at, if_there, names};
-use crate::nvmet::conflict;
+use crate::error::{PoolError, Result};
 use crate::store::{ImageCopy, Store};
 
 const DIRECTORY: &str = "snapshots";
 const RECORD: &str = "snapshot.json";
+const LOST: &str = "lost";
 const DATA_SUFFIX: &str = ".img";
 /// As long as [`DATA_SUFFIX`], so that the marker fits into the directory of a full file system.
 const DELETED_SUFFIX: &str = ".del";
@@ -34,7 +34,7 @@ pub(crate) struct SnapshotRecord {
     pub(crate) sizes: BTreeMap<VolumeId, ByteSize>,
     /// As it is read: without the deleted members.
     pub(crate) data_bytes: BTreeMap<VolumeId, u64>,
-    /// Present if the snapshot is expendable. It counts as given up when a file is missing.
+    /// Present if the snapshot is expendable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) reserved_percent: Option<u8>,
 }
@@ -57,6 +57,24 @@ pub(crate) fn reserved_bytes(data_bytes: u64, reserved_percent: Option<u8>) -> u
     reserved_percent.map_or(data_bytes, |percent| data_bytes.div_ceil(100).saturating_mul(percent.into()))
 }
 
+impl Origin {
+    pub(crate) fn of(
+        id: &SnapshotId,
+        taken_at_ms: u64,
+        volume: &VolumeId,
+        data_bytes: u64,
+        reserved_percent: Option<u8>,
+    ) -> Self {
+        Self {
+            taken_at_ms,
+            snapshot: id.clone(),
+            volume: volume.clone(),
+            reserved_bytes: reserved_bytes(data_bytes, reserved_percent),
+            is_expendable: reserved_percent.is_some(),
+        }
+    }
+}
+
 impl SnapshotRecord {
     pub(crate) fn is_of(&self, spec: &SnapshotSpec) -> bool {
         self.sizes.keys().eq(&spec.volumes)
@@ -64,13 +82,17 @@ impl SnapshotRecord {
 
     /// Those that are not deleted.
     pub(crate) fn members(&self) -> impl Iterator<Item = Origin> {
-        self.data_bytes.iter().map(|(volume, data_bytes)| Origin {
-            taken_at_ms: self.taken_at_ms,
-            snapshot: self.id.clone(),
-            volume: volume.clone(),
-            reserved_bytes: reserved_bytes(*data_bytes, self.reserved_percent),
-            is_expendable: self.reserved_percent.is_some(),
-        })
+        self.data_bytes.keys().filter_map(|volume| self.member(volume))
+    }
+
+    pub(crate) fn member(&self, volume: &VolumeId) -> Option<Origin> {
+        Some(Origin::of(
+            &self.id,
+            self.taken_at_ms,
+            volume,
+            *self.data_bytes.get(volume)?,
+            self.reserved_percent,
+        ))
     }
 }
 
@@ -97,7 +119,7 @@ impl Records {
     }
 
     /// An error is about this snapshot alone, and a retry does not resolve it.
-    pub(crate) fn snapshot(&self, id: &SnapshotId) -> io::Result<Option<SnapshotRecord>> {
+    pub(crate) fn snapshot(&self, id: &SnapshotId) -> Result<Option<SnapshotRecord>> {
         let directory = self.path(&snapshot_path(id));
         let path = directory.join(RECORD);
         let problem = match read::<SnapshotRecord>(&path) {
@@ -110,28 +132,38 @@ impl Records {
             Ok(None) => return Ok(None),
             Err(error) => error.to_string(),
         };
-        Err(conflict(format!(
+        Err(PoolError::Conflict(format!(
             "the record of snapshot {id} is damaged: {problem}; restore the file from a backup, or delete the snapshot"
         )))
     }
 
-    fn snapshot_ids(&self) -> io::Result<impl Iterator<Item = SnapshotId> + use<>> {
+    pub(crate) fn snapshot_ids(&self) -> Result<impl Iterator<Item = SnapshotId> + use<>> {
         Ok(names(&self.state.join(DIRECTORY))?.into_iter().filter_map(|name| SnapshotId::parse(&name).ok()))
     }
 
-    /// Without [`Records::damaged_snapshots`].
-    pub(crate) fn snapshots(&self) -> io::Result<Vec<SnapshotRecord>> {
-        Ok(self.snapshot_ids()?.filter_map(|id| self.snapshot(&id).ok().flatten()).collect())
+    /// What the files of a snapshot occupy, whatever its record says.
+    pub(crate) fn bytes_of_snapshot(&self, store: &dyn Store, id: &SnapshotId) -> u64 {
+        let files = fs::read_dir(self.path(&snapshot_path(id))).into_iter().flatten().flatten();
+        files.filter_map(|file| store.find(&file.path()).ok()?).map(|found| found.allocated_bytes).sum()
     }
 
-    /// The snapshots whose records cannot be read, each with a message that names the file.
-    pub(crate) fn damaged_snapshots(&self) -> io::Result<Vec<(SnapshotId, String)>> {
-        let damage = |id| self.snapshot(&id).err().map(|error| (id, error.to_string()));
-        Ok(self.snapshot_ids()?.filter_map(damage).collect())
+    pub(crate) fn is_marked_lost(&self, id: &SnapshotId) -> bool {
+        self.path(&snapshot_path(id)).join(LOST).exists()
+    }
+
+    /// The marker is a second name of the record, which needs no block.
+    pub(crate) fn mark_lost(&self, id: &SnapshotId) -> Result<()> {
+        let directory = self.path(&snapshot_path(id));
+        if !self.is_marked_lost(id) {
+            self.with_room(|| {
+                fs::hard_link(directory.join(RECORD), directory.join(LOST)).map_err(at(&directory))
+            })?;
+        }
+        Ok(durable::sync_directory(&directory)?)
     }
 
     /// The volumes of a snapshot, as far as its directory shows them without the record.
-    pub(crate) fn volumes_with_files(&self, id: &SnapshotId) -> io::Result<Vec<VolumeId>> {
+    pub(crate) fn volumes_with_files(&self, id: &SnapshotId) -> Result<Vec<VolumeId>> {
         let names = names(&self.path(&snapshot_path(id)))?;
         Ok(names.iter().filter_map(|name| VolumeId::parse(name.strip_suffix(DATA_SUFFIX)?).ok()).collect())
     }
@@ -141,7 +173,7 @@ impl Records {
         store: &dyn Store,
         record: &SnapshotRecord,
         files: &BTreeMap<VolumeId, Box<dyn ImageCopy>>,
-    ) -> io::Result<()> {
+    ) -> Result<()> {
         let (new, path) = (self.remove_incomplete(store)?, self.path(&snapshot_path(&record.id)));
         self.store_maker(record.id.as_str())?;
         durable::create_directory(&self.state, &new)?;
@@ -151,7 +183,7 @@ impl Records {
         self.sync_snapshots()
     }
 
-    pub(crate) fn remove_snapshot(&self, store: &dyn Store, id: &SnapshotId) -> io::Result<()> {
+    pub(crate) fn remove_snapshot(&self, store: &dyn Store, id: &SnapshotId) -> Result<()> {
         let path = self.path(&snapshot_path(id));
         if_there(fs::rename(&path, self.remove_incomplete(store)?)).map_err(at(&path))?;
         self.sync_snapshots()?;
@@ -167,7 +199,7 @@ impl Records {
         store: &dyn Store,
         group: &SnapshotId,
         volume: &VolumeId,
-    ) -> io::Result<()> {
+    ) -> Result<()> {
         let (directory, marker) = (self.path(&snapshot_path(group)), self.deletion_marker(group, volume));
         store.remove(&self.snapshot_file(group, volume))?;
         if !marker.exists()
@@ -176,15 +208,15 @@ impl Records {
             // The record is missing. If it is restored, the member must not count as lost.
             if_there(fs::File::create(&marker)).map_err(at(&marker))?;
         }
-        durable::sync_directory(&directory)
+        Ok(durable::sync_directory(&directory)?)
     }
 
-    pub(crate) fn sync_snapshots(&self) -> io::Result<()> {
-        durable::sync_directory(&self.state.join(DIRECTORY))
+    pub(crate) fn sync_snapshots(&self) -> Result<()> {
+        Ok(durable::sync_directory(&self.state.join(DIRECTORY))?)
     }
 
     /// Returns the path, which is free now.
-    fn remove_incomplete(&self, store: &dyn Store) -> io::Result<PathBuf> {
+    fn remove_incomplete(&self, store: &dyn Store) -> Result<PathBuf> {
         let path = self.state.join(DIRECTORY).join(INCOMPLETE);
         store.remove_all(&path)?;
         Ok(path)

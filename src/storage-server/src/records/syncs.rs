@@ -1,28 +1,30 @@
-//! Lets a group of changes share the commits of the file system's log. The contents of its new exports' records are synced
-//! together before it, and the directories of exports and hosts after it.
+//! Lets a group of changes share the commits of the file system's log.
 //!
-//! A power cut in between may lose the record of an export, but it also empties the kernel's target, and no controller has
+//! On XFS, new records of exports and hosts need one sync together. Each is written to a file without a name, and linked when the
+//! disk has its data. XFS's log is ordered, so the sync of the last file covers the others and their directories.
+//!
+//! A power cut before that sync may lose or damage these records, but it also empties the kernel's target, and no controller has
 //! got a response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{MutexGuard, PoisonError};
 
-use rustix::fs::{Advice, fadvise};
 use serde::Serialize;
 
-use super::{ExportRecord, Lock, Records};
-use crate::durable;
+use super::{ExportRecord, Records, to_json};
+use crate::durable::{self, at};
+use crate::error::Result;
 use crate::file_system::FileSystem;
 
-/// Durable files without names, by their content.
-type Drafts = BTreeMap<Vec<u8>, File>;
-
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Group {
-    drafts: Drafts,
+    /// btrfs may skip the sync of a file that had no name.
+    may_link: bool,
+    /// Files without names that are on their way to the disk, by their content.
+    drafts: BTreeMap<Vec<u8>, File>,
+    last_linked: Option<(PathBuf, File)>,
     unsynced: BTreeSet<PathBuf>,
 }
 
@@ -31,68 +33,65 @@ struct Deferring<'a>(&'a Records);
 
 impl Drop for Deferring<'_> {
     fn drop(&mut self) {
-        *self.0.group() = None;
+        *self.0.group.lock() = None;
     }
 }
 
 impl Records {
-    /// The records that `work` has changed are durable when this returns. It will probably store `expected`. The pool's lock
-    /// keeps other threads out of the group.
-    pub(crate) fn syncing_once<T>(
-        &self,
-        _: &Lock,
-        expected: &[ExportRecord],
-        work: impl FnOnce() -> T,
-    ) -> io::Result<T> {
-        // Without drafts, each change writes its own record and reports its own error. Cuts go on in a full pool.
-        let drafts = self.draft(expected).unwrap_or_default();
-        *self.group() = Some(Group { drafts, unsynced: BTreeSet::new() });
+    /// The records that `work` has changed are durable when this returns. It will probably store `expected`. The caller has the
+    /// turn for exports, which keeps other threads out of the group.
+    pub(crate) fn syncing_once<T>(&self, expected: &[ExportRecord], work: impl FnOnce() -> T) -> Result<T> {
+        let mut group =
+            Group { may_link: FileSystem::of(&self.state)? == FileSystem::Xfs, ..Group::default() };
+        // All at once, so that the disk writes them in parallel. A change without a draft reports its own error.
+        for record in expected.iter().filter(|_| group.may_link) {
+            let content = to_json(record)?;
+            group.drafts.extend(self.draft(&content).ok().map(|file| (content, file)));
+        }
+        *self.group.lock() = Some(group);
         let _deferring = Deferring(self);
         let result = work();
-        self.group()
-            .iter()
-            .flat_map(|group| &group.unsynced)
-            .try_for_each(|directory| durable::sync_directory(directory))?;
+        let Group { last_linked, unsynced, .. } = self.group.lock().take().unwrap_or_default();
+        if let Some((path, file)) = last_linked {
+            file.sync_all().map_err(at(&path))?;
+        }
+        unsynced.iter().try_for_each(|directory| durable::sync_directory(directory))?;
         Ok(result)
     }
 
-    fn draft(&self, records: &[ExportRecord]) -> io::Result<Drafts> {
-        let mut drafts = Drafts::new();
-        // XFS logs a link together with its directory. btrfs may skip the sync of a file without a name.
-        if records.len() < 2 || FileSystem::of(&self.state)? != FileSystem::Xfs {
-            return Ok(drafts);
-        }
-        for record in records {
-            let (mut file, content) =
-                (durable::create_unnamed(&self.state)?, serde_json::to_vec_pretty(record)?);
-            file.write_all(&content)?;
-            // Starts the write to the disk, so that one commit of the log covers many files.
-            fadvise(&file, 0, None, Advice::DontNeed)?;
-            drafts.insert(content, file);
-        }
-        drafts.values().try_for_each(File::sync_all)?;
-        Ok(drafts)
+    fn draft(&self, content: &[u8]) -> io::Result<File> {
+        let mut file = durable::create_unnamed(&self.state)?;
+        file.write_all(content)?;
+        durable::begin_writeback(&file).map(|()| file)
     }
 
     /// Syncs at the end of the group, or at once outside of one.
     pub(super) fn sync_directory(&self, directory: &Path) -> io::Result<()> {
-        match &mut *self.group() {
+        match &mut *self.group.lock() {
             Some(group) => _ = group.unsynced.insert(directory.to_owned()),
             None => durable::sync_directory(directory)?,
         }
         Ok(())
     }
 
-    pub(super) fn write_in_group(&self, path: &Path, record: &impl Serialize) -> io::Result<()> {
-        let content = serde_json::to_vec_pretty(record)?;
-        let draft = self.group().as_mut().and_then(|group| group.drafts.remove(&content));
-        if draft.is_none_or(|draft| durable::link(&draft, path).is_err()) {
-            durable::replace_unsynced(path, &content)?;
+    /// The record's directory may be new.
+    pub(super) fn write_in_group(&self, path: &Path, record: &impl Serialize) -> Result<()> {
+        let content = to_json(record)?;
+        if self.link_in_group(path, &content).is_some() {
+            return Ok(());
         }
-        path.parent().map_or(Ok(()), |directory| self.sync_directory(directory))
+        durable::replace_unsynced(path, &content)?;
+        let mut directories = path.ancestors().skip(1).take_while(|directory| *directory != self.state);
+        Ok(directories.try_for_each(|directory| self.sync_directory(directory))?)
     }
 
-    fn group(&self) -> MutexGuard<'_, Option<Group>> {
-        self.group.lock().unwrap_or_else(PoisonError::into_inner)
+    /// `None` if the record has to be written in the usual way, as when it replaces another one.
+    fn link_in_group(&self, path: &Path, content: &[u8]) -> Option<()> {
+        let mut group = self.group.lock();
+        let group = group.as_mut().filter(|group| group.may_link && !path.exists())?;
+        let file = group.drafts.remove(content).or_else(|| self.draft(content).ok())?;
+        durable::await_writeback(&file).and_then(|()| durable::link(&file, path)).ok()?;
+        group.last_linked = Some((path.to_owned(), file));
+        Some(())
     }
 }

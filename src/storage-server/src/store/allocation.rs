@@ -9,7 +9,7 @@ use std::path::Path;
 use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate};
 use rustix::io::{ReadWriteFlags, pwritev2};
 
-use super::{Preallocator, Stored};
+use super::{ImageLocks, Preallocator, Stored};
 use crate::extents::{data_from, pieces};
 use crate::file_system::FileSystem;
 
@@ -22,11 +22,11 @@ const MIN_ZEROED_BYTES: u64 = 64 << 10;
 pub(super) struct LockedFile(File);
 
 impl LockedFile {
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, locks: &ImageLocks) -> io::Result<Self> {
         // As the kernel's target writes: the two kinds of I/O do not mix well.
         let direct = if FileSystem::of(path)? == FileSystem::Xfs { OFlags::DIRECT } else { OFlags::empty() };
         let file = open(path, direct)?;
-        file.lock()?;
+        locks.lock(&file)?;
         Ok(Self(file))
     }
 }

@@ -1,38 +1,52 @@
 //! Images as sparse files on a file system with reflink.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::sleep;
+use std::time::Duration;
 
 use appliance::{BlockPage, file_path};
 use state_machine::{AppliancePath, VolumeId};
 
 use super::allocation::{self, LockedFile};
+use super::copying::{ImageLocks, unless_sharing};
 use super::{ImageCopy, Preallocator, Store, Stored, Survey, TargetIo, Usage, sharing};
 use crate::config::ServerConfig;
 use crate::differences;
 use crate::durable::{self, BLOCK_BYTES, at, if_there};
 use crate::file_system::{FileSystem, is_mount_point, limit_cow};
 use crate::records::Records;
-use crate::reflink::{self, FileCopy};
+use crate::reflink::FileCopy;
 
 /// What an empty XFS shows as used: this part for its trees, and an emergency reserve.
 const STRUCTURES_PERCENT: u64 = 2;
 const EMERGENCY_PERCENT: u64 = 5;
 const MAX_EMERGENCY_BYTES: u64 = 32 << 20;
 
+/// While copies share extents without a break, the best of so many readings of the free space counts.
+const MAX_READINGS: usize = 1_000;
+const READING_PAUSE: Duration = Duration::from_millis(1);
+
 #[derive(Debug)]
 pub(crate) struct Files {
     pub(super) root: PathBuf,
     /// A simulated pool may be on any file system.
     is_simulated: bool,
+    locks: Arc<ImageLocks>,
 }
 
 impl Files {
     pub(crate) fn of(config: &ServerConfig) -> Self {
-        Self { root: config.directory.clone(), is_simulated: config.simulated_nvmet.is_some() }
+        Self {
+            root: config.directory.clone(),
+            is_simulated: config.simulated_nvmet.is_some(),
+            locks: Arc::default(),
+        }
     }
 
     pub(super) fn device(&self) -> io::Result<u64> {
@@ -47,6 +61,7 @@ impl From<&Metadata> for Stored {
             size_bytes: file.len(),
             allocated_bytes: file.blocks().saturating_mul(BLOCK_BYTES),
             id: file.ino(),
+            device: file.dev(),
             modified_at: file.modified().ok(),
         }
     }
@@ -81,6 +96,14 @@ impl Store for Files {
         Ok(if_there(fs::symlink_metadata(path)).map_err(at(path))?.as_ref().map(Stored::from))
     }
 
+    fn follow(&self, path: &Path) -> Option<Stored> {
+        fs::metadata(path).ok().as_ref().map(Stored::from)
+    }
+
+    fn is_inside(&self, image: Stored) -> bool {
+        self.device().is_ok_and(|device| device == image.device)
+    }
+
     fn create(&self, path: &Path, size_bytes: u64) -> io::Result<()> {
         durable::create_sparse(path, size_bytes)
     }
@@ -90,7 +113,7 @@ impl Store for Files {
     }
 
     fn begin_preallocation(&self, path: &Path) -> io::Result<Box<dyn Preallocator>> {
-        Ok(Box::new(LockedFile::open(path).map_err(at(path))?))
+        Ok(Box::new(LockedFile::open(path, &self.locks).map_err(at(path))?))
     }
 
     fn next_zeroed(&self, path: &Path, start: u64) -> io::Result<Option<Range<u64>>> {
@@ -117,6 +140,11 @@ impl Store for Files {
         sharing::own_bytes(&open(copy)?, &open(base)?).map_err(at(copy))
     }
 
+    fn holdings(&self, images: &[&Path]) -> io::Result<BTreeMap<Vec<usize>, u64>> {
+        let open = |path: &&Path| if_there(File::open(path)).map_err(at(path));
+        sharing::holdings(&images.iter().map(open).collect::<io::Result<Vec<_>>>()?)
+    }
+
     fn remove(&self, path: &Path) -> io::Result<()> {
         durable::remove(path)
     }
@@ -140,7 +168,7 @@ impl Store for Files {
 
     fn begin_copy(&self, source: &Path) -> io::Result<Box<dyn ImageCopy>> {
         let source = File::open(source).map_err(at(source))?;
-        Ok(Box::new(FileCopy::begin(source, &self.root, self.is_simulated)?))
+        Ok(Box::new(FileCopy::begin(source, &self.root, self.locks.clone(), self.is_simulated)?))
     }
 
     fn differences(&self, target: &Path, base: Option<&Path>, start: u64) -> io::Result<BlockPage> {
@@ -149,7 +177,11 @@ impl Store for Files {
     }
 
     fn hold_off_copies(&self, path: &Path) -> Result<Option<File>, TryLockError> {
-        reflink::hold_off_copies(path)
+        self.locks.hold_off_copies(path)
+    }
+
+    fn unless_copied(&self, path: &Path) -> Option<File> {
+        File::open(path).ok().filter(|file| file.try_lock_shared().is_ok())
     }
 
     fn usage(&self) -> io::Result<Usage> {
@@ -163,7 +195,22 @@ impl Store for Files {
         })
     }
 
-    fn survey(&self, records: &Records) -> io::Result<Survey> {
-        self.walk(records)
+    fn steady_usage(&self, is_enough: &dyn Fn(Usage) -> bool) -> io::Result<Usage> {
+        let mut best = self.usage()?;
+        for _ in 0..MAX_READINGS {
+            if is_enough(best) {
+                break;
+            }
+            if let Some(usage) = unless_sharing(&self.root, || self.usage())? {
+                return usage;
+            }
+            sleep(READING_PAUSE);
+            best = std::cmp::max_by_key(best, self.usage()?, |usage| usage.writable_bytes);
+        }
+        Ok(best)
+    }
+
+    fn survey(&self, records: &Records, known: BTreeSet<u64>) -> io::Result<Survey> {
+        self.walk(records, known)
     }
 }

@@ -1,11 +1,12 @@
 //! How much of a file's space is its own, by its extents alone.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 
 use super::Stored;
-use crate::extents::{Layout, Place, layout_from};
+use crate::extents::{Layout, Place, Span, layout_from, spans};
 
 /// All that `file` has allocated, less the data that `base` has at the same position and place.
 ///
@@ -31,9 +32,63 @@ fn common_bytes(one: &Layout, other: &Layout, within: &Range<u64>) -> u64 {
     one.data.iter().filter(|(_, place)| *place != Place::Unknown).map(in_other).sum()
 }
 
+/// See [`super::Store::holdings`]. Copies keep their positions, so equal blocks are at the same place in each file.
+pub(super) fn holdings(files: &[Option<File>]) -> io::Result<BTreeMap<Vec<usize>, u64>> {
+    holdings_of(files.iter().map(|file| file.iter().flat_map(spans)).collect())
+}
+
+fn holdings_of(
+    mut files: Vec<impl Iterator<Item = io::Result<Span>>>,
+) -> io::Result<BTreeMap<Vec<usize>, u64>> {
+    let mut current =
+        files.iter_mut().map(|spans| spans.next().transpose()).collect::<io::Result<Vec<_>>>()?;
+    let (mut held, mut start) = (BTreeMap::new(), 0);
+    let next_edge =
+        |span: &Span, start| if span.bytes.start > start { span.bytes.start } else { span.bytes.end };
+    while let Some(end) = current.iter().flatten().map(|span| next_edge(span, start)).min() {
+        let mut shared = BTreeMap::<u64, Vec<usize>>::new();
+        for (position, span) in current.iter().enumerate() {
+            match span.as_ref().filter(|span| span.bytes.start <= start) {
+                Some(Span { is_shared: false, .. }) => {
+                    *held.entry(vec![position]).or_default() += end - start
+                }
+                Some(Span { place: Place::Shifted(place), .. }) => {
+                    shared.entry(*place).or_default().push(position)
+                }
+                Some(Span { place: Place::Unknown, .. }) | None => {}
+            }
+        }
+        // What only one of them shares, a file outside the list has too.
+        for holders in shared.into_values().filter(|holders| holders.len() > 1) {
+            *held.entry(holders).or_default() += end - start;
+        }
+        start = end;
+        for (span, rest) in current.iter_mut().zip(&mut files) {
+            while span.as_ref().is_some_and(|span| span.bytes.end <= start) {
+                *span = rest.next().transpose()?;
+            }
+        }
+    }
+    Ok(held)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Each letter is a byte: `.` is a hole, `!` is not shared, and any other letter names a shared place.
+    fn spans_of(picture: &str) -> impl Iterator<Item = io::Result<Span>> {
+        (0..).zip(picture.bytes()).filter(|(_, letter)| *letter != b'.').map(|(at, letter)| {
+            Ok(Span { bytes: at..at + 1, place: Place::Shifted(letter.into()), is_shared: letter != b'!' })
+        })
+    }
+
+    #[test]
+    fn blocks_are_held_by_the_files_that_have_them_unless_another_one_has_them_too() {
+        let held = holdings_of(Vec::from(["aa!!..x", "aabb.!y", "a.bb"].map(spans_of))).unwrap();
+        let expected = [(vec![0], 2), (vec![0, 1], 1), (vec![0, 1, 2], 1), (vec![1], 1), (vec![1, 2], 2)];
+        assert_eq!(held, expected.into());
+    }
 
     #[test]
     fn only_the_same_known_place_within_the_range_is_common() {

@@ -360,6 +360,23 @@ fn a_fragmented_volume_is_free_between_the_pieces_of_its_copy() {
     });
 }
 
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn a_group_whose_captures_cannot_fit_into_the_pause_together_is_refused_before_it() {
+    let Mounted(machine) = &Mounted::new("xfs");
+    let pool =
+        Arc::new(Pool::open(ServerConfig { max_group_pause_ms: 1, ..machine.config.clone() }).unwrap());
+    let volumes = ["pvc-1", "pvc-2", "pvc-3"];
+    for volume in volumes {
+        make(&pool, &Change::Create(spec(volume, 8 * MIB))).unwrap();
+        machine.scatter(volume, 500, 2 * BLOCK_BYTES);
+    }
+    let images = volumes.map(|volume| image(volume, None));
+    pool.prepare_copy(&images[..2], Purpose::SNAPSHOT).unwrap();
+    let error = pool.prepare_copy(&images, Purpose::SNAPSHOT).unwrap_err().to_string();
+    assert!(error.contains("more than max_group_pause_ms (1), at least 2 ms"), "{error}");
+}
+
 /// XFS flushes the disk for each call that shares blocks of a synchronous file.
 #[test]
 #[ignore = "needs root or file system tools: tests/all runs it"]

@@ -22,7 +22,7 @@ pub(crate) fn image(volume: &str, snapshot: Option<&str>) -> CopySource {
     }
 }
 
-fn take(
+pub(crate) fn take(
     pool: &Arc<Pool>,
     name: &str,
     volume: &str,
@@ -72,6 +72,13 @@ pub(crate) fn settle(machine: &Machine) {
     shell(&machine.config.directory, "xfs_freeze -f .; xfs_freeze -u .");
 }
 
+/// One look of a guard that remembers nothing.
+pub(crate) fn give_up_if_short(pool: &Pool) -> Vec<String> {
+    let (given_up, _) =
+        pool.guard_space(&mut storage_server::Guard::default(), std::time::Instant::now).unwrap();
+    given_up.into_iter().map(String::from).collect()
+}
+
 /// Leaves less than the margin, and more than the reserve.
 pub(crate) fn run_short(machine: &Machine, pool: &Pool) {
     let capacity = pool.capacity().unwrap();
@@ -114,11 +121,11 @@ fn overwrite(machine: &Machine, mut meanwhile: impl FnMut()) -> io::Result<()> {
 fn a_pool_that_is_80_percent_full_is_backed_up_at_once_and_guests_come_first() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
     let pool = back_up_a_full_pool(machine);
-    assert_eq!(pool.give_up_if_short().unwrap(), None);
+    assert_eq!(give_up_if_short(&pool), [""; 0]);
     let mut given_up = Vec::new();
     let guard = || {
-        while let Some(snapshot) = pool.give_up_if_short().unwrap() {
-            given_up.push(snapshot.to_string());
+        for snapshot in give_up_if_short(&pool) {
+            given_up.push(snapshot);
             settle(machine);
         }
         // Each export has the data of its snapshot, or fails.
@@ -203,6 +210,7 @@ fn only_what_is_expendable_is_given_up() {
     for (snapshot, percent) in [("kept", None), ("deleted", SHARE), ("last", SHARE)] {
         take(&pool, snapshot, "pvc-1", percent).unwrap();
         restore(&pool, snapshot, "pvc-1", read_only(&format!("pvc-of-{snapshot}"), MIB)).unwrap();
+        write_all(machine, "pvc-1").unwrap();
     }
     make(&pool, &Change::RemoveSnapshot(snapshot_spec("deleted", "pvc-1"))).unwrap();
     restore(&pool, "last", "pvc-1", spec("pvc-writable", MIB)).unwrap();
@@ -211,8 +219,7 @@ fn only_what_is_expendable_is_given_up() {
     run_short(machine, &pool);
     let error = take(&pool, "new", "pvc-1", Some(0)).unwrap_err().to_string();
     assert!(error.contains("a snapshot with reservedPercent needs"), "{error}");
-    let mut given_up =
-        Vec::from_iter(std::iter::from_fn(|| pool.give_up_if_short().unwrap()).map(String::from));
+    let mut given_up = give_up_if_short(&pool);
     given_up.sort();
     assert_eq!(given_up, ["deleted", "last"]);
     assert_refused(&pool, &Change::CloneVolume(read_only("pvc-late", MIB), Some(begun.handle())), GIVEN_UP);
@@ -235,7 +242,7 @@ fn an_interrupted_attempt_is_completed() {
     fs::remove_file(machine.configfs.path().join("ports/4420/subsystems").join(nqn("1").as_str())).unwrap();
     fs::remove_file(machine.config.directory.join(".rds-csi/snapshots/s/pvc-1.img")).unwrap();
     run_short(machine, &pool);
-    assert!(pool.give_up_if_short().unwrap().is_some());
+    assert_eq!(give_up_if_short(&pool), ["s"]);
     assert!(pool.exports(None).unwrap()[0].is_offered);
     assert!(fails(machine, 1) && !file_of(machine, "pvc-copy").exists());
 }

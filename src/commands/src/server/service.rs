@@ -1,0 +1,82 @@
+//! The pool's service, and the logins that lead to it.
+
+use std::io::{Cursor, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use backend::GREETING;
+use backend::pair::PAIR_LOGIN;
+use storage_server::{Door, Owner, Pool, ReadSettings, ServerConfig};
+use tokio::io::{AsyncReadExt, join, stdin, stdout};
+
+use super::instance::Instance;
+use super::read;
+use crate::failure::Failure;
+use crate::output::print;
+
+/// How long a login waits for a service that is restarting.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// `None` unless the settings are in their usual place. The login's user may be unable to read them.
+fn usual_door(instance: &Instance, path: &Path) -> Option<Door> {
+    (path == instance.settings()).then(|| Door { socket: instance.socket(), user: Some(instance.user()) })
+}
+
+fn door(instance: &Instance, config: &ServerConfig, path: &Path) -> Door {
+    usual_door(instance, path).unwrap_or_else(|| Door { socket: config.private_socket(), user: None })
+}
+
+fn reader(instance: &Instance, path: PathBuf) -> ReadSettings {
+    let instance = instance.clone();
+    Arc::new(move || read(&instance, &path))
+}
+
+pub(super) fn owner(instance: &Instance, config: ServerConfig, path: PathBuf) -> Arc<Owner> {
+    let door = door(instance, &config, &path);
+    Owner::new(config, reader(instance, path), door)
+}
+
+pub(super) async fn login(instance: &Instance, path: &Path) -> Result<(), Failure> {
+    let door = match usual_door(instance, path) {
+        Some(door) => door,
+        None => door(instance, &read(instance, path).map_err(Failure::Usage)?, path),
+    };
+    let [single, of_pair] = [false, true].map(|is_pair| instance.site(is_pair).service_unit());
+    let service = storage_server::connect(&door, PATIENCE).await.with_context(|| {
+        let socket = door.socket.display();
+        format!(
+            "the pool's service does not listen at {socket}; start the unit {single}, or {of_pair} on a pair"
+        )
+    })?;
+    Ok(storage_server::relay(service, join(stdin(), stdout())).await.context("the login failed")?)
+}
+
+/// For a machine whose owner has set it up without the service's unit.
+pub(super) async fn serve(instance: &Instance, config: ServerConfig, path: PathBuf) -> Result<()> {
+    if let Ok(service) = storage_server::connect(&door(instance, &config, &path), Duration::ZERO).await {
+        return Ok(storage_server::relay(service, join(stdin(), stdout())).await?);
+    }
+    let (read, mut start) = (reader(instance, path), Vec::new());
+    let greet = || print(&format!("{GREETING}\n"));
+    if config.pair.is_some() {
+        greet()?;
+        start.resize(PAIR_LOGIN.len(), 0);
+        match stdin().read_exact(&mut start).await {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(()),
+            read => read?,
+        };
+        if start == PAIR_LOGIN {
+            return Ok(storage_server::pair::relay(&config, join(stdin(), stdout())).await?);
+        }
+    }
+    let pool = Arc::new(Pool::open(config)?.following(move || read()));
+    pool.start_background()?;
+    if start.is_empty() {
+        greet()?;
+    }
+    storage_server::serve(pool, join(Cursor::new(start).chain(stdin()), stdout()))
+        .await
+        .context("the connection failed")
+}

@@ -1,0 +1,75 @@
+//! The threads of a pool that is served. Each repeats one step, which decides nothing by sleeping; only these loops sleep.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use super::Pool;
+use super::guard::{Guard, MAX_PAUSE};
+use super::health::PROBE_INTERVAL;
+use super::restores::Reviews;
+use crate::caller;
+use crate::error::Result;
+use crate::nvmet::RULE_RENEWAL;
+
+impl Pool {
+    /// Starts what a server does on its own, until [`Pool::close`]. Each task has a thread, as the others can take long.
+    pub fn start_background(self: &Arc<Self>) -> io::Result<()> {
+        self.is_patrolled.store(true, Ordering::Relaxed);
+        let (mut guard, mut reviews) = (Guard::default(), Reviews::default());
+        self.repeat("patrol", "cannot read the pool", |pool| {
+            // The operator may be about to unmount the pool.
+            if !pool.witness.is_stopped() {
+                pool.patrol(Instant::now())?;
+            }
+            Ok(2 * MAX_PAUSE)
+        })?;
+        self.repeat("health", "cannot write to the pool", |pool| {
+            pool.probe_disk(Instant::now());
+            Ok(PROBE_INTERVAL)
+        })?;
+        self.repeat("space", "cannot give up snapshots", move |pool| {
+            Ok(pool.guard_space(&mut guard, Instant::now)?.1)
+        })?;
+        self.repeat("restores", "cannot bound the writes to read-only restores", move |pool| {
+            pool.guard_restores(&mut reviews, Instant::now())
+        })?;
+        self.repeat(
+            "barrier",
+            "cannot renew the rule of the reconnect barrier; early reconnects may fail for good",
+            |pool| pool.nvmet.renew_barrier_rule().map(|()| RULE_RENEWAL),
+        )
+    }
+
+    /// `step` returns the pause.
+    fn repeat(
+        self: &Arc<Self>,
+        name: &str,
+        problem: &'static str,
+        mut step: impl FnMut(&Self) -> Result<Duration> + Send + 'static,
+    ) -> io::Result<()> {
+        let (weak, closed) = (Arc::downgrade(self), self.closed.clone());
+        let mut has_failed = false;
+        let repeat = move || {
+            while let Some(pool) = weak.upgrade().filter(|_| caller::check().is_ok()) {
+                let pause = step(&pool);
+                drop(pool);
+                if let Some(error) = pause.as_ref().err().filter(|_| !has_failed && caller::check().is_ok()) {
+                    tracing::error!(%error, "{problem}");
+                }
+                has_failed = pause.is_err();
+                thread::sleep(pause.unwrap_or(MAX_PAUSE));
+            }
+        };
+        let work = move || {
+            // Without this task the pool would look well. The unit starts another process.
+            if std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| caller::on_behalf_of(closed, repeat)))
+                .is_err()
+            {
+                std::process::abort();
+            }
+        };
+        thread::Builder::new().name(name.to_owned()).spawn(work).map(drop)
+    }
+}

@@ -1,0 +1,57 @@
+//! The pool is healthy if a write to its disk has just completed. Answers from the index would not show a disk that has failed.
+
+use std::time::{Duration, Instant};
+
+use appliance::BackendError;
+
+use super::Pool;
+
+/// The pause between two writes.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// A write that takes longer counts as hung.
+const WRITE_LIMIT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    writing_since: Option<Instant>,
+    /// Why the last write has failed.
+    failure: Option<String>,
+}
+
+impl Pool {
+    /// Writes once, which may never return. So it needs a thread of its own, and one is enough.
+    pub fn probe_disk(&self, now: Instant) {
+        // An open file would keep the operator from unmounting the pool.
+        if self.witness.is_stopped() {
+            *self.health.lock() = Health::default();
+            return;
+        }
+        self.health.lock().writing_since = Some(now);
+        // A full pool has its own finding, and has to answer so that volumes can be deleted.
+        let failure =
+            self.records.write_probe().err().filter(|error| !error.is_full()).map(|error| error.to_string());
+        let before = std::mem::replace(
+            &mut *self.health.lock(),
+            Health { writing_since: None, failure: failure.clone() },
+        );
+        match (before.failure, failure) {
+            (None, Some(error)) => tracing::error!(error, "cannot write to the pool"),
+            (Some(_), None) => tracing::info!("the pool can be written to again"),
+            _ => {}
+        }
+    }
+
+    /// Touches no disk.
+    pub fn check_health(&self, now: Instant) -> Result<(), BackendError> {
+        let health = self.health.lock();
+        let is_hung =
+            health.writing_since.is_some_and(|since| now.saturating_duration_since(since) >= WRITE_LIMIT);
+        let hang = is_hung.then(|| format!("a write has not completed within {WRITE_LIMIT:?}"));
+        match hang.or_else(|| health.failure.clone()) {
+            None => Ok(()),
+            Some(why) => Err(BackendError::unavailable(format!(
+                "the server cannot write to its pool: {why}; check its disk and its kernel log"
+            ))),
+        }
+    }
+}

@@ -1,0 +1,361 @@
+//! What the pool has, in memory: the sums for its space, and the answers to questions about all volumes. There is no IO here.
+//!
+//! The files are the truth. A change reads the files of its own volume, and nothing is removed on the index's word alone. An entry
+//! is read again after each change of its object, and by the [patrol](super::patrol).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use state_machine::{ByteSize, Generation, Nqn, SnapshotId, VolumeId};
+
+use crate::records::{ExportRecord, Origin, VolumeRecord};
+use crate::store::Stored;
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Key {
+    Volume(VolumeId),
+    Snapshot(SnapshotId),
+}
+
+impl From<&VolumeId> for Key {
+    fn from(volume: &VolumeId) -> Self {
+        Self::Volume(volume.clone())
+    }
+}
+
+impl From<&SnapshotId> for Key {
+    /// The members of a group have one record.
+    fn from(snapshot: &SnapshotId) -> Self {
+        Self::Snapshot(snapshot.whole())
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct VolumeEntry {
+    /// `None` without a readable record.
+    pub(crate) recorded: Option<Recorded>,
+    /// Why the record cannot be read.
+    pub(crate) damage: Option<String>,
+    /// Other images with the volume's name.
+    pub(crate) loose: Vec<(PathBuf, Stored)>,
+    /// Each with whether the kernel offers it.
+    pub(crate) exports: Vec<(ExportRecord, bool)>,
+    pub(crate) damaged_exports: Vec<(Generation, String)>,
+    /// The data of a restore's own base.
+    pub(super) base_bytes: Option<u64>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Recorded {
+    pub(crate) record: VolumeRecord,
+    /// What its path leads to.
+    pub(crate) image: Option<Stored>,
+    /// False if a link leads out of the pool, whose space the image then does not take.
+    pub(super) is_inside: bool,
+    /// Why the image cannot be used.
+    pub(crate) problem: Option<String>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotEntry {
+    pub(super) taken_at_ms: u64,
+    pub(super) reserved_percent: Option<u8>,
+    pub(super) members: Vec<Member>,
+    /// Why the record cannot be read. There are no members then.
+    pub(crate) damage: Option<String>,
+    /// What the files take that no readable record explains.
+    pub(super) unlisted_bytes: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) volume: VolumeId,
+    pub(super) size: ByteSize,
+    /// `None` if the member was deleted.
+    pub(super) data_bytes: Option<u64>,
+    pub(super) is_given_up: bool,
+    pub(super) has_image: bool,
+    /// Why it cannot be restored.
+    pub(super) problem: Option<String>,
+}
+
+impl VolumeEntry {
+    pub(super) fn is_empty(&self) -> bool {
+        self.recorded.is_none() && self.base_bytes.is_none() && self.exports.is_empty() && !self.has_problem()
+    }
+
+    pub(super) fn has_problem(&self) -> bool {
+        self.damage.is_some()
+            || !self.loose.is_empty()
+            || !self.damaged_exports.is_empty()
+            || self.exports.iter().any(|(_, is_offered)| !is_offered)
+            || self.recorded.as_ref().is_some_and(|recorded| recorded.problem.is_some())
+    }
+
+    pub(super) fn origin(&self) -> Option<&Origin> {
+        self.recorded.as_ref()?.record.origin.as_ref()
+    }
+
+    pub(super) fn image(&self) -> Option<Stored> {
+        self.recorded.as_ref()?.image
+    }
+
+    fn sums(&self) -> Sums {
+        let mut sums = Sums::default();
+        let own = self.recorded.iter().filter(|_| self.origin().is_none());
+        let own = own.filter_map(|own| Some((own.image?, own.record.growing_to_bytes(), own.is_inside)));
+        for (image, growing_to_bytes, is_inside) in
+            own.chain(self.loose.iter().map(|(_, image)| (*image, 0, true)))
+        {
+            sums.volume_bytes +=
+                u128::from(image.size_bytes.max(image.allocated_bytes).max(growing_to_bytes));
+            sums.written_bytes += u128::from(if is_inside { image.allocated_bytes } else { 0 });
+        }
+        let reserved_bytes = self.origin().map_or(0, |origin| origin.reserved_bytes);
+        sums.snapshot_bytes = self.base_bytes.unwrap_or(0).saturating_sub(reserved_bytes).into();
+        sums
+    }
+
+    /// A restore keeps the reservation of its snapshot.
+    fn reservation(&self) -> Option<Origin> {
+        self.origin().filter(|_| self.image().is_some() || self.base_bytes.is_some()).cloned()
+    }
+}
+
+impl SnapshotEntry {
+    /// The members that are not deleted.
+    pub(super) fn origins<'a>(&'a self, id: &'a SnapshotId) -> impl Iterator<Item = (Origin, &'a Member)> {
+        self.members.iter().filter_map(|member| {
+            Some((
+                Origin::of(id, self.taken_at_ms, &member.volume, member.data_bytes?, self.reserved_percent),
+                member,
+            ))
+        })
+    }
+
+    /// Why members cannot be restored.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = &String> {
+        self.members.iter().filter_map(|member| member.problem.as_ref())
+    }
+
+    pub(super) fn has_problem(&self) -> bool {
+        self.damage.is_some() || self.problems().next().is_some()
+    }
+
+    fn reservations(&self, id: &SnapshotId) -> Vec<Origin> {
+        self.origins(id).filter(|(_, member)| !member.is_given_up).map(|(origin, _)| origin).collect()
+    }
+}
+
+/// Wide enough for any number of images of any size.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Sums {
+    /// What the volumes occupy once they are full.
+    pub(super) volume_bytes: u128,
+    /// What they occupied when they were last read.
+    pub(super) written_bytes: u128,
+    /// What is set aside for snapshots.
+    pub(super) snapshot_bytes: u128,
+}
+
+/// What the last round of the patrol has found beside volumes and snapshots.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Surroundings {
+    /// What other files occupy.
+    pub(super) other_bytes: u64,
+    /// The unwritten space and what the index had as written, together.
+    pub(super) found_bytes: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Index {
+    volumes: BTreeMap<VolumeId, Arc<VolumeEntry>>,
+    snapshots: BTreeMap<SnapshotId, Arc<SnapshotEntry>>,
+    sums: Sums,
+    /// A snapshot's member and its restores share one reservation. With their number.
+    reservations: BTreeMap<Origin, u32>,
+    /// The volumes that are exported to each host. Under `None`, those with a damaged export.
+    exported: Groups<Option<Nqn>>,
+    /// The read-only restores of each snapshot.
+    restores: Groups<SnapshotId>,
+    expendables: BTreeSet<SnapshotId>,
+    pub(super) surroundings: Surroundings,
+    /// The objects of running changes. What the patrol would read of them may be half done.
+    pub(super) changing: BTreeSet<Key>,
+    /// What the patrol is reading, unless a change has overtaken it.
+    pub(super) reading: Option<Key>,
+    /// How often the index was doubted, and that number at the start of the last complete round.
+    doubts: u64,
+    verified: Option<u64>,
+}
+
+#[derive(Debug)]
+struct Groups<K>(BTreeMap<K, BTreeSet<VolumeId>>);
+
+impl<K> Default for Groups<K> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K: Ord> Groups<K> {
+    fn set(&mut self, key: K, volume: &VolumeId, is_member: bool) {
+        if is_member {
+            self.0.entry(key).or_default().insert(volume.clone());
+        } else if self.0.get_mut(&key).is_some_and(|group| group.remove(volume) && group.is_empty()) {
+            self.0.remove(&key);
+        }
+    }
+
+    fn of(&self, key: &K) -> impl Iterator<Item = &VolumeId> + use<'_, K> {
+        self.0.get(key).into_iter().flatten()
+    }
+}
+
+impl Index {
+    /// Anything may have changed, so that a whole round is needed.
+    pub(super) fn doubt(&mut self) {
+        self.doubts += 1;
+    }
+
+    pub(super) fn doubts(&self) -> u64 {
+        self.doubts
+    }
+
+    pub(super) fn verify(&mut self, doubts: u64) {
+        self.verified = Some(doubts);
+    }
+
+    /// Whether a round has begun after that many doubts, and has ended.
+    pub(super) fn is_verified_since(&self, doubts: u64) -> bool {
+        self.verified >= Some(doubts)
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_verified_since(self.doubts)
+    }
+
+    pub(super) fn set_volume(&mut self, volume: &VolumeId, entry: VolumeEntry) {
+        if let Some(old) = self.volumes.remove(volume) {
+            self.count_volume(volume, &old, false);
+        }
+        if !entry.is_empty() {
+            self.count_volume(volume, &entry, true);
+            self.volumes.insert(volume.clone(), Arc::new(entry));
+        }
+    }
+
+    pub(super) fn set_snapshot(&mut self, id: &SnapshotId, entry: Option<SnapshotEntry>) {
+        if let Some(old) = self.snapshots.remove(id) {
+            self.count_snapshot(id, &old, false);
+        }
+        if let Some(entry) = entry {
+            self.count_snapshot(id, &entry, true);
+            self.snapshots.insert(id.clone(), Arc::new(entry));
+        }
+    }
+
+    fn count_volume(&mut self, volume: &VolumeId, entry: &VolumeEntry, is_added: bool) {
+        self.count(entry.sums(), is_added);
+        entry.reservation().into_iter().for_each(|origin| self.count_reservation(origin, is_added));
+        let hosts = entry.exports.iter().map(|(export, _)| Some(export.host.clone()));
+        for host in hosts.chain(entry.damaged_exports.first().map(|_| None)) {
+            self.exported.set(host, volume, is_added);
+        }
+        if let Some(origin) = entry.origin() {
+            self.restores.set(origin.snapshot.clone(), volume, is_added);
+        }
+    }
+
+    fn count_snapshot(&mut self, id: &SnapshotId, entry: &SnapshotEntry, is_added: bool) {
+        self.count(Sums { snapshot_bytes: entry.unlisted_bytes.into(), ..Sums::default() }, is_added);
+        entry.reservations(id).into_iter().for_each(|origin| self.count_reservation(origin, is_added));
+        if is_added && entry.reserved_percent.is_some() {
+            self.expendables.insert(id.clone());
+        } else {
+            self.expendables.remove(id);
+        }
+    }
+
+    fn count_reservation(&mut self, origin: Origin, is_added: bool) {
+        let before = self.reservations.remove(&origin).unwrap_or(0);
+        let after = if is_added { before + 1 } else { before - 1 };
+        if before == 0 || after == 0 {
+            self.count(Sums { snapshot_bytes: origin.reserved_bytes.into(), ..Sums::default() }, is_added);
+        }
+        if after > 0 {
+            self.reservations.insert(origin, after);
+        }
+    }
+
+    fn count(&mut self, part: Sums, is_added: bool) {
+        let apply = |sum: u128, part: u128| if is_added { sum + part } else { sum - part };
+        self.sums = Sums {
+            volume_bytes: apply(self.sums.volume_bytes, part.volume_bytes),
+            written_bytes: apply(self.sums.written_bytes, part.written_bytes),
+            snapshot_bytes: apply(self.sums.snapshot_bytes, part.snapshot_bytes),
+        };
+    }
+
+    pub(super) fn sums(&self) -> Sums {
+        self.sums
+    }
+
+    pub(super) fn has(&self, key: &Key) -> bool {
+        match key {
+            Key::Volume(volume) => self.volumes.contains_key(volume),
+            Key::Snapshot(id) => self.snapshots.contains_key(id),
+        }
+    }
+
+    pub(super) fn volume(&self, volume: &VolumeId) -> Option<Arc<VolumeEntry>> {
+        self.volumes.get(volume).cloned()
+    }
+
+    /// A copy, so that no change waits while the caller works with it.
+    pub(crate) fn volumes(&self) -> Vec<(VolumeId, Arc<VolumeEntry>)> {
+        self.volumes.iter().map(|(volume, entry)| (volume.clone(), entry.clone())).collect()
+    }
+
+    pub(crate) fn snapshots(&self) -> Vec<(SnapshotId, Arc<SnapshotEntry>)> {
+        self.snapshots.iter().map(|(id, entry)| (id.clone(), entry.clone())).collect()
+    }
+
+    /// The volumes that may have an export to this host, the likeliest first.
+    pub(super) fn may_be_exported_to(&self, host: &Nqn) -> Vec<VolumeId> {
+        let changing = self.changing.iter().filter_map(|key| match key {
+            Key::Volume(volume) => Some(volume),
+            Key::Snapshot(_) => None,
+        });
+        self.exported
+            .of(&Some(host.clone()))
+            .chain(self.exported.of(&None))
+            .chain(changing)
+            .cloned()
+            .collect()
+    }
+
+    /// The volumes with readable exports.
+    pub(crate) fn exported(&self) -> BTreeMap<VolumeId, Arc<VolumeEntry>> {
+        let volumes = self.exported.0.values().flatten();
+        volumes.filter_map(|volume| Some((volume.clone(), self.volume(volume)?))).collect()
+    }
+
+    pub(super) fn restores_of(&self, snapshot: &SnapshotId) -> Vec<VolumeId> {
+        self.restores.of(snapshot).cloned().collect()
+    }
+
+    pub(super) fn restores(&self) -> Vec<Arc<VolumeEntry>> {
+        self.restores.0.values().flatten().filter_map(|volume| self.volume(volume)).collect()
+    }
+
+    pub(super) fn has_restores(&self) -> bool {
+        !self.restores.0.is_empty()
+    }
+
+    /// Whether there is a snapshot with a share, or a restore that may have outlived one.
+    pub(super) fn may_have_expendables(&self) -> bool {
+        !self.expendables.is_empty() || self.has_restores()
+    }
+}
