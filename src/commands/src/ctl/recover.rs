@@ -12,7 +12,7 @@ use flate2::bufread::GzDecoder;
 use proto::operator::v1::{
     BackupRequest, FilePart, ListVolumesReply, RestorePart, RestoreReply, TakeInPart, TakeInReply,
 };
-use tonic::Code;
+use tonic::{Code, Status};
 
 use super::access::Access;
 use super::{call, render};
@@ -97,13 +97,7 @@ impl Backup {
         let request = async |client: &mut call::Client| client.backup(BackupRequest {}).await;
         let mut parts = call::any_replica(access, deadline, request).await?;
         let mut file = Vec::new();
-        while let Some(FilePart { data }) = parts.message().await.map_err(|status| match status.code() {
-            Code::ResourceExhausted => anyhow::anyhow!("{}", call::describe(&status)).into(),
-            _ => Failure::Unavailable(format!(
-                "the backup was interrupted; try again: {}",
-                call::describe(&status)
-            )),
-        })? {
+        while let Some(FilePart { data }) = parts.message().await.map_err(|status| failure_of(&status))? {
             file.extend(data);
         }
         if !is_complete(&file) {
@@ -120,6 +114,15 @@ impl Backup {
             .with_context(|| format!("cannot write the backup to {}", self.file))?;
         Ok(format!("{} bytes written to {}\n", file.len(), self.file))
     }
+}
+
+/// A controller encodes the backup after its first answer, so it may still find the ledger too large.
+fn failure_of(status: &Status) -> Failure {
+    let why = call::describe(status);
+    if status.code() == Code::ResourceExhausted {
+        return anyhow::anyhow!(why).into();
+    }
+    Failure::Unavailable(format!("the backup was interrupted; try again: {why}"))
 }
 
 /// A complete backup ends with its checksum, which the restore verifies.
