@@ -29,8 +29,8 @@ alerts:
     expr: rds_csi_rds_connection_state == 0 and on (instance) rds_csi_raft{fact="leader"} == 1
     for: 2m
     severity: critical
-    summary: The leader cannot reach the appliance over SSH
-    description: Volumes cannot be created, expanded or newly attached; volumes in use are not affected. Check the appliance, its management address, and the user's key and the host key in the Secret.
+    summary: The leader cannot reach the appliance over SSH, or its disk has failed
+    description: Volumes cannot be created, expanded or newly attached; volumes in use are affected only if the disk is the cause, which `kubectl rds status` says. Check the appliance, its management address, and the user's key and the host key in the Secret.
   - alert: RdsCsiApplianceProblem
     expr: sum by (appliance, kind) (rds_csi_appliance_findings{severity="error"}) > 0
     for: 2m
