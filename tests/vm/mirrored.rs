@@ -20,8 +20,9 @@ const STATE_MS: u64 = 400_000;
 /// Overwrites the volume's last blocks, which records never reach, so many at a time and with so many microseconds between the
 /// rounds. Unlike the agent's writer, dd dies of SIGPIPE.
 const OVERWRITE: &str = r#"while :; do dd if=/dev/urandom of="$0" bs=4k seek=$((16384 - $1)) count=$1 oflag=direct status=none; usleep $2; done"#;
-/// Under the busy writers, a disk is then nearly always in a flush.
-const FLUSH_MS: u64 = 15;
+/// Under the busy writers, a disk is then in a flush for most of the time. More writes of less time would leave an emulated server
+/// no processor for its logins.
+const FLUSH_MS: u64 = 30;
 /// The start of the standing problem of disks with a cache.
 pub(crate) const CACHE_PROBLEM: &str = "the pool's disk has a volatile write cache";
 
@@ -37,7 +38,7 @@ pub(crate) struct Choices {
     pub(crate) class: &'static [(&'static str, &'static str)],
     pub(crate) takes_over_automatically: bool,
     pub(crate) origin: Origin,
-    /// Both nodes also overwrite blocks without a pause, and each flush takes time.
+    /// Both nodes also overwrite blocks in bursts, and each flush takes time.
     pub(crate) is_busy: bool,
 }
 
@@ -76,13 +77,16 @@ impl<'a> Mirrored<'a> {
             let writer = Writer::start_slowly(this.lab, node, &volume).await?;
             this.writers.push((volume, writer, node));
         }
-        if choices.is_busy {
-            (0..2).for_each(|index| this.servers.disk(index).set_flush_ms(FLUSH_MS));
-        }
         this.start_overwriting().await?;
         this.servers.mirror(this.lab, choices.takes_over_automatically).await?;
         this.expect_healed("a pool in use gets a second server").await?;
         Ok(this)
+    }
+
+    /// Each request waits behind a flush, so copies and checks of a whole volume would take many minutes with slow ones.
+    fn set_slow_flushes(&self, are_slow: bool) {
+        let flush_ms = if are_slow && self.choices.is_busy { FLUSH_MS } else { 0 };
+        (0..2).for_each(|index| self.servers.disk(index).set_flush_ms(flush_ms));
     }
 
     /// The writers whose nodes also overwrite blocks.
@@ -91,7 +95,7 @@ impl<'a> Mirrored<'a> {
     }
 
     pub(crate) async fn start_overwriting(&self) -> Result<()> {
-        let (blocks, pause_us) = if self.choices.is_busy { ("64", "0") } else { ("1", "300000") };
+        let (blocks, pause_us) = if self.choices.is_busy { ("8", "500000") } else { ("1", "300000") };
         for (volume, _, node) in self.overwriters() {
             let argv = ["sh", "-euc", OVERWRITE, &volume.data(), blocks, pause_us];
             self.lab.guest(node)?.spawn("overwrite", &argv).await?;
@@ -179,6 +183,7 @@ impl<'a> Mirrored<'a> {
 
     /// Both copies are current and equal, I/O goes on, and the primary has every acknowledged record.
     pub(crate) async fn expect_healed(&mut self, after: &str) -> Result<()> {
+        self.set_slow_flushes(false);
         self.until_whole().await.with_context(|| after.to_owned())?;
         self.expect_records().await.with_context(|| after.to_owned())?;
         self.expect_equal_disks().await.with_context(|| after.to_owned())?;
@@ -187,11 +192,14 @@ impl<'a> Mirrored<'a> {
     }
 
     pub(crate) async fn expect_records(&self) -> Result<()> {
+        self.set_slow_flushes(false);
         self.expect_progress().await?;
         let check = async |(_, writer, node): &(Volume, Writer, &str)| {
             writer.check(self.lab, node, writer.acknowledged().await?).await
         };
-        try_join_all(self.writers.iter().map(check)).await.map(drop)
+        try_join_all(self.writers.iter().map(check)).await?;
+        self.set_slow_flushes(true);
+        Ok(())
     }
 
     /// Compares the disks' images on the host, so it does not depend on DRBD.

@@ -40,7 +40,9 @@ pub fn run(arguments: &ValidateArguments) -> Result<(), Failure> {
     let file = match &arguments.settings {
         Settings::Controller(replica) => controller_config(replica).map(|_| &replica.config)?,
         Settings::Node { config, node_id } => node_config(config, node_id.as_deref()).map(|_| config)?,
-        Settings::StorageServer { config } => server::read_file(config).map(|_| config).map_err(Failure::Usage)?,
+        Settings::StorageServer { config } => {
+            server::read_file(config).map(|_| config).map_err(Failure::Usage)?
+        }
     };
     Ok(print(&format!("{} is valid\n", file.display()))?)
 }

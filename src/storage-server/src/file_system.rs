@@ -108,7 +108,7 @@ pub fn has_volatile_cache(device: u64) -> Option<bool> {
 pub const XFS_OPTION_WITH_CACHE: &str = "logbsize=256k";
 
 /// Also true for a bind mount of the same file system: no file can be linked across it either.
-pub(crate) fn is_mount_point(path: &Path) -> bool {
+pub fn is_mount_point(path: &Path) -> bool {
     rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::empty())
         .is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }

@@ -47,7 +47,7 @@ mod workers;
 pub use check::{Finding, Verdict, check, standing_findings};
 pub use config::ServerConfig;
 pub use error::PoolError;
-pub use file_system::{XFS_OPTION_WITH_CACHE, has_volatile_cache};
+pub use file_system::{XFS_OPTION_WITH_CACHE, has_volatile_cache, is_mount_point};
 pub use login::{PublicKey, authorized_keys};
 pub use owner::{Door, Owner};
 pub use pool::{Change, Changed, Guard, Pool, PreparedCopy, Purpose, Restored};

@@ -62,9 +62,8 @@ pub(crate) trait Store: Debug + Send + Sync {
     /// The space that an image takes beside the one of which it is a copy. The time depends on their fragmentation.
     fn own_bytes(&self, copy: &Path, base: &Path) -> io::Result<u64>;
 
-    /// The space that becomes free when some of these images are all removed, by their positions in the list. An image that is
-    /// missing holds nothing. The time depends on their fragmentation.
-    fn holdings(&self, images: &[&Path]) -> io::Result<BTreeMap<Vec<usize>, u64>>;
+    /// An image that is missing holds nothing. The time depends on their fragmentation.
+    fn holdings(&self, images: &[&Path]) -> io::Result<Held>;
 
     /// Removes an image, if it exists.
     fn remove(&self, path: &Path) -> io::Result<()>;
@@ -186,6 +185,15 @@ pub(crate) struct Survey {
     pub(crate) unrecorded: Vec<(VolumeId, PathBuf)>,
     /// What everything else occupies, except snapshots and records.
     pub(crate) other_bytes: u64,
+}
+
+/// The space that some images hold, in bytes, by their positions in a list.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Held {
+    /// What becomes free when all of these are removed.
+    pub(crate) within: BTreeMap<Vec<usize>, u64>,
+    /// What one of them shares only with images outside the list.
+    pub(crate) with_others: BTreeMap<usize, u64>,
 }
 
 /// What a capture would take.

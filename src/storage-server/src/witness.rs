@@ -65,10 +65,17 @@ impl Witness {
     }
 
     /// Whether the pool is known to have all cuts. One that no cluster has claimed has no history to compare.
-    pub(crate) fn vouches_for(&self, identity: &PoolIdentity, fence: FenceNumber) -> bool {
-        self.last_cut().map_or(identity.owner.is_none(), |last| {
+    ///
+    /// Reads the fence last, as a cut raises it first.
+    pub(crate) fn vouches_for<E>(
+        &self,
+        identity: &PoolIdentity,
+        fence: impl FnOnce() -> Result<FenceNumber, E>,
+    ) -> Result<bool, E> {
+        let (last, fence) = (self.last_cut(), fence()?);
+        Ok(last.map_or(identity.owner.is_none(), |last| {
             last.is_current && last.is_of(identity) && last.number <= fence.raw()
-        })
+        }))
     }
 
     /// The number that the pool's fence has had at least.

@@ -162,6 +162,7 @@ impl ServerPair {
             host_key_file = host_key
             // Six logins at once take long in emulation.
             connect_timeout_ms = 60_000
+            read_timeout_ms = 30_000
         };
         login.extend(pair.map(|pair| ("pair".to_owned(), pair.into())));
         let settings = toml::toml! {

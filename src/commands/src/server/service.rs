@@ -14,6 +14,7 @@ use tokio::io::{AsyncReadExt, join, stdin, stdout};
 use super::instance::Instance;
 use super::read;
 use crate::failure::Failure;
+use crate::open_files;
 use crate::output::print;
 
 /// How long a login waits for a service that is restarting.
@@ -33,7 +34,15 @@ fn reader(instance: &Instance, path: PathBuf) -> ReadSettings {
     Arc::new(move || read(&instance, &path))
 }
 
+/// Each copy that waits for its change has two files open.
+fn raise_limit() {
+    if let Err(error) = open_files::raise_limit() {
+        tracing::warn!("{error:#}: many snapshots at once may fail");
+    }
+}
+
 pub(super) fn owner(instance: &Instance, config: ServerConfig, path: PathBuf) -> Arc<Owner> {
+    raise_limit();
     let door = door(instance, &config, &path);
     Owner::new(config, reader(instance, path), door)
 }
@@ -71,6 +80,7 @@ pub(super) async fn serve(instance: &Instance, config: ServerConfig, path: PathB
             return Ok(storage_server::pair::relay(&config, join(stdin(), stdout())).await?);
         }
     }
+    raise_limit();
     let pool = Arc::new(Pool::open(config)?.following(move || read()));
     pool.start_background()?;
     if start.is_empty() {

@@ -29,19 +29,9 @@ fn error(message: impl Into<String>) -> Finding {
     Finding { severity: Severity::Error, message: message.into() }
 }
 
-/// [`compare_and_repair_at`] for a server's first pool.
-#[cfg(test)]
-pub(crate) async fn compare_and_repair(
-    runner: &StepRunner,
-    member: &Member,
-    ledger: impl Fn() -> State,
-) -> Result<Vec<Command>, BackendError> {
-    compare_and_repair_at(&Site::default(), runner, member, ledger).await
-}
-
 /// Compares once, with a runner whose term has begun, and makes the repairs. `ledger` returns the leader's present state.
 /// Returns what the ledger has to learn.
-async fn compare_and_repair_at(
+pub(crate) async fn compare_and_repair(
     site: &Site,
     runner: &StepRunner,
     member: &Member,

@@ -8,7 +8,7 @@ use replica::Replica;
 use state_machine::{ApplianceName, Command, POOL_VERSION, State, Topic};
 use tokio::sync::watch;
 
-use super::{after_failure, compare_and_repair_at};
+use super::{after_failure, compare_and_repair};
 use crate::appliance::if_known;
 use crate::appliances::Appliance;
 use crate::executor::StepRunner;
@@ -91,7 +91,7 @@ impl<P: Platform> Shell<P> {
             self.replica.read_local(State::clone)
         });
         match &term.result {
-            Ok(()) => compare_and_repair_at(&self.appliance.site, &term.runner, &member, ledger).await,
+            Ok(()) => compare_and_repair(&self.appliance.site, &term.runner, &member, ledger).await,
             // A restore or a rebuild may have taken the pool over since the executor's attempt.
             Err(BackendError::Foreign { .. }) => {
                 member.establish(&term.runner.backend, &ledger()).await.map(|_| Vec::new())

@@ -66,7 +66,7 @@ pub(super) fn identity(pool: &Pool) -> Outcome {
             ok(format!("pool {id}, not owned by a cluster yet"))
         }
         // The witness vouches for a pool without an ID only if the machine has never served an owned one.
-        Ok(unnamed) if Witness::of(&pool.config).vouches_for(&unnamed, pool.records.fence()?) => {
+        Ok(unnamed) if Witness::of(&pool.config).vouches_for(&unnamed, || pool.records.fence())? => {
             ok("no ID yet; the pool gets one when the controllers are upgraded")
         }
         Ok(_) => warning(

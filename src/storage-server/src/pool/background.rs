@@ -1,5 +1,6 @@
 //! The threads of a pool that is served. Each repeats one step, which decides nothing by sleeping; only these loops sleep.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -49,8 +50,7 @@ impl Pool {
         problem: &'static str,
         mut step: impl FnMut(&Self) -> Result<Duration> + Send + 'static,
     ) -> io::Result<()> {
-        let (weak, closed) = (Arc::downgrade(self), self.closed.clone());
-        let mut has_failed = false;
+        let (weak, mut has_failed) = (Arc::downgrade(self), false);
         let repeat = move || {
             while let Some(pool) = weak.upgrade().filter(|_| caller::check().is_ok()) {
                 let pause = step(&pool);
@@ -62,11 +62,15 @@ impl Pool {
                 thread::sleep(pause.unwrap_or(MAX_PAUSE));
             }
         };
+        self.spawn(name, repeat)
+    }
+
+    /// The thread works until [`Pool::close`].
+    pub(super) fn spawn(&self, name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        let closed = self.closed.clone();
         let work = move || {
             // Without this task the pool would look well. The unit starts another process.
-            if std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| caller::on_behalf_of(closed, repeat)))
-                .is_err()
-            {
+            if catch_unwind(AssertUnwindSafe(|| caller::on_behalf_of(closed, work))).is_err() {
                 std::process::abort();
             }
         };

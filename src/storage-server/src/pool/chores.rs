@@ -66,10 +66,8 @@ impl Pool {
         let mut list = self.chores.list();
         list.add(volume.clone(), chore);
         if !list.has_thread {
-            let (pool, closed) = (Arc::downgrade(self), self.closed.clone());
-            let started = thread::Builder::new()
-                .name("chores".to_owned())
-                .spawn(move || caller::on_behalf_of(closed, || work(&pool)));
+            let pool = Arc::downgrade(self);
+            let started = self.spawn("chores", move || work(&pool));
             list.has_thread =
                 started.inspect_err(|error| tracing::warn!(%error, "cannot start a thread")).is_ok();
         }

@@ -416,7 +416,7 @@ impl Pool {
     pub fn snapshots(&self, only: Option<&SnapshotId>) -> Result<Vec<StoredSnapshot>, BackendError> {
         if let Some(id) = only {
             let _turn = self.turn(Scope::of(id))?;
-            return Ok(Vec::from_iter(self.read_snapshot(id).and_then(|entry| stored(id.clone(), &entry))));
+            return Ok(Vec::from_iter(self.read_snapshot(id)?.and_then(|entry| stored(id.clone(), &entry))));
         }
         self.discover()?;
         let snapshots = self.index().snapshots();

@@ -39,13 +39,25 @@ impl Expendable {
 }
 
 impl Pool {
-    pub(super) fn give_up(&self, victim: &Expendable, usage: Usage) -> Result<()> {
+    /// Asks `is_needed` in its turn, for which it may have waited behind a deletion. Returns the figures then, unless it was not.
+    pub(super) fn give_up_if(
+        &self,
+        victim: &Expendable,
+        is_needed: impl FnOnce(Usage) -> bool,
+    ) -> Result<Option<Usage>> {
         let id = &victim.snapshot;
         let scope = self.scope_with_restores(id).and(Scope::EXPORTS);
         let _turn = self.turn(scope.clone())?;
+        let usage = self.usage()?;
+        if !is_needed(usage) {
+            return Ok(None);
+        }
         let _changing = self.changing(scope.keys);
         let is_same = |origin: &Origin| Expendable::of(origin).as_ref() == Some(victim);
-        let snapshot = self.records.snapshot(id).ok().flatten();
+        let snapshot = self
+            .records
+            .snapshot(id)
+            .or_else(|error| if error.is_of_process() { Err(error) } else { Ok(None) })?;
         let members = Vec::from_iter(snapshot.iter().flat_map(SnapshotRecord::members).filter(is_same));
         let mut restores = self.restores_of(id)?;
         restores.retain(|restore| {
@@ -53,7 +65,7 @@ impl Pool {
         });
         if members.is_empty() && restores.is_empty() {
             // It was deleted meanwhile.
-            return Ok(());
+            return Ok(Some(usage));
         }
         if !members.is_empty()
             && let Err(error) = self.records.mark_lost(id)
@@ -70,7 +82,7 @@ impl Pool {
         let left = size(usage.writable_bytes);
         tracing::error!(snapshot = %id, left, "gave up a snapshot, because the pool is nearly full");
         warn_of(self.witness.note_given_up(id));
-        Ok(())
+        Ok(Some(usage))
     }
 
     /// The turn for a snapshot's end.

@@ -13,7 +13,7 @@ use super::victims::Holdings;
 use crate::caller;
 use crate::error::Result;
 use crate::records::Origin;
-use crate::store::Usage;
+use crate::store::{Held, Usage};
 
 /// The next look at the file system comes before guests that write this fast can have reached the margin.
 const FASTEST_BYTES_PER_MS: u64 = 10 << 20;
@@ -84,6 +84,15 @@ impl Guard {
     }
 }
 
+/// When a victim has to go.
+#[derive(Debug, Clone, Copy)]
+enum Urgency {
+    IsLost,
+    BelowMargin,
+    /// It may free nothing.
+    BelowHalfMargin,
+}
+
 /// The images that may share blocks with one volume. Each with its expendable snapshot, or `None` if it stays.
 #[derive(Debug, Default)]
 struct Family(Vec<(PathBuf, Option<Expendable>)>);
@@ -126,20 +135,25 @@ impl Pool {
         let Candidates { families, shares, interrupted } = self.candidates();
         let (mut holdings, mut given_up, mut failure) = (Holdings::new(shares), Vec::new(), None);
         self.measure_families(families, first, &mut holdings)?;
-        let mut interrupted = interrupted.into_iter().map(|victim| (victim, true));
+        let (mut interrupted, mut last_resort) = (interrupted.into_iter(), holdings.last_resort());
         loop {
-            let Some((victim, is_lost)) = interrupted.next().or_else(|| Some((holdings.next()?, false)))
-            else {
+            let (victim, urgency) = if let Some(lost) = interrupted.next() {
+                (lost, Urgency::IsLost)
+            } else if let Some(victim) = holdings.next() {
+                (victim, Urgency::BelowMargin)
+            } else {
                 guard.futile = Some((now(), self.usage()?.writable_bytes));
-                break;
+                let Some(victim) = last_resort.take() else { break };
+                (victim, Urgency::BelowHalfMargin)
             };
-            // The measurement has taken time.
-            let usage = self.usage()?;
-            if guard.missing_bytes(usage, now()) == 0 && !is_lost {
-                break;
-            }
-            match self.give_up(&victim, usage) {
-                Ok(()) => {
+            let is_needed = |usage: Usage| match urgency {
+                Urgency::IsLost => true,
+                Urgency::BelowMargin => guard.missing_bytes(usage, now()) > 0,
+                Urgency::BelowHalfMargin => guard.missing_bytes(usage, now()) > usage.margin_bytes() / 2,
+            };
+            match self.give_up_if(&victim, is_needed) {
+                Ok(None) => break,
+                Ok(Some(usage)) => {
                     guard.expect(holdings.remove(&victim), usage, now());
                     given_up.push(victim.snapshot);
                 }
@@ -209,10 +223,14 @@ impl Pool {
                     .store
                     .holdings(&paths)
                     .inspect_err(|error| tracing::warn!(%error, "cannot measure a snapshot"));
-                for (positions, bytes) in held.unwrap_or_default() {
+                let Held { within, with_others } = held.unwrap_or_default();
+                for (positions, bytes) in within {
                     let holders: Option<_> =
                         positions.iter().map(|position| images[*position].1.clone()).collect();
                     holdings.add(holders.unwrap_or_default(), bytes);
+                }
+                for (position, bytes) in with_others {
+                    images[position].1.iter().for_each(|holder| holdings.add_doubtful(holder, bytes));
                 }
             }
             if holdings.has_excess() {

@@ -50,7 +50,7 @@ impl Pool {
 
     /// Whether the records are known to have every cut.
     pub fn is_current(&self) -> Result<bool> {
-        Ok(self.witness.vouches_for(&self.records.identity().unwrap_or_default(), self.records.fence()?))
+        self.witness.vouches_for(&self.records.identity().unwrap_or_default(), || self.records.fence())
     }
 
     /// Makes copies of the pool from before this cut suspect.

@@ -70,14 +70,15 @@ impl Pool {
             .collect();
     }
 
-    /// Reads again each volume whose exports the kernel offers otherwise than the index says, as after an operator's command.
+    /// Reads again each volume with an export that is not offered, by the kernel or by the index: an operator's command may have
+    /// cut or restored it.
     pub(super) fn compare_offers(&self) -> Result<()> {
         let (offered, mut exported) = (self.nvmet.offered()?, self.index().exported());
         exported.retain(|_, entry| {
             entry
                 .exports
                 .iter()
-                .any(|(export, is_offered)| *is_offered != offered.contains(export.nqn.as_str()))
+                .any(|(export, is_offered)| !(*is_offered && offered.contains(export.nqn.as_str())))
         });
         self.look_again(exported.into_keys().map(Key::Volume))
     }

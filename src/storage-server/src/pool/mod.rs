@@ -180,8 +180,7 @@ impl Pool {
     /// Admits the caller and raises the number, as the caller joins the queue. Returns the number before.
     fn pass_fence(&self, claimant: Option<&Claimant>, to: FenceNumber) -> Result<FenceNumber, BackendError> {
         let before = self.admit(claimant)?;
-        // The same number is written again, as its sync may have failed.
-        if to >= before {
+        if to > before {
             self.records.write_fence(to).map_err(not_stored)?;
         }
         Ok(before)

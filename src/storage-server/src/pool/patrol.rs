@@ -149,7 +149,8 @@ impl Pool {
 
     fn begin_round(&self) -> Result<Round> {
         self.records.check_format()?;
-        let (doubts, writable_bytes) = (self.index().doubts(), self.store.usage()?.writable_bytes);
+        let doubts = self.index().doubts();
+        let writable_bytes = self.store.usage()?.writable_bytes;
         let volumes = self.index().volumes();
         let snapshots = self.index().snapshots();
         let mut keys = self.listed_keys()?;
@@ -257,7 +258,7 @@ impl Pool {
     fn read(&self, key: &Key, image: Option<PathBuf>) -> Result<Read> {
         Ok(match key {
             Key::Volume(volume) => Read::Volume(volume.clone(), Box::new(self.read_volume(volume, image)?)),
-            Key::Snapshot(id) => Read::Snapshot(id.clone(), self.read_snapshot(id)),
+            Key::Snapshot(id) => Read::Snapshot(id.clone(), self.read_snapshot(id)?),
         })
     }
 
@@ -319,15 +320,16 @@ impl Pool {
             .collect()
     }
 
-    pub(super) fn read_snapshot(&self, id: &SnapshotId) -> Option<SnapshotEntry> {
-        match self.records.snapshot(id) {
+    pub(super) fn read_snapshot(&self, id: &SnapshotId) -> Result<Option<SnapshotEntry>> {
+        Ok(match self.records.snapshot(id) {
             Ok(record) => record.map(|record| self.read_members(&record)),
+            Err(error) if error.is_of_process() => return Err(error),
             Err(damage) => Some(SnapshotEntry {
                 damage: Some(damage.to_string()),
                 unlisted_bytes: self.records.bytes_of_snapshot(&*self.store, id),
                 ..SnapshotEntry::default()
             }),
-        }
+        })
     }
 
     fn read_members(&self, record: &SnapshotRecord) -> SnapshotEntry {

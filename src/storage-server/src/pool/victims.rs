@@ -9,17 +9,29 @@ pub(super) struct Holdings<S> {
     shares: BTreeMap<S, u64>,
     /// The bytes that become free when all of these snapshots are gone.
     bytes: BTreeMap<BTreeSet<S>, u64>,
+    /// What each one shares with the images of another volume, which may be expendable too.
+    doubtful: BTreeMap<S, u64>,
 }
 
 impl<S: Ord + Clone> Holdings<S> {
     pub(super) fn new(shares: BTreeMap<S, u64>) -> Self {
-        Self { shares, bytes: BTreeMap::new() }
+        Self { shares, bytes: BTreeMap::new(), doubtful: BTreeMap::new() }
     }
 
     pub(super) fn add(&mut self, holders: BTreeSet<S>, bytes: u64) {
         if !holders.is_empty() && bytes > 0 {
             *self.bytes.entry(holders).or_default() += bytes;
         }
+    }
+
+    pub(super) fn add_doubtful(&mut self, holder: &S, bytes: u64) {
+        *self.doubtful.entry(holder.clone()).or_default() += bytes;
+    }
+
+    /// The snapshots of a volume and of its clone may hold blocks together. If one goes, the next measurement shows that.
+    pub(super) fn last_resort(&self) -> Option<S> {
+        let most = self.doubtful.iter().rev().max_by_key(|(_, bytes)| **bytes);
+        most.filter(|_| self.doubtful.len() > 1).map(|(holder, _)| holder.clone())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -57,7 +69,13 @@ impl<S: Ord + Clone> Holdings<S> {
         if all.len() == 1 {
             return self.bytes.get(all).copied().unwrap_or(0);
         }
-        self.bytes.iter().filter(|(holders, _)| holders.is_subset(all)).map(|(_, bytes)| bytes).sum()
+        // Sets are sorted by their first member.
+        let led_by = |first: &S| -> u64 {
+            let sets = self.bytes.range(BTreeSet::from([first.clone()])..);
+            let sets = sets.take_while(|(holders, _)| holders.first() == Some(first));
+            sets.filter(|(holders, _)| holders.is_subset(all)).map(|(_, bytes)| bytes).sum()
+        };
+        all.iter().map(led_by).sum()
     }
 
     /// For each of them, if it is above their shares.

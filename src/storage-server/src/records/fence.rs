@@ -34,7 +34,12 @@ impl Records {
     }
 
     pub(crate) fn fence(&self) -> Result<FenceNumber> {
-        let (path, _not_half_written) = (self.fence_path(), self.last_fence.lock());
+        let _not_half_written = self.last_fence.lock();
+        self.read_fence()
+    }
+
+    fn read_fence(&self) -> Result<FenceNumber> {
+        let path = self.fence_path();
         let number = fs::read_to_string(&path).and_then(|text| text.trim().parse().map_err(io::Error::other));
         number.map(FenceNumber::from_raw).map_err(|error| {
             PoolError::Failed(format!("cannot read the fence number in {}: {error}", path.display()))
@@ -55,23 +60,22 @@ impl Records {
         Ok(())
     }
 
-    fn overwrite_fence(&self, number: FenceNumber) -> io::Result<()> {
+    fn overwrite_fence(&self, number: FenceNumber) -> io::Result<File> {
         let path = self.fence_path();
         let mut file = File::options().write(true).open(&path).map_err(at(&path))?;
         // Readers of all releases ignore the spaces.
         let width = if is_written_in_place(&file) { PADDED_BYTES } else { 0 };
-        file.write_all(format!("{:width$}", text_of(number)).as_bytes()).map_err(at(&path))
+        file.write_all(format!("{:width$}", text_of(number)).as_bytes()).map_err(at(&path))?;
+        Ok(file)
     }
 
-    /// After a failed sync the kernel takes the page for clean, so the next attempt writes the number again.
+    /// Writes the number again: after a failed sync, also that of another turn, the kernel takes the page for clean.
     pub(crate) fn sync_fence(&self) -> Result<()> {
-        let (path, mut is_repeated) = (self.fence_path(), false);
         self.with_room(|| {
-            if std::mem::replace(&mut is_repeated, true) {
-                let last = self.last_fence.lock();
-                last.map_or(Ok(()), |number| self.overwrite_fence(number))?;
-            }
-            File::open(&path).and_then(|file| file.sync_data()).map_err(at(&path))
+            let no_other_write = self.last_fence.lock();
+            let file = self.overwrite_fence(self.read_fence()?)?;
+            drop(no_other_write);
+            Result::<()>::Ok(file.sync_data().map_err(at(&self.fence_path()))?)
         })
     }
 }

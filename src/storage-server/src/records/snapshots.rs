@@ -118,7 +118,7 @@ impl Records {
         self.deletion_marker(id, volume).exists()
     }
 
-    /// An error is about this snapshot alone, and a retry does not resolve it.
+    /// A conflict is about this snapshot alone.
     pub(crate) fn snapshot(&self, id: &SnapshotId) -> Result<Option<SnapshotRecord>> {
         let directory = self.path(&snapshot_path(id));
         let path = directory.join(RECORD);
@@ -130,6 +130,7 @@ impl Records {
             Ok(Some(record)) => format!("{} is the record of {}", path.display(), record.id),
             Ok(None) if directory.exists() => format!("{} is missing", path.display()),
             Ok(None) => return Ok(None),
+            Err(error) if error.is_of_process() => return Err(error),
             Err(error) => error.to_string(),
         };
         Err(PoolError::Conflict(format!(

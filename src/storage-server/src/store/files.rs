@@ -1,6 +1,6 @@
 //! Images as sparse files on a file system with reflink.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use state_machine::{AppliancePath, VolumeId};
 
 use super::allocation::{self, LockedFile};
 use super::copying::{ImageLocks, unless_sharing};
-use super::{ImageCopy, Preallocator, Store, Stored, Survey, TargetIo, Usage, sharing};
+use super::{Held, ImageCopy, Preallocator, Store, Stored, Survey, TargetIo, Usage, sharing};
 use crate::config::ServerConfig;
 use crate::differences;
 use crate::durable::{self, BLOCK_BYTES, at, if_there};
@@ -140,7 +140,7 @@ impl Store for Files {
         sharing::own_bytes(&open(copy)?, &open(base)?).map_err(at(copy))
     }
 
-    fn holdings(&self, images: &[&Path]) -> io::Result<BTreeMap<Vec<usize>, u64>> {
+    fn holdings(&self, images: &[&Path]) -> io::Result<Held> {
         let open = |path: &&Path| if_there(File::open(path)).map_err(at(path));
         sharing::holdings(&images.iter().map(open).collect::<io::Result<Vec<_>>>()?)
     }

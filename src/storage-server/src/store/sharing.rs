@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 
-use super::Stored;
+use super::{Held, Stored};
 use crate::extents::{Layout, Place, Span, layout_from, spans};
 
 /// All that `file` has allocated, less the data that `base` has at the same position and place.
@@ -33,16 +33,14 @@ fn common_bytes(one: &Layout, other: &Layout, within: &Range<u64>) -> u64 {
 }
 
 /// See [`super::Store::holdings`]. Copies keep their positions, so equal blocks are at the same place in each file.
-pub(super) fn holdings(files: &[Option<File>]) -> io::Result<BTreeMap<Vec<usize>, u64>> {
+pub(super) fn holdings(files: &[Option<File>]) -> io::Result<Held> {
     holdings_of(files.iter().map(|file| file.iter().flat_map(spans)).collect())
 }
 
-fn holdings_of(
-    mut files: Vec<impl Iterator<Item = io::Result<Span>>>,
-) -> io::Result<BTreeMap<Vec<usize>, u64>> {
+fn holdings_of(mut files: Vec<impl Iterator<Item = io::Result<Span>>>) -> io::Result<Held> {
     let mut current =
         files.iter_mut().map(|spans| spans.next().transpose()).collect::<io::Result<Vec<_>>>()?;
-    let (mut held, mut start) = (BTreeMap::new(), 0);
+    let (mut held, mut start) = (Held::default(), 0);
     let next_edge =
         |span: &Span, start| if span.bytes.start > start { span.bytes.start } else { span.bytes.end };
     while let Some(end) = current.iter().flatten().map(|span| next_edge(span, start)).min() {
@@ -50,7 +48,7 @@ fn holdings_of(
         for (position, span) in current.iter().enumerate() {
             match span.as_ref().filter(|span| span.bytes.start <= start) {
                 Some(Span { is_shared: false, .. }) => {
-                    *held.entry(vec![position]).or_default() += end - start
+                    *held.within.entry(vec![position]).or_default() += end - start
                 }
                 Some(Span { place: Place::Shifted(place), .. }) => {
                     shared.entry(*place).or_default().push(position)
@@ -58,9 +56,11 @@ fn holdings_of(
                 Some(Span { place: Place::Unknown, .. }) | None => {}
             }
         }
-        // What only one of them shares, a file outside the list has too.
-        for holders in shared.into_values().filter(|holders| holders.len() > 1) {
-            *held.entry(holders).or_default() += end - start;
+        for holders in shared.into_values() {
+            match holders[..] {
+                [only] => *held.with_others.entry(only).or_default() += end - start,
+                _ => *held.within.entry(holders).or_default() += end - start,
+            }
         }
         start = end;
         for (span, rest) in current.iter_mut().zip(&mut files) {
@@ -87,7 +87,7 @@ mod tests {
     fn blocks_are_held_by_the_files_that_have_them_unless_another_one_has_them_too() {
         let held = holdings_of(Vec::from(["aa!!..x", "aabb.!y", "a.bb"].map(spans_of))).unwrap();
         let expected = [(vec![0], 2), (vec![0, 1], 1), (vec![0, 1, 2], 1), (vec![1], 1), (vec![1, 2], 2)];
-        assert_eq!(held, expected.into());
+        assert_eq!(held, Held { within: expected.into(), with_others: [(0, 1), (1, 1)].into() });
     }
 
     #[test]

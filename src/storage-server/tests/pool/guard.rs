@@ -34,7 +34,7 @@ fn overwrite(machine: &Machine, volume: &str, mib: u64) {
 fn run_short_by(machine: &Machine, pool: &Pool, mib: u64) {
     settle(machine);
     let capacity = pool.capacity().unwrap();
-    let bytes = capacity.writable_bytes - capacity.total_bytes / 10 + mib * MIB;
+    let bytes = capacity.writable_bytes + mib * MIB - capacity.total_bytes / 10;
     shell(&machine.config.directory, &format!("fallocate -l {bytes} $(mktemp -p .)"));
 }
 
@@ -62,6 +62,22 @@ fn a_snapshot_stays_while_one_that_is_kept_or_a_clone_has_its_blocks() {
     ["pvc-a", "pvc-b"].iter().for_each(|volume| overwrite(machine, volume, 20));
     run_short_by(machine, &pool, 2);
     assert_eq!(give_up_if_short(&pool), [""; 0]);
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn snapshots_of_a_volume_and_its_clone_that_hold_blocks_together_go_at_half_of_the_margin() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = Arc::new(machine.open());
+    create_written(machine, &pool, "pvc-a", 20 * MIB);
+    take(&pool, "a", "pvc-a", Some(10)).unwrap();
+    restore(&pool, "a", "pvc-a", spec("pvc-b", 20 * MIB)).unwrap();
+    take(&pool, "b", "pvc-b", Some(10)).unwrap();
+    ["pvc-a", "pvc-b"].iter().for_each(|volume| overwrite(machine, volume, 20));
+    for (short_mib, expected) in [(2, &[][..]), (16, &["a"]), (17, &["b"])] {
+        run_short_by(machine, &pool, short_mib);
+        assert_eq!(give_up_if_short(&pool), expected);
+    }
 }
 
 #[test]

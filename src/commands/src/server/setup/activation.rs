@@ -112,9 +112,16 @@ fn paths_file(instance: &Instance) -> PathBuf {
 
 /// The drop-in that lets the service write to directories that its unit does not know; `None` if there are none.
 fn paths(instance: &Instance, config: &ServerConfig) -> Option<String> {
-    let pool = Some(&config.directory).filter(|directory| **directory != instance.usual_directory());
-    let lines: String = pool.into_iter().chain(&config.state_directory).map(|path| allow(path)).collect();
+    let pool = Some(disk_of(&config.directory)).filter(|directory| *directory != instance.usual_directory());
+    let lines: String = pool.iter().chain(&config.state_directory).map(|path| allow(path)).collect();
     (!lines.is_empty()).then(|| format!("[Service]\n{lines}"))
+}
+
+/// The mount point of the disk with this directory, unless that is the system's. systemd would make the directory itself a mount,
+/// which would keep the disk mounted for the service after the operator has unmounted it.
+fn disk_of(directory: &Path) -> PathBuf {
+    let mut above = directory.ancestors().filter(|path| path.parent().is_some());
+    above.find(|path| storage_server::is_mount_point(path)).unwrap_or(directory).to_owned()
 }
 
 fn allow(path: &Path) -> String {
@@ -133,8 +140,9 @@ mod tests {
     fn only_unusual_directories_need_a_drop_in() {
         for (settings, lines) in [
             ("", None),
-            ("directory = '/data/pool'", Some("ReadWritePaths=\"-/data/pool\"\n")),
-            ("directory = '/var/tmp/pool'", Some("ReadWritePaths=\"-/var/tmp/pool\"\nPrivateTmp=no\n")),
+            ("directory = '/no-mount/pool'", Some("ReadWritePaths=\"-/no-mount/pool\"\n")),
+            ("state_directory = '/var/tmp/pool'", Some("ReadWritePaths=\"-/var/tmp/pool\"\nPrivateTmp=no\n")),
+            ("directory = '/proc/pool'", Some("ReadWritePaths=\"-/proc\"\n")),
             ("state_directory = '/data/a 1%'", Some("ReadWritePaths=\"-/data/a 1%%\"\n")),
         ] {
             let found = paths(&Instance::default(), &server::parse(settings).unwrap());

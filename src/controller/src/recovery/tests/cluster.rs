@@ -138,7 +138,10 @@ impl Cluster {
     }
 
     async fn compare(&mut self) {
-        let commands = compare_and_repair(&self.runner, &self.member, || self.ledger.clone()).await.unwrap();
+        let commands =
+            compare_and_repair(&backend::Site::default(), &self.runner, &self.member, || self.ledger.clone())
+                .await
+                .unwrap();
         commands.into_iter().for_each(|command| drop(self.apply(command)));
     }
 
