@@ -1,11 +1,11 @@
 //! A restore or a rebuild on a server that waits for its leader, as with the pool's disk in a new machine. Its nodes wait, and
 //! each export that is ended gives a VM I/O errors.
 
-use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
+use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
 use lab::dev::STORAGE_SERVER;
+use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
 use serde_json::json;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
@@ -55,27 +55,20 @@ async fn export_count(lab: &Lab) -> Result<usize> {
 async fn interrupt_after_takeover(lab: &mut Lab, arguments: &[&str]) -> Result<()> {
     let (server, leader) = (server::client(lab)?, lab.leader_name().await?);
     let (before, term) = (server.identity().await?, server.fencing.highest_term().await?);
-    // Reads pass a shared lock. The takeover is the first request that waits for it.
-    let lock = File::open(lab.server_config().directory.join(".rds-csi/fence"))?;
-    lock.lock_shared()?;
-    let inode = format!(":{} ", lock.metadata()?.ino());
+    // The takeover is the first request that reads this file. As a FIFO, it holds that request.
+    let record = lab.server_config().directory.join(".rds-csi/takeover.json");
+    mkfifoat(CWD, &record, Mode::RUSR | Mode::WUSR)?;
     let followers = Vec::from_iter(lab.controllers().into_iter().filter(|name| *name != leader));
     let pids = Vec::from_iter(followers.iter().filter_map(|name| lab.pid(name)));
     let interruption = async {
-        eventually("the takeover waits for the lock", async || {
-            let locks = fs::read_to_string("/proc/locks")?;
-            locks
-                .lines()
-                .find(|line| line.contains("->") && line.contains(&inode))
-                .map(drop)
-                .context("it does not")
-        })
-        .await?;
+        let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let hold =
+            eventually("the takeover has begun", async || Ok(open(&record, flags, Mode::empty())?)).await?;
         for pid in &pids {
             let pid = rustix::process::Pid::from_raw(i32::try_from(*pid)?).context("no process")?;
             rustix::process::kill_process(pid, rustix::process::Signal::STOP)?;
         }
-        lock.unlock()?;
+        drop(hold);
         eventually("the pool has a new owner", async || {
             ensure!(server.identity().await? != before);
             Ok(())

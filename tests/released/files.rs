@@ -15,6 +15,9 @@ use tests::ctl::ctl_ok;
 /// Fields that depend on the time of the request, on the node's boot or on this machine's disk.
 const PASSING: [&str; 4] = ["ledger_time_ms", "by_leader", "connection", "writable_bytes"];
 
+/// The two read-only restores of 0.3.0, which it has wrongly counted as assigned space.
+const READ_ONLY_BYTES: u64 = (8 + 4) << 20;
+
 /// Adds a third node, which the recorded cluster did not have.
 const THIRD_NODE: &str = r#"
 [[nodes]]
@@ -68,10 +71,15 @@ pub(crate) async fn expect_recorded(lab: &Lab, recorded: &str) -> Result<()> {
 
 /// Fails unless `rds-csi ctl` prints the recorded output for this command.
 pub(crate) async fn expect_output(lab: &Lab, recorded: &str, command: &str) -> Result<()> {
-    let recorded = fs::read_to_string(path(&format!("{recorded}.{command}.json")))?;
+    let name = format!("{recorded}.{command}.json");
+    let mut recorded: Value = serde_json::from_str(&fs::read_to_string(path(&name))?)?;
+    if name.starts_with("3d33e8b/") && command == "appliances" {
+        let assigned = &mut recorded["appliances"][0]["space"]["volume_bytes"];
+        *assigned = (assigned.as_u64().unwrap_or(0).saturating_sub(READ_ONLY_BYTES)).into();
+    }
     let shown = ctl_ok(lab, &[command, "-o", "json"]).await?;
     let mut differences = Vec::new();
-    compare(command, &serde_json::from_str(&recorded)?, &serde_json::from_str(&shown)?, &mut differences);
+    compare(command, &recorded, &serde_json::from_str(&shown)?, &mut differences);
     ensure!(differences.is_empty(), "the output differs from the recorded one:\n{}", differences.join("\n"));
     Ok(())
 }

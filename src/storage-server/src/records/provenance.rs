@@ -48,7 +48,9 @@ impl Records {
     /// Call it before the pool gets another owner. The epochs of the earlier ledgers are below the fence's term, and the new
     /// ledger has raised its own above it.
     pub(crate) fn store_takeover(&self) -> Result<()> {
-        let term = self.fence()?.term();
+        // An operator may have written a lower number into a damaged fence.
+        let before = read::<u64>(&self.takeover_path()).ok().flatten();
+        let term = self.fence()?.term().max(before.unwrap_or(0));
         self.with_room(|| write(&self.takeover_path(), &term))
     }
 
