@@ -8,7 +8,9 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, IFlags, Mode, OFlags, ioctl_getflags, ioctl_setflags, linkat, open};
+use rustix::fs::{
+    Advice, AtFlags, CWD, IFlags, Mode, OFlags, fadvise, ioctl_getflags, ioctl_setflags, linkat, open,
+};
 use rustix::io::Errno;
 use tempfile::NamedTempFile;
 
@@ -99,25 +101,9 @@ pub(crate) fn create_unnamed(directory: &Path) -> io::Result<File> {
     Ok(open(directory, OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
 }
 
-/// Sends the file's data to the disk, without waiting.
+/// Sends the file's data to the disk, without waiting. sync_file_range(2) would not do: the package `storage` makes that a sync.
 pub(crate) fn begin_writeback(file: &File) -> io::Result<()> {
-    write_back(file, libc::SYNC_FILE_RANGE_WRITE)
-}
-
-/// Returns when the disk has the file's data, which may still be in its cache.
-pub(crate) fn await_writeback(file: &File) -> io::Result<()> {
-    write_back(
-        file,
-        libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER,
-    )
-}
-
-#[expect(unsafe_code, reason = "sync_file_range(2) takes no pointer, and the descriptor is open")]
-fn write_back(file: &File, flags: libc::c_uint) -> io::Result<()> {
-    match unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    Ok(fadvise(file, 0, None, Advice::DontNeed)?)
 }
 
 /// Fails if the path exists. Does not sync.

@@ -98,6 +98,11 @@ pub(crate) fn pieces(file: &File, start: u64) -> impl Iterator<Item = io::Result
     })
 }
 
+/// Returns when the disk has the file's data, which may still be in its cache. Unlike a sync, this flushes nothing.
+pub(crate) fn await_writeback(file: &File) -> io::Result<()> {
+    read_extents(file, 0..1, FIEMAP_FLAG_SYNC).map(drop)
+}
+
 /// Where the next data begins, on the disk or in the page cache.
 pub(crate) fn data_from(file: &File, position: u64) -> io::Result<Option<u64>> {
     match seek(file, SeekFrom::Data(position)) {

@@ -6,7 +6,7 @@ use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use invariants::history::{ApplianceChange, Connection, ConnectionChange, History};
+use invariants::history::{ApplianceChange, Connection, ConnectionChange, History, Mutation};
 use jiff::{SignedDuration, Timestamp};
 use lab::dev::{Cluster, STORAGE_SERVER};
 use rustix::process::{Pid, Signal, kill_process};
@@ -17,6 +17,11 @@ use crate::processes::clock::Epoch;
 
 /// What the log has for each change of the pool.
 const CHANGE: &str = "change completed";
+/// The same for each start of the service.
+const START: &str = "listening for logins";
+
+/// The start of the service, and the turn in it.
+type Arrival = (u64, u64);
 
 #[derive(Debug)]
 pub(in crate::processes) struct Linux {
@@ -61,8 +66,12 @@ impl Linux {
         history.connections.retain(|seen| {
             seen.machine != 0 || matches!(seen.change, Connection::Opened | Connection::Closed)
         });
-        let mut exports_at_end = BTreeSet::new();
-        for line in fs::read_to_string(&self.log)?.lines().filter(|line| line.contains(CHANGE)) {
+        let (mut exports_at_end, mut changes, mut starts) = (BTreeSet::new(), Vec::new(), 0);
+        for line in fs::read_to_string(&self.log)?.lines() {
+            starts += u64::from(line.contains(START));
+            if !line.contains(CHANGE) {
+                continue;
+            }
             let entry: Value = serde_json::from_str(line).with_context(|| format!("cannot parse {line}"))?;
             let text = |field: &str| entry[field].as_str().unwrap_or_default().to_owned();
             let at =
@@ -75,7 +84,12 @@ impl Linux {
                 "cut" => (ApplianceChange::Unexported, Some(Connection::Disconnected)),
                 _ => continue,
             };
-            history.appliance.push(super::mutation(at, entry["fence"].as_u64(), text("volume"), change));
+            let arrival = (starts, entry["turn"].as_u64().context("a change has no turn")?);
+            add_by_arrival(
+                &mut changes,
+                arrival,
+                super::mutation(at, entry["fence"].as_u64(), text("volume"), change),
+            );
             let Some(change) = connection else { continue };
             let (node, volume) = (text("node"), text("volume"));
             let export = (node.clone(), volume.clone());
@@ -86,6 +100,7 @@ impl Linux {
             }
             history.connections.push(ConnectionChange { at, node, machine: 0, volume, change, vm: None });
         }
+        history.appliance.extend(changes.into_iter().map(|(_, mutation)| mutation));
         if let Some(end) = &mut history.end {
             end.connected = exports_at_end;
         }
@@ -93,7 +108,47 @@ impl Linux {
     }
 }
 
+/// A change passes the fence when it arrives. One of exports and one of data may then complete in either order, if they are of one
+/// term and of different volumes. Only those are put back in the order of their arrival, so any other overtaking is a violation.
+fn add_by_arrival(changes: &mut Vec<(Arrival, Mutation)>, arrival: Arrival, new: Mutation) {
+    let is_of_export =
+        |one: &Mutation| matches!(one.change, ApplianceChange::Exported | ApplianceChange::Unexported);
+    let has_overtaken = |(later, other): &&(Arrival, Mutation)| {
+        *later > arrival
+            && other.term == new.term
+            && other.volume != new.volume
+            && is_of_export(other) != is_of_export(&new)
+    };
+    let position = changes.len() - changes.iter().rev().take_while(has_overtaken).count();
+    changes.insert(position, (arrival, new));
+}
+
 pub(super) fn volumes(cluster: &Cluster) -> Result<BTreeMap<String, (u64, bool)>> {
     let disks = Pool::open(cluster.server_config())?.volumes()?.into_iter();
     Ok(disks.map(|disk| (disk.volume.into(), (disk.size_bytes, disk.exported))).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use ApplianceChange::{Created, Removed, Unexported};
+
+    use super::*;
+
+    #[test]
+    fn only_a_later_change_of_the_other_lane_and_another_volume_may_complete_first() {
+        for (turn, fence, volume, change, is_moved) in [
+            (2, 2, "b", Unexported, true),
+            (0, 2, "b", Unexported, false),
+            (2, 1 << 32, "b", Unexported, false),
+            (2, 2, "a", Unexported, false),
+            (2, 2, "b", Created, false),
+        ] {
+            let mutation = |fence, volume: &str, change| {
+                super::super::mutation(0, Some(fence), volume.to_owned(), change)
+            };
+            let mut changes = vec![((1, turn), mutation(fence, volume, change))];
+            add_by_arrival(&mut changes, (1, 1), mutation(1, "a", Removed));
+            assert_eq!(changes[0].1.change == Removed, is_moved, "{changes:?}");
+        }
+    }
 }

@@ -119,7 +119,7 @@ impl Pool {
             }
             accepted = number;
             self.make(change, &mut group)?;
-            change.log(number);
+            change.log(number, turn.ticket);
             Ok(None)
         };
         let results = self.durably(changes, scope.exports, || changes.iter().map(in_turn).collect())?;
@@ -250,10 +250,10 @@ impl Change {
         }
     }
 
-    /// Called in the turn, so that the log has the changes of one volume in their order.
-    fn log(&self, number: FenceNumber) {
+    /// Called in the turn, so that the log has the changes of one volume in their order. `turn` is their order of arrival.
+    fn log(&self, number: FenceNumber, turn: u64) {
         let of_snapshot = |change: &str, spec: &SnapshotSpec| {
-            tracing::info!(change, snapshot = %spec.id, fence = number.raw(), "change completed");
+            tracing::info!(change, snapshot = %spec.id, fence = number.raw(), turn, "change completed");
         };
         let (change, volume, node) = match self {
             Self::Create(spec) => ("create", Some(&spec.volume), None),
@@ -271,6 +271,6 @@ impl Change {
             Self::RemoveSnapshot(spec) => return of_snapshot("remove snapshot", spec),
         };
         let (volume, node) = (volume.map(VolumeId::as_str), node.map(NodeId::as_str));
-        tracing::info!(change, volume, node, fence = number.raw(), "change completed");
+        tracing::info!(change, volume, node, fence = number.raw(), turn, "change completed");
     }
 }

@@ -85,7 +85,7 @@ struct Queue {
 #[derive(Debug)]
 pub(crate) struct Turn<'a> {
     turns: &'a Turns,
-    ticket: u64,
+    pub(super) ticket: u64,
 }
 
 impl Turn<'_> {

@@ -16,6 +16,7 @@ use serde::Serialize;
 use super::{ExportRecord, Records, to_json};
 use crate::durable::{self, at};
 use crate::error::Result;
+use crate::extents;
 use crate::file_system::FileSystem;
 
 #[derive(Debug, Default)]
@@ -90,7 +91,7 @@ impl Records {
         let mut group = self.group.lock();
         let group = group.as_mut().filter(|group| group.may_link && !path.exists())?;
         let file = group.drafts.remove(content).or_else(|| self.draft(content).ok())?;
-        durable::await_writeback(&file).and_then(|()| durable::link(&file, path)).ok()?;
+        extents::await_writeback(&file).and_then(|()| durable::link(&file, path)).ok()?;
         group.last_linked = Some((path.to_owned(), file));
         Some(())
     }

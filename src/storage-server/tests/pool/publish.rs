@@ -43,7 +43,7 @@ fn a_power_cut_between_any_two_steps_of_an_attachment_leaves_a_pool_that_repeats
     }
     let test = thread::current().name().unwrap().to_owned();
     for (call, shutdown) in
-        ["sync_file_range", "linkat", "ioctl", "fsync"].map(|call| [(call, ""), (call, "-f")]).concat()
+        ["fadvise64", "linkat", "ioctl", "fsync"].map(|call| [(call, ""), (call, "-f")]).concat()
     {
         for count in 1.. {
             let OnDisk { machine, .. } = &OnDisk::new("xfs");
