@@ -449,7 +449,9 @@ fn start(instance: &Instance) -> Result<()> {
     activation::activate()?;
     tool("systemctl", &["disable", "--now", &single]).run()?;
     tool("systemctl", &["reset-failed", &single]).succeeds();
-    tool("udevadm", &["trigger", "--settle", "--subsystem-match=block"]).succeeds();
+    // A hidden disk, such as a path of an NVMe namespace, sends no event, and udevadm would wait for it forever.
+    tool("udevadm", &["trigger", "--settle", "--subsystem-match=block", "--attr-nomatch=hidden=1"])
+        .succeeds();
     tool("systemctl", &["enable", "--now", &unit]).run()?;
     Ok(pair::await_start(&config)?)
 }
