@@ -54,7 +54,8 @@ pub(in crate::server) fn activate() -> Result<()> {
         // Last, so that set-up knows by this file that a conversion is incomplete.
         system::remove(&instance.old_sudoers())?;
     }
-    Ok(())
+    // 0.3.0 wrote the first pool's rule also on a machine that has only further pools.
+    system::remove(&Instance::default().old_sudoers())
 }
 
 fn switch_service(instance: &Instance, is_pair: bool) -> Result<()> {
