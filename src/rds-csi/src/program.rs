@@ -21,9 +21,9 @@ impl Arguments {
         proto::version::set_own(crate::VERSION);
         let is_interactive = match &self.program {
             #[cfg(feature = "development")]
-            Program::Dev(_) => true,
+            Program::Dev(_) | Program::Bench(_) => true,
             #[cfg(feature = "development")]
-            Program::Simulator(_) | Program::Bench(_) => false,
+            Program::Simulator(_) => false,
             #[cfg(not(feature = "development"))]
             Program::NotIncluded(_) => true,
             Program::Ctl(_)
