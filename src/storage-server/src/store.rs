@@ -24,6 +24,7 @@ use state_machine::{AppliancePath, VolumeId};
 use crate::records::Records;
 pub(crate) use copying::{ImageLocks, while_sharing};
 pub(crate) use files::Files;
+pub(crate) use survey::OtherFiles;
 
 /// A change is durable when its method returns, unless the method says otherwise.
 pub(crate) trait Store: Debug + Send + Sync {
@@ -183,8 +184,8 @@ pub(crate) struct Usage {
 pub(crate) struct Survey {
     /// Images that are named like a volume's.
     pub(crate) unrecorded: Vec<(VolumeId, PathBuf)>,
-    /// What everything else occupies, except snapshots and records.
-    pub(crate) other_bytes: u64,
+    /// Everything else, except snapshots and records.
+    pub(crate) others: OtherFiles,
 }
 
 /// The space that some images hold, in bytes, by their positions in a list.

@@ -73,5 +73,6 @@ pub(super) async fn mistakes(lab: &mut VmLab) -> Result<()> {
     writer.expect_failure().await?;
     volume.take(lab, node).await?;
     volume.delete(lab).await?;
-    server.sh(&format!("rm {POOL}/filler")).await.map(drop)
+    // XFS frees the blocks of a removed file in the background, and those of a truncated one at once.
+    server.sh(&format!(": >{POOL}/filler; rm {POOL}/filler")).await.map(drop)
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use state_machine::{ByteSize, Generation, Nqn, SnapshotId, VolumeId};
 
 use crate::records::{ExportRecord, Origin, VolumeRecord};
-use crate::store::Stored;
+use crate::store::{OtherFiles, Stored};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
@@ -160,10 +160,9 @@ pub(super) struct Sums {
 }
 
 /// What the last round of the patrol has found beside volumes and snapshots.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Surroundings {
-    /// What other files occupy.
-    pub(super) other_bytes: u64,
+    pub(super) others: OtherFiles,
     /// The unwritten space and what the index had as written, together.
     pub(super) found_bytes: u64,
 }

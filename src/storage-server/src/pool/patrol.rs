@@ -183,7 +183,7 @@ impl Pool {
         let found_bytes = writable_bytes.saturating_add(self.written_in_all());
         self.records.check_format()?;
         let mut index = self.index();
-        index.surroundings = Surroundings { other_bytes: survey.other_bytes, found_bytes };
+        index.surroundings = Surroundings { others: survey.others, found_bytes };
         index.verify(round.doubts);
         Ok(())
     }

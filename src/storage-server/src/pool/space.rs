@@ -38,8 +38,8 @@ impl Usage {
         self.writable_bytes < self.reserve_bytes()
     }
 
-    /// What volumes and snapshots may occupy, if their files have `written_bytes`.
-    fn space_bytes(self, written_bytes: u64, around: Surroundings) -> u64 {
+    /// What volumes and snapshots may occupy, if their files have `written_bytes` and other files `other_bytes`.
+    fn space_bytes(self, written_bytes: u64, other_bytes: u64, around: &Surroundings) -> u64 {
         // With overcommitment, the limit alone would admit new volumes to a full file system.
         if self.is_full() {
             return 0;
@@ -47,7 +47,7 @@ impl Usage {
         // What guests have written since their files were read is in neither figure.
         let found_bytes = self.writable_bytes.saturating_add(written_bytes).max(around.found_bytes);
         // A shared block was counted for each of its files, which hides whatever else takes space.
-        found_bytes.saturating_sub(self.reserve_bytes()).min(self.most_space_bytes(around.other_bytes))
+        found_bytes.saturating_sub(self.reserve_bytes()).min(self.most_space_bytes(other_bytes))
     }
 
     /// The most that [`Usage::space_bytes`] can be. It does not depend on what is free at the moment.
@@ -193,13 +193,15 @@ impl Pool {
             (self.usage()?, self.written_in_all(), self.restores.own_bytes());
         let (sums, around) = {
             let index = self.index();
-            (index.sums(), index.surroundings)
+            (index.sums(), index.surroundings.clone())
         };
+        let other_bytes = around.others.bytes(&*self.store);
         let promised_bytes = narrow(sums.volume_bytes + sums.snapshot_bytes).saturating_add(own_bytes);
         let (overcommit_percent, capacity_bytes) =
             (self.config.overcommit_percent, self.config.capacity_bytes);
-        let space_bytes = capacity_bytes.unwrap_or_else(|| usage.space_bytes(written_bytes, around));
-        let most_bytes = usage.most_space_bytes(around.other_bytes).min(capacity_bytes.unwrap_or(u64::MAX));
+        let space_bytes =
+            capacity_bytes.unwrap_or_else(|| usage.space_bytes(written_bytes, other_bytes, &around));
+        let most_bytes = usage.most_space_bytes(other_bytes).min(capacity_bytes.unwrap_or(u64::MAX));
         Ok(Space {
             promised_bytes,
             snapshot_bytes: narrow(sums.snapshot_bytes),

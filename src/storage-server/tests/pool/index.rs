@@ -120,3 +120,16 @@ fn a_pool_that_was_away_is_not_taken_for_empty() {
     fs::rename(&away, &here).unwrap();
     assert_eq!(pool.capacity().unwrap().free_bytes, 99 * MIB);
 }
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn the_space_of_a_removed_file_can_be_promised_before_the_next_round() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let empty_bytes = machine.open().capacity().unwrap().free_bytes;
+    shell(&machine.config.directory, &format!("fallocate -l {} backup.tar", empty_bytes / 2));
+    let (pool, large) = (served(machine), Change::Create(spec("pvc-1", empty_bytes / MIB * 3 / 4 * MIB)));
+    assert_refused(&pool, &large, "are left");
+    // XFS frees the blocks of a removed file in the background, and those of a truncated one at once.
+    shell(&machine.config.directory, ": >backup.tar; rm backup.tar");
+    make(&pool, &large).unwrap();
+}
