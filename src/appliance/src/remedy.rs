@@ -13,7 +13,7 @@ pub enum Remedy<'a> {
     /// Creates the missing exports.
     Restore,
     RestoreUnconfirmed,
-    /// Creates all exports anew.
+    /// Restart the unit of the exports, which removes them and makes them again.
     RestartExports,
     /// Without a node if that is not known.
     Cut(&'a VolumeId, Option<&'a NodeId>),

@@ -16,6 +16,7 @@ use crate::firewall;
 use crate::login;
 use crate::nvmet::Nvmet;
 use crate::pair;
+use crate::platform::Platform;
 use crate::pool::Pool;
 use crate::records::Records;
 use crate::settings::Unapplied;
@@ -74,10 +75,15 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
     if pair::check::has_pool(config) {
         outcomes.extend([
             ("file system", file_system::probe(config).and_then(machine::file_system)),
-            ("pool", Records::open(config).map_err(Into::into).and(ok(config.directory.display()))),
+            (
+                "pool",
+                Records::open(config, &Platform::of(config))
+                    .map_err(Into::into)
+                    .and(ok(config.directory.display())),
+            ),
         ]);
     }
-    match Nvmet::open(config) {
+    match Nvmet::open(config, &Platform::of(config)) {
         Ok(nvmet) => outcomes.extend([
             ("modules", ok("nvmet-tcp")),
             ("authentication", machine::authentication(config, &nvmet)),

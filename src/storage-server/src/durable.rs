@@ -146,7 +146,12 @@ fn add_flag(file: &File, flag: IFlags) -> io::Result<()> {
     Ok(())
 }
 
-pub(crate) fn grow(path: &Path, size_bytes: u64) -> io::Result<()> {
+/// Waits for the other processes that lock this file or directory. Closing the result releases the lock.
+pub(crate) fn lock(path: &Path) -> io::Result<File> {
+    File::open(path).and_then(|file| file.lock().map(|()| file)).map_err(at(path))
+}
+
+pub(crate) fn set_size(path: &Path, size_bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path).map_err(at(path))?;
     file.set_len(size_bytes).and_then(|()| file.sync_all()).map_err(at(path))
 }

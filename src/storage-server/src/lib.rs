@@ -6,6 +6,7 @@
 //!
 //! - `owner`, `relay`: the service, and a login
 //! - `pool`: the fence and the order of changes; the index; volumes, copies, exports and keys; the background work
+//! - `platform`: time, disks and the kernel, as the pool sees them
 //! - `store`, `reflink`, `extents`, `differences`: what holds the data of volumes and snapshots
 //! - `records`, `durable`: the pool's other files, which a power cut leaves whole
 //! - `witness`: what the machine remembers outside the pool, to notice an older copy
@@ -15,7 +16,8 @@
 //! - `pair`: this machine as one of two that mirror the pool
 //! - `login`: the SSH keys of the controllers
 //! - `check`: what the machine lacks
-//! - `service`, `workers`, `caller`: the protocol, the threads for its requests, and their end when nobody waits
+//! - `service`: the protocol
+//! - `workers`, `caller`: the threads that run requests; whether anybody still waits for one
 //! - `error`, `tool`: why something has failed; other programs, with a deadline
 
 mod caller;
@@ -33,6 +35,7 @@ mod nvmet;
 mod owner;
 pub mod pair;
 mod peers;
+mod platform;
 mod pool;
 mod records;
 mod reflink;
@@ -50,6 +53,7 @@ pub use error::PoolError;
 pub use file_system::{XFS_OPTION_WITH_CACHE, has_volatile_cache, is_mount_point};
 pub use login::{PublicKey, authorized_keys};
 pub use owner::{Door, Owner};
+pub use platform::Hold;
 pub use pool::{Change, Changed, Guard, Pool, PreparedCopy, Purpose, Restored};
 pub use relay::{connect, relay};
 pub use service::serve;

@@ -6,11 +6,10 @@ mod barrier;
 mod listing;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, Permissions};
 use std::io;
-use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use appliance::Remedy;
@@ -19,16 +18,13 @@ use state_machine::{HostKey, Nqn, VolumeId};
 use uuid::Uuid;
 
 use crate::config::ServerConfig;
-use crate::durable::{at, if_there, names};
+use crate::durable::at;
 use crate::error::{PoolError, Result};
-use crate::failing_device::FailingDevice;
+use crate::platform::{Clock, Configfs, Hold, Kernel, Platform, PortRule};
 use crate::store::{Store, TargetIo};
-use crate::{firewall, peers};
 pub(crate) use barrier::RULE_RENEWAL;
 use listing::Listing;
 
-const CONFIGFS: &str = "/sys/kernel/config/nvmet";
-const TCP_MODULE: &str = "/sys/module/nvmet_tcp";
 /// The model of this program's subsystems.
 const MODEL: &str = "rds-csi";
 /// The only namespace of a subsystem.
@@ -42,20 +38,20 @@ const KEY: &str = "dhchap_key";
 const MAX_TRANSFER: &str = "param_mdts";
 /// 1 MiB.
 const MAX_TRANSFER_EXPONENT: &str = "8";
-const SIMULATED_FAILING_DEVICE: &str = "/dev/failing";
 const BUFFERED: &str = "buffered_io";
 /// An attribute of a subsystem from Linux 6.2 on.
 const FIRMWARE: &str = "attr_firmware";
 
-/// The kernel's target, or a plain directory in its place: then nothing is exported, and a reader of the directory knows what
-/// would be.
 #[derive(Debug)]
 pub(crate) struct Nvmet {
-    configfs: PathBuf,
+    configfs: Arc<dyn Configfs>,
+    kernel: Arc<dyn Kernel>,
+    clock: Arc<dyn Clock>,
+    /// The target's group in configfs.
+    root: PathBuf,
     /// The pool.
     directory: PathBuf,
     listen: SocketAddr,
-    is_simulated: bool,
     /// Locked during the probe: two threads of this process would remove each other's.
     can_authenticate: Mutex<Option<bool>>,
     listing: Mutex<Listing>,
@@ -74,22 +70,14 @@ pub(crate) struct Subsystem {
 }
 
 impl Nvmet {
-    pub(crate) fn open(config: &ServerConfig) -> Result<Self> {
-        let (configfs, listen) = (config.simulated_nvmet.clone(), config.listen);
-        let is_simulated = configfs.is_some();
-        if !is_simulated && !Path::new(TCP_MODULE).exists() {
-            return Err(PoolError::Failed("the kernel module nvmet-tcp is not loaded; run `modprobe nvmet-tcp`. Ubuntu has it in the package \
-                 linux-modules-extra, which linux-image-generic keeps installed".to_owned()));
-        }
-        if !is_simulated && !Path::new(CONFIGFS).exists() {
-            return Err(PoolError::Failed(format!("{CONFIGFS} does not exist; mount configfs")));
-        }
-        let configfs = configfs.unwrap_or_else(|| CONFIGFS.into());
+    pub(crate) fn open(config: &ServerConfig, platform: &Platform) -> Result<Self> {
         Ok(Self {
-            configfs,
+            configfs: platform.configfs.clone(),
+            kernel: platform.kernel.clone(),
+            clock: platform.clock.clone(),
+            root: platform.configfs.root().map_err(PoolError::Failed)?,
             directory: config.directory.clone(),
-            listen,
-            is_simulated,
+            listen: config.listen,
             can_authenticate: Mutex::default(),
             listing: Mutex::default(),
             rule_set_at: Mutex::default(),
@@ -99,7 +87,7 @@ impl Nvmet {
 
     /// Whether hosts can connect. The link is created last, and cannot exist without the subsystem.
     pub(crate) fn is_offered(&self, nqn: &Nqn) -> bool {
-        self.link(nqn).is_symlink()
+        self.configfs.is_link(&self.link(nqn))
     }
 
     /// Whether this host can connect, and no other one.
@@ -108,13 +96,13 @@ impl Nvmet {
     }
 
     fn hosts_of(&self, nqn: &Nqn) -> Result<Vec<Nqn>> {
-        let names = names(&self.subsystem(nqn).join("allowed_hosts"))?;
+        let names = self.configfs.names(&self.subsystem(nqn).join("allowed_hosts"))?;
         Ok(names.iter().filter_map(|name| Nqn::parse(name).ok()).collect())
     }
 
     /// This program's subsystems with a wanted name, also those of other pools on this machine.
     pub(crate) fn own_subsystems(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Subsystem>> {
-        self.own_among(&names(&self.configfs.join("subsystems"))?, is_wanted)
+        self.own_among(&self.configfs.names(&self.root.join("subsystems"))?, is_wanted)
     }
 
     /// The same among the subsystems that may be this volume's. It costs no more in a large pool.
@@ -133,21 +121,21 @@ impl Nvmet {
 
     fn listing(&self) -> Result<MutexGuard<'_, Listing>> {
         let mut listing = self.listing.lock();
-        listing.update(&self.configfs.join("subsystems"))?;
+        listing.update(&*self.configfs, &self.root.join("subsystems"))?;
         Ok(listing)
     }
 
     /// The names of the subsystems to which hosts can connect.
     pub(crate) fn offered(&self) -> Result<BTreeSet<String>> {
-        Ok(names(&self.port().join("subsystems"))?.into_iter().collect())
+        Ok(self.configfs.names(&self.port().join("subsystems"))?.into_iter().collect())
     }
 
     fn own_among(&self, names: &[String], is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Subsystem>> {
         let mut own = Vec::new();
         for nqn in names.iter().filter(|name| is_wanted(name)).filter_map(|name| Nqn::parse(name).ok()) {
             let subsystem = self.subsystem(&nqn);
-            if read(&subsystem.join("attr_model"))? == MODEL {
-                let file = read(&subsystem.join(NAMESPACE).join("device_path"))?.into();
+            if self.configfs.read(&subsystem.join("attr_model"))? == MODEL {
+                let file = self.configfs.read(&subsystem.join(NAMESPACE).join("device_path"))?.into();
                 own.push(Subsystem { hosts: self.hosts_of(&nqn)?, nqn, file });
             }
         }
@@ -156,14 +144,14 @@ impl Nvmet {
 
     /// Whether the kernel writes this export's data through its page cache.
     pub(crate) fn is_buffered(&self, nqn: &Nqn) -> Result<bool> {
-        Ok(read(&self.subsystem(nqn).join(NAMESPACE).join(BUFFERED))? == "1")
+        Ok(self.configfs.read(&self.subsystem(nqn).join(NAMESPACE).join(BUFFERED))? == "1")
     }
 
     /// Whether another program has a subsystem with this name. An empty one is what a crash leaves of ours before it is marked.
     pub(crate) fn is_foreign(&self, nqn: &Nqn) -> Result<bool> {
         let subsystem = self.subsystem(nqn);
-        let is_marked = read(&subsystem.join("attr_model"))? == MODEL;
-        let has = |group| names(&subsystem.join(group)).map(|names| !names.is_empty());
+        let is_marked = self.configfs.read(&subsystem.join("attr_model"))? == MODEL;
+        let has = |group| self.configfs.names(&subsystem.join(group)).map(|names| !names.is_empty());
         Ok(!is_marked && (has("namespaces")? || has("allowed_hosts")?))
     }
 
@@ -176,14 +164,17 @@ impl Nvmet {
 
     /// A copy of a pool has the same records, and must not end the exports of the original on the same machine.
     fn check_pool_of(&self, nqn: &Nqn) -> Result<()> {
-        let file = PathBuf::from(read(&self.subsystem(nqn).join(NAMESPACE).join("device_path"))?);
+        let file =
+            PathBuf::from(self.configfs.read(&self.subsystem(nqn).join(NAMESPACE).join("device_path"))?);
         if self.is_offered(nqn) || file.starts_with(&self.directory) || file.starts_with("/dev") {
             return Ok(());
         }
-        let ports = self.configfs.join("ports");
-        match names(&ports)?
+        let ports = self.root.join("ports");
+        match self
+            .configfs
+            .names(&ports)?
             .into_iter()
-            .find(|port| ports.join(port).join("subsystems").join(nqn.as_str()).is_symlink())
+            .find(|port| self.configfs.is_link(&ports.join(port).join("subsystems").join(nqn.as_str())))
         {
             Some(port) => Err(PoolError::Conflict(format!(
                 "another pool exports {} as {nqn} on port {port}; this pool may be a copy of it",
@@ -199,53 +190,60 @@ impl Nvmet {
         self.make_new(nqn, file, store.prepare_export(file)?, host)
     }
 
-    /// The same for a [`FailingDevice`] in place of a file. Nothing changes if there is none.
+    /// The same for a [failing device](crate::failing_device) in place of a file. Nothing changes if there is none.
     pub(crate) fn make_failing(&self, nqn: &Nqn, scratch: &Path, size_bytes: u64, host: &Nqn) -> Result<()> {
-        let device = self.failing_device(scratch, size_bytes)?;
+        let (device, _exists) = self.failing_device(scratch, size_bytes)?;
         self.withdraw(nqn)?;
-        let path = device.as_ref().map_or(Path::new(SIMULATED_FAILING_DEVICE), |device| &device.path);
-        self.make_new(nqn, path, TargetIo::Direct, host)
+        self.make_new(nqn, &device, TargetIo::Direct, host)
     }
 
-    /// `None` for a simulated target.
-    pub(crate) fn failing_device(&self, scratch: &Path, size_bytes: u64) -> Result<Option<FailingDevice>> {
-        Ok((!self.is_simulated).then(|| FailingDevice::create(scratch, size_bytes)).transpose()?)
+    pub(crate) fn failing_device(&self, scratch: &Path, size_bytes: u64) -> Result<(PathBuf, Hold)> {
+        Ok(self.kernel.failing_device(scratch, size_bytes)?)
+    }
+
+    /// The target takes no exclusive hold of a file, so it would not notice that this machine has mounted the volume.
+    pub(crate) fn check_no_loop_device(&self, file: &Path) -> Result<()> {
+        let Some(device) = self.kernel.loop_device_of(file)? else { return Ok(()) };
+        Err(PoolError::Conflict(format!(
+            "the server itself uses {} as /dev/{device}; unmount and detach it",
+            file.display()
+        )))
     }
 
     fn make_new(&self, nqn: &Nqn, file: &Path, target_io: TargetIo, host: &Nqn) -> Result<()> {
         let subsystem = self.subsystem(nqn);
-        create_group(&subsystem)?;
+        self.configfs.create_group(&subsystem)?;
         // First, as it marks the subsystem as ours.
-        write(&subsystem.join("attr_model"), MODEL)?;
+        self.write(&subsystem.join("attr_model"), MODEL)?;
         // Hosts expect the same ones when they reconnect after a reboot of this machine.
         let uuid = Uuid::new_v5(&Uuid::NAMESPACE_OID, nqn.as_str().as_bytes());
         let serial: String = uuid.simple().to_string().chars().take(MAX_SERIAL_BYTES).collect();
-        write(&subsystem.join("attr_serial"), &serial)?;
-        write(&subsystem.join("attr_allow_any_host"), "0")?;
+        self.write(&subsystem.join("attr_serial"), &serial)?;
+        self.write(&subsystem.join("attr_allow_any_host"), "0")?;
         let namespace = subsystem.join(NAMESPACE);
-        create_group(&namespace)?;
-        write(&namespace.join("device_path"), &file.display().to_string())?;
-        write(&namespace.join("device_uuid"), &uuid.to_string())?;
+        self.configfs.create_group(&namespace)?;
+        self.write(&namespace.join("device_path"), &file.display().to_string())?;
+        self.write(&namespace.join("device_uuid"), &uuid.to_string())?;
         if target_io == TargetIo::Buffered {
-            write(&namespace.join(BUFFERED), "1")?;
-        } else if self.is_simulated || subsystem.join(FIRMWARE).exists() {
-            write(&subsystem.join(FIRMWARE), proto::DURABLE_FIRMWARE)?;
+            self.write(&namespace.join(BUFFERED), "1")?;
+        } else if self.configfs.takes_any_attribute() || self.exists(&subsystem.join(FIRMWARE)) {
+            self.write(&subsystem.join(FIRMWARE), proto::DURABLE_FIRMWARE)?;
         }
-        write(&namespace.join("enable"), "1")?;
+        self.write(&namespace.join("enable"), "1")?;
         let allowed = subsystem.join("allowed_hosts");
-        create_group(&allowed)?;
-        Ok(symlink(self.host(host), allowed.join(host.as_str())).map_err(at(&allowed))?)
+        self.configfs.create_group(&allowed)?;
+        Ok(self.configfs.link(&self.host(host), &allowed.join(host.as_str())).map_err(at(&allowed))?)
     }
 
     /// Adds a subsystem to the port, so that its host can connect.
     pub(crate) fn offer(&self, nqn: &Nqn) -> Result<()> {
         self.check_port_settings()?;
-        symlink(self.subsystem(nqn), self.link(nqn)).map_err(|error| self.cannot_listen(&error))
+        self.configfs.link(&self.subsystem(nqn), &self.link(nqn)).map_err(|error| self.cannot_listen(&error))
     }
 
     /// Makes the kernel read the size of a volume's file again, and notify the host.
     pub(crate) fn announce_size(&self, nqn: &Nqn) -> Result<()> {
-        write(&self.subsystem(nqn).join(NAMESPACE).join("revalidate_size"), "1")
+        self.write(&self.subsystem(nqn).join(NAMESPACE).join("revalidate_size"), "1")
     }
 
     /// Ends an export, if it exists. When this returns, no write through it is in flight.
@@ -254,23 +252,26 @@ impl Nvmet {
     /// until its keep-alive timeout.
     pub(crate) fn withdraw(&self, nqn: &Nqn) -> Result<()> {
         let subsystem = self.subsystem(nqn);
-        if !subsystem.try_exists()? {
+        if !self.configfs.exists(&subsystem)? {
             return Ok(());
         }
         self.check_owner(nqn)?;
         self.check_pool_of(nqn)?;
-        crate::pair::refuse_stuck(self.listen.port())?;
-        let ports = self.configfs.join("ports");
-        for port in names(&ports)? {
-            unlink(&ports.join(port).join("subsystems").join(nqn.as_str()))?;
+        self.kernel.refuse_stuck(self.listen.port())?;
+        let ports = self.root.join("ports");
+        for port in self.configfs.names(&ports)? {
+            self.configfs.unlink(&ports.join(port).join("subsystems").join(nqn.as_str()))?;
         }
         let namespace = subsystem.join(NAMESPACE);
-        if namespace.try_exists()? {
-            write(&namespace.join("enable"), "0")?;
+        if self.configfs.exists(&namespace)? {
+            self.write(&namespace.join("enable"), "0")?;
             self.remove_group(&namespace)?;
         }
         let allowed = subsystem.join("allowed_hosts");
-        names(&allowed)?.into_iter().try_for_each(|host| unlink(&allowed.join(host)))?;
+        self.configfs
+            .names(&allowed)?
+            .into_iter()
+            .try_for_each(|host| self.configfs.unlink(&allowed.join(host)))?;
         self.remove_group(&subsystem)
     }
 
@@ -286,7 +287,7 @@ impl Nvmet {
             subsystem.file.starts_with(&self.directory) || self.is_offered(&subsystem.nqn)
         });
         // All hosts are disconnected first: the end of a namespace waits for its I/O.
-        own.iter().try_for_each(|subsystem| unlink(&self.link(&subsystem.nqn)))?;
+        own.iter().try_for_each(|subsystem| self.configfs.unlink(&self.link(&subsystem.nqn)))?;
         wait()?;
         own.iter().try_for_each(|subsystem| self.withdraw(&subsystem.nqn))?;
         for host in own.iter().flat_map(|subsystem| &subsystem.hosts) {
@@ -299,37 +300,37 @@ impl Nvmet {
     /// Whether the kernel has DH-HMAC-CHAP. Only a host's attributes show that.
     pub(crate) fn can_authenticate(&self) -> Result<bool> {
         let mut known = self.can_authenticate.lock();
-        if let Some(known) = self.is_simulated.then_some(true).or(*known) {
+        if let Some(known) = self.configfs.takes_any_attribute().then_some(true).or(*known) {
             return Ok(known);
         }
-        let probe = self.configfs.join(format!("hosts/{MODEL}-probe-{}", std::process::id()));
-        create_group(&probe)?;
-        let has_attribute = probe.join(KEY).try_exists();
+        let probe = self.root.join(format!("hosts/{MODEL}-probe-{}", std::process::id()));
+        self.configfs.create_group(&probe)?;
+        let has_attribute = self.configfs.exists(&probe.join(KEY));
         self.remove_group(&probe)?;
         Ok(*known.insert(has_attribute?))
     }
 
     pub(crate) fn key_of(&self, host: &Nqn) -> Result<Option<HostKey>> {
         let path = self.host(host).join(KEY);
-        let secret = read(&path)?;
+        let secret = self.configfs.read(&path)?;
         let invalid =
             |_| PoolError::Conflict(format!("{} has a key that this program did not make", path.display()));
         (!secret.is_empty()).then(|| HostKey::parse(&secret).map_err(invalid)).transpose()
     }
 
     pub(crate) fn has_host(&self, host: &Nqn) -> bool {
-        self.host(host).exists()
+        self.exists(&self.host(host))
     }
 
     /// Creates a host if it is missing, and sets its key. The kernel removes a key only with its host.
     pub(crate) fn set_host(&self, host: &Nqn, key: Option<&HostKey>) -> Result<()> {
         let path = self.host(host);
-        create_group(&path)?;
+        self.configfs.create_group(&path)?;
         let Some(key) = key else { return Ok(()) };
         // The kernel lets every user read the key.
-        fs::set_permissions(&path, Permissions::from_mode(0o700)).map_err(at(&path))?;
-        if read(&path.join(KEY))? != key.secret() {
-            write(&path.join(KEY), key.secret())?;
+        self.configfs.hide(&path)?;
+        if self.configfs.read(&path.join(KEY))? != key.secret() {
+            self.write(&path.join(KEY), key.secret())?;
         }
         Ok(())
     }
@@ -340,29 +341,34 @@ impl Nvmet {
     }
 
     pub(crate) fn has_port(&self) -> bool {
-        self.port().exists()
+        self.exists(&self.port())
     }
 
     /// Creates the port. The kernel listens only while it has a subsystem.
     pub(crate) fn make_port(&self) -> Result<()> {
         self.check_port_settings()?;
         let port = self.port();
-        create_group(&port.join("subsystems"))?;
+        self.configfs.create_group(&port.join("subsystems"))?;
         for (name, value) in self.port_settings() {
-            if read(&port.join(name))? != value {
-                write(&port.join(name), &value)?;
+            if self.configfs.read(&port.join(name))? != value {
+                self.write(&port.join(name), &value)?;
             }
         }
         // The kernel refuses the change while it listens.
         if self.limits_transfers()? == Some(false) && !self.is_listening()? {
-            write(&port.join(MAX_TRANSFER), MAX_TRANSFER_EXPONENT)?;
+            self.write(&port.join(MAX_TRANSFER), MAX_TRANSFER_EXPONENT)?;
         }
         Ok(())
     }
 
     /// Whether the port limits the size of commands; `None` if there is no port, or the kernel cannot.
     pub(crate) fn limits_transfers(&self) -> Result<Option<bool>> {
-        Ok(read(&self.port().join(MAX_TRANSFER))?.parse::<i32>().ok().map(|exponent| exponent > 0))
+        Ok(self
+            .configfs
+            .read(&self.port().join(MAX_TRANSFER))?
+            .parse::<i32>()
+            .ok()
+            .map(|exponent| exponent > 0))
     }
 
     /// Removes the port, unless another program has subsystems there.
@@ -375,70 +381,60 @@ impl Nvmet {
     pub(crate) fn check_port(&self) -> Result<()> {
         self.check_port_settings()?;
         if !self.is_listening()? {
-            TcpListener::bind(self.listen).map_err(|error| self.cannot_listen(&error))?;
+            self.kernel.try_listening(self.listen).map_err(|error| self.cannot_listen(&error))?;
         }
         Ok(())
     }
 
     /// Runs `work` while no host can begin to connect.
     pub(crate) fn with_port_blocked<T>(&self, work: impl FnOnce() -> T) -> Result<T> {
-        if self.is_simulated {
-            Ok(work())
-        } else {
-            Ok(firewall::with_port_blocked(self.listen.port(), work)?)
-        }
+        self.with_rule(PortRule::Blocked, work)
     }
 
     /// The same for a moment, during which other exports are in use.
     pub(crate) fn with_port_blocked_briefly<T>(&self, work: impl FnOnce() -> T) -> Result<T> {
-        if self.is_simulated {
-            Ok(work())
-        } else {
-            Ok(firewall::with_port_blocked_briefly(self.listen.port(), work)?)
-        }
+        self.with_rule(PortRule::BlockedBriefly, work)
     }
 
     /// Runs `work`, which ends connections, so that their hosts time out instead of finding them closed.
     pub(crate) fn with_hosts_timing_out<T>(&self, work: impl FnOnce() -> T) -> Result<T> {
-        if self.is_simulated || !self.is_listening()? {
-            return Ok(work());
-        }
-        Ok(firewall::with_port_silent(self.listen.port(), work)?)
+        if self.is_listening()? { self.with_rule(PortRule::Silent, work) } else { Ok(work()) }
     }
 
-    /// The addresses of the connected hosts, and how long each has been silent. A simulated target has a directory for each in
-    /// `peers`; that host is silent since the file `silent` was written there.
+    fn with_rule<T>(&self, rule: PortRule, work: impl FnOnce() -> T) -> Result<T> {
+        let (mut work, mut result) = (Some(work), None);
+        self.kernel.with_rule(self.listen.port(), rule, &mut || result = work.take().map(|work| work()))?;
+        result.ok_or_else(|| PoolError::Failed(format!("cannot make the port {rule:?}")))
+    }
+
+    /// Runs `work` while no reply reaches a host. Its argument tells whether time is left. `None` if it has exceeded `limit`.
+    pub(crate) fn with_replies_held<T>(
+        &self,
+        limit: Duration,
+        work: impl FnOnce(&dyn Fn() -> bool) -> T,
+    ) -> Result<Option<T>> {
+        let (mut work, mut result) = (Some(work), None);
+        let mut once = |has_time: &dyn Fn() -> bool| result = work.take().map(|work| work(has_time));
+        let is_in_time = self.kernel.with_replies_held(self.listen.port(), limit, &mut once)?;
+        Ok(result.filter(|_| is_in_time))
+    }
+
+    /// The addresses of the connected hosts, and how long each has been silent.
     pub(crate) fn peers(&self) -> Result<BTreeMap<String, Duration>> {
         if !self.is_listening()? {
             return Err(PoolError::Failed("the server exports nothing".to_owned()));
         }
-        if self.is_simulated {
-            let directory = self.configfs.join("peers");
-            let silence = |name: &str| {
-                directory.join(name).join("silent").metadata().ok()?.modified().ok()?.elapsed().ok()
-            };
-            return Ok(names(&directory)?
-                .iter()
-                .map(|name| (name.clone(), silence(name).unwrap_or_default()))
-                .collect());
-        }
-        Ok(peers::connected_to(self.listen)?
-            .into_iter()
-            .map(|(address, silence)| (address.to_string(), silence))
-            .collect())
+        Ok(self.kernel.peers(self.listen)?)
     }
 
     pub(crate) fn is_listening(&self) -> Result<bool> {
-        let links = self.port().join("subsystems");
-        Ok(if_there(fs::read_dir(&links))
-            .map_err(at(&links))?
-            .is_some_and(|mut links| links.next().is_some()))
+        Ok(self.configfs.has_names(&self.port().join("subsystems"))?)
     }
 
     fn check_port_settings(&self) -> Result<()> {
         for (name, wanted) in self.port_settings() {
             let path = self.port().join(name);
-            let found = read(&path)?;
+            let found = self.configfs.read(&path)?;
             if !found.is_empty() && found != wanted {
                 return Err(PoolError::Conflict(format!(
                     "{} is {found}, not {wanted}: the port belongs to another program, or the setting `listen` was changed \
@@ -465,42 +461,31 @@ impl Nvmet {
     }
 
     fn subsystem(&self, nqn: &Nqn) -> PathBuf {
-        self.configfs.join("subsystems").join(nqn.as_str())
+        self.root.join("subsystems").join(nqn.as_str())
     }
 
     fn host(&self, host: &Nqn) -> PathBuf {
-        self.configfs.join("hosts").join(host.as_str())
+        self.root.join("hosts").join(host.as_str())
     }
 
     /// The port's name is the number of the TCP port.
     fn port(&self) -> PathBuf {
-        self.configfs.join("ports").join(self.listen.port().to_string())
+        self.root.join("ports").join(self.listen.port().to_string())
     }
 
     fn link(&self, nqn: &Nqn) -> PathBuf {
         self.port().join("subsystems").join(nqn.as_str())
     }
 
-    /// Removes a group, if it exists. The kernel removes its attributes with it.
-    fn remove_group(&self, path: &Path) -> Result<()> {
-        let removed = if self.is_simulated { fs::remove_dir_all(path) } else { fs::remove_dir(path) };
-        Ok(if_there(removed).map(drop).map_err(at(path))?)
+    fn exists(&self, path: &Path) -> bool {
+        self.configfs.exists(path).unwrap_or(false)
     }
-}
 
-fn create_group(path: &Path) -> Result<()> {
-    Ok(fs::create_dir_all(path).map_err(at(path))?)
-}
+    fn write(&self, attribute: &Path, value: &str) -> Result<()> {
+        Ok(self.configfs.write(attribute, value)?)
+    }
 
-/// An attribute; empty if it is not set or does not exist.
-fn read(path: &Path) -> Result<String> {
-    Ok(if_there(fs::read_to_string(path)).map_err(at(path))?.unwrap_or_default().trim().to_owned())
-}
-
-fn write(path: &Path, value: &str) -> Result<()> {
-    Ok(fs::write(path, value).map_err(at(path))?)
-}
-
-fn unlink(path: &Path) -> Result<()> {
-    Ok(if_there(fs::remove_file(path)).map(drop).map_err(at(path))?)
+    fn remove_group(&self, group: &Path) -> Result<()> {
+        Ok(self.configfs.remove_group(group)?)
+    }
 }

@@ -32,9 +32,9 @@ mod provenance;
 mod snapshots;
 mod syncs;
 
-use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use appliance::{ExportId, FenceNumber, PoolIdentity, Remedy};
 use parking_lot::Mutex;
@@ -43,10 +43,11 @@ use serde::{Deserialize, Serialize};
 use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, PoolId, VolumeId};
 
 use crate::config::ServerConfig;
-use crate::durable::{self, at, if_there, names};
+use crate::durable::{at, if_there};
 use crate::error::{PoolError, Result};
+use crate::platform::{Clock, Disk, Naming, Platform};
+use crate::store::Store;
 pub(crate) use ballast::BALLAST_BYTES;
-pub(crate) use locks::Lock;
 pub(crate) use snapshots::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
 
 /// [`AppliancePath`] has no hidden components, so no volume is in it.
@@ -58,7 +59,6 @@ const REPAIRED_SUFFIX: &str = ".repaired";
 const CUT_SUFFIX: &str = ".cut";
 /// Number of a volume's last cuts that are kept.
 const CUTS_KEPT: usize = 32;
-const USUAL_RECORD_BYTES: usize = 1 << 10;
 const MAX_RECORD_BYTES: u64 = 1 << 20;
 const PROBE_BYTES: usize = 4096;
 
@@ -130,6 +130,9 @@ pub(crate) struct HostRecord {
 
 #[derive(Debug)]
 pub(crate) struct Records {
+    disk: Arc<dyn Disk>,
+    clock: Arc<dyn Clock>,
+    store: Arc<dyn Store>,
     root: PathBuf,
     state: PathBuf,
     /// During [`Records::syncing_once`].
@@ -141,8 +144,11 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    fn of(config: &ServerConfig) -> Self {
+    fn of(config: &ServerConfig, platform: &Platform) -> Self {
         Self {
+            disk: platform.disk.clone(),
+            clock: platform.clock.clone(),
+            store: platform.store.clone(),
             root: config.directory.clone(),
             state: config.directory.join(STATE_DIRECTORY),
             group: Mutex::default(),
@@ -151,42 +157,42 @@ impl Records {
         }
     }
 
-    pub(crate) fn exist(config: &ServerConfig) -> Result<bool> {
-        Ok(Self::of(config).state.join("format").try_exists()?)
+    pub(crate) fn exist(config: &ServerConfig, platform: &Platform) -> Result<bool> {
+        Ok(platform.disk.try_exists(&Self::of(config, platform).state.join("format"))?)
     }
 
     /// Makes the directory a pool. Returns false if it is one already.
-    pub(crate) fn create(config: &ServerConfig) -> Result<bool> {
-        let (records, root) = (Self::of(config), &config.directory);
-        if Self::exist(config)? {
+    pub(crate) fn create(config: &ServerConfig, platform: &Platform) -> Result<bool> {
+        let (records, root) = (Self::of(config, platform), &config.directory);
+        if Self::exist(config, platform)? {
             return Ok(false);
         }
         for directory in ["volumes", "exports", "hosts"] {
-            durable::create_directory(root, &records.state.join(directory))?;
+            records.disk.create_directory(root, &records.state.join(directory))?;
         }
         records.create_fence()?;
         records.fill_ballast();
         let pool = PoolId::parse(&uuid::Uuid::new_v4().to_string()).map_err(io::Error::other)?;
         records.store_identity(&PoolIdentity { pool: Some(pool), owner: None })?;
-        durable::replace(&records.state.join("format"), FORMAT.as_bytes())?;
+        records.disk.replace(&records.state.join("format"), FORMAT.as_bytes())?;
         Ok(true)
     }
 
     /// Never creates a pool: the mount point of a missing disk would look like one without volumes.
-    pub(crate) fn open(config: &ServerConfig) -> Result<Self> {
-        let records = Self::of(config);
+    pub(crate) fn open(config: &ServerConfig, platform: &Platform) -> Result<Self> {
+        let records = Self::of(config, platform);
         records.check_format().map(|()| records)
     }
 
     /// Also fails if the pool was unmounted since it was opened.
     pub(crate) fn check_format(&self) -> Result<()> {
         let path = self.state.join("format");
-        let problem = match if_there(fs::read_to_string(&path)).map_err(at(&path))? {
+        let problem = match if_there(self.disk.read_text(&path)).map_err(at(&path))? {
             Some(format) if format == FORMAT => return Ok(()),
             Some(format) => {
                 format!("has {:?}, which this program does not know; upgrade rds-csi", format.trim())
             }
-            None if !self.root.is_dir() => {
+            None if !self.disk.find(&self.root).is_ok_and(|found| found.is_directory) => {
                 "is not a directory; create it, and mount the pool's disk there".to_owned()
             }
             None => {
@@ -204,12 +210,12 @@ impl Records {
     /// Makes a write durable, in a file without a meaning.
     pub(crate) fn write_probe(&self) -> Result<()> {
         let (path, content) = (self.state.join("probe"), [b'\n'; PROBE_BYTES]);
-        if !fs::symlink_metadata(&path).is_ok_and(|found| found.is_file()) {
+        if !self.disk.find(&path).is_ok_and(|found| found.is_file) || self.disk.read_link(&path).is_ok() {
             self.check_format()?;
-            durable::remove_tree(&path)?;
-            durable::create_sparse(&path, 0)?;
+            self.disk.change(Naming::RemoveTree(&path))?;
+            self.disk.create(&path, 0)?;
         }
-        Ok(durable::overwrite(&path, &content)?)
+        Ok(self.disk.overwrite(&path, &content, false)?.sync()?)
     }
 
     pub(crate) fn is_state_directory(&self, path: &Path) -> bool {
@@ -221,22 +227,31 @@ impl Records {
         self.root.join(path.trim_start_matches('/'))
     }
 
+    /// The names in one of the volumes' directories.
+    pub(crate) fn names_in(&self, directory: &AppliancePath) -> Result<Vec<String>> {
+        Ok(self.disk.names(&self.path(directory.as_str()))?)
+    }
+
+    pub(crate) fn create_directory(&self, directory: &AppliancePath) -> Result<()> {
+        Ok(self.disk.create_directory(&self.root, &self.path(directory.as_str()))?)
+    }
+
     fn volume_path(&self, volume: &VolumeId) -> PathBuf {
         self.state.join(format!("volumes/{volume}{RECORD_SUFFIX}"))
     }
 
     pub(crate) fn volume(&self, volume: &VolumeId) -> Result<Option<VolumeRecord>> {
-        read_checked(&self.volume_path(volume), |record: &VolumeRecord| record.volume == *volume)
+        self.read_checked(&self.volume_path(volume), |record: &VolumeRecord| record.volume == *volume)
     }
 
     /// The volumes with a record, readable or not.
     pub(crate) fn volume_ids(&self) -> Result<Vec<VolumeId>> {
-        let names = names(&self.state.join("volumes"))?;
+        let names = self.disk.names(&self.state.join("volumes"))?;
         Ok(names.iter().filter_map(|name| VolumeId::parse(name.strip_suffix(RECORD_SUFFIX)?).ok()).collect())
     }
 
     pub(crate) fn store_volume(&self, record: &VolumeRecord) -> Result<()> {
-        write(&self.volume_path(&record.volume), record)
+        self.write(&self.volume_path(&record.volume), record)
     }
 
     fn repair_mark(&self, volume: &VolumeId) -> PathBuf {
@@ -245,13 +260,13 @@ impl Records {
 
     /// A repair must not hide that the file system has lost a record.
     pub(crate) fn mark_repaired(&self, volume: &VolumeId) -> Result<()> {
-        Ok(durable::replace(&self.repair_mark(volume), b"")?)
+        Ok(self.disk.replace(&self.repair_mark(volume), b"")?)
     }
 
     /// The records of volumes that were written again.
     pub(crate) fn repaired(&self) -> Result<Vec<PathBuf>> {
         let directory = self.state.join("volumes");
-        let names = names(&directory)?;
+        let names = self.disk.names(&directory)?;
         Ok(names
             .iter()
             .filter_map(|name| Some(directory.join(name.strip_suffix(REPAIRED_SUFFIX)?)))
@@ -261,11 +276,11 @@ impl Records {
     /// Removes the records of a volume that the kernel does not export.
     pub(crate) fn remove_volume(&self, volume: &VolumeId) -> Result<()> {
         let record = self.volume_path(volume);
-        durable::remove_tree(&self.exports_path(volume))?;
-        durable::sync_parent(&self.exports_path(volume))?;
-        durable::remove_tree(&self.repair_mark(volume))?;
-        durable::remove_tree(&record)?;
-        Ok(durable::sync_parent(&record)?)
+        self.disk.change(Naming::RemoveTree(&self.exports_path(volume)))?;
+        self.disk.sync_parent(&self.exports_path(volume))?;
+        self.disk.change(Naming::RemoveTree(&self.repair_mark(volume)))?;
+        self.disk.change(Naming::RemoveTree(&record))?;
+        Ok(self.disk.sync_parent(&record)?)
     }
 
     fn exports_path(&self, volume: &VolumeId) -> PathBuf {
@@ -287,19 +302,24 @@ impl Records {
     pub(crate) fn read_exports(&self, volume: &VolumeId) -> Result<(Vec<ExportRecord>, Damaged<Generation>)> {
         let read = |generation: &Generation| {
             let is_own = |record: &ExportRecord| record.volume == *volume && record.generation == *generation;
-            read_checked(&self.export_path(volume, *generation, RECORD_SUFFIX), is_own)
+            self.read_checked(&self.export_path(volume, *generation, RECORD_SUFFIX), is_own)
         };
-        read_all(&self.exports_path(volume), |name| name.parse().ok().map(Generation), read)
+        self.read_all(&self.exports_path(volume), |name| name.parse().ok().map(Generation), read)
     }
 
     /// The volumes that have or had an export.
     pub(crate) fn exported_volumes(&self) -> Result<Vec<VolumeId>> {
-        Ok(names(&self.state.join("exports"))?.iter().filter_map(|name| VolumeId::parse(name).ok()).collect())
+        Ok(self
+            .disk
+            .names(&self.state.join("exports"))?
+            .iter()
+            .filter_map(|name| VolumeId::parse(name).ok())
+            .collect())
     }
 
     /// The directory outlasts the volume's last export.
     pub(crate) fn was_exported(&self, volume: &VolumeId) -> Result<bool> {
-        Ok(self.exports_path(volume).try_exists()?)
+        Ok(self.disk.try_exists(&self.exports_path(volume))?)
     }
 
     pub(crate) fn all_exports(&self) -> Result<Vec<ExportRecord>> {
@@ -318,13 +338,13 @@ impl Records {
     }
 
     pub(crate) fn store_export(&self, export: &ExportRecord) -> Result<()> {
-        durable::create_directory_unsynced(&self.exports_path(&export.volume))?;
+        self.disk.change(Naming::Directory(&self.exports_path(&export.volume)))?;
         self.write_in_group(&self.export_path(&export.volume, export.generation, RECORD_SUFFIX), export)
     }
 
     /// Removes an export that no host could connect to yet.
     pub(crate) fn remove_export(&self, export: &ExportRecord) -> Result<()> {
-        Ok(durable::remove(&self.export_path(&export.volume, export.generation, RECORD_SUFFIX))?)
+        Ok(self.disk.remove(&self.export_path(&export.volume, export.generation, RECORD_SUFFIX))?)
     }
 
     /// Records that these exports of the volume were cut.
@@ -332,22 +352,24 @@ impl Records {
         for generation in generations {
             let [from, to] =
                 [RECORD_SUFFIX, CUT_SUFFIX].map(|suffix| self.export_path(volume, *generation, suffix));
-            self.with_room(|| fs::rename(&from, &to).map_err(at(&from)))?;
+            self.with_room(|| self.disk.change(Naming::Rename { from: &from, to: &to }))?;
         }
         let directory = self.exports_path(volume);
-        let mut cuts: Vec<u64> = names(&directory)?
+        let mut cuts: Vec<u64> = self
+            .disk
+            .names(&directory)?
             .iter()
             .filter_map(|name| name.strip_suffix(CUT_SUFFIX)?.parse().ok())
             .collect();
         cuts.sort_unstable();
         for old in cuts.into_iter().rev().skip(CUTS_KEPT) {
-            durable::remove_tree(&self.export_path(volume, Generation(old), CUT_SUFFIX))?;
+            self.disk.change(Naming::RemoveTree(&self.export_path(volume, Generation(old), CUT_SUFFIX)))?;
         }
         Ok(self.sync_directory(&directory)?)
     }
 
     pub(crate) fn was_cut(&self, volume: &VolumeId, generation: Generation) -> Result<bool> {
-        Ok(self.export_path(volume, generation, CUT_SUFFIX).try_exists()?)
+        Ok(self.disk.try_exists(&self.export_path(volume, generation, CUT_SUFFIX))?)
     }
 
     fn host_path(&self, host: &Nqn) -> PathBuf {
@@ -355,11 +377,11 @@ impl Records {
     }
 
     pub(crate) fn host(&self, host: &Nqn) -> Result<Option<HostRecord>> {
-        read(&self.host_path(host))
+        self.read(&self.host_path(host))
     }
 
     pub(crate) fn damaged_hosts(&self) -> Result<Damaged<Nqn>> {
-        Ok(read_all(&self.state.join("hosts"), |name| Nqn::parse(name).ok(), |host| self.host(host))?.1)
+        Ok(self.read_all(&self.state.join("hosts"), |name| Nqn::parse(name).ok(), |host| self.host(host))?.1)
     }
 
     pub(crate) fn store_host(&self, host: &Nqn, record: &HostRecord) -> Result<()> {
@@ -367,56 +389,64 @@ impl Records {
     }
 
     pub(crate) fn remove_host(&self, host: &Nqn) -> Result<()> {
-        Ok(durable::remove(&self.host_path(host))?)
+        Ok(self.disk.remove(&self.host_path(host))?)
+    }
+
+    fn read<T: DeserializeOwned>(&self, path: &Path) -> Result<Option<T>> {
+        match if_there(self.disk.read(path, MAX_RECORD_BYTES)).map_err(PoolError::from) {
+            Ok(None) => Ok(None),
+            Ok(Some(json)) if json.is_empty() => Err(damage(path, "it is empty")),
+            // serde's own message may quote a value, which may be a key.
+            Ok(Some(json)) => serde_json::from_slice(&json).map(Some).map_err(|error| {
+                damage(
+                    path,
+                    format_args!("it is invalid at line {}, column {}", error.line(), error.column()),
+                )
+            }),
+            Err(error) if error.is_of_process() => Err(error),
+            Err(error) => Err(damage(path, error)),
+        }
+    }
+
+    fn read_checked<T: DeserializeOwned>(
+        &self,
+        path: &Path,
+        is_own: impl Fn(&T) -> bool,
+    ) -> Result<Option<T>> {
+        match self.read(path)? {
+            Some(record) if !is_own(&record) => Err(damage(path, "its content does not match its name")),
+            record => Ok(record),
+        }
+    }
+
+    /// Reads each record in a directory whose name is a key.
+    fn read_all<K, T>(
+        &self,
+        directory: &Path,
+        key_of: impl Fn(&str) -> Option<K>,
+        read: impl Fn(&K) -> Result<Option<T>>,
+    ) -> Result<(Vec<T>, Damaged<K>)> {
+        let (mut records, mut damaged) = (Vec::new(), Vec::new());
+        // A process that was killed may have left temporary files.
+        for key in
+            self.disk.names(directory)?.iter().filter_map(|name| key_of(name.strip_suffix(RECORD_SUFFIX)?))
+        {
+            match read(&key) {
+                Ok(record) => records.extend(record),
+                Err(error) if error.is_damage() => damaged.push((key, error)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok((records, damaged))
+    }
+
+    fn write(&self, path: &Path, record: &impl Serialize) -> Result<()> {
+        Ok(self.disk.replace(path, &to_json(record)?)?)
     }
 }
 
 fn damage(path: &Path, cause: impl ToString) -> PoolError {
     PoolError::Damaged { path: path.to_owned(), cause: cause.to_string() }
-}
-
-fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    let mut json = Vec::with_capacity(USUAL_RECORD_BYTES);
-    let read = if_there(File::open(path).and_then(|file| file.take(MAX_RECORD_BYTES).read_to_end(&mut json)));
-    match read.map_err(PoolError::from) {
-        Ok(None) => Ok(None),
-        Ok(Some(0)) => Err(damage(path, "it is empty")),
-        // serde's own message may quote a value, which may be a key.
-        Ok(Some(_)) => serde_json::from_slice(&json).map(Some).map_err(|error| {
-            damage(path, format_args!("it is invalid at line {}, column {}", error.line(), error.column()))
-        }),
-        Err(error) if error.is_of_process() => Err(error),
-        Err(error) => Err(damage(path, error)),
-    }
-}
-
-fn read_checked<T: DeserializeOwned>(path: &Path, is_own: impl Fn(&T) -> bool) -> Result<Option<T>> {
-    match read(path)? {
-        Some(record) if !is_own(&record) => Err(damage(path, "its content does not match its name")),
-        record => Ok(record),
-    }
-}
-
-/// Reads each record in a directory whose name is a key.
-fn read_all<K, T>(
-    directory: &Path,
-    key_of: impl Fn(&str) -> Option<K>,
-    read: impl Fn(&K) -> Result<Option<T>>,
-) -> Result<(Vec<T>, Damaged<K>)> {
-    let (mut records, mut damaged) = (Vec::new(), Vec::new());
-    // A process that was killed may have left temporary files.
-    for key in names(directory)?.iter().filter_map(|name| key_of(name.strip_suffix(RECORD_SUFFIX)?)) {
-        match read(&key) {
-            Ok(record) => records.extend(record),
-            Err(error) if error.is_damage() => damaged.push((key, error)),
-            Err(error) => return Err(error),
-        }
-    }
-    Ok((records, damaged))
-}
-
-fn write(path: &Path, record: &impl Serialize) -> Result<()> {
-    Ok(durable::replace(path, &to_json(record)?)?)
 }
 
 fn to_json(record: &impl Serialize) -> Result<Vec<u8>> {

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use appliance::messages::MAX_GROUP_CHANGES;
 use appliance::{
@@ -78,7 +78,7 @@ impl Service {
     ) -> Result<T, Status> {
         let failure = async {
             loop {
-                if let Err(error) = self.pool.check_health(Instant::now()) {
+                if let Err(error) = self.pool.check_health(self.pool.clock.now()) {
                     return to_status(error);
                 }
                 sleep(HEALTH_POLL).await;

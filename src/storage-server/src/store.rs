@@ -12,7 +12,7 @@ mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::fs::{File, TryLockError};
+use std::fs::TryLockError;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -21,6 +21,7 @@ use std::time::{Duration, SystemTime};
 use appliance::BlockPage;
 use state_machine::{AppliancePath, VolumeId};
 
+use crate::platform::Hold;
 use crate::records::Records;
 pub(crate) use copying::{ImageLocks, while_sharing};
 pub(crate) use files::Files;
@@ -42,6 +43,9 @@ pub(crate) trait Store: Debug + Send + Sync {
 
     /// Whether the image takes space of this store.
     fn is_inside(&self, image: Stored) -> bool;
+
+    /// The first bytes of an image.
+    fn read_start(&self, path: &Path, bytes: usize) -> io::Result<Vec<u8>>;
 
     /// Creates an image that reads as zeros, in a directory that exists. Fails if the path exists.
     fn create(&self, path: &Path, size_bytes: u64) -> io::Result<()>;
@@ -85,10 +89,10 @@ pub(crate) trait Store: Debug + Send + Sync {
 
     /// Keeps copies, of any process, off an image until the result is dropped. Fails at once if one works on it, which
     /// then lets the next attempt through.
-    fn hold_off_copies(&self, path: &Path) -> Result<Option<File>, TryLockError>;
+    fn hold_off_copies(&self, path: &Path) -> Result<Option<Hold>, TryLockError>;
 
     /// The same for work that can wait, and so takes no precedence. `None` if a copy works on the image.
-    fn unless_copied(&self, path: &Path) -> Option<File>;
+    fn unless_copied(&self, path: &Path) -> Option<Hold>;
 
     /// Cheap enough for each change.
     fn usage(&self) -> io::Result<Usage>;

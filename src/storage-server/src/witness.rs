@@ -1,9 +1,9 @@
 //! What the machine remembers outside the pool: the fence number of the pool's last cut. A pool with a lower number is an
 //! older copy, whose records would bring back exports that were cut.
 
-use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use appliance::{FenceNumber, PoolIdentity};
@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use state_machine::{PoolId, SnapshotId};
 
 use crate::config::ServerConfig;
-use crate::durable::{self, at, if_there};
+use crate::durable::if_there;
+use crate::platform::{Clock, Disk, Naming, Platform};
 
 /// Of the same length, so that the file is overwritten in place.
 const CURRENT: &str = "current";
@@ -33,6 +34,8 @@ impl LastCut {
 
 #[derive(Debug)]
 pub(crate) struct Witness {
+    disk: Arc<dyn Disk>,
+    clock: Arc<dyn Clock>,
     directory: PathBuf,
     /// A machine has one pool for each port.
     port: u16,
@@ -41,8 +44,14 @@ pub(crate) struct Witness {
 }
 
 impl Witness {
-    pub(crate) fn of(config: &ServerConfig) -> Self {
-        Self { directory: config.state_directory(), port: config.listen.port(), writing: Mutex::default() }
+    pub(crate) fn of(config: &ServerConfig, platform: &Platform) -> Self {
+        Self {
+            disk: platform.disk.clone(),
+            clock: platform.clock.clone(),
+            directory: config.state_directory(),
+            port: config.listen.port(),
+            writing: Mutex::default(),
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -52,7 +61,7 @@ impl Witness {
     /// `None` if there is no such file. One that cannot be read vouches for no pool.
     fn last_cut(&self) -> Option<LastCut> {
         let _not_half_written = self.writing.lock();
-        let text = if_there(fs::read_to_string(self.path("last-cut"))).unwrap_or(Some(String::new()))?;
+        let text = if_there(self.disk.read_text(&self.path("last-cut"))).unwrap_or(Some(String::new()))?;
         let parse = || {
             let [number, pool, state] = text.split_whitespace().collect::<Vec<_>>().try_into().ok()?;
             Some(LastCut {
@@ -90,15 +99,14 @@ impl Witness {
         let state = if is_current { CURRENT } else { SUSPECT };
         let (path, text) = (self.path("last-cut"), format!("{:020} {pool} {state}\n", number.raw()));
         // In place if possible, which also works on a full file system.
-        if fs::metadata(&path).is_ok_and(|found| found.len() == text.len() as u64) {
-            let mut file = fs::File::options().write(true).open(&path).map_err(at(&path))?;
+        if self.disk.find(&path).is_ok_and(|found| found.size_bytes == text.len() as u64) {
             let writing = self.writing.lock();
-            let written = file.write_all(text.as_bytes());
+            let written = self.disk.overwrite(&path, text.as_bytes(), false);
             drop(writing);
-            return written.and_then(|()| file.sync_data()).map_err(at(&path));
+            return written?.sync();
         }
         self.create_directory()?;
-        durable::replace(&path, text.as_bytes())
+        self.disk.replace(&path, text.as_bytes())
     }
 
     /// Whether this machine has never served a pool that has an owner.
@@ -109,37 +117,38 @@ impl Witness {
     /// Until a leader has confirmed the pool's exports.
     pub(crate) fn vouch_for_none(&self) -> io::Result<()> {
         self.create_directory()?;
-        durable::replace(&self.path("last-cut"), b"")
+        self.disk.replace(&self.path("last-cut"), b"")
     }
 
     fn create_directory(&self) -> io::Result<()> {
-        durable::create_directory(self.directory.parent().unwrap_or(Path::new("/")), &self.directory)
+        self.disk.create_directory(self.directory.parent().unwrap_or(Path::new("/")), &self.directory)
     }
 
     /// Remembers it beyond the snapshot's deletion, which a backup tool does at once. The pool may be too full for this.
     pub(crate) fn note_given_up(&self, snapshot: &SnapshotId) -> io::Result<()> {
         let path = self.path("given-up");
-        self.create_directory().and_then(|()| fs::write(&path, snapshot.as_str()).map_err(at(&path)))
+        self.create_directory()
+            .and_then(|()| self.disk.change(Naming::Write(&path, snapshot.as_str().as_bytes())))
     }
 
     /// The last snapshot that was given up, and how long ago.
     pub(crate) fn last_given_up(&self) -> Option<(SnapshotId, Duration)> {
         let path = self.path("given-up");
-        let age = path.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default();
-        Some((SnapshotId::parse(&fs::read_to_string(path).ok()?).ok()?, age))
+        let age = self.clock.age_of(self.disk.find(&path).ok()?.modified_at).unwrap_or_default();
+        Some((SnapshotId::parse(&self.disk.read_text(&path).ok()?).ok()?, age))
     }
 
     /// Whether an operator has stopped the exports, who may be about to unmount the pool.
     pub(crate) fn is_stopped(&self) -> bool {
-        self.path("stopped").exists()
+        self.disk.exists(&self.path("stopped"))
     }
 
     pub(crate) fn set_stopped(&self, is_stopped: bool) -> io::Result<()> {
         let path = self.path("stopped");
         if is_stopped {
-            self.create_directory().and_then(|()| fs::write(&path, "").map_err(at(&path)))
+            self.create_directory().and_then(|()| self.disk.change(Naming::Write(&path, b"")))
         } else {
-            if_there(fs::remove_file(&path)).map(drop).map_err(at(&path))
+            self.disk.change(Naming::RemoveFile(&path))
         }
     }
 }

@@ -12,7 +12,6 @@ use crate::config::ServerConfig;
 use crate::file_system::{FileSystem, is_written_in_place};
 use crate::pool::{Pool, size};
 use crate::records::ExportRecord;
-use crate::witness::Witness;
 
 /// A pool with less unwritten space is nearly full, as for the alert. So is one that can promise less.
 const NEARLY_FULL_PERCENT: u64 = 10;
@@ -66,7 +65,7 @@ pub(super) fn identity(pool: &Pool) -> Outcome {
             ok(format!("pool {id}, not owned by a cluster yet"))
         }
         // The witness vouches for a pool without an ID only if the machine has never served an owned one.
-        Ok(unnamed) if Witness::of(&pool.config).vouches_for(&unnamed, || pool.records.fence())? => {
+        Ok(unnamed) if pool.witness.vouches_for(&unnamed, || pool.records.fence())? => {
             ok("no ID yet; the pool gets one when the controllers are upgraded")
         }
         Ok(_) => warning(

@@ -8,19 +8,16 @@
 //! The kernel marks its refusal as final, and newer nodes then fail all I/O. A rule of the packet filter clears that mark. The
 //! data's safety does not depend on the rule, but an export gets the barrier only while the rule can be set.
 
-use std::fs::File;
 use std::ops::RangeInclusive;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::MutexGuard;
 use state_machine::Nqn;
 use uuid::Uuid;
 
+use super::Nvmet;
 use super::listing::Listing;
-use super::{Nvmet, read, write};
-use crate::durable::at;
 use crate::error::{PoolError, Result};
-use crate::firewall;
 
 const LOWEST_ID: &str = "attr_cntlid_min";
 const HIGHEST_ID: &str = "attr_cntlid_max";
@@ -39,8 +36,8 @@ impl Nvmet {
 
     pub(crate) fn has_barrier(&self, nqn: &Nqn) -> Result<bool> {
         let subsystem = self.subsystem(nqn);
-        let lowest = read(&subsystem.join(LOWEST_ID))?;
-        Ok(!lowest.is_empty() && lowest == read(&subsystem.join(HIGHEST_ID))?)
+        let lowest = self.configfs.read(&subsystem.join(LOWEST_ID))?;
+        Ok(!lowest.is_empty() && lowest == self.configfs.read(&subsystem.join(HIGHEST_ID))?)
     }
 
     /// Sets the rule again if an export has a barrier, which it keeps after the setting is switched off.
@@ -53,34 +50,32 @@ impl Nvmet {
 
     fn set_rule_if_due(&self) -> Result<()> {
         let mut set_at = self.rule_set_at.lock();
-        if !self.is_simulated && set_at.is_none_or(|at| at.elapsed() >= RULE_RENEWAL / 2) {
-            firewall::let_hosts_retry_when_busy(self.listen.port())?;
-            *set_at = Some(Instant::now());
+        if set_at.is_none_or(|at| self.clock.since(at) >= RULE_RENEWAL / 2) {
+            self.kernel.let_hosts_retry_when_busy(self.listen.port())?;
+            *set_at = Some(self.clock.now());
         }
         Ok(())
     }
 
     fn allow_one_id(&self, nqn: &Nqn) -> Result<()> {
-        let subsystems = self.configfs.join("subsystems");
         // The pools of a machine have separate locks.
-        let lock = File::open(&subsystems).map_err(at(&subsystems))?;
-        lock.lock().map_err(at(&subsystems))?;
+        let _only_pool = self.configfs.lock(&self.root.join("subsystems"))?;
         let id = self.listing_with_ids().map(|listing| free_id(nqn, |id| listing.taken.contains_key(&id)))?;
         let id = id.ok_or_else(|| PoolError::Failed("all IDs for NVMe controllers are taken".to_owned()))?;
         // Older kernels refuse the second write, which leaves a range that works as before.
         [HIGHEST_ID, LOWEST_ID]
             .iter()
-            .try_for_each(|name| write(&self.subsystem(nqn).join(name), &id.to_string()))
+            .try_for_each(|name| self.write(&self.subsystem(nqn).join(name), &id.to_string()))
     }
 
     fn listing_with_ids(&self) -> Result<MutexGuard<'_, Listing>> {
         let mut listing = self.listing()?;
         for name in listing.unread.clone() {
-            let id = read(&self.configfs.join("subsystems").join(&name).join(HIGHEST_ID))?;
+            let id = self.configfs.read(&self.root.join("subsystems").join(&name).join(HIGHEST_ID))?;
             match id.parse().ok().filter(|id| IDS.contains(id)) {
                 Some(id) => listing.set_id(name.clone(), id),
                 // It gets none once it is offered.
-                None if self.port().join("subsystems").join(&name).is_symlink() => {}
+                None if self.configfs.is_link(&self.port().join("subsystems").join(&name)) => {}
                 None => continue,
             }
             listing.unread.remove(&name);

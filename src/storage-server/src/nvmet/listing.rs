@@ -5,23 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-use rustix::io::Errno;
 use state_machine::{Nqn, VolumeId};
 
-use crate::durable::names;
-
-const EVENT_BUFFER_BYTES: usize = 4096;
+use crate::platform::{Configfs, Watch};
 
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    /// With the inode of the directory.
-    watch: Option<(OwnedFd, u64)>,
+    watch: Option<Box<dyn Watch>>,
     /// By [`volume_in`].
     names: BTreeMap<String, BTreeSet<String>>,
     /// The subsystems whose ID for NVMe controllers has yet to be read.
@@ -37,41 +29,22 @@ fn volume_in(name: &str) -> &str {
 }
 
 impl Listing {
-    pub(super) fn update(&mut self, directory: &Path) -> io::Result<()> {
-        let inode = directory.metadata().ok().map(|found| found.ino());
-        if let Some((watch, watched)) = self.watch.take()
-            && Some(watched) == inode
-            && self.apply_events(&watch)
-        {
-            self.watch = Some((watch, watched));
+    pub(super) fn update(&mut self, configfs: &dyn Configfs, directory: &Path) -> io::Result<()> {
+        if let Some(changes) = self.watch.as_ref().and_then(|watch| watch.changes()) {
+            for (name, is_made) in changes {
+                self.remove(&name);
+                if is_made {
+                    self.add(name);
+                }
+            }
             return Ok(());
         }
         *self = Self::default();
         // First, so that nothing is missed in between.
-        let watch = inode.and_then(|inode| Some((watch(directory).ok()?, inode)));
-        names(directory)?.into_iter().for_each(|name| self.add(name));
+        let watch = configfs.watch(directory);
+        configfs.names(directory)?.into_iter().for_each(|name| self.add(name));
         self.watch = watch;
         Ok(())
-    }
-
-    /// Returns false if the events do not tell all that has happened.
-    fn apply_events(&mut self, watch: &OwnedFd) -> bool {
-        let mut buffer = [MaybeUninit::uninit(); EVENT_BUFFER_BYTES];
-        let mut events = inotify::Reader::new(watch, &mut buffer);
-        loop {
-            let event = match events.next() {
-                Ok(event) => event,
-                Err(error) => return error == Errno::AGAIN,
-            };
-            // An event without a name is an overflow, or the end of the directory.
-            let Some(name) = event.file_name().map(|name| name.to_string_lossy().into_owned()) else {
-                return false;
-            };
-            self.remove(&name);
-            if event.events().intersects(ReadFlags::CREATE | ReadFlags::MOVED_TO) {
-                self.add(name);
-            }
-        }
     }
 
     fn add(&mut self, name: String) {
@@ -105,12 +78,6 @@ impl Listing {
     }
 }
 
-fn watch(directory: &Path) -> io::Result<OwnedFd> {
-    let watch = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
-    inotify::add_watch(&watch, directory, WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE)?;
-    Ok(watch)
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -118,6 +85,8 @@ mod tests {
     use state_machine::Generation;
 
     use super::*;
+    use crate::ServerConfig;
+    use crate::platform::Platform;
 
     #[test]
     fn the_list_follows_other_programs_and_a_new_directory() {
@@ -127,7 +96,9 @@ mod tests {
         let [one, two] = ["pvc-1", "pvc-2"].map(|name| VolumeId::parse(name).unwrap());
         let [of_one, of_two] = [&one, &two]
             .map(|volume| Nqn::of_attachment(&prefix, volume, Generation(1)).unwrap().to_string());
-        let mut listed = || listing.update(&directory).map(|()| listing.candidates_for(&one)).unwrap();
+        let configfs = Platform::of(&ServerConfig::default()).configfs;
+        let mut listed =
+            || listing.update(&*configfs, &directory).map(|()| listing.candidates_for(&one)).unwrap();
         assert!(listed().is_empty());
         for _ in 0..2 {
             fs::create_dir_all(directory.join("other")).unwrap();

@@ -18,6 +18,7 @@ use super::{refuse_stuck, requests};
 use crate::check::{Outcome, ok, warning};
 use crate::config::ServerConfig;
 use crate::nvmet::Nvmet;
+use crate::platform::Platform;
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(200);
@@ -45,7 +46,7 @@ pub fn await_start(config: &ServerConfig) -> io::Result<()> {
 
 /// Whether the kernel's target has DH-HMAC-CHAP.
 pub fn can_authenticate(config: &ServerConfig) -> io::Result<bool> {
-    Ok(Nvmet::open(config)?.can_authenticate()?)
+    Ok(Nvmet::open(config, &Platform::of(config))?.can_authenticate()?)
 }
 
 /// Whether this server has the pool mounted. The standby cannot read it.

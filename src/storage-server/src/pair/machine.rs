@@ -21,6 +21,7 @@ use crate::file_system::is_mount_point;
 use crate::firewall;
 use crate::nvmet::Nvmet;
 use crate::owner::Owner;
+use crate::platform::Platform;
 use crate::pool::Pool;
 use crate::witness::Witness;
 
@@ -188,9 +189,17 @@ impl Parts {
         self.drbd.attach()
     }
 
+    fn nvmet(&self) -> io::Result<Nvmet> {
+        Ok(Nvmet::open(&self.config, &Platform::of(&self.config))?)
+    }
+
+    fn witness(&self) -> Witness {
+        Witness::of(&self.config, &Platform::of(&self.config))
+    }
+
     /// Disconnects the nodes, and fails their I/O. Returns the thread that then ends their exports.
     fn fail_io(&self) -> io::Result<JoinHandle<io::Result<()>>> {
-        let (nvmet, withdrawing) = (Nvmet::open(&self.config)?, Nvmet::open(&self.config)?);
+        let (nvmet, withdrawing) = (self.nvmet()?, self.nvmet()?);
         // The end of an export waits for its requests with the target's lock, which the machine's other pools need too.
         let (go_on, may_go_on) = mpsc::channel();
         let withdraw =
@@ -227,10 +236,10 @@ impl Parts {
         self.set_exporting(false)?;
         self.owner.close();
         // For processes of earlier releases, whose guards would only log errors without this.
-        let _ = Witness::of(&self.config).set_stopped(true);
+        let _ = self.witness().set_stopped(true);
         mount::kill_users(&self.files)?;
         self.owner.await_closed(CHANGES_TIMEOUT)?;
-        Nvmet::open(&self.config)?.withdraw_all()?;
+        self.nvmet()?.withdraw_all()?;
         mount::unmount(&self.config.directory, &self.files)
     }
 
@@ -279,7 +288,7 @@ impl Machine for ThisMachine {
                 return File::open(disk).and_then(|disk| disk.sync_data()).map_err(at(disk));
             }
             Action::Promote { is_alone, is_forced } => parts.drbd.promote(is_alone, is_forced)?,
-            Action::Distrust => Witness::of(&parts.config).vouch_for_none()?,
+            Action::Distrust => parts.witness().vouch_for_none()?,
             Action::Resume => parts.drbd.resume().map(|()| self.resumed_at = Instant::now())?,
             Action::Export => drop(self.run_job(Parts::export)?),
             Action::Open => self.set_open(true)?,

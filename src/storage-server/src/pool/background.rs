@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{io, thread};
 
 use super::Pool;
@@ -22,19 +22,19 @@ impl Pool {
         self.repeat("patrol", "cannot read the pool", |pool| {
             // The operator may be about to unmount the pool.
             if !pool.witness.is_stopped() {
-                pool.patrol(Instant::now())?;
+                pool.patrol(pool.clock.now())?;
             }
             Ok(2 * MAX_PAUSE)
         })?;
         self.repeat("health", "cannot write to the pool", |pool| {
-            pool.probe_disk(Instant::now());
+            pool.probe_disk(pool.clock.now());
             Ok(PROBE_INTERVAL)
         })?;
         self.repeat("space", "cannot give up snapshots", move |pool| {
-            Ok(pool.guard_space(&mut guard, Instant::now)?.1)
+            Ok(pool.guard_space(&mut guard, || pool.clock.now())?.1)
         })?;
         self.repeat("restores", "cannot bound the writes to read-only restores", move |pool| {
-            pool.guard_restores(&mut reviews, Instant::now())
+            pool.guard_restores(&mut reviews, pool.clock.now())
         })?;
         self.repeat(
             "barrier",
@@ -51,6 +51,7 @@ impl Pool {
         mut step: impl FnMut(&Self) -> Result<Duration> + Send + 'static,
     ) -> io::Result<()> {
         let (weak, mut has_failed) = (Arc::downgrade(self), false);
+        let clock = self.clock.clone();
         let repeat = move || {
             while let Some(pool) = weak.upgrade().filter(|_| caller::check().is_ok()) {
                 let pause = step(&pool);
@@ -59,7 +60,7 @@ impl Pool {
                     tracing::error!(%error, "{problem}");
                 }
                 has_failed = pause.is_err();
-                thread::sleep(pause.unwrap_or(MAX_PAUSE));
+                clock.sleep(pause.unwrap_or(MAX_PAUSE));
             }
         };
         self.spawn(name, repeat)

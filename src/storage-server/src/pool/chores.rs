@@ -5,8 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
 use std::sync::{Arc, Weak};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use state_machine::VolumeId;
@@ -82,14 +81,14 @@ impl Pool {
         caller::check()?;
         // The login of an earlier release would work during the pauses of this one.
         let _turn = self.records.lock_for_chore()?;
-        let begun = Instant::now();
+        let begun = self.clock.now();
         let rest = match chore {
             Chore::Preallocate => self.preallocate_piece(volume)?.then_some(chore),
             Chore::Thin { start } => self.thin_piece(volume, start)?.map(|start| Chore::Thin { start }),
         };
         if rest.is_some() {
             // Guests get the disk for at least half of the time.
-            thread::sleep(begun.elapsed().max(MIN_PAUSE));
+            self.clock.sleep(self.clock.since(begun).max(MIN_PAUSE));
         }
         Ok(rest)
     }

@@ -2,24 +2,20 @@
 //! interrupted copy leaves nothing, and a snapshot or volume that exists is whole.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use appliance::{BackendError, BlockPage, BlockQuery, DiskSpec, ExportId, SnapshotSpec, StoredSnapshot};
 use parking_lot::MutexGuard;
-use rustix::fs::{Advice, fadvise};
 use state_machine::{ByteSize, CopySource, FsType, SnapshotContent, SnapshotId, VolumeId};
 
 use super::index::SnapshotEntry;
 use super::turns::Scope;
 use super::{Change, Pool};
 use crate::caller;
-use crate::durable::at;
 use crate::error::{PoolError, Result};
-use crate::firewall;
+use crate::platform::Hold;
 use crate::records::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
 use crate::store::{ImageCopy, Turn};
 
@@ -104,7 +100,7 @@ impl Pool {
         let check =
             || too_slow.iter().try_for_each(|(volume, why)| self.check_detached(volume, why, max_stall));
         self.capture(&files, check).map_err(as_final)?;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = self.clock.since_1970();
         files.values().try_for_each(|copy| copy.sync()).map_err(as_final)?;
         // Random, because a change may reach another process after a reconnect.
         let handle = rand::random();
@@ -169,15 +165,7 @@ impl Pool {
 
     /// The file system that an image begins with. Without a turn, because a read may wait for a copy.
     pub fn file_system_of(&self, image: &CopySource) -> Result<Option<FsType>, BackendError> {
-        let read = |path: PathBuf| {
-            let file = File::open(&path).map_err(at(&path))?;
-            let mut start = [0; MAGIC_BYTES];
-            // The target's direct writes bypass the cache, so nothing stays there.
-            fadvise(&file, 0, None, Advice::Random)?;
-            file.read_exact_at(&mut start, 0)?;
-            fadvise(&file, 0, None, Advice::DontNeed)?;
-            Result::<_>::Ok(start)
-        };
+        let read = |path: PathBuf| Ok(self.store.read_start(&path, MAGIC_BYTES)?);
         let start = self.path_of_image(image).and_then(read).map_err(as_final)?;
         let found = MAGIC_NUMBERS.iter().find(|(_, offset, magic)| start[*offset..].starts_with(magic));
         Ok(found.map(|(fs_type, ..)| *fs_type))
@@ -224,15 +212,14 @@ impl Pool {
         let turns = files.values().map(|copy| copy.turn()).collect::<Result<Vec<_>, _>>()?;
         caller::check()?;
         check()?;
-        if files.len() == 1 || self.config.simulated_nvmet.is_some() {
+        if files.len() == 1 {
             return Ok(turns.into_iter().try_for_each(Turn::capture)?);
         }
         let limit_ms = self.config.max_group_pause_ms;
         let limit = Duration::from_millis(limit_ms);
-        let captured = firewall::with_replies_held(self.config.listen.port(), limit, || {
+        let captured = self.nvmet.with_replies_held(limit, |has_time| {
             // After the limit the group has failed, and more captures would only hold back writes.
-            let begun = Instant::now();
-            turns.into_iter().take_while(|_| begun.elapsed() < limit).try_for_each(Turn::capture)
+            turns.into_iter().take_while(|_| has_time()).try_for_each(Turn::capture)
         })?;
         Ok(captured.ok_or_else(|| PoolError::Failed(format!(
                 "the group needs more than max_group_pause_ms ({limit_ms}); retry when its volumes are written less, or raise \
@@ -256,7 +243,7 @@ impl Pool {
     ///
     /// A cut waits for the volume's writes, and those wait for a copy; so do a resize, a removal and the flag of an export. With
     /// its turn and the target's lock, that would stop all other volumes. So such a change is refused, and is repeated later.
-    pub fn hold_off_copies(&self, change: &Change) -> Result<Vec<File>, BackendError> {
+    pub fn hold_off_copies(&self, change: &Change) -> Result<Vec<Hold>, BackendError> {
         let hold = |(volume, path): (&VolumeId, PathBuf)| {
             let busy = |_| BackendError::Busy {
                 message: format!("{volume} is being copied; retry in a few seconds"),
@@ -375,7 +362,7 @@ impl Pool {
         }
         let needed_bytes = record.members().map(|member| member.reserved_bytes).fold(0, u64::saturating_add);
         self.space()?.check_snapshot(needed_bytes, spec.reserved_percent.is_some())?;
-        self.records.store_snapshot(&*self.store, &record, &files)?;
+        self.records.store_snapshot(&record, &files)?;
         Ok(())
     }
 
@@ -392,7 +379,7 @@ impl Pool {
                 self.records.volumes_with_files(&spec.id)?.iter().any(|found| !spec.volumes.contains(found))
             }
         };
-        if is_of_others { Ok(()) } else { self.records.remove_snapshot(&*self.store, &spec.id) }
+        if is_of_others { Ok(()) } else { self.records.remove_snapshot(&spec.id) }
     }
 
     fn remove_member(&self, group: &SnapshotId, member: &SnapshotId, volume: &VolumeId) -> Result<()> {
@@ -402,7 +389,7 @@ impl Pool {
                 return Ok(());
             }
         }
-        self.records.remove_member(&*self.store, group, volume)
+        self.records.remove_member(group, volume)
     }
 
     /// The snapshots whose records cannot be read, each with a message that names the file.

@@ -2,7 +2,6 @@
 //! that a node may be connected to.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use appliance::rules::check_export;
@@ -13,7 +12,7 @@ use super::Pool;
 use super::identity::warn_of;
 use super::index::Key;
 use super::turns::Scope;
-use crate::durable::{at, names};
+use crate::durable::at;
 use crate::error::{PoolError, Result};
 use crate::records::ExportRecord;
 
@@ -224,8 +223,9 @@ impl Pool {
                 other.node
             )));
         }
+        // Loop devices stand for the connections to a simulated target.
         if self.config.simulated_nvmet.is_none() {
-            check_no_loop_device(file)?;
+            self.nvmet.check_no_loop_device(file)?;
         }
         self.nvmet.check_owner(&export.nqn)
     }
@@ -397,19 +397,4 @@ fn existed_before(ExportRecord { volume, generation, .. }: &ExportRecord) -> Poo
     PoolError::Conflict(format!(
         "attachment {generation} of {volume} existed before; delete the pod, so that the volume is attached again"
     ))
-}
-
-/// The kernel's target takes no exclusive hold of a file, so it would not notice that this machine has mounted the volume.
-pub(super) fn check_no_loop_device(file: &Path) -> Result<()> {
-    let (devices, file) = (Path::new("/sys/block"), file.canonicalize()?);
-    for device in names(devices)? {
-        let backing = fs::read_to_string(devices.join(&device).join("loop/backing_file"));
-        if backing.is_ok_and(|backing| Path::new(backing.trim_end()) == file) {
-            return Err(PoolError::Conflict(format!(
-                "the server itself uses {} as /dev/{device}; unmount and detach it",
-                file.display()
-            )));
-        }
-    }
-    Ok(())
 }

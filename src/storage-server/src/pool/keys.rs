@@ -4,7 +4,6 @@
 //! request: a node that reconnects with an old key, or without one, is refused and fails all I/O.
 
 use std::collections::BTreeSet;
-use std::time::UNIX_EPOCH;
 
 use appliance::{BackendError, Host, IssuedKey, KeyChange};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -26,7 +25,8 @@ impl Pool {
         }
         // A renewal may have been interrupted, and the node must not have the new key before the kernel.
         let HostRecord { key, issued_at, .. } = self.load_host(&host.nqn)?;
-        let is_due = now_seconds().abs_diff(issued_at) >= self.config.key_lifetime_seconds;
+        let is_due =
+            self.clock.since_1970().as_secs().abs_diff(issued_at) >= self.config.key_lifetime_seconds;
         Ok(key.map(|key| IssuedKey { key, is_due }))
     }
 
@@ -35,7 +35,7 @@ impl Pool {
         match change {
             KeyChange::Renew(old) => {
                 let is_present = record.key.as_ref() == Some(old);
-                let record = if is_present { new_record(host, Some(new_key()?)) } else { record };
+                let record = if is_present { self.new_record(host, Some(new_key()?)) } else { record };
                 self.records.store_host(&host.nqn, &record)?;
                 self.load_host(&host.nqn).map(drop)
             }
@@ -77,7 +77,7 @@ impl Pool {
         if key.is_none() {
             self.check_may_be_open(NO_AUTHENTICATION)?;
         }
-        self.records.store_host(&host.nqn, &new_record(host, key))
+        self.records.store_host(&host.nqn, &self.new_record(host, key))
     }
 
     /// Whether a host without a readable record is this pool's.
@@ -108,7 +108,7 @@ impl Pool {
         let Some(export) = self.exports_to(nqn)?.pop() else {
             return Ok(None);
         };
-        let record = new_record(&Host { node: export.node, nqn: export.host }, self.key_for(nqn)?);
+        let record = self.new_record(&Host { node: export.node, nqn: export.host }, self.key_for(nqn)?);
         self.records.store_host(nqn, &record)?;
         tracing::warn!(host = %nqn, node = %record.node, "wrote a missing or damaged record again");
         Ok(Some(record))
@@ -220,10 +220,10 @@ impl Pool {
         }
         Ok(())
     }
-}
 
-fn new_record(host: &Host, key: Option<HostKey>) -> HostRecord {
-    HostRecord { node: host.node.clone(), key, issued_at: now_seconds() }
+    fn new_record(&self, host: &Host, key: Option<HostKey>) -> HostRecord {
+        HostRecord { node: host.node.clone(), key, issued_at: self.clock.since_1970().as_secs() }
+    }
 }
 
 /// 32 random bytes and their checksum, to be used without a transformation (`00`).
@@ -231,8 +231,4 @@ fn new_key() -> Result<HostKey> {
     let secret: [u8; 32] = rand::random();
     let encoded = BASE64_STANDARD.encode([&secret[..], &crc32fast::hash(&secret).to_le_bytes()].concat());
     HostKey::parse(&format!("DHHC-1:00:{encoded}:")).map_err(|error| PoolError::Failed(error.to_string()))
-}
-
-fn now_seconds() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }

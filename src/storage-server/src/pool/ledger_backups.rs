@@ -1,15 +1,11 @@
 //! Backups of the ledger. They are written without a turn, so that no cut waits for one.
 
-use std::fs::File;
-use std::io;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 use appliance::{BackendError, Claimant};
-use rustix::fs::fstatvfs;
 
 use super::Pool;
-use super::space::RESERVE_PERCENT;
 
 impl Pool {
     /// The time since the newest one was stored, if there is one.
@@ -25,12 +21,9 @@ impl Pool {
         keep: NonZeroU32,
     ) -> Result<(), BackendError> {
         self.identity()?.admit(claimant)?;
-        // While it is open, the pool cannot be unmounted, and nothing is written to the bare mount point.
-        let root = File::open(self.records.path("/"))?;
-        self.records.check_format()?;
-        let found = fstatvfs(&root).map_err(io::Error::from)?;
+        let _mounted = self.records.keep_mounted()?;
         // Half of the reserve, so that they take nothing that a volume was promised.
-        let room_bytes = found.f_blocks * found.f_frsize / 100 * RESERVE_PERCENT / 2;
+        let room_bytes = self.store.usage()?.reserve_bytes() / 2;
         Ok(self.records.store_ledger_backup(content, keep, room_bytes)?)
     }
 }

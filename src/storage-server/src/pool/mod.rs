@@ -31,7 +31,6 @@ mod victims;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once};
 
@@ -45,9 +44,10 @@ use crate::error::{PoolError, Result};
 use crate::file_system;
 use crate::nvmet::Nvmet;
 use crate::pair::{self, PairFiles};
+use crate::platform::{Clock, Hold, Platform};
 use crate::records::Records;
 use crate::settings::Settings;
-use crate::store::{Files, Store};
+use crate::store::Store;
 use crate::witness::Witness;
 use crate::workers::Workers;
 pub use changes::{Change, Changed};
@@ -68,8 +68,9 @@ pub struct Pool {
     pub(crate) config: Settings,
     pub(crate) records: Records,
     pub(crate) nvmet: Nvmet,
-    store: Box<dyn Store>,
-    witness: Witness,
+    pub(crate) witness: Witness,
+    pub(crate) clock: Arc<dyn Clock>,
+    store: Arc<dyn Store>,
     turns: Turns,
     index: Mutex<Index>,
     patrol: Mutex<Patrol>,
@@ -88,7 +89,7 @@ pub struct Pool {
     chores: Chores,
     restores: Measurements,
     /// Marks this process as one to end before a pair unmounts the pool.
-    _registration: Option<File>,
+    _registration: Option<Hold>,
 }
 
 impl Pool {
@@ -98,26 +99,29 @@ impl Pool {
             open_on_pair(config)?;
         }
         let kind = file_system::probe(config)?;
-        if config.simulated_nvmet.is_none() && !Records::exist(config)? {
+        if config.simulated_nvmet.is_none() && !Self::exists(config)? {
             kind.check_for_new_pool(&config.directory)?;
         }
-        Records::create(config)
+        Records::create(config, &Platform::of(config))
     }
 
     pub fn exists(config: &ServerConfig) -> Result<bool> {
-        Records::exist(config)
+        Records::exist(config, &Platform::of(config))
     }
 
     pub fn open(config: ServerConfig) -> Result<Self> {
         let _registration = config.pair.as_ref().map(|_| open_on_pair(&config)).transpose()?;
-        let (records, nvmet) = (Records::open(&config)?, Nvmet::open(&config)?);
-        let (store, witness) = (Box::new(Files::of(&config)), Witness::of(&config));
+        Ok(Self { _registration, ..Self::open_on(&Platform::of(&config), config)? })
+    }
+
+    pub(crate) fn open_on(platform: &Platform, config: ServerConfig) -> Result<Self> {
         Ok(Self {
+            records: Records::open(&config, platform)?,
+            nvmet: Nvmet::open(&config, platform)?,
+            witness: Witness::of(&config, platform),
+            clock: platform.clock.clone(),
+            store: platform.store.clone(),
             config: Settings::new(config),
-            records,
-            nvmet,
-            store,
-            witness,
             turns: Turns::default(),
             index: Mutex::default(),
             patrol: Mutex::default(),
@@ -131,7 +135,7 @@ impl Pool {
             prepared: Mutex::default(),
             chores: Chores::default(),
             restores: Measurements::default(),
-            _registration,
+            _registration: None,
         })
     }
 
@@ -192,7 +196,7 @@ fn not_stored(error: PoolError) -> BackendError {
     BackendError::unavailable(format!("cannot store the fence number: {error}"))
 }
 
-fn open_on_pair(config: &ServerConfig) -> Result<File> {
-    let registration = PairFiles::of(config).register_user()?;
+fn open_on_pair(config: &ServerConfig) -> Result<Hold> {
+    let registration: Hold = Box::new(PairFiles::of(config).register_user()?);
     file_system::is_mount_point(&config.directory).then_some(registration).ok_or_else(pair::not_primary)
 }

@@ -124,7 +124,7 @@ impl Pool {
 
     fn step(&self, patrol: &mut Patrol) -> Result<()> {
         let stepped = self.advance(&mut patrol.round);
-        patrol.last_step_at = Some(Instant::now());
+        patrol.last_step_at = Some(self.clock.now());
         // Without its disk, the pool has looked empty.
         self.records.check_format().inspect_err(|_| self.index().doubt()).and(stepped)
     }
@@ -326,7 +326,7 @@ impl Pool {
             Err(error) if error.is_of_process() => return Err(error),
             Err(damage) => Some(SnapshotEntry {
                 damage: Some(damage.to_string()),
-                unlisted_bytes: self.records.bytes_of_snapshot(&*self.store, id),
+                unlisted_bytes: self.records.bytes_of_snapshot(id),
                 ..SnapshotEntry::default()
             }),
         })

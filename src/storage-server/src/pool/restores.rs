@@ -203,7 +203,7 @@ impl Pool {
             return Ok(Some(known));
         }
         let is_settled =
-            stored.modified_at.is_some_and(|at| at.elapsed().is_ok_and(|age| age >= SETTLING_TIME));
+            stored.modified_at.and_then(|at| self.clock.age_of(at)).is_some_and(|age| age >= SETTLING_TIME);
         Ok(Some(Measured { stored, own_bytes: self.store.own_bytes(&file, &base)?, is_settled }))
     }
 

@@ -7,7 +7,6 @@ use std::path::Path;
 use state_machine::VolumeId;
 
 use super::Pool;
-use super::exports::check_no_loop_device;
 use super::turns::Scope;
 use crate::error::Result;
 
@@ -34,6 +33,6 @@ impl Pool {
         Ok(exports.is_empty()
             && damaged.is_empty()
             && self.unrecorded_of(volume, &[])?.is_empty()
-            && check_no_loop_device(path).is_ok())
+            && self.nvmet.check_no_loop_device(path).is_ok())
     }
 }

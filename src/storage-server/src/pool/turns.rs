@@ -14,7 +14,7 @@ use super::Pool;
 use super::index::Key;
 use crate::caller;
 use crate::error::Result;
-use crate::records::Lock;
+use crate::platform::Hold;
 
 /// What a turn needs for itself.
 #[derive(Debug, Clone, Default)]
@@ -78,7 +78,7 @@ struct Queue {
     scopes: BTreeMap<u64, Scope>,
     last_ticket: u64,
     /// Keeps other processes out while there is a turn.
-    lock: Option<Lock>,
+    lock: Option<Hold>,
 }
 
 /// A place in the queue, until it is dropped. A thread must not take a second one.

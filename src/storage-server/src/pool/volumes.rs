@@ -11,7 +11,6 @@ use super::Pool;
 use super::index::{Recorded, VolumeEntry};
 use super::restores::revoked;
 use super::turns::Scope;
-use crate::durable::{self, names};
 use crate::error::{PoolError, Result};
 use crate::records::{Origin, Preallocation, VolumeRecord};
 use crate::store::{Stored, volume_of_file};
@@ -41,7 +40,7 @@ impl Pool {
     pub fn unused_files(&self, directory: &AppliancePath) -> Result<Vec<String>, BackendError> {
         self.update_index()?;
         let (path, mut unused) = (self.records.path(directory.as_str()), Vec::new());
-        for name in names(&path)? {
+        for name in self.records.names_in(directory)? {
             let Some(volume) = volume_of_file(name.as_ref()) else {
                 unused.push(name);
                 continue;
@@ -90,7 +89,7 @@ impl Pool {
             if spec.is_preallocated {
                 self.check_writable(spec.size.bytes())?;
             }
-            durable::create_directory(&self.config.directory, &self.records.path(spec.directory.as_str()))?;
+            self.records.create_directory(&spec.directory)?;
             self.records.store_maker(spec.volume.as_str())?;
             make_file(&file)?;
         }

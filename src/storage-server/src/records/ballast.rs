@@ -3,21 +3,18 @@
 //! They create no file, but that is not enough. btrfs needs a new block to overwrite the fence, and so does XFS if a backup
 //! shares that block. A rename may need one for the directory.
 
-use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use super::Records;
-use crate::durable::{BLOCK_BYTES, at};
+use crate::durable::at;
 use crate::error::{PoolError, Result};
 use crate::file_system::FileSystem;
 
 const FILE: &str = "ballast";
 /// Given up piece by piece, because the volumes' writes may take what is freed.
 const PIECE_BYTES: u64 = 128 << 10;
-pub(crate) const BALLAST_BYTES: u64 = 32 * PIECE_BYTES;
+const PIECES: u64 = 32;
+pub(crate) const BALLAST_BYTES: u64 = PIECES * PIECE_BYTES;
 
 impl Records {
     /// Repeats `change` while it fails for lack of space, and frees a piece of the ballast before each attempt.
@@ -43,10 +40,9 @@ impl Records {
 
     /// Returns false if none is left.
     fn free_piece(&self) -> io::Result<bool> {
-        let file = File::options().write(true).open(self.state.join(FILE))?;
-        let bytes = file.metadata()?.len().min(BALLAST_BYTES);
-        file.set_len(bytes.saturating_sub(PIECE_BYTES))?;
-        file.sync_all()?;
+        let path = self.state.join(FILE);
+        let bytes = self.disk.find(&path)?.size_bytes.min(BALLAST_BYTES);
+        self.disk.truncate(&path, bytes.saturating_sub(PIECE_BYTES))?;
         Ok(bytes > 0)
     }
 
@@ -55,12 +51,11 @@ impl Records {
     pub(crate) fn fill_ballast(&self) {
         let path = self.state.join(FILE);
         let fill = || {
-            let is_full = path.metadata().is_ok_and(|found| found.blocks() * BLOCK_BYTES >= BALLAST_BYTES);
-            if is_full || !matches!(FileSystem::of(&self.root)?, FileSystem::Xfs | FileSystem::Btrfs) {
+            let is_full = self.disk.find(&path).is_ok_and(|found| found.allocated_bytes >= BALLAST_BYTES);
+            if is_full || !matches!(self.disk.file_system(&self.root)?, FileSystem::Xfs | FileSystem::Btrfs) {
                 return Ok(());
             }
-            let found = statvfs(&self.root)?;
-            if found.f_bavail * found.f_frsize < 2 * BALLAST_BYTES {
+            if self.store.usage()?.writable_bytes < 2 * BALLAST_BYTES {
                 return Ok(());
             }
             self.allocate()
@@ -71,15 +66,6 @@ impl Records {
     }
 
     fn allocate(&self) -> io::Result<()> {
-        let path = self.state.join(FILE);
-        let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
-        // A copy of the pool may have holes in its place.
-        let found = file.metadata()?;
-        let present = if found.blocks() * BLOCK_BYTES < found.len() { 0 } else { found.len() / PIECE_BYTES };
-        // One call for each piece: btrfs frees an extent only as a whole.
-        (present..BALLAST_BYTES / PIECE_BYTES).try_for_each(|piece| {
-            fallocate(&file, FallocateFlags::empty(), piece * PIECE_BYTES, PIECE_BYTES)
-        })?;
-        file.sync_all()
+        self.disk.allocate(&self.state.join(FILE), PIECES, PIECE_BYTES)
     }
 }

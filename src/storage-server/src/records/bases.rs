@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use state_machine::VolumeId;
 
 use super::Records;
-use crate::durable::{self, names};
 use crate::error::Result;
 use crate::store::volume_of_file;
 
@@ -19,12 +18,14 @@ impl Records {
 
     /// The same, for a file that is to be made.
     pub(crate) fn new_base_file(&self, restore: &VolumeId) -> Result<PathBuf> {
-        durable::create_directory(&self.state, &self.state.join(DIRECTORY))?;
+        self.disk.create_directory(&self.state, &self.state.join(DIRECTORY))?;
         Ok(self.base_file(restore))
     }
 
     pub(crate) fn volumes_with_base_file(&self) -> Result<Vec<VolumeId>> {
-        Ok(names(&self.state.join(DIRECTORY))?
+        Ok(self
+            .disk
+            .names(&self.state.join(DIRECTORY))?
             .iter()
             .filter_map(|name| volume_of_file(name.as_ref()))
             .collect())

@@ -1,18 +1,13 @@
 //! The file with the fence number. It is overwritten in place, which also works on a full file system.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::PathBuf;
 
 use appliance::FenceNumber;
 
 use super::Records;
-use crate::durable::{self, at};
 use crate::error::{PoolError, Result};
-use crate::file_system::is_written_in_place;
-
-/// btrfs keeps a smaller file in its tree, and cannot overwrite it there without free space.
-const PADDED_BYTES: usize = 4096;
+use crate::platform::Unsynced;
 
 /// Always of the same length.
 fn text_of(number: FenceNumber) -> String {
@@ -25,12 +20,12 @@ impl Records {
     }
 
     pub(super) fn create_fence(&self) -> io::Result<()> {
-        if self.fence_path().try_exists()? {
+        if self.disk.try_exists(&self.fence_path())? {
             return Ok(());
         }
         let zero = text_of(FenceNumber::from_raw(0));
-        durable::create_sparse(&self.fence_path(), zero.len() as u64)?;
-        durable::overwrite(&self.fence_path(), zero.as_bytes())
+        self.disk.create(&self.fence_path(), zero.len() as u64)?;
+        self.disk.overwrite(&self.fence_path(), zero.as_bytes(), false)?.sync()
     }
 
     pub(crate) fn fence(&self) -> Result<FenceNumber> {
@@ -40,7 +35,8 @@ impl Records {
 
     fn read_fence(&self) -> Result<FenceNumber> {
         let path = self.fence_path();
-        let number = fs::read_to_string(&path).and_then(|text| text.trim().parse().map_err(io::Error::other));
+        let number =
+            self.disk.read_text(&path).and_then(|text| text.trim().parse().map_err(io::Error::other));
         number.map(FenceNumber::from_raw).map_err(|error| {
             PoolError::Failed(format!("cannot read the fence number in {}: {error}", path.display()))
         })
@@ -60,13 +56,9 @@ impl Records {
         Ok(())
     }
 
-    fn overwrite_fence(&self, number: FenceNumber) -> io::Result<File> {
-        let path = self.fence_path();
-        let mut file = File::options().write(true).open(&path).map_err(at(&path))?;
-        // Readers of all releases ignore the spaces.
-        let width = if is_written_in_place(&file) { PADDED_BYTES } else { 0 };
-        file.write_all(format!("{:width$}", text_of(number)).as_bytes()).map_err(at(&path))?;
-        Ok(file)
+    fn overwrite_fence(&self, number: FenceNumber) -> io::Result<Box<dyn Unsynced>> {
+        // Readers of all releases ignore spaces.
+        self.disk.overwrite(&self.fence_path(), text_of(number).as_bytes(), true)
     }
 
     /// Writes the number again: after a failed sync, also that of another turn, the kernel takes the page for clean.
@@ -75,7 +67,7 @@ impl Records {
             let no_other_write = self.last_fence.lock();
             let file = self.overwrite_fence(self.read_fence()?)?;
             drop(no_other_write);
-            Result::<()>::Ok(file.sync_data().map_err(at(&self.fence_path()))?)
+            Result::<()>::Ok(file.sync()?)
         })
     }
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use appliance::PoolIdentity;
 
-use super::{Records, read, write};
+use super::Records;
 use crate::error::{PoolError, Result};
 
 impl Records {
@@ -18,10 +18,10 @@ impl Records {
                 "{error}; restore it from a backup, or remove it and run `rds-csi ctl rebuild`"
             ))
         };
-        Ok(read(&self.identity_path()).map_err(remedy)?.unwrap_or_default())
+        Ok(self.read(&self.identity_path()).map_err(remedy)?.unwrap_or_default())
     }
 
     pub(crate) fn store_identity(&self, identity: &PoolIdentity) -> Result<()> {
-        self.with_room(|| write(&self.identity_path(), identity))
+        self.with_room(|| self.write(&self.identity_path(), identity))
     }
 }

@@ -2,17 +2,14 @@
 //!
 //! They are numbered, so that a clock that was set back does not make the newest one seem the oldest.
 
-use std::fs;
-use std::io::Write;
 use std::num::NonZeroU32;
-use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::Records;
-use super::locks::lock_directory;
-use crate::durable::{self, at, if_there, names};
+use crate::durable::{at, if_there};
 use crate::error::{PoolError, Result};
+use crate::platform::Naming;
 
 const DIRECTORY: &str = "ledger";
 const SUFFIX: &str = ".backup";
@@ -27,8 +24,8 @@ impl Records {
     /// `None` without a backup, and for one from the future.
     pub(crate) fn ledger_backup_age(&self) -> Result<Option<Duration>> {
         let path = self.backup_path(LATEST);
-        let written_at = if_there(path.metadata().and_then(|file| file.modified())).map_err(at(&path))?;
-        Ok(written_at.and_then(|time| time.elapsed().ok()))
+        let latest = if_there(self.disk.find(&path)).map_err(at(&path))?;
+        Ok(latest.and_then(|latest| self.clock.age_of(latest.modified_at)))
     }
 
     /// Then removes the oldest ones, until at most `keep` are left, which have at most `room_bytes` together.
@@ -44,34 +41,32 @@ impl Records {
             return Err(PoolError::Full(why));
         };
         let directory = self.state.join(DIRECTORY);
-        durable::create_directory(&self.state, &directory)?;
-        let _turn = lock_directory(&directory)?;
+        self.disk.create_directory(&self.state, &directory)?;
+        let _turn = self.disk.lock(&directory)?;
         let number = |name: String| Some((name.strip_suffix(SUFFIX)?.parse::<u32>().ok()?, name));
-        let mut older = Vec::from_iter(names(&directory)?.into_iter().filter_map(number));
+        let mut older = Vec::from_iter(self.disk.names(&directory)?.into_iter().filter_map(number));
         older.sort();
         let name = format!("{:06}{SUFFIX}", older.last().map_or(0, |(last, _)| u64::from(*last)) + 1);
         let next = self.backup_path(".next");
         let write = || {
-            let mut file = durable::create_unnamed(&directory)?;
-            file.write_all(content)?;
-            file.sync_all()?;
-            durable::link(&file, &self.backup_path(&name))?;
-            if_there(fs::remove_file(&next))?;
-            symlink(&name, &next)?;
-            fs::rename(&next, self.backup_path(LATEST))
+            let file = self.disk.draft(&directory, content)?;
+            file.sync().and_then(|()| file.link(&self.backup_path(&name)))
         };
         write().map_err(at(&directory))?;
-        durable::sync_directory(&directory)?;
+        self.disk.change(Naming::RemoveFile(&next))?;
+        self.disk.change(Naming::Symlink { target: name.as_ref(), link: &next })?;
+        self.disk.change(Naming::Rename { from: &next, to: &self.backup_path(LATEST) })?;
+        self.disk.sync_directory(&directory)?;
 
         let mut places = keep.get() - 1;
         for (_, name) in older.iter().rev() {
             let path = self.backup_path(name);
-            let bytes = path.metadata().map_err(at(&path))?.len();
+            let bytes = self.disk.find(&path).map_err(at(&path))?.size_bytes;
             if places > 0 && bytes <= left_bytes {
                 (places, left_bytes) = (places - 1, left_bytes - bytes);
             } else {
                 places = 0;
-                durable::remove(&path)?;
+                self.disk.remove(&path)?;
             }
         }
         Ok(())

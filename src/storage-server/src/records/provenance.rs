@@ -1,14 +1,13 @@
 //! Which of the pool's owners made what. A ledger cannot supply these facts, so they guard against an old or a wrong one.
 
-use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
 use state_machine::Generation;
 
-use super::{Records, read, write};
-use crate::durable::{self, at, if_there};
+use super::Records;
+use crate::durable::if_there;
 use crate::error::Result;
+use crate::platform::Naming;
 
 /// The maker in a pool without an owner.
 const NO_OWNER: &str = "-";
@@ -26,19 +25,19 @@ impl Records {
     /// makes it durable in XFS's ordered log. A link that is lost only prevents an undo.
     pub(crate) fn store_maker(&self, id: &str) -> Result<()> {
         let path = self.maker_path(id);
-        durable::create_directory_unsynced(&self.state.join("makers"))?;
+        self.disk.change(Naming::Directory(&self.state.join("makers")))?;
         self.remove_maker(id)?;
-        Ok(symlink(self.owner_name()?, &path).map_err(at(&path))?)
+        Ok(self.disk.change(Naming::Symlink { target: &self.owner_name()?, link: &path })?)
     }
 
     pub(crate) fn remove_maker(&self, id: &str) -> Result<()> {
-        Ok(durable::remove_tree(&self.maker_path(id))?)
+        Ok(self.disk.change(Naming::RemoveTree(&self.maker_path(id)))?)
     }
 
     /// False also for what a release before 0.4.0 made.
     pub(crate) fn is_made_by_owner(&self, id: &str) -> Result<bool> {
         let path = self.maker_path(id);
-        Ok(if_there(fs::read_link(&path)).map_err(at(&path))? == Some(self.owner_name()?))
+        Ok(if_there(self.disk.read_link(&path))? == Some(self.owner_name()?))
     }
 
     fn takeover_path(&self) -> PathBuf {
@@ -49,13 +48,13 @@ impl Records {
     /// ledger has raised its own above it.
     pub(crate) fn store_takeover(&self) -> Result<()> {
         // An operator may have written a lower number into a damaged fence.
-        let before = read::<u64>(&self.takeover_path()).ok().flatten();
+        let before = self.read::<u64>(&self.takeover_path()).ok().flatten();
         let term = self.fence()?.term().max(before.unwrap_or(0));
-        self.with_room(|| write(&self.takeover_path(), &term))
+        self.with_room(|| self.write(&self.takeover_path(), &term))
     }
 
     /// Whether the generation is of a ledger from which the pool was taken over.
     pub(crate) fn is_of_earlier_owner(&self, generation: Generation) -> Result<bool> {
-        Ok(read::<u64>(&self.takeover_path())?.is_some_and(|term| generation.epoch() < term))
+        Ok(self.read::<u64>(&self.takeover_path())?.is_some_and(|term| generation.epoch() < term))
     }
 }

@@ -4,17 +4,17 @@
 //! `pvc-1.del`, in place of `pvc-1.img`: that tells it from a lost file. A snapshot that was given up has the marker `lost`.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::PathBuf;
 
 use appliance::SnapshotSpec;
 use serde::{Deserialize, Serialize};
 use state_machine::{ByteSize, SnapshotId, VolumeId};
 
-use super::{Records, STATE_DIRECTORY, read, write};
-use crate::durable::{self, at, if_there, names};
+use super::{Records, STATE_DIRECTORY};
+use crate::durable::if_there;
 use crate::error::{PoolError, Result};
-use crate::store::{ImageCopy, Store};
+use crate::platform::Naming;
+use crate::store::ImageCopy;
 
 const DIRECTORY: &str = "snapshots";
 const RECORD: &str = "snapshot.json";
@@ -115,20 +115,20 @@ impl Records {
     }
 
     pub(crate) fn is_member_deleted(&self, id: &SnapshotId, volume: &VolumeId) -> bool {
-        self.deletion_marker(id, volume).exists()
+        self.disk.exists(&self.deletion_marker(id, volume))
     }
 
     /// A conflict is about this snapshot alone.
     pub(crate) fn snapshot(&self, id: &SnapshotId) -> Result<Option<SnapshotRecord>> {
         let directory = self.path(&snapshot_path(id));
         let path = directory.join(RECORD);
-        let problem = match read::<SnapshotRecord>(&path) {
+        let problem = match self.read::<SnapshotRecord>(&path) {
             Ok(Some(mut record)) if record.id == *id => {
                 record.data_bytes.retain(|volume, _| !(id.is_group() && self.is_member_deleted(id, volume)));
                 return Ok(Some(record));
             }
             Ok(Some(record)) => format!("{} is the record of {}", path.display(), record.id),
-            Ok(None) if directory.exists() => format!("{} is missing", path.display()),
+            Ok(None) if self.disk.exists(&directory) => format!("{} is missing", path.display()),
             Ok(None) => return Ok(None),
             Err(error) if error.is_of_process() => return Err(error),
             Err(error) => error.to_string(),
@@ -139,17 +139,23 @@ impl Records {
     }
 
     pub(crate) fn snapshot_ids(&self) -> Result<impl Iterator<Item = SnapshotId> + use<>> {
-        Ok(names(&self.state.join(DIRECTORY))?.into_iter().filter_map(|name| SnapshotId::parse(&name).ok()))
+        Ok(self
+            .disk
+            .names(&self.state.join(DIRECTORY))?
+            .into_iter()
+            .filter_map(|name| SnapshotId::parse(&name).ok()))
     }
 
     /// What the files of a snapshot occupy, whatever its record says.
-    pub(crate) fn bytes_of_snapshot(&self, store: &dyn Store, id: &SnapshotId) -> u64 {
-        let files = fs::read_dir(self.path(&snapshot_path(id))).into_iter().flatten().flatten();
-        files.filter_map(|file| store.find(&file.path()).ok()?).map(|found| found.allocated_bytes).sum()
+    pub(crate) fn bytes_of_snapshot(&self, id: &SnapshotId) -> u64 {
+        let directory = self.path(&snapshot_path(id));
+        let files =
+            self.disk.names(&directory).unwrap_or_default().into_iter().map(|name| directory.join(name));
+        files.filter_map(|file| self.store.find(&file).ok()?).map(|found| found.allocated_bytes).sum()
     }
 
     pub(crate) fn is_marked_lost(&self, id: &SnapshotId) -> bool {
-        self.path(&snapshot_path(id)).join(LOST).exists()
+        self.disk.exists(&self.path(&snapshot_path(id)).join(LOST))
     }
 
     /// The marker is a second name of the record, which needs no block.
@@ -157,69 +163,65 @@ impl Records {
         let directory = self.path(&snapshot_path(id));
         if !self.is_marked_lost(id) {
             self.with_room(|| {
-                fs::hard_link(directory.join(RECORD), directory.join(LOST)).map_err(at(&directory))
+                self.disk
+                    .change(Naming::HardLink { file: &directory.join(RECORD), link: &directory.join(LOST) })
             })?;
         }
-        Ok(durable::sync_directory(&directory)?)
+        Ok(self.disk.sync_directory(&directory)?)
     }
 
     /// The volumes of a snapshot, as far as its directory shows them without the record.
     pub(crate) fn volumes_with_files(&self, id: &SnapshotId) -> Result<Vec<VolumeId>> {
-        let names = names(&self.path(&snapshot_path(id)))?;
+        let names = self.disk.names(&self.path(&snapshot_path(id)))?;
         Ok(names.iter().filter_map(|name| VolumeId::parse(name.strip_suffix(DATA_SUFFIX)?).ok()).collect())
     }
 
     pub(crate) fn store_snapshot(
         &self,
-        store: &dyn Store,
         record: &SnapshotRecord,
         files: &BTreeMap<VolumeId, Box<dyn ImageCopy>>,
     ) -> Result<()> {
-        let (new, path) = (self.remove_incomplete(store)?, self.path(&snapshot_path(&record.id)));
+        let (new, path) = (self.remove_incomplete()?, self.path(&snapshot_path(&record.id)));
         self.store_maker(record.id.as_str())?;
-        durable::create_directory(&self.state, &new)?;
+        self.disk.create_directory(&self.state, &new)?;
         files.iter().try_for_each(|(volume, copy)| copy.persist(&new.join(file_name(volume))))?;
-        write(&new.join(RECORD), record)?;
-        fs::rename(new, &path).map_err(at(&path))?;
+        self.write(&new.join(RECORD), record)?;
+        self.disk.change(Naming::Rename { from: &new, to: &path })?;
         self.sync_snapshots()
     }
 
-    pub(crate) fn remove_snapshot(&self, store: &dyn Store, id: &SnapshotId) -> Result<()> {
+    pub(crate) fn remove_snapshot(&self, id: &SnapshotId) -> Result<()> {
         let path = self.path(&snapshot_path(id));
-        if_there(fs::rename(&path, self.remove_incomplete(store)?)).map_err(at(&path))?;
+        if_there(self.disk.change(Naming::Rename { from: &path, to: &self.remove_incomplete()? }))?;
         self.sync_snapshots()?;
-        self.remove_incomplete(store)?;
+        self.remove_incomplete()?;
         self.remove_maker(id.as_str())?;
         self.sync_snapshots()
     }
 
     /// Works on a full file system: the marker is a second name of the record, in the place that the file has left. If this is
     /// interrupted, the file counts as lost until the controllers repeat the change.
-    pub(crate) fn remove_member(
-        &self,
-        store: &dyn Store,
-        group: &SnapshotId,
-        volume: &VolumeId,
-    ) -> Result<()> {
+    pub(crate) fn remove_member(&self, group: &SnapshotId, volume: &VolumeId) -> Result<()> {
         let (directory, marker) = (self.path(&snapshot_path(group)), self.deletion_marker(group, volume));
-        store.remove(&self.snapshot_file(group, volume))?;
-        if !marker.exists()
-            && if_there(fs::hard_link(directory.join(RECORD), &marker)).map_err(at(&marker))?.is_none()
+        self.store.remove(&self.snapshot_file(group, volume))?;
+        if !self.disk.exists(&marker)
+            && if_there(self.disk.change(Naming::HardLink { file: &directory.join(RECORD), link: &marker }))?
+                .is_none()
         {
             // The record is missing. If it is restored, the member must not count as lost.
-            if_there(fs::File::create(&marker)).map_err(at(&marker))?;
+            if_there(self.disk.change(Naming::Write(&marker, b"")))?;
         }
-        Ok(durable::sync_directory(&directory)?)
+        Ok(self.disk.sync_directory(&directory)?)
     }
 
     pub(crate) fn sync_snapshots(&self) -> Result<()> {
-        Ok(durable::sync_directory(&self.state.join(DIRECTORY))?)
+        Ok(self.disk.sync_directory(&self.state.join(DIRECTORY))?)
     }
 
     /// Returns the path, which is free now.
-    fn remove_incomplete(&self, store: &dyn Store) -> Result<PathBuf> {
+    fn remove_incomplete(&self) -> Result<PathBuf> {
         let path = self.state.join(DIRECTORY).join(INCOMPLETE);
-        store.remove_all(&path)?;
+        self.store.remove_all(&path)?;
         Ok(path)
     }
 }

@@ -7,25 +7,24 @@
 //! got a response.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
 use super::{ExportRecord, Records, to_json};
-use crate::durable::{self, at};
+use crate::durable::at;
 use crate::error::Result;
-use crate::extents;
 use crate::file_system::FileSystem;
+use crate::platform::{Draft, Naming};
 
 #[derive(Debug, Default)]
 pub(super) struct Group {
     /// btrfs may skip the sync of a file that had no name.
     may_link: bool,
     /// Files without names that are on their way to the disk, by their content.
-    drafts: BTreeMap<Vec<u8>, File>,
-    last_linked: Option<(PathBuf, File)>,
+    drafts: BTreeMap<Vec<u8>, Box<dyn Draft>>,
+    last_linked: Option<(PathBuf, Box<dyn Draft>)>,
     unsynced: BTreeSet<PathBuf>,
 }
 
@@ -43,34 +42,28 @@ impl Records {
     /// turn for exports, which keeps other threads out of the group.
     pub(crate) fn syncing_once<T>(&self, expected: &[ExportRecord], work: impl FnOnce() -> T) -> Result<T> {
         let mut group =
-            Group { may_link: FileSystem::of(&self.state)? == FileSystem::Xfs, ..Group::default() };
+            Group { may_link: self.disk.file_system(&self.state)? == FileSystem::Xfs, ..Group::default() };
         // All at once, so that the disk writes them in parallel. A change without a draft reports its own error.
         for record in expected.iter().filter(|_| group.may_link) {
             let content = to_json(record)?;
-            group.drafts.extend(self.draft(&content).ok().map(|file| (content, file)));
+            group.drafts.extend(self.disk.draft(&self.state, &content).ok().map(|file| (content, file)));
         }
         *self.group.lock() = Some(group);
         let _deferring = Deferring(self);
         let result = work();
         let Group { last_linked, unsynced, .. } = self.group.lock().take().unwrap_or_default();
         if let Some((path, file)) = last_linked {
-            file.sync_all().map_err(at(&path))?;
+            file.sync().map_err(at(&path))?;
         }
-        unsynced.iter().try_for_each(|directory| durable::sync_directory(directory))?;
+        unsynced.iter().try_for_each(|directory| self.disk.sync_directory(directory))?;
         Ok(result)
-    }
-
-    fn draft(&self, content: &[u8]) -> io::Result<File> {
-        let mut file = durable::create_unnamed(&self.state)?;
-        file.write_all(content)?;
-        durable::begin_writeback(&file).map(|()| file)
     }
 
     /// Syncs at the end of the group, or at once outside of one.
     pub(super) fn sync_directory(&self, directory: &Path) -> io::Result<()> {
         match &mut *self.group.lock() {
             Some(group) => _ = group.unsynced.insert(directory.to_owned()),
-            None => durable::sync_directory(directory)?,
+            None => self.disk.sync_directory(directory)?,
         }
         Ok(())
     }
@@ -81,7 +74,7 @@ impl Records {
         if self.link_in_group(path, &content).is_some() {
             return Ok(());
         }
-        durable::replace_unsynced(path, &content)?;
+        self.disk.change(Naming::Replace(path, &content))?;
         let mut directories = path.ancestors().skip(1).take_while(|directory| *directory != self.state);
         Ok(directories.try_for_each(|directory| self.sync_directory(directory))?)
     }
@@ -89,9 +82,9 @@ impl Records {
     /// `None` if the record has to be written in the usual way, as when it replaces another one.
     fn link_in_group(&self, path: &Path, content: &[u8]) -> Option<()> {
         let mut group = self.group.lock();
-        let group = group.as_mut().filter(|group| group.may_link && !path.exists())?;
-        let file = group.drafts.remove(content).or_else(|| self.draft(content).ok())?;
-        extents::await_writeback(&file).and_then(|()| durable::link(&file, path)).ok()?;
+        let group = group.as_mut().filter(|group| group.may_link && !self.disk.exists(path))?;
+        let file = group.drafts.remove(content).or_else(|| self.disk.draft(&self.state, content).ok())?;
+        file.await_data().and_then(|()| file.link(path)).ok()?;
         group.last_linked = Some((path.to_owned(), file));
         Some(())
     }

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata, TryLockError};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
 use appliance::{BlockPage, file_path};
+use rustix::fs::{Advice, fadvise};
 use state_machine::{AppliancePath, VolumeId};
 
 use super::allocation::{self, LockedFile};
@@ -20,6 +21,7 @@ use crate::config::ServerConfig;
 use crate::differences;
 use crate::durable::{self, BLOCK_BYTES, at, if_there};
 use crate::file_system::{FileSystem, is_mount_point, limit_cow};
+use crate::platform::Hold;
 use crate::records::Records;
 use crate::reflink::FileCopy;
 
@@ -104,12 +106,21 @@ impl Store for Files {
         self.device().is_ok_and(|device| device == image.device)
     }
 
+    fn read_start(&self, path: &Path, bytes: usize) -> io::Result<Vec<u8>> {
+        let (file, mut start) = (File::open(path).map_err(at(path))?, vec![0; bytes]);
+        // The target's direct writes bypass the cache, so nothing stays there.
+        fadvise(&file, 0, None, Advice::Random)?;
+        file.read_exact_at(&mut start, 0)?;
+        fadvise(&file, 0, None, Advice::DontNeed)?;
+        Ok(start)
+    }
+
     fn create(&self, path: &Path, size_bytes: u64) -> io::Result<()> {
         durable::create_sparse(path, size_bytes)
     }
 
     fn grow(&self, path: &Path, size_bytes: u64) -> io::Result<()> {
-        durable::grow(path, size_bytes)
+        durable::set_size(path, size_bytes)
     }
 
     fn begin_preallocation(&self, path: &Path) -> io::Result<Box<dyn Preallocator>> {
@@ -176,12 +187,12 @@ impl Store for Files {
         differences::page(&open(target)?, base.map(open).transpose()?.as_ref(), start).map_err(at(target))
     }
 
-    fn hold_off_copies(&self, path: &Path) -> Result<Option<File>, TryLockError> {
-        self.locks.hold_off_copies(path)
+    fn hold_off_copies(&self, path: &Path) -> Result<Option<Hold>, TryLockError> {
+        Ok(self.locks.hold_off_copies(path)?.map(|file| Box::new(file) as Hold))
     }
 
-    fn unless_copied(&self, path: &Path) -> Option<File> {
-        File::open(path).ok().filter(|file| file.try_lock_shared().is_ok())
+    fn unless_copied(&self, path: &Path) -> Option<Hold> {
+        File::open(path).ok().filter(|file| file.try_lock_shared().is_ok()).map(|file| Box::new(file) as Hold)
     }
 
     fn usage(&self) -> io::Result<Usage> {

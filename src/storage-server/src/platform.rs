@@ -1,0 +1,50 @@
+//! All that a [`Pool`](crate::Pool) needs of its machine. The pool, its records, its witness and its target reach time, disks and
+//! the kernel only through these traits, so that a model can take the place of each.
+
+mod clock;
+mod configfs;
+mod disk;
+mod kernel;
+
+use std::any::Any;
+use std::sync::Arc;
+
+use crate::config::ServerConfig;
+use crate::store::{Files, Store};
+pub(crate) use clock::Clock;
+pub(crate) use configfs::{Configfs, Watch};
+pub(crate) use disk::{Disk, Draft, Naming, Unsynced};
+pub(crate) use kernel::{Kernel, PortRule};
+
+/// Keeps a lock, or keeps something open, until it is dropped or the process ends.
+pub type Hold = Box<dyn Any + Send + Sync>;
+
+#[derive(Debug, Clone)]
+pub(crate) struct Platform {
+    pub(crate) clock: Arc<dyn Clock>,
+    /// For the records and the witness.
+    pub(crate) disk: Arc<dyn Disk>,
+    /// For the data of volumes and snapshots.
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) configfs: Arc<dyn Configfs>,
+    pub(crate) kernel: Arc<dyn Kernel>,
+}
+
+impl Platform {
+    /// This machine. With the setting `simulated_nvmet`, a plain directory stands for its kernel.
+    pub(crate) fn of(config: &ServerConfig) -> Self {
+        Self {
+            clock: Arc::new(clock::System),
+            disk: Arc::new(disk::Local),
+            store: Arc::new(Files::of(config)),
+            configfs: Arc::new(configfs::Tree { plain_directory: config.simulated_nvmet.clone() }),
+            kernel: match &config.simulated_nvmet {
+                Some(directory) => Arc::new(kernel::Simulated { peers: directory.join("peers") }),
+                None => Arc::new(kernel::Linux),
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

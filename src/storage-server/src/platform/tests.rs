@@ -1,0 +1,184 @@
+//! A pool on a platform whose clock and disk the test controls.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+use std::{fs, io};
+
+use appliance::{BackendError, DiskSpec, ExportSpec, FenceNumber, Host};
+use rustix::io::Errno;
+use state_machine::{AppliancePath, ByteSize, Generation, NodeId, Nqn, VolumeId};
+use tempfile::TempDir;
+
+use super::disk::{Entry, Local};
+use super::*;
+use crate::file_system::FileSystem;
+use crate::{Change, Pool};
+
+/// The system's clock, so many seconds ahead.
+#[derive(Debug, Default)]
+struct Ahead(AtomicU64);
+
+impl Clock for Ahead {
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
+
+    fn wall(&self) -> SystemTime {
+        SystemTime::now() + Duration::from_secs(self.0.load(Ordering::Relaxed))
+    }
+
+    fn sleep(&self, _: Duration) {}
+}
+
+/// The local disk, on which one call that writes fails.
+#[derive(Debug)]
+struct Failing {
+    calls: AtomicU64,
+    failing_call: u64,
+}
+
+macro_rules! methods {
+    ($($may_fail:literal $name:ident($($argument:ident: $kind:ty),*) -> $result:ty;)*) => {$(
+        fn $name(&self, $($argument: $kind),*) -> io::Result<$result> {
+            if $may_fail && self.calls.fetch_add(1, Ordering::Relaxed) == self.failing_call {
+                return Err(Errno::IO.into());
+            }
+            Local.$name($($argument),*)
+        }
+    )*};
+}
+
+impl Disk for Failing {
+    methods! {
+        false file_system(path: &Path) -> FileSystem;
+        false find(path: &Path) -> Entry;
+        false read(path: &Path, max_bytes: u64) -> Vec<u8>;
+        false read_link(path: &Path) -> PathBuf;
+        false names(directory: &Path) -> Vec<String>;
+        false keep_open(path: &Path) -> Hold;
+        false lock(path: &Path) -> Hold;
+        true change(change: Naming<'_>) -> ();
+        true sync_directory(directory: &Path) -> ();
+        true create(path: &Path, size_bytes: u64) -> ();
+        true overwrite(path: &Path, content: &[u8], may_pad: bool) -> Box<dyn Unsynced>;
+        true draft(directory: &Path, content: &[u8]) -> Box<dyn Draft>;
+        true allocate(path: &Path, pieces: u64, piece_bytes: u64) -> ();
+        true truncate(path: &Path, size_bytes: u64) -> ();
+    }
+
+    fn is_locked(&self, path: &Path) -> bool {
+        Local.is_locked(path)
+    }
+}
+
+fn new_pool() -> (TempDir, ServerConfig) {
+    let root = tempfile::tempdir().unwrap();
+    let config = ServerConfig {
+        directory: root.path().join("pool"),
+        state_directory: Some(root.path().join("state")),
+        simulated_nvmet: Some(root.path().join("nvmet")),
+        capacity_bytes: Some(100 << 20),
+        ..ServerConfig::default()
+    };
+    fs::create_dir(&config.directory).unwrap();
+    Pool::init(&config).unwrap();
+    (root, config)
+}
+
+fn nqn(name: &str) -> Nqn {
+    Nqn::parse(&format!("nqn.2026-12.example:{name}")).unwrap()
+}
+
+fn host() -> Host {
+    Host { node: NodeId::parse("a").unwrap(), nqn: nqn("a") }
+}
+
+/// Each change, with the number of volumes and of exports after it.
+fn life_of_a_volume() -> [(Change, usize, usize); 5] {
+    let (volume, directory) = (VolumeId::parse("pvc-1").unwrap(), AppliancePath::parse("/csi").unwrap());
+    let spec = |mebibytes: u64| DiskSpec {
+        has_legacy_name: false,
+        is_preallocated: false,
+        is_read_only: false,
+        volume: volume.clone(),
+        directory: directory.clone(),
+        size: ByteSize::exactly(mebibytes << 20).unwrap(),
+        nqn: nqn("pvc-1"),
+        nvme_port: 4420,
+    };
+    let export =
+        ExportSpec { generation: Generation(1), nqn: nqn("1"), host: host(), attached: [host().node].into() };
+    [
+        (Change::Create(spec(1)), 1, 0),
+        (Change::Attach(spec(1), export), 1, 1),
+        (Change::Resize(spec(2)), 1, 1),
+        (Change::Cut(volume.clone(), host().node, nqn("1")), 1, 0),
+        (Change::Remove(volume.clone(), directory.clone()), 0, 0),
+    ]
+}
+
+fn make(pool: &Pool, change: &Change) -> Result<(), BackendError> {
+    let next = FenceNumber::from_raw(pool.fence()?.raw() + 1);
+    pool.change(next, change).map(|refused| assert_eq!(refused, None))
+}
+
+#[test]
+fn a_key_is_due_when_the_platforms_clock_says_so() {
+    let ((_root, config), clock) = (new_pool(), Arc::new(Ahead::default()));
+    let lifetime_seconds = config.key_lifetime_seconds;
+    let pool = Pool::open_on(&Platform { clock: clock.clone(), ..Platform::of(&config) }, config).unwrap();
+    life_of_a_volume()[..2].iter().for_each(|(change, ..)| make(&pool, change).unwrap());
+    for (ahead_seconds, is_due) in [(lifetime_seconds / 2, false), (lifetime_seconds, true)] {
+        clock.0.store(ahead_seconds, Ordering::Relaxed);
+        assert_eq!(pool.host_key(&host()).unwrap().unwrap().is_due, is_due);
+    }
+}
+
+#[test]
+fn whichever_write_of_a_record_fails_the_repeated_change_completes() {
+    for failing_call in 0.. {
+        let ((_root, config), disk) = (new_pool(), Arc::new(Failing { calls: 0.into(), failing_call }));
+        let pool =
+            Pool::open_on(&Platform { disk: disk.clone(), ..Platform::of(&config) }, config.clone()).unwrap();
+        for (change, volumes, exports) in life_of_a_volume() {
+            let made = make(&pool, &change).or_else(|_| make(&pool, &change));
+            made.unwrap_or_else(|error| panic!("call {failing_call}, {change:?}: {error}"));
+            let other = Pool::open(config.clone()).unwrap();
+            let found = (other.volumes().unwrap().len(), other.exports(None).unwrap().len());
+            assert_eq!(found, (volumes, exports), "call {failing_call}, {change:?}");
+        }
+        if disk.calls.load(Ordering::Relaxed) <= failing_call {
+            assert!(failing_call > 20, "only {failing_call} writes have reached the disk");
+            break;
+        }
+    }
+}
+
+#[test]
+fn the_pool_has_no_way_past_its_platform() {
+    const WAYS: [&str; 14] = [
+        "fs::",
+        "File::",
+        "rustix",
+        "durable::{self",
+        "firewall::",
+        "peers::",
+        "Instant::now",
+        "SystemTime::now",
+        ".elapsed()",
+        "thread::sleep",
+        ".exists()",
+        ".try_exists()",
+        ".metadata()",
+        ".is_symlink()",
+    ];
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let directories = ["pool", "records", "nvmet"].map(|name| fs::read_dir(source.join(name)).unwrap());
+    let files = directories.into_iter().flatten().map(|entry| entry.unwrap().path());
+    for path in files.chain(["records.rs", "nvmet.rs", "witness.rs"].map(|name| source.join(name))) {
+        let text = fs::read_to_string(&path).unwrap();
+        let product = text.split("#[cfg(test)]").next().unwrap();
+        assert_eq!(WAYS.iter().find(|way| product.contains(*way)), None, "{}", path.display());
+    }
+}
