@@ -116,7 +116,7 @@ async fn the_service_follows_the_settings_file() -> Result<()> {
         let (file, mut settings) = (lab.config_path(STORAGE_SERVER), lab.server_config());
         eventually("the login works", async || Ok(server.volumes.capacity(&path).await?)).await?;
         settings.capacity_bytes = Some(1 << 30);
-        for text in [toml::to_string(&settings)?, "capacity_bytes = 'much'".to_owned()] {
+        for text in [toml::to_string(&settings)?, String::new(), "capacity_bytes = 'much'".to_owned()] {
             fs::write(&file, text)?;
             let capacity = server.volumes.capacity(&path).await?;
             ensure!(capacity.free_bytes == 1 << 30, "{capacity:?}");

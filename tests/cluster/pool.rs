@@ -39,6 +39,10 @@ pub(crate) fn on_server(lab: &Lab, arguments: &[&str]) -> Result<String> {
 pub(crate) fn back_up(lab: &Lab) -> Result<PathBuf> {
     let (pool, copy) = (lab.server_config().directory, lab.directory().join("copy"));
     let _lock = server::lock(&pool)?;
+    // The ledger's backups have a lock of their own, and `cp` fails for a file that is renamed meanwhile.
+    let backups = pool.join(".rds-csi/ledger");
+    let backups = fs::create_dir_all(&backups).and_then(|()| fs::File::open(&backups))?;
+    backups.lock()?;
     ensure!(Command::new("cp").arg("-a").arg(pool).arg(&copy).status()?.success());
     Ok(copy)
 }

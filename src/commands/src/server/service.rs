@@ -2,7 +2,7 @@
 
 use std::io::{Cursor, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -12,10 +12,10 @@ use storage_server::{Door, Owner, Pool, ReadSettings, ServerConfig};
 use tokio::io::{AsyncReadExt, join, stdin, stdout};
 
 use super::instance::Instance;
-use super::read;
+use super::{parse, read};
 use crate::failure::Failure;
-use crate::open_files;
 use crate::output::print;
+use crate::{open_files, settings};
 
 /// How long a login waits for a service that is restarting.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -29,9 +29,18 @@ fn door(instance: &Instance, config: &ServerConfig, path: &Path) -> Door {
     usual_door(instance, path).unwrap_or_else(|| Door { socket: config.private_socket(), user: None })
 }
 
-fn reader(instance: &Instance, path: PathBuf) -> ReadSettings {
-    let instance = instance.clone();
-    Arc::new(move || read(&instance, &path))
+/// Most programs empty a file before they write it. The defaults must not apply in between: they require no authentication.
+fn reader(first: &ServerConfig, path: PathBuf) -> ReadSettings {
+    let last = Mutex::new(first.clone());
+    Arc::new(move || {
+        let unless_empty = |text: &str| (!text.is_empty()).then(|| parse(text)).transpose();
+        let found = settings::read::<ServerConfig, _>(&path, "", unless_empty)?;
+        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(found) = found {
+            *last = ServerConfig { name: last.name.clone(), ..found };
+        }
+        Ok(last.clone())
+    })
 }
 
 /// Each copy that waits for its change has two files open.
@@ -43,8 +52,8 @@ fn raise_limit() {
 
 pub(super) fn owner(instance: &Instance, config: ServerConfig, path: PathBuf) -> Arc<Owner> {
     raise_limit();
-    let door = door(instance, &config, &path);
-    Owner::new(config, reader(instance, path), door)
+    let (door, read) = (door(instance, &config, &path), reader(&config, path));
+    Owner::new(config, read, door)
 }
 
 pub(super) async fn login(instance: &Instance, path: &Path) -> Result<(), Failure> {
@@ -67,7 +76,7 @@ pub(super) async fn serve(instance: &Instance, config: ServerConfig, path: PathB
     if let Ok(service) = storage_server::connect(&door(instance, &config, &path), Duration::ZERO).await {
         return Ok(storage_server::relay(service, join(stdin(), stdout())).await?);
     }
-    let (read, mut start) = (reader(instance, path), Vec::new());
+    let (read, mut start) = (reader(&config, path), Vec::new());
     let greet = || print(&format!("{GREETING}\n"));
     if config.pair.is_some() {
         greet()?;
