@@ -13,6 +13,7 @@ pub(super) async fn are_harmless(lab: &mut VmLab) -> Result<()> {
         wrong_secret(&mut pair).await?;
         other_disk(&mut pair).await?;
         cache_after_a_reboot(&mut pair).await?;
+        cache_under_the_primary(&mut pair).await?;
         interrupted_stop(&mut pair).await?;
         failed_flush(&mut pair).await?;
         mounted_by_hand(&mut pair).await
@@ -81,6 +82,19 @@ async fn cache_after_a_reboot(pair: &mut Mirrored<'_>) -> Result<()> {
     server.sh("echo write back >/sys/block/vda/queue/write_cache").await?;
     pair.servers.switch_cache(standby, false).await?;
     pair.expect_healed("a cache that is on after a reboot").await
+}
+
+/// DRBD would send the disk no flush, so the power cut would take acknowledged writes from the primary's copy.
+async fn cache_under_the_primary(pair: &mut Mirrored<'_>) -> Result<()> {
+    let (primary, _) = pair.roles().await?;
+    pair.servers.switch_cache(primary, true).await?;
+    pair.until("the disk is refused", |now| now.servers[primary].problem.contains("is not used, because"))
+        .await?;
+    pair.servers.guest(primary).sh("! grep 4420: /proc/drbd").await?;
+    pair.servers.cut_power(primary)?;
+    pair.servers.boot_with_cache(primary, false);
+    pair.servers.boot(pair.lab, primary).await?;
+    pair.expect_healed("a cache that comes on under the primary, and a power cut").await
 }
 
 /// The program dies after it has detached the disk on purpose. Its successor must not take that for a failed disk.

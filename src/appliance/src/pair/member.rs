@@ -115,6 +115,13 @@ impl Member {
         machine.act(Action::Abandon).and(emptied)
     }
 
+    /// Leaves, and then goes on as the next process would.
+    pub fn restart(&mut self, machine: &mut impl Machine) -> io::Result<()> {
+        let left = self.leave(machine);
+        *self = Self::new(self.pair_id, self.side, self.note.clone());
+        left
+    }
+
     /// Makes this stop a clean one, after which the copy is not replaced.
     fn empty_cache(&mut self, machine: &mut impl Machine, facts: &Facts) -> io::Result<()> {
         let earlier = |noted: Option<Incarnation>| noted.filter(|_| noted != facts.incarnation);

@@ -18,13 +18,19 @@ const MAX_DEPTH: usize = 16;
 
 /// Why the disk counts as having a volatile write cache. `None` only if the kernel shows that it has none.
 pub fn volatile_cache(disk: &Path) -> Option<String> {
-    let found = fs::metadata(disk).map_err(at(disk)).and_then(|found| {
-        let (major, minor) = (major(found.rdev()), minor(found.rdev()));
-        examine(Path::new(&format!("/sys/dev/block/{major}:{minor}")), MAX_DEPTH)
-    });
-    found.unwrap_or_else(|error| {
+    shown_cache(disk).unwrap_or_else(|error| {
         Some(format!("cannot tell whether the disk has a volatile write cache: {error}"))
     })
+}
+
+fn shown_cache(disk: &Path) -> io::Result<Option<String>> {
+    let number = fs::metadata(disk).map_err(at(disk))?.rdev();
+    examine(Path::new(&format!("/sys/dev/block/{}:{}", major(number), minor(number))), MAX_DEPTH)
+}
+
+/// Whether the kernel shows a cache that [`check`] refuses. A disk that has vanished shows none: DRBD handles its failure.
+pub(super) fn has_come_on(disk: &Path, files: &PairFiles) -> bool {
+    files.kept(REFUSES_CACHE).exists() && shown_cache(disk).is_ok_and(|why| why.is_some())
 }
 
 /// Fails if set-up has accepted the disk without a cache, and it has one now.

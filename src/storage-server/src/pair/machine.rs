@@ -102,6 +102,11 @@ impl ThisMachine {
         Ok(())
     }
 
+    /// DRBD learns of a cache only when it attaches or connects. Until then, the kernel drops each flush of the pool.
+    pub(super) fn has_refused_cache(&self, facts: &Facts) -> bool {
+        facts.has_cache && cache::has_come_on(&self.parts.pair.disk, &self.parts.files)
+    }
+
     /// Returns false if I/O is suspended, and the work goes on in the background or has not begun.
     fn run_job(&mut self, work: fn(&Parts) -> io::Result<()>) -> io::Result<bool> {
         if !self.await_job()? {

@@ -91,7 +91,12 @@ fn work(mut member: Member, mut machine: ThisMachine, messages: &Receiver<Messag
         if let Err(error) = machine.check_flushes(&report.facts) {
             tracing::error!(%error, "cannot check the flushes");
         }
-        if report.facts.is_serving() && !report.facts.link.is_up() {
+        if machine.has_refused_cache(&report.facts) {
+            tracing::error!("the disk's cache has come on, so this server leaves the pair until it is off");
+            if let Err(error) = member.restart(&mut machine) {
+                tracing::error!(%error, "cannot leave the pair");
+            }
+        } else if report.facts.is_serving() && !report.facts.link.is_up() {
             machine.announce_again();
         }
         if let Some(reply) = reply {
