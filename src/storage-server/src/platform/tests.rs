@@ -142,7 +142,13 @@ fn whichever_write_of_a_record_fails_the_repeated_change_completes() {
         let pool =
             Pool::open_on(&Platform { disk: disk.clone(), ..Platform::of(&config) }, config.clone()).unwrap();
         for (change, volumes, exports) in life_of_a_volume() {
-            let made = make(&pool, &change).or_else(|_| make(&pool, &change));
+            let made = make(&pool, &change).or_else(|_| {
+                // As the controllers do: a file without a record is never adopted.
+                if let Change::Create(DiskSpec { volume, directory, .. }) = &change {
+                    make(&pool, &Change::UndoCreate(volume.clone(), directory.clone()))?;
+                }
+                make(&pool, &change)
+            });
             made.unwrap_or_else(|error| panic!("call {failing_call}, {change:?}: {error}"));
             let other = Pool::open(config.clone()).unwrap();
             let found = (other.volumes().unwrap().len(), other.exports(None).unwrap().len());
