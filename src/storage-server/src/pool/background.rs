@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::nvmet::RULE_RENEWAL;
 
 impl Pool {
-    /// Starts what a server does on its own, until [`Pool::close`]. Each task has a thread, as the others can take long.
+    /// Starts what a server does on its own, until the pool is closed. Each task has a thread, as the others can take long.
     pub fn start_background(self: &Arc<Self>) -> io::Result<()> {
         self.is_patrolled.store(true, Ordering::Relaxed);
         let (mut guard, mut reviews) = (Guard::default(), Reviews::default());
