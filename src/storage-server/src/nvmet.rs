@@ -346,14 +346,9 @@ impl Nvmet {
 
     /// Creates the port. The kernel listens only while it has a subsystem.
     pub(crate) fn make_port(&self) -> Result<()> {
-        self.check_port_settings()?;
-        let port = self.port();
+        let (unset, port) = (self.check_port_settings()?, self.port());
         self.configfs.create_group(&port.join("subsystems"))?;
-        for (name, value) in self.port_settings() {
-            if self.configfs.read(&port.join(name))? != value {
-                self.write(&port.join(name), &value)?;
-            }
-        }
+        unset.iter().try_for_each(|(name, value)| self.write(&port.join(name), value))?;
         // The kernel refuses the change while it listens.
         if self.limits_transfers()? == Some(false) && !self.is_listening()? {
             self.write(&port.join(MAX_TRANSFER), MAX_TRANSFER_EXPONENT)?;
@@ -431,11 +426,15 @@ impl Nvmet {
         Ok(self.configfs.has_names(&self.port().join("subsystems"))?)
     }
 
-    fn check_port_settings(&self) -> Result<()> {
+    /// Returns those that are not set yet.
+    fn check_port_settings(&self) -> Result<Vec<(&'static str, String)>> {
+        let mut unset = Vec::new();
         for (name, wanted) in self.port_settings() {
             let path = self.port().join(name);
             let found = self.configfs.read(&path)?;
-            if !found.is_empty() && found != wanted {
+            if found.is_empty() {
+                unset.push((name, wanted));
+            } else if found != wanted {
                 return Err(PoolError::Conflict(format!(
                     "{} is {found}, not {wanted}: the port belongs to another program, or the setting `listen` was changed \
                      since the last boot",
@@ -443,7 +442,7 @@ impl Nvmet {
                 )));
             }
         }
-        Ok(())
+        Ok(unset)
     }
 
     fn port_settings(&self) -> [(&'static str, String); 4] {

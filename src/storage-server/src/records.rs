@@ -380,6 +380,12 @@ impl Records {
         self.read(&self.host_path(host))
     }
 
+    /// The hosts with a record, readable or not.
+    pub(crate) fn host_names(&self) -> Result<Vec<Nqn>> {
+        let names = self.disk.names(&self.state.join("hosts"))?;
+        Ok(names.iter().filter_map(|name| Nqn::parse(name.strip_suffix(RECORD_SUFFIX)?).ok()).collect())
+    }
+
     pub(crate) fn damaged_hosts(&self) -> Result<Damaged<Nqn>> {
         Ok(self.read_all(&self.state.join("hosts"), |name| Nqn::parse(name).ok(), |host| self.host(host))?.1)
     }

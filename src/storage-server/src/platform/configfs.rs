@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 use std::fs::{self, Permissions};
-use std::io;
+use std::io::{self, Read};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -17,6 +17,8 @@ use crate::durable::{self, at, if_there};
 const ROOT: &str = "/sys/kernel/config/nvmet";
 const TCP_MODULE: &str = "/sys/module/nvmet_tcp";
 const EVENT_BUFFER_BYTES: usize = 4096;
+/// No attribute is longer, and one read returns all of it.
+const ATTRIBUTE_BYTES: usize = 4096;
 
 pub(crate) trait Configfs: Debug + Send + Sync {
     /// The target's group, or what the machine lacks.
@@ -93,8 +95,10 @@ impl Configfs for Tree {
     }
 
     fn read(&self, attribute: &Path) -> io::Result<String> {
-        let value = if_there(fs::read_to_string(attribute)).map_err(at(attribute))?;
-        Ok(value.unwrap_or_default().trim().to_owned())
+        let mut value = [0; ATTRIBUTE_BYTES];
+        let read = fs::File::open(attribute).and_then(|mut file| file.read(&mut value));
+        let bytes = if_there(read).map_err(at(attribute))?.unwrap_or(0);
+        Ok(String::from_utf8_lossy(&value[..bytes]).trim().to_owned())
     }
 
     fn write(&self, attribute: &Path, value: &str) -> io::Result<()> {

@@ -123,7 +123,7 @@ impl Pool {
             Ok(None)
         };
         let results = self.durably(changes, scope.exports, || changes.iter().map(in_turn).collect())?;
-        self.release_hosts(group.hosts);
+        self.release_hosts_soon(group.hosts);
         if group.has_cut {
             self.after_cut(highest)?;
         }
@@ -142,7 +142,7 @@ impl Pool {
         }
         let expected = Vec::from_iter(changes.iter().filter_map(|(_, change)| {
             let Change::Attach(spec, export) = change else { return None };
-            self.export_record(spec, export).ok()
+            self.expected_export(spec, export)
         }));
         // Not final, whatever its cause: the changes may be in effect.
         let not_durable = |error| BackendError::unavailable(format!("cannot commit: {error}"));
@@ -185,7 +185,6 @@ impl Pool {
             }
             Change::Attach(spec, export) => self.attach(spec, export)?,
             Change::Cut(volume, node, nqn) => {
-                self.check_cut(volume, node, nqn)?;
                 group.hosts.extend(self.cut(volume, node, nqn)?);
                 group.has_cut = true;
             }

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use appliance::rules::check_export;
 use appliance::{BackendError, DiskSpec, ExportSpec, ExportStatus, Remedy};
 use state_machine::{Generation, NodeId, Nqn, Refusal, VolumeId};
 
@@ -12,9 +11,10 @@ use super::Pool;
 use super::identity::warn_of;
 use super::index::Key;
 use super::turns::Scope;
-use crate::durable::at;
+use super::volumes::lacks_record;
 use crate::error::{PoolError, Result};
-use crate::records::ExportRecord;
+use crate::nvmet::Subsystem;
+use crate::records::{Damaged, ExportRecord, VolumeRecord};
 
 /// The result of [`Pool::restore`].
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -27,6 +27,13 @@ pub struct Restored {
     pub withdrawn: Vec<Nqn>,
     /// Why other exports are still missing, or lack their key.
     pub problems: Vec<String>,
+}
+
+/// All that a node may be connected to of one volume.
+pub(super) struct FoundExports {
+    pub(super) recorded: Vec<ExportRecord>,
+    damaged: Damaged<Generation>,
+    pub(super) unrecorded: Vec<Subsystem>,
 }
 
 impl Restored {
@@ -143,21 +150,18 @@ impl Pool {
 
     pub(super) fn attach(&self, spec: &DiskSpec, wanted: &ExportSpec) -> Result<(), BackendError> {
         self.check_port_of(spec)?;
-        check_export(spec, &self.find_and_repair(spec)?)?;
-        self.check_created(&spec.volume)?;
+        let (record, image) = self.find_exportable(spec)?;
+        self.check_created(&record)?;
         // Only a ledger that was rebuilt from a PersistentVolume written by hand does not know.
-        if !spec.is_read_only
-            && self.readable_record(&spec.volume)?.is_some_and(|found| found.origin.is_some())
-        {
+        if !spec.is_read_only && record.origin.is_some() {
             return Err(
                 PoolError::Conflict(Refusal::ReadOnly { volume: spec.volume.clone() }.to_string()).into()
             );
         }
-        let file = self.store.device_path(&spec.directory, &spec.volume);
-        let export = self.export_record(spec, wanted)?;
-        let present = self.records.exports_of(&spec.volume)?;
+        let (file, export) = (self.file_of(&record), export_record(&spec.volume, wanted, image.id));
+        let (present, damaged) = self.records.read_exports(&spec.volume)?;
         self.check_attach(&export, &present, &file)?;
-        let had_record = self.check_unrecorded(&export, &present)?;
+        let had_record = self.check_unrecorded(&export, &present, damaged)?;
         if let Some(ExportRecord { volume, node, .. }) =
             present.iter().find(|other| !wanted.attached.contains(&other.node))
         {
@@ -179,7 +183,11 @@ impl Pool {
                 // The subsystem may be one that nvmetcli has restored, without its host's key.
                 self.load_host(&export.host)?;
             }
-            self.offer(&export)
+            if self.nvmet.is_offered(&export.nqn) {
+                return Ok(());
+            }
+            self.make_subsystem(&export, &file)?;
+            self.nvmet.offer(&export.nqn)
         });
         if exported.is_err() && before.is_none() && !had_record {
             self.nvmet.withdraw(&export.nqn)?;
@@ -192,17 +200,10 @@ impl Pool {
         Ok(exported?)
     }
 
-    pub(super) fn export_record(&self, spec: &DiskSpec, wanted: &ExportSpec) -> Result<ExportRecord> {
-        let file = self.store.device_path(&spec.directory, &spec.volume);
-        let image = self.store.find(&file)?.ok_or_else(|| at(&file)(std::io::ErrorKind::NotFound.into()))?;
-        Ok(ExportRecord {
-            volume: spec.volume.clone(),
-            generation: wanted.generation,
-            nqn: wanted.nqn.clone(),
-            node: wanted.host.node.clone(),
-            host: wanted.host.nqn.clone(),
-            inode: image.id,
-        })
+    /// The record that an attachment will have, unless it is refused.
+    pub(super) fn expected_export(&self, spec: &DiskSpec, wanted: &ExportSpec) -> Option<ExportRecord> {
+        let image = self.store.find(&self.store.device_path(&spec.directory, &spec.volume)).ok()??;
+        Some(export_record(&spec.volume, wanted, image.id))
     }
 
     fn check_attach(&self, export: &ExportRecord, present: &[ExportRecord], file: &Path) -> Result<()> {
@@ -232,7 +233,12 @@ impl Pool {
 
     /// Refuses a new export beside one whose node is unknown. Returns whether `export` is such a one itself, and only needs
     /// its record again.
-    fn check_unrecorded(&self, export: &ExportRecord, present: &[ExportRecord]) -> Result<bool> {
+    fn check_unrecorded(
+        &self,
+        export: &ExportRecord,
+        present: &[ExportRecord],
+        damaged: Damaged<Generation>,
+    ) -> Result<bool> {
         let ExportRecord { volume, generation, .. } = export;
         let (own, strays): (Vec<_>, Vec<_>) =
             self.unrecorded_of(volume, present)?.into_iter().partition(|found| found.nqn == export.nqn);
@@ -240,7 +246,7 @@ impl Pool {
             return Err(existed_before(export));
         }
         let (own_record, damaged): (Vec<_>, Vec<_>) =
-            self.records.damaged_exports_of(volume)?.into_iter().partition(|(other, _)| other == generation);
+            damaged.into_iter().partition(|(other, _)| other == generation);
         if !self.nvmet.is_offered_to(&export.nqn, &export.host) {
             let restore = self.config.command(Remedy::Restore);
             if let Some((other, error)) = damaged.first() {
@@ -273,7 +279,7 @@ impl Pool {
 
     /// Creates the exports of a volume that the kernel does not have, and repairs the records of the volume and its hosts.
     pub(super) fn export_again(&self, spec: &DiskSpec) -> Result<(), BackendError> {
-        check_export(spec, &self.find_and_repair(spec)?)?;
+        self.find_exportable(spec)?;
         for export in self.records.exports_of(&spec.volume)? {
             self.read_host(&export.host)?;
             self.offer(&export)?;
@@ -290,20 +296,24 @@ impl Pool {
         self.nvmet.offer(&export.nqn)
     }
 
-    /// Does everything but the link to the port. The key comes first: a host without one needs no authentication.
+    /// Does everything but the link to the port.
     fn prepare(&self, export: &ExportRecord) -> Result<()> {
-        if let Some(restore) =
-            self.readable_record(&export.volume)?.filter(|record| self.is_restore_given_up(record))
-        {
-            return self.prepare_failing(export, &restore);
+        let record = self.readable_record(&export.volume)?;
+        if let Some(restore) = record.as_ref().filter(|record| self.is_restore_given_up(record)) {
+            return self.prepare_failing(export, restore);
         }
-        let (file, inode) = self.file_of_export(export)?;
+        let (file, inode) = self.file_of_export(export, record)?;
         if inode != export.inode {
             // The pool was copied to another disk.
             self.records.store_export(&ExportRecord { inode, ..export.clone() })?;
         }
+        self.make_subsystem(export, &file)
+    }
+
+    /// The key comes first: a host without one needs no authentication.
+    fn make_subsystem(&self, export: &ExportRecord, file: &Path) -> Result<()> {
         self.load_host(&export.host)?;
-        self.nvmet.make(&export.nqn, &*self.store, &file, &export.host)?;
+        self.nvmet.make(&export.nqn, &*self.store, file, &export.host)?;
         if self.config.reconnect_barrier {
             self.nvmet.add_barrier(&export.nqn);
         }
@@ -311,30 +321,34 @@ impl Pool {
     }
 
     /// The path and the inode. Without the volume's record, only the very file that was exported before will do.
-    fn file_of_export(&self, export: &ExportRecord) -> Result<(PathBuf, u64)> {
-        if let Some(record) = self.readable_record(&export.volume)? {
+    fn file_of_export(&self, export: &ExportRecord, record: Option<VolumeRecord>) -> Result<(PathBuf, u64)> {
+        if let Some(record) = record {
             return Ok((self.file_of(&record), self.intact_file(&record)?.id));
         }
         self.complete_index()?;
         let entry = self.index().volume(&export.volume).unwrap_or_default();
         let found = entry.loose.iter().find(|(_, image)| image.id == export.inode);
-        found.map(|(path, _)| (path.clone(), export.inode)).ok_or_else(|| {
-            PoolError::Conflict(format!("the record of {} is missing or damaged", export.volume))
-        })
+        found.map(|(path, _)| (path.clone(), export.inode)).ok_or_else(|| lacks_record(&export.volume))
     }
 
     /// The proof must also hold if the export's record is damaged, or was deleted by hand. Returns the hosts to release.
     pub(super) fn cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> Result<Vec<Nqn>> {
-        let is_of_another =
-            self.records.exports_of(volume)?.iter().any(|other| other.nqn == *nqn && other.node != *node);
-        self.cut_node(volume, node, (!is_of_another).then_some(nqn))
+        let found = self.find_exports(volume)?;
+        self.check_cut(volume, &found, node, nqn)?;
+        let is_of_another = found.recorded.iter().any(|other| other.nqn == *nqn && other.node != *node);
+        self.cut_node(volume, found, node, (!is_of_another).then_some(nqn))
+    }
+
+    fn find_exports(&self, volume: &VolumeId) -> Result<FoundExports> {
+        let (recorded, damaged) = self.records.read_exports(volume)?;
+        Ok(FoundExports { unrecorded: self.unrecorded_of(volume, &recorded)?, recorded, damaged })
     }
 
     /// Ends a node's exports of a volume without the controllers. Returns whether it had one.
     pub fn cut_by_operator(&self, volume: &VolumeId, node: &NodeId) -> Result<bool> {
         let _turn = self.turn(Scope::EXPORTS.with(volume))?;
         let _changing = self.changing([Key::from(volume)]);
-        let hosts = self.cut_node(volume, node, None)?;
+        let hosts = self.cut_node(volume, self.find_exports(volume)?, node, None)?;
         hosts.iter().for_each(|host| self.release_host(host));
         Ok(!hosts.is_empty())
     }
@@ -356,13 +370,19 @@ impl Pool {
     }
 
     /// Ends the exports that the records or the kernel show to be the node's, and the one called `named`. Returns their hosts.
-    fn cut_node(&self, volume: &VolumeId, node: &NodeId, named: Option<&Nqn>) -> Result<Vec<Nqn>> {
-        let (mut exports, damaged) = self.records.read_exports(volume)?;
-        let mut unrecorded = self.unrecorded_of(volume, &exports)?;
+    fn cut_node(
+        &self,
+        volume: &VolumeId,
+        found: FoundExports,
+        node: &NodeId,
+        named: Option<&Nqn>,
+    ) -> Result<Vec<Nqn>> {
+        let FoundExports { recorded: mut exports, damaged, mut unrecorded } = found;
         unrecorded.retain(|subsystem| Some(&subsystem.nqn) == named || self.admits(subsystem, node));
         exports.retain(|export| export.node == *node);
         self.cut_exports(volume, &exports)?;
         if let Some(nqn) = named
+            && exports.iter().all(|ended| ended.nqn != *nqn)
             && !self.nvmet.is_foreign(nqn)?
         {
             self.nvmet.withdraw(nqn)?;
@@ -390,6 +410,17 @@ impl Pool {
         exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
         let generations: Vec<Generation> = exports.iter().map(|export| export.generation).collect();
         self.records.store_cuts(volume, &generations)
+    }
+}
+
+fn export_record(volume: &VolumeId, wanted: &ExportSpec, inode: u64) -> ExportRecord {
+    ExportRecord {
+        volume: volume.clone(),
+        generation: wanted.generation,
+        nqn: wanted.nqn.clone(),
+        node: wanted.host.node.clone(),
+        host: wanted.host.nqn.clone(),
+        inode,
     }
 }
 

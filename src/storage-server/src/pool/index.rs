@@ -321,6 +321,10 @@ impl Index {
         self.snapshots.iter().map(|(id, entry)| (id.clone(), entry.clone())).collect()
     }
 
+    pub(super) fn is_exported_to(&self, host: &Nqn) -> bool {
+        self.exported.of(&Some(host.clone())).next().is_some()
+    }
+
     /// The volumes that may have an export to this host, the likeliest first.
     pub(super) fn may_be_exported_to(&self, host: &Nqn) -> Vec<VolumeId> {
         let changing = self.changing.iter().filter_map(|key| match key {

@@ -1,9 +1,10 @@
 //! Hosts and their DH-HMAC-CHAP keys. The kernel has one key for each host NQN, for all of its exports.
 //!
-//! A host gets its key with its first export and loses it with its last one. In between, the key changes only at the node's
+//! A host gets its key with its first export and loses it soon after its last one. In between, the key changes only at the node's
 //! request: a node that reconnects with an old key, or without one, is refused and fails all I/O.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use appliance::{BackendError, Host, IssuedKey, KeyChange};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -20,6 +21,7 @@ impl Pool {
     pub fn host_key(&self, host: &Host) -> Result<Option<IssuedKey>, BackendError> {
         let _turn = self.turn(Scope::EXPORTS)?;
         self.config.reload();
+        self.release_if_left(&host.nqn);
         if self.record_of(host)?.is_none() {
             return Ok(None);
         }
@@ -31,6 +33,7 @@ impl Pool {
     }
 
     pub(super) fn change_key(&self, host: &Host, change: &KeyChange) -> Result<()> {
+        self.release_if_left(&host.nqn);
         let Some(record) = self.record_of(host)? else { return Ok(()) };
         match change {
             KeyChange::Renew(old) => {
@@ -60,11 +63,12 @@ impl Pool {
 
     /// Creates the record of a host that is about to get an export, unless it has one.
     pub(super) fn admit_host(&self, host: &Host) -> Result<()> {
-        if self.record_of(host).is_err() {
-            // An interrupted cut may have left it to a node that had this host NQN before.
+        let record = self.record_of(host).or_else(|_| {
+            // It may be left of a node that had this host NQN before.
             self.release_host(&host.nqn);
-        }
-        if self.record_of(host)?.is_some() {
+            self.record_of(host)
+        })?;
+        if record.is_some() {
             return Ok(());
         }
         if self.nvmet.has_host(&host.nqn) && !self.is_own_host(&host.nqn)? {
@@ -137,42 +141,66 @@ impl Pool {
         Ok(record)
     }
 
+    /// Removes a host that has no export left.
     pub(super) fn release_host(&self, host: &Nqn) {
-        self.release_hosts(BTreeSet::from([host.clone()]));
+        self.release_if_unused(host, || self.records.remove_host(host));
     }
 
-    /// Removes those of the hosts that have no export left. One that stays opens nothing, so a failure is only logged.
-    pub(super) fn release_hosts(&self, hosts: BTreeSet<Nqn>) {
+    /// Leaves the records to the patrol, which spares a cut one sync. A record without a key goes at once, so that the node's next
+    /// attachment makes one.
+    pub(super) fn release_hosts_soon(&self, hosts: BTreeSet<Nqn>) {
+        for host in &hosts {
+            self.release_if_unused(host, || match self.records.host(host) {
+                Ok(Some(HostRecord { key: Some(_), .. })) if self.is_patrolled() => {
+                    self.later_hosts.lock().insert(host.clone());
+                    Ok(())
+                }
+                Ok(_) | Err(_) => self.records.remove_host(host),
+            });
+        }
+    }
+
+    /// The first call also finds those that an earlier process has left.
+    pub(super) fn release_later_hosts(&self) -> Result<()> {
+        if !self.has_swept_hosts.load(Ordering::Relaxed) {
+            let recorded = self.records.host_names()?;
+            self.later_hosts.lock().extend(recorded);
+            self.has_swept_hosts.store(true, Ordering::Relaxed);
+        }
+        let hosts = self.later_hosts.lock().clone();
+        // A turn for each, as attachments wait.
+        hosts.iter().try_for_each(|host| self.turn(Scope::EXPORTS).map(|_turn| self.release_if_left(host)))
+    }
+
+    /// Does the patrol's work now. The caller has the turn for exports.
+    fn release_if_left(&self, host: &Nqn) {
+        let is_left = self.later_hosts.lock().remove(host);
+        if is_left && !self.index().is_exported_to(host) {
+            self.release_host(host);
+        }
+    }
+
+    /// The kernel's host goes first: without a record, it would count as another program's. A host that stays opens nothing, so a
+    /// failure is only logged.
+    fn release_if_unused(&self, host: &Nqn, release_record: impl FnOnce() -> Result<()>) {
         // A cut does not wait until the whole pool is read.
         if self.is_patrolled() && !self.index().is_complete() {
-            return self.later_hosts.lock().extend(hosts);
+            self.later_hosts.lock().insert(host.clone());
+            return;
         }
-        for host in hosts {
-            if let Err(error) = self.release_if_unused(&host) {
-                tracing::warn!(%host, %error, "cannot remove a host without exports");
+        let release = || {
+            for volume in self.may_be_exported_to(host)? {
+                // A damaged record may be any host's.
+                let (exports, damaged) = self.records.read_exports(&volume)?;
+                if !damaged.is_empty() || exports.iter().any(|export| export.host == *host) {
+                    return Ok(());
+                }
             }
+            self.nvmet.remove_host(host).and_then(|()| release_record())
+        };
+        if let Err(error) = release() {
+            tracing::warn!(%host, %error, "cannot remove a host without exports");
         }
-    }
-
-    pub(super) fn release_later_hosts(&self) -> Result<()> {
-        if !self.later_hosts.lock().is_empty() {
-            let _turn = self.turn(Scope::EXPORTS)?;
-            let hosts = std::mem::take(&mut *self.later_hosts.lock());
-            self.release_hosts(hosts);
-        }
-        Ok(())
-    }
-
-    fn release_if_unused(&self, host: &Nqn) -> Result<()> {
-        for volume in self.may_be_exported_to(host)? {
-            // A damaged record may be any host's.
-            let (exports, damaged) = self.records.read_exports(&volume)?;
-            if !damaged.is_empty() || exports.iter().any(|export| export.host == *host) {
-                return Ok(());
-            }
-        }
-        self.nvmet.remove_host(host)?;
-        self.records.remove_host(host)
     }
 
     /// The caller has the turn for exports.

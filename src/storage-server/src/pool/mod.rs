@@ -82,8 +82,9 @@ pub struct Pool {
     provided: Once,
     /// A failing device was tried.
     can_give_up: AtomicBool,
-    /// Hosts that may have lost their last export while the index was incomplete.
+    /// Hosts that may have lost their last export, until the patrol has looked.
     later_hosts: Mutex<BTreeSet<Nqn>>,
+    has_swept_hosts: AtomicBool,
     /// Copies that wait for their change, by handle.
     prepared: Mutex<BTreeMap<u64, Prepared>>,
     chores: Chores,
@@ -132,6 +133,7 @@ impl Pool {
             provided: Once::new(),
             can_give_up: AtomicBool::default(),
             later_hosts: Mutex::default(),
+            has_swept_hosts: AtomicBool::default(),
             prepared: Mutex::default(),
             chores: Chores::default(),
             restores: Measurements::default(),

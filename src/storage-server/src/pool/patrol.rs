@@ -1,5 +1,5 @@
 //! Reads the pool's files into the [index](super::index): all of them once, then a bounded number at each step, so that changes
-//! by hand are found. It takes no turn, so nothing waits for it.
+//! by hand are found. Reading takes no turn, so nothing waits for it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

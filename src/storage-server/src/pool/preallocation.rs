@@ -47,10 +47,11 @@ impl Pool {
     }
 
     /// Refuses an export whose writes a piece could undo.
-    pub(super) fn check_created(&self, volume: &VolumeId) -> Result<(), BackendError> {
-        let is_new =
-            |record: &VolumeRecord| matches!(record.unfinished, Some(Preallocation::Creation { .. }));
-        self.readable_record(volume)?.filter(is_new).map_or(Ok(()), |record| self.check_preallocated(record))
+    pub(super) fn check_created(&self, record: &VolumeRecord) -> Result<(), BackendError> {
+        match record.unfinished {
+            Some(Preallocation::Creation { .. }) => self.check_preallocated(record.clone()),
+            Some(Preallocation::Growth { .. }) | None => Ok(()),
+        }
     }
 
     /// Writes the next piece of a volume. Returns false if there was none.

@@ -6,6 +6,7 @@ use appliance::{BackendError, ExportId, Remedy, SnapshotSpec};
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
 
 use super::Pool;
+use super::exports::FoundExports;
 use crate::error::{PoolError, Result};
 use crate::nvmet::Subsystem;
 
@@ -43,12 +44,17 @@ impl Pool {
     }
 
     /// A ledger gives a node a new attachment only after the cut of the last one, so it does not know a newer export.
-    pub(super) fn check_cut(&self, volume: &VolumeId, node: &NodeId, nqn: &Nqn) -> Result<()> {
+    pub(super) fn check_cut(
+        &self,
+        volume: &VolumeId,
+        found: &FoundExports,
+        node: &NodeId,
+        nqn: &Nqn,
+    ) -> Result<()> {
         let Some(named) = Nqn::attachment_of(nqn.as_str()) else { return Ok(()) };
-        let exports = self.records.exports_of(volume)?;
-        let unrecorded = self.unrecorded_of(volume, &exports)?;
-        let of_records = exports.iter().filter(|export| export.node == *node).map(|export| export.generation);
-        let of_kernel = unrecorded.iter().filter(|subsystem| self.admits(subsystem, node));
+        let of_records =
+            found.recorded.iter().filter(|export| export.node == *node).map(|export| export.generation);
+        let of_kernel = found.unrecorded.iter().filter(|subsystem| self.admits(subsystem, node));
         let of_kernel = of_kernel.filter_map(|subsystem| Nqn::attachment_of(subsystem.nqn.as_str()));
         match of_records.chain(of_kernel).find(|generation| *generation > named) {
             None => Ok(()),

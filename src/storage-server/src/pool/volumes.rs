@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use appliance::rules::{check_create, check_resize, check_size};
+use appliance::rules::{check_create, check_export, check_resize, check_size};
 use appliance::{BackendError, Disk, DiskSpec, Presence, file_path};
 use state_machine::{AppliancePath, VolumeId};
 
@@ -110,8 +110,8 @@ impl Pool {
         }
         let found = self.find(&spec.volume, &spec.directory)?;
         check_resize(spec, &found, UNLIMITED_BYTES)?;
-        self.check_created(&spec.volume)?;
         if let (Presence::Disk(disk), Some(record)) = (found, self.readable_record(&spec.volume)?) {
+            self.check_created(&record)?;
             let (to_bytes, promised_bytes) =
                 (spec.size.bytes(), disk.size_bytes.max(record.growing_to_bytes()));
             // The file may have been grown by hand.
@@ -171,13 +171,23 @@ impl Pool {
         self.records.volume(volume).or_else(|error| if error.is_damage() { Ok(None) } else { Err(error) })
     }
 
-    /// Finds a volume that the ledger has. Writes its record again if that is missing or damaged, and the file has the size.
-    pub(super) fn find_and_repair(&self, spec: &DiskSpec) -> Result<Presence, BackendError> {
-        if let Some(file_bytes) = self.unrecorded_bytes(spec)? {
-            check_size(spec, file_bytes)?;
-            self.repair_record(spec, file_bytes)?;
-        }
-        Ok(self.find(&spec.volume, &spec.directory)?)
+    /// The record and the image of a volume, if they are as the ledger describes them. Writes the record again if that is
+    /// missing or damaged, and the file has the size.
+    pub(super) fn find_exportable(&self, spec: &DiskSpec) -> Result<(VolumeRecord, Stored), BackendError> {
+        let record = match self.readable_record(&spec.volume)? {
+            Some(record) => record,
+            None => {
+                if let Some(file_bytes) = self.unrecorded_bytes(spec)? {
+                    check_size(spec, file_bytes)?;
+                    self.repair_record(spec, file_bytes)?;
+                }
+                check_export(spec, &self.find(&spec.volume, &spec.directory)?)?;
+                self.records.volume(&spec.volume)?.ok_or_else(|| lacks_record(&spec.volume))?
+            }
+        };
+        let image = self.intact_file(&record)?;
+        check_export(spec, &Presence::Disk(disk(&record, Some(image), true)))?;
+        Ok((record, image))
     }
 
     /// The size of a volume's file, if that is a regular one without a readable record.
@@ -249,6 +259,10 @@ impl Pool {
         let is_exported = exports.iter().all(|export| self.nvmet.is_offered(&export.nqn));
         Ok(disk(record, self.store.find(&self.file_of(record)).ok().flatten(), is_exported))
     }
+}
+
+pub(super) fn lacks_record(volume: &VolumeId) -> PoolError {
+    PoolError::Conflict(format!("the record of {volume} is missing or damaged"))
 }
 
 fn disk(record: &VolumeRecord, image: Option<Stored>, is_exported: bool) -> Disk {

@@ -133,3 +133,31 @@ fn the_space_of_a_removed_file_can_be_promised_before_the_next_round() {
     shell(&machine.config.directory, ": >backup.tar; rm backup.tar");
     make(&pool, &large).unwrap();
 }
+
+#[test]
+fn a_host_goes_soon_after_its_last_export_even_if_the_service_has_ended_in_between() {
+    let machine = Machine::new();
+    let pool = machine.open_attached();
+    for change in [Change::Create(spec("pvc-2", MIB)), attach("pvc-2", "b", 2)] {
+        make(&pool, &change).unwrap();
+    }
+    // What a cut leaves until the patrol comes.
+    let export = record(&machine, "exports/pvc-1/1");
+    fs::rename(&export, export.with_extension("cut")).unwrap();
+    fs::remove_dir_all(machine.subsystem(1)).unwrap();
+    let await_removal = |node: &str| {
+        let paths = [machine.host(node), record(&machine, &format!("hosts/{}", nqn(node)))];
+        finish(&start(&Arc::new(machine.open()), move |_| {
+            while paths.iter().any(|path| path.exists()) {
+                thread::sleep(std::time::Duration::from_millis(10));
+            }
+        }));
+    };
+    let pool = served(&machine);
+    await_removal("a");
+    assert!(machine.host("b").exists());
+    make(&pool, &cut("pvc-2", "b", 2)).unwrap();
+    // A pair's other server could remove only the record.
+    assert!(!machine.host("b").exists());
+    await_removal("b");
+}
