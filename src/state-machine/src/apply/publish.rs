@@ -271,10 +271,10 @@ impl State {
 
 impl Volume {
     /// Whether Kubernetes has to publish the volume to `node` again: the attachment was imported, so the VolumeAttachment has
-    /// no publish context of this ledger.
+    /// no publish context of this ledger. Or a backup has caught its publish, which Kubernetes may take for complete.
     pub fn needs_publish(&self, node: &NodeId, now: LedgerTime) -> bool {
-        let granted = self.attachments.get(node).filter(|held| held.phase == AttachmentPhase::Granted);
-        granted.is_some_and(|attachment| match attachment.republish {
+        let held = self.attachments.get(node).filter(|held| held.phase != AttachmentPhase::Revoking);
+        held.is_some_and(|attachment| match attachment.republish {
             Republish::NotNeeded => false,
             Republish::Needed => true,
             Republish::Answered { at } => now.millis_since(at) < REPEATED_PUBLISH_MS,

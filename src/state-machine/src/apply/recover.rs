@@ -396,6 +396,16 @@ mod tests {
     }
 
     #[test]
+    fn kubernetes_is_asked_to_repeat_a_publish_that_the_backup_has_caught() {
+        let mut lost = Ledger::of_new_version().and_volume();
+        let generation = lost.publish("a", EXT4_RWO).generation();
+        let mut ledger = restored(&lost.state);
+        assert!(ledger.volume().needs_publish(&node("a"), ledger.state.clock));
+        assert_eq!(ledger.publish("a", EXT4_RWO).generation(), generation);
+        assert_eq!(crate::plan(&ledger.state).len(), 1);
+    }
+
+    #[test]
     fn a_generation_that_a_node_has_stays_valid_and_unique() {
         let mut ledger = with_nodes();
         adopt(&mut ledger, found(&[("a", 70, BLOCK_RWX), ("b", 0, BLOCK_RWX)], Some(("b", "a"))));
