@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use commands::server::XFS_FEATURES;
 use tests::vm::nbd::Cache;
+use tests::vm::volatile_disk::FUSE_SUFFIX;
 use tests::vm::{EXTRAS, Guest, POOL, VmLab};
 
 use crate::writer::PROGRESS_MS;
@@ -67,6 +68,11 @@ impl PoolDisk {
         Ok(disk)
     }
 
+    /// From the next write of `text` on, the disk completes only so many writes and flushes until [`Self::cut_power`].
+    pub(crate) async fn fail_after(&self, text: &str, requests: u32) -> Result<()> {
+        self.server.sh(&format!("echo '{requests} {text}' >{IMAGE}{FUSE_SUFFIX}")).await.map(drop)
+    }
+
     /// Restarts the pool from what is durable at this moment, on a disk with the cache `next`. The server's own caches are lost
     /// too: what the unmount writes does not reach the copy.
     pub(crate) async fn cut_power(&self, next: Cache) -> Result<()> {
@@ -75,7 +81,7 @@ impl PoolDisk {
             .await?;
         self.release_pool().await?;
         self.server.kill(PROCESS).await?;
-        self.server.run(&["mv", &format!("{IMAGE}.cut"), IMAGE]).await?;
+        self.server.sh(&format!("mv {IMAGE}.cut {IMAGE}; rm -f {IMAGE}{FUSE_SUFFIX}")).await?;
         self.switch_on(next).await?;
         self.serve_simulated(next).await
     }

@@ -61,13 +61,33 @@ impl Disk {
     }
 }
 
+/// The suffix of a file beside the image, with a number and a text. Once that text is written to the disk, the disk completes only
+/// so many requests more, and fails all others.
+pub const FUSE_SUFFIX: &str = ".fuse";
+
+/// The number in the file `fuse`, if the request writes its text.
+fn lit_by(request: &Request, fuse: &str) -> Option<u32> {
+    let content = std::fs::read_to_string(fuse).ok()?;
+    let (count, text) = content.trim().split_once(' ')?;
+    let is_written = matches!(request.command, Command::Write { .. })
+        && String::from_utf8_lossy(&request.data).contains(text);
+    is_written.then(|| count.parse().ok())?
+}
+
 /// Serves the disk as `/dev/nbd0` until this process is killed.
 pub fn serve(image: &str, kind: &str) -> io::Result<()> {
+    let fuse = format!("{image}{FUSE_SUFFIX}");
     let (image, cache) = (OpenOptions::new().read(true).write(true).open(image)?, kind.parse()?);
     let mut socket = nbd::connect(nbd::DEVICE, image.metadata()?.len(), BLOCK_BYTES, cache)?;
-    let mut disk = Disk { image, cache: (cache != Cache::None).then(BTreeMap::new) };
+    let (mut disk, mut left) = (Disk { image, cache: (cache != Cache::None).then(BTreeMap::new) }, None);
     loop {
         let request = Request::receive(&mut socket)?;
+        left = left.or_else(|| lit_by(&request, &fuse));
+        if left == Some(0) {
+            socket.write_all(&request.failure())?;
+            continue;
+        }
+        left = left.map(|left| left - u32::from(request.command != Command::Read));
         disk.answer(&mut socket, request)?;
     }
 }

@@ -1,13 +1,14 @@
-//! Power cuts right after a node's write has completed. The node sends no flush, and no FUA.
+//! Power cuts during a publish, and right after a node's write has completed. The node sends no flush, and no FUA.
 
 use anyhow::{Result, ensure};
 use tests::vm::nbd::Cache;
-use tests::vm::{NODES, VmLab};
+use tests::vm::{Guest, NODES, POOL, VmLab};
 
 use super::outage::FAST_RECONNECT;
 use super::server::configure;
 use crate::pool_disk::{FileSystem, PoolDisk};
 use crate::volume::{Kind, Volume, retry};
+use crate::writer::PROGRESS_MS;
 
 pub(super) const ALL_DISKS: &[Cache] = &Cache::ALL;
 const NODE: &str = NODES[0];
@@ -35,6 +36,73 @@ pub(super) async fn btrfs(lab: &mut VmLab, caches: &[Cache]) -> Result<()> {
     println!("vm: btrfs lost {lost:?}");
     ensure!(lost.iter().all(|(_, write)| *write == Write::Zeros), "lost in a power cut: {lost:?}");
     Ok(())
+}
+
+/// The power is cut after each request that the disk gets for a node's first attachment. A publish that was answered needs no
+/// repetition, and any other one can be repeated.
+pub(super) async fn during_a_publish(lab: &mut VmLab) -> Result<()> {
+    let disk = PoolDisk::insert(lab, FileSystem::Xfs, ALL_DISKS[0]).await?;
+    configure(lab, "").await?;
+    let mut volume = Volume::create(lab, "cut-publish", Kind::Block, &FAST_RECONNECT).await?;
+    let (server, node, device) = (lab.target(), lab.guest(NODE)?, volume.data());
+    volume.bring(lab, NODE).await?;
+    node.sh(&script(Write::First, &device, 0)).await?;
+    volume.take(lab, NODE).await?;
+    let has_no_host = async || server.sh(&format!("test -z \"$(ls {POOL}/.rds-csi/hosts)\"")).await;
+    for &cache in ALL_DISKS {
+        disk.cut_power(cache).await?;
+        for requests in 0.. {
+            server.eventually("the node's key is gone", PROGRESS_MS, &has_no_host).await?;
+            disk.fail_after("\"generation\"", requests).await?;
+            let is_answered = volume.try_attach(lab, NODE).await?.is_ok();
+            ensure!(!is_answered || requests > 0, "the disk has not failed");
+            disk.cut_power(cache).await?;
+            let exports = server.run(&["ls", "/sys/kernel/config/nvmet/subsystems"]).await?;
+            ensure!(!is_answered || exports.contains(&volume.id), "{cache:?} has lost an answered publish");
+            volume.bring(lab, NODE).await?;
+            ensure!(
+                has_written(&node, &device, 0, BLOCKS).await?,
+                "other data after {requests} requests to {cache:?}"
+            );
+            volume.take(lab, NODE).await?;
+            if is_answered {
+                println!("vm: a publish needs {requests} requests to the disk {}", cache.name());
+                break;
+            }
+        }
+    }
+    volume.delete(lab).await?;
+    disk.remove().await?;
+    configure(lab, "").await
+}
+
+/// A limit of the kernel's target with buffered I/O, which only btrfs gets: see docs/limits.md.
+pub(super) async fn partly_cached_read(lab: &mut VmLab) -> Result<()> {
+    let disk = PoolDisk::insert(lab, FileSystem::Btrfs, Cache::None).await?;
+    configure(lab, "").await?;
+    let mut volume = Volume::create(lab, "partly-cached", Kind::Block, &FAST_RECONNECT).await?;
+    volume.bring(lab, NODE).await?;
+    let (node, device) = (lab.guest(NODE)?, volume.data());
+    node.sh(&script(Write::First, &device, 0)).await?;
+    // Afterwards the server's cache has only the first block.
+    lab.target().sh("echo 1 >/proc/sys/vm/drop_caches").await?;
+    node.sh(&format!("dd if=/tmp/written of={device} bs=4k count=1 oflag=direct")).await?;
+    let whole = has_written(&node, &device, 0, BLOCKS).await;
+    println!("vm: a partly cached read on btrfs: {whole:?}");
+    ensure!(!matches!(whole, Ok(false)), "the read has returned other data");
+    ensure!(has_written(&node, &device, 0, 1).await?, "reads of single blocks have returned other data");
+    volume.take(lab, NODE).await?;
+    volume.delete(lab).await?;
+    disk.remove().await?;
+    configure(lab, "").await
+}
+
+/// Whether reads of so many blocks each return what [`script`] has last written.
+async fn has_written(node: &Guest, device: &str, place: usize, blocks: usize) -> Result<bool> {
+    let (kib, count) = (4 * blocks, BLOCKS / blocks);
+    let read =
+        format!("dd if={device} of=/tmp/read bs={kib}k skip={} count={count} iflag=direct", place * count);
+    Ok(node.sh(&format!("{read}; cmp /tmp/read /tmp/written || true")).await?.is_empty())
 }
 
 /// Tries each kind of write with each cache, and returns those whose data was not there after the power cut.
@@ -67,11 +135,9 @@ async fn lost_writes(
         let place = index / writes.len();
         node.sh(&script(write, &device, place)).await?;
         disk.cut_power(trials.get(index + 1).map_or(cache, |(next, _)| *next)).await?;
-        let compare = format!(
-            "dd if={device} of=/tmp/read bs={}k skip={place} count=1 iflag=direct; cmp /tmp/read /tmp/written || true",
-            4 * BLOCKS
-        );
-        if !node.sh(&compare).await?.is_empty() {
+        // See `partly_cached_read`.
+        let blocks = if file_system == FileSystem::Btrfs { 1 } else { BLOCKS };
+        if !has_written(&node, &device, place, blocks).await? {
             lost.push((cache, write));
         }
     }
