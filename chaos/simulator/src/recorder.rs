@@ -100,6 +100,8 @@ pub(crate) struct Recorder {
     pub(crate) history: History,
     pub(crate) violations: Vec<Violation>,
     pub(crate) situations: BTreeMap<&'static str, u64>,
+    /// The publishes that were answered before their grants, with the leader's term.
+    awaited_grants: BTreeMap<Generation, u64>,
     /// The appliance of each volume that the ledger has, or had.
     pub(crate) places: BTreeMap<VolumeId, ApplianceName>,
     events: VecDeque<String>,
@@ -141,6 +143,11 @@ impl Recorder {
     pub(crate) fn add_violation(&mut self, invariant: &str, what: String) {
         self.log_event(&format!("VIOLATION {invariant}: {what}"));
         self.violations.push(Violation { invariant: invariant.to_owned(), what });
+    }
+
+    pub(crate) fn answered_before_grant(&mut self, attachment: Generation, term: u64) {
+        self.count(Situation::PublishBeforeGrant);
+        self.awaited_grants.insert(attachment, term);
     }
 
     pub(crate) fn count(&mut self, situation: Situation) {
@@ -190,6 +197,12 @@ impl Recorder {
             (_, Response::Refused(_)) => {}
             (Command::Cut { reason: CutReason::NoAnswer, .. }, _) => self.count(Situation::CutForSilence),
             (Command::CutFailed { .. }, _) => self.count(Situation::CutFailed),
+            (Command::ExportConfirmed { generation, .. }, _) => {
+                let answered_in = self.awaited_grants.remove(generation);
+                if answered_in.is_some_and(|term| term < id.leader_id.term) {
+                    self.count(Situation::GrantOfLaterLeader);
+                }
+            }
             _ => {}
         }
         for violation in state.violations() {

@@ -10,7 +10,7 @@ use proto::csi::v1::group_controller_server::GroupController;
 use proto::csi::v1::volume_capability::access_mode::Mode;
 use proto::csi::v1::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 use proto::csi::v1::volume_content_source as content;
-use state_machine::{Generation, NodeId, SnapshotId, Source, VolumeId};
+use state_machine::{AttachmentPhase, Generation, NodeId, SnapshotId, Source, VolumeId};
 use tonic::{Code, Status};
 
 use super::replica::Replica;
@@ -143,7 +143,17 @@ impl Replica {
         let context = response.into_inner().publish_context;
         let generation = context.get("generation").and_then(|text| text.parse().ok());
         let generation = Generation(generation.expect("the publish context has a generation"));
+        if self.is_granting(id, node)
+            && let Some(term) = self.leader_term()
+        {
+            self.world.records().answered_before_grant(generation, term);
+        }
         Ok(Published { generation, context })
+    }
+
+    pub(crate) fn is_granting(&self, id: &VolumeId, node: &NodeId) -> bool {
+        let phase = self.read_local(|state| Some(state.volume(id)?.attachments.get(node)?.phase));
+        phase == Some(AttachmentPhase::Granting)
     }
 
     pub(crate) async fn unpublish(&self, id: &VolumeId, node: &NodeId) -> Result<(), Status> {

@@ -2,6 +2,9 @@
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Situation {
+    PublishBeforeGrant,
+    PermitAwaitedGrant,
+    GrantOfLaterLeader,
     Cut,
     CutOfWriter,
     CutForSilence,
@@ -22,6 +25,9 @@ pub(crate) enum Situation {
 
 /// All situations, with their names in reports.
 pub(crate) const SITUATIONS: &[(Situation, &str)] = &[
+    (Situation::PublishBeforeGrant, "publish answered before its grant was recorded"),
+    (Situation::PermitAwaitedGrant, "permission to connect waited for the grant"),
+    (Situation::GrantOfLaterLeader, "later leader recorded the grant of an answered publish"),
     (Situation::Cut, "export cut"),
     (Situation::CutOfWriter, "export cut while a VM wrote through it"),
     (Situation::CutForSilence, "cut decided because the node did not answer"),

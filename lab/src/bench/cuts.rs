@@ -1,24 +1,25 @@
 //! `bench cuts`: cuts during a backup of many volumes, against those of an idle server.
 
 use std::path::PathBuf;
-use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::anyhow;
-use backend::DiskSpec;
+use backend::{Backend, DiskSpec, ExportSpec, SnapshotSpec};
 use clap::Args;
-use storage_server::Change;
+use futures::future::try_join_all;
+use state_machine::CopySource;
+use tokio::task::block_in_place;
+use tokio::time::sleep;
 
 use super::pools::compare;
 use super::samples::Samples;
-use super::temporary_pool::{TemporaryPool, timed};
+use super::temporary_pool::{TemporaryPool, new_snapshot_spec};
 
 const RESERVED_PERCENT: u8 = 10;
-/// Threads of the backup.
+/// Requests of the backup that run at once.
 const WORKERS: usize = 4;
 const CUT_PAUSE: Duration = Duration::from_millis(5);
 
-/// Measure cuts on the server's side while it is idle, and during a backup of many volumes
+/// Measure cuts at the leader's client while the server is idle, and during a backup of many volumes
 ///
 /// It needs root. The backup takes an expendable snapshot of each volume, attaches a read-only restore of it, and deletes both.
 #[derive(Debug, Clone, Args)]
@@ -36,32 +37,38 @@ pub(super) struct CutsArguments {
     cuts: u32,
 }
 
-pub(super) fn measure(arguments: &CutsArguments) -> anyhow::Result<()> {
+pub(super) async fn measure(arguments: &CutsArguments) -> anyhow::Result<()> {
     let pool = &TemporaryPool::within(&arguments.directory)?;
     eprintln!("filling a pool with {} volumes", arguments.volumes);
     let volumes = (0..arguments.volumes).map(|_| pool.create_with_extents(arguments.extents));
-    let volumes = volumes.collect::<anyhow::Result<Vec<_>>>()?;
+    let volumes = block_in_place(|| volumes.collect::<anyhow::Result<Vec<_>>>())?;
     let moving = pool.create_with_extents(arguments.extents)?;
-    let cut = || {
-        let cut = pool.attach(&moving, "node-a")?;
-        thread::sleep(CUT_PAUSE);
-        timed(|| pool.change(cut))
+    let leader = &Leader { pool, backend: pool.serve().await? };
+    let cut = async || {
+        let export = leader.attach(&moving, "node-a").await?;
+        sleep(CUT_PAUSE).await;
+        let begun = Instant::now();
+        leader.cut(&moving, &export).await.map(|()| begun.elapsed())
     };
     eprintln!("cuts on an idle server");
-    let idle = (0..arguments.cuts).map(|_| cut()).collect::<anyhow::Result<Vec<_>>>()?;
+    let (mut idle, mut busy) = (Vec::new(), Vec::new());
+    for _ in 0..arguments.cuts {
+        idle.push(cut().await?);
+    }
     eprintln!("cuts during a backup");
-    let busy = thread::scope(|scope| {
-        let shares = volumes.chunks(volumes.len().div_ceil(WORKERS));
-        let workers = Vec::from_iter(shares.map(|share| scope.spawn(move || back_up(pool, share))));
-        let mut durations = vec![cut()?];
-        while workers.iter().any(|worker| !worker.is_finished()) {
-            durations.push(cut()?);
+    let cuts = async {
+        loop {
+            match cut().await {
+                Ok(took) => busy.push(took),
+                Err(error) => return error,
+            }
         }
-        workers
-            .into_iter()
-            .try_for_each(|worker| worker.join().map_err(|_| anyhow!("the backup panicked"))?)?;
-        anyhow::Ok(durations)
-    })?;
+    };
+    let shares = volumes.chunks(volumes.len().div_ceil(WORKERS));
+    tokio::select! {
+        error = cuts => return Err(error),
+        ended = try_join_all(shares.map(|share| leader.back_up(share))) => drop(ended?),
+    }
     let columns = [idle, busy].map(Samples::new).map(|samples| {
         let ms = |share| samples.quantile_ms(share).unwrap_or_default();
         vec![
@@ -74,17 +81,48 @@ pub(super) fn measure(arguments: &CutsArguments) -> anyhow::Result<()> {
     commands::output::print(&compare(["IDLE", "DURING A BACKUP"], columns))
 }
 
-/// Each step is made for all volumes before the next one, so that the deletions come in a burst.
-fn back_up(pool: &TemporaryPool, volumes: &[DiskSpec]) -> anyhow::Result<()> {
-    let snapshots = volumes.iter().map(|spec| pool.snapshot(spec, Some(RESERVED_PERCENT)));
-    let (snapshots, mut restores) = (snapshots.collect::<anyhow::Result<Vec<_>>>()?, Vec::new());
-    for (spec, snapshot) in volumes.iter().zip(&snapshots) {
-        let restore = pool.restore_read_only(spec, &snapshot.id)?;
-        restores.push((pool.attach(&restore, "node-backup")?, restore));
+struct Leader<'a> {
+    pool: &'a TemporaryPool,
+    backend: Backend,
+}
+
+impl Leader<'_> {
+    async fn attach(&self, spec: &DiskSpec, node: &str) -> anyhow::Result<ExportSpec> {
+        let export = self.pool.new_export(spec, node)?;
+        self.backend.require_attachment_exports()?.attach(spec, &export).await?;
+        Ok(export)
     }
-    for (cut, restore) in restores {
-        pool.change(cut)?;
-        pool.remove(restore)?;
+
+    async fn cut(&self, spec: &DiskSpec, export: &ExportSpec) -> anyhow::Result<()> {
+        Ok(self
+            .backend
+            .require_attachment_exports()?
+            .cut(&spec.volume, &export.host.node, &export.nqn)
+            .await?)
     }
-    snapshots.into_iter().try_for_each(|snapshot| pool.change(Change::RemoveSnapshot(snapshot)))
+
+    /// Each step is made for all volumes before the next one, so that the deletions come in a burst.
+    async fn back_up(&self, volumes: &[DiskSpec]) -> anyhow::Result<()> {
+        let copies = self.backend.require_copies()?;
+        let (mut snapshots, mut restores) = (Vec::<SnapshotSpec>::new(), Vec::new());
+        for spec in volumes {
+            let snapshot = new_snapshot_spec(spec, Some(RESERVED_PERCENT))?;
+            copies.take_snapshot(&snapshot).await?;
+            snapshots.push(snapshot);
+        }
+        for (spec, snapshot) in volumes.iter().zip(&snapshots) {
+            let restore = DiskSpec { is_read_only: true, ..self.pool.new_spec(spec.size.bytes())? };
+            let image = CopySource { volume: spec.volume.clone(), snapshot: Some(snapshot.id.clone()) };
+            copies.clone_volume(&restore, &image).await?;
+            restores.push((self.attach(&restore, "node-backup").await?, restore));
+        }
+        for (export, restore) in restores {
+            self.cut(&restore, &export).await?;
+            self.backend.volumes.remove(&restore.volume, &restore.directory).await?;
+        }
+        for snapshot in snapshots {
+            copies.remove_snapshot(&snapshot).await?;
+        }
+        Ok(())
+    }
 }

@@ -128,10 +128,7 @@ pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(
                 let copies = copies.clone();
                 tokio::task::spawn_blocking(move || copies::measure(&copies)).await?
             }
-            Some(Measurement::Cuts(cuts)) => {
-                let cuts = cuts.clone();
-                tokio::task::spawn_blocking(move || cuts::measure(&cuts)).await?
-            }
+            Some(Measurement::Cuts(cuts)) => cuts::measure(cuts).await,
             Some(Measurement::Requests(requests)) => {
                 let requests = requests.clone();
                 tokio::task::spawn_blocking(move || requests::measure(&requests)).await?

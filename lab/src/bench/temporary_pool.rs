@@ -9,17 +9,19 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use backend::{DiskSpec, ExportSpec, FenceNumber, Host, SnapshotSpec};
+use backend::{Backend, DiskSpec, ExportSpec, FenceNumber, Host, LinuxServer, SnapshotSpec};
 use state_machine::{AppliancePath, ByteSize, CopySource, Generation, NodeId, Nqn, SnapshotId, VolumeId};
 use storage_server::{Change, Pool, Purpose, ServerConfig};
 use tempfile::TempDir;
 use uuid::Uuid;
 
+use super::cluster::CALL_LIMIT;
 use super::copies::BLOCK_BYTES;
 
 /// How long the background work of a pool may take before the pool is opened again.
 const CLOSE_LIMIT: Duration = Duration::from_secs(10);
 const CLOSE_POLL: Duration = Duration::from_millis(10);
+const STREAM_BYTES: usize = 64 << 10;
 
 pub(super) struct TemporaryPool {
     pub(super) pool: Arc<Pool>,
@@ -64,6 +66,20 @@ impl TemporaryPool {
         Ok(Self { pool, config, counter, _directories })
     }
 
+    /// Starts the service's background work, and returns the client of a leader. [`Self::change`] would depose that leader.
+    pub(super) async fn serve(&self) -> anyhow::Result<Backend> {
+        let pool = self.pool.clone();
+        pool.start_background()?;
+        let connect = move || {
+            let (ours, theirs) = tokio::io::duplex(STREAM_BYTES);
+            tokio::spawn(storage_server::serve(pool.clone(), theirs));
+            async { Ok(ours) }
+        };
+        let backend = Backend::from(LinuxServer::new(connect, CALL_LIMIT, CALL_LIMIT));
+        backend.fencing.begin_term(1).await?;
+        Ok(backend)
+    }
+
     fn next_number(&self) -> u64 {
         self.counter.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -78,7 +94,7 @@ impl TemporaryPool {
         Ok(())
     }
 
-    fn new_spec(&self, bytes: u64) -> anyhow::Result<DiskSpec> {
+    pub(super) fn new_spec(&self, bytes: u64) -> anyhow::Result<DiskSpec> {
         let volume = VolumeId::parse(&format!("pvc-{}", Uuid::new_v4()))?;
         Ok(DiskSpec {
             has_legacy_name: false,
@@ -113,13 +129,17 @@ impl TemporaryPool {
         self.change(Change::Remove(spec.volume, spec.directory))
     }
 
-    /// Returns the change that cuts the attachment.
-    pub(super) fn attach(&self, spec: &DiskSpec, node: &str) -> anyhow::Result<Change> {
+    pub(super) fn new_export(&self, spec: &DiskSpec, node: &str) -> anyhow::Result<ExportSpec> {
         let (generation, host) = (Generation(self.next_number()), host(node)?);
         let nqn = Nqn::of_attachment(&Nqn::parse("nqn.bench")?, &spec.volume, generation)?;
-        let cut = Change::Cut(spec.volume.clone(), host.node.clone(), nqn.clone());
-        let attached = [host.node.clone()].into();
-        self.change(Change::Attach(spec.clone(), ExportSpec { generation, nqn, host, attached }))?;
+        Ok(ExportSpec { generation, nqn, attached: [host.node.clone()].into(), host })
+    }
+
+    /// Returns the change that cuts the attachment.
+    pub(super) fn attach(&self, spec: &DiskSpec, node: &str) -> anyhow::Result<Change> {
+        let export = self.new_export(spec, node)?;
+        let cut = Change::Cut(spec.volume.clone(), export.host.node.clone(), export.nqn.clone());
+        self.change(Change::Attach(spec.clone(), export))?;
         Ok(cut)
     }
 
@@ -130,17 +150,8 @@ impl TemporaryPool {
     ) -> anyhow::Result<SnapshotSpec> {
         let image = CopySource { volume: of.volume.clone(), snapshot: None };
         let prepared = self.pool.prepare_copy(&[image], Purpose::Snapshot { reserved_percent })?;
-        let (id, volumes) = (new_snapshot_id()?, [of.volume.clone()].into());
-        let spec = SnapshotSpec { id, volumes, reserved_percent, taken_at_ms: None };
+        let spec = new_snapshot_spec(of, reserved_percent)?;
         self.change(Change::CreateSnapshot(spec.clone(), Some(prepared.handle())))?;
-        Ok(spec)
-    }
-
-    pub(super) fn restore_read_only(&self, of: &DiskSpec, snapshot: &SnapshotId) -> anyhow::Result<DiskSpec> {
-        let image = CopySource { volume: of.volume.clone(), snapshot: Some(snapshot.clone()) };
-        let prepared = self.pool.prepare_copy(&[image], Purpose::Volume { bytes: 0 })?;
-        let spec = DiskSpec { is_read_only: true, ..self.new_spec(of.size.bytes())? };
-        self.change(Change::CloneVolume(spec.clone(), Some(prepared.handle())))?;
         Ok(spec)
     }
 
@@ -181,6 +192,11 @@ impl TemporaryPool {
         }
         Ok(())
     }
+}
+
+pub(super) fn new_snapshot_spec(of: &DiskSpec, reserved_percent: Option<u8>) -> anyhow::Result<SnapshotSpec> {
+    let (id, volumes) = (new_snapshot_id()?, [of.volume.clone()].into());
+    Ok(SnapshotSpec { id, volumes, reserved_percent, taken_at_ms: None })
 }
 
 fn new_snapshot_id() -> anyhow::Result<SnapshotId> {

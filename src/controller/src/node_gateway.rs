@@ -26,7 +26,7 @@ use crate::metrics::Metrics;
 use crate::node_callers::{AdmittedNode, NodeCallers, check_own_node};
 
 use crate::platform::{Observe, Platform, before};
-use crate::service::refusal_beside_holder;
+use crate::service::{await_recorded_grant, refusal_beside_holder};
 use crate::sessions::{LeaderQueries, SessionStream};
 
 /// The longest time for a request. After that, the node tries another replica.
@@ -218,6 +218,7 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         let generation = Generation(message.generation);
         let moment = moment(&message.boot_id, message.since_boot_ns)?;
         let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
+        let failure = await_recorded_grant(&self.replica, &volume, &node, generation, deadline).await?;
         let refusal = refusal_beside_holder(&self.replica, &self.observer, &volume, &node, deadline).await?;
         let command =
             Command::PermitConnect { volume: volume.clone(), node: node.clone(), generation, moment };
@@ -235,7 +236,10 @@ impl<P: Platform> NodeGateway for Gateway<P> {
             ) => {
                 return Err(status::of_refusal(&refusal));
             }
-            Err(refusal) => (false, refusal.to_string()),
+            Err(refusal) => {
+                let cause = failure.map(|problem| format!(": {}", problem.message)).unwrap_or_default();
+                (false, format!("{refusal}{cause}"))
+            }
         };
         let term = self.replica.term();
         let generation = generation.0;

@@ -7,7 +7,7 @@ use controller::AdmittedNode;
 use futures::future::BoxFuture;
 use proto::node::v1;
 use proto::node::v1::node_gateway_server::NodeGateway;
-use state_machine::{BootId, Generation, NodeMoment, VolumeId};
+use state_machine::{BootId, Generation, NodeId, NodeMoment, VolumeId};
 use tonic::{Code, Request, Response, Status};
 
 use super::NodeError;
@@ -15,6 +15,7 @@ use crate::network::Endpoint;
 use crate::replica::Replica;
 use crate::runtime::{SimInstant, random, sleep_ms};
 use crate::sidecars::request;
+use crate::situations::Situation;
 use crate::world::World;
 
 /// Time limit for an answer of the controllers, and for that of one of them.
@@ -112,7 +113,19 @@ impl World {
         };
         let permit: Method<v1::PermitConnectRequest, _> = |to, asked| {
             to.before_admission(&asked.get_ref().volume_id, &asked.get_ref().node_id);
-            to.core.gateway.permit_connect(asked)
+            let names = VolumeId::parse(&asked.get_ref().volume_id)
+                .ok()
+                .zip(NodeId::parse(&asked.get_ref().node_id).ok());
+            // A follower may only be behind.
+            let is_early = to.leader_term().is_some()
+                && names.is_some_and(|(volume, node)| to.is_granting(&volume, &node));
+            Box::pin(async move {
+                let reply = to.core.gateway.permit_connect(asked).await?;
+                if is_early && reply.get_ref().stands {
+                    to.world.count(Situation::PermitAwaitedGrant);
+                }
+                Ok(reply)
+            })
         };
         let reply = self.ask_gateway(node, permit, message).await?;
         Ok(if reply.stands { Ok(()) } else { Err(reply.reason) })

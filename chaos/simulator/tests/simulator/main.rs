@@ -67,6 +67,18 @@ fn the_listed_seeds_have_no_violations() {
 }
 
 #[test]
+fn a_publish_is_answered_before_its_grant_for_which_the_node_then_waits() {
+    for name in
+        ["publish answered before its grant was recorded", "permission to connect waited for the grant"]
+    {
+        assert!(
+            (1..=SEEDS_TO_DETECT).any(|seed| run_seed(linux(seed)).situations.contains_key(name)),
+            "{name}"
+        );
+    }
+}
+
+#[test]
 fn lost_synced_data_is_detected() {
     assert!(is_detected(Flaw::LosesSyncedData, SEEDS_TO_DETECT));
 }

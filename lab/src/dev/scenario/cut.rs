@@ -49,7 +49,13 @@ pub(super) async fn cut_off_source(
             step.equal("node-a has disconnected", false, !actors.cluster.is_connected(SOURCE, &disk.volume));
             step.equal("gRPC codes for node-c", "FAILED_PRECONDITION, OK", Vec::from_iter(codes).join(", "));
 
-            let volume = actors.history(&leader.name, disk).await?;
+            // The leader answers before it has recorded the export.
+            let mut volume = actors.history(&leader.name, disk).await?;
+            while phases(&volume).contains("Granting") {
+                ensure!(resumed_at.elapsed() < event_timeout(), "the attachments are {}", phases(&volume));
+                sleep(Duration::from_millis(RETRY_PAUSE_MS)).await;
+                volume = actors.history(&leader.name, disk).await?;
+            }
             let migrations = actors.migrations(&leader.name, disk).await?;
             let reaped = migrations.iter().find(|migration| migration.id == deadline.migration);
             check_decision(step, &volume, reaped.context("the migration is not listed")?, leader)?;

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use crate::config::{ControllerConfig, NamedAppliance};
-use crate::executor::StepRunner;
+use crate::executor::{MadeExports, StepRunner};
 use crate::metrics::{ApplianceMetrics, Metrics};
 use crate::pair::Servers;
 use crate::shared_read::SharedRead;
@@ -39,6 +39,7 @@ pub(crate) struct Appliance {
     pub(crate) leader_backend: watch::Sender<Option<Backend>>,
     /// The highest term on the appliance; `None` while it is not known to answer.
     pub(crate) fence: watch::Sender<Option<u64>>,
+    pub(crate) made_exports: MadeExports,
     pub(crate) room: Room,
     /// `None` unless its pool is mirrored.
     pub(crate) pair: Option<Servers>,
@@ -114,6 +115,7 @@ impl Appliances {
                 reader: StepRunner { backend, nqn_prefix: settings.volumes.nqn_prefix.clone() },
                 leader_backend: watch::Sender::new(None),
                 fence: watch::Sender::new(None),
+                made_exports: MadeExports::default(),
                 room: Room::default(),
                 capacity: SharedRead::default(),
                 metrics,

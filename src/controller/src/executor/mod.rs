@@ -4,6 +4,7 @@
 //! proposed as a command. A new leader starts with an empty executor and repeats unfinished steps: all
 //! actions are idempotent.
 
+mod made_exports;
 mod outcomes;
 mod runner;
 mod shell;
@@ -14,6 +15,7 @@ use backend::BackendError;
 use state_machine::{Command, Generation, Problem, SnapshotContent, Step, Subject};
 
 use crate::problems::problem_of;
+pub(crate) use made_exports::MadeExports;
 use outcomes::{Next, next_after, record_problem};
 pub(crate) use runner::StepRunner;
 pub(crate) use shell::Shell;

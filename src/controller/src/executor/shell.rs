@@ -211,6 +211,9 @@ impl<P: Platform> Performer<P> {
                 Event::Performed { term, key: key_of(&step), outcome }
             }
             Effect::Propose { term, key, command } => {
+                if let Command::ExportConfirmed { generation, .. } = command {
+                    self.appliance.made_exports.announce(generation);
+                }
                 let proposed = self.replica.propose_as_leader(term, command).await;
                 if let Err(error) = &proposed {
                     let ((volume, snapshot), generation) = (log_fields(&key.0), key.1.0);

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use csi::context::PublishContext;
 use csi::{parse, status};
 use proto::csi::v1;
-use replica::Decided;
+use replica::{Decided, Replica};
 use state_machine::{
-    AccessType, AttachmentMode, AttachmentPhase, Command, FsType, Generation, NodeId, Problem, Refusal,
-    Response, SecondNode, State, Subject, VolumeId, VolumeParameters,
+    AWAITED_GRANT_VERSION, AccessType, AttachmentMode, AttachmentPhase, Command, FsType, Generation, NodeId,
+    Problem, ProblemKind, Refusal, Response, SecondNode, State, Subject, Volume, VolumeId, VolumeParameters,
 };
 use tonic::Status;
 
@@ -96,9 +96,8 @@ impl<P: Platform> ControllerService<P> {
         let mode = wanted.mode(class_fs_type);
         self.follow_address(wanted, deadline).await?;
         let (generation, index) = self.propose_publish(id, node, mode, deadline).await?;
-        let ended = |state: &State| grant_of(state, id, node, generation);
         let (parameters, has_own_export) =
-            match wait_for(&self.replica, index, self.patience_for(id, deadline), ended).await? {
+            match self.await_grant(id, node, generation, index, deadline).await? {
                 Some(Grant::Granted { parameters, has_own_export }) => (parameters, has_own_export),
                 Some(Grant::Retrying(problem)) => return Err(status::of_problem(&problem).into()),
                 Some(Grant::Gone) => {
@@ -129,6 +128,33 @@ impl<P: Platform> ControllerService<P> {
             generation,
         };
         Ok(v1::ControllerPublishVolumeResponse { publish_context: context.to_map() })
+    }
+
+    /// On the leader, a Linux server's answer is enough: a next leader would repeat the step, and the node's permission to connect
+    /// waits for the ledger.
+    async fn await_grant(
+        &self,
+        id: &VolumeId,
+        node: &NodeId,
+        generation: Generation,
+        index: u64,
+        deadline: Instant,
+    ) -> Result<Option<Grant>, Status> {
+        let recorded = |state: &State| grant_of(state, id, node, generation);
+        let if_awaited = |state: &State| {
+            let is_awaited = state.cluster_version() >= AWAITED_GRANT_VERSION && state.is_freed_by_cuts(id);
+            self.appliances.get(&state.volume(id).filter(|_| is_awaited)?.appliance)
+        };
+        let made = async {
+            self.replica.read_local(if_awaited)?.made_exports.wait_for(generation).await;
+            self.replica
+                .read_local(|state| recorded(state).or_else(|| Some(granted(state, state.volume(id)?))))
+        };
+        tokio::select! {
+            biased;
+            Some(grant) = made => Ok(Some(grant)),
+            grant = wait_for(&self.replica, index, self.patience_for(id, deadline), recorded) => grant,
+        }
     }
 
     /// The file system type in the volume's parameters, which never change. So a follower asks the leader only about a
@@ -365,16 +391,47 @@ pub(crate) fn unconfirmed_cut(state: &State, id: &VolumeId, node: &NodeId) -> Op
     ))
 }
 
+/// Gives the ledger time to record an export of which a publish has learnt first. Fails with UNAVAILABLE if that is still to come.
+/// Returns any other reason why the export has failed.
+pub(crate) async fn await_recorded_grant<P: Platform>(
+    replica: &Replica<P>,
+    id: &VolumeId,
+    node: &NodeId,
+    generation: Generation,
+    deadline: Instant,
+) -> Result<Option<Problem>, Status> {
+    let recorded = |state: &State| grant_of(state, id, node, generation);
+    if !matches!(replica.read_local(recorded), Some(Grant::Granted { .. })) {
+        // A follower may not know the attachment yet.
+        replica.read(deadline, |_| ()).await.map_err(|error| status::no_quorum(&error.to_string()))?;
+    }
+    let why = match wait_for(replica, 0, P::now() + P::until(deadline) / 2, recorded).await? {
+        Some(Grant::Granted { .. } | Grant::Gone) => return Ok(None),
+        Some(Grant::Retrying(problem)) if problem.kind != ProblemKind::Unavailable => {
+            return Ok(Some(problem));
+        }
+        Some(Grant::Retrying(problem)) => problem.message,
+        None => "no response yet".to_owned(),
+    };
+    Err(Status::unavailable(format!(
+        "the appliance has not confirmed the export of volume {id} ({why}); try again"
+    )))
+}
+
+fn granted(state: &State, volume: &Volume) -> Grant {
+    Grant::Granted {
+        parameters: volume.parameters.clone(),
+        has_own_export: state.is_freed_by_cuts(&volume.id),
+    }
+}
+
 fn grant_of(state: &State, id: &VolumeId, node: &NodeId, generation: Generation) -> Option<Grant> {
     let volume = state.volume(id);
     let attachment = volume.and_then(|volume| volume.attachments.get(node));
     let (Some(volume), Some(attachment)) = (volume, attachment) else { return Some(Grant::Gone) };
     match (attachment.phase, &attachment.problem) {
         _ if attachment.generation != generation => Some(Grant::Gone),
-        (AttachmentPhase::Granted, _) => Some(Grant::Granted {
-            parameters: volume.parameters.clone(),
-            has_own_export: state.is_freed_by_cuts(id),
-        }),
+        (AttachmentPhase::Granted, _) => Some(granted(state, volume)),
         (AttachmentPhase::Revoking, _) => Some(Grant::Gone),
         (AttachmentPhase::Granting, Some(problem)) => Some(Grant::Retrying(problem.clone())),
         (AttachmentPhase::Granting, None) => None,

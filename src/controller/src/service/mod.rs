@@ -37,7 +37,7 @@ use crate::deadline;
 use crate::metrics::Metrics;
 use crate::platform::Platform;
 use crate::sessions::LeaderQueries;
-pub(crate) use attachments::unconfirmed_cut;
+pub(crate) use attachments::{await_recorded_grant, unconfirmed_cut};
 pub use ledger_limit::MAX_VOLUMES;
 pub(crate) use second_node::refusal_beside_holder;
 pub(crate) use wait::wait_for;
