@@ -40,10 +40,11 @@ const TABLE: &[Row] = &[
     row("storage", &["state-machine", "planted"]),
     row("tls", &["text"]),
     row("text", &[]),
+    row("backoff", &[]),
     // It runs on operators' machines, against any version of the driver.
     row("kubectl-rds", &["text"]),
     row("bounded-http", &[]),
-    row("replica", &["state-machine", "storage", "proto", "tls"]),
+    row("replica", &["backoff", "state-machine", "storage", "proto", "tls"]),
     row("appliance", &["state-machine", "text", "proto"]),
     // The tests run the common suite for backends against the simulated appliance and the storage server.
     row_with_tests(
@@ -56,7 +57,7 @@ const TABLE: &[Row] = &[
     // It replaces hardware: shared code would hide mistakes in the driver's assumptions.
     row("routeros-simulator", &[]),
     row("csi", &["state-machine", "proto"]),
-    row("observer", &["state-machine", "bounded-http", "text"]),
+    row("observer", &["backoff", "state-machine", "bounded-http", "text"]),
     // Its tests restore backups against a real pool.
     row_with_tests(
         "controller",
@@ -65,6 +66,7 @@ const TABLE: &[Row] = &[
             "storage",
             "replica",
             "backend",
+            "backoff",
             "csi",
             "observer",
             "proto",
@@ -75,7 +77,7 @@ const TABLE: &[Row] = &[
         ],
         &["storage-server"],
     ),
-    row("node", &["csi", "proto", "state-machine", "tls", "bounded-http"]),
+    row("node", &["backoff", "csi", "proto", "state-machine", "tls", "bounded-http"]),
     // `ctl` is a client of the controllers, and needs the server name from `replica`. `certificates` stores
     // Secrets through `observer`.
     row(

@@ -110,7 +110,8 @@ pub(crate) async fn start(world: Arc<World>, host: usize) -> Result<Arc<Replica>
     );
     let core = core.expect("the metrics are valid");
     // A simulated process is only ever killed.
-    core.tasks(&CancellationToken::new()).into_iter().for_each(spawn);
+    let loops = core.run(CancellationToken::new());
+    spawn(async { loops.await.unwrap_or_else(|panicked| panic!("{panicked}")) });
     let (id, process, streams) = (world.id_of(host), current_process(), Streams::default());
     let replica = Arc::new(Replica { world, host, id, process, raft, core, observer, streams });
     spawn(exit_on_failure(replica.clone()));

@@ -56,11 +56,6 @@ impl Backend {
         }
     }
 
-    /// Whether both are clones of one value.
-    pub fn is_same_client(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.fencing, &other.fencing)
-    }
-
     pub fn restricts_hosts(&self) -> bool {
         matches!(self.exports, Exports::Restricted(_))
     }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use backend::{Backend, BackendError, ExportStatus};
 use replica::Replica;
 use state_machine::{Command, FIRST_VERSION, Response, State, VolumeId};
-use tokio::sync::watch;
 use tonic::Status;
 
 use crate::appliances::{Appliance, roster};
@@ -16,9 +15,6 @@ use crate::problems::problem_of;
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request that can do without the appliance's answer waits for it.
 pub(crate) const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The executor's backend while this replica leads. Only that one has the fence numbers for changes.
-pub(crate) type LeaderBackend = watch::Receiver<Option<Backend>>;
 
 /// Waits until the replicas of a new cluster have reported their versions. Without a time limit: a failure would be handed to
 /// callers until the next attempt, long after its cause has gone.

@@ -16,16 +16,17 @@ use state_machine::{ApplianceName, NodeId};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::appliances::{Appliances, room, roster};
-use crate::config::ControllerConfig;
-use crate::dead_nodes::{self, Board, DeadNodes};
+use crate::appliances::{Appliance, Appliances, monitor, roster};
+use crate::config::{ControllerConfig, OrphansConfig};
+use crate::dead_nodes::{Board, DeadNodes, Recoveries};
+use crate::event_poster::EventPoster;
 use crate::evidence::LeaderEvidence;
-
 use crate::export_check::ExportCheck;
+use crate::leading::{Panicked, Runner};
 use crate::metrics::Metrics;
 use crate::node_callers::{AdmittedNode, NodeCallers};
 use crate::node_gateway::Gateway;
-
+use crate::orphans::{LeaderLookup, Orphans, Search};
 use crate::platform::Platform;
 use crate::service::ControllerService;
 use crate::sessions::{LeaderQueries, LeaderService, NodeSessions, Reports, SessionStream};
@@ -41,6 +42,8 @@ pub struct Core<P: Platform> {
 
     /// `None` if their recovery is off.
     pub(crate) dead_nodes: Option<DeadNodes<P>>,
+    pub(crate) orphans: Orphans,
+    orphan_settings: OrphansConfig,
     reap_after: Duration,
 }
 
@@ -98,7 +101,16 @@ impl<P: Platform> Core<P> {
             metrics,
         };
         let leader = LeaderService { sessions };
-        Self { service, gateway, leader, dead_nodes, reap_after: config.reap_after() }
+        let (orphans, orphan_settings) = (Orphans::new(service.appliances.clone()), config.orphans.clone());
+        Self {
+            service,
+            gateway,
+            leader,
+            dead_nodes,
+            orphans,
+            orphan_settings,
+            reap_after: config.reap_after(),
+        }
     }
 
     /// A core without events, tokens and topology. Its metrics are not exported.
@@ -121,41 +133,71 @@ impl<P: Platform> Core<P> {
         ))
     }
 
-    /// The tasks that the caller has to run. They end at `stop`. Those that change something are idle while another replica leads.
-    pub fn tasks(&self, stop: &CancellationToken) -> Vec<BoxFuture<'static, ()>> {
-        let ControllerService { replica, observer, appliances, events, .. } = self.service.clone();
-        let sessions = self.leader.sessions.clone();
-        let evidence = Arc::new(LeaderEvidence::new(sessions.clone(), observer));
-        let reaper = reaper::Shell { replica: replica.clone(), evidence, reap_after: self.reap_after };
-        let mut executor = executor::Shell::new(replica.clone());
-        let mut endless = vec![dead_nodes::run(replica.clone(), events, self.dead_nodes.clone()).boxed()];
-        for appliance in appliances.iter() {
-            let term = executor.add(appliance);
-            endless.push(
-                comparison::Shell { replica: replica.clone(), appliance: appliance.clone(), term }
-                    .run()
-                    .boxed(),
-            );
-            endless.push(
-                ExportCheck { replica: replica.clone(), appliance: appliance.clone() }.watch_fence().boxed(),
-            );
-            if appliance.pair.is_some() {
-                endless.push(pair::run(replica.clone(), appliance.clone()).boxed());
-            }
-            if appliances.are_several() || appliance.backend().is_thin {
-                endless.push(room::measure(replica.clone(), appliance.clone()).boxed());
-            }
-        }
-        endless.push(roster::keep(replica, appliances).boxed());
-        let mut tasks = vec![
-            sessions.run(stop.clone()).boxed(),
-            executor.run(stop.clone()).boxed(),
-            reaper.run(stop.clone()).boxed(),
-        ];
-        tasks.extend(
-            endless.into_iter().map(|task| stop.clone().run_until_cancelled_owned(task).map(drop).boxed()),
+    /// Runs the core's loops until `stop`. After an error the process has to end.
+    pub fn run(&self, stop: CancellationToken) -> BoxFuture<'static, Result<(), Panicked>> {
+        self.runner().run(stop).boxed()
+    }
+
+    /// With all loops of the core.
+    pub(crate) fn runner(&self) -> Runner<P> {
+        let ControllerService { replica, observer, appliances, events, metrics, .. } = self.service.clone();
+        let (mut runner, sessions) =
+            (Runner::new(replica.clone(), appliances.clone()), self.leader.sessions.clone());
+        runner.in_each_term("sessions", sessions.clone());
+        runner.on_all_appliances(
+            "executor",
+            executor::Shell::new(replica.clone(), &appliances, runner.supervisor()),
         );
-        tasks
+        let reaper = reaper::Shell {
+            replica: replica.clone(),
+            evidence: LeaderEvidence::new(sessions, observer.clone()),
+            reap_after: self.reap_after,
+            supervisor: runner.supervisor(),
+        };
+        runner.in_each_term("reaper", reaper);
+        let recoveries = Recoveries {
+            replica: replica.clone(),
+            events: events.clone(),
+            dead_nodes: self.dead_nodes.clone(),
+        };
+        runner.in_each_term("dead nodes", recoveries);
+        let poster =
+            EventPoster { replica: replica.clone(), observer, events, metrics, ages: Arc::default() };
+        runner.always("ages of records", poster.clone().note_ages());
+        runner.in_each_term("events", poster);
+        runner.always("list of appliances", roster::keep_listed(replica.clone(), appliances.clone()));
+        runner.in_each_term("other appliances", roster::Strangers { replica, own: appliances.clone() });
+        appliances.iter().for_each(|appliance| self.add_loops_of(appliance, &mut runner));
+        runner
+    }
+
+    fn add_loops_of(&self, one: &Arc<Appliance>, runner: &mut Runner<P>) {
+        let (replica, appliance) = (|| self.service.replica.clone(), || one.clone());
+        // RouterOS has no health to report, so only a choice between appliances needs its figure.
+        let is_regular = one.backend().is_thin || self.service.appliances.are_several();
+        runner.always("monitor", monitor::run(replica(), appliance(), is_regular));
+        runner.always("fence", ExportCheck { replica: replica(), appliance: appliance() }.watch_fence());
+        runner.on_appliance(
+            "comparison",
+            one,
+            comparison::Shell { replica: replica(), appliance: appliance() },
+        );
+        let lookup = LeaderLookup {
+            replica: replica(),
+            sessions: self.leader.sessions.clone(),
+            observer: self.service.observer.clone(),
+            appliance: appliance(),
+        };
+        let (kubernetes, settings) = (self.gateway.kubernetes.clone(), self.orphan_settings.clone());
+        runner.on_appliance(
+            "orphans",
+            one,
+            Search { lookup, kubernetes, settings, orphans: self.orphans.clone() },
+        );
+        if one.pair.is_some() {
+            runner.always("reports of a pair", pair::ask(replica(), appliance()));
+            runner.in_each_term("arbiter", pair::Decisions { replica: replica(), appliance: appliance() });
+        }
     }
 
     /// The gateway's `Session`, for reports that do not come from gRPC.

@@ -6,15 +6,17 @@
 //! is unknown, as right after a start, waits up to [`CLAIM_TIMEOUT`] without delaying others.
 
 use std::collections::VecDeque;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use observer::{Answer, Event, EventReason, Events, Observer};
+use observer::{Answer, Event, EventReason, Events};
+use parking_lot::Mutex;
 use replica::Replica;
 use state_machine::{DetachCause, Fact, LedgerTime, MigrationOutcome, Record, State, VolumeId};
-use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
+use crate::leading::Duty;
 use crate::metrics::Metrics;
+use crate::platform::{Observe, Platform};
 
 /// The age up to which a new leader repeats events. Must be less than an hour: Kubernetes then deletes
 /// events, and a repeat would create a new one.
@@ -26,11 +28,13 @@ const MAX_WAITING: usize = 1_000;
 /// Minimum time between two passes. A pass handles all records since the last one.
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) struct EventPoster {
-    pub(crate) replica: Replica,
-    pub(crate) observer: Observer,
+#[derive(Clone)]
+pub(crate) struct EventPoster<P: Platform> {
+    pub(crate) replica: Replica<P>,
+    pub(crate) observer: P::Observer,
     pub(crate) events: Events,
     pub(crate) metrics: Metrics,
+    pub(crate) ages: Arc<Mutex<RecordAges>>,
 }
 
 /// The progress in one term of leadership.
@@ -48,7 +52,7 @@ struct Progress {
 /// The time at which this replica first saw each record. The ledger's own clock cannot tell their age, because it
 /// advances only with new entries.
 #[derive(Debug, Default)]
-struct RecordAges {
+pub(crate) struct RecordAges {
     marks: VecDeque<(Instant, u64)>,
 }
 
@@ -71,37 +75,31 @@ impl RecordAges {
     }
 }
 
-impl EventPoster {
-    /// Runs until `stop`.
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut leadership = self.replica.watch_leadership();
-        let mut applied = self.replica.watch_applied();
-        let (mut ages, mut progress) = (RecordAges::default(), None::<(u64, Progress)>);
+#[tonic::async_trait]
+impl<P: Platform> Duty<u64> for EventPoster<P> {
+    async fn run(&self, _: u64) {
+        let (mut applied, last_old) = (self.replica.watch_applied(), self.ages.lock().last_old(P::now()));
+        let mut progress = self.replica.read_local(|state| begin(state, last_old));
         loop {
-            let term = leadership.borrow_and_update().map(|leadership| leadership.term);
             applied.mark_unchanged();
-            let now = Instant::now();
-            ages.mark(self.replica.read_local(State::last_record), now);
-            if term != progress.as_ref().map(|(term, _)| *term) {
-                let last_old = ages.last_old(now);
-                progress = term.map(|term| (term, self.replica.read_local(|state| begin(state, last_old))));
+            self.handle_records(&mut progress);
+            if progress.waiting.is_empty() && applied.changed().await.is_err() {
+                return;
             }
-            if let Some((_, progress)) = &mut progress {
-                self.handle_records(progress);
-            }
-            let is_waiting = progress.as_ref().is_some_and(|(_, progress)| !progress.waiting.is_empty());
-            // A new term starts its pass at once: records that are not measured in their term never are.
-            tokio::select! {
-                () = stop.cancelled() => return,
-                changed = leadership.changed() => if changed.is_err() { return } else { continue },
-                changed = applied.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(PASS_INTERVAL), if is_waiting => {}
-            }
-            tokio::select! {
-                () = stop.cancelled() => return,
-                changed = leadership.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(PASS_INTERVAL) => {}
-            }
+            P::sleep(PASS_INTERVAL).await;
+        }
+    }
+}
+
+impl<P: Platform> EventPoster<P> {
+    /// For every replica, as any one may become the leader. Returns when the replica has stopped.
+    pub(crate) async fn note_ages(self) {
+        let mut applied = self.replica.watch_applied();
+        applied.mark_changed();
+        while applied.changed().await.is_ok() {
+            let last_record = self.replica.read_local(State::last_record);
+            self.ages.lock().mark(last_record, P::now());
+            P::sleep(PASS_INTERVAL).await;
         }
     }
 
@@ -115,7 +113,7 @@ impl EventPoster {
             .into_iter()
             .filter(|(volume, record, since)| !self.post(volume, record, *since))
             .collect();
-        let now = Instant::now();
+        let now = P::now();
         for (volume, record) in records {
             if record.number > progress.measured_to {
                 self.measure(&record);
@@ -158,7 +156,7 @@ impl EventPoster {
     /// is when it started to wait.
     fn post(&self, volume: &VolumeId, record: &Record, since: Instant) -> bool {
         let Some((reason, message)) = event_of(&record.fact) else { return true };
-        match self.observer.index().claim(volume) {
+        match self.observer.index_of(volume).claim(volume) {
             Answer::Known(claim) => {
                 let key = record.number.to_string();
                 self.events.post(Event {
@@ -171,7 +169,7 @@ impl EventPoster {
             }
             Answer::Absent | Answer::Unknown(observer::UnknownReason::NoKubernetes) => true,
             Answer::Unknown(why) => {
-                let is_dropped = since.elapsed() >= CLAIM_TIMEOUT;
+                let is_dropped = P::since(since) >= CLAIM_TIMEOUT;
                 if is_dropped {
                     tracing::warn!(%volume, event = reason.name(), %why, "dropped an event: unknown claim");
                 }

@@ -58,7 +58,7 @@ impl<P: Platform> Evidence for LeaderEvidence<P> {
     }
 
     fn listening(&self) -> Option<Duration> {
-        let since = self.sessions.leader_since()?;
+        let since = self.sessions.accepted_since()?;
         Some(self.sessions.now().saturating_sub(since))
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backend::BackendError;
+use backoff::Backoff;
 use replica::Replica;
 use state_machine::{Generation, State, VolumeId};
 use tokio::sync::oneshot;
@@ -17,8 +18,8 @@ use crate::platform::{Platform, before};
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time between two reads of the fence.
 const FENCE_INTERVAL: Duration = Duration::from_secs(30);
-/// Pause after a read that fails or shows no fence of this cluster; it doubles up to the interval.
-const FIRST_RETRY: Duration = Duration::from_millis(250);
+/// After a read that fails or shows no fence of this cluster.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), FENCE_INTERVAL);
 
 pub(crate) struct ExportCheck<P: Platform> {
     pub(crate) replica: Replica<P>,
@@ -28,17 +29,16 @@ pub(crate) struct ExportCheck<P: Platform> {
 impl<P: Platform> ExportCheck<P> {
     /// Never returns. This also keeps a follower logged in, so that it can start at once when it becomes the leader.
     pub(crate) async fn watch_fence(self) {
-        let mut retry = FIRST_RETRY;
+        let mut retry = RETRY;
         loop {
             let fence = self.appliance.backend().fencing.highest_term().await;
             self.appliance.metrics.reached(!matches!(fence, Err(BackendError::Unavailable { .. })));
             self.appliance.fence.send_replace(fence.ok());
             if self.owns_fence() {
-                retry = FIRST_RETRY;
+                retry.reset();
                 P::sleep(FENCE_INTERVAL).await;
             } else {
-                P::sleep(retry).await;
-                retry = (retry * 2).min(FENCE_INTERVAL);
+                P::sleep(retry.pause()).await;
             }
         }
     }

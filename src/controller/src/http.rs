@@ -69,6 +69,10 @@ async fn metrics(State(http): State<Http>) -> Response {
     let holds = http.webhook.and_then(|webhook| webhook.holds().ok()).unwrap_or_default();
     // A copy, so that writes do not wait for the scan.
     let snapshots = http.replica.read_local(|ledger| ledger.snapshots().clone());
+    for one in http.appliances.iter() {
+        let is_shown = one.backend().is_thin && one.leading.term().is_some();
+        one.metrics.pool(one.monitor.capacity().filter(|_| is_shown));
+    }
     let gauges = Gauges {
         snapshots: snapshots.values().map(|snapshot| snapshot.content.sizes.len()).sum(),
         // A leader without a quorum may already be replaced. Then both would export the ledger's gauges.

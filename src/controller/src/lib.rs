@@ -2,7 +2,7 @@
 //! which changes the appliance, and the sessions of the node plugins.
 //!
 //! Both are in [`Core`], which is generic over a [`platform`]. [`run`] adds the servers, the operators' services and the
-//! events. At shutdown, [`run`] transfers leadership before it stops serving. A fatal storage error ends the process.
+//! ledger's backups. At shutdown, [`run`] transfers leadership before it stops serving. A fatal storage error ends the process.
 
 mod appliance;
 mod appliances;
@@ -19,6 +19,7 @@ mod hand_over;
 mod hotplug;
 mod http;
 mod kubernetes;
+mod leading;
 mod metrics;
 mod node_callers;
 mod node_gateway;
@@ -36,7 +37,6 @@ mod recovery;
 mod run;
 mod service;
 mod sessions;
-mod shared_read;
 mod status_page;
 mod view;
 
@@ -46,6 +46,7 @@ pub use config::{
     OrphansConfig, Peer, RecoveryConfig, RecoveryMode, Tls, VolumeDefaults,
 };
 pub use hand_over::hand_over;
+pub use leading::Panicked;
 pub use node_callers::AdmittedNode;
 pub use node_gateway::Gateway;
 pub use ownership::{Member, Standing};

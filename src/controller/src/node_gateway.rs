@@ -103,16 +103,13 @@ impl<P: Platform> Gateway<P> {
         Ok(found)
     }
 
-    /// The volume's appliance, if it has an export and a key for each node.
-    async fn server_of(&self, volume: &VolumeId, deadline: Instant) -> Result<Option<ApplianceName>, Status> {
+    /// The volume's appliance, if it has an export and a key for each node. The caller has seen the attachment's grant.
+    fn server_of(&self, volume: &VolumeId) -> Option<ApplianceName> {
         let find = |state: &State| {
             let name = || state.volume(volume).map(|known| known.appliance.clone()).unwrap_or_default();
             state.is_freed_by_cuts(volume).then(name)
         };
-        if self.appliances.only_default().is_some() {
-            return Ok(self.replica.read_local(find));
-        }
-        self.replica.read(deadline, find).await.map_err(|error| status::no_quorum(&error.to_string()))
+        self.replica.read_local(find)
     }
 
     /// The node as the appliance knows it. A second machine with the node's name is refused.
@@ -245,7 +242,7 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         let generation = generation.0;
         tracing::info!(%volume, %node, generation, term, stands, reason, "node requested to connect");
         let mut reply = v1::PermitConnectReply { stands, reason, ..Default::default() };
-        if stands && let Some(name) = self.server_of(&volume, deadline).await? {
+        if stands && let Some(name) = self.server_of(&volume) {
             if !name.is_default() && !message.knows_appliances {
                 let reason =
                     format!("this node plugin is too old for volumes on the appliance {name}; upgrade it");

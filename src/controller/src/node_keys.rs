@@ -29,7 +29,7 @@ impl Appliance {
 
     /// Fails with UNAVAILABLE on a follower, and the node asks the next replica.
     pub(crate) async fn change_key(&self, host: &Host, change: &KeyChange) -> Result<(), Status> {
-        let backend = self.leader_backend.borrow().clone();
+        let backend = self.leading.client(&self.name);
         let backend = backend.ok_or_else(|| Status::unavailable("only the leader changes keys"))?;
         let keys = backend.require_keys().map_err(|error| self.status_of(error))?;
         keys.change_host_key(host, change).await.map_err(|error| self.status_of(error))

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use csi::{CsiServer, PluginIdentity, Socket, SocketPath, Topology};
+use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use observer::Webhook;
 use proto::leader::v1::leader_server::LeaderServer;
@@ -22,16 +23,15 @@ use tonic::service::Routes;
 use crate::appliances::Appliances;
 use crate::config::{ControllerConfig, LimitsConfig, count};
 use crate::core::{Core, Surroundings};
-use crate::event_poster::EventPoster;
 use crate::hotplug;
 use crate::http::Http;
 use crate::kubernetes::Kubernetes;
+use crate::leading::Panicked;
 use crate::metrics::Metrics;
 use crate::node_callers::AdmitNodes;
 use crate::operator::{CsiCaller, OperatorService};
-use crate::orphans::{self, Orphans};
 use crate::port::Port;
-use crate::recovery::Recovery;
+use crate::recovery::{Recovery, RegularBackups};
 use crate::status_page;
 use crate::view::View;
 
@@ -52,6 +52,8 @@ pub enum RunError {
     Replica(#[from] replica::Failure),
     #[error("a task of the controller failed: {0}")]
     Task(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Panicked(#[from] Panicked),
     #[error("CSI socket: {0}")]
     Socket(#[from] csi::SocketError),
     #[error(transparent)]
@@ -111,17 +113,6 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         metrics: metrics.clone(),
     };
     let core = Core::new(&config, replica.clone(), surroundings);
-    let mut orphans = Orphans::default();
-    for appliance in appliances.iter() {
-        let lookup = orphans::LeaderLookup {
-            replica: replica.clone(),
-            sessions: core.leader.sessions.clone(),
-            observer: kubernetes.observer.clone(),
-            appliance: appliance.clone(),
-        };
-        let shell = orphans.add(lookup, kubernetes.client.clone(), &config.orphans);
-        tasks.run(|stop| shell.run(stop));
-    }
     let webhook = match &config.hotplug {
         Some(hotplug) => {
             let webhook = hotplug::webhook(hotplug, &kubernetes, &metrics);
@@ -141,13 +132,14 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         dead_nodes: core.dead_nodes.as_ref().map(|on| on.board.clone()),
     };
     let recovery = Recovery::new(core.service.leader.clone(), appliances.clone());
+    let mut runner = core.runner();
     for appliance in appliances.iter() {
-        let backing_up = recovery.clone().back_up_regularly(config.ledger_backups, appliance.clone());
-        tokio::spawn(stop.clone().run_until_cancelled_owned(backing_up));
+        let backups = RegularBackups { recovery: recovery.clone(), config: config.ledger_backups };
+        runner.on_appliance("backups of the ledger", appliance, backups);
     }
     let operator = OperatorService {
         replica: replica.clone(),
-        orphans,
+        orphans: core.orphans.clone(),
         webhook: webhook.clone(),
         recovery,
         dead_nodes: core.dead_nodes.clone(),
@@ -164,11 +156,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
     };
     tasks.serve_http(&config, http, view, http_listener).await?;
 
-    for task in core.tasks(&stop) {
-        tasks.run(|_| task);
-    }
-    let Kubernetes { observer, events, .. } = kubernetes;
-    tasks.run(|stop| EventPoster { replica: replica.clone(), observer, events, metrics }.run(stop));
+    tasks.running.spawn(runner.run(stop.clone()).err_into());
     let service = core.service;
     let has_topology = appliances.iter().any(|one| !one.topology.is_unrestricted());
     let server = CsiServer::with_identity(PluginIdentity { has_topology, has_snapshots: service.can_copy() });

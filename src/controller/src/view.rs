@@ -136,7 +136,7 @@ impl View {
 
     /// Only the leader has them.
     pub(crate) fn has_sessions(&self) -> bool {
-        self.sessions.leader_since().is_some()
+        self.sessions.accepted_since().is_some()
     }
 
     /// Of the nodes that have a session.
@@ -221,10 +221,9 @@ async fn describe(appliance: &Appliance, ledger: &State) -> v1::Appliance {
         free_bytes: capacity.free_bytes,
         writable_bytes: appliance.backend().is_thin.then_some(capacity.writable_bytes),
     };
-    let (volumes, directory) = (appliance.backend().volumes.clone(), appliance.defaults.volume_path.clone());
-    let measured = appliance.capacity.join(Box::pin(async move { volumes.capacity(&directory).await }));
+    let measured = appliance.monitor.measure_now();
     let (space, problem) =
-        match before::<TypeConfig, _>(Instant::now() + OPTIONAL_READ_TIMEOUT, measured).await.flatten() {
+        match before::<TypeConfig, _>(Instant::now() + OPTIONAL_READ_TIMEOUT, measured).await {
             Some(Ok(capacity)) => (Some(space(capacity)), String::new()),
             Some(Err(error)) => (None, error.to_string() + &appliance.note()),
             None => (None, format!("no answer within {} s", OPTIONAL_READ_TIMEOUT.as_secs())),

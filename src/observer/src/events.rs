@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backoff::Backoff;
 use k8s_openapi::api::core::v1::{Event as ApiEvent, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -23,7 +24,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use crate::backoff::Backoff;
 use crate::facts::ClaimRef;
 
 /// Events in the queue.
@@ -311,7 +311,7 @@ async fn post(client: &Client, driver: &str, event: &Event) -> EventOutcome {
             Ok(Err(error)) => with_causes(error.to_string(), &error),
             Err(_) => format!("no answer within {ATTEMPT_TIMEOUT:?}"),
         };
-        let pause = backoff.pause();
+        let pause = backoff.pause_with_jitter();
         if Instant::now() + pause >= give_up {
             warn!(about = %event.about, reason = event.reason.name(), problem, "cannot post an event");
             return EventOutcome::Failed;

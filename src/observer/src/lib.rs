@@ -5,7 +5,6 @@
 //! completely, and while its watch is broken. The driver also works without Kubernetes ([`Observer::none`],
 //! [`Events::none`]).
 
-mod backoff;
 mod client;
 mod events;
 mod facts;

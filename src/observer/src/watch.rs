@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use backoff::Backoff;
 use futures::StreamExt;
 use kube::runtime::watcher;
 use kube::{Api, Client};
@@ -18,7 +19,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use crate::backoff::Backoff;
 use crate::facts::{
     ClaimFact, Kind, NamespaceFact, NodeFact, PodFact, SettingsFact, VmiFact, VmimFact, VolumeFact,
 };
@@ -198,14 +198,14 @@ async fn watch_forever<W: Watched>(client: Client, settings: Settings, shared: A
             Ended::NotInstalled => {
                 debug!(kind = %W::KIND, "the API server does not have this kind");
                 shared.change(|index| W::table(index).apply(Change::NotInstalled(now.into_std())));
-                sleep(backoff.pause()).await;
+                sleep(backoff.pause_with_jitter()).await;
             }
             Ended::Failed(reason) => {
                 if !std::mem::replace(&mut was_broken, true) {
                     warn!(kind = %W::KIND, reason, "watch is broken");
                 }
                 shared.change(|index| W::table(index).apply(Change::Failed(now.into_std(), reason)));
-                sleep(backoff.pause()).await;
+                sleep(backoff.pause_with_jitter()).await;
             }
         }
     }

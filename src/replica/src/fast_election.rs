@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{future, io};
 
+use backoff::Backoff;
 use openraft::alias::InstantOf;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use openraft::type_config::TypeConfigExt;
@@ -170,7 +171,7 @@ impl<P: Platform> FastElection<P> {
     /// Never returns.
     async fn watch_connection(&self, leader: &Leader) {
         let Leader::Other { term, id, node } = leader else { return future::pending().await };
-        let mut retry = FIRST_WATCH_RETRY;
+        let mut retry = Backoff::new(FIRST_WATCH_RETRY, WATCH_INTERVAL);
         loop {
             let begun = P::now();
             match self.wait_on(node, WATCH_MS).await {
@@ -184,10 +185,9 @@ impl<P: Platform> FastElection<P> {
                 }
             }
             if P::now() >= begun + WATCH_INTERVAL {
-                retry = FIRST_WATCH_RETRY;
+                retry.reset();
             } else {
-                P::sleep_until(begun + retry).await;
-                retry = (retry * 2).min(WATCH_INTERVAL);
+                P::sleep_until(begun + retry.pause()).await;
             }
         }
     }

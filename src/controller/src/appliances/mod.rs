@@ -1,10 +1,10 @@
 //! The appliances in this replica's settings. Each has its own client and its own loops, so none waits for another one.
 //!
 //! - `roster`: whether the replicas have the same appliances, and all that the ledger needs
-//! - `room`: each appliance's free space and health, measured in the background
+//! - `monitor`: each appliance's health and free space
 //! - `versions`: the versions of the program on their servers
 
-pub(crate) mod room;
+pub(crate) mod monitor;
 pub(crate) mod roster;
 mod versions;
 
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use backend::{Backend, BackendError, Capacity, Site};
+use backend::{Backend, BackendError, Site};
 use csi::Topology;
 use csi::parse::ClassDefaults;
 use state_machine::{ApplianceName, Severity, State, Topic};
@@ -21,10 +21,10 @@ use tonic::Status;
 
 use crate::config::{ControllerConfig, NamedAppliance};
 use crate::executor::{MadeExports, StepRunner};
+use crate::leading::Leading;
 use crate::metrics::{ApplianceMetrics, Metrics};
 use crate::pair::Servers;
-use crate::shared_read::SharedRead;
-use room::Room;
+use monitor::Monitor;
 
 pub(crate) struct Appliance {
     pub(crate) name: ApplianceName,
@@ -34,24 +34,20 @@ pub(crate) struct Appliance {
     pub(crate) topology: Topology,
     /// For reads on any replica: no term begins in its client.
     pub(crate) reader: StepRunner,
-    /// The executor's client while this replica leads. Other writers to the appliance must use it too, because it numbers the
-    /// commands of the term.
-    pub(crate) leader_backend: watch::Sender<Option<Backend>>,
+    pub(crate) leading: Leading,
     /// The highest term on the appliance; `None` while it is not known to answer.
     pub(crate) fence: watch::Sender<Option<u64>>,
     pub(crate) made_exports: MadeExports,
-    pub(crate) room: Room,
+    pub(crate) monitor: Monitor,
     /// `None` unless its pool is mirrored.
     pub(crate) pair: Option<Servers>,
-    /// The measurement that operators wait for.
-    pub(crate) capacity: SharedRead<Result<Capacity, BackendError>>,
     pub(crate) metrics: ApplianceMetrics,
     /// For the remedies in messages.
     pub(crate) site: Site,
     /// Its server is known to be of a release before 0.4.0.
     is_old: AtomicBool,
     /// Messages have to say which appliance they mean.
-    is_named: bool,
+    pub(crate) is_named: bool,
 }
 
 impl Appliance {
@@ -91,7 +87,10 @@ impl Appliance {
 
 /// Clones share the appliances. There is at least one.
 #[derive(Clone)]
-pub(crate) struct Appliances(Arc<BTreeMap<ApplianceName, Arc<Appliance>>>);
+pub(crate) struct Appliances {
+    all: Arc<BTreeMap<ApplianceName, Arc<Appliance>>>,
+    leading: Leading,
+}
 
 impl Appliances {
     /// `open` returns a client for an appliance, which connects on demand.
@@ -100,7 +99,7 @@ impl Appliances {
         metrics: &Metrics,
         open: impl Fn(&ApplianceName, &NamedAppliance, &ApplianceMetrics) -> Result<(Backend, Topology), E>,
     ) -> Result<Self, E> {
-        let is_named = config.has_named_appliances();
+        let (is_named, leading) = (config.has_named_appliances(), Leading::default());
         let one = |(name, settings): (ApplianceName, NamedAppliance)| {
             let metrics = metrics.of_appliance(&name, &settings.login.address);
             let (backend, topology) = open(&name, &settings, &metrics)?;
@@ -113,27 +112,31 @@ impl Appliances {
                 defaults: settings.class_defaults(),
                 topology,
                 reader: StepRunner { backend, nqn_prefix: settings.volumes.nqn_prefix.clone() },
-                leader_backend: watch::Sender::new(None),
+                leading: leading.clone(),
                 fence: watch::Sender::new(None),
                 made_exports: MadeExports::default(),
-                room: Room::default(),
-                capacity: SharedRead::default(),
+                monitor: Monitor::default(),
                 metrics,
                 settings,
                 is_named,
             };
             Ok((name, Arc::new(appliance)))
         };
-        Ok(Self(Arc::new(config.all_appliances().into_iter().map(one).collect::<Result<_, E>>()?)))
+        let all = Arc::new(config.all_appliances().into_iter().map(one).collect::<Result<_, E>>()?);
+        Ok(Self { all, leading })
+    }
+
+    pub(crate) fn leading(&self) -> &Leading {
+        &self.leading
     }
 
     /// In the order of their names.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Appliance>> + Clone {
-        self.0.values()
+        self.all.values()
     }
 
     pub(crate) fn get(&self, name: &ApplianceName) -> Option<&Arc<Appliance>> {
-        self.0.get(name)
+        self.all.get(name)
     }
 
     /// For a request about a volume or a snapshot of that appliance.
@@ -142,12 +145,7 @@ impl Appliances {
     }
 
     pub(crate) fn are_several(&self) -> bool {
-        self.0.len() > 1
-    }
-
-    /// The default appliance, if there is no other one. Then a volume's appliance is known without a look at the ledger.
-    pub(crate) fn only_default(&self) -> Option<&Arc<Appliance>> {
-        self.get(&ApplianceName::default()).filter(|_| !self.are_several())
+        self.all.len() > 1
     }
 
     /// The default appliance, or else the first one.

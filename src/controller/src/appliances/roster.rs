@@ -8,6 +8,7 @@ use replica::{Replica, ReplicaStatus};
 use state_machine::{ApplianceName, Command, Finding, Severity, State};
 
 use super::Appliances;
+use crate::leading::Duty;
 use crate::platform::Platform;
 
 /// The kind of the findings of [`mistakes`].
@@ -77,27 +78,48 @@ pub(crate) fn mistakes(
     names.into_iter().filter_map(mistake).collect()
 }
 
-/// Never returns.
-pub(crate) async fn keep<P: Platform>(replica: Replica<P>, own: Appliances) {
-    let names = BTreeSet::from_iter(own.iter().map(|one| one.name.clone()));
+fn names_of(own: &Appliances) -> BTreeSet<ApplianceName> {
+    own.iter().map(|one| one.name.clone()).collect()
+}
+
+/// Keeps this replica's list in the ledger. Never returns.
+pub(crate) async fn keep_listed<P: Platform>(replica: Replica<P>, own: Appliances) {
+    let (names, name) = (names_of(&own), replica.status().name);
     loop {
-        let status = replica.status();
-        if replica.read_local(|ledger| ledger.list_of(&status.name)) != names {
-            let command = Command::ListAppliances { replica: status.name, names: names.clone() };
-            if replica.read_local(State::cluster_version) >= command.since_version() {
-                // The next look shows whether it has worked.
-                let _ = replica.propose(command, P::now() + ANSWER_TIMEOUT).await;
-            }
-            P::sleep(RETRY).await;
+        if replica.read_local(|ledger| ledger.list_of(&name)) == names {
+            P::sleep(INTERVAL).await;
             continue;
         }
-        if status.leader == Some(status.id) && status.quorum_ok {
-            let others = replica.read_local(|ledger| Vec::from_iter(not_in_settings(&own, ledger).cloned()));
-            for name in others {
-                settle(&replica, &status, name).await;
+        let command = Command::ListAppliances { replica: name.clone(), names: names.clone() };
+        if replica.read_local(State::cluster_version) >= command.since_version() {
+            // The next look shows whether it has worked.
+            let _ = replica.propose(command, P::now() + ANSWER_TIMEOUT).await;
+        }
+        P::sleep(RETRY).await;
+    }
+}
+
+/// Looks for appliances of the ledger that are not in the leader's settings.
+pub(crate) struct Strangers<P: Platform> {
+    pub(crate) replica: Replica<P>,
+    pub(crate) own: Appliances,
+}
+
+#[tonic::async_trait]
+impl<P: Platform> Duty<u64> for Strangers<P> {
+    async fn run(&self, _: u64) {
+        let Self { replica, own } = self;
+        loop {
+            P::sleep(INTERVAL).await;
+            let status = replica.status();
+            let is_listed = replica.read_local(|ledger| ledger.list_of(&status.name)) == names_of(own);
+            if is_listed && own.leading().has_quorum(&status) {
+                for name in replica.read_local(|ledger| Vec::from_iter(not_in_settings(own, ledger).cloned()))
+                {
+                    settle(replica, &status, name).await;
+                }
             }
         }
-        P::sleep(INTERVAL).await;
     }
 }
 

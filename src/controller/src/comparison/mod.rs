@@ -14,7 +14,7 @@ use state_machine::{ApplianceName, Command, Finding, Severity, State, Topic, Vol
 use crate::executor::StepRunner;
 use crate::ownership::{Member, Standing};
 pub(crate) use decide::{Differences, Repair, compare};
-pub(crate) use shell::{Shell, Term};
+pub(crate) use shell::Shell;
 
 /// The most findings in the ledger; a last one counts the rest.
 const MAX_FINDINGS: usize = 1_000;

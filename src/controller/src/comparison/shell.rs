@@ -6,12 +6,12 @@ use std::time::Duration;
 use backend::BackendError;
 use replica::Replica;
 use state_machine::{ApplianceName, Command, POOL_VERSION, State, Topic};
-use tokio::sync::watch;
 
 use super::{after_failure, compare_and_repair};
 use crate::appliance::if_known;
 use crate::appliances::Appliance;
 use crate::executor::StepRunner;
+use crate::leading::{Duty, Led};
 use crate::ownership::Member;
 use crate::pair;
 use crate::platform::Platform;
@@ -28,43 +28,42 @@ const INTERVAL_PER_VOLUME: Duration = Duration::from_millis(2);
 const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
 
 /// The executor's last attempt to begin its term on the appliance.
-#[derive(Clone)]
-pub(crate) struct Term {
-    pub(crate) number: u64,
-    pub(crate) runner: StepRunner,
-    pub(crate) result: Result<(), BackendError>,
+struct Term {
+    number: u64,
+    runner: StepRunner,
+    result: Result<(), BackendError>,
 }
 
 pub(crate) struct Shell<P: Platform> {
     pub(crate) replica: Replica<P>,
     pub(crate) appliance: Arc<Appliance>,
-    /// `None` while another replica leads.
-    pub(crate) term: watch::Receiver<Option<Term>>,
 }
 
-impl<P: Platform> Shell<P> {
-    pub(crate) async fn run(self) {
-        let mut terms = self.term.clone();
+#[tonic::async_trait]
+impl<P: Platform> Duty<Led> for Shell<P> {
+    async fn run(&self, led: Led) {
+        let mut attempts = led.begun.subscribe();
         loop {
-            let term = terms.borrow_and_update().clone();
-            let changed = match term {
-                None => terms.changed().await,
-                Some(term) => tokio::select! {
-                biased;
-                                   changed = terms.changed() => changed,
-                                   () = self.lead(&term) => terms.changed().await,
-                               },
+            let result = attempts.borrow_and_update().clone();
+            let compare = async {
+                self.lead(&Term { number: led.term, runner: led.runner.clone(), result: result? }).await;
+                None::<()>
             };
-            if changed.is_err() {
-                return;
+            tokio::select! {
+                biased;
+                // `led` keeps the channel open.
+                _ = attempts.changed() => {}
+                Some(()) = compare => {}
             }
         }
     }
+}
 
+impl<P: Platform> Shell<P> {
     async fn lead(&self, term: &Term) {
         let mut applied = self.replica.watch_applied();
         let mut logins = term.runner.backend.inspection.as_ref().and_then(|inspection| inspection.logins());
-        let mut health = self.appliance.room.watch_health();
+        let mut health = self.appliance.monitor.watch_health();
         loop {
             while self
                 .replica
@@ -102,13 +101,10 @@ impl<P: Platform> Shell<P> {
 
     /// Whether the appliance works although the comparison has failed, as when a large inventory times out.
     async fn is_available(&self, term: &Term, failure: &BackendError) -> bool {
-        let backend = &term.runner.backend;
         term.result.is_ok()
-            && backend.inspection.is_some()
+            && term.runner.backend.inspection.is_some()
             && matches!(failure, BackendError::Unavailable { .. })
-            && if_known::<P, _>(backend.volumes.capacity(&self.appliance.defaults.volume_path))
-                .await
-                .is_some()
+            && if_known::<P, _>(self.appliance.monitor.measure_now()).await.is_some()
     }
 
     /// Returns the pause before the next round.

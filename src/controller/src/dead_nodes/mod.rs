@@ -27,6 +27,7 @@ use tokio::sync::Notify;
 
 use crate::appliances::Appliances;
 use crate::config::{RecoveryConfig, RecoveryMode};
+use crate::leading::Duty;
 use crate::platform::{Observe, Platform, before};
 use crate::sessions::NodeSessions;
 pub(crate) use board::Board;
@@ -47,39 +48,29 @@ pub(crate) struct DeadNodes<P: Platform> {
     pub(crate) decided: Arc<Notify>,
 }
 
-/// Runs until the replica stops. `dead_nodes` is `None` if recovery is off.
-pub(crate) async fn run<P: Platform>(replica: Replica<P>, events: Events, dead_nodes: Option<DeadNodes<P>>) {
-    let mut leadership = replica.watch_leadership();
-    loop {
-        let term = leadership.borrow_and_update().map(|leader| leader.term);
-        let leading = async {
-            if let Some(term) = term {
-                lead(&replica, &events, dead_nodes.as_ref(), term).await;
-            }
-            std::future::pending().await
-        };
-        tokio::select! {
-            biased;
-            changed = leadership.changed() => if changed.is_err() { return },
-            () = leading => {}
-        }
-        dead_nodes.iter().for_each(|on| on.board.clear());
-    }
+/// The leader's task, which also has to run if recovery is off.
+pub(crate) struct Recoveries<P: Platform> {
+    pub(crate) replica: Replica<P>,
+    pub(crate) events: Events,
+    /// `None` if recovery is off.
+    pub(crate) dead_nodes: Option<DeadNodes<P>>,
 }
 
-async fn lead<P: Platform>(
-    replica: &Replica<P>,
-    events: &Events,
-    dead_nodes: Option<&DeadNodes<P>>,
-    term: u64,
-) {
-    match dead_nodes {
-        None => abandon_recoveries(replica, events, term).await,
-        Some(on) if on.config.mode == RecoveryMode::Report => {
-            abandon_recoveries(replica, events, term).await;
-            on.watch(term).await;
+#[tonic::async_trait]
+impl<P: Platform> Duty<u64> for Recoveries<P> {
+    async fn run(&self, term: u64) {
+        match &self.dead_nodes {
+            None => abandon_recoveries(&self.replica, &self.events, term).await,
+            Some(on) if on.config.mode == RecoveryMode::Report => {
+                abandon_recoveries(&self.replica, &self.events, term).await;
+                on.watch(term).await;
+            }
+            Some(on) => _ = futures::join!(on.watch(term), on.take_steps(term)),
         }
-        Some(on) => _ = futures::join!(on.watch(term), on.take_steps(term)),
+    }
+
+    fn end(&self) {
+        self.dead_nodes.iter().for_each(|on| on.board.clear());
     }
 }
 

@@ -25,7 +25,7 @@ impl<P: Platform> DeadNodes<P> {
         let mut witnesses = Witnesses::default();
         loop {
             // A leader without a quorum has no sessions, and would take all nodes for silent.
-            if self.sessions.leader_since().is_some() {
+            if self.sessions.accepted_since().is_some() {
                 self.round(term, &mut witnesses).await;
             } else {
                 witnesses = Witnesses::default();

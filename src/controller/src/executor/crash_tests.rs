@@ -67,7 +67,7 @@ impl World {
     fn new(pool_bytes: u64, crash_at: usize) -> Self {
         let appliance = MemoryAppliance::new(pool_bytes);
         let runner = runner(&appliance);
-        let (ledger, executor) = (State::default(), Executor::default());
+        let (ledger, executor) = (State::default(), Executor::begin(1).0);
         Self { ledger, appliance, term: 1, executor, runner, points: 0, crash_at, late: None }
     }
 
@@ -85,23 +85,28 @@ impl World {
         }
         self.late = Some((self.runner.clone(), running.clone()));
         self.runner = runner(&self.appliance);
-        self.executor = Executor::default();
         self.term += 1;
         true
     }
 
+    fn begin_term(&mut self) -> Vec<Effect> {
+        let (executor, first) = Executor::begin(self.term);
+        self.executor = executor;
+        vec![first]
+    }
+
     /// Runs the executor until nothing is left to do.
     async fn settle(&mut self) {
-        let mut effects = self.executor.step(Event::Leading { term: self.term });
+        let mut effects = self.begin_term();
         for _ in 0..100 {
             let Some(effect) = effects.pop() else { return };
             if self.crashes(&effect) {
-                effects = self.executor.step(Event::Leading { term: self.term });
+                effects = self.begin_term();
                 continue;
             }
             let event = self.perform(&self.runner.clone(), effect.clone()).await;
             if self.crashes(&effect) {
-                effects = self.executor.step(Event::Leading { term: self.term });
+                effects = self.begin_term();
                 continue;
             }
             effects.extend(self.executor.step(event));
@@ -116,10 +121,10 @@ impl World {
     async fn perform(&mut self, runner: &StepRunner, effect: Effect) -> Event {
         match effect {
             Effect::BeginTerm { term } => {
-                Event::TermBegun { now_ms: 0, term, result: runner.begin_term(term).await }
+                Event::TermBegun { now_ms: 0, result: runner.begin_term(term).await }
             }
-            Effect::Perform { term, step, action } => {
-                Event::Performed { term, key: key_of(&step), outcome: runner.run(&step, &action).await }
+            Effect::Perform { step, action, .. } => {
+                Event::Performed { key: key_of(&step), outcome: runner.run(&step, &action).await }
             }
             Effect::Propose { term, key, command } => {
                 // Raft commits only in the present term.
@@ -127,7 +132,7 @@ impl World {
                 if committed {
                     self.commit(command);
                 }
-                Event::Proposed { now_ms: 0, term, key, committed }
+                Event::Proposed { now_ms: 0, key, committed }
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The executor: runs the steps of [`state_machine::plan()`] on the appliance, on the leader only.
 //!
 //! [`Executor::step`] decides without IO or a clock; `shell` runs the effects. The outcome of a step is
-//! proposed as a command. A new leader starts with an empty executor and repeats unfinished steps: all
+//! proposed as a command. Each term starts with an empty executor and repeats unfinished steps: all
 //! actions are idempotent.
 
 mod made_exports;
@@ -10,8 +10,10 @@ mod runner;
 mod shell;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use backend::BackendError;
+use backoff::Backoff;
 use state_machine::{Command, Generation, Problem, SnapshotContent, Step, Subject};
 
 use crate::problems::problem_of;
@@ -20,9 +22,8 @@ use outcomes::{Next, next_after, record_problem};
 pub(crate) use runner::StepRunner;
 pub(crate) use shell::Shell;
 
-/// Delay after the first failed attempt. Each further failure doubles it.
-const FIRST_RETRY_MS: u64 = 500;
-const LONGEST_RETRY_MS: u64 = 30_000;
+/// The delay after failed attempts.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 /// The number of failures after which the delay is the longest one.
 const FAILURES_TO_LONGEST: u32 = 6;
 
@@ -31,18 +32,14 @@ pub(crate) type Key = (Subject, Generation);
 
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// This replica leads, in `term`.
-    Leading { term: u64 },
-    /// This replica lost leadership.
-    LostLeadership,
     /// The attempt to write the term to the appliance has ended.
-    TermBegun { now_ms: u64, term: u64, result: Result<(), BackendError> },
+    TermBegun { now_ms: u64, result: Result<(), BackendError> },
     /// The steps that the state requires now. Sent after each change, and when a retry is due.
     Planned { now_ms: u64, steps: Vec<Step> },
     /// An action on the appliance has ended.
-    Performed { term: u64, key: Key, outcome: Outcome },
+    Performed { key: Key, outcome: Outcome },
     /// The proposal of an outcome has ended. If it was not committed, the step is repeated later.
-    Proposed { now_ms: u64, term: u64, key: Key, committed: bool },
+    Proposed { now_ms: u64, key: Key, committed: bool },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -122,10 +119,9 @@ struct TermFailure {
     retry_at_ms: Option<u64>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Executor {
-    /// `None`: this replica does not lead.
-    term: Option<u64>,
+    term: u64,
     /// The term is written to the appliance.
     begun: bool,
     term_failure: Option<TermFailure>,
@@ -133,29 +129,21 @@ pub(crate) struct Executor {
 }
 
 impl Executor {
+    /// The executor of one term, and its first effect.
+    pub(crate) fn begin(term: u64) -> (Self, Effect) {
+        (Self { term, begun: false, term_failure: None, work: BTreeMap::new() }, Effect::BeginTerm { term })
+    }
+
     /// Handles one event and returns the effects to run.
     pub(crate) fn step(&mut self, event: Event) -> Vec<Effect> {
         match event {
-            Event::Leading { term } => {
-                *self = Self { term: Some(term), ..Self::default() };
-                vec![Effect::BeginTerm { term }]
-            }
-            Event::LostLeadership => {
-                *self = Self::default();
-                Vec::new()
-            }
-            Event::TermBegun { now_ms, term, result } if self.term == Some(term) => {
-                self.term_begun(now_ms, result)
-            }
+            Event::TermBegun { now_ms, result } => self.term_begun(now_ms, result),
             Event::Planned { now_ms, steps } => self.planned(now_ms, steps),
-            Event::Performed { term, key, outcome } if self.term == Some(term) => {
-                self.performed(term, key, outcome).into_iter().collect()
-            }
-            Event::Proposed { now_ms, term, key, committed } if self.term == Some(term) => {
+            Event::Performed { key, outcome } => self.performed(key, outcome).into_iter().collect(),
+            Event::Proposed { now_ms, key, committed } => {
                 self.proposed(now_ms, key, committed);
                 Vec::new()
             }
-            Event::TermBegun { .. } | Event::Performed { .. } | Event::Proposed { .. } => Vec::new(),
         }
     }
 
@@ -200,7 +188,7 @@ impl Executor {
     }
 
     fn planned(&mut self, now_ms: u64, steps: Vec<Step>) -> Vec<Effect> {
-        let Some(term) = self.term else { return Vec::new() };
+        let term = self.term;
         let planned: BTreeSet<Key> = steps.iter().map(key_of).collect();
         self.work.retain(|key, work| work.is_busy() || planned.contains(key));
         if !self.begun {
@@ -253,7 +241,8 @@ impl Executor {
         self.work.range(first..=last).any(|(_, work)| work.is_busy())
     }
 
-    fn performed(&mut self, term: u64, key: Key, outcome: Outcome) -> Option<Effect> {
+    fn performed(&mut self, key: Key, outcome: Outcome) -> Option<Effect> {
+        let term = self.term;
         let Some(Work::Performing { step, action, failures }) = self.work.remove(&key) else { return None };
         if let Outcome::Failed(error @ (BackendError::StaleTerm { .. } | BackendError::Foreign { .. })) =
             &outcome
@@ -314,7 +303,11 @@ pub(crate) fn key_of(step: &Step) -> Key {
 }
 
 fn retry_ms(failures: u32) -> u64 {
-    FIRST_RETRY_MS.saturating_mul(1 << failures.min(16)).min(LONGEST_RETRY_MS)
+    millis(RETRY.after(failures))
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -1,21 +1,19 @@
 //! Async loop of the executors: receives events and runs effects. Each appliance has an executor and a term of its own, and all
 //! get their steps from one plan.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
 use std::time::{Duration, Instant};
 
 use backend::BackendError;
 use replica::Replica;
 use state_machine::{ApplianceName, Command, POOL_VERSION, Response, State, Step, Subject, plan};
-use tokio::sync::{mpsc, watch};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::mpsc;
 
-use super::runner::StepRunner;
-use super::{Action, Effect, Event, Executor, Outcome, key_of};
+use super::{Action, Effect, Event, Executor, Outcome, key_of, millis};
 use crate::appliance::record_capabilities;
-use crate::appliances::Appliance;
-use crate::comparison::Term;
+use crate::appliances::{Appliance, Appliances};
+use crate::leading::{Duty, Led, LedAppliances, Supervisor};
 use crate::ownership::{Member, Standing};
 use crate::platform::{Platform, timer};
 
@@ -26,9 +24,9 @@ type LaneEvent = (ApplianceName, Event);
 
 pub(crate) struct Shell<P: Platform> {
     replica: Replica<P>,
-    lanes: BTreeMap<ApplianceName, Lane<P>>,
-    events: (mpsc::Sender<LaneEvent>, mpsc::Receiver<LaneEvent>),
-    begun: Instant,
+    /// The appliances on which each attachment changes the export.
+    restricting: BTreeSet<ApplianceName>,
+    supervisor: Supervisor,
 }
 
 /// The work on one appliance.
@@ -41,120 +39,90 @@ struct Lane<P: Platform> {
 #[derive(Clone)]
 struct Performer<P: Platform> {
     replica: Replica<P>,
-    appliance: Arc<Appliance>,
-    runner: StepRunner,
-    /// For the comparison, which needs a term that has begun.
-    term: watch::Sender<Option<Term>>,
+    led: Led,
     events: mpsc::Sender<LaneEvent>,
     begun: Instant,
 }
 
 impl<P: Platform> Shell<P> {
-    pub(crate) fn new(replica: Replica<P>) -> Self {
-        Self { replica, lanes: BTreeMap::new(), events: mpsc::channel(EVENT_QUEUE_LENGTH), begun: P::now() }
+    pub(crate) fn new(replica: Replica<P>, appliances: &Appliances, supervisor: Supervisor) -> Self {
+        let restricting = appliances.iter().filter(|one| one.backend().restricts_hosts());
+        let shell =
+            Self { replica, restricting: restricting.map(|one| one.name.clone()).collect(), supervisor };
+        shell.distrust_seen_exports([]);
+        shell
     }
 
-    /// Returns the attempts to begin a term on the appliance.
-    pub(crate) fn add(&mut self, appliance: &Arc<Appliance>) -> watch::Receiver<Option<Term>> {
-        let (term, terms) = watch::channel(None);
-        let performer = Performer {
-            replica: self.replica.clone(),
-            appliance: appliance.clone(),
-            runner: appliance.reader.clone(),
-            term,
-            events: self.events.0.clone(),
-            begun: self.begun,
-        };
-        self.lanes.insert(appliance.name.clone(), Lane { executor: Executor::default(), performer });
-        terms
+    /// An export that a replica has seen grants nothing on the appliances whose term has `failed`.
+    fn distrust_seen_exports(&self, failed: impl IntoIterator<Item = ApplianceName>) {
+        self.replica.confirm_exports_itself(self.restricting.iter().cloned().chain(failed).collect());
     }
 
-    /// Runs until `shutdown`. Idle while another replica leads.
-    pub(crate) async fn run(mut self, shutdown: CancellationToken) {
-        let mut leadership = self.replica.watch_leadership();
-        let mut applied = self.replica.watch_applied();
-        let (mut term, mut epoch) = (None, self.replica.read_local(State::epoch));
-        leadership.mark_changed();
-        loop {
-            let confirming = self.lanes.iter().filter(|(_, lane)| lane.confirms_exports_itself());
-            self.replica.confirm_exports_itself(confirming.map(|(name, _)| name.clone()).collect());
-            let wake_at = self.lanes.values().filter_map(|lane| lane.executor.wake_at_ms()).min();
-            tokio::select! {
-                biased;
-                () = shutdown.cancelled() => return,
-                changed = leadership.changed() => {
-                    if changed.is_err() { return }
-                    term = leadership.borrow_and_update().map(|leadership| leadership.term);
-                    self.lanes.values_mut().for_each(|lane| lane.lead(term));
-                }
-                Some((name, event)) = self.events.1.recv() => self.handle(&name, event),
-                changed = applied.changed(), if term.is_some() => {
-                    if changed.is_err() { return }
-                    // The epoch is part of the fence, so the term has to be written to the appliances again.
-                    if std::mem::replace(&mut epoch, self.replica.read_local(State::epoch)) != epoch {
-                        self.lanes.values_mut().for_each(|lane| lane.lead(term));
-                    }
-                }
-                () = timer::<P>(wake_at.map(|at| self.begun + Duration::from_millis(at))) => {}
-            }
-            while let Ok((name, event)) = self.events.1.try_recv() {
-                self.handle(&name, event);
-            }
-            // The end of a step, or a new term, may allow the next step. One plan serves all events that were waiting.
-            self.hand_out_steps();
-        }
+    fn perform(&self, performer: &Performer<P>, effect: Effect) {
+        self.supervisor.spawn::<P>("step on the appliance", performer.clone().perform(effect));
     }
 
-    fn handle(&mut self, appliance: &ApplianceName, event: Event) {
-        if let Some(lane) = self.lanes.get_mut(appliance) {
-            lane.handle(event);
-        }
+    fn handle(&self, lane: &mut Lane<P>, event: Event) {
+        lane.executor.step(event).into_iter().for_each(|effect| self.perform(&lane.performer, effect));
     }
 
     /// The steps on an appliance that is not in the settings wait for a leader that has it.
-    fn hand_out_steps(&mut self) {
+    fn hand_out_steps(&self, lanes: &mut BTreeMap<ApplianceName, Lane<P>>, now_ms: u64) {
         let mut steps = BTreeMap::<ApplianceName, Vec<Step>>::new();
         for step in self.replica.read_local(plan) {
             steps.entry(step.appliance().clone()).or_default().push(step);
         }
-        let now_ms = millis(P::since(self.begun));
-        for (name, lane) in &mut self.lanes {
-            lane.handle(Event::Planned { now_ms, steps: steps.remove(name).unwrap_or_default() });
+        for (name, lane) in lanes {
+            self.handle(lane, Event::Planned { now_ms, steps: steps.remove(name).unwrap_or_default() });
         }
     }
 }
 
-impl<P: Platform> Lane<P> {
-    fn confirms_exports_itself(&self) -> bool {
-        self.performer.runner.backend.restricts_hosts() || self.executor.has_term_failed()
+#[tonic::async_trait]
+impl<P: Platform> Duty<LedAppliances> for Shell<P> {
+    async fn run(&self, all: LedAppliances) {
+        let ((sender, mut events), begun) = (mpsc::channel(EVENT_QUEUE_LENGTH), P::now());
+        let (mut applied, mut lanes) = (self.replica.watch_applied(), BTreeMap::new());
+        for (name, led) in all {
+            let (executor, first) = Executor::begin(led.term);
+            let performer = Performer { replica: self.replica.clone(), led, events: sender.clone(), begun };
+            self.perform(&performer, first);
+            lanes.insert(name, Lane { executor, performer });
+        }
+        loop {
+            let wake_at = lanes.values().filter_map(|lane| lane.executor.wake_at_ms()).min();
+            let first = tokio::select! {
+                biased;
+                event = events.recv() => event,
+                Ok(()) = applied.changed() => None,
+                () = timer::<P>(wake_at.map(|at| begun + Duration::from_millis(at))) => None,
+            };
+            for (name, event) in first.into_iter().chain(iter::from_fn(|| events.try_recv().ok())) {
+                if let Some(lane) = lanes.get_mut(&name) {
+                    self.handle(lane, event);
+                }
+            }
+            // The end of a step, or a new term, may allow the next step. One plan serves all events that were waiting.
+            applied.mark_unchanged();
+            self.hand_out_steps(&mut lanes, millis(P::since(begun)));
+            let failed = lanes.iter().filter(|(_, lane)| lane.executor.has_term_failed());
+            self.distrust_seen_exports(failed.map(|(name, _)| name.clone()));
+        }
     }
 
-    /// Starts a term with its own client of the appliance, or ends the leadership.
-    fn lead(&mut self, term: Option<u64>) {
-        let performer = &mut self.performer;
-        if term.is_some() {
-            performer.runner = performer.runner.for_another_term();
-        }
-        performer.appliance.leader_backend.send_replace(term.map(|_| performer.runner.backend.clone()));
-        performer.term.send_replace(None);
-        self.handle(term.map_or(Event::LostLeadership, |term| Event::Leading { term }));
-    }
-
-    fn handle(&mut self, event: Event) {
-        for effect in self.executor.step(event) {
-            P::spawn(self.performer.clone().perform(effect));
-        }
+    fn end(&self) {
+        self.distrust_seen_exports([]);
     }
 }
 
 impl<P: Platform> Performer<P> {
     async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
-        let appliance = self.appliance.name.clone();
-        record_capabilities(&self.replica, &self.appliance, &self.runner.backend).await?;
+        let appliance = self.led.appliance.name.clone();
+        record_capabilities(&self.replica, &self.led.appliance, &self.led.runner.backend).await?;
         // After a restore or rebuild, the epoch puts this cluster's terms above those of the lost cluster.
         let member = Member::of(&self.replica, &appliance, term)?;
         let ledger = self.replica.read_local(State::clone);
-        if let Standing::Owner(pool) = member.establish(&self.runner.backend, &ledger).await?
+        if let Standing::Owner(pool) = member.establish(&self.led.runner.backend, &ledger).await?
             && ledger.appliance(&appliance).pool.is_none()
             && ledger.cluster_version() >= POOL_VERSION
         {
@@ -165,27 +133,15 @@ impl<P: Platform> Performer<P> {
             let recorded = recorded.map(Response::into_result).map_err(|error| refused(error.to_string()))?;
             recorded.map_err(|refusal| refused(refusal.to_string()))?;
         }
-        self.runner.begin_term(member.term).await
-    }
-
-    /// Tells the comparison, unless another term has begun since this attempt did.
-    fn report_term(&self, number: u64, result: &Result<(), BackendError>) {
-        let present = self.appliance.leader_backend.borrow();
-        if present.as_ref().is_some_and(|backend| backend.is_same_client(&self.runner.backend)) {
-            self.term.send_replace(Some(Term {
-                number,
-                runner: self.runner.clone(),
-                result: result.clone(),
-            }));
-        }
+        self.led.runner.begin_term(member.term).await
     }
 
     async fn perform(self, effect: Effect) {
-        let Appliance { name, metrics, .. } = &*self.appliance;
+        let Appliance { name, metrics, .. } = &*self.led.appliance;
         let event = match effect {
             Effect::BeginTerm { term } => {
                 let result = self.begin_term(term).await;
-                self.report_term(term, &result);
+                self.led.begun.send_replace(Some(result.clone()));
                 metrics.reached(!matches!(result, Err(BackendError::Unavailable { .. })));
                 match &result {
                     Ok(()) => {
@@ -195,12 +151,12 @@ impl<P: Platform> Performer<P> {
                         tracing::warn!(term, appliance = %name, %error, "leading, but cannot write the term to the appliance")
                     }
                 }
-                let result = result.map_err(|error| self.appliance.named(error));
-                Event::TermBegun { now_ms: millis(P::since(self.begun)), term, result }
+                let result = result.map_err(|error| self.led.appliance.named(error));
+                Event::TermBegun { now_ms: millis(P::since(self.begun)), result }
             }
             Effect::Perform { term, step, action } => {
-                let outcome = match self.runner.run(&step, &action).await {
-                    Outcome::Failed(error) => Outcome::Failed(self.appliance.named(error)),
+                let outcome = match self.led.runner.run(&step, &action).await {
+                    Outcome::Failed(error) => Outcome::Failed(self.led.appliance.named(error)),
                     outcome @ (Outcome::Done
                     | Outcome::Taken(_)
                     | Outcome::SlotTaken(_)
@@ -208,32 +164,23 @@ impl<P: Platform> Performer<P> {
                 };
                 metrics.reached(!outcome.is_unreached());
                 log_outcome(term, &step, &action, &outcome);
-                Event::Performed { term, key: key_of(&step), outcome }
+                Event::Performed { key: key_of(&step), outcome }
             }
             Effect::Propose { term, key, command } => {
                 if let Command::ExportConfirmed { generation, .. } = command {
-                    self.appliance.made_exports.announce(generation);
+                    self.led.appliance.made_exports.announce(generation);
                 }
                 let proposed = self.replica.propose_as_leader(term, command).await;
                 if let Err(error) = &proposed {
                     let ((volume, snapshot), generation) = (log_fields(&key.0), key.1.0);
                     tracing::info!(volume, snapshot, generation, term, %error, "cannot record the outcome of a step");
                 }
-                Event::Proposed {
-                    now_ms: millis(P::since(self.begun)),
-                    term,
-                    key,
-                    committed: proposed.is_ok(),
-                }
+                Event::Proposed { now_ms: millis(P::since(self.begun)), key, committed: proposed.is_ok() }
             }
         };
-        // Fails only after the executor has stopped.
+        // Fails once the term is over.
         let _ = self.events.send((name.clone(), event)).await;
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The fields `volume` and `snapshot`.

@@ -10,6 +10,8 @@ use state_machine::{
 use super::*;
 
 const TERM: u64 = 7;
+const FIRST_RETRY_MS: u64 = 500;
+const LONGEST_RETRY_MS: u64 = 30_000;
 
 fn id() -> VolumeId {
     VolumeId::parse("pvc-00000000-0000-4000-8000-000000000001").unwrap()
@@ -44,9 +46,9 @@ fn unavailable() -> Outcome {
 
 /// An executor that leads and has written its term to the appliance.
 fn leading() -> Executor {
-    let mut executor = Executor::default();
-    assert_eq!(executor.step(Event::Leading { term: TERM }), [Effect::BeginTerm { term: TERM }]);
-    executor.step(Event::TermBegun { now_ms: 0, term: TERM, result: Ok(()) });
+    let (mut executor, first) = Executor::begin(TERM);
+    assert_eq!(first, Effect::BeginTerm { term: TERM });
+    executor.step(Event::TermBegun { now_ms: 0, result: Ok(()) });
     executor
 }
 
@@ -59,20 +61,11 @@ fn performed(executor: &mut Executor, outcome: Outcome) -> Vec<Effect> {
 }
 
 fn performed_for(executor: &mut Executor, generation: u64, outcome: Outcome) -> Vec<Effect> {
-    executor.step(Event::Performed {
-        term: TERM,
-        key: (Subject::Volume(id()), Generation(generation)),
-        outcome,
-    })
+    executor.step(Event::Performed { key: (Subject::Volume(id()), Generation(generation)), outcome })
 }
 
 fn proposed(executor: &mut Executor, now_ms: u64) {
-    executor.step(Event::Proposed {
-        now_ms,
-        term: TERM,
-        key: (Subject::Volume(id()), Generation(3)),
-        committed: true,
-    });
+    executor.step(Event::Proposed { now_ms, key: (Subject::Volume(id()), Generation(3)), committed: true });
 }
 
 /// The command that is proposed after the step has ended with this outcome.
@@ -106,7 +99,7 @@ fn every_successful_step_is_recorded() {
 }
 
 fn term_begun(executor: &mut Executor, now_ms: u64, result: Result<(), BackendError>) {
-    executor.step(Event::TermBegun { now_ms, term: TERM, result });
+    executor.step(Event::TermBegun { now_ms, result });
 }
 
 fn down() -> BackendError {
@@ -115,9 +108,7 @@ fn down() -> BackendError {
 
 #[test]
 fn steps_wait_for_the_term_on_the_appliance_and_record_why() {
-    let (mut executor, step) = (Executor::default(), step(StepKind::Delete, 3));
-    assert_eq!(planned(&mut executor, 0, &step), [], "not leading");
-    executor.step(Event::Leading { term: TERM });
+    let (mut executor, step) = (Executor::begin(TERM).0, step(StepKind::Delete, 3));
     assert_eq!(planned(&mut executor, 0, &step), [], "term not written yet");
     term_begun(&mut executor, 0, Err(down()));
     let effects = planned(&mut executor, 0, &step);
@@ -251,18 +242,6 @@ fn a_step_that_meets_another_pool_makes_the_term_begin_again() {
 }
 
 #[test]
-fn events_of_an_earlier_term_are_ignored() {
-    let (mut executor, step) = (leading(), step(StepKind::Delete, 3));
-    planned(&mut executor, 0, &step);
-    executor.step(Event::Leading { term: TERM + 1 });
-    assert_eq!(performed(&mut executor, Outcome::Done), []);
-    executor.step(Event::TermBegun { now_ms: 0, term: TERM, result: Ok(()) });
-    assert_eq!(planned(&mut executor, 0, &step), [], "the later term is not on the appliance");
-    executor.step(Event::LostLeadership);
-    assert_eq!(executor.wake_at_ms(), None);
-}
-
-#[test]
 fn a_new_operation_ignores_the_backoff_of_the_old_one() {
     let (mut executor, old) = (leading(), step(StepKind::Create, 3));
     planned(&mut executor, 0, &old);
@@ -288,7 +267,6 @@ fn two_attachments_of_a_volume_alternate_with_separate_backoff() {
     performed_for(&mut executor, 4, unavailable());
     executor.step(Event::Proposed {
         now_ms: 1,
-        term: TERM,
         key: (Subject::Volume(id()), Generation(4)),
         committed: true,
     });
@@ -302,7 +280,6 @@ fn a_step_whose_outcome_was_not_committed_is_repeated_after_a_delay() {
     performed(&mut executor, Outcome::Done);
     executor.step(Event::Proposed {
         now_ms: 0,
-        term: TERM,
         key: (Subject::Volume(id()), Generation(3)),
         committed: false,
     });
@@ -312,8 +289,7 @@ fn a_step_whose_outcome_was_not_committed_is_repeated_after_a_delay() {
 
 #[test]
 fn no_wake_up_for_steps_that_wait_for_the_term() {
-    let (mut executor, step) = (Executor::default(), step(StepKind::Delete, 3));
-    executor.step(Event::Leading { term: TERM });
+    let (mut executor, step) = (Executor::begin(TERM).0, step(StepKind::Delete, 3));
     term_begun(&mut executor, 0, Err(down()));
     planned(&mut executor, 0, &step);
     proposed(&mut executor, 0);
@@ -346,7 +322,7 @@ fn no_wake_up_for_steps_that_wait_for_another_step_of_their_volume() {
     assert_eq!(executor.wake_at_ms(), None, "the end of the second step is an event");
     performed_for(&mut executor, 4, Outcome::Done);
     let key = (Subject::Volume(id()), Generation(4));
-    executor.step(Event::Proposed { now_ms: 60_000, term: TERM, key, committed: true });
+    executor.step(Event::Proposed { now_ms: 60_000, key, committed: true });
     let effects = planned(&mut executor, 60_000, &with_problem(&first));
     assert_eq!(effects.len(), 1, "the first is retried: {effects:?}");
 }

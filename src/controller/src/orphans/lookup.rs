@@ -3,26 +3,27 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use observer::{Answer, Observer, UnknownReason};
+use observer::{Answer, UnknownReason};
 use replica::Replica;
 use state_machine::{AppliancePath, NodeId, VolumeId};
-use storage::TypeConfig;
 
 use super::decide::{NodeConnections, PersistentVolume};
 use super::reconciler::{Lookup, References};
 use crate::appliances::Appliance;
+use crate::platform::{Observe, Platform};
 use crate::sessions::{ConnectionState, NodeSessions};
 
-pub(crate) struct LeaderLookup {
-    pub(crate) replica: Replica,
-    pub(crate) sessions: NodeSessions<TypeConfig>,
-    pub(crate) observer: Observer,
+#[derive(Clone)]
+pub(crate) struct LeaderLookup<P: Platform> {
+    pub(crate) replica: Replica<P>,
+    pub(crate) sessions: NodeSessions<P>,
+    pub(crate) observer: P::Observer,
     pub(crate) appliance: Arc<Appliance>,
 }
 
-impl Lookup for LeaderLookup {
+impl<P: Platform> Lookup for LeaderLookup<P> {
     fn references(&self, volume: &VolumeId) -> References {
-        let persistent_volume = match self.observer.index().persistent_volume(volume) {
+        let persistent_volume = match self.observer.index_of(volume).persistent_volume(volume) {
             Answer::Known(()) => PersistentVolume::Present,
             Answer::Absent => PersistentVolume::Absent,
             Answer::Unknown(UnknownReason::NoKubernetes) => PersistentVolume::NotWatched,
@@ -51,7 +52,7 @@ impl Lookup for LeaderLookup {
                 // It was connected after `nodes_with` was called.
                 ConnectionState::Connected(_) => return NodeConnections::On { nodes: node.to_string() },
                 // A node that was deleted for good stays in the ledger and never reports again.
-                ConnectionState::Unknown { .. } if self.observer.index().node(&node) == Answer::Absent => {}
+                ConnectionState::Unknown { .. } if self.observer.node(&node) == Answer::Absent => {}
                 ConnectionState::Unknown { why } => return NodeConnections::Unknown { why },
             }
         }

@@ -14,7 +14,7 @@
 //! - `snapshots`: the same for snapshots, without removal
 //! - `shell`: timer, requests, logs and metrics
 //!
-//! Removals use the executor's backend instance, so that one sequence of fence numbers orders both: see
+//! Removals use the executor's client, so that one sequence of fence numbers orders both: see
 //! [`backend::Volumes::remove_unneeded`].
 
 mod decide;
@@ -27,4 +27,4 @@ mod snapshots;
 mod tests;
 
 pub(crate) use lookup::LeaderLookup;
-pub(crate) use shell::Orphans;
+pub(crate) use shell::{Orphans, Search};

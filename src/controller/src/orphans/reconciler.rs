@@ -107,12 +107,6 @@ impl<L: Lookup> Reconciler<L> {
         Self { settings, lookup, orphans: FirstSeen::default(), unbound: FirstSeen::default() }
     }
 
-    /// Restarts the time of all objects, at each change of leadership.
-    pub(crate) fn reset(&mut self) {
-        self.orphans = FirstSeen::default();
-        self.unbound = FirstSeen::default();
-    }
-
     /// Lists all orphans, oldest first. If any part fails, it returns none and changes nothing.
     pub(crate) async fn find_orphans(
         &mut self,

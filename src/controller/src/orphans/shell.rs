@@ -6,21 +6,21 @@ use std::time::{Duration, Instant};
 
 use backend::{Backend, BackendError};
 use futures::future::join_all;
+use parking_lot::Mutex;
 use proto::operator::v1;
-use replica::{MonotonicClock, SystemClock};
 use state_machine::ApplianceName;
 use tokio::sync::{mpsc, oneshot};
-use tokio_util::sync::CancellationToken;
 
 use super::decide::Verdict;
 use super::first_seen::FirstSeen;
 use super::lookup::LeaderLookup;
-use super::reconciler::{ApplianceObject, Lookup, Orphan, Reconciler, Removal};
+use super::reconciler::{ApplianceObject, Orphan, Reconciler, Removal};
 use super::snapshots::OrphanedSnapshots;
-use crate::appliance::LeaderBackend;
-use crate::appliances::Appliance;
+use crate::appliances::{Appliance, Appliances};
 use crate::config::OrphansConfig;
+use crate::leading::{Duty, Led};
 use crate::metrics::ApplianceMetrics;
+use crate::platform::Platform;
 
 /// The longest delay of a new leader's first pass. More urgent work after a failover comes first.
 const MAX_FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
@@ -31,50 +31,30 @@ type Answer = Result<v1::ListOrphansReply, String>;
 
 type Requests = mpsc::Sender<oneshot::Sender<Answer>>;
 
-/// Handle for requests to list the orphans.
-#[derive(Clone, Default)]
+/// Handle for requests to list the orphans. Clones share it.
+#[derive(Clone)]
 pub(crate) struct Orphans {
-    requests: Vec<(Arc<Appliance>, Requests)>,
+    appliances: Appliances,
+    /// Those of the last term.
+    requests: Arc<Mutex<BTreeMap<ApplianceName, Requests>>>,
 }
 
 impl Orphans {
-    /// Returns the task for one more appliance.
-    pub(crate) fn add(
-        &mut self,
-        lookup: LeaderLookup,
-        kubernetes: Option<observer::Client>,
-        settings: &OrphansConfig,
-    ) -> Shell<LeaderLookup> {
-        let (appliance, (sender, requests)) = (lookup.appliance.clone(), mpsc::channel(REQUEST_QUEUE_SIZE));
-        self.requests.push((appliance.clone(), sender));
-        let snapshots = OrphanedSnapshots {
-            replica: lookup.replica.clone(),
-            appliance: appliance.name.clone(),
-            kubernetes,
-            grace: Duration::from_secs(settings.grace_seconds.into()),
-            seen: FirstSeen::default(),
-        };
-        let exclusive_volume_paths = appliance.settings.exclusive_volume_paths.clone();
-        Shell {
-            appliance: appliance.name.clone(),
-            reconciler: Reconciler::new(OrphansConfig { exclusive_volume_paths, ..settings.clone() }, lookup),
-            snapshots,
-            leader_backend: appliance.leader_backend.subscribe(),
-            requests,
-            metrics: appliance.metrics.clone(),
-            clock: SystemClock::new(),
-        }
+    pub(crate) fn new(appliances: Appliances) -> Self {
+        Self { appliances, requests: Arc::default() }
     }
 
     /// Lists the orphans now. Fails unless this replica is the leader, and at least one appliance answers.
     pub(crate) async fn look(&self, mut deadline: Instant) -> Answer {
-        if self.requests.len() > 1 {
+        if self.appliances.are_several() {
             // The answers of the others have to arrive in time if one hangs.
             deadline -= deadline.saturating_duration_since(Instant::now()) / 2;
         }
-        let answers = join_all(Vec::from_iter(self.requests.iter().map(|(_, one)| ask(one, deadline)))).await;
+        let asking = |one: &Arc<Appliance>| ask(self.requests.lock().get(&one.name).cloned(), deadline);
+        let answers = join_all(Vec::from_iter(self.appliances.iter().map(asking))).await;
+        let asked = answers.len();
         let mut all = v1::ListOrphansReply::default();
-        for ((appliance, _), answer) in self.requests.iter().zip(answers) {
+        for (appliance, answer) in self.appliances.iter().zip(answers) {
             match answer {
                 Ok(reply) => {
                     all.orphans.extend(reply.orphans);
@@ -83,7 +63,7 @@ impl Orphans {
                 Err(why) => drop(all.problems.insert(appliance.name.to_string(), why + &appliance.note())),
             }
         }
-        if all.problems.len() == self.requests.len() {
+        if all.problems.len() == asked {
             let is_named = all.problems.len() > 1;
             let named = |(name, why)| if is_named { format!("appliances.{name}: {why}") } else { why };
             return Err(Vec::from_iter(all.problems.into_iter().map(named)).join("; "));
@@ -92,77 +72,99 @@ impl Orphans {
     }
 }
 
-async fn ask(requests: &Requests, deadline: Instant) -> Answer {
+async fn ask(requests: Option<Requests>, deadline: Instant) -> Answer {
     let (sender, answer) = oneshot::channel();
-    let stopping = || "this controller is shutting down".to_owned();
     let request = async {
-        requests.send(sender).await.map_err(|_| stopping())?;
-        answer.await.map_err(|_| stopping())?
+        requests?.send(sender).await.ok()?;
+        answer.await.ok()
     };
+    let request = async { request.await.ok_or("this replica is not the leader; retry with the leader")? };
     let timed_out = || "timeout while listing the orphans on the appliance".to_owned();
     tokio::time::timeout_at(deadline.into(), request).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
-pub(crate) struct Shell<L> {
-    appliance: ApplianceName,
-    reconciler: Reconciler<L>,
-    snapshots: OrphanedSnapshots,
-    leader_backend: LeaderBackend,
-    requests: mpsc::Receiver<oneshot::Sender<Answer>>,
-    metrics: ApplianceMetrics,
-    clock: SystemClock,
+/// The leader's task for one appliance.
+pub(crate) struct Search<P: Platform> {
+    pub(crate) lookup: LeaderLookup<P>,
+    pub(crate) kubernetes: Option<observer::Client>,
+    pub(crate) settings: OrphansConfig,
+    pub(crate) orphans: Orphans,
 }
 
-impl<L: Lookup> Shell<L> {
-    /// Runs until `stop`. Does nothing while another replica is leader.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
-        // A running pass can be dropped at any point: the next leader starts with a new one.
-        stop.run_until_cancelled(self.handle_events()).await;
-    }
+/// The passes of one term. One can be dropped at any point: the next leader starts with a new one.
+struct Passes<P: Platform> {
+    appliance: ApplianceName,
+    backend: Backend,
+    reconciler: Reconciler<LeaderLookup<P>>,
+    snapshots: OrphanedSnapshots<P>,
+    metrics: ApplianceMetrics,
+    begun: Instant,
+}
 
-    async fn handle_events(&mut self) {
-        let interval = Duration::from_secs(self.reconciler.settings.interval_seconds.into());
-        let mut next_pass_at = None;
-        self.leader_backend.mark_changed();
+#[tonic::async_trait]
+impl<P: Platform> Duty<Led> for Search<P> {
+    async fn run(&self, led: Led) {
+        let (sender, mut requests) = mpsc::channel(REQUEST_QUEUE_SIZE);
+        self.orphans.requests.lock().insert(led.appliance.name.clone(), sender);
+        let (mut passes, interval) =
+            (self.begin(led), Duration::from_secs(self.settings.interval_seconds.into()));
+        let mut next_pass_at = P::now() + interval.min(MAX_FIRST_PASS_DELAY);
         loop {
-            let wait = next_pass_at.map(|at: Duration| at.saturating_sub(self.clock.elapsed()));
             tokio::select! {
-                changed = self.leader_backend.changed() => {
-                    if changed.is_err() { return }
-                    let is_leader = self.leader_backend.borrow_and_update().is_some();
-                    let first_delay = interval.min(MAX_FIRST_PASS_DELAY);
-                    next_pass_at = is_leader.then(|| self.clock.elapsed() + first_delay);
-                    self.reconciler.reset();
-                    self.snapshots.seen = FirstSeen::default();
-                    self.metrics.orphans(None);
+                biased;
+                () = P::sleep_until(next_pass_at) => {
+                    passes.pass().await;
+                    next_pass_at = P::now() + interval;
                 }
-                Some(answer) = self.requests.recv() => {
-                    // This fails if the request was cancelled.
-                    let _ = answer.send(self.list().await);
-                }
-                () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)), if wait.is_some() => {
-                    self.pass().await;
-                    next_pass_at = Some(self.clock.elapsed() + interval);
-                }
+                // Sending fails if the request was cancelled.
+                Some(answer) = requests.recv() => drop(answer.send(passes.list().await)),
             }
         }
     }
 
+    fn end(&self) {
+        self.lookup.appliance.metrics.orphans(None);
+    }
+}
+
+impl<P: Platform> Search<P> {
+    fn begin(&self, Led { appliance, runner, .. }: Led) -> Passes<P> {
+        let exclusive_volume_paths = appliance.settings.exclusive_volume_paths.clone();
+        let settings = OrphansConfig { exclusive_volume_paths, ..self.settings.clone() };
+        Passes {
+            appliance: appliance.name.clone(),
+            backend: runner.backend,
+            snapshots: OrphanedSnapshots {
+                replica: self.lookup.replica.clone(),
+                appliance: appliance.name.clone(),
+                kubernetes: self.kubernetes.clone(),
+                grace: Duration::from_secs(settings.grace_seconds.into()),
+                seen: FirstSeen::default(),
+            },
+            reconciler: Reconciler::new(settings, self.lookup.clone()),
+            metrics: appliance.metrics.clone(),
+            begun: P::now(),
+        }
+    }
+}
+
+impl<P: Platform> Passes<P> {
     /// Returns the orphaned volumes and snapshots.
-    async fn find_orphans(&mut self) -> Result<(Backend, Vec<Orphan>, Vec<v1::Orphan>), String> {
-        let backend = self.leader_backend.borrow().clone();
-        let backend = backend.ok_or("this replica is not the leader; retry with the leader")?;
-        let snapshots =
-            self.snapshots.find(&backend, self.clock.elapsed()).await.map_err(|error| error.to_string())?;
-        let orphans = self.reconciler.find_orphans(&backend, self.clock.elapsed()).await;
+    async fn find_orphans(&mut self) -> Result<(Vec<Orphan>, Vec<v1::Orphan>), String> {
+        let snapshots = self
+            .snapshots
+            .find(&self.backend, P::since(self.begun))
+            .await
+            .map_err(|error| error.to_string())?;
+        let orphans = self.reconciler.find_orphans(&self.backend, P::since(self.begun)).await;
         let orphans = orphans.map_err(|error| error.to_string())?;
         let removable = orphans.iter().filter(|orphan| orphan.verdict.is_removable()).count();
         self.metrics.orphans(Some((orphans.len() + snapshots.len() - removable, removable)));
-        Ok((backend, orphans, snapshots))
+        Ok((orphans, snapshots))
     }
 
     async fn pass(&mut self) {
-        let (backend, orphans, _) = match self.find_orphans().await {
+        let (orphans, _) = match self.find_orphans().await {
             Ok(found) => found,
             Err(why) => {
                 return tracing::warn!(appliance = %self.appliance, why, "cannot list the orphans, none are removed");
@@ -173,7 +175,7 @@ impl<L: Lookup> Shell<L> {
                 tracing::debug!(volume = %object.volume, file = object.file_path, why, "orphan kept");
             }
         }
-        for (object, because, removal) in self.reconciler.remove_orphans(&backend, &orphans).await {
+        for (object, because, removal) in self.reconciler.remove_orphans(&self.backend, &orphans).await {
             self.log(&object, because, &removal);
         }
     }
@@ -195,7 +197,7 @@ impl<L: Lookup> Shell<L> {
     }
 
     async fn list(&mut self) -> Answer {
-        let (_, orphans, snapshots) = self.find_orphans().await?;
+        let (orphans, snapshots) = self.find_orphans().await?;
         let removal = match (self.reconciler.settings.enabled, self.reconciler.settings.dry_run) {
             (false, _) => "off",
             (true, true) => "dry run",

@@ -231,7 +231,7 @@ async fn a_failed_pass_changes_no_age_and_a_gap_restarts_it() {
     story.find(300).await;
     story.lookup.set(|cluster| cluster.in_ledger.remove(&id("pvc-lost")));
     assert_eq!(story.find(400).await[0].seen_for, Duration::ZERO, "it was in the ledger in between");
-    story.reconciler.reset();
+    story.reconciler = Reconciler::new(story.reconciler.settings.clone(), story.lookup.clone());
     assert_eq!(story.find(900).await[0].seen_for, Duration::ZERO, "a new term");
 }
 

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use crate::appliances::{Appliance, Appliances};
+use crate::leading::Duty;
 use crate::platform::{Platform, before};
 
 /// Time between two requests to a server.
@@ -67,10 +68,29 @@ pub(crate) struct Arbiter<'a, P: Platform> {
     servers: &'a Servers,
 }
 
-/// Never returns, unless the appliance is no pair.
-pub(crate) async fn run<P: Platform>(replica: Replica<P>, appliance: Arc<Appliance>) {
+/// Keeps asking both servers. Never returns, unless the appliance is no pair.
+pub(crate) async fn ask<P: Platform>(replica: Replica<P>, appliance: Arc<Appliance>) {
     if let Some(arbiter) = Arbiter::of(&replica, &appliance) {
-        futures::join!(arbiter.keep_asking(0), arbiter.keep_asking(1), arbiter.keep_deciding());
+        futures::join!(arbiter.keep_asking(0), arbiter.keep_asking(1));
+    }
+}
+
+/// The leader's part.
+pub(crate) struct Decisions<P: Platform> {
+    pub(crate) replica: Replica<P>,
+    pub(crate) appliance: Arc<Appliance>,
+}
+
+#[tonic::async_trait]
+impl<P: Platform> Duty<u64> for Decisions<P> {
+    async fn run(&self, _: u64) {
+        if let Some(arbiter) = Arbiter::of(&self.replica, &self.appliance) {
+            arbiter.keep_deciding().await;
+        }
+    }
+
+    fn end(&self) {
+        self.appliance.pair.iter().for_each(|servers| self.appliance.metrics.pair(&servers.config, None));
     }
 }
 
@@ -125,9 +145,7 @@ impl<'a, P: Platform> Arbiter<'a, P> {
     }
 
     fn leads(&self) -> bool {
-        let status = self.replica.status();
-        status.leader == Some(status.id)
-            && status.quorum_ok
+        self.appliance.leading.has_quorum(&self.replica.status())
             && self.replica.read_local(State::cluster_version) >= POOL_VERSION
     }
 

@@ -50,10 +50,6 @@ const MAX_EVENT_GAP: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// This replica became leader.
-    BecameLeader { term: u64 },
-    /// This replica lost leadership.
-    LostLeadership,
     /// The ledger may have changed.
     Changed,
     /// A node reported.
@@ -63,7 +59,7 @@ pub(crate) enum Event {
     /// Reports were requested with this order.
     ReportsRequested { number: u64 },
     /// A proposal was answered.
-    Proposed { term: u64, answer: Answer },
+    Proposed { answer: Answer },
 }
 
 /// The result of a proposal.
@@ -123,16 +119,9 @@ pub(crate) struct View<'a> {
     pub(crate) evidence: &'a dyn Evidence,
 }
 
+/// The reaper of one term.
 #[derive(Debug)]
 pub(crate) struct Reaper {
-    reap_after: Duration,
-    /// `None` unless this replica is leader.
-    leader_term: Option<LeaderTerm>,
-}
-
-/// The reaper's state in one term.
-#[derive(Debug)]
-struct LeaderTerm {
     term: u64,
     reap_after: Duration,
     /// Since when this leader could receive reports.
@@ -160,49 +149,7 @@ struct PendingProposal {
 
 impl Reaper {
     /// A side that may be about to be unpublished is reaped after it has been stale for `reap_after`.
-    pub(crate) fn new(reap_after: Duration) -> Self {
-        Self { reap_after, leader_term: None }
-    }
-
-    /// Handles one event. `now` is from a monotonic clock.
-    pub(crate) fn step(&mut self, event: Event, now: Duration, view: View<'_>) -> Vec<Effect> {
-        if let Event::BecameLeader { term } = event {
-            self.leader_term = Some(LeaderTerm::new(term, self.reap_after, now));
-        }
-        let Some(leader_term) = &mut self.leader_term else { return Vec::new() };
-        leader_term.detect_pause(now);
-        let mut effects = Vec::new();
-        match event {
-            Event::LostLeadership => {
-                self.leader_term = None;
-                return effects;
-            }
-            Event::BecameLeader { .. } | Event::Changed => leader_term.is_outdated = true,
-            Event::ReportReceived => leader_term.is_outdated |= leader_term.needs_reports(),
-            Event::Timer => {}
-            Event::ReportsRequested { number } => leader_term.requested(number),
-            Event::Proposed { term, answer } => effects.extend(leader_term.proposed(now, term, answer)),
-        }
-        if now >= leader_term.wake_at() {
-            effects.extend(leader_term.evaluate(now, view));
-        }
-        effects
-    }
-
-    /// Whether [`Event::ReportReceived`] has to be sent. Thousands of nodes report all the time, and their reports
-    /// matter only while there is an overdue migration or a suspected node.
-    pub(crate) fn needs_reports(&self) -> bool {
-        self.leader_term.as_ref().is_some_and(LeaderTerm::needs_reports)
-    }
-
-    /// When [`Event::Timer`] has to be sent.
-    pub(crate) fn wake_at(&self) -> Option<Duration> {
-        self.leader_term.as_ref().map(LeaderTerm::wake_at)
-    }
-}
-
-impl LeaderTerm {
-    fn new(term: u64, reap_after: Duration, now: Duration) -> Self {
+    pub(crate) fn new(term: u64, reap_after: Duration, now: Duration) -> Self {
         Self {
             term,
             reap_after,
@@ -218,6 +165,23 @@ impl LeaderTerm {
         }
     }
 
+    /// Handles one event. `now` is from a monotonic clock.
+    pub(crate) fn step(&mut self, event: Event, now: Duration, view: View<'_>) -> Vec<Effect> {
+        self.detect_pause(now);
+        let mut effects = Vec::new();
+        match event {
+            Event::Changed => self.is_outdated = true,
+            Event::ReportReceived => self.is_outdated |= self.needs_reports(),
+            Event::Timer => {}
+            Event::ReportsRequested { number } => self.requested(number),
+            Event::Proposed { answer } => effects.extend(self.proposed(now, answer)),
+        }
+        if now >= self.wake_at() {
+            effects.extend(self.evaluate(now, view));
+        }
+        effects
+    }
+
     /// After a pause of the process, reports that arrived meanwhile may still be unread: silence starts
     /// again.
     fn detect_pause(&mut self, now: Duration) {
@@ -228,11 +192,14 @@ impl LeaderTerm {
         self.last_event_at = now;
     }
 
-    fn needs_reports(&self) -> bool {
+    /// Whether [`Event::ReportReceived`] has to be sent. Thousands of nodes report all the time, and their reports
+    /// matter only while there is an overdue migration or a suspected node.
+    pub(crate) fn needs_reports(&self) -> bool {
         !self.migrations.is_empty() || !self.suspects.is_empty()
     }
 
-    fn wake_at(&self) -> Duration {
+    /// When [`Event::Timer`] has to be sent.
+    pub(crate) fn wake_at(&self) -> Duration {
         let interval = if self.is_outdated { MIN_EVALUATION_INTERVAL } else { MAX_EVALUATION_INTERVAL };
         self.evaluated_at.map_or(Duration::ZERO, |at| at + interval)
     }
@@ -243,8 +210,8 @@ impl LeaderTerm {
         }
     }
 
-    fn proposed(&mut self, now: Duration, term: u64, answer: Answer) -> Option<Effect> {
-        let PendingProposal { about, what, .. } = self.pending.take_if(|_| term == self.term)?;
+    fn proposed(&mut self, now: Duration, answer: Answer) -> Option<Effect> {
+        let (term, PendingProposal { about, what, .. }) = (self.term, self.pending.take()?);
         let report_state = match &about {
             About::Migration { migration, .. } => {
                 self.migrations.get_mut(migration).map(|migration| &mut migration.report_state)

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
+use backoff::Backoff;
 use state_machine::{MigrationPhase, NodeId};
 
 use super::decide::Verdict;
 use super::{About, Effect, Report};
 
-/// The first pause between two requests for reports; it doubles with each request.
-const FIRST_REQUEST_PAUSE: Duration = Duration::from_secs(5);
-/// The longest pause between two requests.
-const MAX_REQUEST_PAUSE: Duration = Duration::from_secs(60);
+/// Between two requests for reports.
+const REQUEST_PAUSE: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
 /// The pause after a proposal that failed.
 const PROPOSAL_RETRY_PAUSE: Duration = Duration::from_secs(10);
 
@@ -77,8 +76,7 @@ impl OverdueMigration {
 
     /// Schedules the next request, and returns the nodes for this one.
     pub(super) fn request(&mut self, now: Duration) -> [NodeId; 2] {
-        let pause = FIRST_REQUEST_PAUSE.saturating_mul(1 << self.requests.min(16)).min(MAX_REQUEST_PAUSE);
-        self.next_request_at = now + pause;
+        self.next_request_at = now + REQUEST_PAUSE.after(self.requests);
         self.requests = self.requests.saturating_add(1);
         if self.reports == UsableReports::NotRequested {
             self.reports = UsableReports::Requested;

@@ -76,7 +76,7 @@ impl World {
             assert!(ledger.attach(number, "a") && ledger.attach(number, "b"));
         }
         let nodes = BTreeMap::from([("a", real(Some(true))), ("b", real(Some(false))), ("c", real(None))]);
-        let (evidence, reaper) = (FakeEvidence::default(), Reaper::new(REAP_AFTER));
+        let (evidence, reaper) = (FakeEvidence::default(), Reaper::new(0, REAP_AFTER, Duration::ZERO));
         let mut world =
             Self { ledger, evidence, nodes, reaper, term: 0, crash: None, reaped: BTreeMap::new() };
         world.next_leader();
@@ -85,9 +85,9 @@ impl World {
 
     fn next_leader(&mut self) {
         self.term += 1;
-        self.reaper = Reaper::new(REAP_AFTER);
+        self.reaper = Reaper::new(self.term, REAP_AFTER, self.ledger.now);
         self.evidence.drop_sessions();
-        self.handle(Event::BecameLeader { term: self.term });
+        self.handle(Event::Timer);
     }
 
     fn handle(&mut self, event: Event) {
@@ -109,7 +109,7 @@ impl World {
                         if crash == Some(true) {
                             return self.next_leader();
                         }
-                        events.push(Event::Proposed { term: self.term, answer });
+                        events.push(Event::Proposed { answer });
                     }
                     Effect::Report(_) => {}
                 }

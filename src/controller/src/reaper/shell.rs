@@ -1,68 +1,50 @@
 //! The async loop around the reaper: receives events and runs effects.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 use replica::Replica;
 use state_machine::Command;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
 use super::{About, Answer, Effect, Event, Evidence, Reaper, Report, View};
-use crate::platform::{Platform, timer};
-
-/// Answers that can wait. There is one running proposal, and perhaps one from an earlier term.
-const ANSWER_QUEUE_SIZE: usize = 16;
+use crate::leading::{Duty, Supervisor};
+use crate::platform::Platform;
 
 pub(crate) struct Shell<P: Platform, E> {
     pub(crate) replica: Replica<P>,
-    pub(crate) evidence: Arc<E>,
+    pub(crate) evidence: E,
     /// How long a side has to be stale before it is reaped.
     pub(crate) reap_after: Duration,
+    pub(crate) supervisor: Supervisor,
 }
 
-impl<P: Platform, E: Evidence> Shell<P, E> {
-    /// Runs until `stop`. Does nothing while another replica is leader.
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        let (sender, mut answers) = mpsc::channel(ANSWER_QUEUE_SIZE);
-        let mut leadership = self.replica.watch_leadership();
-        let mut applied = self.replica.watch_applied();
-        let mut reports = self.evidence.watch();
-        let (mut reaper, started) = (Reaper::new(self.reap_after), P::now());
-        leadership.mark_changed();
+#[tonic::async_trait]
+impl<P: Platform, E: Evidence + Send + Sync + 'static> Duty<u64> for Shell<P, E> {
+    async fn run(&self, term: u64) {
+        // There is one proposal at a time.
+        let (sender, mut answers) = mpsc::channel(1);
+        let (mut applied, mut reports) = (self.replica.watch_applied(), self.evidence.watch());
+        let (mut reaper, started) = (Reaper::new(term, self.reap_after, Duration::ZERO), P::now());
         loop {
-            let wake_at = reaper.wake_at().map(|at| started + at);
             let event = tokio::select! {
-            biased;
-                           () = stop.cancelled() => return,
-                           changed = leadership.changed() => {
-                               if changed.is_err() { return }
-                               match *leadership.borrow_and_update() {
-                                   Some(leadership) => Event::BecameLeader { term: leadership.term },
-                                   None => Event::LostLeadership,
-                               }
-                           }
-                           Some(event) = answers.recv() => event,
-                           changed = applied.changed() => {
-                               if changed.is_err() { return }
-                               Event::Changed
-                           }
-                           changed = reports.changed(), if reaper.needs_reports() => {
-                               if changed.is_err() { return }
-                               Event::ReportReceived
-                           }
-                           () = timer::<P>(wake_at) => Event::Timer,
-                       };
+                biased;
+                Some(event) = answers.recv() => event,
+                Ok(()) = applied.changed() => Event::Changed,
+                Ok(()) = reports.changed(), if reaper.needs_reports() => Event::ReportReceived,
+                () = P::sleep_until(started + reaper.wake_at()) => Event::Timer,
+            };
             self.handle(&mut reaper, event, P::since(started), &sender);
         }
     }
+}
 
+impl<P: Platform, E: Evidence> Shell<P, E> {
     /// Handles an event, and the events that follow from its effects.
     fn handle(&self, reaper: &mut Reaper, event: Event, now: Duration, sender: &mpsc::Sender<Event>) {
         let mut queue = VecDeque::from([event]);
         while let Some(event) = queue.pop_front() {
-            let evidence = self.evidence.as_ref();
+            let evidence = &self.evidence;
             let effects = self.replica.read_local(|state| reaper.step(event, now, View { state, evidence }));
             for effect in effects {
                 match effect {
@@ -72,7 +54,8 @@ impl<P: Platform, E: Evidence> Shell<P, E> {
                         });
                     }
                     Effect::Propose { term, command } => {
-                        P::spawn(propose(self.replica.clone(), term, command, sender.clone()));
+                        let proposal = propose(self.replica.clone(), term, command, sender.clone());
+                        self.supervisor.spawn::<P>("proposal of the reaper", proposal);
                     }
                     Effect::Report(report) => log(&report),
                 }
@@ -89,8 +72,8 @@ async fn propose<P: Platform>(replica: Replica<P>, term: u64, command: Command, 
             Answer::NotDecided
         }
     };
-    // This fails only after the reaper has stopped, and then the answer is not needed.
-    let _ = sender.send(Event::Proposed { term, answer }).await;
+    // Fails once the term is over.
+    let _ = sender.send(Event::Proposed { answer }).await;
 }
 
 fn log(report: &Report) {

@@ -38,7 +38,7 @@ impl Story {
         let mut story = Self {
             ledger,
             evidence: FakeEvidence::default(),
-            reaper: Reaper::new(REAP_AFTER),
+            reaper: Reaper::new(0, REAP_AFTER, Duration::ZERO),
             term: 0,
             reports: Vec::new(),
             requests: Vec::new(),
@@ -69,9 +69,9 @@ impl Story {
 
     fn next_leader(&mut self) {
         self.term += 1;
-        self.reaper = Reaper::new(REAP_AFTER);
+        self.reaper = Reaper::new(self.term, REAP_AFTER, self.ledger.now);
         self.evidence.drop_sessions();
-        self.handle(Event::BecameLeader { term: self.term });
+        self.handle(Event::Timer);
     }
 
     fn step(&mut self, event: Event) -> Vec<Effect> {
@@ -108,12 +108,12 @@ impl Story {
                 assert_eq!(term, self.term);
                 if self.refuses {
                     self.refused += 1;
-                    return Some(Event::Proposed { term, answer: Answer::Refused { why: "so".to_owned() } });
+                    return Some(Event::Proposed { answer: Answer::Refused { why: "so".to_owned() } });
                 }
                 let answer = Answer::from(self.ledger.commit(command.clone()));
                 assert_eq!(answer, Answer::Accepted, "{command:?}");
                 self.accepted.push(command);
-                Some(Event::Proposed { term, answer })
+                Some(Event::Proposed { answer })
             }
             Effect::Report(report) => {
                 self.reports.push(report);
@@ -514,19 +514,6 @@ fn a_refused_proposal_is_reported_and_retried_after_a_pause() {
 }
 
 #[test]
-fn an_answer_from_an_earlier_term_is_ignored() {
-    let mut story = Story::overdue();
-    story.handle(Event::LostLeadership);
-    assert_eq!(story.reaper.wake_at(), None);
-    story.pass_reporting(60, &in_use(), &IDLE);
-    assert_eq!(story.accepted, [], "this replica is not the leader");
-    story.next_leader();
-    story.handle(Event::Proposed { term: 1, answer: Answer::Refused { why: "late".to_owned() } });
-    story.pass_reporting(5 + REAP_AFTER.as_secs(), &in_use(), &IDLE);
-    assert_eq!(story.reaped(), ["b"]);
-}
-
-#[test]
 fn there_is_one_proposal_at_a_time_until_its_own_answer() {
     let mut ledger = Ledger::with(2, &["a", "b"]);
     for number in 0..2 {
@@ -549,10 +536,7 @@ fn there_is_one_proposal_at_a_time_until_its_own_answer() {
     }
     assert_eq!(later(&mut story, Event::Timer), 1);
     assert_eq!(later(&mut story, Event::Timer), 0, "the second proposal waits for the answer");
-    let of_the_first_term = Event::Proposed { term: 1, answer: Answer::NotDecided };
-    assert_eq!(later(&mut story, of_the_first_term), 0, "an answer from another term");
-    assert_eq!(later(&mut story, Event::Timer), 0, "still waiting");
-    let own = Event::Proposed { term: 2, answer: Answer::NotDecided };
+    let own = Event::Proposed { answer: Answer::NotDecided };
     assert_eq!(later(&mut story, own), 1, "the second proposal follows");
 }
 
@@ -565,7 +549,7 @@ fn no_node_is_off_if_kubernetes_has_none_of_the_nodes() {
     story.set_standing("bystander-a", NodeStatus::Missing);
     let end = story.ledger.now + 2 * off::DELETED_NODE_SILENCE;
     while story.ledger.now < end {
-        let wake_at = story.reaper.wake_at().unwrap();
+        let wake_at = story.reaper.wake_at();
         (story.ledger.now, story.evidence.now) = (wake_at, wake_at);
         story.handle(Event::Timer);
     }
@@ -580,7 +564,7 @@ fn silence_is_noticed_by_the_timer_alone() {
     story.set_standing("a", NodeStatus::Missing);
     let minute = story.ledger.now + off::DELETED_NODE_SILENCE;
     while story.accepted.is_empty() {
-        let wake_at = story.reaper.wake_at().unwrap();
+        let wake_at = story.reaper.wake_at();
         assert!(wake_at <= minute + MAX_EVALUATION_INTERVAL, "not evaluated again");
         (story.ledger.now, story.evidence.now) = (wake_at, wake_at);
         story.handle(Event::Timer);

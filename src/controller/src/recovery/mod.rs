@@ -40,6 +40,7 @@ use crate::appliance;
 use crate::appliances::{Appliance, Appliances};
 use crate::service::wait_for;
 use crate::sessions::LeaderQueries;
+pub(crate) use schedule::RegularBackups;
 
 /// Largest backup, and largest list of Kubernetes objects.
 const MAX_FILE_BYTES: usize = 256 << 20;

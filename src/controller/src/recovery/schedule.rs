@@ -1,16 +1,15 @@
 //! The leader's regular backups on each Linux server. A server knows the age of its last one, so a change of leader neither repeats
 //! nor postpones a backup.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use backend::LedgerBackups;
 use state_machine::State;
-use tokio::time::timeout;
+use tokio::time::sleep;
 
 use super::Recovery;
-use crate::appliances::Appliance;
 use crate::config::LedgerBackupsConfig;
+use crate::leading::{Duty, Led};
 
 /// The longest time between two checks whether a backup is due. It also passes before a leader's first one.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -18,44 +17,41 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// After a failure, the next attempt waits this many times as long as the last one took. A large ledger takes seconds of CPU.
 const RETRY_PAUSE_FACTOR: u32 = 20;
 
-impl Recovery {
-    /// Returns only if the appliance gets no backups, or when the controller stops.
-    pub(crate) async fn back_up_regularly(self, config: LedgerBackupsConfig, appliance: Arc<Appliance>) {
-        let mut leader_backend = appliance.leader_backend.subscribe();
-        if config.interval_seconds == 0 || appliance.backend().ledger_backups.is_none() {
-            return;
-        }
-        let interval = Duration::from_secs(config.interval_seconds.into());
-        let pause = CHECK_INTERVAL.min(interval);
+/// The leader's task for one appliance.
+pub(crate) struct RegularBackups {
+    pub(crate) recovery: Recovery,
+    pub(crate) config: LedgerBackupsConfig,
+}
+
+#[tonic::async_trait]
+impl Duty<Led> for RegularBackups {
+    async fn run(&self, Led { appliance, runner, .. }: Led) {
+        let interval = Duration::from_secs(self.config.interval_seconds.into());
+        let Some(store) = runner.backend.ledger_backups.filter(|_| !interval.is_zero()) else { return };
         let (mut last_problem, mut retry_pause) = (None, Duration::ZERO);
         loop {
-            let store =
-                leader_backend.borrow_and_update().as_ref().and_then(|own| own.ledger_backups.clone());
-            if let Ok(changed) = timeout(pause.max(retry_pause), leader_backend.changed()).await {
-                if changed.is_err() {
-                    return;
-                }
-            } else if let Some(store) = store {
-                let begun = Instant::now();
-                let stored = self.back_up_if_due(&*store, config).await;
-                retry_pause = if stored.is_ok() {
-                    Duration::ZERO
-                } else {
-                    (begun.elapsed() * RETRY_PAUSE_FACTOR).min(interval)
-                };
-                let problem = match stored {
-                    Ok(false) => continue,
-                    stored => stored.err(),
-                };
-                appliance.metrics.ledger_backup(problem.is_none());
-                if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
-                    tracing::warn!(appliance = %appliance.name, problem, "cannot store a backup of the ledger on the appliance");
-                }
-                last_problem = problem;
+            sleep(CHECK_INTERVAL.min(interval).max(retry_pause)).await;
+            let begun = Instant::now();
+            let stored = self.recovery.back_up_if_due(&*store, self.config).await;
+            retry_pause = if stored.is_ok() {
+                Duration::ZERO
+            } else {
+                (begun.elapsed() * RETRY_PAUSE_FACTOR).min(interval)
+            };
+            let problem = match stored {
+                Ok(false) => continue,
+                stored => stored.err(),
+            };
+            appliance.metrics.ledger_backup(problem.is_none());
+            if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
+                tracing::warn!(appliance = %appliance.name, problem, "cannot store a backup of the ledger on the appliance");
             }
+            last_problem = problem;
         }
     }
+}
 
+impl Recovery {
     /// Returns whether it has stored one.
     async fn back_up_if_due(
         &self,

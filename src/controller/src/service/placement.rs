@@ -100,10 +100,10 @@ impl<P: Platform> ControllerService<P> {
         narrow(&mut candidates, |one| check_abilities(one, wanted))?;
         narrow(&mut candidates, |one| Ok(one.topology.check(requirement)?))?;
         if earlier.is_none() {
-            let status = self.status_if_named();
+            let status = self.replica.status();
             // A backup tool reads snapshots through such volumes, and they take no space.
             let is_exempt = wanted.parameters.is_read_only;
-            narrow(&mut candidates, |one| self.check_is_open(one, status.as_ref(), is_exempt))?;
+            narrow(&mut candidates, |one| self.check_is_open(one, &status, is_exempt))?;
         }
         if let [only] = candidates[..] {
             return Ok(only);
@@ -133,9 +133,6 @@ impl<P: Platform> ControllerService<P> {
         wanted: &parse::CreateVolume,
         deadline: Instant,
     ) -> Result<&'a Arc<Appliance>, Status> {
-        if self.appliances.only_default().is_some() {
-            return Ok(class.first);
-        }
         let find = |state: &State| {
             let existing = state.volume(&wanted.volume).map(|volume| &volume.appliance);
             state.appliance_of(source).or(existing).cloned()
@@ -150,15 +147,10 @@ impl<P: Platform> ControllerService<P> {
         })
     }
 
-    /// `None` if the replicas' lists of appliances do not matter.
-    pub(super) fn status_if_named(&self) -> Option<ReplicaStatus> {
-        self.appliances.only_default().is_none().then(|| self.replica.status())
-    }
-
     pub(super) fn check_is_open(
         &self,
         appliance: &Appliance,
-        status: Option<&ReplicaStatus>,
+        status: &ReplicaStatus,
         may_be_closed: bool,
     ) -> Result<(), Status> {
         let name = &appliance.name;
@@ -168,7 +160,7 @@ impl<P: Platform> ControllerService<P> {
                  restore stays in this pool, so copy its source instead (docs/pools.md)"
             )));
         }
-        let unlisted = self.replica.read_local(|ledger| roster::why_unlisted(status?, ledger, name));
+        let unlisted = self.replica.read_local(|ledger| roster::why_unlisted(status, ledger, name));
         unlisted.map_or(Ok(()), |why| Err(Status::unavailable(why)))
     }
 

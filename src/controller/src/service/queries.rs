@@ -103,11 +103,11 @@ impl<P: Platform> ControllerService<P> {
     ) -> Result<v1::GetCapacityResponse, Status> {
         let class = self.class(&request.parameters)?;
         let wanted = parse::GetCapacity::parse(&request, &class.first.defaults)?;
-        let (status, place) = (self.status_if_named(), request.accessible_topology.as_ref());
+        let (status, place) = (self.replica.status(), request.accessible_topology.as_ref());
         let mut usable = class.all.clone();
         usable.retain(|one| {
             place.is_none_or(|place| one.topology.is_reached_from(place))
-                && self.check_is_open(one, status.as_ref(), false).is_ok()
+                && self.check_is_open(one, &status, false).is_ok()
         });
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         // The provisioner asks for one class after the other, so an appliance that hangs must not keep it waiting.
@@ -122,14 +122,18 @@ impl<P: Platform> ControllerService<P> {
         }
         let Some(appliance) = usable.first() else { return Ok(v1::GetCapacityResponse::default()) };
         // The exact figure is cheap, except on a server before 0.4.0, which reads its whole pool for it.
-        if is_measured
-            && appliance.room.is_slow()
+        let is_monitored = is_measured && appliance.backend().is_thin;
+        if is_monitored
+            && appliance.monitor.is_slow()
             && let Some(bytes) = self.replica.read_local(|ledger| appliance.free_bytes(ledger))
         {
             return Ok(v1::GetCapacityResponse { available_capacity: signed(bytes), ..Default::default() });
         }
-        let answer =
-            before::<P, _>(deadline, appliance.backend().volumes.capacity(&wanted.volume_path)).await;
+        let answer = if is_monitored {
+            before::<P, _>(deadline, appliance.monitor.measure_now()).await
+        } else {
+            before::<P, _>(deadline, appliance.backend().volumes.capacity(&wanted.volume_path)).await
+        };
         let capacity = answer
             .ok_or_else(|| Status::unavailable("the appliance did not respond in time; try again"))?
             .map_err(|error| appliance.status_of(error))?;

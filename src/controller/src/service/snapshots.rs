@@ -37,9 +37,6 @@ impl<P: Platform> ControllerService<P> {
 
     /// Refuses a snapshot of a volume whose own appliance cannot take one.
     async fn check_can_take(&self, volumes: &BTreeSet<VolumeId>, deadline: Instant) -> Result<(), Status> {
-        if self.appliances.only_default().is_some() {
-            return Ok(());
-        }
         let places = |state: &State| {
             Vec::from_iter(volumes.iter().filter_map(|id| Some((id, state.volume(id)?.appliance.clone()))))
         };

@@ -55,7 +55,7 @@ impl<P: Platform> ControllerService<P> {
             let ended = self.wait_for_operation(&id, generation, index, deadline).await?;
             let is_unstarted = |state: &State| state.volume(&id).is_some_and(Volume::is_unstarted);
             if matches!(ended, OperationStatus::Abandoned(_)) || self.replica.read_local(is_unstarted) {
-                appliance.room.doubt();
+                appliance.monitor.doubt();
             }
             if matches!(&ended, OperationStatus::Abandoned(problem) if problem.kind == ProblemKind::Rejected)
             {

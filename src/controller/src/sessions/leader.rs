@@ -77,7 +77,7 @@ impl<P: Platform> NodeSessions<P> {
         refresh: bool,
         deadline: Instant,
     ) -> Option<Vec<(NodeId, ConnectionState)>> {
-        let leading_since = self.leader_since()?;
+        let since = self.accepted_since()?;
         let nodes = if nodes.is_empty() { self.nodes_with(volume) } else { nodes.to_vec() };
         // An absent volume may have been connected since. A new report does not help with an unknown one.
         let is_known = |node: &NodeId| {
@@ -96,7 +96,7 @@ impl<P: Platform> NodeSessions<P> {
             };
             connections.push((node, observation.connection));
         }
-        (self.leader_since() == Some(leading_since)).then_some(connections)
+        (self.accepted_since() == Some(since)).then_some(connections)
     }
 }
 

@@ -9,7 +9,6 @@ use proto::node::v1;
 use replica::{ProposeError, Replica};
 use state_machine::{BootId, Command, NodeId, Response, State, VolumeId};
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::answers::Answers;
@@ -17,6 +16,7 @@ use super::connection::Observation;
 use super::core::{Effect, Event, Note, Refused, SessionId, Sessions};
 use super::reboot::NotReplaced;
 use super::report::Report;
+use crate::leading::Duty;
 use crate::metrics::Metrics;
 use crate::platform::{Platform, before};
 
@@ -92,50 +92,6 @@ impl<P: Platform> NodeSessions<P> {
             reboot_silence,
         };
         Self { shared: Arc::new(shared) }
-    }
-
-    /// Forwards changes of leadership and ledger to the core until `shutdown`.
-    pub(crate) async fn run(self, shutdown: CancellationToken) {
-        let mut leadership = self.shared.replica.watch_leadership();
-        let mut applied = self.shared.replica.watch_applied();
-        leadership.mark_changed();
-        let (mut next_check, mut failed_checks) = (P::now(), 0);
-        loop {
-            let event = tokio::select! {
-            biased;
-                           () = shutdown.cancelled() => break,
-                           changed = leadership.changed() => {
-                               if changed.is_err() { break }
-                               match *leadership.borrow_and_update() {
-                                   Some(leadership) => Event::BecameLeader { term: leadership.term },
-                                   None => Event::LostLeadership,
-                               }
-                           }
-                           () = P::sleep_until(next_check) => {
-                               next_check = P::now() + QUORUM_CHECK_INTERVAL;
-                               let term = leadership.borrow().map(|leadership| leadership.term);
-                               let has_quorum = self.shared.replica.status().quorum_ok;
-                               failed_checks = if has_quorum { 0 } else { failed_checks + 1 };
-                               match (term, self.leader_since()) {
-                                   // Another replica may be leader by now. Nodes look for it only after their session
-                                   // has ended.
-                                   (Some(_), Some(_)) if failed_checks >= MAX_FAILED_QUORUM_CHECKS => Event::LostLeadership,
-                                   (Some(term), None) if failed_checks == 0 => Event::BecameLeader { term },
-                                   _ => Event::Tick,
-                               }
-                           }
-                           changed = applied.changed(), if self.leader_since().is_some() => {
-                               if changed.is_err() { break }
-                               Event::LedgerChanged
-                           }
-                       };
-            let is_ledger_change = matches!(event, Event::LedgerChanged);
-            self.step(event);
-            if is_ledger_change {
-                P::sleep(LEDGER_PASS_PAUSE).await;
-            }
-        }
-        self.step(Event::LostLeadership);
     }
 
     /// Starts a session with the node's first report.
@@ -317,8 +273,8 @@ impl<P: Platform> NodeSessions<P> {
         Some(self.now().saturating_sub(reported))
     }
 
-    /// Since when this replica has been leader, by [`NodeSessions::now`].
-    pub(crate) fn leader_since(&self) -> Option<Duration> {
+    /// Since when sessions are accepted, by [`NodeSessions::now`]. A leader accepts none while it lacks a quorum.
+    pub(crate) fn accepted_since(&self) -> Option<Duration> {
         self.lock().core.leader_since()
     }
 
@@ -431,6 +387,40 @@ impl<P: Platform> NodeSessions<P> {
                  the volume is disconnected there once it is idle"
             ),
         }
+    }
+}
+
+#[tonic::async_trait]
+impl<P: Platform> Duty<u64> for NodeSessions<P> {
+    /// Forwards changes of the quorum and the ledger to the core.
+    async fn run(&self, term: u64) {
+        let mut applied = self.shared.replica.watch_applied();
+        let (mut next_check, mut failed_checks) = (P::now() + QUORUM_CHECK_INTERVAL, 0);
+        self.step(Event::BecameLeader { term });
+        loop {
+            let are_accepted = self.accepted_since().is_some();
+            tokio::select! {
+                biased;
+                () = P::sleep_until(next_check) => {
+                    next_check = P::now() + QUORUM_CHECK_INTERVAL;
+                    failed_checks = if self.shared.replica.status().quorum_ok { 0 } else { failed_checks + 1 };
+                    self.step(match failed_checks {
+                        // Another replica may be leader by now. Nodes look for it only after their session has ended.
+                        MAX_FAILED_QUORUM_CHECKS.. if are_accepted => Event::LostLeadership,
+                        0 if !are_accepted => Event::BecameLeader { term },
+                        _ => Event::Tick,
+                    });
+                }
+                Ok(()) = applied.changed(), if are_accepted => {
+                    self.step(Event::LedgerChanged);
+                    P::sleep(LEDGER_PASS_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    fn end(&self) {
+        self.step(Event::LostLeadership);
     }
 }
 

@@ -146,7 +146,7 @@ impl Page {
                 problems.push(own.about("the appliance does not answer the leader".to_owned()));
             }
         }
-        let is_plain = self.view.appliances.only_default().is_some();
+        let is_plain = self.view.appliances.iter().all(|one| !one.is_named);
         for found in findings(&self.view.appliances, status, ledger).into_iter().take(MAX_ROWS) {
             let place = if is_plain || found.appliance.is_empty() {
                 String::new()

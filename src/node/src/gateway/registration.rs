@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use backoff::Backoff;
 use proto::node::v1::RegisterRequest;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -11,8 +12,8 @@ use crate::identity::NodeIdentity;
 
 /// Time limit for one registration, in ms.
 const REGISTER_LIMIT_MS: u64 = 10_000;
-/// First and longest pause between registrations, in ms.
-const REGISTER_PAUSE_MS: (u64, u64) = (100, 5_000);
+/// First and longest pause between registrations.
+const REGISTER_PAUSE: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 /// Requests in one registration: the first names no boot to replace, the second the boot that the answer
 /// names, and the third is for a boot that was registered in between.
 const REGISTER_TRIES: usize = 3;
@@ -44,8 +45,7 @@ impl Gateway {
     }
 
     async fn register_with_retries(&self) {
-        let (mut pause_ms, longest_ms) = REGISTER_PAUSE_MS;
-        let mut logged = String::new();
+        let (mut backoff, mut logged) = (REGISTER_PAUSE, String::new());
         while let Err(error) = self.register(Instant::now() + Duration::from_millis(REGISTER_LIMIT_MS)).await
         {
             let (node, text) = (&self.identity.node, error.to_string());
@@ -74,8 +74,7 @@ impl Gateway {
                 }
             }
             logged = text;
-            sleep(Duration::from_millis(pause_ms)).await;
-            pause_ms = (pause_ms * 2).min(longest_ms);
+            sleep(backoff.pause()).await;
         }
     }
 

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backoff::Backoff;
 use proto::node::v1::{LeaderOrder, NodeReport};
 use rand::Rng;
 use state_machine::{Generation, VolumeId};
@@ -35,9 +36,9 @@ use probe::Probes;
 const ANSWER_LIMIT_MS: u64 = 5_000;
 /// Time limit for registering again, in ms.
 const REGISTER_LIMIT_MS: u64 = 10_000;
-/// First and longest pause after no replica accepted a session, in ms. Each is randomly shortened by up to a
+/// First and longest pause after no replica accepted a session. Each is randomly shortened by up to a
 /// half.
-const PAUSE_MS: (u64, u64) = (200, 5_000);
+const PAUSE: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 /// How often the connections are checked for changes, in ms.
 const POLL_MS: u64 = 2_000;
 /// The shortest time between the starts of two observations, in ms, so that one covers simultaneous changes.
@@ -99,7 +100,7 @@ impl Session {
 
     async fn keep(&self) {
         let gateway = &self.observer.volumes.gateway;
-        let (mut pause_ms, mut logged) = (PAUSE_MS.0, String::new());
+        let (mut backoff, mut logged) = (PAUSE, String::new());
         loop {
             gateway.wait_until_registered().await;
             // One observation serves until a replica accepts it. After a session it is outdated.
@@ -115,7 +116,7 @@ impl Session {
                             node = %self.observer.volumes.identity.node, address,
                             "session started"
                         );
-                        (pause_ms, logged) = (PAUSE_MS.0, String::new());
+                        (backoff, logged) = (PAUSE, String::new());
                         self.observer.volumes.metrics.session_connected(true);
                         let ended = self.serve(session, &address).await;
                         self.observer.volumes.metrics.session_connected(false);
@@ -139,8 +140,7 @@ impl Session {
                     logged = reason;
                 }
             }
-            sleep(randomly_shortened(Duration::from_millis(pause_ms))).await;
-            pause_ms = (pause_ms * 2).min(PAUSE_MS.1);
+            sleep(backoff.pause_with_jitter()).await;
         }
     }
 

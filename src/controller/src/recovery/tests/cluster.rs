@@ -103,21 +103,18 @@ impl Cluster {
 
     /// Runs the executor until each step has succeeded, or failed once.
     async fn execute(&mut self) {
-        let (term, now_ms, mut executor) = (1, 0, Executor::default());
-        executor.step(Event::Leading { term });
-        executor.step(Event::TermBegun { now_ms, term, result: Ok(()) });
+        let (now_ms, (mut executor, _)) = (0, Executor::begin(1));
+        executor.step(Event::TermBegun { now_ms, result: Ok(()) });
         let mut effects = executor.step(Event::Planned { now_ms, steps: plan(&self.ledger) });
         while let Some(effect) = effects.pop() {
             let event = match effect {
                 Effect::BeginTerm { .. } => panic!("the server has refused the term"),
-                Effect::Perform { term, step, action } => Event::Performed {
-                    term,
-                    key: key_of(&step),
-                    outcome: self.runner.run(&step, &action).await,
-                },
-                Effect::Propose { term, key, command } => {
+                Effect::Perform { step, action, .. } => {
+                    Event::Performed { key: key_of(&step), outcome: self.runner.run(&step, &action).await }
+                }
+                Effect::Propose { key, command, .. } => {
                     self.apply(command);
-                    Event::Proposed { now_ms, term, key, committed: true }
+                    Event::Proposed { now_ms, key, committed: true }
                 }
             };
             effects.extend(executor.step(event));
