@@ -6,8 +6,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::error::StorageError;
@@ -46,7 +46,7 @@ impl SnapshotDir {
     /// Writes a snapshot durably and removes all but the newest.
     pub(crate) fn write(&self, meta: &SnapshotMeta, body: &[u8]) -> Result<(), StorageError> {
         // A poisoned lock is harmless: a panic leaves only an unfinished file.
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock();
         let header = Header { meta: meta.clone(), body_bytes: body.len() as u64 };
         let header = encode("a snapshot's header", &header, MAX_HEADER_BYTES)?;
         let (term, index) = position(meta);
@@ -63,7 +63,7 @@ impl SnapshotDir {
     /// Reads the newest snapshot, if there is one. Fails if it is damaged.
     pub(crate) fn newest(&self) -> Result<Option<(SnapshotMeta, Vec<u8>)>, StorageError> {
         // Without the lock, the file could be removed between listing and reading.
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock();
         let Some((index, term)) = self.list()?.pop() else { return Ok(None) };
         let path = self.path(term, index);
         let limit_bytes = MAX_HEADER_BYTES + MAX_STATE_BYTES + SEAL_BYTES;

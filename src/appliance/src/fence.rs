@@ -18,7 +18,7 @@
 //! a deposed leader's script is at that point when the next term begins, its change still takes effect, and
 //! it restores the old number until the next change.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::BackendError;
 
@@ -73,7 +73,7 @@ struct Numbers {
 
 impl FenceIssuer {
     fn numbers(&self) -> MutexGuard<'_, Numbers> {
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.numbers.lock()
     }
 
     /// Issues no numbers until [`begin`](Self::begin), because `term` is being started. Returns its first

@@ -4,9 +4,10 @@
 //! on real hardware.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use state_machine::{AppliancePath, VolumeId};
 
 use crate::rules::{check_create, check_export, check_remove, check_resize, check_undo};
@@ -98,7 +99,7 @@ impl MemoryAppliance {
     }
 
     fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+        self.contents.lock()
     }
 
     fn reachable_contents(&self) -> Result<MutexGuard<'_, Contents>, BackendError> {

@@ -11,7 +11,7 @@ use std::io;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -21,6 +21,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -158,7 +159,7 @@ impl ConnectionState {
     /// The order in which connections are closed: those without a request first, then by idle time.
     fn idle_order(&self) -> (bool, Instant) {
         let is_busy = self.requests.load(Ordering::Relaxed) > 0;
-        (is_busy, *self.used_at.lock().unwrap_or_else(PoisonError::into_inner))
+        (is_busy, *self.used_at.lock())
     }
 
     fn request(self: &Arc<Self>) -> ActiveRequest {
@@ -172,7 +173,7 @@ struct ActiveRequest(Arc<ConnectionState>);
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        *self.0.used_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.0.used_at.lock() = Instant::now();
         self.0.requests.fetch_sub(1, Ordering::Relaxed);
     }
 }

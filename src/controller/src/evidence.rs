@@ -3,10 +3,10 @@
 //! Lock order: the ledger before the sessions. So each method gets the ledger's state as an argument.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use observer::{Answer, MigrationSeen, UnknownReason};
+use parking_lot::Mutex;
 use state_machine::{Migration, MigrationId, NodeId, State, VolumeId};
 use tokio::sync::watch;
 
@@ -34,7 +34,7 @@ impl<P: Platform> LeaderEvidence<P> {
     /// Objects that were listed after the returned time are recent enough. Starts a new list for the first
     /// lookup of a migration, and after [`MAX_KUBERNETES_AGE`].
     fn listed_since(&self, migration: MigrationId) -> Instant {
-        let mut listed = self.listed_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listed = self.listed_since.lock();
         let now = P::now();
         if let Some(since) =
             listed.get(&migration).filter(|since| now.duration_since(**since) < MAX_KUBERNETES_AGE)

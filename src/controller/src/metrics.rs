@@ -7,9 +7,10 @@ mod appliance;
 mod hotplug;
 mod pair;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus::{
     Encoder, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
     Registry, TextEncoder,
@@ -287,7 +288,7 @@ impl Metrics {
 
     /// All metrics in Prometheus' text format.
     pub(crate) fn text(&self, now: &Gauges) -> Result<Vec<u8>, prometheus::Error> {
-        let _guard = self.scrape.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.scrape.lock();
         let facts = [
             ("leader", u64::from(now.is_leader)),
             ("term", now.term),

@@ -4,8 +4,9 @@
 //! returns.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 #[derive(Debug)]
@@ -29,12 +30,12 @@ impl<K> Default for UnderWay<K> {
 impl<K: Ord + Clone> UnderWay<K> {
     /// Marks `key` as in progress; `None` if it already is.
     pub(crate) fn begin(&self, key: K) -> Option<Mark<K>> {
-        let mut keys = self.shared.keys.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keys = self.shared.keys.lock();
         keys.insert(key.clone()).then(|| Mark { shared: self.shared.clone(), key })
     }
 
     pub(crate) fn all(&self) -> BTreeSet<K> {
-        self.shared.keys.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.keys.lock().clone()
     }
 
     /// Returns when any work has ended since the last call. For one waiter only.
@@ -52,7 +53,7 @@ pub(crate) struct Mark<K: Ord> {
 
 impl<K: Ord> Drop for Mark<K> {
     fn drop(&mut self) {
-        self.shared.keys.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.key);
+        self.shared.keys.lock().remove(&self.key);
         self.shared.ended.notify_one();
     }
 }

@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use csi::parse::NodePath;
+use parking_lot::Mutex;
 use state_machine::{ApplianceName, Generation, Nqn, VolumeId};
 use tokio::fs;
 use tokio::sync::RwLock;
@@ -37,7 +38,7 @@ impl NodeVolumes {
     /// Read-locked from the permission until the connect; write-locked while the appliance's key is renewed. A connect with a wrong
     /// key can block all connects of the machine for a minute.
     pub(crate) fn key_lock(&self, of: &ApplianceName) -> Arc<RwLock<()>> {
-        self.key_locks.lock().unwrap_or_else(PoisonError::into_inner).entry(of.clone()).or_default().clone()
+        self.key_locks.lock().entry(of.clone()).or_default().clone()
     }
 
     /// Connects the volume. The caller has the controllers' permission.

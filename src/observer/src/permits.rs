@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 /// Callers of one address that have a permit or wait for one. Each keeps its request in memory.
@@ -56,7 +57,7 @@ impl Permits {
     }
 
     fn of_address(&self, address: Option<IpAddr>) -> Arc<Semaphore> {
-        let mut by_address = self.by_address.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_address = self.by_address.lock();
         if let Some(permits) = by_address.get(&address).and_then(Weak::upgrade) {
             return permits;
         }

@@ -6,12 +6,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, TokenReviewStatus, UserInfo};
 use kube::api::PostParams;
 use kube::{Api, Client};
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use state_machine::NodeId;
 use tokio::time::timeout;
@@ -144,12 +145,12 @@ impl Tokens {
     }
 
     fn cached(&self, hash: &TokenHash, now: Instant) -> Option<TokenIdentity> {
-        let cache = self.shared.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.shared.cache.lock();
         cache.get(hash).filter(|entry| now < entry.expires_at).map(|entry| entry.identity.clone())
     }
 
     fn cache(&self, hash: TokenHash, identity: TokenIdentity, now: Instant) {
-        let mut cache = self.shared.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.shared.cache.lock();
         if cache.len() >= MAX_CACHED_TOKENS {
             cache.retain(|_, entry| now < entry.expires_at);
         }

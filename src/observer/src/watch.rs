@@ -6,13 +6,14 @@
 
 use std::ops::Deref;
 use std::pin::pin;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use backoff::Backoff;
 use futures::StreamExt;
 use kube::runtime::watcher;
 use kube::{Api, Client};
+use parking_lot::RwLock;
 use text::with_causes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -76,7 +77,7 @@ impl Shared {
     fn change(&self, change: impl FnOnce(&mut Index) -> bool) {
         let answers_may_differ = {
             // The index is consistent after each change, even after a panic.
-            let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
+            let mut index = self.index.write();
             change(&mut index)
         };
         if answers_may_differ {
@@ -119,7 +120,7 @@ impl Observer {
 
     /// The current index. Do not hold it across an await: it blocks the watches.
     pub fn index(&self) -> impl Deref<Target = Index> + '_ {
-        self.shared.index.read().unwrap_or_else(PoisonError::into_inner)
+        self.shared.index.read()
     }
 
     /// Notifies about changes of [`Observer::index`].
@@ -247,7 +248,7 @@ async fn watch_once<W: Watched>(
             shared.change(|index| W::table(index).apply(change));
         }
         if is_complete {
-            on_listed(shared.index.read().unwrap_or_else(PoisonError::into_inner).facts_of(W::KIND));
+            on_listed(shared.index.read().facts_of(W::KIND));
         }
     }
 }

@@ -3,12 +3,13 @@
 //! A rollback that is detected here ends the process, and the next start abandons the disk ([`crate::opening`]).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{VoteRequest, VoteResponse};
+use parking_lot::Mutex;
 use planted::Bug;
 use state_machine::{CLUSTER_VERSION, State};
 use storage::{LogEntry, LogId, Vote};
@@ -79,11 +80,11 @@ impl<P: Platform> DiskGuard<P> {
     }
 
     pub(crate) fn participation(&self) -> Participation {
-        *self.participation.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.participation.lock()
     }
 
     fn set_participation(&self, participation: Participation) {
-        *self.participation.lock().unwrap_or_else(PoisonError::into_inner) = participation;
+        *self.participation.lock() = participation;
         self.local.consensus.allow_elections(participation == Participation::Full);
     }
 

@@ -13,7 +13,7 @@
 //! alarm costs an election and nothing else.
 
 use std::cmp::Reverse;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{future, io};
 
@@ -21,6 +21,7 @@ use backoff::Backoff;
 use openraft::alias::InstantOf;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use openraft::type_config::TypeConfigExt;
+use parking_lot::{Mutex, MutexGuard};
 use proto::peer::v1::{CheckLeaderReply, CheckLeaderRequest, WaitRequest};
 use storage::{ReplicaNode, Vote};
 use tokio::sync::mpsc;
@@ -126,7 +127,7 @@ impl<P: Platform> FastElection<P> {
     }
 
     pub(crate) fn heartbeats(&self) -> MutexGuard<'_, Heartbeats<InstantOf<P>>> {
-        self.heartbeats.lock().unwrap_or_else(PoisonError::into_inner)
+        self.heartbeats.lock()
     }
 
     fn is_suspected(&self, term: u64) -> bool {

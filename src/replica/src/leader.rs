@@ -6,12 +6,13 @@
 //! term is appended in another.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
+use parking_lot::{Mutex, MutexGuard};
 use planted::Bug;
 use state_machine::{ApplianceName, Command, Entry, LedgerTime, Refusal, Response, State};
 use storage::{Proposal, ReplicaNode};
@@ -141,14 +142,14 @@ impl<P: Platform> Leadership<P> {
     }
 
     pub(crate) fn confirm_exports_itself(&self, on: BTreeSet<ApplianceName>) {
-        *self.confirms_exports.lock().unwrap_or_else(PoisonError::into_inner) = on;
+        *self.confirms_exports.lock() = on;
     }
 
     /// A volume that the leader has not applied yet may be on any appliance.
     fn must_confirm_export(&self, command: &Command) -> bool {
         let Command::PublishExported { volume, .. } = command else { return false };
         let appliance = self.local.machine.read(|state| Some(state.volume(volume)?.appliance.clone()));
-        let on = self.confirms_exports.lock().unwrap_or_else(PoisonError::into_inner);
+        let on = self.confirms_exports.lock();
         appliance.map_or(!on.is_empty(), |appliance| on.contains(&appliance))
     }
 
@@ -182,7 +183,7 @@ impl<P: Platform> Leadership<P> {
     }
 
     pub(crate) fn recent(&self) -> MutexGuard<'_, RecentProposals> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recent.lock()
     }
 
     pub(crate) fn begin_term(&self, term: u64) {

@@ -1,9 +1,10 @@
 //! What all parts of a replica build on: its settings, its Raft, its directory, and whether it still runs.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
 use storage::StorageError;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -96,12 +97,12 @@ impl<P: Platform> LocalReplica<P> {
     }
 
     pub(crate) fn cluster_view(&self) -> ClusterView {
-        self.cluster_view.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.cluster_view.lock().clone()
     }
 
     /// Replaces the view; returns the one before.
     pub(crate) fn set_cluster_view(&self, view: ClusterView) -> ClusterView {
-        std::mem::replace(&mut *self.cluster_view.lock().unwrap_or_else(PoisonError::into_inner), view)
+        std::mem::replace(&mut *self.cluster_view.lock(), view)
     }
 
     /// Whether this replica decides nothing any more. openraft's own state counts too: it ends before the failure
@@ -141,7 +142,7 @@ impl<P: Platform> LocalReplica<P> {
 
     /// What the disk is known to lack.
     pub(crate) fn lost(&self) -> Option<Promise> {
-        self.identity.lock().unwrap_or_else(PoisonError::into_inner).lost().map(Promise::from)
+        self.identity.lock().lost().map(Promise::from)
     }
 
     pub(crate) async fn change_identity(
@@ -151,7 +152,7 @@ impl<P: Platform> LocalReplica<P> {
         let identity = self.identity.clone();
         let changed = P::spawn_blocking(move || {
             // Each change writes first and changes memory after, so a panic leaves nothing inconsistent.
-            change(&mut identity.lock().unwrap_or_else(PoisonError::into_inner))
+            change(&mut identity.lock())
         });
         changed.await.unwrap_or_else(|error| panic!("changing the identity panicked: {error}"))
     }

@@ -4,8 +4,8 @@
 //! are answered without sending them.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use storage::LogId;
 
 /// The last entries of the replicas that voted for this one, with the term of the vote. A voter has synced its log with its
@@ -15,7 +15,7 @@ pub(crate) struct VoterLogs(Mutex<BTreeMap<u64, (u64, LogId)>>);
 
 impl VoterLogs {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, (u64, LogId)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(crate) fn record(&self, voter: u64, term: u64, last: LogId) {

@@ -7,13 +7,14 @@
 //! Each change is bound to the term and to the membership that it was decided on.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::alias::InstantOf;
 use openraft::type_config::TypeConfigExt;
 use openraft::{ChangeMembers, Instant as _, Precondition, ServerState};
+use parking_lot::{Mutex, MutexGuard};
 use planted::Bug;
 use proto::peer::v1::change_membership_request::Change as WireChange;
 use proto::peer::v1::{
@@ -200,7 +201,7 @@ impl<P: Platform> Members<P> {
     }
 
     fn past(&self) -> MutexGuard<'_, PastMembers> {
-        self.past.lock().unwrap_or_else(PoisonError::into_inner)
+        self.past.lock()
     }
 
     /// Promotes learners and completes changes while this replica leads, until it stops.

@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use openraft::alias::{InstantOf, OneshotReceiverOf, WatchReceiverOf, WriteResponderOf};
@@ -13,6 +12,7 @@ use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use openraft::storage::RaftLogReader;
 use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
 use state_machine::State;
 use storage::{LogEntry, LogId, LogStore, MachineStore, StorageError, Store, TypeConfig};
 use tls::{Tls, TlsError};
@@ -152,7 +152,7 @@ impl Server {
     }
 
     fn remind(&self, problem: &str) {
-        let mut reminded = self.reminded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reminded = self.reminded.lock();
         if reminded.is_none_or(|when| when.elapsed() >= CERTIFICATE_REMINDER) {
             tracing::warn!(name = self.name, "{problem}");
             *reminded = Some(Instant::now());
@@ -174,7 +174,7 @@ impl Host<TypeConfig> for Server {
 
     fn channel(&self, name: &str, address: &str) -> Result<Channel, String> {
         let address = self.configured.get(name).map_or(address, String::as_str);
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }

@@ -16,12 +16,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use openraft::RaftTypeConfig;
 use openraft::alias::LeaderIdOf;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::vote::{RaftLeaderId, RaftVote};
+use parking_lot::{Mutex, MutexGuard};
 use planted::Bug;
 use proto::peer::v1 as wire;
 use storage::{LogEntry, LogId, TypeConfig, Vote};
@@ -224,12 +224,12 @@ impl KnownPromises {
 
     /// Each change is one step, so a panic leaves nothing inconsistent.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Promises> {
-        self.promises.lock().unwrap_or_else(PoisonError::into_inner)
+        self.promises.lock()
     }
 
     /// Whether nothing was logged about the replica yet. Both sides retry, and one log line is enough.
     pub(crate) fn log_once(&self, id: u64) -> bool {
-        self.logged.lock().unwrap_or_else(PoisonError::into_inner).insert(id)
+        self.logged.lock().insert(id)
     }
 
     /// Logs once that a replica's disk was rolled back.

@@ -1,10 +1,9 @@
 //! A value that other tasks can wait for, on any platform.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use openraft::alias::{WatchOf, WatchReceiverOf, WatchSenderOf};
 use openraft::async_runtime::{RecvError, Watch, WatchReceiver, WatchSender};
 use openraft::type_config::TypeConfigExt;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::platform::Platform;
 
@@ -21,7 +20,7 @@ impl<P: Platform, T: Clone + Send + Sync + 'static> Watched<P, T> {
     }
 
     fn sender(&self) -> MutexGuard<'_, WatchSenderOf<P, T>> {
-        self.sender.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sender.lock()
     }
 
     pub(crate) fn get(&self) -> T {

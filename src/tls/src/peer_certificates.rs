@@ -5,9 +5,10 @@
 //! If one is no longer accepted, its connection is closed; the peer can reconnect with a valid certificate.
 
 use std::mem;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::parse_x509_certificate;
 
@@ -72,7 +73,7 @@ impl PeerCertificates {
     ) {
         loop {
             // Compare under the lock: a later change of the configuration checks all registered certificates.
-            let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut open = self.open.lock();
             let in_use = in_use();
             if Arc::ptr_eq(&accepted_with, &in_use) {
                 open.push(certificate);
@@ -90,9 +91,9 @@ impl PeerCertificates {
     pub(crate) fn check(&self, configs: &Configs, have_changed: bool) {
         let now = since_1970();
         // Not under the lock, because thousands of signatures may have to be verified.
-        let mut open = mem::take(&mut *self.open.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut open = mem::take(&mut *self.open.lock());
         open.retain_mut(|certificate| certificate.recheck(configs, have_changed, now));
-        self.open.lock().unwrap_or_else(PoisonError::into_inner).append(&mut open);
+        self.open.lock().append(&mut open);
     }
 }
 

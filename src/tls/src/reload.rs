@@ -1,9 +1,10 @@
 //! Reads the certificate files and reads them again when they change.
 
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use parking_lot::RwLock;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -104,7 +105,7 @@ impl Tls {
 impl Shared {
     fn configs(&self) -> Arc<Configs> {
         // A poisoned lock is harmless: each change replaces the whole value.
-        self.in_use.read().unwrap_or_else(PoisonError::into_inner).configs.clone()
+        self.in_use.read().configs.clone()
     }
 
     fn certificate_problem(&self) -> Option<String> {
@@ -116,13 +117,13 @@ impl Shared {
 
     fn reread(&self) -> Result<bool, TlsError> {
         let content = Content::read(&self.files)?;
-        if content == self.in_use.read().unwrap_or_else(PoisonError::into_inner).content {
+        if content == self.in_use.read().content {
             return Ok(false);
         }
         let configs = Arc::new(Configs::build(&self.files, &content)?);
         let (own_not_after, ca_not_after) =
             (configs.own.as_ref().map(OwnCertificate::not_after), configs.ca_not_after);
-        *self.in_use.write().unwrap_or_else(PoisonError::into_inner) = InUse { content, configs };
+        *self.in_use.write() = InUse { content, configs };
         tracing::info!(
             ca = %self.files.ca.display(), ca_not_after, own_not_after,
             "certificates were replaced; new connections use the new ones"

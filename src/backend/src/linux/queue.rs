@@ -4,9 +4,10 @@
 //! A change gets its fence number as it is sent. One that is overtaken on its way is refused, and its caller repeats it.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use proto::storage::v1::change_request::Change;
 use proto::storage::v1::storage_server_client::StorageServerClient;
 use proto::storage::v1::{ChangeGroupRequest, ChangeReply, ChangeRequest, Claimant};
@@ -111,7 +112,7 @@ impl Queue {
     }
 
     fn urgent(&self) -> MutexGuard<'_, Waiting> {
-        self.urgent.lock().unwrap_or_else(PoisonError::into_inner)
+        self.urgent.lock()
     }
 
     async fn send_urgent(self: Arc<Self>) {

@@ -4,8 +4,7 @@
 //! A caller never gets the response to a query that was sent before its request. If the caller that runs a
 //! query is dropped, the others send their queries again.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use super::script::Location;
@@ -25,7 +24,7 @@ pub(super) struct Lookups {
 
 impl Lookups {
     fn waiting(&self) -> MutexGuard<'_, Vec<(Location, oneshot::Sender<LookupResult>)>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     /// What exists at `location`. `query` returns one result for each location that it gets, in order.

@@ -1,9 +1,9 @@
 //! Limits openraft's warnings: an isolated replica repeats the same ones several times per second.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tracing::callsite::Identifier;
 use tracing::{Event, Subscriber};
 use tracing_subscriber::Layer;
@@ -48,7 +48,7 @@ impl<S: Subscriber> Layer<S> for Repeated {
         }
         let now = Instant::now();
         let counted = {
-            let mut call_sites = self.call_sites.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut call_sites = self.call_sites.lock();
             call_sites.entry(metadata.callsite()).or_insert(CallSite { since: now, lines: 0 }).count(now)
         };
         match counted {

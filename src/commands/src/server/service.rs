@@ -2,12 +2,13 @@
 
 use std::io::{Cursor, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use backend::GREETING;
 use backend::pair::PAIR_LOGIN;
+use parking_lot::Mutex;
 use storage_server::{Door, Owner, Pool, ReadSettings, ServerConfig};
 use tokio::io::{AsyncReadExt, join, stdin, stdout};
 
@@ -35,7 +36,7 @@ fn reader(first: &ServerConfig, path: PathBuf) -> ReadSettings {
     Arc::new(move || {
         let unless_empty = |text: &str| (!text.is_empty()).then(|| parse(text)).transpose();
         let found = settings::read::<ServerConfig, _>(&path, "", unless_empty)?;
-        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = last.lock();
         if let Some(found) = found {
             *last = ServerConfig { name: last.name.clone(), ..found };
         }

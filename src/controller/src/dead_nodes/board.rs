@@ -1,10 +1,11 @@
 //! What operators see of dead nodes: events, log lines, metrics, and a sentence for each node. Nothing here decides anything.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use observer::recovery::Choice;
 use observer::{Event, EventReason, Events, RECOVERY_TAINT, Subject};
+use parking_lot::{Mutex, MutexGuard};
 use state_machine::{Generation, HostAddress, NodeId, Recovery, State, Workload};
 
 use crate::metrics::Metrics;
@@ -34,7 +35,7 @@ impl Board {
     }
 
     fn notes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Notes>> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.notes.lock()
     }
 
     /// Empty for a healthy node.

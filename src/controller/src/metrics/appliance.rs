@@ -1,9 +1,10 @@
 //! The metrics of one appliance. They have the label `appliance` unless the default one is the only one.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use backend::{Capacity, PairConfig};
+use parking_lot::Mutex;
 use prometheus::{
     GaugeVec, Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry,
 };
@@ -143,7 +144,7 @@ impl ApplianceMetrics {
     }
 
     fn update(&self, change: impl FnOnce(&mut Contact)) {
-        let mut contact = self.contact.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut contact = self.contact.lock();
         change(&mut contact);
         let gauge = self.all.reached.with_label_values(&self.labels(self.address.as_str()));
         gauge.set(f64::from(u8::from(!contact.is_unreached && !contact.is_failing)));
@@ -151,7 +152,7 @@ impl ApplianceMetrics {
 
     /// Whether the last attempt to reach the appliance failed.
     pub(crate) fn is_unreached(&self) -> bool {
-        self.contact.lock().unwrap_or_else(PoisonError::into_inner).is_unreached
+        self.contact.lock().is_unreached
     }
 
     /// `None`: this replica does not know the pool's space.

@@ -1,10 +1,11 @@
 //! The lock, clock and tasks around the core. Runs its effects.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::channel::{mpsc, oneshot};
+use parking_lot::{Mutex, MutexGuard};
 use proto::node::v1;
 use replica::{ProposeError, Replica};
 use state_machine::{BootId, Command, NodeId, Response, State, VolumeId};
@@ -283,9 +284,8 @@ impl<P: Platform> NodeSessions<P> {
         P::since(self.shared.started)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
-        // A panic while effects run does not affect the core: each of its steps is complete by then.
-        self.shared.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.shared.inner.lock()
     }
 
     fn step(&self, event: Event) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -10,6 +10,7 @@ use kube::api::ListParams;
 use kube::core::{ApiResource, GroupVersionKind, NotUsed, Object};
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use state_machine::NodeId;
 use tokio::time::{Instant, sleep};
@@ -50,7 +51,7 @@ impl Leases {
     }
 
     fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Never returns.

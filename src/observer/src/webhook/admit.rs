@@ -1,7 +1,6 @@
 //! Decides about one admission request: collects the facts, calls the pure functions, and carries out the
 //! result.
 
-use std::sync::PoisonError;
 use std::time::{Duration, Instant, SystemTime};
 
 use k8s_openapi::api::core::v1::Pod as ApiPod;
@@ -131,7 +130,7 @@ impl Shared {
         now: SystemTime,
     ) -> (Facts, Verdict) {
         let remembered = self.remembered_holds().get(&hotplug.pod.uid);
-        let mut allowed_deletions = self.allowed_deletions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut allowed_deletions = self.allowed_deletions.lock();
         let at = Instant::now();
         let mut facts = self.observer.index().hotplug_facts(hotplug, request, annotated, remembered);
         if let Answer::Known(pods) = &mut facts.other_pods {

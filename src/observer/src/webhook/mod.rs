@@ -15,7 +15,7 @@ mod namespace_check;
 mod review;
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
@@ -26,6 +26,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use futures::Stream;
 use kube::Client;
+use parking_lot::{Mutex, MutexGuard};
 use state_machine::truncate;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
@@ -182,9 +183,9 @@ impl Webhook {
 }
 
 impl Shared {
-    fn remembered_holds(&self) -> std::sync::MutexGuard<'_, RememberedHolds> {
+    fn remembered_holds(&self) -> MutexGuard<'_, RememberedHolds> {
         // They are consistent after each change, even after a panic.
-        self.remembered_holds.lock().unwrap_or_else(PoisonError::into_inner)
+        self.remembered_holds.lock()
     }
 }
 

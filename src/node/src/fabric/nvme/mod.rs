@@ -40,8 +40,8 @@ mod zeroing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -52,6 +52,8 @@ use uuid::Uuid;
 use kernel::{Kernel, LinuxKernel};
 use read_only::ReadOnlyConnections;
 use tree::{BlockDevice, NvmeController, Tree};
+
+use parking_lot::Mutex;
 
 use super::{
     Connect, Connection, Connections, Device, DeviceId, ExportConnection, Fabric, FabricError, Observed,
@@ -287,7 +289,7 @@ impl NvmeFabric {
 
     /// Logs each foreign connection once.
     fn log_foreign(&self, foreign: &[String]) {
-        let mut logged_foreign = self.logged_foreign.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged_foreign = self.logged_foreign.lock();
         logged_foreign.retain(|known| foreign.contains(known));
         for connection in foreign {
             if logged_foreign.insert(connection.clone()) {

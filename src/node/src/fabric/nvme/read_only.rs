@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::ffi::c_void;
 use std::fs::File;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::ioctl::{Ioctl, IoctlOutput, Opcode, ioctl, opcode};
 
 use super::tree::{NvmeController, Tree};
@@ -37,7 +37,7 @@ pub(super) struct ReadOnlyConnections(Mutex<BTreeMap<Option<String>, bool>>);
 
 impl ReadOnlyConnections {
     fn all(&self) -> MutexGuard<'_, BTreeMap<Option<String>, bool>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn forget_all_but(&self, controllers: &[NvmeController]) {

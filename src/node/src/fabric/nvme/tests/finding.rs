@@ -90,7 +90,7 @@ async fn foreign_connections_are_reported_and_not_found() {
         connections.foreign,
         [format!("{PREFIX}-root"), format!("{of_another} with host NQN {OTHER_HOST}")]
     );
-    assert_eq!(fixture.fabric.logged_foreign.lock().unwrap().len(), 2);
+    assert_eq!(fixture.fabric.logged_foreign.lock().len(), 2);
     let unknown: Vec<_> = connections.unknown.keys().map(VolumeId::as_str).collect();
     assert_eq!(unknown, ["pvc-3"], "its state is unknown");
     assert_eq!(connections.unidentified, Vec::<String>::new());
