@@ -1,14 +1,18 @@
-//! Requests with a time limit, for objects as plain JSON.
+//! Requests with a time limit.
 
 use std::time::Duration;
 
 use kube::Client;
 use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, Preconditions};
 use kube::core::{Request, request};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use state_machine::{NodeId, PodRef};
 use text::with_causes;
 use tokio::time::timeout;
+
+use super::objects::Pod;
 
 /// Short, because the API server behind an open connection may have died with the node.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,45 +24,56 @@ const NODE_ATTEMPTS: u32 = 5;
 
 pub(super) struct JsonApi(pub(super) Client);
 
+#[derive(Deserialize)]
+struct List<T> {
+    items: Option<Vec<T>>,
+}
+
 pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-pub(super) fn items(value: &Value) -> &[Value] {
+fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
 impl JsonApi {
-    /// `Null` after a refusal with one of the `expected` codes.
-    async fn send(
+    /// `None` after a refusal with one of the `expected` codes.
+    async fn send<T: DeserializeOwned>(
         &self,
         request: Result<axum::http::Request<Vec<u8>>, request::Error>,
         expected: &[u16],
-    ) -> Result<Value, String> {
+    ) -> Result<Option<T>, String> {
         let request = request.map_err(|error| error.to_string())?;
         let what = format!("{} {}", request.method(), request.uri().path());
         match timeout(TIMEOUT, self.0.request(request)).await {
-            Ok(Ok(object)) => Ok(object),
-            Ok(Err(kube::Error::Api(status))) if expected.contains(&status.code) => Ok(Value::Null),
+            Ok(Ok(object)) => Ok(Some(object)),
+            Ok(Err(kube::Error::Api(status))) if expected.contains(&status.code) => Ok(None),
             Ok(Err(kube::Error::Api(status))) => Err(format!("{what}: {} ({})", status.message, status.code)),
             Ok(Err(error)) => Err(with_causes(format!("{what}: {error}"), &error)),
             Err(_) => Err(format!("{what}: no answer within {TIMEOUT:?}")),
         }
     }
 
-    /// `Null` if there is no such object.
-    pub(super) async fn get(&self, collection: &str, name: &str) -> Result<Value, String> {
+    /// `None` if there is no such object.
+    pub(super) async fn get<T: DeserializeOwned>(
+        &self,
+        collection: &str,
+        name: &str,
+    ) -> Result<Option<T>, String> {
         self.send(Request::new(collection).get(name, &GetParams::default()), &[NOT_FOUND]).await
     }
 
-    pub(super) async fn list(&self, collection: &str, parameters: &ListParams) -> Result<Vec<Value>, String> {
-        let mut list = self.send(Request::new(collection).list(parameters), &[]).await?;
-        let items = list.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take);
-        items.ok_or_else(|| format!("GET {collection}: the answer is not a list"))
+    pub(super) async fn list<T: DeserializeOwned>(
+        &self,
+        collection: &str,
+        parameters: &ListParams,
+    ) -> Result<Vec<T>, String> {
+        let list: Option<List<T>> = self.send(Request::new(collection).list(parameters), &[]).await?;
+        list.and_then(|list| list.items).ok_or_else(|| format!("GET {collection}: the answer is not a list"))
     }
 
-    /// `Null` if there is no such pod.
-    pub(super) async fn pod(&self, namespace: &str, name: &str) -> Result<Value, String> {
+    pub(super) async fn pod(&self, namespace: &str, name: &str) -> Result<Option<Pod>, String> {
         self.get(&format!("/api/v1/namespaces/{namespace}/pods"), name).await
     }
 
@@ -67,7 +82,7 @@ impl JsonApi {
         let only_this = Preconditions { uid: Some(pod.uid.clone()), resource_version: None };
         let parameters = DeleteParams::background().grace_period(0).preconditions(only_this);
         let pods = Request::new(format!("/api/v1/namespaces/{}/pods", pod.namespace));
-        self.send(pods.delete(&pod.name, &parameters), &[NOT_FOUND, CONFLICT]).await.map(drop)
+        self.send::<IgnoredAny>(pods.delete(&pod.name, &parameters), &[NOT_FOUND, CONFLICT]).await.map(drop)
     }
 
     /// Edits the list `field` in the `spec` or `status` of a node, without undoing the changes of others.
@@ -78,10 +93,10 @@ impl JsonApi {
         edit: impl Fn(&mut Vec<Value>),
     ) -> Result<(), String> {
         for _ in 0..NODE_ATTEMPTS {
-            let object = self.get(NODES, node.as_str()).await?;
+            let Some(object) = self.get::<Value>(NODES, node.as_str()).await? else { return Ok(()) };
             let mut list = items(&object[part][field]).to_vec();
             edit(&mut list);
-            if object.is_null() || list == items(&object[part][field]) {
+            if list == items(&object[part][field]) {
                 return Ok(());
             }
             let version = &object["metadata"]["resourceVersion"];
@@ -91,7 +106,7 @@ impl JsonApi {
                 "status" => nodes.patch_subresource(part, node.as_str(), &parameters, &patch),
                 _ => nodes.patch(node.as_str(), &parameters, &patch),
             };
-            if !self.send(request, &[CONFLICT]).await?.is_null() {
+            if self.send::<IgnoredAny>(request, &[CONFLICT]).await?.is_some() {
                 return Ok(());
             }
         }

@@ -2,48 +2,37 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
 use state_machine::{NodeId, PodRef, VolumeId, Workload};
 
 use super::Choice;
-use super::api::{items, text};
+use super::objects::{Metadata, Namespace, Pod, PodVolume, VMI, Vm, Vmi};
 use crate::facts::Key;
-use crate::objects::pod::HOTPLUG_DISK;
 
 /// A label or an annotation. On a pod, `true` says that its controller replaces it. Any other value opts out.
 pub(super) const SWITCH: &str = "rds.csi.srvlab.io/recovery";
-pub(super) const VMI: &str = "VirtualMachineInstance";
-pub(super) const VM: &str = "VirtualMachine";
 /// The controllers that replace a pod on another node. A Job may have used up its retries.
 const REPLACING: [&str; 3] = ["StatefulSet", "ReplicaSet", "ReplicationController"];
-/// The kinds of volumes through which a pod changes nothing that outlives it.
-const HARMLESS: [&str; 6] = ["emptyDir", "configMap", "secret", "projected", "downwardAPI", "image"];
 
 /// This driver's volumes, by the namespace and the name of their claims.
 pub(super) type Volumes = BTreeMap<Key, VolumeId>;
 
-/// A pod, with the objects that decide about it. One that does not exist is `Null`.
+/// A pod, with the objects that decide about it, as far as they exist.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PodFacts {
-    pub(super) pod: Value,
-    pub(super) namespace: Value,
+    pub(super) pod: Pod,
+    pub(super) namespace: Option<Namespace>,
     /// Only of a virt-launcher, like the following ones.
-    pub(super) vmi: Value,
-    pub(super) vm: Value,
+    pub(super) vmi: Option<Vmi>,
+    pub(super) vm: Option<Vm>,
     /// Of the VMI's last migration. Only [`Self::possible_successor`] needs it.
-    pub(super) target_pod: Value,
-}
-
-pub(super) fn controller_of(object: &Value) -> &Value {
-    let owners = items(&object["metadata"]["ownerReferences"]);
-    owners.iter().find(|owner| owner["controller"] == true).unwrap_or(&Value::Null)
+    pub(super) target_pod: Option<Pod>,
 }
 
 /// The node's pods that may have volumes of this driver. Those that share one are a group, and so is a VM's pod with its hotplug pods.
-pub(super) fn groups<'a>(node: &NodeId, pods: &'a [Value], volumes: &Volumes) -> Vec<Vec<&'a Value>> {
-    let mut groups: Vec<(BTreeSet<&str>, Vec<&Value>)> = Vec::new();
-    for pod in pods.iter().filter(|pod| pod["spec"]["nodeName"] == node.as_str() && !has_ended(pod)) {
-        let family = text(launcher_uid(pod).unwrap_or(&pod["metadata"]["uid"]));
+pub(super) fn groups<'a>(node: &NodeId, pods: &'a [Pod], volumes: &Volumes) -> Vec<Vec<&'a Pod>> {
+    let mut groups: Vec<(BTreeSet<&str>, Vec<&Pod>)> = Vec::new();
+    for pod in pods.iter().filter(|pod| pod.spec.node_name == node.as_str() && !pod.has_ended()) {
+        let family = pod.launcher_uid().unwrap_or(&pod.metadata.uid);
         let ties = BTreeSet::from_iter(own_volumes(pod, volumes).map(VolumeId::as_str).chain([family]));
         let mut group = (ties.clone(), vec![pod]);
         for (more_ties, more_pods) in groups.extract_if(.., |(others, _)| !others.is_disjoint(&ties)) {
@@ -54,7 +43,7 @@ pub(super) fn groups<'a>(node: &NodeId, pods: &'a [Value], volumes: &Volumes) ->
     }
     let groups = groups.into_iter().map(|(_, pods)| pods);
     // Only its VMI knows all hotplugged disks of a VM.
-    let matters = |pod: &&Value| is_launcher(pod) || own_volumes(pod, volumes).next().is_some();
+    let matters = |pod: &&Pod| pod.is_launcher() || own_volumes(pod, volumes).next().is_some();
     groups.filter(|pods| pods.iter().any(matters)).collect()
 }
 
@@ -62,14 +51,14 @@ pub(super) fn groups<'a>(node: &NodeId, pods: &'a [Value], volumes: &Volumes) ->
 pub(super) fn choose(group: &[PodFacts], volumes: &Volumes) -> Choice {
     let mut choice = Choice { workload: Workload::default(), obstacle: None };
     for facts in group {
-        let [namespace, name, uid] =
-            ["namespace", "name", "uid"].map(|field| text(&facts.pod["metadata"][field]).to_owned());
+        let Metadata { namespace, name, uid, .. } = facts.pod.metadata.clone();
         let obstacle =
             facts.opt_out().or_else(|| facts.foreign_volume(volumes)).or_else(|| facts.no_replacement());
         choice.obstacle = choice.obstacle.or(obstacle.map(|why| format!("pod {name} {why}")));
         choice.workload.pods.insert(PodRef { namespace, name, uid });
         choice.workload.volumes.extend(own_volumes(&facts.pod, volumes).cloned());
-        for claim in facts.hotplugged_claims() {
+        for claim in facts.vmi.iter().flat_map(Vmi::hotplugged_claims) {
+            let claim = (facts.pod.metadata.namespace.clone(), claim.clone());
             if let Some(id) = volumes.get(&claim) {
                 choice.workload.volumes.insert(id.clone());
             } else {
@@ -93,7 +82,7 @@ pub(super) fn without_pods<'a>(
 }
 
 /// Its pod has ended or was deleted by force, and the next one would wait for the dead node's kubelet.
-pub(super) fn choose_without_pod(volume: &VolumeId, claim: &Key, namespace: Value) -> Choice {
+pub(super) fn choose_without_pod(volume: &VolumeId, claim: &Key, namespace: Option<Namespace>) -> Choice {
     let opt_out = PodFacts { namespace, ..PodFacts::default() }.opt_out();
     Choice {
         workload: Workload { volumes: [volume.clone()].into(), ..Workload::default() },
@@ -102,124 +91,73 @@ pub(super) fn choose_without_pod(volume: &VolumeId, claim: &Key, namespace: Valu
 }
 
 impl PodFacts {
-    /// A guest keeps such a disk also when its hotplug pod is gone. The status still has one that is being removed.
-    fn hotplugged_claims(&self) -> impl Iterator<Item = Key> {
-        let wanted = items(&self.vmi["spec"]["volumes"])
-            .iter()
-            .flat_map(|volume| {
-                [(&volume["persistentVolumeClaim"], "claimName"), (&volume["dataVolume"], "name")]
-            })
-            .filter(|(source, _)| source["hotpluggable"] == true)
-            .map(|(source, field)| &source[field]);
-        let present = items(&self.vmi["status"]["volumeStatus"])
-            .iter()
-            .filter(|status| status["hotplugVolume"].is_object())
-            .map(|status| &status["persistentVolumeClaimInfo"]["claimName"]);
-        let namespace = text(&self.pod["metadata"]["namespace"]);
-        wanted.chain(present).filter_map(|claim| Some((namespace.to_owned(), claim.as_str()?.to_owned())))
-    }
-
     fn opt_out(&self) -> Option<String> {
-        let objects =
-            [("pod", &self.pod), ("namespace", &self.namespace), ("VMI", &self.vmi), ("VM", &self.vm)];
-        let (kind, _) =
-            objects.into_iter().find(|(_, object)| switches(object).any(|value| value != "true"))?;
+        let objects = [
+            ("pod", Some(&self.pod.metadata)),
+            ("namespace", self.namespace.as_ref().map(|namespace| &namespace.metadata)),
+            ("VMI", self.vmi.as_ref().map(|vmi| &vmi.metadata)),
+            ("VM", self.vm.as_ref().map(|vm| &vm.metadata)),
+        ];
+        let opts_out = |object: &Metadata| object.switches().any(|value| value != "true");
+        let (kind, _) = objects.into_iter().find(|(_, object)| object.is_some_and(opts_out))?;
         Some(format!("has opted out, with {SWITCH} on the {kind}"))
     }
 
     fn foreign_volume(&self, volumes: &Volumes) -> Option<String> {
-        let is_foreign = |volume: &&Value| {
-            HARMLESS.iter().all(|kind| volume[kind].is_null())
-                && own_volume(&self.pod, volume, volumes).is_none()
-                && !is_read_only(&self.pod, volume)
+        let is_foreign = |volume: &&PodVolume| {
+            own_volume(&self.pod, volume, volumes).is_none() && self.pod.may_leave_changes_in(volume)
         };
-        let volume = items(&self.pod["spec"]["volumes"]).iter().find(is_foreign)?;
-        Some(format!("may write to its volume {}, which this driver cannot cut", text(&volume["name"])))
+        let volume = self.pod.spec.volumes.iter().find(is_foreign)?;
+        Some(format!("may write to its volume {}, which this driver cannot cut", volume.name))
     }
 
     fn no_replacement(&self) -> Option<String> {
-        match text(&controller_of(&self.pod)["kind"]) {
-            "" => Some("has no controller that would start it again".to_owned()),
-            VMI => self.obstacle_of_vm(),
-            _ if launcher_uid(&self.pod).is_some() => None,
-            kind if REPLACING.contains(&kind) || switches(&self.pod).any(|value| value == "true") => None,
-            kind => Some(format!(
+        let is_vouched_for = self.pod.metadata.switches().any(|value| value == "true");
+        match self.pod.metadata.controller().map(|owner| owner.kind.as_str()) {
+            None => Some("has no controller that would start it again".to_owned()),
+            Some(VMI) => self.obstacle_of_vm(),
+            Some(_) if self.pod.launcher_uid().is_some() => None,
+            Some(kind) if REPLACING.contains(&kind) || is_vouched_for => None,
+            Some(kind) => Some(format!(
                 "belongs to a {kind}, which may not start it again; if it does, label the pod {SWITCH}=true"
             )),
         }
     }
 
     fn obstacle_of_vm(&self) -> Option<String> {
-        if self.is_elsewhere(&self.vmi["status"]["nodeName"]) {
-            // The side of a migration without the guest. KubeVirt ends a VMI only if the pod on the VMI's own node goes.
-            return None;
-        }
-        let spec = &self.vm["spec"];
-        let restarts = ["Always", "RerunOnFailure"].contains(&text(&spec["runStrategy"]))
-            || spec["running"] == true
-            || controller_of(&self.vmi)["kind"] == "VirtualMachineInstanceReplicaSet";
-        (!restarts).then(|| "has no VirtualMachine with the runStrategy Always or RerunOnFailure".to_owned())
+        // The side of a migration without the guest. KubeVirt ends a VMI only if the pod on the VMI's own node goes.
+        let lacks_guest = self.vmi.as_ref().is_some_and(|vmi| self.is_elsewhere(&vmi.status.node_name));
+        let is_replica =
+            |vmi: &Vmi| vmi.metadata.controller_of_kind("VirtualMachineInstanceReplicaSet").is_some();
+        let restarts =
+            self.vm.as_ref().is_some_and(Vm::restarts) || self.vmi.as_ref().is_some_and(is_replica);
+        (!lacks_guest && !restarts)
+            .then(|| "has no VirtualMachine with the runStrategy Always or RerunOnFailure".to_owned())
     }
 
     /// The node that may have taken over the guest before KubeVirt has noticed. Deleting this pod would end the guest there.
     pub(super) fn possible_successor(&self) -> Option<&str> {
-        let migration = &self.vmi["status"]["migrationState"];
+        let status = &self.vmi.as_ref()?.status;
+        let migration = &status.migration_state;
         // Only the source reports that a begun migration has failed.
-        let is_target_gone =
-            has_ended(&self.target_pod) || self.target_pod.is_null() && migration["targetPod"].is_string();
-        let is_open = !self.is_elsewhere(&self.vmi["status"]["nodeName"])
-            && self.is_elsewhere(&migration["targetNode"])
-            && migration["failed"] != true
+        let is_target_gone = self.target_pod.as_ref().map_or(migration.target_pod.is_some(), Pod::has_ended);
+        let is_open = !self.is_elsewhere(&status.node_name)
+            && self.is_elsewhere(&migration.target_node)
+            && !migration.failed
             && !is_target_gone;
-        is_open.then(|| text(&migration["targetNode"]))
+        is_open.then_some(&migration.target_node)
     }
 
     /// Whether this is the name of another node than the pod's.
-    fn is_elsewhere(&self, node: &Value) -> bool {
-        !["", text(&self.pod["spec"]["nodeName"])].contains(&text(node))
+    fn is_elsewhere(&self, node: &str) -> bool {
+        !node.is_empty() && node != self.pod.spec.node_name
     }
 }
 
-fn is_launcher(pod: &Value) -> bool {
-    controller_of(pod)["kind"] == VMI
+fn own_volumes<'a>(pod: &Pod, volumes: &'a Volumes) -> impl Iterator<Item = &'a VolumeId> {
+    pod.spec.volumes.iter().filter_map(|volume| own_volume(pod, volume, volumes))
 }
 
-fn has_ended(pod: &Value) -> bool {
-    ["Succeeded", "Failed"].contains(&text(&pod["status"]["phase"]))
-}
-
-/// `None` unless this is a hotplug pod.
-fn launcher_uid(pod: &Value) -> Option<&Value> {
-    let owner = controller_of(pod);
-    (pod["metadata"]["labels"]["kubevirt.io"] == HOTPLUG_DISK && owner["kind"] == "Pod")
-        .then(|| &owner["uid"])
-}
-
-fn switches(object: &Value) -> impl Iterator<Item = &str> {
-    ["labels", "annotations"].into_iter().filter_map(|map| object["metadata"][map][SWITCH].as_str())
-}
-
-fn own_volumes<'a>(pod: &Value, volumes: &'a Volumes) -> impl Iterator<Item = &'a VolumeId> {
-    items(&pod["spec"]["volumes"]).iter().filter_map(|volume| own_volume(pod, volume, volumes))
-}
-
-fn own_volume<'a>(pod: &Value, volume: &Value, volumes: &'a Volumes) -> Option<&'a VolumeId> {
-    let claim = if volume["ephemeral"].is_null() {
-        volume["persistentVolumeClaim"]["claimName"].as_str()?.to_owned()
-    } else {
-        format!("{}-{}", text(&pod["metadata"]["name"]), text(&volume["name"]))
-    };
-    volumes.get(&(text(&pod["metadata"]["namespace"]).to_owned(), claim))
-}
-
-/// A volume that no container names counts as writable: KubeVirt reaches those of hotplug pods through the host.
-fn is_read_only(pod: &Value, volume: &Value) -> bool {
-    let containers = ["containers", "initContainers", "ephemeralContainers"]
-        .into_iter()
-        .flat_map(|kind| items(&pod["spec"][kind]));
-    let uses = containers
-        .flat_map(|container| ["volumeMounts", "volumeDevices"].map(|kind| items(&container[kind])));
-    let uses = Vec::from_iter(uses.flatten().filter(|one| one["name"] == volume["name"]));
-    volume.as_object().into_iter().flatten().any(|(_, source)| source["readOnly"] == true)
-        || !uses.is_empty() && uses.iter().all(|one| one["readOnly"] == true)
+fn own_volume<'a>(pod: &Pod, volume: &PodVolume, volumes: &'a Volumes) -> Option<&'a VolumeId> {
+    volumes.get(&(pod.metadata.namespace.clone(), pod.claim_of(volume)?))
 }

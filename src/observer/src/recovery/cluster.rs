@@ -6,14 +6,16 @@ use async_trait::async_trait;
 use futures::future::try_join_all;
 use kube::Client;
 use kube::api::ListParams;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use state_machine::{NodeId, PodRef, VolumeId, Workload};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::api::{JsonApi, text};
-use super::choice::{PodFacts, VM, VMI, choose, choose_without_pod, controller_of, groups, without_pods};
+use super::api::JsonApi;
+use super::choice::{PodFacts, choose, choose_without_pod, groups, without_pods};
 use super::leases::Leases;
+use super::objects::{Metadata, Pod, VM, VMI, Vm, Vmi};
 use super::{Choice, LeaseAges, Orchestrator};
 use crate::objects::RECOVERY_TAINT;
 use crate::watch::Observer;
@@ -39,26 +41,27 @@ impl Cluster {
         Self { api: JsonApi(client), observer, leases, driver, status_edit: Mutex::default() }
     }
 
-    async fn facts_of(&self, pods: &[&Value]) -> Result<Vec<PodFacts>, String> {
+    async fn facts_of(&self, pods: &[&Pod]) -> Result<Vec<PodFacts>, String> {
         let mut facts = Vec::new();
         for &pod in pods {
-            let namespace = self.api.get(NAMESPACES, text(&pod["metadata"]["namespace"])).await?;
-            let vmi = self.kubevirt_owner(pod, VMI).await?;
-            let vm = self.kubevirt_owner(&vmi, VM).await?;
-            facts.push(PodFacts { pod: pod.clone(), namespace, vmi, vm, ..PodFacts::default() });
+            let namespace = self.api.get(NAMESPACES, &pod.metadata.namespace).await?;
+            let vmi = self.vmi_of(pod).await?;
+            let vm = match &vmi {
+                Some(vmi) => self.kubevirt_owner(&vmi.metadata, VM, |vm: &Vm| &vm.metadata).await?,
+                None => None,
+            };
+            facts.push(PodFacts { pod: pod.clone(), namespace, vmi, vm, target_pod: None });
         }
         Ok(facts)
     }
 
     async fn check_no_successor(&self, meant: &PodRef) -> Result<(), String> {
-        let pod = self.api.pod(&meant.namespace, &meant.name).await?;
-        if pod["metadata"]["uid"] != meant.uid {
-            return Ok(());
-        }
-        let vmi = self.kubevirt_owner(&pod, VMI).await?;
-        let target_pod = match vmi["status"]["migrationState"]["targetPod"].as_str() {
+        let found = self.api.pod(&meant.namespace, &meant.name).await?;
+        let Some(pod) = found.filter(|pod| pod.metadata.uid == meant.uid) else { return Ok(()) };
+        let vmi = self.vmi_of(&pod).await?;
+        let target_pod = match vmi.as_ref().and_then(|vmi| vmi.status.migration_state.target_pod.as_ref()) {
             Some(name) => self.api.pod(&meant.namespace, name).await?,
-            None => Value::Null,
+            None => None,
         };
         PodFacts { pod, vmi, target_pod, ..PodFacts::default() }.possible_successor().map_or(Ok(()), |target| {
             Err(format!(
@@ -68,17 +71,24 @@ impl Cluster {
         })
     }
 
-    /// The object's controller; `Null` if that is of another kind, or gone.
-    async fn kubevirt_owner(&self, object: &Value, kind: &str) -> Result<Value, String> {
-        let (reference, namespace) = (controller_of(object), text(&object["metadata"]["namespace"]));
-        if reference["kind"] != kind {
-            return Ok(Value::Null);
-        }
-        let collection = format!("/apis/kubevirt.io/v1/namespaces/{namespace}/{}s", kind.to_lowercase());
+    async fn vmi_of(&self, pod: &Pod) -> Result<Option<Vmi>, String> {
+        self.kubevirt_owner(&pod.metadata, VMI, |vmi: &Vmi| &vmi.metadata).await
+    }
+
+    /// The object's controller; `None` if that is of another kind, or gone.
+    async fn kubevirt_owner<T: DeserializeOwned>(
+        &self,
+        object: &Metadata,
+        kind: &str,
+        metadata_of: fn(&T) -> &Metadata,
+    ) -> Result<Option<T>, String> {
+        let Some(reference) = object.controller_of_kind(kind) else { return Ok(None) };
+        let collection =
+            format!("/apis/kubevirt.io/v1/namespaces/{}/{}s", object.namespace, kind.to_lowercase());
         // Anybody may write the reference, and an invalid name must not fail the other pods' recovery.
-        let Ok(name) = NodeId::parse(text(&reference["name"])) else { return Ok(Value::Null) };
+        let Ok(name) = NodeId::parse(&reference.name) else { return Ok(None) };
         let owner = self.api.get(&collection, name.as_str()).await?;
-        Ok(if owner["metadata"]["uid"] == reference["uid"] { owner } else { Value::Null })
+        Ok(owner.filter(|owner| metadata_of(owner).uid == reference.uid))
     }
 }
 
@@ -90,8 +100,8 @@ impl Orchestrator for Cluster {
 
     async fn workloads(&self, node: &NodeId, attached: &BTreeSet<VolumeId>) -> Result<Vec<Choice>, String> {
         let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
-        let pods = self.api.list("/api/v1/pods", &on_node).await?;
-        let namespaces = pods.iter().map(|pod| text(&pod["metadata"]["namespace"])).collect();
+        let pods: Vec<Pod> = self.api.list("/api/v1/pods", &on_node).await?;
+        let namespaces = pods.iter().map(|pod| pod.metadata.namespace.as_str()).collect();
         let volumes =
             self.observer.index().volumes_by_claim(&namespaces, attached).map_err(|why| why.to_string())?;
         let mut choices = Vec::new();

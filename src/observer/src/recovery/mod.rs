@@ -4,6 +4,7 @@ mod api;
 mod choice;
 mod cluster;
 mod leases;
+mod objects;
 #[cfg(test)]
 mod tests;
 

@@ -1,10 +1,39 @@
 //! The choice of pods.
 
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use state_machine::{NodeId, VolumeId};
 use testkit::objects::{NAMESPACE, launcher, pod_of, vmi};
 
 use super::choice::{PodFacts, SWITCH, Volumes, choose, choose_without_pod, groups, without_pods};
+use super::objects::Pod;
+
+/// A pod and its objects as the API server sends them. One that does not exist is `Null`.
+#[derive(Debug, Clone, Default)]
+struct Objects {
+    pod: Value,
+    namespace: Value,
+    vmi: Value,
+    vm: Value,
+    target_pod: Value,
+}
+
+fn typed<T: DeserializeOwned>(object: &Value) -> T {
+    serde_json::from_str(&object.to_string()).unwrap()
+}
+
+impl Objects {
+    fn read(&self) -> PodFacts {
+        let Self { pod, namespace, vmi, vm, target_pod } = self;
+        PodFacts {
+            pod: typed(pod),
+            namespace: typed(namespace),
+            vmi: typed(vmi),
+            vm: typed(vm),
+            target_pod: typed(target_pod),
+        }
+    }
+}
 
 fn volumes() -> Volumes {
     ["one", "two", "three"]
@@ -12,19 +41,19 @@ fn volumes() -> Volumes {
         .into()
 }
 
-fn of_kind(kind: &str) -> PodFacts {
-    PodFacts { pod: pod_of(kind, "db", "dead", &["one"]), ..PodFacts::default() }
+fn of_kind(kind: &str) -> Objects {
+    Objects { pod: pod_of(kind, "db", "dead", &["one"]), ..Objects::default() }
 }
 
-fn of_vm(runs_on: &str, run_strategy: &str) -> PodFacts {
+fn of_vm(runs_on: &str, run_strategy: &str) -> Objects {
     let (pod, vmi) = (launcher("launcher", "web", "dead", &["one"]), vmi("web", runs_on, "1Gi", &["one"]));
-    PodFacts { pod, vmi, vm: json!({"spec": {"runStrategy": run_strategy}}), ..PodFacts::default() }
+    Objects { pod, vmi, vm: json!({"spec": {"runStrategy": run_strategy}}), ..Objects::default() }
 }
 
 /// An empty `obstacle` expects a recovery.
 #[track_caller]
-fn expect(facts: &PodFacts, obstacle: &str) {
-    let found = choose(std::slice::from_ref(facts), &volumes()).obstacle.unwrap_or_default();
+fn expect(facts: &Objects, obstacle: &str) {
+    let found = choose(&[facts.read()], &volumes()).obstacle.unwrap_or_default();
     assert!(found.contains(obstacle) && found.is_empty() == obstacle.is_empty(), "{found:?} for {facts:?}");
 }
 
@@ -40,7 +69,7 @@ fn only_what_will_be_started_again_is_recovered() {
     {
         expect(&of_vm("dead", strategy), obstacle);
     }
-    expect(&PodFacts { vm: Value::Null, ..of_vm("dead", "") }, "no VirtualMachine");
+    expect(&Objects { vm: Value::Null, ..of_vm("dead", "") }, "no VirtualMachine");
     let mut vouched = of_kind("Job");
     vouched.pod["metadata"]["labels"][SWITCH] = json!("true");
     expect(&vouched, "");
@@ -83,19 +112,19 @@ fn a_writable_volume_of_another_driver_keeps_the_pod() {
 fn the_source_of_a_migration_stays_while_the_target_may_have_the_guest() {
     let mut source = of_vm("dead", "Always");
     source.vmi["status"]["migrationState"] = json!({"targetNode": "alive"});
-    assert_eq!(source.possible_successor(), Some("alive"), "the target's pod is unknown");
+    assert_eq!(source.read().possible_successor(), Some("alive"), "the target's pod is unknown");
     source.vmi["status"]["migrationState"]["targetPod"] = json!("target");
-    assert_eq!(source.possible_successor(), None, "the target's pod was deleted");
+    assert_eq!(source.read().possible_successor(), None, "the target's pod was deleted");
     for (phase, successor) in [("Running", Some("alive")), ("Failed", None), ("", Some("alive"))] {
         source.target_pod = json!({"status": {"phase": phase}});
-        assert_eq!(source.possible_successor(), successor, "{phase}");
+        assert_eq!(source.read().possible_successor(), successor, "{phase}");
     }
     // The cuts do not wait.
     expect(&source, "");
     let (mut failed, mut switched) = (source.clone(), source);
     failed.vmi["status"]["migrationState"]["failed"] = json!(true);
     switched.vmi["status"]["nodeName"] = json!("alive");
-    assert_eq!([failed.possible_successor(), switched.possible_successor()], [None, None]);
+    assert_eq!([failed.read().possible_successor(), switched.read().possible_successor()], [None, None]);
     // A dead target, or a source that the guest has left, needs no restart.
     expect(&of_vm("alive", "Manual"), "");
 }
@@ -116,9 +145,11 @@ fn pods_that_share_a_volume_or_a_vm_share_their_fate() {
         hotplug,
         ended,
         launcher("launcher", "web", "dead", &[]),
-    ];
-    let describe = |group: Vec<&Value>| {
-        let facts = group.into_iter().map(|pod| PodFacts { pod: pod.clone(), ..of_vm("dead", "Always") });
+    ]
+    .map(|pod| typed(&pod));
+    let describe = |group: Vec<&Pod>| {
+        let facts =
+            group.into_iter().map(|pod| PodFacts { pod: pod.clone(), ..of_vm("dead", "Always").read() });
         let choice = choose(&Vec::from_iter(facts), &volumes());
         let names = Vec::from_iter(choice.workload.pods.into_iter().map(|pod| pod.name)).join(" ");
         (names, choice.workload.volumes.len(), choice.obstacle.is_none())
@@ -134,20 +165,22 @@ fn a_hotplugged_disk_counts_without_its_pod() {
     facts.vmi["spec"]["volumes"] = json!([{"dataVolume": {"name": "two", "hotpluggable": true}}]);
     facts.vmi["status"]["volumeStatus"] =
         json!([{"hotplugVolume": {}, "persistentVolumeClaimInfo": {"claimName": "three"}}]);
-    assert_eq!(choose(std::slice::from_ref(&facts), &volumes()).workload.volumes.len(), 3);
+    assert_eq!(choose(&[facts.read()], &volumes()).workload.volumes.len(), 3);
     facts.vmi["spec"]["volumes"][0]["dataVolume"]["name"] = json!("foreign");
     expect(&facts, "claim foreign");
-    let only_hotplugged = [launcher("launcher", "web", "dead", &[])];
+    let only_hotplugged = [typed(&launcher("launcher", "web", "dead", &[]))];
     assert_eq!(groups(&NodeId::parse("dead").unwrap(), &only_hotplugged, &volumes()).len(), 1);
 }
 
 #[test]
 fn an_attached_volume_that_no_pod_needs_is_recovered_unless_its_namespace_opts_out() {
     let (volumes, attached) = (volumes(), ["one", "two", "unclaimed"].map(|id| VolumeId::parse(id).unwrap()));
-    let left_alone = choose(&[of_kind("Job")], &volumes);
+    let left_alone = choose(&[of_kind("Job").read()], &volumes);
     let [(claim, volume)] = without_pods(&attached.into(), &[left_alone], &volumes)[..] else { panic!() };
     assert_eq!(volume.as_str(), "two");
-    assert_eq!(choose_without_pod(volume, claim, json!({})).obstacle, None);
+    assert_eq!(choose_without_pod(volume, claim, typed(&json!({}))).obstacle, None);
     let opted_out = json!({"metadata": {"labels": {SWITCH: "false"}}});
-    assert!(choose_without_pod(volume, claim, opted_out).obstacle.unwrap().contains("two has opted out"));
+    assert!(
+        choose_without_pod(volume, claim, typed(&opted_out)).obstacle.unwrap().contains("two has opted out")
+    );
 }
