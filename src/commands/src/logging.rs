@@ -15,10 +15,11 @@ use repeated::Repeated;
 
 const LEVELS: &str = "error, warn, info, debug, trace and off";
 /// The modules that a filter may name without a level: the program's own, and libraries with useful logs.
-const MODULES: [&str; 31] = [
+const MODULES: [&str; 33] = [
     "appliance",
     "axum",
     "backend",
+    "backoff",
     "bounded_http",
     "commands",
     "controller",
@@ -34,6 +35,7 @@ const MODULES: [&str; 31] = [
     "node",
     "observer",
     "openraft",
+    "planted",
     "rds_csi",
     "replica",
     "routeros_simulator",
