@@ -445,7 +445,8 @@ fn check_step(
         let back = phase(before) == AttachmentPhase::Revoking && phase(after) != AttachmentPhase::Revoking;
         let spared = before.volumes()[&key.0].force_detached.contains_key(&key.1) && {
             let volume = &after.volumes()[&key.0];
-            volume.attachments.len() == 1 && volume.migration.is_none() && volume.force_detached.is_empty()
+            let is_last = volume.attachments.len() == 1 && volume.migration.is_none();
+            is_last && !volume.force_detached.contains_key(&key.1) && !before.is_being_cut(&key.0, &key.1)
         };
         assert!(!back || spared, "{command:?} took a revocation back");
     }

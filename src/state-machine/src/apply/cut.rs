@@ -219,6 +219,21 @@ mod tests {
     }
 
     #[test]
+    fn a_reaped_side_keeps_the_volume_if_an_operator_cuts_the_other_one() {
+        let mut ledger = ledger();
+        ledger.connect("a", BLOCK_RWX);
+        let target = ledger.connect("b", BLOCK_RWX);
+        ledger.pass_seconds(300);
+        let decision = ReapDecision { stale: node("a"), decided_by: String::new(), evidence: String::new() };
+        let reap = Command::Reap { volume: volume(V), migration: MigrationId(1), decision };
+        assert_eq!(ledger.apply(reap), revoking("a"));
+        ledger.apply(cut("b", target, operator()));
+        ledger.apply(confirmed("b", target));
+        assert_eq!(ledger.volume().attachments[&node("a")].phase, AttachmentPhase::Granting);
+        assert!(ledger.volume().force_detached.keys().eq([&node("b")]));
+    }
+
+    #[test]
     fn a_new_host_nqn_gets_the_exports_of_its_node() {
         let mut ledger = ledger();
         ledger.grant("a", EXT4_RWO);
