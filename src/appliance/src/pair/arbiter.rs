@@ -1,9 +1,10 @@
 //! Which change of a pair the leader commits. Each is conditional on the record's epoch, and rests on reports of that epoch.
+//! [`Situation::decide`] is the table of transitions. `docs/design.md` (The arbiter's states) has its rows in the same order.
 
 use std::time::Duration;
 
 use planted::Bug;
-use state_machine::{ClusterId, Pair, PairChange, PairPhase, Side};
+use state_machine::{ClusterId, Incarnation, Pair, PairChange, PairPhase, Side};
 use thiserror::Error;
 
 use super::report::{Disk, Link, Report};
@@ -71,6 +72,41 @@ pub enum Refused {
     Changing,
 }
 
+/// What the ledger knows of the pair. From `Adopting` on, that is the record's phase.
+#[derive(Clone, Copy)]
+enum State {
+    Mismatched,
+    Foreign,
+    Unadopted,
+    Adopting,
+    Alone,
+    /// The phase is alone, and the standby is admitted.
+    Resynchronizing,
+    /// The phase is mirrored, and the standby is not confirmed yet.
+    Confirming,
+    Mirrored,
+    SwitchingOver,
+    TakingOver,
+}
+
+#[derive(Clone, Copy)]
+enum Primary {
+    /// Has every acknowledged write, and mirrors.
+    Connected,
+    /// Has every acknowledged write, and does not mirror.
+    CutOff,
+    Behind,
+    Dead,
+    Unknown,
+}
+
+#[derive(Clone, Copy)]
+enum Standby {
+    Current,
+    Stale,
+    Unknown,
+}
+
 /// All that a decision depends on.
 #[derive(Debug, Clone, Copy)]
 pub struct Situation<'a> {
@@ -105,11 +141,17 @@ impl<'a> Situation<'a> {
 
     /// The side's report, if it has accepted the present record.
     fn following(&self, side: Side) -> Option<&'a Report> {
-        let follows = |report: &&Report| {
-            Some(report.note.fence) == self.pair.map(|pair| pair.epoch)
-                && report.note.cluster.as_ref() == Some(self.cluster)
-        };
-        self.seen(side).report().filter(follows)
+        let (report, pair) = (self.seen(side).report()?, self.pair?);
+        (report.note.fence == pair.epoch && report.note.cluster.as_ref() == Some(self.cluster))
+            .then_some(report)
+    }
+
+    fn primary(&self) -> Option<&'a Report> {
+        self.following(self.pair?.primary)
+    }
+
+    fn standby(&self) -> Option<&'a Report> {
+        self.following(self.pair?.primary.other())
     }
 
     /// The cluster whose ledger has adopted the pair after this one, or instead of it.
@@ -135,87 +177,139 @@ impl<'a> Situation<'a> {
             || self.is_other_pair()
     }
 
-    /// The record must not be older than the reports.
-    pub fn decide(&self) -> Option<PairChange> {
-        if self.are_strangers() || self.is_other_pair() {
-            return None;
+    /// The table of transitions: the first row that matches counts. The record must not be older than the reports.
+    pub(super) fn new_decide(&self) -> Option<PairChange> {
+        use PairChange::{AdmitStandby, BeginTakeover, ConfirmStandby, GoAlone, Mirror, Promote};
+        use Primary::{Behind, Connected, CutOff, Dead};
+        use Standby::{Current, Stale};
+        use State::*;
+
+        let serves = self.primary().is_some_and(|primary| primary.facts.is_serving());
+        let are_equal = self.are_copies_equal();
+        match (self.state(), self.primary_state(), self.standby_state()) {
+            (Mismatched | Foreign, _, _) => None,
+            (Unadopted, _, _) => self.adoption().ok(),
+            (Adopting, _, _) if let (Some(one), Some(other)) = (self.primary(), self.standby()) => {
+                adopt([one, other])
+            }
+
+            (Alone, _, _) if serves && self.is_standby_prepared() => Some(AdmitStandby),
+            (Resynchronizing, _, _) if serves && are_equal => Some(Mirror),
+            (Confirming, _, _) if are_equal => self.flushed_incarnation().map(ConfirmStandby),
+            (Mirrored, _, _) if are_equal && self.has_standby_rebooted() => Some(GoAlone),
+            (Mirrored, _, _) if are_equal => None,
+
+            (SwitchingOver, _, Current) if are_equal && self.has_stepped_down() => Some(Promote),
+            (SwitchingOver, _, _) if are_equal && self.has_stepped_down() => Some(GoAlone),
+
+            (Confirming | Mirrored | SwitchingOver, CutOff, _) => Some(GoAlone),
+            (Mirrored | SwitchingOver, Behind, Current) => Some(BeginTakeover),
+            (Mirrored | SwitchingOver, Dead, Current) if self.takes_over_automatically => Some(BeginTakeover),
+            (SwitchingOver, _, _) if self.has_problem() || self.is_standby_gone() => Some(Mirror),
+
+            (TakingOver, _, Current) if self.has_standby_cut_link() => Some(Promote),
+            (TakingOver, Connected | CutOff, Stale) => Some(GoAlone),
+
+            (Adopting | Alone | Resynchronizing | Confirming | Mirrored | SwitchingOver | TakingOver, ..) => {
+                None
+            }
         }
-        let Some(pair) = self.pair.filter(|_| !self.is_outdated()) else {
-            let is_ours = self.other_cluster().is_none() || self.pair.is_none() && self.owns_pool;
-            return self.adoption().ok().filter(|_| is_ours);
-        };
-        let (primary, standby) = (self.following(pair.primary), self.following(pair.primary.other()));
-        let both = primary.zip(standby);
-        let both = both.filter(|(one, other)| one.facts.is_mirroring() && other.facts.is_mirroring());
-        match pair.phase {
-            PairPhase::Adopting => adopt([primary?, standby?]),
-            PairPhase::Alone if !pair.admits_standby => {
-                let Report { note, facts, .. } = standby?;
-                let has_noted = note.unflushed_in.is_some() && note.unflushed_in == facts.incarnation;
-                (has_noted && primary?.facts.is_serving()).then_some(PairChange::AdmitStandby)
-            }
-            PairPhase::Alone => {
-                both.filter(|(primary, _)| primary.facts.is_serving()).map(|_| PairChange::Mirror)
-            }
-            PairPhase::Mirrored => match both {
-                None => self.after_loss(&pair),
-                Some((_, standby)) if pair.standby.is_none() => {
-                    standby.facts.incarnation.filter(|_| standby.is_flushed).map(PairChange::ConfirmStandby)
-                }
-                Some((_, standby)) => {
-                    (pair.standby != standby.facts.incarnation).then_some(PairChange::GoAlone)
-                }
-            },
-            PairPhase::SwitchingOver => self.during_switch_over(&pair, both),
-            PairPhase::TakingOver => match self.promotable(&pair) {
-                Ok(standby) => {
-                    let is_flushed = standby.is_flushed || planted::is(Bug::StalePromotion);
-                    (standby.facts.link == Link::Off && is_flushed).then_some(PairChange::Promote)
-                }
-                Err(Refused::Changing) => None,
-                Err(_) => {
-                    let is_lost = standby.is_some() || self.seen(pair.primary.other()).is_gone();
-                    (is_lost && self.is_primary_sound(&pair)).then_some(PairChange::GoAlone)
-                }
+    }
+
+    /// The first state whose condition holds, here and in the next two functions.
+    fn state(&self) -> State {
+        let is_foreign = self.other_cluster().is_some();
+        match self.pair {
+            _ if self.are_strangers() || self.is_other_pair() => State::Mismatched,
+            None if is_foreign && !self.owns_pool => State::Foreign,
+            None => State::Unadopted,
+            Some(_) if is_foreign => State::Foreign,
+            Some(_) if self.is_outdated() => State::Unadopted,
+            Some(pair) => match pair.phase {
+                PairPhase::Adopting => State::Adopting,
+                PairPhase::Alone if pair.admits_standby => State::Resynchronizing,
+                PairPhase::Alone => State::Alone,
+                PairPhase::Mirrored if pair.standby.is_none() => State::Confirming,
+                PairPhase::Mirrored => State::Mirrored,
+                PairPhase::SwitchingOver => State::SwitchingOver,
+                PairPhase::TakingOver => State::TakingOver,
             },
         }
     }
 
-    fn during_switch_over(&self, pair: &Pair, both: Option<(&Report, &Report)>) -> Option<PairChange> {
-        if let Some((primary, standby)) = both
-            && !primary.facts.is_primary
-            && !standby.facts.peer_is_primary
-            && standby.is_flushed
-        {
-            return Some(if self.promotable(pair).is_ok() {
-                PairChange::Promote
-            } else {
-                PairChange::GoAlone
-            });
+    /// A primary that can go on is neither behind nor dead, so it is preferred to a takeover.
+    fn primary_state(&self) -> Primary {
+        let Some(pair) = self.pair else { return Primary::Unknown };
+        let is_sound = self.is_primary_sound(&pair);
+        match (self.primary(), self.standby()) {
+            (Some(primary), _) if is_sound && primary.facts.is_mirroring() => Primary::Connected,
+            (Some(_), _) if is_sound => Primary::CutOff,
+            (Some(primary), _) if primary.note.is_behind => Primary::Behind,
+            (_, Some(standby)) if standby.note.is_ahead => Primary::Behind,
+            (Some(_), Some(standby)) if !standby.facts.link.is_up() => Primary::Dead,
+            (None, Some(standby)) if !standby.facts.link.is_up() && self.seen(pair.primary).is_gone() => {
+                Primary::Dead
+            }
+            _ => Primary::Unknown,
         }
-        let has_problem = |side| self.following(side).is_some_and(|report| report.problem.is_some());
-        let is_stuck = Side::BOTH.into_iter().any(has_problem) || self.seen(pair.primary.other()).is_gone();
-        self.after_loss(pair).or(is_stuck.then_some(PairChange::Mirror))
     }
 
-    /// A primary that can go on is preferred to a takeover.
-    fn after_loss(&self, pair: &Pair) -> Option<PairChange> {
-        let seen = self.seen(pair.primary);
-        let primary = self.following(pair.primary);
-        if let Some(primary) = primary.filter(|_| self.is_primary_sound(pair)) {
-            return (!primary.facts.is_mirroring()).then_some(PairChange::GoAlone);
+    fn standby_state(&self) -> Standby {
+        match self.pair {
+            Some(pair) if self.promotable(&pair).is_ok() => Standby::Current,
+            _ if self.standby().is_some() || self.is_standby_gone() => Standby::Stale,
+            _ => Standby::Unknown,
         }
-        let standby = self.promotable(pair).ok()?;
-        let is_behind = standby.note.is_ahead || primary.is_some_and(|primary| primary.note.is_behind);
-        let is_dead = (seen.is_gone() || primary.is_some()) && !standby.facts.link.is_up();
-        (is_behind || is_dead && self.takes_over_automatically).then_some(PairChange::BeginTakeover)
+    }
+
+    fn are_copies_equal(&self) -> bool {
+        [self.primary(), self.standby()].iter().all(|report| report.is_some_and(|it| it.facts.is_mirroring()))
+    }
+
+    fn has_problem(&self) -> bool {
+        [self.primary(), self.standby()].iter().flatten().any(|report| report.problem.is_some())
+    }
+
+    /// Whether both servers see that there is no primary, and the standby has flushed since.
+    fn has_stepped_down(&self) -> bool {
+        self.primary().is_some_and(|primary| !primary.facts.is_primary)
+            && self.standby().is_some_and(|standby| !standby.facts.peer_is_primary && standby.is_flushed)
+    }
+
+    fn is_standby_gone(&self) -> bool {
+        self.pair.is_some_and(|pair| self.seen(pair.primary.other()).is_gone())
+    }
+
+    /// Whether the standby has noted that its present incarnation gets a resynchronization.
+    fn is_standby_prepared(&self) -> bool {
+        self.standby()
+            .is_some_and(|it| it.note.unflushed_in.is_some() && it.note.unflushed_in == it.facts.incarnation)
+    }
+
+    fn flushed_incarnation(&self) -> Option<Incarnation> {
+        match self.standby() {
+            Some(standby) if standby.is_flushed => standby.facts.incarnation,
+            _ => None,
+        }
+    }
+
+    fn has_standby_rebooted(&self) -> bool {
+        let confirmed = self.pair.and_then(|pair| pair.standby);
+        self.standby().is_some_and(|standby| standby.facts.incarnation != confirmed)
+    }
+
+    /// Whether the standby has cut the link, and has flushed since.
+    fn has_standby_cut_link(&self) -> bool {
+        self.standby().is_some_and(|it| {
+            it.facts.link == Link::Off && (it.is_flushed || planted::is(Bug::StalePromotion))
+        })
     }
 
     /// Whether the primary is known to have every acknowledged write. After its reboot, only the standby may know that its disk
     /// had failed.
     fn is_primary_sound(&self, pair: &Pair) -> bool {
         let standby = self.seen(pair.primary.other()).report();
-        self.following(pair.primary).is_some_and(|primary| {
+        self.primary().is_some_and(|primary| {
             let has_kept_disk = primary.facts.disk == Disk::UpToDate;
             primary.is_sound() && standby.map_or(has_kept_disk, |standby| !standby.note.is_ahead)
         })
@@ -243,48 +337,45 @@ impl<'a> Situation<'a> {
         Ok(PairChange::BeginAdoption { id: second.pair_id, above: self.highest_fence() })
     }
 
-    /// The change with which an operator's request begins. The leader does the rest.
-    pub fn grant(&self, request: Request) -> Result<PairChange, Refused> {
-        if self.are_strangers() {
-            return Err(Refused::Strangers);
+    /// The change with which an operator's request begins: the first row that matches counts. The leader does the rest.
+    pub(super) fn new_grant(&self, request: Request) -> Result<PairChange, Refused> {
+        use Request::{Adopt, Force, SwitchOver, TakeOver};
+        use State::{Adopting, Foreign, Mirrored, Mismatched, TakingOver, Unadopted};
+
+        let mirrors = self.primary().is_some_and(|it| it.facts.is_serving() && it.facts.is_mirroring());
+        match (request, self.state(), self.pair) {
+            _ if self.are_strangers() => Err(Refused::Strangers),
+            (Adopt, _, _) => self.adoption(),
+            (Force(primary), _, _) => self.force(primary),
+
+            (_, Mismatched | Foreign | Unadopted | Adopting, _) => Err(Refused::NotAdopted),
+            (_, _, Some(pair)) if let Err(refused) = self.promotable(&pair) => Err(refused),
+
+            (SwitchOver, _, _) if !mirrors => Err(Refused::NotMirroring),
+            (SwitchOver, Mirrored, _) => Ok(PairChange::BeginSwitchOver),
+            (SwitchOver, _, _) => Err(Refused::Changing),
+
+            (TakeOver, _, Some(pair)) if self.serves(pair.primary) => Err(Refused::PrimaryServes),
+            (TakeOver, TakingOver, _) => Err(Refused::Changing),
+            (TakeOver, _, _) => Ok(PairChange::BeginTakeover),
         }
-        let known = self.pair.filter(|pair| pair.phase != PairPhase::Adopting && !self.is_outdated());
-        let serves = |side| self.seen(side).report().is_some_and(|report| report.facts.is_serving());
-        match request {
-            Request::Adopt => self.adoption(),
-            Request::Force(primary) => {
-                let own = self.seen(primary).report().ok_or(Refused::Silent)?;
-                // Until a ledger has reached the founder, it serves after each boot without asking.
-                if own.note.cluster.is_none() || own.note.pair.is_none() {
-                    return Err(Refused::NotAdopted);
-                }
-                if serves(primary.other()) || own.facts.peer_is_primary && own.facts.is_mirroring() {
-                    return Err(Refused::PrimaryServes);
-                }
-                Ok(PairChange::Force { id: own.pair_id, primary, above: self.highest_fence() })
-            }
-            Request::SwitchOver => {
-                let pair = known.ok_or(Refused::NotAdopted)?;
-                self.promotable(&pair)?;
-                let primary = self.following(pair.primary).map(|report| report.facts);
-                if !primary.is_some_and(|facts| facts.is_serving() && facts.is_mirroring()) {
-                    return Err(Refused::NotMirroring);
-                }
-                (pair.phase == PairPhase::Mirrored)
-                    .then_some(PairChange::BeginSwitchOver)
-                    .ok_or(Refused::Changing)
-            }
-            Request::TakeOver => {
-                let pair = known.ok_or(Refused::NotAdopted)?;
-                self.promotable(&pair)?;
-                if serves(pair.primary) {
-                    return Err(Refused::PrimaryServes);
-                }
-                (pair.phase != PairPhase::TakingOver)
-                    .then_some(PairChange::BeginTakeover)
-                    .ok_or(Refused::Changing)
-            }
+    }
+
+    fn force(&self, primary: Side) -> Result<PairChange, Refused> {
+        let own = self.seen(primary).report().ok_or(Refused::Silent)?;
+        // Until a ledger has reached the founder, it serves after each boot without asking.
+        if own.note.cluster.is_none() || own.note.pair.is_none() {
+            return Err(Refused::NotAdopted);
         }
+        if self.serves(primary.other()) || own.facts.peer_is_primary && own.facts.is_mirroring() {
+            return Err(Refused::PrimaryServes);
+        }
+        Ok(PairChange::Force { id: own.pair_id, primary, above: self.highest_fence() })
+    }
+
+    /// Under whichever record.
+    fn serves(&self, side: Side) -> bool {
+        self.seen(side).report().is_some_and(|report| report.facts.is_serving())
     }
 }
 

@@ -1,5 +1,6 @@
 //! What a server of a pair does. Each step follows from its note and its kernel's state, so the program may be killed at any
-//! point.
+//! point. `Member::state` names the state, and `Member::next_step` is the table of transitions. `docs/design.md` (A server's
+//! states) has both in the same order.
 
 use std::io;
 
@@ -61,12 +62,56 @@ pub trait Machine {
     fn store(&mut self, note: &Note) -> io::Result<()>;
 }
 
+#[derive(Debug, PartialEq)]
 enum Step {
+    Wait,
     Do(Action),
     Remember(Note),
     /// The note says that the action is done.
     Record(Action, Note),
 }
+
+#[derive(Clone, Copy)]
+enum State {
+    Exposed,
+    Detached,
+    NewlyCached,
+    Primary(PrimaryState, Pair),
+    Deposed,
+    Standby(StandbyState, Pair),
+    Unassigned,
+}
+
+/// Of the server that the record names as the primary, whatever its role in DRBD is.
+#[derive(Clone, Copy)]
+enum PrimaryState {
+    Failed,
+    Reconnecting,
+    Unpromoted,
+    NewlyPromoted,
+    Suspended,
+    SteppingDown,
+    Barred,
+    Unexported,
+    Closed,
+    Serving,
+}
+
+#[derive(Clone, Copy)]
+enum StandbyState {
+    NewlyAhead,
+    Ahead,
+    TakingOver,
+    Mirroring,
+    AwaitingLeader,
+    Unusable,
+    Unprepared,
+    Diskless,
+    Prepared,
+}
+
+#[path = "member_shadow.rs"]
+mod shadow;
 
 #[derive(Debug)]
 pub struct Member {
@@ -77,17 +122,19 @@ pub struct Member {
     is_confirmed: bool,
     /// The link at the last flush.
     flushed_with: Option<Link>,
+    old: super::old_member::Member,
 }
 
 impl Member {
     pub fn new(pair_id: u32, side: Side, note: Note) -> Self {
         // No ledger has known this pair yet, so none can have promoted the other server.
         let is_confirmed = note.cluster.is_none() && note.pair == Some(Pair::founded_by(pair_id, side));
-        Self { side, pair_id, note, is_confirmed, flushed_with: None }
+        let old = super::old_member::Member::new(pair_id, side, note.clone());
+        Self { side, pair_id, note, is_confirmed, flushed_with: None, old }
     }
 
     /// Accepts the order unless it is late, and does all that can be done now. Call it often, also without an order.
-    pub fn follow(&mut self, machine: &mut impl Machine, order: Option<&Order>) -> Report {
+    fn new_follow(&mut self, machine: &mut impl Machine, order: Option<&Order>) -> Report {
         let accepted = order.map_or(Ok(()), |order| self.accept(machine, order));
         let (facts, is_flushed, problem) = match self.settle(machine) {
             Ok((facts, is_flushed)) => (facts, is_flushed, accepted.err()),
@@ -100,7 +147,7 @@ impl Member {
     }
 
     /// Before a shutdown. To the other server this looks like a death, so the ledger decides who goes on.
-    pub fn leave(&mut self, machine: &mut impl Machine) -> io::Result<()> {
+    fn new_leave(&mut self, machine: &mut impl Machine) -> io::Result<()> {
         machine.act(Action::Close)?;
         let facts = machine.facts()?;
         let is_stopped = facts.is_suspended || facts.has_stuck_request == Some(true);
@@ -124,7 +171,7 @@ impl Member {
 
     /// Makes this stop a clean one, after which the copy is not replaced.
     fn empty_cache(&mut self, machine: &mut impl Machine, facts: &Facts) -> io::Result<()> {
-        let earlier = |noted: Option<Incarnation>| noted.filter(|_| noted != facts.incarnation);
+        let earlier = |noted: Option<Incarnation>| if noted == facts.incarnation { None } else { noted };
         let (unflushed_in, cached_in) = (earlier(self.note.unflushed_in), earlier(self.note.cached_in));
         let flushed = Note { unflushed_in, cached_in, ..self.note.clone() };
         if flushed == self.note {
@@ -149,7 +196,7 @@ impl Member {
         let note = Note {
             fence: pair.epoch,
             cluster: Some(cluster.clone()),
-            pair: names_primary.then_some(*pair).or(self.note.pair),
+            pair: if names_primary { Some(*pair) } else { self.note.pair },
             ..self.note.clone()
         };
         self.is_confirmed = false;
@@ -171,10 +218,10 @@ impl Member {
         for _ in 0..MAX_STEPS {
             let facts = machine.facts()?;
             match self.next_step(&facts) {
-                None => return Ok((facts, self.flush(machine, &facts)?)),
-                Some(Step::Do(action)) => machine.act(action)?,
-                Some(Step::Remember(note)) => self.remember(machine, note)?,
-                Some(Step::Record(action, note)) => {
+                Step::Wait => return Ok((facts, self.flush(machine, &facts)?)),
+                Step::Do(action) => machine.act(action)?,
+                Step::Remember(note) => self.remember(machine, note)?,
+                Step::Record(action, note) => {
                     machine.act(action)?;
                     self.remember(machine, note)?;
                 }
@@ -183,112 +230,138 @@ impl Member {
         Err(io::Error::other("DRBD does not keep the state that it was given; see the kernel's log"))
     }
 
-    fn next_step(&self, facts: &Facts) -> Option<Step> {
-        let own = self.note.pair.filter(|pair| pair.primary == self.side);
-        if facts.is_open != Some(false) && !own.is_some_and(|pair| may_serve(&pair, facts)) {
-            return Some(Step::Do(Action::Close));
-        }
-        match own {
-            _ if facts.incarnation.is_none() => Some(Step::Do(Action::Attach)),
-            _ if facts.has_cache && self.note.cached_in.is_none() => {
-                Some(Step::Remember(Note { cached_in: facts.incarnation, ..self.note.clone() }))
-            }
-            Some(pair) => self.as_primary(&pair, facts),
-            None if facts.is_primary => Some(Step::Do(Action::Abandon)),
-            None => self.as_standby(&self.note.pair?, facts),
-        }
-    }
+    /// The table of transitions. The conditions of one state's rows are tried from the top.
+    fn next_step(&self, facts: &Facts) -> Step {
+        use {Action::*, PrimaryState::*, StandbyState::*, State::*, Step::*};
 
-    fn as_primary(&self, pair: &Pair, facts: &Facts) -> Option<Step> {
-        let is_alone = pair.phase == PairPhase::Alone;
-        let is_forced = pair.lineage == pair.epoch && pair.lineage != self.note.lineage;
-        // Also if an adoption has replaced the record of the forced promotion.
-        let is_overruling =
-            ![self.note.lineage, Pair::founded_by(self.pair_id, self.side).lineage].contains(&pair.lineage);
-        let settled = Note {
-            lineage: pair.lineage,
-            unflushed_in: None,
-            // A primary flushes each write before it acknowledges it.
-            cached_in: self.note.cached_in.and(facts.incarnation),
-            is_ahead: false,
-            is_behind: false,
-            ..self.note.clone()
-        };
+        let note = || self.note.clone();
         let is_clear = facts.has_stuck_request == Some(false) || planted::is(Bug::StuckFlushIgnored);
-        let action = if facts.disk == Disk::Failed {
-            if !is_forced {
-                let is_news = facts.is_primary && !self.note.is_behind;
-                return is_news.then(|| Step::Remember(Note { is_behind: true, ..self.note.clone() }));
+        let is_off = facts.link == Link::Off;
+        let differs = facts.link == Link::Connected && facts.differing_bytes > 0;
+        match self.state(facts) {
+            Exposed => Do(Close),
+            Detached => Do(Attach),
+            NewlyCached => Remember(Note { cached_in: facts.incarnation, ..note() }),
+            Deposed => Do(Abandon),
+            Unassigned => Wait,
+
+            Primary(Failed, pair) if self.is_forced(&pair) => Do(Abandon),
+            Primary(Failed, _) if facts.is_primary && !self.note.is_behind => {
+                Remember(Note { is_behind: true, ..note() })
             }
-            Action::Abandon
-        } else if facts.link != Link::Off && must_not_reconnect(pair, facts) {
-            Action::Disconnect
-        } else if !facts.is_primary {
-            let is_sound = facts.disk != Disk::Incomplete && !self.note.is_behind;
-            if !(self.is_confirmed && may_acknowledge(pair, facts) && (is_sound || is_forced)) {
-                return None;
+            Primary(Reconnecting, _) => Do(Disconnect),
+            Primary(Unpromoted, pair) if self.may_promote(&pair, facts) => {
+                Do(Promote { is_alone: is_alone(&pair), is_forced: self.is_forced(&pair) })
             }
-            Action::Promote { is_alone, is_forced }
-        } else if is_overruling && !facts.is_exporting {
-            return Some(Step::Record(Action::Distrust, settled));
-        } else if self.note != settled {
-            return Some(Step::Remember(settled));
-        } else if facts.is_suspended {
-            is_alone.then_some(Action::Resume)?
-        } else if pair.phase == PairPhase::SwitchingOver {
-            is_clear.then_some(Action::Retire)?
-        } else if !may_serve(pair, facts) {
-            return None;
-        } else if !facts.is_exporting {
-            Action::Export
-        } else if facts.is_open != Some(true) {
-            Action::Open
-        } else if pair.admits_standby && facts.link == Link::Off {
-            is_clear.then_some(Action::Connect { gives_way: false })?
-        } else if is_alone && facts.link == Link::Connected && facts.differing_bytes > 0 {
+            Primary(NewlyPromoted, pair) if self.is_overruling(&pair) && !facts.is_exporting => {
+                Record(Distrust, self.note_of_primary(&pair, facts))
+            }
+            Primary(NewlyPromoted, pair) => Remember(self.note_of_primary(&pair, facts)),
+            Primary(Suspended, pair) if is_alone(&pair) => Do(Resume),
+            Primary(SteppingDown, _) if is_clear => Do(Retire),
+            Primary(Unexported, _) => Do(Export),
+            Primary(Closed, _) => Do(Open),
+            Primary(Serving, pair) if pair.admits_standby && is_off && is_clear => {
+                Do(Connect { gives_way: false })
+            }
             // DRBD copies what a verification has found only at the next connection.
-            Action::Disconnect
-        } else {
-            return None;
-        };
-        Some(Step::Do(action))
+            Primary(Serving, pair) if is_alone(&pair) && differs => Do(Disconnect),
+            Primary(Failed | Unpromoted | Suspended | SteppingDown | Barred | Serving, _) => Wait,
+
+            Standby(NewlyAhead, _) => Remember(Note { is_ahead: true, ..note() }),
+            Standby(Ahead | TakingOver, _) if !is_off => Do(Disconnect),
+            Standby(Unusable, pair) => Record(Forget, self.fresh_note(&pair)),
+            Standby(Unprepared, _) => Remember(Note { unflushed_in: facts.incarnation, ..note() }),
+            Standby(Diskless, _) => Do(Abandon),
+            // Before the admission, a primary with a stuck request may still be listening.
+            Standby(Prepared, pair) if pair.admits_standby && is_off => Do(Connect { gives_way: true }),
+            Standby(Ahead | TakingOver | Mirroring | AwaitingLeader | Prepared, _) => Wait,
+        }
     }
 
-    fn as_standby(&self, pair: &Pair, facts: &Facts) -> Option<Step> {
+    /// The first state whose condition holds, here and in the next two functions.
+    fn state(&self, facts: &Facts) -> State {
+        let may_be_open =
+            self.note.pair.is_some_and(|pair| pair.primary == self.side && may_serve(&pair, facts));
+        match self.note.pair {
+            _ if facts.is_open != Some(false) && !may_be_open => State::Exposed,
+            _ if facts.incarnation.is_none() => State::Detached,
+            _ if facts.has_cache && self.note.cached_in.is_none() => State::NewlyCached,
+            Some(pair) if pair.primary == self.side => State::Primary(self.primary_state(&pair, facts), pair),
+            _ if facts.is_primary => State::Deposed,
+            Some(pair) => State::Standby(self.standby_state(&pair, facts), pair),
+            None => State::Unassigned,
+        }
+    }
+
+    fn primary_state(&self, pair: &Pair, facts: &Facts) -> PrimaryState {
+        match facts {
+            Facts { disk: Disk::Failed, .. } => PrimaryState::Failed,
+            _ if facts.link != Link::Off && must_not_reconnect(pair, facts) => PrimaryState::Reconnecting,
+            Facts { is_primary: false, .. } => PrimaryState::Unpromoted,
+            _ if self.note != self.note_of_primary(pair, facts) => PrimaryState::NewlyPromoted,
+            Facts { is_suspended: true, .. } => PrimaryState::Suspended,
+            _ if pair.phase == PairPhase::SwitchingOver => PrimaryState::SteppingDown,
+            _ if !may_serve(pair, facts) => PrimaryState::Barred,
+            Facts { is_exporting: false, .. } => PrimaryState::Unexported,
+            Facts { is_open: None | Some(false), .. } => PrimaryState::Closed,
+            Facts { is_open: Some(true), .. } => PrimaryState::Serving,
+        }
+    }
+
+    fn standby_state(&self, pair: &Pair, facts: &Facts) -> StandbyState {
         let note = &self.note;
         let is_only_disk =
             facts.peer_is_primary && (facts.disk, facts.peer_disk) == (Disk::UpToDate, Disk::Failed);
-        if is_only_disk && !note.is_ahead {
-            return Some(Step::Remember(Note { is_ahead: true, ..note.clone() }));
-        }
         let is_related = pair.lineage == note.lineage;
-        if note.is_ahead && is_related || pair.phase == PairPhase::TakingOver {
-            return (facts.link != Link::Off).then_some(Step::Do(Action::Disconnect));
+        match pair.phase {
+            _ if is_only_disk && !note.is_ahead => StandbyState::NewlyAhead,
+            _ if note.is_ahead && is_related => StandbyState::Ahead,
+            PairPhase::TakingOver => StandbyState::TakingOver,
+            // A note never has the record of an adoption.
+            PairPhase::Mirrored | PairPhase::SwitchingOver | PairPhase::Adopting => StandbyState::Mirroring,
+            PairPhase::Alone if !self.is_confirmed => StandbyState::AwaitingLeader,
+            PairPhase::Alone if !is_related || note.is_behind || self.has_lost_blocks(facts) => {
+                StandbyState::Unusable
+            }
+            PairPhase::Alone if note.unflushed_in != facts.incarnation => StandbyState::Unprepared,
+            PairPhase::Alone if facts.disk == Disk::Failed => StandbyState::Diskless,
+            PairPhase::Alone => StandbyState::Prepared,
         }
-        if pair.phase != PairPhase::Alone || !self.is_confirmed {
-            return None;
-        }
-        // DRBD crosses a block off before the standby has flushed it, both in a resynchronization and after a write.
+    }
+
+    /// Whether the record is that of a forced promotion which this server has not completed.
+    fn is_forced(&self, pair: &Pair) -> bool {
+        pair.lineage == pair.epoch && pair.lineage != self.note.lineage
+    }
+
+    /// Like `is_forced`, but also after an adoption has replaced that record, and not for the founder's promotion.
+    fn is_overruling(&self, pair: &Pair) -> bool {
+        ![self.note.lineage, Pair::founded_by(self.pair_id, self.side).lineage].contains(&pair.lineage)
+    }
+
+    fn may_promote(&self, pair: &Pair, facts: &Facts) -> bool {
+        let is_sound = facts.disk != Disk::Incomplete && !self.note.is_behind;
+        self.is_confirmed && may_acknowledge(pair, facts) && (is_sound || self.is_forced(pair))
+    }
+
+    /// DRBD crosses a block off before the standby has flushed it, both in a resynchronization and after a write.
+    fn has_lost_blocks(&self, facts: &Facts) -> bool {
         let has_ended = |noted: Option<Incarnation>| noted.is_some() && noted != facts.incarnation;
-        let has_lost_blocks = (has_ended(note.cached_in) && !planted::is(Bug::CacheTrusted)
-            || facts.has_cache && has_ended(note.unflushed_in))
-            && !planted::is(Bug::ResyncTrusted);
-        if !is_related || note.is_behind || has_lost_blocks {
-            let (lineage, unflushed_in, cached_in) = (pair.lineage, None, None);
-            return Some(Step::Record(
-                Action::Forget,
-                Note { lineage, unflushed_in, cached_in, is_ahead: false, is_behind: false, ..note.clone() },
-            ));
-        }
-        if note.unflushed_in != facts.incarnation {
-            return Some(Step::Remember(Note { unflushed_in: facts.incarnation, ..note.clone() }));
-        }
-        if facts.disk == Disk::Failed {
-            return Some(Step::Do(Action::Abandon));
-        }
-        // Until then, a primary with a stuck request may still be listening.
-        (pair.admits_standby && facts.link == Link::Off)
-            .then_some(Step::Do(Action::Connect { gives_way: true }))
+        let has_lost_writes = has_ended(self.note.cached_in) && !planted::is(Bug::CacheTrusted);
+        let has_lost_resync = facts.has_cache && has_ended(self.note.unflushed_in);
+        (has_lost_writes || has_lost_resync) && !planted::is(Bug::ResyncTrusted)
+    }
+
+    /// The note of a copy that begins anew in the record's lineage.
+    fn fresh_note(&self, pair: &Pair) -> Note {
+        let (lineage, unflushed_in, cached_in) = (pair.lineage, None, None);
+        Note { lineage, unflushed_in, cached_in, is_ahead: false, is_behind: false, ..self.note.clone() }
+    }
+
+    /// A primary flushes each write before it acknowledges it, so only the cache of its present incarnation counts.
+    fn note_of_primary(&self, pair: &Pair, facts: &Facts) -> Note {
+        Note { cached_in: self.note.cached_in.and(facts.incarnation), ..self.fresh_note(pair) }
     }
 
     /// A standby may hold acknowledged writes in its disk's cache: DRBD waits for neither a resynchronization nor an empty flush
@@ -315,14 +388,18 @@ impl Member {
     }
 }
 
+fn is_alone(pair: &Pair) -> bool {
+    pair.phase == PairPhase::Alone
+}
+
 /// DRBD reconnects by itself: to a standby that has missed the record and expects no resynchronization, and also while a request
 /// is stuck, which shows only once I/O is resumed.
 fn must_not_reconnect(pair: &Pair, facts: &Facts) -> bool {
-    let is_alone = pair.phase == PairPhase::Alone;
     if facts.is_suspended {
-        return is_alone;
+        return is_alone(pair);
     }
-    is_alone && !pair.admits_standby || facts.link == Link::Waiting && facts.has_stuck_request == Some(true)
+    is_alone(pair) && !pair.admits_standby
+        || facts.link == Link::Waiting && facts.has_stuck_request == Some(true)
 }
 
 /// Whether the record lets its primary acknowledge writes in this state.
