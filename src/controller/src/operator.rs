@@ -8,6 +8,7 @@ pub(crate) mod snapshots;
 
 use std::time::{Duration, Instant};
 
+use backend::pair::messages::OperatorAction;
 use csi::status;
 use observer::Webhook;
 use proto::operator::v1;
@@ -273,7 +274,7 @@ impl Operator for OperatorService {
     ) -> Result<Response<v1::ChangePairReply>, Status> {
         let (by, asked) = (operator_name(&request)?, request.get_ref());
         let name = field("appliance", ApplianceName::parse(&asked.appliance))?;
-        if asked.action == "forget" {
+        if OperatorAction::parse(&asked.action) == Some(OperatorAction::Forget) {
             pair::forget(&self.replica, &self.view.appliances, name).await?;
             return Ok(Response::new(v1::ChangePairReply::default()));
         }

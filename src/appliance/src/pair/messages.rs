@@ -1,43 +1,46 @@
 //! Orders and reports as messages of `rdscsi.storage.v1`. A value that this program does not know is an error, never a default.
 
+use std::fmt;
+
 use proto::storage::v1;
-use state_machine::{ClusterId, Incarnation, Pair, PairPhase, Side};
+use serde::de::DeserializeOwned;
+use serde::de::value::{Error, StrDeserializer};
+use serde::{Deserialize, Serialize};
+use state_machine::{ClusterId, Incarnation, Pair, PairPhase};
 
-use super::{Disk, Facts, Link, Note, Order, Report};
+use super::{Facts, Link, Note, Order, Report};
 
-/// The names of a type's values in the protocol.
-type Names<T, const N: usize> = [(T, &'static str); N];
-
-const SIDES: Names<Side, 2> = [(Side::First, "first"), (Side::Second, "second")];
-const PHASES: Names<PairPhase, 5> = [
-    (PairPhase::Adopting, "adopting"),
-    (PairPhase::Alone, "alone"),
-    (PairPhase::Mirrored, "mirrored"),
-    (PairPhase::SwitchingOver, "switching over"),
-    (PairPhase::TakingOver, "taking over"),
-];
-const LINKS: Names<Link, 5> = [
-    (Link::Off, "off"),
-    (Link::Waiting, "waiting"),
-    (Link::Copying, "copying"),
-    (Link::Verifying, "verifying"),
-    (Link::Connected, "connected"),
-];
-const DISKS: Names<Disk, 5> = [
-    (Disk::Unknown, "unknown"),
-    (Disk::Failed, "failed"),
-    (Disk::Incomplete, "incomplete"),
-    (Disk::Consistent, "consistent"),
-    (Disk::UpToDate, "up to date"),
-];
-
-fn name<T: PartialEq, const N: usize>(names: Names<T, N>, value: T) -> String {
-    names.into_iter().find(|(known, _)| *known == value).map(|(_, name)| name.to_owned()).unwrap_or_default()
+/// The `action` of an operator's `ChangePairRequest`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OperatorAction {
+    SwitchOver,
+    TakeOver,
+    Force,
+    Adopt,
+    Forget,
 }
 
-fn parse<T, const N: usize>(field: &str, names: Names<T, N>, text: &str) -> Result<T, String> {
-    let found = names.into_iter().find(|(_, name)| *name == text);
-    found.map(|(value, _)| value).ok_or_else(|| format!("{field}: {text:?} is unknown; upgrade rds-csi"))
+impl OperatorAction {
+    pub fn name(self) -> String {
+        name(self)
+    }
+
+    pub fn parse(text: &str) -> Option<Self> {
+        parse("action", text).ok()
+    }
+}
+
+/// A variant's name in the protocols is its serde name, with spaces for underscores.
+fn name(variant: impl Serialize) -> String {
+    fmt::from_fn(|formatter| variant.serialize(formatter)).to_string().replace('_', " ")
+}
+
+fn parse<T: DeserializeOwned>(field: &str, text: &str) -> Result<T, String> {
+    match T::deserialize(StrDeserializer::<Error>::new(&text.replace(' ', "_"))) {
+        Ok(variant) if !text.contains('_') => Ok(variant),
+        _ => Err(format!("{field}: {text:?} is unknown; upgrade rds-csi")),
+    }
 }
 
 fn cluster(text: &str) -> Result<ClusterId, String> {
@@ -45,22 +48,22 @@ fn cluster(text: &str) -> Result<ClusterId, String> {
 }
 
 pub fn link_name(link: Link) -> String {
-    name(LINKS, link)
+    name(link)
 }
 
 pub fn phase_name(phase: PairPhase) -> String {
-    name(PHASES, phase)
+    name(phase)
 }
 
 fn of_pair(Pair { id, epoch, lineage, primary, phase, standby, admits_standby }: Pair) -> v1::PairRecord {
-    let (primary, phase) = (name(SIDES, primary), phase_name(phase));
+    let (primary, phase) = (name(primary), phase_name(phase));
     v1::PairRecord { id, epoch, lineage, primary, phase, standby: standby.map(|it| it.0), admits_standby }
 }
 
 fn pair(
     v1::PairRecord { id, epoch, lineage, primary, phase, standby, admits_standby }: v1::PairRecord,
 ) -> Result<Pair, String> {
-    let (primary, phase) = (parse("primary", SIDES, &primary)?, parse("phase", PHASES, &phase)?);
+    let (primary, phase) = (parse("primary", &primary)?, parse("phase", &phase)?);
     Ok(Pair { id, epoch, lineage, primary, phase, standby: standby.map(Incarnation), admits_standby })
 }
 
@@ -77,7 +80,7 @@ pub fn order(v1::FollowRequest { cluster_id, record }: v1::FollowRequest) -> Res
 
 pub fn of_report(Report { side, pair_id, note, facts, is_flushed, problem }: Report) -> v1::PairReport {
     v1::PairReport {
-        side: name(SIDES, side),
+        side: name(side),
         pair_id,
         is_flushed,
         problem,
@@ -93,8 +96,8 @@ pub fn of_report(Report { side, pair_id, note, facts, is_flushed, problem }: Rep
         is_primary: facts.is_primary,
         peer_is_primary: facts.peer_is_primary,
         link: link_name(facts.link),
-        disk: name(DISKS, facts.disk),
-        peer_disk: name(DISKS, facts.peer_disk),
+        disk: name(facts.disk),
+        peer_disk: name(facts.peer_disk),
         is_suspended: facts.is_suspended,
         differing_bytes: facts.differing_bytes,
         is_exporting: facts.is_exporting,
@@ -119,9 +122,9 @@ pub fn report(message: v1::PairReport) -> Result<Report, String> {
         incarnation: message.incarnation.map(Incarnation),
         is_primary: message.is_primary,
         peer_is_primary: message.peer_is_primary,
-        link: parse("link", LINKS, &message.link)?,
-        disk: parse("disk", DISKS, &message.disk)?,
-        peer_disk: parse("peer_disk", DISKS, &message.peer_disk)?,
+        link: parse("link", &message.link)?,
+        disk: parse("disk", &message.disk)?,
+        peer_disk: parse("peer_disk", &message.peer_disk)?,
         is_suspended: message.is_suspended,
         differing_bytes: message.differing_bytes,
         is_exporting: message.is_exporting,
@@ -130,5 +133,5 @@ pub fn report(message: v1::PairReport) -> Result<Report, String> {
         has_stuck_request: message.has_stuck_request,
     };
     let v1::PairReport { side, pair_id, is_flushed, problem, .. } = message;
-    Ok(Report { side: parse("side", SIDES, &side)?, pair_id, note, facts, is_flushed, problem })
+    Ok(Report { side: parse("side", &side)?, pair_id, note, facts, is_flushed, problem })
 }

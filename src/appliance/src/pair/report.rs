@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 use state_machine::{ClusterId, Incarnation, Pair, Side};
 
 /// The connection between the servers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Link {
     /// This server neither connects nor listens.
     #[default]
@@ -23,7 +24,8 @@ impl Link {
 }
 
 /// A copy, as DRBD judges it. Only the ledger knows whether the other server has gone on since.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Disk {
     #[default]
     Unknown,

@@ -7,7 +7,7 @@ use state_machine::PairChange::{
     AdmitStandby, Adopt, BeginAdoption, BeginTakeover, ConfirmStandby, GoAlone, Mirror, Promote,
 };
 use state_machine::Side::{First, Second};
-use state_machine::{ClusterId, Incarnation, Pair, PairChange, Side};
+use state_machine::{ClusterId, Incarnation, Pair, PairChange, PairPhase, Side};
 
 use super::*;
 
@@ -356,4 +356,46 @@ fn messages_keep_each_value_and_refuse_unknown_ones() {
         assert!(messages::report(message).is_err());
     }
     assert_eq!(messages::order(messages::of_order(None)), Ok(None));
+}
+
+/// Servers, controllers and `ctl` of different versions exchange these strings.
+#[test]
+fn released_names_stay() {
+    use messages::OperatorAction;
+    let sent = |change: &dyn Fn(&mut Report)| {
+        let report = report(First, mirrored(), change);
+        let message = messages::of_report(report.clone());
+        assert_eq!(messages::report(message.clone()), Ok(report));
+        message
+    };
+    assert_eq!(Side::BOTH.map(|side| sent(&|it| it.side = side).side), ["first", "second"]);
+    assert_eq!(
+        [Link::Off, Link::Waiting, Link::Copying, Link::Verifying, Link::Connected]
+            .map(|link| sent(&|it| it.facts.link = link).link),
+        ["off", "waiting", "copying", "verifying", "connected"]
+    );
+    assert_eq!(
+        [Disk::Unknown, Disk::Failed, Disk::Incomplete, Disk::Consistent, Disk::UpToDate]
+            .map(|disk| sent(&|it| it.facts.disk = disk).disk),
+        ["unknown", "failed", "incomplete", "consistent", "up to date"]
+    );
+    for (phase, name) in [
+        (PairPhase::Adopting, "adopting"),
+        (PairPhase::Alone, "alone"),
+        (PairPhase::Mirrored, "mirrored"),
+        (PairPhase::SwitchingOver, "switching over"),
+        (PairPhase::TakingOver, "taking over"),
+    ] {
+        assert_eq!(sent(&|it| it.note.pair = Some(Pair { phase, ..mirrored() })).record.unwrap().phase, name);
+    }
+    for (action, name) in [
+        (OperatorAction::SwitchOver, "switch over"),
+        (OperatorAction::TakeOver, "take over"),
+        (OperatorAction::Force, "force"),
+        (OperatorAction::Adopt, "adopt"),
+        (OperatorAction::Forget, "forget"),
+    ] {
+        assert_eq!((action.name().as_str(), OperatorAction::parse(name)), (name, Some(action)));
+    }
+    assert_eq!(["take_over", "TakeOver", ""].map(OperatorAction::parse), [None; 3]);
 }

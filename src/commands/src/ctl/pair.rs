@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
+use backend::pair::messages::OperatorAction;
 use clap::{Args, Subcommand};
 use proto::operator::v1::{Appliance, ChangePairRequest, ListAppliancesRequest, Pair};
 use state_machine::ApplianceName;
@@ -60,7 +61,8 @@ impl PairArguments {
     ) -> Result<String, Failure> {
         if matches!(self.change, Some(Change::Forget)) {
             let appliance = self.appliance.clone().unwrap_or_else(|| ApplianceName::default().into());
-            let request = ChangePairRequest { appliance, action: "forget".to_owned(), ..Default::default() };
+            let request =
+                ChangePairRequest { appliance, action: OperatorAction::Forget.name(), ..Default::default() };
             let forget = async |client: &mut Client| client.change_pair(request.clone()).await;
             return format_as(output, &any_replica(access, deadline, forget).await?, |_| {
                 "the ledger has forgotten the pair\n".to_owned()
@@ -75,14 +77,14 @@ impl PairArguments {
         let standby =
             before.servers.iter().find(|server| server.role == "standby").map(|it| it.address.clone());
         let (action, primary) = match change {
-            Change::SwitchOver => ("switch over", standby),
-            Change::TakeOver { to: None, .. } => ("take over", standby),
-            Change::TakeOver { to, .. } => ("force", to.clone()),
-            Change::Adopt | Change::Forget => ("adopt", None),
+            Change::SwitchOver => (OperatorAction::SwitchOver, standby),
+            Change::TakeOver { to: None, .. } => (OperatorAction::TakeOver, standby),
+            Change::TakeOver { to, .. } => (OperatorAction::Force, to.clone()),
+            Change::Adopt | Change::Forget => (OperatorAction::Adopt, None),
         };
         let request = ChangePairRequest {
             appliance: name.clone(),
-            action: action.to_owned(),
+            action: action.name(),
             server: primary.clone().unwrap_or_default(),
             epoch: before.epoch,
         };

@@ -7,6 +7,7 @@ mod describe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use backend::pair::messages::OperatorAction;
 use backend::pair::{Order, Report, Request, Seen, Situation};
 use backend::{PairConfig, PairServer};
 use proto::operator::v1;
@@ -263,11 +264,11 @@ impl<'a, P: Platform> Arbiter<'a, P> {
     }
 
     fn parse(&self, asked: &v1::ChangePairRequest, situation: &Situation<'_>) -> Result<Request, Status> {
-        match asked.action.as_str() {
-            "switch over" => Ok(Request::SwitchOver),
-            "take over" => Ok(Request::TakeOver),
-            "adopt" => Ok(Request::Adopt),
-            "force" => {
+        match OperatorAction::parse(&asked.action) {
+            Some(OperatorAction::SwitchOver) => Ok(Request::SwitchOver),
+            Some(OperatorAction::TakeOver) => Ok(Request::TakeOver),
+            Some(OperatorAction::Adopt) => Ok(Request::Adopt),
+            Some(OperatorAction::Force) => {
                 let [one, other] = &self.servers.config.servers;
                 let mut servers = [one, other].into_iter().zip(situation.servers);
                 let (address, seen) = servers
@@ -276,7 +277,9 @@ impl<'a, P: Platform> Arbiter<'a, P> {
                 let silent = || Status::failed_precondition(format!("{address} does not answer"));
                 Ok(Request::Force(seen.report().ok_or_else(silent)?.side))
             }
-            other => Err(Status::invalid_argument(format!("action: {other:?} is unknown"))),
+            Some(OperatorAction::Forget) | None => {
+                Err(Status::invalid_argument(format!("action: {:?} is unknown", asked.action)))
+            }
         }
     }
 }
