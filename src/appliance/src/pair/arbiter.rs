@@ -178,7 +178,7 @@ impl<'a> Situation<'a> {
     }
 
     /// The table of transitions: the first row that matches counts. The record must not be older than the reports.
-    pub(super) fn new_decide(&self) -> Option<PairChange> {
+    pub fn decide(&self) -> Option<PairChange> {
         use PairChange::{AdmitStandby, BeginTakeover, ConfirmStandby, GoAlone, Mirror, Promote};
         use Primary::{Behind, Connected, CutOff, Dead};
         use Standby::{Current, Stale};
@@ -338,7 +338,7 @@ impl<'a> Situation<'a> {
     }
 
     /// The change with which an operator's request begins: the first row that matches counts. The leader does the rest.
-    pub(super) fn new_grant(&self, request: Request) -> Result<PairChange, Refused> {
+    pub fn grant(&self, request: Request) -> Result<PairChange, Refused> {
         use Request::{Adopt, Force, SwitchOver, TakeOver};
         use State::{Adopting, Foreign, Mirrored, Mismatched, TakingOver, Unadopted};
 

@@ -1,6 +1,6 @@
 //! What a server of a pair does. Each step follows from its note and its kernel's state, so the program may be killed at any
 //! point. `Member::state` names the state, and `Member::next_step` is the table of transitions. `docs/design.md` (A server's
-//! states) has both in the same order.
+//! states) has the same states, with their conditions and steps.
 
 use std::io;
 
@@ -62,7 +62,6 @@ pub trait Machine {
     fn store(&mut self, note: &Note) -> io::Result<()>;
 }
 
-#[derive(Debug, PartialEq)]
 enum Step {
     Wait,
     Do(Action),
@@ -76,10 +75,10 @@ enum State {
     Exposed,
     Detached,
     NewlyCached,
-    Primary(PrimaryState, Pair),
     Deposed,
-    Standby(StandbyState, Pair),
     Unassigned,
+    Primary(PrimaryState, Pair),
+    Standby(StandbyState, Pair),
 }
 
 /// Of the server that the record names as the primary, whatever its role in DRBD is.
@@ -110,9 +109,6 @@ enum StandbyState {
     Prepared,
 }
 
-#[path = "member_shadow.rs"]
-mod shadow;
-
 #[derive(Debug)]
 pub struct Member {
     side: Side,
@@ -122,19 +118,17 @@ pub struct Member {
     is_confirmed: bool,
     /// The link at the last flush.
     flushed_with: Option<Link>,
-    old: super::old_member::Member,
 }
 
 impl Member {
     pub fn new(pair_id: u32, side: Side, note: Note) -> Self {
         // No ledger has known this pair yet, so none can have promoted the other server.
         let is_confirmed = note.cluster.is_none() && note.pair == Some(Pair::founded_by(pair_id, side));
-        let old = super::old_member::Member::new(pair_id, side, note.clone());
-        Self { side, pair_id, note, is_confirmed, flushed_with: None, old }
+        Self { side, pair_id, note, is_confirmed, flushed_with: None }
     }
 
     /// Accepts the order unless it is late, and does all that can be done now. Call it often, also without an order.
-    fn new_follow(&mut self, machine: &mut impl Machine, order: Option<&Order>) -> Report {
+    pub fn follow(&mut self, machine: &mut impl Machine, order: Option<&Order>) -> Report {
         let accepted = order.map_or(Ok(()), |order| self.accept(machine, order));
         let (facts, is_flushed, problem) = match self.settle(machine) {
             Ok((facts, is_flushed)) => (facts, is_flushed, accepted.err()),
@@ -147,7 +141,7 @@ impl Member {
     }
 
     /// Before a shutdown. To the other server this looks like a death, so the ledger decides who goes on.
-    fn new_leave(&mut self, machine: &mut impl Machine) -> io::Result<()> {
+    pub fn leave(&mut self, machine: &mut impl Machine) -> io::Result<()> {
         machine.act(Action::Close)?;
         let facts = machine.facts()?;
         let is_stopped = facts.is_suspended || facts.has_stuck_request == Some(true);

@@ -9,10 +9,7 @@
 mod arbiter;
 mod member;
 pub mod messages;
-mod old_arbiter;
-mod old_member;
 mod report;
-pub mod shadow;
 #[cfg(test)]
 mod tests;
 
