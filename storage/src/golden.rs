@@ -14,9 +14,9 @@ use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 use state_machine::{
     AccessMode, AccessType, AppliancePath, AttachmentMode, BootId, ByteSize, Command, CutReason, Entry,
-    FsType, Generation, HostAddress, LedgerTime, MigrationId, MkfsOptions, NodeId, NodeMoment, Nqn, Observed,
-    OffProof, Problem, ProblemKind, ReapDecision, Response, SnapshotContent, SnapshotId, Source, State,
-    VmiObservation, VolumeId, VolumeName, VolumeParameters,
+    FsType, Generation, HostAddress, InLayout, LedgerTime, MigrationId, MkfsOptions, NodeId, NodeMoment, Nqn,
+    Observed, OffProof, Problem, ProblemKind, ReapDecision, Response, SnapshotContent, SnapshotId, Source,
+    State, VmiObservation, VolumeId, VolumeName, VolumeParameters,
 };
 
 use crate::format::{MAX_ENTRY_BYTES, decode, encode};
@@ -124,22 +124,23 @@ fn parameters() -> VolumeParameters {
 }
 
 fn attach(node: &NodeId) -> Command {
-    Command::Publish {
-        volume: volume(),
-        node: node.clone(),
-        mode: AttachmentMode {
+    Command::publish(
+        volume(),
+        node.clone(),
+        AttachmentMode {
             access_mode: AccessMode::MultiNodeMultiWriter,
             access_type: AccessType::Block,
             read_only: false,
         },
-        observed: Observed {
+        Observed {
             vmi: VmiObservation::Migrating,
             other_users: None,
             vm: Some("default/vm".to_owned()),
             one_publish_per_vm: true,
             least_timeout_seconds: Some(240),
         },
-    }
+        None,
+    )
 }
 
 fn register(node: &NodeId) -> Command {
@@ -172,6 +173,7 @@ fn ledger_commands() -> Vec<Command> {
             required: ByteSize::exactly(4096).unwrap(),
             limit_bytes: Some(1 << 30),
             parameters: parameters(),
+            source: None,
             appliance: Default::default(),
         },
         Command::OperationFailed {
@@ -218,7 +220,7 @@ fn ledger_commands() -> Vec<Command> {
         Command::Tick,
         Command::Tick,
         Command::Reap { volume: volume.clone(), migration: MigrationId(1), decision },
-        Command::Unpublish { volume: volume.clone(), node: Some(first.clone()), require_proof: true },
+        Command::unpublish(volume.clone(), Some(first.clone()), true),
         Command::ReportDisconnected { volume: volume.clone(), node: first, moment },
         Command::NodeIsOff {
             node: second,
@@ -244,7 +246,7 @@ fn commands_and_state_version_1() {
 /// One cut is confirmed, and one is pending.
 fn cut_commands(version: u32) -> Vec<Command> {
     let mut commands = vec![
-        Command::RaiseClusterVersion { version },
+        Command::SetClusterVersion { version },
         Command::SetApplianceCuts { enabled: true, appliance: Default::default() },
     ];
     commands.extend(
@@ -281,7 +283,7 @@ fn cuts_of_cluster_version_6() {
 
 /// A snapshot in each phase, an abandoned one, and a volume of each kind of source.
 fn copy_commands(version: u32) -> Vec<Command> {
-    let mut commands = vec![Command::RaiseClusterVersion { version }];
+    let mut commands = vec![Command::SetClusterVersion { version }];
     commands.extend(
         ledger_commands().into_iter().take_while(|command| !matches!(command, Command::ExpandVolume { .. })),
     );
@@ -289,17 +291,20 @@ fn copy_commands(version: u32) -> Vec<Command> {
     let size = ByteSize::exactly(4096).unwrap();
     let content = SnapshotContent { sizes: [(volume(), size)].into(), taken_at_ms: 0x0708 };
     let problem = Problem { kind: ProblemKind::Full, message: "full".to_owned() };
-    let clone = |name: &str, source| Command::CloneVolume {
+    let clone = |name: &str, source| Command::CreateVolume {
         id: VolumeId::parse(name).unwrap(),
         name: VolumeName::parse(name).unwrap(),
         required: size,
         limit_bytes: None,
         parameters: parameters(),
-        source,
+        source: Some(source),
         appliance: Default::default(),
     };
-    commands
-        .extend((2..=4).map(|number| Command::CreateSnapshot { id: id(number), volumes: [volume()].into() }));
+    commands.extend((2..=4).map(|number| Command::CreateSnapshot {
+        id: id(number),
+        volumes: [volume()].into(),
+        reserved_percent: None,
+    }));
     commands.extend([
         Command::SnapshotTaken { id: id(2), generation: Generation(2), content: content.clone() },
         Command::SnapshotFailed { id: id(3), generation: Generation(3), problem: problem.clone() },
@@ -326,14 +331,19 @@ fn copies_of_cluster_version_6() {
 #[test]
 fn commands_and_state_of_cluster_version_6() {
     let second = || NodeId::parse("n2").unwrap();
-    let mut commands = vec![Command::RaiseClusterVersion { version: 6 }];
+    let mut commands = vec![Command::SetClusterVersion { version: 6 }];
     commands.extend(
         ledger_commands().into_iter().take_while(|command| !matches!(command, Command::Publish { .. })),
     );
     let Command::Publish { node, mode, observed, .. } = attach(&second()) else { panic!("not a publish") };
     commands.extend([
-        Command::PublishExported { volume: volume(), node, mode, observed, exported: Generation(2) },
-        Command::UnpublishDisconnected { volume: volume(), node: Some(second()) },
+        Command::publish(volume(), node, mode, observed, Some(Generation(2))),
+        Command::Unpublish {
+            volume: volume(),
+            node: Some(second()),
+            require_proof: true,
+            only_if_disconnected: true,
+        },
     ]);
     assert_hashes(
         commands,
@@ -344,7 +354,7 @@ fn commands_and_state_of_cluster_version_6() {
 
 #[test]
 fn commands_and_state_of_cluster_version_7() {
-    let mut commands = vec![Command::RaiseClusterVersion { version: 7 }];
+    let mut commands = vec![Command::SetClusterVersion { version: 7 }];
     commands.extend(
         ledger_commands().into_iter().take_while(|command| !matches!(command, Command::Publish { .. })),
     );
@@ -364,7 +374,7 @@ fn commands_and_state_of_cluster_version_7() {
             appliance: Default::default(),
         },
         Command::UpdateVolume { volume: volume(), generation: Generation(2), size, nvme_address },
-        Command::PublishReturning { volume: volume(), node, mode, observed },
+        Command::Publish { volume: volume(), node, mode, observed, exported: None, is_returning: true },
     ]);
     let state = assert_hashes(
         commands,
@@ -394,13 +404,24 @@ fn copies_of_cluster_version_7() {
     );
 }
 
+/// A renamed command, or a renamed field of one, changes these hashes.
+#[test]
+fn commands_of_cluster_version_8() {
+    let commands = [copy_commands(8), cut_commands(8), ledger_commands()].concat();
+    assert_hashes(
+        commands,
+        "ed4f9f862ebf9c69e81398fba826686c930bd9b710cd86086551ba25d0f55aa5",
+        "6062b95c80c9041522e04b5ce3c66482b5e44a8ac3495c3dc86ccc5eff5d14b9",
+    );
+}
+
 /// Checks the hashes of the encoded log and of the state that it gives, and returns that state.
 fn assert_hashes(log: Vec<Command>, log_hash: &str, state_hash: &str) -> State {
     let mut state = State::default();
     let mut commands = Vec::new();
     for (at, command) in log.into_iter().enumerate() {
         let entry = Entry { at: LedgerTime(at as u64 * 60_000), command };
-        let bytes = encode("an entry", &entry, MAX_ENTRY_BYTES).unwrap();
+        let bytes = encode("an entry", &InLayout(entry.clone(), state.layout()), MAX_ENTRY_BYTES).unwrap();
         assert_eq!(decode::<Entry>("an entry", &bytes, MAX_ENTRY_BYTES, Path::new("")).unwrap(), entry);
         commands.extend(bytes);
         state.apply(entry);

@@ -16,7 +16,7 @@ use std::thread::{self, JoinHandle};
 use openraft::OptionalSend;
 use openraft::entry::EntryPayload;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use state_machine::Entry;
+use state_machine::{Entry, InLayout, Layout};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::error::StorageError;
@@ -31,10 +31,13 @@ use crate::writer::{LogStats, Operation, QUEUE_OPERATIONS, Shared, Slot, Writer}
 /// An upper bound for the size of the IDs and tags that openraft adds to a proposal.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
-/// Checks that `entry` fits into the log. Call it before a proposal, because openraft stops a replica whose
-/// log rejects an entry.
+/// Checks that `entry` fits into the log, whichever layout the leader chooses. Call it before a proposal, because
+/// openraft stops a replica whose log rejects an entry.
 pub fn check_entry_size(entry: &Entry) -> Result<(), StorageError> {
-    encode("an entry", entry, MAX_ENTRY_BYTES - ENTRY_OVERHEAD_BYTES).map(drop)
+    [Layout::Named, Layout::Oldest].into_iter().try_for_each(|layout| {
+        let proposal = (entry.at, InLayout(&entry.command, layout));
+        encode("an entry", &proposal, MAX_ENTRY_BYTES - ENTRY_OVERHEAD_BYTES).map(drop)
+    })
 }
 
 /// Checks that `membership` fits into the log, as [`check_entry_size`].

@@ -4,7 +4,7 @@ use std::fmt;
 
 use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};
 use serde::{Deserialize, Serialize};
-use state_machine::{Entry, Response};
+use state_machine::{Entry, InLayout, Response};
 
 openraft::declare_raft_types!(
     /// The type configuration of openraft. Standard leader IDs: at most one leader per term.
@@ -36,22 +36,8 @@ pub fn vote_needs_sync(saved: Option<Vote>, vote: &Vote) -> bool {
     !vote.committed || saved.is_none_or(|saved| saved.leader_id != vote.leader_id)
 }
 
-/// A ledger entry with the traits that openraft needs; the text form is for logs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Proposal(pub Entry);
-
-impl From<Entry> for Proposal {
-    fn from(entry: Entry) -> Self {
-        Self(entry)
-    }
-}
-
-impl fmt::Display for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} at {:?}", self.0.command, self.0.at)
-    }
-}
+/// A ledger entry in the layout that the leader chose for it.
+pub type Proposal = InLayout<Entry>;
 
 /// The address of a replica. It is part of the replicated membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -191,7 +191,7 @@ async fn a_directory_belongs_to_one_store_at_a_time() {
 
 #[tokio::test]
 async fn a_cluster_version_without_a_release_is_refused_and_not_reported_as_damage() {
-    let entry = Entry { at: LedgerTime(0), command: Command::RaiseClusterVersion { version: 5 } };
+    let entry = Entry { at: LedgerTime(0), command: Command::SetClusterVersion { version: 5 } };
     let raise = vec![LogEntry { log_id: log_id(0), payload: EntryPayload::Normal(entry.into()) }];
     for is_in_snapshot in [false, true] {
         let dir = tempdir().unwrap();

@@ -495,6 +495,7 @@ mod tests {
                 required: ByteSize::at_least(1 << 30).unwrap(),
                 limit_bytes: None,
                 parameters: parsed.parameters,
+                source: None,
                 appliance: Default::default(),
             };
             let LedgerResponse::Pending { generation } = apply(&mut state, create) else {
@@ -513,7 +514,7 @@ mod tests {
             read_only: false,
         };
         let (volume, node, observed) = (volume.clone(), node(name), Observed::default());
-        let response = apply(state, Command::Publish { volume, node, mode, observed });
+        let response = apply(state, Command::publish(volume, node, mode, observed, None));
         let LedgerResponse::Attached { generation } = response else { panic!("not published: {response:?}") };
         generation
     }
@@ -527,7 +528,7 @@ mod tests {
         let permit =
             Command::PermitConnect { volume: volume.clone(), node: node.clone(), generation, moment };
         assert_eq!(apply(state, permit), LedgerResponse::Done);
-        apply(state, Command::Unpublish { volume, node: Some(node), require_proof: true });
+        apply(state, Command::unpublish(volume, Some(node), true));
         generation
     }
 

@@ -14,7 +14,7 @@ use openraft::type_config::TypeConfigExt;
 use proto::peer::v1::{
     ProposeRequest, ReadIndexRequest, TurnsRequest, propose_reply, read_index_reply, turns_reply,
 };
-use state_machine::{Command, Entry, LedgerTime, State};
+use state_machine::{Command, Entry, InLayout, LedgerTime, State};
 use storage::check_entry_size;
 use tonic::Status;
 
@@ -199,20 +199,16 @@ pub(crate) fn invalid_answer<T>() -> Attempt<T> {
 #[derive(Debug)]
 pub(crate) struct Propose {
     command: Command,
-    encoded: Vec<u8>,
     /// Set if another replica forwarded it.
     since: Option<Since>,
 }
 
 impl Propose {
     pub(crate) fn new(command: Command) -> Result<Self, ProposeError> {
-        let too_large = |error: &dyn std::error::Error| ProposeError::TooLarge(error.to_string());
         // The encoded size does not depend on the time.
         let entry = Entry { at: LedgerTime::default(), command };
-        check_entry_size(&entry).map_err(|error| too_large(&error))?;
-        let command = entry.command;
-        let encoded = codec::encode(&command).map_err(|error| too_large(&error))?;
-        Ok(Self { command, encoded, since: None })
+        check_entry_size(&entry).map_err(|error| ProposeError::TooLarge(error.to_string()))?;
+        Ok(Self { command: entry.command, since: None })
     }
 
     pub(crate) fn forwarded(self, since: Since) -> Self {
@@ -223,20 +219,13 @@ impl Propose {
         &self.command
     }
 
-    fn request(&self, envelope: &Envelope, since: Since) -> ProposeRequest {
+    fn request(command: Vec<u8>, envelope: &Envelope, since: Since) -> ProposeRequest {
         let Envelope { cluster_id, term, timeout_ms } = envelope.clone();
         let (since_turn, since_index) = match since {
             Since::Count(count) => (count, None),
             Since::Index(index) => (0, Some(index)),
         };
-        ProposeRequest {
-            cluster_id,
-            term,
-            timeout_ms,
-            command: self.encoded.clone(),
-            since_turn,
-            since_index,
-        }
+        ProposeRequest { cluster_id, term, timeout_ms, command, since_turn, since_index }
     }
 }
 
@@ -256,6 +245,11 @@ impl<P: Platform> LeaderRequest<P> for Propose {
         mut leader: Client<P>,
         envelope: Envelope,
     ) -> Attempt<Applied> {
+        let layout = leadership.local.machine.read(State::layout);
+        let command = match codec::encode(&InLayout(&self.command, layout)) {
+            Ok(command) => command,
+            Err(error) => return Attempt::Retry(error.to_string()),
+        };
         let mut since = if leadership.local.machine.read(State::cluster_version) >= INDEX_SINCE_VERSION {
             Since::Index(leadership.local.machine.applied().map_or(0, |id| id.index))
         } else {
@@ -266,7 +260,7 @@ impl<P: Platform> LeaderRequest<P> for Propose {
             }
         };
         loop {
-            let reply = match leader.propose(self.request(&envelope, since)).await {
+            let reply = match leader.propose(Self::request(command.clone(), &envelope, since)).await {
                 Ok(reply) => reply.into_inner(),
                 Err(status) => return failed(status),
             };

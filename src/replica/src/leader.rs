@@ -14,8 +14,10 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::{Mutex, MutexGuard};
 use planted::Bug;
-use state_machine::{ApplianceName, Command, Entry, LedgerTime, Refusal, Response, State};
-use storage::{Proposal, ReplicaNode};
+use state_machine::{
+    ApplianceName, Command, Entry, InLayout, LedgerTime, Refusal, Response, State, VolumeId,
+};
+use storage::ReplicaNode;
 
 use crate::clock::{LedgerClock, MonotonicClock};
 use crate::consensus::{Metrics, Write};
@@ -146,8 +148,7 @@ impl<P: Platform> Leadership<P> {
     }
 
     /// A volume that the leader has not applied yet may be on any appliance.
-    fn must_confirm_export(&self, command: &Command) -> bool {
-        let Command::PublishExported { volume, .. } = command else { return false };
+    fn must_confirm_export(&self, volume: &VolumeId) -> bool {
         let appliance = self.local.machine.read(|state| Some(state.volume(volume)?.appliance.clone()));
         let on = self.confirms_exports.lock();
         appliance.map_or(!on.is_empty(), |appliance| on.contains(&appliance))
@@ -260,13 +261,15 @@ impl<P: Platform> Leadership<P> {
     pub(crate) async fn write(
         &self,
         leader: &LeaderTerm,
-        command: Command,
+        mut command: Command,
         since: Option<Since>,
     ) -> Attempt<Applied> {
         // If the leader must confirm the export itself, the proposer's check does not count.
-        let command = if self.must_confirm_export(&command) { command.without_export() } else { command };
+        if let Command::Publish { volume, exported, .. } = &mut command {
+            exported.take_if(|_| self.must_confirm_export(volume));
+        }
         let needed = command.since_version();
-        let current = self.local.machine.read(State::cluster_version);
+        let (current, layout) = self.local.machine.read(|state| (state.cluster_version(), state.layout()));
         if needed > current && current == state_machine::FIRST_VERSION {
             return Attempt::Retry(
                 "the cluster is new, and waits for each replica to report its version".to_owned(),
@@ -292,7 +295,7 @@ impl<P: Platform> Leadership<P> {
                 return Attempt::Retry(STALE_COMMAND.to_owned());
             };
             // Under the lock: commands are proposed in the order of their checks.
-            place.send(Write { term, proposal: Proposal(entry), responder });
+            place.send(Write { term, proposal: InLayout(entry, layout), responder });
             number
         };
         let over = async {
@@ -325,10 +328,13 @@ mod tests {
     use std::path::Path;
 
     use futures::FutureExt;
+    use openraft::EntryPayload;
+    use state_machine::Layout;
     use storage::TypeConfig;
 
     use super::*;
     use crate::forward::{LeaderRequest, ReadIndex};
+    use crate::platform::Log;
     use crate::testing::opened;
 
     /// The time limit; the answers come at once.
@@ -368,6 +374,23 @@ mod tests {
         // openraft has been elected again, and the replica has not noticed it yet.
         leadership.begin_term(term - 1);
         assert!(matches!(ReadIndex.handle(&leadership, term - 1).await, Attempt::Retry(_)));
+    }
+
+    #[tokio::test]
+    async fn an_entry_has_the_layout_of_the_applied_cluster_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let (leadership, term) = elected(dir.path()).await;
+        let leader = leadership.await_writable(term, &Command::Tick).await.unwrap();
+        for (command, layout) in [
+            (Command::SetClusterVersion { version: 7 }, Layout::Oldest),
+            (Command::SetClusterVersion { version: 8 }, Layout::Oldest),
+            (Command::Tick, Layout::Named),
+        ] {
+            let written = leadership.write(&leader, command, None).await;
+            let Attempt::Answered(Applied { index, .. }) = written else { panic!("{written:?}") };
+            let entry = leadership.local.log.entries(index, index).await.remove(0);
+            assert!(matches!(entry.payload, EntryPayload::Normal(InLayout(_, found)) if found == layout));
+        }
     }
 
     #[tokio::test]

@@ -163,9 +163,6 @@ pub(crate) fn check_size(nodes: BTreeMap<u64, ReplicaNode>) -> Result<(), String
     check_membership_size(largest).map_err(|error| format!("there would be too many replicas: {error}"))
 }
 
-/// The newest cluster version that members of the first release can decode.
-const LAST_VERSION_SET_BY_OLD_ENTRY: u32 = 2;
-
 /// The membership as this replica has seen it, and its changes while this replica leads.
 pub(crate) struct Members<P: Platform> {
     local: Arc<LocalReplica<P>>,
@@ -254,11 +251,7 @@ impl<P: Platform> Members<P> {
         if common <= present || state_machine::check_version(common).is_err() {
             return;
         }
-        let command = if common > LAST_VERSION_SET_BY_OLD_ENTRY {
-            Command::RaiseClusterVersion { version: common }
-        } else {
-            Command::SetClusterVersion { version: common }
-        };
+        let command = Command::SetClusterVersion { version: common };
         match P::timeout(CHANGE_TIMEOUT, self.leadership.write(leader, command, None)).await {
             Ok(Attempt::Answered(_)) => tracing::info!(version = common, "raised the cluster version"),
             Ok(Attempt::Retry(_) | Attempt::Stopped) | Err(_) => {}

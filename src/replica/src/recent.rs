@@ -119,7 +119,6 @@ fn subject(command: &Command) -> Subject {
             volume.or(snapshot).or(node).map_or(Subject::Ledger, |one| Subject::Piece(Box::new(one)))
         }
         Command::SetClusterVersion { .. }
-        | Command::RaiseClusterVersion { .. }
         | Command::Restore { volumes: Some(_), .. }
         | Command::SetApplianceCuts { .. }
         | Command::RecordPool { .. }
@@ -132,7 +131,6 @@ fn subject(command: &Command) -> Subject {
         | Command::EndRebuild { .. }
         | Command::RaiseEpoch { .. } => Subject::Ledger,
         Command::CreateSnapshot { id, .. }
-        | Command::CreateExpendableSnapshot { id, .. }
         | Command::SnapshotTaken { id, .. }
         | Command::DeleteSnapshot { id }
         | Command::SnapshotDeleted { id, .. }
@@ -141,7 +139,6 @@ fn subject(command: &Command) -> Subject {
         | Command::ForgetSnapshot { id, .. }
         | Command::AdoptSnapshot { id, .. } => Subject::Snapshot(id.whole()),
         Command::CreateVolume { id: volume, .. }
-        | Command::CloneVolume { id: volume, .. }
         | Command::SlotWasFree { volume, .. }
         | Command::VolumeCreated { volume, .. }
         | Command::ExpandVolume { volume, .. }
@@ -151,15 +148,12 @@ fn subject(command: &Command) -> Subject {
         | Command::OperationFailed { volume, .. }
         | Command::OperationAbandoned { volume, .. }
         | Command::Publish { volume, .. }
-        | Command::PublishExported { volume, .. }
-        | Command::PublishReturning { volume, .. }
         | Command::UpdateVolume { volume, .. }
         | Command::CorrectAttachments { volume, .. }
         | Command::ForgetVolume { volume, .. }
         | Command::ExportConfirmed { volume, .. }
         | Command::GrantFailed { volume, .. }
         | Command::Unpublish { volume, .. }
-        | Command::UnpublishDisconnected { volume, .. }
         | Command::PermitConnect { volume, .. }
         | Command::ReportDisconnected { volume, .. }
         | Command::Reap { volume, .. }
@@ -189,7 +183,7 @@ mod tests {
     }
 
     fn unpublish(volume: &str) -> Command {
-        Command::Unpublish { volume: VolumeId::parse(volume).unwrap(), node: None, require_proof: true }
+        Command::unpublish(VolumeId::parse(volume).unwrap(), None, true)
     }
 
     fn created(volume: &str) -> Command {

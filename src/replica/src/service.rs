@@ -19,6 +19,7 @@ use proto::peer::v1::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use state_machine::{InLayout, State};
 use storage::{TypeConfig, Vote};
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
@@ -34,7 +35,7 @@ use crate::leader::{Attempt, STALE_COMMAND};
 use crate::membership::{Change, ChangeRequest};
 use crate::network::SnapshotHeader;
 use crate::parts::Parts;
-use crate::platform::Platform;
+use crate::platform::{Machine, Platform};
 use crate::promises::{Promise, Promises};
 use crate::recent::Since;
 use crate::report::parse_cluster_id;
@@ -357,7 +358,8 @@ impl<P: Platform> Peer for PeerService<P> {
         let proposed = Propose::new(command).map_err(invalid)?.forwarded(since);
         Ok(Response::new(match self.handle(&proposed, &cluster_id, term, timeout_ms).await? {
             Ok(applied) => {
-                let bytes = codec::encode(&applied.response);
+                let layout = self.parts.local.machine.read(State::layout);
+                let bytes = codec::encode(&InLayout(&applied.response, layout));
                 let bytes = bytes.map_err(|error| Status::internal(error.to_string()))?;
                 let outcome = Some(propose_reply::Outcome::Response(bytes));
                 ProposeReply { outcome, log_index: applied.index, turns_taken: 0 }

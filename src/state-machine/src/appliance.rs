@@ -182,7 +182,7 @@ mod tests {
     #[test]
     fn only_the_default_appliance_exists_below_cluster_version_7() {
         let mut ledger = Ledger::default();
-        ledger.apply(Command::RaiseClusterVersion { version: 6 });
+        ledger.apply(Command::SetClusterVersion { version: 6 });
         let refusal = adopt_on(&mut ledger, &ApplianceName::parse("second").unwrap()).refusal();
         assert_eq!(refusal, Refusal::VersionTooLow { needed: 7, current: 6 });
         adopt_on(&mut ledger, &ApplianceName::default()).into_result().unwrap();
@@ -199,12 +199,7 @@ mod tests {
         let parameters = VolumeParameters { nvme_address: HostAddress::parse(on).unwrap(), ..parameters() };
         let (id, appliance, required, limit_bytes) = (volume(id), name(on), size(1), None);
         let name = id.to_name();
-        ledger.apply(match source {
-            None => Command::CreateVolume { id, name, required, limit_bytes, parameters, appliance },
-            Some(source) => {
-                Command::CloneVolume { id, name, required, limit_bytes, parameters, source, appliance }
-            }
-        })
+        ledger.apply(Command::CreateVolume { id, name, required, limit_bytes, parameters, source, appliance })
     }
 
     #[test]
@@ -236,9 +231,13 @@ mod tests {
         let generation = create_on(&mut ledger, W, "fast", None).generation();
         ledger.created(W, generation);
         let id = SnapshotId::for_group_name(&volume(V).to_name());
-        let across = Command::CreateSnapshot { id: id.clone(), volumes: [volume(V), volume(W)].into() };
+        let across = Command::CreateSnapshot {
+            id: id.clone(),
+            volumes: [volume(V), volume(W)].into(),
+            reserved_percent: None,
+        };
         assert!(matches!(ledger.apply(across).refusal(), Refusal::GroupAcrossPools { .. }));
-        ledger.apply(Command::CreateSnapshot { id, volumes: [volume(W)].into() });
+        ledger.apply(Command::CreateSnapshot { id, volumes: [volume(W)].into(), reserved_percent: None });
         assert_eq!(plan(&ledger.state)[0].appliance(), &name("fast"));
     }
 

@@ -17,7 +17,7 @@ use crate::pair::PairChange;
 use crate::pool::{Finding, PoolId, Topic};
 use crate::snapshot::{SnapshotContent, SnapshotId, Source};
 use crate::state::State;
-use crate::version::{IMPORT_VERSION, NAMED_VERSION, POOL_VERSION, VERSION_6};
+use crate::version::{IMPORT_VERSION, NAMED_ONLY_VERSION, NAMED_VERSION, POOL_VERSION, VERSION_6};
 use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeParameters};
 
 /// A log entry: a command and the ledger time at which the leader stamped it. Its encoding is positional, so it cannot gain a
@@ -30,6 +30,8 @@ pub struct Entry {
 }
 
 /// A change of the ledger. `format/messages.rs` has its encoding.
+///
+/// A new argument is a field with a default, never a second command. [`Self::since_version`] says from when it may be set.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(remote = "Self", deny_unknown_fields)]
 pub enum Command {
@@ -45,6 +47,9 @@ pub enum Command {
         required: ByteSize,
         limit_bytes: Option<u64>,
         parameters: VolumeParameters,
+        /// Where the content is copied from. The volume is at least as large as its source, and on the same appliance.
+        #[serde(default, skip_serializing_if = "is_default")]
+        source: Option<Source>,
         #[serde(default, skip_serializing_if = "is_default")]
         appliance: ApplianceName,
     },
@@ -71,6 +76,13 @@ pub enum Command {
         mode: AttachmentMode,
         /// What the proposer saw in Kubernetes.
         observed: Observed,
+        /// The volume's generation whose export the proposer has just seen. Unless the volume has changed since, the
+        /// attachment is granted at once.
+        #[serde(default, skip_serializing_if = "is_default")]
+        exported: Option<Generation>,
+        /// The proposer saw a pod on the node that uses the volume's claim: see [`State::may_return_to`].
+        #[serde(default, skip_serializing_if = "is_default")]
+        is_returning: bool,
     },
     /// The appliance exports the volume: the attachment is granted.
     ExportConfirmed { volume: VolumeId, node: NodeId, generation: Generation },
@@ -83,6 +95,9 @@ pub enum Command {
         node: Option<NodeId>,
         /// Whether freeing an attachment takes a proof (`requireDetachProof`).
         require_proof: bool,
+        /// Refuses if a node may be connected: the proposer has not asked whether it uses the volume.
+        #[serde(default, skip_serializing_if = "is_default")]
+        only_if_disconnected: bool,
     },
     /// A node plugin started.
     RegisterNode {
@@ -136,9 +151,6 @@ pub enum Command {
         /// The source of the import, for the volume's history.
         from: String,
     },
-    /// Sets a cluster version above 2. A program that knows only version 2 cannot decode this entry, so it refuses to start
-    /// on the log: it would apply later entries by other rules.
-    RaiseClusterVersion { version: u32 },
     /// Two machines report under one node name: `boot` runs while the recorded boot does, so neither proves that the other
     /// one has ended.
     DuplicateNodeSeen { node: NodeId, boot: BootId },
@@ -154,20 +166,14 @@ pub enum Command {
     CutConfirmed { volume: VolumeId, node: NodeId, generation: Generation },
     /// The appliance did not confirm the cut; it will be retried.
     CutFailed { volume: VolumeId, node: NodeId, generation: Generation, problem: Problem },
-    /// Like `CreateVolume`, with the content of `source`. The volume is at least as large as that.
-    CloneVolume {
-        id: VolumeId,
-        name: VolumeName,
-        required: ByteSize,
-        limit_bytes: Option<u64>,
-        parameters: VolumeParameters,
-        source: Source,
-        /// That of the source.
-        #[serde(default, skip_serializing_if = "is_default")]
-        appliance: ApplianceName,
-    },
     /// Records the intent to take a snapshot of one volume or of a group, or finds that it exists already.
-    CreateSnapshot { id: SnapshotId, volumes: BTreeSet<VolumeId> },
+    CreateSnapshot {
+        id: SnapshotId,
+        volumes: BTreeSet<VolumeId>,
+        /// See [`crate::Snapshot::reserved_percent`].
+        #[serde(default, skip_serializing_if = "is_default")]
+        reserved_percent: Option<u8>,
+    },
     /// The appliance has the snapshot.
     SnapshotTaken { id: SnapshotId, generation: Generation, content: SnapshotContent },
     /// Records the intent to delete a snapshot.
@@ -185,17 +191,6 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "is_default")]
         appliance: ApplianceName,
     },
-    /// `Publish` and `ExportConfirmed` in one: the proposer has just seen the export of the volume's generation `exported`.
-    /// If the volume has changed since, this is a `Publish`.
-    PublishExported {
-        volume: VolumeId,
-        node: NodeId,
-        mode: AttachmentMode,
-        observed: Observed,
-        exported: Generation,
-    },
-    /// `Unpublish`, but refused if a node may be connected: the proposer has not asked whether it uses the volume.
-    UnpublishDisconnected { volume: VolumeId, node: Option<NodeId> },
     /// Records the pool that this cluster has claimed.
     RecordPool {
         pool: PoolId,
@@ -218,8 +213,6 @@ pub enum Command {
         size: Option<ByteSize>,
         nvme_address: Option<HostAddress>,
     },
-    /// `Publish`, for which the proposer saw a pod on the node that uses the volume's claim.
-    PublishReturning { volume: VolumeId, node: NodeId, mode: AttachmentMode, observed: Observed },
     /// The node says that it connects from these addresses, and the server has connections from all of them.
     RecordAddresses { node: NodeId, addresses: BTreeSet<HostAddress> },
     /// Begins or extends the recovery of a dead node, and cuts it off from the workload's volumes.
@@ -228,8 +221,6 @@ pub enum Command {
     WorkloadReleased { node: NodeId, generation: Generation },
     /// Ends the node's recovery, unless it has a decision with a later generation.
     EndRecovery { node: NodeId, up_to: Generation },
-    /// `CreateSnapshot`, with a [`crate::Snapshot::reserved_percent`].
-    CreateExpendableSnapshot { id: SnapshotId, volumes: BTreeSet<VolumeId>, reserved_percent: u8 },
     /// Records the appliances in a replica's settings.
     ListAppliances { replica: String, names: BTreeSet<ApplianceName> },
     /// Drops what is known about an appliance without volumes and snapshots, so that its name can be given to another pool.
@@ -268,23 +259,22 @@ impl Command {
         observed: Observed,
         exported: Option<Generation>,
     ) -> Self {
-        match exported {
-            Some(exported) => Self::PublishExported { volume, node, mode, observed, exported },
-            None => Self::Publish { volume, node, mode, observed },
-        }
+        Self::Publish { volume, node, mode, observed, exported, is_returning: false }
     }
 
-    /// The same command, except that the export of a publish is still to be confirmed.
-    pub fn without_export(self) -> Self {
-        let Self::PublishExported { volume, node, mode, observed, .. } = self else { return self };
-        Self::Publish { volume, node, mode, observed }
+    /// An unpublish that also revokes the attachment of a connected node.
+    pub fn unpublish(volume: VolumeId, node: Option<NodeId>, require_proof: bool) -> Self {
+        Self::Unpublish { volume, node, require_proof, only_if_disconnected: false }
     }
 
     /// The cluster version from which on the command may be proposed.
     pub fn since_version(&self) -> u32 {
         match self {
+            // No release has a command for these combinations.
+            Self::Publish { exported: Some(_), is_returning: true, .. }
+            | Self::Unpublish { require_proof: false, only_if_disconnected: true, .. } => NAMED_ONLY_VERSION,
             Self::CreateVolume { .. }
-            | Self::CloneVolume { .. }
+            | Self::CreateSnapshot { .. }
             | Self::Restore { .. }
             | Self::AdoptVolume { .. }
             | Self::AdoptSnapshot { .. }
@@ -293,14 +283,16 @@ impl Command {
             {
                 NAMED_VERSION
             }
-            Self::Publish { mode, .. } | Self::PublishExported { mode, .. }
-                if mode.access_mode == AccessMode::MultiNodeReaderOnly =>
+            Self::Publish { mode, is_returning, .. }
+                if *is_returning || mode.access_mode == AccessMode::MultiNodeReaderOnly =>
             {
                 NAMED_VERSION
             }
+            Self::CreateVolume { source: Some(_), .. }
+            | Self::Publish { exported: Some(_), .. }
+            | Self::Unpublish { only_if_disconnected: true, .. } => VERSION_6,
             Self::Tick
             | Self::SetClusterVersion { .. }
-            | Self::RaiseClusterVersion { .. }
             | Self::CreateVolume { .. }
             | Self::SlotWasFree { .. }
             | Self::VolumeCreated { .. }
@@ -326,16 +318,13 @@ impl Command {
             | Self::Cut { .. }
             | Self::CutConfirmed { .. }
             | Self::CutFailed { .. }
-            | Self::CloneVolume { .. }
             | Self::CreateSnapshot { .. }
             | Self::SnapshotTaken { .. }
             | Self::DeleteSnapshot { .. }
             | Self::SnapshotDeleted { .. }
             | Self::SnapshotFailed { .. }
             | Self::SnapshotAbandoned { .. }
-            | Self::AdoptSnapshot { .. }
-            | Self::PublishExported { .. }
-            | Self::UnpublishDisconnected { .. } => VERSION_6,
+            | Self::AdoptSnapshot { .. } => VERSION_6,
             Self::RecordPool { .. }
             | Self::SetFinding { .. }
             | Self::UpdateVolume { .. }
@@ -343,12 +332,10 @@ impl Command {
             | Self::RecoverWorkload { .. }
             | Self::WorkloadReleased { .. }
             | Self::EndRecovery { .. }
-            | Self::CreateExpendableSnapshot { .. }
             | Self::ListAppliances { .. }
             | Self::ForgetAppliance { .. }
             | Self::ChangePair { .. }
-            | Self::ForgetPair { .. }
-            | Self::PublishReturning { .. } => POOL_VERSION,
+            | Self::ForgetPair { .. } => POOL_VERSION,
             Self::BeginRestore
             | Self::BeginRebuild { .. }
             | Self::EndRebuild { .. }

@@ -43,7 +43,7 @@ pub use conflict::{Conflict, ReplacedBoot};
 pub use cut::CutReason;
 pub use dead_nodes::{DeadNodes, DeathProof, PodRef, Recovery, Workload};
 pub use departures::Departures;
-pub use format::{NamedPiece, ReleasedPiece};
+pub use format::{InLayout, Layout, NamedPiece, ReleasedPiece};
 pub use history::{DetachCause, Detachment, Fact, HISTORY_KEPT, Record};
 pub use host_key::HostKey;
 pub use ids::{

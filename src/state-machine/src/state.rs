@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::appliance::{ApplianceName, Appliances, Lists};
 use crate::conflict::Machines;
 use crate::dead_nodes::DeadNodes;
+use crate::history::HISTORY_KEPT;
 use crate::ids::{BootId, NodeId, Nqn, VolumeId};
 use crate::import::Import;
 use crate::is_default;
@@ -165,6 +166,19 @@ impl State {
         // Snapshots come last: the first volume marks the ledger as being restored.
         let pieces = self.nodes.iter().map(node).chain(self.volumes.iter().map(volume));
         pieces.chain(self.snapshots().values().map(snapshot))
+    }
+
+    /// A piece of a backup without as many of its volume's oldest records as it takes to fit; `None` if that is not enough.
+    pub fn shortened(mut self, fits: impl Fn(&Self) -> bool) -> Option<Self> {
+        for _ in 0..=HISTORY_KEPT {
+            if fits(&self) {
+                return Some(self);
+            }
+            let id = self.volumes.first()?.id.clone();
+            self.volumes.get_mut(&id)?.history.pop_front()?;
+            self.volumes.reindex();
+        }
+        None
     }
 
     /// The volume for a backup, which has neither the nodes' earlier boots nor the pending cuts. An attachment that an earlier

@@ -104,6 +104,7 @@ impl Ledger {
             required: size(gibibytes),
             limit_bytes: None,
             parameters: parameters(),
+            source: None,
             appliance: Default::default(),
         })
     }
@@ -114,7 +115,7 @@ impl Ledger {
     }
 
     pub(crate) fn publish_as(&mut self, name: &str, mode: AttachmentMode, observed: Observed) -> Response {
-        self.apply(Command::Publish { volume: volume(V), node: node(name), mode, observed })
+        self.apply(Command::publish(volume(V), node(name), mode, observed, None))
     }
 
     pub(crate) fn publish(&mut self, name: &str, mode: AttachmentMode) -> Response {
@@ -130,7 +131,7 @@ impl Ledger {
     }
 
     pub(crate) fn unpublish(&mut self, name: &str) -> Response {
-        self.apply(Command::Unpublish { volume: volume(V), node: Some(node(name)), require_proof: true })
+        self.apply(Command::unpublish(volume(V), Some(node(name)), true))
     }
 
     /// The next time on any node, in boot `boot`.

@@ -6,7 +6,7 @@
 //! | 2 | 0.1.0 | restore, raised epochs, imported volumes |
 //! | 6 | 0.2.0 | stricter admission of a second node, memory of replaced boots, creations that a later request corrects, short slots, cuts, snapshots and clones, publishes and unpublishes that need the quorum only once |
 //! | 7 | 0.3.0 | named fields, several appliances, mirrored pairs, the pool's ID, findings, deletion of a group's members, more ways out of a pending operation, preallocated and trimmed volumes, the recovery of dead nodes, read-only restores, expendable snapshots |
-//! | 8 | | a ledger that waits for the end of its import, operations out of a backup that only adopt, corrections of a restored ledger, publishes that are answered before their grant is recorded |
+//! | 8 | | a ledger that waits for the end of its import, operations out of a backup that only adopt, corrections of a restored ledger, publishes that are answered before their grant is recorded, named fields in every command and response |
 
 use thiserror::Error;
 
@@ -29,6 +29,9 @@ pub const POOL_VERSION: u32 = 7;
 
 /// From this cluster version on, the encoding has named fields.
 pub const NAMED_VERSION: u32 = 7;
+
+/// From this cluster version on, every command and every response is written with named fields.
+pub(crate) const NAMED_ONLY_VERSION: u32 = 8;
 
 /// The cluster version of release 0.2.0.
 pub(crate) const VERSION_6: u32 = 6;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use state_machine::{
     AccessMode, AccessType, AppliancePath, AttachmentMode, AttachmentPhase, BootId, ByteSize,
-    CLUSTER_VERSION, Command, Connection, CutReason, Entry, Fact, FsType, Generation, HostAddress,
-    LedgerTime, MigrationId, MigrationPhase, NodeId, NodeMoment, Nqn, Observed, OffProof, Problem,
+    CLUSTER_VERSION, Command, Connection, CutReason, Entry, Fact, FsType, Generation, HostAddress, InLayout,
+    Layout, LedgerTime, MigrationId, MigrationPhase, NodeId, NodeMoment, Nqn, Observed, OffProof, Problem,
     ProblemKind, ReapDecision, Refusal, Response, Snapshot, SnapshotId, SnapshotPhase, SnapshotStep,
     SnapshotStepKind, Source, State, Step, Subject, VmiObservation, VolumeId, VolumeName, VolumeParameters,
     plan,
@@ -191,6 +191,7 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
             required: size(gibibytes),
             limit_bytes: None,
             parameters: parameters(),
+            source: None,
             appliance: Default::default(),
         },
         Draft::Expand { volume: v, gibibytes } => {
@@ -205,11 +206,13 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
         Draft::Publish { volume: v, node: n, mode: m, seen }
             if m % 2 == 0 && state.may_return_to(&volume(v), &node(n)) =>
         {
-            Command::PublishReturning {
+            Command::Publish {
                 volume: volume(v),
                 node: node(n),
                 mode: mode(m),
                 observed: observed(seen),
+                exported: None,
+                is_returning: true,
             }
         }
         Draft::Publish { volume: v, node: n, mode: m, seen } => {
@@ -220,10 +223,15 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
         Draft::Unpublish { volume: v, node: Some(0), require_proof: true }
             if state.cluster_version() >= 6 =>
         {
-            Command::UnpublishDisconnected { volume: volume(v), node: Some(node(0)) }
+            Command::Unpublish {
+                volume: volume(v),
+                node: Some(node(0)),
+                require_proof: true,
+                only_if_disconnected: true,
+            }
         }
         Draft::Unpublish { volume: v, node: n, require_proof } => {
-            Command::Unpublish { volume: volume(v), node: n.map(node), require_proof }
+            Command::unpublish(volume(v), n.map(node), require_proof)
         }
         Draft::Register { node: n, boot: b, max_volumes } => Command::RegisterNode {
             node: node(n),
@@ -274,23 +282,29 @@ fn copy(v: usize, what: usize) -> Command {
     let id = SnapshotId::parse("snapshot-1").unwrap();
     let group = SnapshotId::for_group_name(&VolumeName::parse("both").unwrap());
     let source = match what {
-        0 => return Command::CreateSnapshot { id, volumes: [volume(v)].into() },
+        0 => return Command::CreateSnapshot { id, volumes: [volume(v)].into(), reserved_percent: None },
         1 => return Command::DeleteSnapshot { id },
         2 => Source::Snapshot(id),
-        3 | 4 => return Command::CreateSnapshot { id: group, volumes: [volume(0), volume(1)].into() },
+        3 | 4 => {
+            return Command::CreateSnapshot {
+                id: group,
+                volumes: [volume(0), volume(1)].into(),
+                reserved_percent: None,
+            };
+        }
         5 => return Command::DeleteSnapshot { id: group.member(v) },
         6 => return Command::DeleteSnapshot { id: if v == 0 { group } else { group.member(0) } },
         7 => Source::Snapshot(group.member(1 - v)),
         _ => Source::Volume(volume(1 - v)),
     };
     let name = VolumeName::parse(VOLUMES[v]).unwrap();
-    Command::CloneVolume {
+    Command::CreateVolume {
         id: volume(v),
         name,
         required: size(1),
         limit_bytes: None,
         parameters: parameters(),
-        source,
+        source: Some(source),
         appliance: Default::default(),
     }
 }
@@ -370,12 +384,7 @@ fn generations(state: &State) -> Generations {
 }
 
 fn published_by(command: &Command) -> Option<(&VolumeId, &NodeId)> {
-    let (Command::Publish { volume, node, .. }
-    | Command::PublishExported { volume, node, .. }
-    | Command::PublishReturning { volume, node, .. }) = command
-    else {
-        return None;
-    };
+    let Command::Publish { volume, node, .. } = command else { return None };
     Some((volume, node))
 }
 
@@ -409,7 +418,6 @@ fn check_step(
         let allowed = matches!(
             command,
             Command::Unpublish { .. }
-                | Command::UnpublishDisconnected { .. }
                 | Command::ReportDisconnected { .. }
                 | Command::RegisterNode { .. }
                 | Command::Reap { .. }
@@ -513,8 +521,7 @@ fn refuses_a_third(state: &State, volume: &state_machine::Volume) {
         if volume.attachments.contains_key(&node) {
             continue;
         }
-        let command =
-            Command::Publish { volume: volume.id.clone(), node, mode: mode(7), observed: observed(1) };
+        let command = Command::publish(volume.id.clone(), node, mode(7), observed(1), None);
         let response = state.clone().apply(Entry { at: state.clock(), command });
         assert!(matches!(response, Response::Refused(_)), "third node {name}: {response:?}");
     }
@@ -560,9 +567,13 @@ proptest! {
         // The same log gives the same bytes, also through a snapshot taken on the way.
         let mut again = State::default();
         for (index, entry) in log.into_iter().enumerate() {
-            let read: Entry = bincode::deserialize(&bincode::serialize(&entry).unwrap()).unwrap();
-            prop_assert_eq!(&read, &entry);
-            again.apply(read);
+            for layout in [Layout::Oldest, Layout::Named] {
+                let written = bincode::serialize(&InLayout(entry.clone(), layout)).unwrap();
+                let read: InLayout<Entry> = bincode::deserialize(&written).unwrap();
+                prop_assert_eq!(&read.0, &entry);
+                prop_assert_eq!(bincode::serialize(&read).unwrap(), written);
+            }
+            again.apply(entry);
             if index % 17 == 0 {
                 let read: State = bincode::deserialize(&encoded(&again)).unwrap();
                 prop_assert_eq!(&read, &again, "a snapshot lost a field");

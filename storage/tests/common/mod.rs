@@ -13,7 +13,8 @@ use openraft::type_config::TypeConfigExt;
 use openraft::vote::RaftLeaderId;
 use openraft::vote::RaftVote;
 use state_machine::{
-    BootId, Command, Entry, Generation, LedgerTime, NodeId, Nqn, Problem, ProblemKind, VolumeId,
+    BootId, Command, Entry, Generation, InLayout, Layout, LedgerTime, NodeId, Nqn, Problem, ProblemKind,
+    VolumeId,
 };
 use storage::{
     LogEntry, LogId, LogStore, MAX_ENTRY_BYTES, MachineStore, StorageError, Store, TypeConfig, Vote,
@@ -78,7 +79,7 @@ pub fn longest_message_bytes() -> usize {
 /// An entry of the maximum size.
 pub fn largest(index: u64) -> LogEntry {
     let entry = proposal(index, longest_message_bytes());
-    LogEntry { log_id: log_id(index), payload: EntryPayload::Normal(entry.into()) }
+    LogEntry { log_id: log_id(index), payload: EntryPayload::Normal(InLayout(entry, Layout::Named)) }
 }
 
 /// Appends without waiting. The returned future completes when the entries are on disk.

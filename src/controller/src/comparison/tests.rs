@@ -48,6 +48,7 @@ fn ledger() -> State {
         required: ByteSize::exactly(8 * MIB).unwrap(),
         limit_bytes: None,
         parameters: VolumeParameters::with_defaults(path, address, 4420),
+        source: None,
         appliance: Default::default(),
     };
     apply(&mut state, create);
@@ -58,17 +59,14 @@ fn ledger() -> State {
 }
 
 fn attach(state: &mut State, name: &str) -> ExportId {
-    apply(
-        state,
-        Command::Publish { volume: volume(), node: node(name), mode: MODE, observed: Observed::default() },
-    );
+    apply(state, Command::publish(volume(), node(name), MODE, Observed::default(), None));
     let generation = state.last_generation();
     apply(state, Command::ExportConfirmed { volume: volume(), node: node(name), generation });
     ExportId { volume: volume(), generation }
 }
 
 fn detach(state: &mut State, name: &str, export: &ExportId) {
-    apply(state, Command::Unpublish { volume: volume(), node: Some(node(name)), require_proof: true });
+    apply(state, Command::unpublish(volume(), Some(node(name)), true));
     apply(state, Command::CutConfirmed { volume: volume(), node: node(name), generation: export.generation });
 }
 
@@ -113,7 +111,7 @@ fn an_export_that_was_cut_is_ended_before_the_others_are_confirmed() {
 fn an_export_that_is_being_cut_is_left_to_the_executor_but_never_restored() {
     let mut state = ledger();
     let export = attach(&mut state, "a");
-    apply(&mut state, Command::Unpublish { volume: volume(), node: Some(node("a")), require_proof: true });
+    apply(&mut state, Command::unpublish(volume(), Some(node("a")), true));
     let inventory = serving(&[(&export, "a")]);
     expect(&state, &inventory, &[], &[]);
     expect(&state, &held_back(inventory), &[Repair::EndExport(export), Repair::Confirm([].into())], &[]);

@@ -51,6 +51,7 @@ fn create() -> Command {
         required: ByteSize::exactly(GIB).unwrap(),
         limit_bytes: None,
         parameters: parameters(),
+        source: None,
         appliance: Default::default(),
     }
 }

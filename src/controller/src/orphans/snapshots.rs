@@ -106,7 +106,7 @@ mod tests {
         let content = SnapshotContent { sizes: sizes.into(), taken_at_ms: 1 };
         let mut state = State::default();
         for command in [
-            Command::RaiseClusterVersion { version: CLUSTER_VERSION },
+            Command::SetClusterVersion { version: CLUSTER_VERSION },
             Command::AdoptSnapshot { id: group.clone(), content, appliance: Default::default() },
         ] {
             state.apply(Entry { at: LedgerTime(0), command });

@@ -95,6 +95,7 @@ impl Ledger {
                 required,
                 limit_bytes: None,
                 parameters,
+                source: None,
                 appliance: Default::default(),
             };
             let Response::Pending { generation } = ledger.commit(create) else { panic!("no intent") };
@@ -118,8 +119,7 @@ impl Ledger {
     /// Publishes the volume, confirms the export, and returns whether the node may connect.
     pub(super) fn attach(&mut self, number: usize, name: &str) -> bool {
         let (volume, node, observed) = (volume(number), node(name), Observed::default());
-        let publish =
-            Command::Publish { volume: volume.clone(), node: node.clone(), mode: BLOCK_RWX, observed };
+        let publish = Command::publish(volume.clone(), node.clone(), BLOCK_RWX, observed, None);
         let Response::Attached { generation } = self.commit(publish) else { return false };
         let (volume_id, node_id) = (volume.clone(), node.clone());
         self.commit(Command::ExportConfirmed { volume: volume_id, node: node_id, generation });
@@ -129,7 +129,7 @@ impl Ledger {
 
     pub(super) fn unpublish(&mut self, number: usize, name: &str) -> Response {
         let (volume, node) = (volume(number), Some(node(name)));
-        self.commit(Command::Unpublish { volume, node, require_proof: true })
+        self.commit(Command::unpublish(volume, node, true))
     }
 
     pub(super) fn report_disconnected(&mut self, number: usize, name: &str) -> Response {

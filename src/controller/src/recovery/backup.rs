@@ -287,10 +287,8 @@ fn piece(text: &[u8], is_named: bool) -> Result<State, String> {
     if piece.nodes().len() + piece.volumes().len() + piece.snapshots().values().count() > 1 {
         return Err("a piece has more than one node, volume or snapshot".to_owned());
     }
-    if !fits(&piece) {
-        return Err("a piece is too large for a log entry".to_owned());
-    }
-    Ok(piece)
+    // A release has filled its pieces by their size in its own layout, which is smaller.
+    piece.shortened(fits).ok_or_else(|| "a piece is too large for a log entry".to_owned())
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -384,7 +382,7 @@ mod tests {
     fn a_backup_has_named_fields_only_if_the_released_layout_loses_something() {
         let mut state = ledger();
         let at = state.clock();
-        state.apply(Entry { at, command: Command::RaiseClusterVersion { version: NAMED_VERSION } });
+        state.apply(Entry { at, command: Command::SetClusterVersion { version: NAMED_VERSION } });
         assert!(encode(&state, String::new()).unwrap().starts_with(FORMAT));
 
         // The layout has only times to tell that this attachment was imported, and they contradict that.
@@ -414,7 +412,7 @@ mod tests {
 
         state.apply(Entry {
             at,
-            command: Command::RaiseClusterVersion { version: state_machine::CLUSTER_VERSION },
+            command: Command::SetClusterVersion { version: state_machine::CLUSTER_VERSION },
         });
         assert_eq!(encode(&state, String::new()).unwrap(), text, "format 3 is frozen");
     }

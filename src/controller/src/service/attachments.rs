@@ -201,10 +201,16 @@ impl<P: Platform> ControllerService<P> {
             {
                 return Err(migration_unknown(id, node, found, why).into());
             }
-            let command = if self.is_returning(id, node) {
-                Command::PublishReturning { volume: id.clone(), node: node.clone(), mode, observed }
-            } else {
-                Command::publish(id.clone(), node.clone(), mode, observed, exported)
+            let is_returning = self.is_returning(id, node);
+            // Replicas below cluster version 8 know no publish with both.
+            let exported = exported.filter(|_| !is_returning);
+            let command = Command::Publish {
+                volume: id.clone(),
+                node: node.clone(),
+                mode,
+                observed,
+                exported,
+                is_returning,
             };
             let Decided { response, index, .. } = self.propose(command, deadline).await?;
             let refusal = match response {
@@ -296,8 +302,7 @@ impl<P: Platform> ControllerService<P> {
             }
             self.refuse_while_in_use(wanted, deadline).await?;
         }
-        self.propose(Command::Unpublish { volume: id.clone(), node: node.cloned(), require_proof }, deadline)
-            .await
+        self.propose(Command::unpublish(id.clone(), node.cloned(), require_proof), deadline).await
     }
 
     /// Waits for the end of the attachments that the log entry `index` has revoked.

@@ -39,6 +39,7 @@ mod tests {
             required: ByteSize::at_least(1).unwrap(),
             limit_bytes: None,
             parameters: VolumeParameters::with_defaults(path, address, 4420),
+            source: None,
             appliance: Default::default(),
         };
         let mut state = State::default();

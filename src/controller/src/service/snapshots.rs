@@ -246,12 +246,7 @@ impl<P: Platform> ControllerService<P> {
     ) -> Result<Snapshot, Status> {
         self.replica.read_local(|state| check_room(state, &Subject::Snapshot(id.clone()), MAX_VOLUMES))?;
         self.check_can_take(&volumes, deadline).await?;
-        let command = match (id.clone(), volumes.clone(), reserved_percent) {
-            (id, volumes, None) => Command::CreateSnapshot { id, volumes },
-            (id, volumes, Some(reserved_percent)) => {
-                Command::CreateExpendableSnapshot { id, volumes, reserved_percent }
-            }
-        };
+        let command = Command::CreateSnapshot { id: id.clone(), volumes: volumes.clone(), reserved_percent };
         let ended = self.operate(&id, command, deadline).await?;
         status::of_new_snapshot(&id, &ended)?;
         let taken = self.read(deadline, |state| state.snapshots().get(&id).cloned()).await?;

@@ -81,13 +81,8 @@ impl<P: Platform> ControllerService<P> {
     ) -> Result<Decided, Status> {
         let with = |required: ByteSize, parameters: VolumeParameters, appliance: ApplianceName| {
             let (id, name) = (wanted.volume.clone(), wanted.name.clone());
-            let limit_bytes = wanted.size.limit_bytes;
-            match wanted.source.clone() {
-                None => Command::CreateVolume { id, name, required, limit_bytes, parameters, appliance },
-                Some(source) => {
-                    Command::CloneVolume { id, name, required, limit_bytes, parameters, source, appliance }
-                }
-            }
+            let (limit_bytes, source) = (wanted.size.limit_bytes, wanted.source.clone());
+            Command::CreateVolume { id, name, required, limit_bytes, parameters, source, appliance }
         };
         let command = with(wanted.size.required, wanted.parameters.clone(), chosen.clone());
         let decided = self.propose(command, deadline).await?;
@@ -296,6 +291,7 @@ mod tests {
             required: first.size.required,
             limit_bytes: None,
             parameters: first.parameters.clone(),
+            source: None,
             appliance: Default::default(),
         };
         state.apply(Entry { at: LedgerTime(0), command });

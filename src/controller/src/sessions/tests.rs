@@ -87,6 +87,7 @@ impl Fixture {
             required: ByteSize::at_least(1 << 30).unwrap(),
             limit_bytes: None,
             parameters,
+            source: None,
             appliance: Default::default(),
         };
         let Response::Pending { generation } = leader.apply(create) else { panic!("not created") };
@@ -127,12 +128,7 @@ impl Fixture {
             read_only: false,
         };
         let (volume, node) = (volume(), node(name));
-        let publish = Command::Publish {
-            volume: volume.clone(),
-            node: node.clone(),
-            mode,
-            observed: Observed::default(),
-        };
+        let publish = Command::publish(volume.clone(), node.clone(), mode, Observed::default(), None);
         let Response::Attached { generation } = self.apply(publish) else { panic!("not published") };
         self.apply(Command::ExportConfirmed { volume: volume.clone(), node: node.clone(), generation });
         let moment = self.moment();
@@ -142,7 +138,7 @@ impl Fixture {
     }
 
     fn unpublish(&mut self, name: &str, require_proof: bool) -> Vec<Effect> {
-        self.apply(Command::Unpublish { volume: volume(), node: Some(node(name)), require_proof });
+        self.apply(Command::unpublish(volume(), Some(node(name)), require_proof));
         self.step(Event::LedgerChanged)
     }
 

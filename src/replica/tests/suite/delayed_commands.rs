@@ -102,6 +102,7 @@ fn create() -> Command {
         required: ByteSize::at_least(1).unwrap(),
         limit_bytes: None,
         parameters: VolumeParameters::with_defaults(path, address, 4420),
+        source: None,
         appliance: Default::default(),
     }
 }
@@ -155,10 +156,12 @@ async fn a_delayed_command_is_applied_without_a_newer_one_for_the_same_volume() 
 #[tokio::test]
 async fn concurrent_commands_for_one_volume_succeed() {
     let cluster = Cluster::formed().await;
-    let unpublish = |n: usize| Command::Unpublish {
-        volume: VolumeId::for_name(&name()),
-        node: Some(NodeId::parse(&format!("node-{n}")).unwrap()),
-        require_proof: true,
+    let unpublish = |n: usize| {
+        Command::unpublish(
+            VolumeId::for_name(&name()),
+            Some(NodeId::parse(&format!("node-{n}")).unwrap()),
+            true,
+        )
     };
     let propose_all = |i| {
         cluster.running(i).run(move |replica| async move {

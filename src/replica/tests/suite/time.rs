@@ -49,6 +49,7 @@ pub(crate) async fn volume_on_two_nodes(cluster: &Cluster) -> VolumeId {
                 4420,
             )
         },
+        source: None,
         appliance: Default::default(),
     };
     let Response::Pending { generation } = propose(cluster, create).await else { panic!("not created") };
@@ -64,8 +65,7 @@ pub(crate) async fn volume_on_two_nodes(cluster: &Cluster) -> VolumeId {
             access_type: AccessType::Block,
             read_only: false,
         };
-        let publish =
-            Command::Publish { volume: id.clone(), node: node.clone(), mode, observed: Observed::default() };
+        let publish = Command::publish(id.clone(), node.clone(), mode, Observed::default(), None);
         let Response::Attached { generation } = propose(cluster, publish).await else {
             panic!("not attached")
         };

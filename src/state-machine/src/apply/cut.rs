@@ -187,7 +187,7 @@ mod tests {
                 ledger.report_off("a", moment);
                 ledger.publish("b", EXT4_RWO)
             },
-            |ledger| ledger.apply(Command::Unpublish { volume: volume(V), node: None, require_proof: false }),
+            |ledger| ledger.apply(Command::unpublish(volume(V), None, false)),
             |ledger| {
                 let (up_to, message_count, proof) = (Generation(u64::MAX), u64::MAX, OffProof::OutOfService);
                 ledger.apply(Command::NodeIsOff {

@@ -40,16 +40,17 @@ impl State {
     fn dispatch(&mut self, command: Command) -> Result<Response, Refusal> {
         match command {
             Command::Tick => Ok(Response::Done),
-            Command::SetClusterVersion { version } | Command::RaiseClusterVersion { version } => {
+            Command::SetClusterVersion { version } => {
                 self.cluster_version = self.cluster_version.max(version);
                 Ok(Response::Done)
             }
-            Command::CreateVolume { id, name, required, limit_bytes, parameters, appliance } => {
-                self.check_same_source(&id, None)?;
-                self.create_volume(
-                    Volume { appliance, ..Volume::new(id, name, required, parameters) },
-                    limit_bytes,
-                )
+            Command::CreateVolume { id, name, required, limit_bytes, parameters, source, appliance } => {
+                self.check_same_source(&id, source.as_ref())?;
+                let wanted = Volume { appliance, ..Volume::new(id, name, required, parameters) };
+                match source {
+                    Some(source) => self.clone_volume(wanted, limit_bytes, source),
+                    None => self.create_volume(wanted, limit_bytes),
+                }
             }
             Command::SlotWasFree { volume, generation } => self.slot_was_free(&volume, generation),
             Command::VolumeCreated { volume, generation } => self.volume_created(&volume, generation),
@@ -65,9 +66,8 @@ impl State {
             Command::OperationAbandoned { volume, generation, problem } => {
                 self.operation_abandoned(&volume, generation, problem)
             }
-            Command::Publish { volume, node, mode, observed } => self.publish(&volume, &node, mode, observed),
-            Command::PublishExported { volume, node, mode, observed, exported } => {
-                self.publish_exported(&volume, &node, mode, observed, exported)
+            Command::Publish { volume, node, mode, observed, exported, is_returning } => {
+                self.publish(&volume, &node, mode, observed, exported, is_returning)
             }
             Command::ExportConfirmed { volume, node, generation } => {
                 self.export_confirmed(&volume, &node, generation)
@@ -75,11 +75,8 @@ impl State {
             Command::GrantFailed { volume, node, generation, problem } => {
                 self.grant_failed(&volume, &node, generation, problem)
             }
-            Command::UnpublishDisconnected { volume, node } => {
-                self.unpublish_disconnected(&volume, node.as_ref())
-            }
-            Command::Unpublish { volume, node, require_proof } => {
-                self.unpublish(&volume, node.as_ref(), require_proof)
+            Command::Unpublish { volume, node, require_proof, only_if_disconnected } => {
+                self.unpublish(&volume, node.as_ref(), require_proof, only_if_disconnected)
             }
             Command::RegisterNode { node, boot, replaces, host_nqn, max_volumes } => {
                 self.register_node(node, boot, replaces, host_nqn, max_volumes)
@@ -108,13 +105,8 @@ impl State {
             Command::CutFailed { volume, node, generation, problem } => {
                 self.cut_failed(&volume, &node, generation, problem)
             }
-            Command::CloneVolume { id, name, required, limit_bytes, parameters, source, appliance } => {
-                let wanted = Volume { appliance, ..Volume::new(id, name, required, parameters) };
-                self.clone_volume(wanted, limit_bytes, source)
-            }
-            Command::CreateSnapshot { id, volumes } => self.create_snapshot(id, volumes, None),
-            Command::CreateExpendableSnapshot { id, volumes, reserved_percent } => {
-                self.create_snapshot(id, volumes, Some(reserved_percent))
+            Command::CreateSnapshot { id, volumes, reserved_percent } => {
+                self.create_snapshot(id, volumes, reserved_percent)
             }
             Command::SnapshotTaken { id, generation, content } => {
                 self.snapshot_taken(&id, generation, content)
@@ -139,9 +131,6 @@ impl State {
             Command::ChangePair { appliance, epoch, change } => self.change_pair(appliance, epoch, change),
             Command::UpdateVolume { volume, generation, size, nvme_address } => {
                 self.update_volume(&volume, generation, size, nvme_address)
-            }
-            Command::PublishReturning { volume, node, mode, observed } => {
-                self.publish_returning(&volume, &node, mode, observed)
             }
             Command::AdoptSnapshot { id, content, appliance } => self.adopt_snapshot(id, appliance, content),
             Command::RecordAddresses { node, addresses } => {

@@ -89,7 +89,7 @@ mod tests {
         ledger.created(OTHER, generation);
         ledger.connect("a", BLOCK_RWX);
         let observed = crate::Observed::default();
-        let publish = Command::Publish { volume: volume(OTHER), node: node("a"), mode: BLOCK_RWX, observed };
+        let publish = Command::publish(volume(OTHER), node("a"), BLOCK_RWX, observed, None);
         ledger.apply(publish);
         ledger
     }

@@ -38,7 +38,7 @@ impl State {
         self.volume(id).filter(|volume| is_possible && volume.phase == VolumePhase::Ready)
     }
 
-    /// Whether [`Command::PublishReturning`](crate::Command::PublishReturning) makes a difference: the volume is
+    /// Whether `is_returning` of a [publish](crate::Command::Publish) makes a difference: the volume is
     /// force-detached from the node only because it has moved. That node was proven to be disconnected.
     pub fn may_return_to(&self, id: &VolumeId, node: &NodeId) -> bool {
         let cause = self.volume(id).and_then(|volume| volume.force_detached.get(node));
@@ -51,37 +51,17 @@ impl State {
         node: &NodeId,
         mode: AttachmentMode,
         observed: Observed,
+        exported: Option<Generation>,
+        is_returning: bool,
     ) -> Result<Response, Refusal> {
-        self.decide_publish(id, node, mode, observed, false)
-    }
-
-    /// A publish that is granted at once if the volume still has the generation whose export the proposer saw.
-    pub(super) fn publish_exported(
-        &mut self,
-        id: &VolumeId,
-        node: &NodeId,
-        mode: AttachmentMode,
-        observed: Observed,
-        exported: Generation,
-    ) -> Result<Response, Refusal> {
-        let response = self.publish(id, node, mode, observed)?;
-        if let Response::Attached { generation } = response
+        let returns = is_returning && self.may_return_to(id, node);
+        let response = self.decide_publish(id, node, mode, observed, returns)?;
+        if let (Response::Attached { generation }, Some(exported)) = (&response, exported)
             && self.grantable_at_once(id).is_some_and(|volume| volume.generation == exported)
         {
-            self.export_confirmed(id, node, generation)?;
+            self.export_confirmed(id, node, *generation)?;
         }
         Ok(response)
-    }
-
-    /// A publish for a pod on the node, not the attacher's repetition for a VolumeAttachment that is left over.
-    pub(super) fn publish_returning(
-        &mut self,
-        id: &VolumeId,
-        node: &NodeId,
-        mode: AttachmentMode,
-        observed: Observed,
-    ) -> Result<Response, Refusal> {
-        self.decide_publish(id, node, mode, observed, self.may_return_to(id, node))
     }
 
     fn decide_publish(
@@ -565,7 +545,7 @@ mod tests {
                     l.created(other, generation);
                     let (volume, node) = (volume(other), node("b"));
                     let observed = Observed::default();
-                    l.apply(Command::Publish { volume, node, mode: EXT4_RWO, observed });
+                    l.apply(Command::publish(volume, node, EXT4_RWO, observed, None));
                 },
                 refused!(Refusal::NodeFull { max_volumes: 1, .. }),
             ),
@@ -675,12 +655,8 @@ mod tests {
             let mut ledger = Ledger::with_volume();
             (row.before)(&mut ledger);
             let before = ledger.state.clone();
-            let response = ledger.apply(Command::Publish {
-                volume: volume(V),
-                node: node(row.node),
-                mode: row.mode,
-                observed: row.observed,
-            });
+            let response =
+                ledger.apply(Command::publish(volume(V), node(row.node), row.mode, row.observed, None));
             assert!((row.expect)(&response), "{}: {response:?}", row.name);
             if matches!(response, Response::Refused(_)) {
                 assert_eq!(ledger.state, before, "{}: a refusal changed something", row.name);
@@ -790,11 +766,13 @@ mod tests {
 
     fn returning(ledger: &mut Ledger, name: &str) -> Response {
         let observed = seen(VmiObservation::NotMigrating);
-        ledger.apply(Command::PublishReturning {
+        ledger.apply(Command::Publish {
             volume: volume(V),
             node: node(name),
             mode: BLOCK_RWX,
             observed,
+            exported: None,
+            is_returning: true,
         })
     }
 
@@ -906,7 +884,7 @@ mod tests {
         let moment = ledger.moment("boot-1");
         ledger.report_off("a", moment);
         let (volume, target) = (volume(other), node("b"));
-        ledger.apply(Command::Publish { volume, node: target, mode: BLOCK_RWX, observed: for_vm("vm-1") });
+        ledger.apply(Command::publish(volume, target, BLOCK_RWX, for_vm("vm-1"), None));
         let observed = Observed { vmi: VmiObservation::NotMigrating, ..for_vm("vm-1") };
         let refusal = ledger.publish_as("b", BLOCK_RWX, observed).refusal();
         assert!(matches!(refusal, Refusal::VmBusy { .. }), "{refusal}");
@@ -1019,12 +997,8 @@ mod tests {
         let other = "pvc-00000000-0000-4000-8000-000000000002";
         let generation = ledger.create(other, 1).generation();
         ledger.created(other, generation);
-        let publish = |id, name: &str, observed| Command::Publish {
-            volume: volume(id),
-            node: node(name),
-            mode: BLOCK_RWX,
-            observed,
-        };
+        let publish =
+            |id, name: &str, observed| Command::publish(volume(id), node(name), BLOCK_RWX, observed, None);
         ledger.apply(publish(other, "a", for_vm("vm-1")));
         change(
             ledger.state.volumes.get_mut(&volume(other)).unwrap().attachments.get_mut(&node("a")).unwrap(),

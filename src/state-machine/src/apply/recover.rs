@@ -298,7 +298,7 @@ mod tests {
     #[test]
     fn a_piece_that_does_not_fit_loses_its_oldest_records() {
         let mut lost = lost();
-        lost.apply(Command::Unpublish { volume: volume(V), node: None, require_proof: false });
+        lost.apply(Command::unpublish(volume(V), None, false));
         let short = |piece: &State| piece.volumes.values().all(|volume| volume.history.len() <= 2);
         let pieces = Vec::from_iter(lost.state.pieces(short));
         let piece = pieces.iter().find(|piece| piece.volumes.contains_key(&volume(V))).unwrap();

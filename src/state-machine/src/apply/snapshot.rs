@@ -205,7 +205,6 @@ impl State {
         source: Source,
     ) -> Result<Response, Refusal> {
         let (id, required) = (wanted.id.clone(), wanted.size);
-        self.check_same_source(&id, Some(&source))?;
         // A repeated request has to succeed when the source is gone.
         let size = match self.size_of_ready(&source) {
             _ if self
@@ -309,7 +308,11 @@ mod tests {
     }
 
     fn create(id: &SnapshotId, volumes: &[&str]) -> Command {
-        Command::CreateSnapshot { id: id.clone(), volumes: volumes.iter().copied().map(volume).collect() }
+        Command::CreateSnapshot {
+            id: id.clone(),
+            volumes: volumes.iter().copied().map(volume).collect(),
+            reserved_percent: None,
+        }
     }
 
     fn taken(id: &SnapshotId, generation: Generation, volumes: &[&str], taken_at_ms: u64) -> Command {
@@ -325,13 +328,13 @@ mod tests {
 
     fn clone(source: Source, gibibytes: u64, limit_bytes: Option<u64>) -> Command {
         let (id, name) = (volume(CLONE), VolumeName::parse(CLONE).unwrap());
-        Command::CloneVolume {
+        Command::CreateVolume {
             id,
             name,
             required: size(gibibytes),
             limit_bytes,
             parameters: parameters(),
-            source,
+            source: Some(source),
             appliance: Default::default(),
         }
     }
@@ -340,7 +343,7 @@ mod tests {
     fn a_read_only_restore_is_only_read_and_by_one_node() {
         let mut ledger = Ledger::with_volume();
         let (id, volumes) = (single(), [volume(V)].into());
-        let create = Command::CreateExpendableSnapshot { id, volumes, reserved_percent: 10 };
+        let create = Command::CreateSnapshot { id, volumes, reserved_percent: Some(10) };
         assert_eq!(create.since_version(), 7);
         let generation = ledger.apply(create).generation();
         assert!(
@@ -348,7 +351,7 @@ mod tests {
         );
         ledger.apply(taken(&single(), generation, &[V], 7));
         let mut restore = clone(Source::Snapshot(single()), 1, None);
-        if let Command::CloneVolume { parameters, .. } = &mut restore {
+        if let Command::CreateVolume { parameters, .. } = &mut restore {
             parameters.is_read_only = true;
         }
         let generation = ledger.apply(restore).generation();
@@ -463,7 +466,7 @@ mod tests {
 
     fn with_group(version: u32) -> (Ledger, SnapshotId) {
         let mut ledger = Ledger::default();
-        ledger.apply(Command::RaiseClusterVersion { version });
+        ledger.apply(Command::SetClusterVersion { version });
         for name in GROUPED {
             let generation = ledger.create(name, 1).generation();
             ledger.created(name, generation);
@@ -579,7 +582,7 @@ mod tests {
     #[test]
     fn copies_wait_for_the_cluster_version() {
         let mut ledger = Ledger::default().and_volume();
-        ledger.apply(Command::RaiseClusterVersion { version: 2 });
+        ledger.apply(Command::SetClusterVersion { version: 2 });
         for copy in [create(&single(), &[V]), clone(Source::Volume(volume(V)), 1, None)] {
             assert_eq!(ledger.apply(copy).refusal(), Refusal::VersionTooLow { needed: 6, current: 2 });
         }

@@ -20,19 +20,14 @@ impl State {
 
     /// An unpublish for which no node has to be asked, if this state, which may be stale, suggests that it succeeds.
     pub fn unpublish_without_asking(&self, id: &VolumeId, node: Option<&NodeId>) -> Option<Command> {
-        (self.has_version_6_rules() && self.permitted_nodes(id, node).is_empty())
-            .then(|| Command::UnpublishDisconnected { volume: id.clone(), node: node.cloned() })
-    }
-
-    pub(super) fn unpublish_disconnected(
-        &mut self,
-        id: &VolumeId,
-        node: Option<&NodeId>,
-    ) -> Result<Response, Refusal> {
-        if !self.permitted_nodes(id, node).is_empty() {
-            return Err(Refusal::MayBeConnected { volume: id.clone() });
-        }
-        self.unpublish(id, node, true)
+        (self.has_version_6_rules() && self.permitted_nodes(id, node).is_empty()).then(|| {
+            Command::Unpublish {
+                volume: id.clone(),
+                node: node.cloned(),
+                require_proof: true,
+                only_if_disconnected: true,
+            }
+        })
     }
 
     pub(super) fn unpublish(
@@ -40,7 +35,11 @@ impl State {
         id: &VolumeId,
         node: Option<&NodeId>,
         require_proof: bool,
+        only_if_disconnected: bool,
     ) -> Result<Response, Refusal> {
+        if only_if_disconnected && !self.permitted_nodes(id, node).is_empty() {
+            return Err(Refusal::MayBeConnected { volume: id.clone() });
+        }
         let Some(volume) = self.volumes.get_mut(id) else { return Ok(Response::Done) };
         volume.force_detached.retain(|marked, _| node.is_some_and(|node| node != marked));
         let asked: Vec<NodeId> =
@@ -164,7 +163,7 @@ mod tests {
     }
 
     fn unpublish_all(require_proof: bool) -> Command {
-        Command::Unpublish { volume: volume(V), node: None, require_proof }
+        Command::unpublish(volume(V), None, require_proof)
     }
 
     #[test]
@@ -180,7 +179,7 @@ mod tests {
     fn an_unknown_volume_or_node_is_detached_already() {
         let mut ledger = Ledger::with_volume();
         assert_eq!(ledger.unpublish("z"), Response::Done);
-        let unknown = Command::Unpublish { volume: volume("elsewhere"), node: None, require_proof: true };
+        let unknown = Command::unpublish(volume("elsewhere"), None, true);
         assert_eq!(ledger.apply(unknown), Response::Done);
     }
 

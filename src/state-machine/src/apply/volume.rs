@@ -395,6 +395,7 @@ mod tests {
             required: ByteSize::at_least(1).unwrap(),
             limit_bytes,
             parameters,
+            source: None,
             appliance: Default::default(),
         }
     }
@@ -592,6 +593,7 @@ mod tests {
             required: size(1),
             limit_bytes: None,
             parameters: VolumeParameters { is_preallocated: true, ..parameters() },
+            source: None,
             appliance: Default::default(),
         };
         assert_eq!(create.since_version(), 7);

@@ -28,7 +28,9 @@ pub(super) mod live {
 /// - `added { field }`: a released value has the field's default, and no other value can be frozen.
 /// - `derived { field }`: the field is left out, and is computed from the rest of the released state.
 ///
-/// `or Named` appends the variant that carries every other value of an enum.
+/// `as { Other { fields } }` stands for a variant of another name. The clause is both a pattern and an expression.
+///
+/// `or Named(Type)` appends the variant that carries every other value of an enum.
 macro_rules! frozen {
     () => {};
     (
@@ -68,17 +70,21 @@ macro_rules! frozen {
                 $(#[$variant_meta:meta])*
                 $variant:ident
                 $(($inner:ident: $inner_type:ty))?
-                $({ $($field:ident: $type:ty),* $(,)? } $(added { $($added:ident),* })? $(derived { $($derived:ident),* })?)?
+                $(
+                    { $($(#[$field_meta:meta])* $field:ident: $type:ty),* $(,)? }
+                    $(added { $($added:ident),* })? $(derived { $($derived:ident),* })?
+                )?
+                $(as { $($other:tt)* })?
             ),* $(,)?
         }
-        $(or $named:ident)?;
+        $(or Named($named:ty))?;
         $($rest:tt)*
     ) => {
         #[derive(serde::Serialize, serde::Deserialize)]
         $(#[$meta])*
         pub(super) enum $name {
-            $($(#[$variant_meta])* $variant $(($inner_type))? $({ $($field: $type),* })?,)*
-            $($named(super::named::Named<Box<live::$name>>),)?
+            $($(#[$variant_meta])* $variant $(($inner_type))? $({ $($(#[$field_meta])* $field: $type),* })?,)*
+            $(Named(super::named::Named<Box<$named>>),)?
         }
 
         impl Frozen for $name {
@@ -87,8 +93,10 @@ macro_rules! frozen {
             #[allow(unreachable_patterns, clippy::wildcard_enum_match_arm, reason = "later variants are not in the layout")]
             fn freeze(value: &live::$name) -> Option<Self> {
                 match value {
-                    $(live::$name::$variant $(($inner))? $({ $($field,)* $($($added,)*)? $($($derived: _,)*)? })? => {
-                        $($($(crate::is_default($added).then_some(())?;)*)?)?
+                    $($crate::format::frozen::first!(
+                        $([live::$name::$($other)*])?
+                        [live::$name::$variant $(($inner))? $({ $($field,)* $($($added,)*)? $($($derived: _,)*)? })?]
+                    ) if true $($($(&& crate::is_default($added))*)?)? => {
                         Some(Self::$variant
                             $((<$inner_type>::freeze($inner)?))?
                             $({ $($field: Frozen::freeze($field)?),* })?)
@@ -99,14 +107,19 @@ macro_rules! frozen {
 
             fn thaw(self) -> live::$name {
                 match self {
-                    $(Self::$variant $(($inner))? $({ $($field),* })? => live::$name::$variant
-                        $(($inner.thaw()))?
-                        $({
-                            $($field: $field.thaw(),)*
-                            $($($added: Default::default(),)*)?
-                            $($($derived: Default::default(),)*)?
-                        })?,)*
-                    $(Self::$named(named) => *named.0,)?
+                    $(Self::$variant $(($inner))? $({ $($field),* })? => {
+                        $(let $inner = $inner.thaw();)?
+                        $(
+                            $(let $field = $field.thaw();)*
+                            $($(let $added = Default::default();)*)?
+                            $($(let $derived = Default::default();)*)?
+                        )?
+                        $crate::format::frozen::first!(
+                            $([live::$name::$($other)*])?
+                            [live::$name::$variant $(($inner))? $({ $($field,)* $($($added,)*)? $($($derived,)*)? })?]
+                        )
+                    })*
+                    $(Self::Named(named) => <$named>::into(*named.0),)?
                 }
             }
         }
@@ -115,7 +128,11 @@ macro_rules! frozen {
     };
 }
 
-pub(super) use frozen;
+macro_rules! first {
+    ([$($first:tt)*] $($rest:tt)*) => { $($first)* };
+}
+
+pub(super) use {first, frozen};
 
 /// Numbers and texts are the same in every layout.
 macro_rules! scalars {
@@ -134,9 +151,11 @@ macro_rules! scalars {
     )*};
 }
 
-scalars!(bool, u16, u32, u64, i32, String, ByteSize, Generation, LedgerTime, MigrationId);
+scalars!(bool, u8, u16, u32, u64, i32, String, ByteSize, Generation, LedgerTime, MigrationId);
 scalars!(AppliancePath, BootId, HostAddress, MkfsOptions, NodeId, Nqn, SnapshotId, VolumeId, VolumeName);
 scalars!(BTreeSet<VolumeId>, Vec<NodeId>, Vec<BootId>);
+// `v7` has these in the named layout.
+scalars!(ApplianceName, AttachmentMode, Observed, Source, VolumeParameters);
 
 impl<T: Frozen> Frozen for Option<T> {
     type Live = Option<T::Live>;

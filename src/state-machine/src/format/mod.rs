@@ -9,9 +9,11 @@
 //! | Value | Layout |
 //! |---|---|
 //! | the state | that of its cluster version; named from version 7 on |
-//! | a command, a response, a piece of a backup | the released one if that holds all of the value; otherwise named |
+//! | a command, a response | a [`Layout`]; named from version 8 on |
+//! | a piece of a backup | the released one if that holds all of the piece; otherwise named |
 //!
-//! A command that only the named layout holds needs cluster version 7, so a replica of a release never receives one.
+//! A command that only the named layout holds needs cluster version 7, so a replica of 0.2.0 never receives one. Below
+//! version 8, some have the names of [`v7`] (0.3.0).
 
 mod derived;
 mod frozen;
@@ -23,6 +25,8 @@ mod state;
 mod tests;
 mod v2;
 mod v6;
+mod v7;
 
 pub(crate) use messages::has_released_layout;
+pub use messages::{InLayout, Layout};
 pub use piece::{NamedPiece, ReleasedPiece};

@@ -49,7 +49,7 @@ macro_rules! messages {
     )*};
 }
 
-messages!(Command, Response, State, Volume);
+messages!(Command, Response, State, Volume, super::v7::Command);
 
 pub(super) fn decode_whole<'a, T>(
     bytes: &'a [u8],

@@ -58,14 +58,14 @@ fn eventful(version: u32) -> Ledger {
     ledger.apply(Command::Cut { volume: volume(V), node: node("a"), generation, reason });
     ledger.reboot("a", "boot-1", "boot-2");
     let id = SnapshotId::parse("snapshot-1").unwrap();
-    ledger.apply(Command::CreateSnapshot { id, volumes: [volume(V)].into() });
-    ledger.apply(Command::CloneVolume {
+    ledger.apply(Command::CreateSnapshot { id, volumes: [volume(V)].into(), reserved_percent: None });
+    ledger.apply(Command::CreateVolume {
         id: volume("pvc-clone"),
         name: VolumeName::parse("pvc-clone").unwrap(),
         required: size(1),
         limit_bytes: None,
         parameters: parameters(),
-        source: Source::Volume(volume(V)),
+        source: Some(Source::Volume(volume(V))),
         appliance: Default::default(),
     });
     ledger.create("pvc-gone", 1);
@@ -88,7 +88,7 @@ fn a_snapshot_keeps_every_field() {
 fn the_log_and_a_released_snapshot_give_the_same_state_of_version_7() {
     for (mut ledger, may_return) in [(moved(6), true), (moved_long_ago(6), false)] {
         let mut from_snapshot = reopened(&ledger.state);
-        let raise = Command::RaiseClusterVersion { version: 7 };
+        let raise = Command::SetClusterVersion { version: 7 };
         from_snapshot.apply(Entry { at: LedgerTime(0), command: raise.clone() });
         ledger.apply(raise);
         assert_eq!(bytes(&from_snapshot), bytes(&ledger.state));
@@ -184,8 +184,9 @@ fn versions_without_a_release_are_refused() {
         let mut snapshot = bytes(&at_version(6).state);
         snapshot[..4].copy_from_slice(&version.to_le_bytes());
         assert_eq!(read::<State>(&snapshot), Err(refusal.clone()));
-        for command in [Command::SetClusterVersion { version }, Command::RaiseClusterVersion { version }] {
-            assert_eq!(read::<Command>(&bytes(&command)), Err(refusal.clone()));
+        for layout in [Layout::Oldest, Layout::Named] {
+            let written = bytes(&InLayout(&Command::SetClusterVersion { version }, layout));
+            assert_eq!(read::<Command>(&written), Err(refusal.clone()));
         }
     }
 }
@@ -273,4 +274,145 @@ fn damaged_named_bytes_are_refused() {
     {
         assert!(Volume::decode(hostile).is_err() && Command::decode(hostile).is_err());
     }
+}
+
+/// What releases had a command of their own for.
+fn twins(mode: AttachmentMode, parameters: VolumeParameters, appliance: &str) -> [Command; 7] {
+    let publish = |exported, is_returning| {
+        let (volume, node, observed) = (volume("v"), node("a"), Observed::default());
+        Command::Publish { volume, node, mode, observed, exported, is_returning }
+    };
+    let create = |source| Command::CreateVolume {
+        id: volume("v"),
+        name: volume("v").to_name(),
+        required: size(1),
+        limit_bytes: None,
+        parameters: parameters.clone(),
+        source,
+        appliance: ApplianceName::parse(appliance).unwrap(),
+    };
+    let (id, volumes) = (SnapshotId::parse("s").unwrap(), [volume("v")].into());
+    [
+        publish(None, false),
+        publish(Some(Generation(2)), false),
+        publish(None, true),
+        create(None),
+        create(Some(Source::Volume(volume("v")))),
+        Command::CreateSnapshot { id, volumes, reserved_percent: Some(10) },
+        Command::Unpublish {
+            volume: volume("v"),
+            node: None,
+            require_proof: true,
+            only_if_disconnected: true,
+        },
+    ]
+}
+
+/// Checks that a replica reads the same entry, and stores and sends the same bytes. Returns the bytes of the command.
+fn replicated(command: &Command, layout: Layout) -> Vec<u8> {
+    let entry = InLayout(Entry { at: LedgerTime(1), command: command.clone() }, layout);
+    let received: InLayout<Entry> = read(&bytes(&entry)).unwrap();
+    assert_eq!((&received, bytes(&received)), (&entry, bytes(&entry)));
+    let forwarded = bytes(&InLayout(command, layout));
+    assert_eq!(bytes(&entry)[size_of::<LedgerTime>()..], forwarded);
+    forwarded
+}
+
+#[test]
+fn below_version_8_a_command_has_the_variant_and_the_version_of_its_release() {
+    let raises = [2, 6, 8].map(|version| Command::SetClusterVersion { version });
+    let commands = twins(BLOCK_RWX, parameters(), "default").into_iter().chain(raises);
+    let found = commands
+        .map(|command| (replicated(&command, at_version(7).state.layout())[0], command.since_version()));
+    let named = (NAMED_COMMAND, 7);
+    let expected = [(11, 1), (37, 6), named, (2, 1), (29, 6), named, (38, 6), (1, 1), (23, 1), (23, 1)];
+    assert_eq!(Vec::from_iter(found), expected);
+}
+
+#[test]
+fn below_version_8_a_named_command_has_the_bytes_of_0_3_0() {
+    let fnv = |bytes: Vec<u8>| {
+        let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+        bytes.into_iter().fold(0xcbf2_9ce4_8422_2325, add)
+    };
+    let readers = AttachmentMode { access_mode: AccessMode::MultiNodeReaderOnly, ..BLOCK_RWX };
+    let [.., read_only, _, _] =
+        twins(readers, VolumeParameters { is_read_only: true, ..parameters() }, "default");
+    let hashes = [
+        0x1abe_c11f_1eb3_8a97,
+        0xfd64_d702_1305_bfc5,
+        0xbbc8_eb85_db78_7dce,
+        0xbf36_6cc7_49d5_8839,
+        0xc523_d352_a48f_1cbb,
+        0xf2be_ebfe_a083_f8d1,
+        0x3ad8_c7a1_d054_54c6,
+    ];
+    for (command, hash) in [read_only].into_iter().chain(twins(readers, parameters(), "fast")).zip(hashes) {
+        let found = (fnv(replicated(&command, Layout::Oldest)), command.since_version());
+        assert_eq!(found, (hash, 7), "{command:?}");
+    }
+}
+
+#[test]
+fn from_version_8_on_every_command_and_response_is_named() {
+    let layout = at_version(8).state.layout();
+    let pieces =
+        [6, 7, 8].into_iter().flat_map(|version| Vec::from_iter(eventful(version).state.pieces(|_| true)));
+    let restores = pieces.map(|piece| Command::Restore {
+        backup: "b".to_owned(),
+        piece: Box::new(piece),
+        volumes: None,
+    });
+    let adopt =
+        Command::AdoptVolume { volume: Box::new(moved(6).volume().clone()), from: "a test".to_owned() };
+    for command in
+        twins(BLOCK_RWX, parameters(), "default").into_iter().chain(restores).chain([Command::Tick, adopt])
+    {
+        assert_eq!(
+            replicated(&command, layout),
+            bytes(&(u32::from(NAMED_COMMAND), command.encode().unwrap()))
+        );
+    }
+    let written = bytes(&InLayout(&Response::Done, layout));
+    assert!(written.ends_with(b"Done") && read(&written) == Ok(Response::Done));
+    assert_eq!(bytes(&InLayout(&Response::Done, at_version(7).state.layout())), [0; 4]);
+}
+
+#[test]
+fn fields_that_no_release_could_combine_need_version_8() {
+    let (id, observed, exported) = (volume(V), Observed::default(), Some(Generation(1)));
+    for command in [
+        Command::Publish {
+            volume: id,
+            node: node("a"),
+            mode: BLOCK_RWX,
+            observed,
+            exported,
+            is_returning: true,
+        },
+        Command::Unpublish {
+            volume: volume(V),
+            node: None,
+            require_proof: false,
+            only_if_disconnected: true,
+        },
+    ] {
+        assert_eq!((replicated(&command, Layout::Oldest)[0], command.since_version()), (NAMED_COMMAND, 8));
+    }
+}
+
+#[test]
+fn a_released_piece_that_is_too_large_with_names_loses_only_its_oldest_records() {
+    let piece = moved(6).state.pieces(|_| true).last().unwrap();
+    let size = |piece: &State| {
+        let restore =
+            Command::Restore { backup: "b".to_owned(), piece: Box::new(piece.clone()), volumes: None };
+        replicated(&restore, Layout::Named).len()
+    };
+    assert_eq!(piece.clone().shortened(|_| true).as_ref(), Some(&piece));
+    assert_eq!(piece.clone().shortened(|_| false), None);
+    let shorter = piece.clone().shortened(|shorter| size(shorter) < size(&piece)).unwrap();
+    let mut expected = piece.volumes()[&volume(V)].clone();
+    expected.history.pop_front();
+    assert_eq!(shorter.volumes()[&volume(V)], expected);
 }

@@ -47,7 +47,7 @@ impl Cluster {
             member: Member { cluster, appliance: ApplianceName::default(), new_pool, term: 1 },
             runner: StepRunner { backend: machine.log_in(), nqn_prefix: nqn_prefix() },
         };
-        cluster.commit(Command::RaiseClusterVersion { version: CLUSTER_VERSION });
+        cluster.commit(Command::SetClusterVersion { version: CLUSTER_VERSION });
         cluster.commit(Command::SetApplianceCuts { enabled: true, appliance: ApplianceName::default() });
         for name in NODES {
             let (node, boot) = (NodeId::parse(name).unwrap(), BootId::parse("boot").unwrap());

@@ -123,19 +123,15 @@ fn request(ledger: &State, random: &mut TestRng) -> Command {
         let parameters = VolumeParameters { is_preallocated: below(2) == 0, ..parameters() };
         let (required, appliance) = (ByteSize::exactly(SIZE_STEP_BYTES).unwrap(), ApplianceName::default());
         let sources = [Source::Snapshot(snapshot), Source::Volume(VolumeId::for_name(&other))];
-        return match sources.into_iter().find(|source| ledger.appliance_of(source).is_some()) {
-            Some(source) => Command::CloneVolume {
-                id,
-                name: own,
-                required,
-                limit_bytes: None,
-                parameters,
-                source,
-                appliance,
-            },
-            None => {
-                Command::CreateVolume { id, name: own, required, limit_bytes: None, parameters, appliance }
-            }
+        let source = sources.into_iter().find(|source| ledger.appliance_of(source).is_some());
+        return Command::CreateVolume {
+            id,
+            name: own,
+            required,
+            limit_bytes: None,
+            parameters,
+            source,
+            appliance,
         };
     };
     let node = NodeId::parse(NODES[below(2) as usize]).unwrap();
@@ -145,11 +141,9 @@ fn request(ledger: &State, random: &mut TestRng) -> Command {
             Command::ExpandVolume { volume: id, required, limit_bytes: None }
         }
         1 | 2 if ledger.snapshots().contains_key(&snapshot) => Command::DeleteSnapshot { id: snapshot },
-        1 | 2 => Command::CreateSnapshot { id: snapshot, volumes: [id].into() },
+        1 | 2 => Command::CreateSnapshot { id: snapshot, volumes: [id].into(), reserved_percent: None },
         3 | 4 if volume.attachments.is_empty() => Command::DeleteVolume { volume: id },
-        _ if volume.attachments.contains_key(&node) => {
-            Command::Unpublish { volume: id, node: Some(node), require_proof: true }
-        }
-        _ => Command::Publish { volume: id, node, mode: MODE, observed: Observed::default() },
+        _ if volume.attachments.contains_key(&node) => Command::unpublish(id, Some(node), true),
+        _ => Command::publish(id, node, MODE, Observed::default(), None),
     }
 }
