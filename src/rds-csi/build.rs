@@ -1,4 +1,4 @@
-//! Gives the program its version, as `BUILD_VERSION`. `kubectl-rds` has this script too.
+//! Gives the program its version, as `BUILD_VERSION`. The script of `kubectl-rds` calls this one.
 //!
 //! `deploy/build` and `deploy/release` name their builds in `RDS_CSI_VERSION`. Any other build is named after its sources,
 //! so that it passes neither for the release nor for a build of other sources.
@@ -14,7 +14,7 @@ const MAX_VERSION_BYTES: usize = 63;
 /// What the driver is compiled from, beside the packages in `src`.
 const SOURCES: [&str; 5] = ["Cargo.toml", "Cargo.lock", "proto", "storage/src", "deploy/server"];
 
-fn main() -> Result<(), Box<dyn Error>> {
+pub(crate) fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-env-changed={VARIABLE}");
     let release = env::var("CARGO_PKG_VERSION")?;
     let version = match env::var(VARIABLE).unwrap_or_default() {
@@ -63,7 +63,7 @@ fn add(path: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
 }
 
 /// Sorted, and without the hidden files of editors.
-fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;

@@ -88,8 +88,9 @@ fn block_pods(port: u16) -> String {
 }
 
 async fn wrong_values(cluster: &Cluster) -> Result<()> {
+    expect(cluster, "--set controller.replicas=4", &[("values", "failed", "must be odd")]).await?;
     let flags = "--set node.kubeletDirectory=/srv/kubelet,hotplug.kubevirtNamespace=elsewhere,appliance.sshPort=1 \
-        --set controller.replicas=5,controller.raft.electionMinMs=0";
+        --set controller.replicas=5,controller.raft.electionMinMs=2";
     let named = [
         ("kubelet-directory", "failed", "node.kubeletDirectory: /var/lib/kubelet"),
         ("kubevirt-namespace", "failed", "hotplug.kubevirtNamespace: kubevirt"),

@@ -92,7 +92,8 @@ impl Cluster {
 
     /// The command of [`Self::shell`].
     pub(crate) fn shell_command(&self, line: &str) -> Result<Command> {
-        let ours = [built("kubectl")?, tools::rds_csi()?].map(|program| program.with_file_name(""));
+        let ours =
+            [built("kubectl")?, tools::rds_csi()?, tools::helm()?].map(|program| program.with_file_name(""));
         let path = env::join_paths(
             [self.directory.join("bin")]
                 .into_iter()

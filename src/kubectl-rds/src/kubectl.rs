@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Seek, Write};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Child, Command, ExitCode, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,6 @@ pub(crate) const OF_DRIVER: &str = "--selector=app.kubernetes.io/name=rds-csi";
 /// `exec` and `logs` hang if the pod's node is dead.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const NOT_STARTED: &str = "cannot run kubectl; is it in PATH?";
 /// Runs `rds-csi` until it ends or the input does. Without a terminal, no signal reaches a process in a pod when kubectl ends.
 const UNTIL_END_OF_INPUT: &str = r#"exec 3<&0
 rds-csi "$@" & ctl=$!
@@ -164,7 +163,7 @@ impl Controller<'_> {
             }
             _ => self.exec(&[]),
         };
-        let mut child = command.arg("ctl").args(words).spawn().context(NOT_STARTED)?;
+        let mut child = spawn(command.arg("ctl").args(words))?;
         // `wait` would close it.
         let _input = child.stdin.take();
         let status = child.wait()?;
@@ -172,20 +171,29 @@ impl Controller<'_> {
     }
 }
 
+fn spawn(command: &mut Command) -> Result<Child> {
+    command.spawn().with_context(|| format!("cannot run {}; is it in PATH?", command.get_program().display()))
+}
+
 /// The command's output; if it fails, its error output is the error.
-fn output(command: &mut Command) -> Result<String> {
+pub(crate) fn output(command: &mut Command) -> Result<String> {
     output_with(command, Stdio::null())
 }
 
 fn output_with(command: &mut Command, input: Stdio) -> Result<String> {
     let (stdout, stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
     command.stdin(input).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
-    let (mut child, begun) = (command.spawn().context(NOT_STARTED)?, Instant::now());
+    let (mut child, begun) = (spawn(command)?, Instant::now());
     while child.try_wait()?.is_none() {
         if begun.elapsed() > TIMEOUT {
             child.kill()?;
             child.wait()?;
-            bail!("kubectl did not finish within {} s. {}", TIMEOUT.as_secs(), read(stderr)?);
+            bail!(
+                "{} did not finish within {} s. {}",
+                command.get_program().display(),
+                TIMEOUT.as_secs(),
+                read(stderr)?
+            );
         }
         sleep(POLL_INTERVAL);
     }

@@ -56,7 +56,7 @@ impl Cluster {
 
     fn command(&self, line: &str) -> Command {
         let path = format!(
-            "{}/tests:{}:{}",
+            "{0}/tests:{1}:{0}/../../target/tools:{2}",
             env!("CARGO_MANIFEST_DIR"),
             self.0.path().display(),
             env::var("PATH").unwrap()
@@ -87,6 +87,7 @@ fn ended(message: &str) -> Value {
 const REMOVAL: &str = "--context=other delete namespaces --selector=rds.csi.srvlab.io/check=";
 
 #[test]
+#[ignore = "needs helm: tests/all runs it"]
 fn a_healthy_cluster_passes_and_only_the_checks_own_and_old_namespaces_are_removed() {
     let cluster = Cluster::new();
     cluster.probes([ended(ON_HOST), ended(IN_POD)]);
@@ -127,6 +128,7 @@ fn a_healthy_cluster_passes_and_only_the_checks_own_and_old_namespaces_are_remov
 }
 
 #[test]
+#[ignore = "needs helm: tests/all runs it"]
 fn all_failures_are_named_at_once_with_status_1() {
     let cluster = Cluster::new();
     cluster.probes([
@@ -145,6 +147,7 @@ fn all_failures_are_named_at_once_with_status_1() {
 }
 
 #[test]
+#[ignore = "needs helm: tests/all runs it"]
 fn appliances_that_do_not_fit_into_one_probe_get_another() {
     let cluster = Cluster::new();
     let on_host = |name: &str| format!("port-storage.{name} 0\n");
@@ -170,7 +173,7 @@ fn a_probe_that_does_not_run_leaves_its_checks_unknown() {
     ] {
         let cluster = Cluster::new();
         cluster.probes([state, Value::Null]);
-        let (_, text) = cluster.run(&format!("{CHECK} --timeout=1"));
+        let (_, text) = cluster.run("check --timeout=1");
         assert!(
             text.contains("unknown  modules")
                 && text.contains(remedy)
@@ -183,7 +186,7 @@ fn a_probe_that_does_not_run_leaves_its_checks_unknown() {
 #[test]
 fn the_probes_are_removed_after_a_kill_of_the_whole_process_group() {
     let cluster = Cluster::new();
-    let mut check = cluster.command(CHECK).process_group(0).spawn().unwrap();
+    let mut check = cluster.command("check --context=other").process_group(0).spawn().unwrap();
     cluster.wait_for("calls", "pods --namespace=rds-csi-check-");
     assert!(!cluster.read("calls").contains(REMOVAL));
     assert!(
@@ -198,6 +201,39 @@ fn a_wrong_value_is_refused_before_the_cluster_is_asked() {
     let cluster = Cluster::new();
     let (status, text) = cluster.run("check --values missing.yaml");
     assert!(status == 1 && text.contains("missing.yaml") && cluster.read("calls").is_empty(), "{text}");
+}
+
+#[test]
+#[ignore = "needs helm: tests/all runs it"]
+fn a_refusal_of_the_chart_is_a_finding_and_starts_no_probe() {
+    for (set, reason, asks_cluster) in [
+        ("appliance.nvmePort=many", "appliance.nvmePort: ", false),
+        ("controller.replicas=2", "controller.replicas: must be odd", true),
+    ] {
+        let cluster = Cluster::new();
+        let (status, text) = cluster.run(&format!("check -o json --set {set}"));
+        let report: Value = serde_json::from_str(&text).unwrap();
+        let row = &report["checks"][0];
+        assert!(status == 1 && report["failed"] == true && row["check"] == "values", "{text}");
+        assert!(row["message"].as_str().unwrap().starts_with(reason), "{text}");
+        assert_eq!(cluster.read("calls").is_empty(), !asks_cluster);
+        assert_eq!(cluster.read("created"), "");
+    }
+}
+
+#[test]
+fn only_given_values_need_helm() {
+    let cluster = Cluster::new();
+    let output = cluster.command(CHECK).env("PATH", cluster.0.path()).output().unwrap();
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.code() == Some(1) && text.contains("install Helm"), "{text}");
+
+    cluster.probes([ended(ON_HOST), ended(IN_POD)]);
+    cluster.write("helm", "#!/bin/sh\nexit 1\n");
+    fs::set_permissions(cluster.0.path().join("helm"), fs::Permissions::from_mode(0o755)).unwrap();
+    assert!(cluster.run(CHECK).1.contains("helm failed"));
+    let (_, text) = cluster.run("check");
+    assert!(text.contains("ok       modules") && text.contains("address is not known"), "{text}");
 }
 
 #[test]

@@ -6,9 +6,10 @@ use anyhow::{Context, Result};
 use serde_json::Value;
 
 use super::Options;
+use super::helm::Given;
 use super::pods::{self, Pods};
 use super::probe::{Answer, Probe, appliances_per_probe};
-use super::settings::{self, Appliance, Settings, is_selected};
+use super::settings::{Appliance, Settings, is_selected};
 use crate::json::Fields;
 use crate::kubectl::{Kubectl, OF_DRIVER};
 use crate::{DEFAULT_APPLIANCE, DRIVER, pair};
@@ -79,15 +80,15 @@ impl Installation {
         pair::find(self.status.as_ref().ok()?.list("/appliances"), appliance)
     }
 
-    /// With its values.
-    fn find(kubectl: &Kubectl, namespace: &str) -> Result<Option<(Self, Value)>> {
+    /// With its settings.
+    fn find(kubectl: &Kubectl, namespace: &str) -> Result<Option<(Self, Settings)>> {
         let objects =
             kubectl.list(&["statefulsets,daemonsets,pods", "--namespace", namespace, OF_DRIVER], |_| true)?;
-        let of_kind = |kind| objects.iter().find(|one| one["kind"] == kind);
-        let Some(controllers) = of_kind("StatefulSet") else { return Ok(None) };
+        let Some(controllers) = objects.iter().find(|one| one["kind"] == "StatefulSet") else {
+            return Ok(None);
+        };
         let config_map = kubectl.get(&["configmap", controllers.name(), "--namespace", namespace])?;
-        let values =
-            settings::installed(controllers, of_kind("DaemonSet").unwrap_or(&Value::Null), &config_map)?;
+        let settings = Settings::read(&[&objects[..], &[config_map]].concat())?;
         let controller = known(kubectl.controller());
         let ctl = |command| known(controller.as_ref().map_err(Clone::clone)?.ctl(&[command]));
         let status = ctl("status");
@@ -98,16 +99,14 @@ impl Installation {
             all.iter().map(|one| one.text("/spec/source/persistentVolumeName").to_owned()).collect()
         });
         let orphans = if has_leader { ctl("orphans").ok() } else { None };
-        let appliances = settings::appliance_names(&values);
-        Ok(Some((Self { objects, status, appliances, orphans, attached }, values)))
+        let appliances = settings.appliances.iter().map(|one| one.name.clone()).collect();
+        Ok(Some((Self { objects, status, appliances, orphans, attached }, settings)))
     }
 }
 
 impl Facts {
     /// Changes nothing.
-    pub(super) fn of_cluster(kubectl: &Kubectl, given: &Value) -> Result<Self> {
-        // A wrong value is reported before the cluster is asked.
-        Settings::new(&Value::Null, given)?;
+    pub(super) fn of_cluster(kubectl: &Kubectl, given: Option<&Given<'_>>) -> Result<Self> {
         let nodes = kubectl.list(&["nodes"], |_| true).context("cannot list the nodes")?;
         let namespace = kubectl.driver_namespace()?;
         let (installation, installed) =
@@ -125,7 +124,10 @@ impl Facts {
                 Ok(Vec::new())
             }
         };
-        let settings = Settings::new(&installed.unwrap_or_default(), given)?;
+        let settings = match given {
+            Some(given) => given.apply_to(installed.as_ref())?,
+            None => installed.map_or_else(|| Settings::read(&[]), Ok)?,
+        };
         let kubevirts = all_of(KUBEVIRT_CRD);
         let vmis = if settings.has_pair() { all_of(VMI_CRD) } else { Ok(Vec::new()) };
         let ledger_class = match settings.ledger_class.as_str() {

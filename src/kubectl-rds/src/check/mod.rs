@@ -1,7 +1,8 @@
 //! `kubectl rds check`: `facts` collects what the API server and the probes on the nodes know, and `judge` compares it with
-//! the driver's settings.
+//! the driver's `settings`, which `helm` renders if values are given.
 
 mod facts;
+mod helm;
 mod judge;
 mod pods;
 mod probe;
@@ -11,23 +12,24 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::Args;
 
 use crate::kubectl::Kubectl;
 use facts::Facts;
+use helm::{Given, Refusal};
 pub(crate) use report::Format;
 use report::Report;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The chart's values, as for Helm; may be repeated [default: those of the installation, or the chart's defaults]
+    /// The chart's values, as for Helm; may be repeated; needs helm [default: those of the installation, or the chart's defaults]
     #[arg(short = 'f', long, value_name = "FILE")]
     values: Vec<PathBuf>,
 
-    /// Single values, as for Helm, such as 'raftData.nodes={a,b,c}'; may be repeated
+    /// Single values, as for Helm, such as 'raftData.nodes={a,b,c}'; may be repeated; needs helm
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 
@@ -45,8 +47,15 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<Report> {
-    let given = settings::given(&options.values, &options.set)?;
-    let mut facts = Facts::of_cluster(kubectl, &given)?;
+    examine(kubectl, options).or_else(|error| Ok(Report::of_refusal(error.downcast::<Refusal>()?.0)))
+}
+
+fn examine(kubectl: &Kubectl, options: &Options) -> Result<Report> {
+    let has_values = !options.values.is_empty() || !options.set.is_empty();
+    // A value of the wrong name or form is reported before the cluster is asked.
+    let given =
+        has_values.then(|| Given::new(Path::new("helm"), &options.values, &options.set)).transpose()?;
+    let mut facts = Facts::of_cluster(kubectl, given.as_ref())?;
     facts.add_probes(kubectl, options);
     Ok(judge::all(&facts))
 }

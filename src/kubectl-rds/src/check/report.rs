@@ -56,11 +56,20 @@ pub(super) struct Row {
 
 #[derive(Debug, Default)]
 pub(crate) struct Report {
-    pub(super) is_installed: bool,
+    /// `None` if the check has ended at the values.
+    pub(super) is_installed: Option<bool>,
     pub(super) rows: Vec<Row>,
 }
 
 impl Report {
+    pub(super) fn of_refusal(reasons: String) -> Self {
+        let remedy = "Correct --values or --set; `helm show values` describes the chart's values. \
+            A list is [a, b] in a file, and {a,b} after --set.";
+        let mut report = Self::default();
+        report.add("values", None, None, Status::Failed.with(reasons, remedy));
+        report
+    }
+
     /// Nodes with the same verdict share a row.
     pub(super) fn add(
         &mut self,
@@ -103,7 +112,11 @@ impl Report {
     }
 
     fn summary(&self) -> String {
-        let state = if self.is_installed { "The driver is installed" } else { "The driver is not installed" };
+        let state = match self.is_installed {
+            Some(true) => "The driver is installed",
+            Some(false) => "The driver is not installed",
+            None => "Helm refuses these values, so nothing else was checked",
+        };
         match [Status::Failed, Status::Warning, Status::Unknown].map(|status| self.count(status)) {
             [0, 0, 0] => format!("\n{state}. Nothing is missing.\n"),
             [failed, warnings, unknown] => {

@@ -42,7 +42,7 @@ fn ok(message: impl Into<String>) -> Verdict {
 }
 
 pub(super) fn all(facts: &Facts) -> Report {
-    let mut report = Report { is_installed: facts.installation.is_some(), ..Report::default() };
+    let mut report = Report { is_installed: Some(facts.installation.is_some()), ..Report::default() };
     let mut add =
         |check: &'static str, appliance: Option<&str>, node: Option<&str>, verdict: Known<Verdict>| {
             let appliance =

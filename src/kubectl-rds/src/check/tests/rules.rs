@@ -9,7 +9,7 @@ use crate::check::judge;
 use crate::check::probe::{Answer, Probe};
 use crate::check::report::Status::{self, Failed, Unknown, Warning};
 use crate::check::report::{Format, Row};
-use crate::check::settings::{Settings, given};
+use crate::check::settings::{Appliance, Settings};
 use crate::{DRIVER, pair};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
@@ -22,8 +22,18 @@ fn answers(text: &str) -> BTreeMap<String, Known<Answer>> {
     NODES.map(|node| (node.to_owned(), Answer::parse(&text.replace("of-b", &format!("of-{node}"))))).into()
 }
 
+fn server(name: &str, section: &str, address: &str) -> Appliance {
+    Appliance {
+        name: name.to_owned(),
+        section: section.to_owned(),
+        is_linux: true,
+        management_address: address.to_owned(),
+        storage_address: address.to_owned(),
+        ..Settings::read(&[]).unwrap().appliances.remove(0)
+    }
+}
+
 fn before_installation() -> Facts {
-    let set = ["appliance.kind=linux,appliance.address=192.0.2.2,raftData.nodes={a,b,c}".to_owned()];
     let node = |name| {
         json!({"metadata": {"name": name, "labels": {"kubernetes.io/os": "linux"}},
                "spec": {"taints": [{"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"}]},
@@ -33,7 +43,12 @@ fn before_installation() -> Facts {
     let snapshots =
         ["s", "contents", "classes"].map(|end| format!("volumesnapshot{end}.snapshot.storage.k8s.io"));
     Facts {
-        settings: Settings::new(&Value::Null, &given(&[], &set).unwrap()).unwrap(),
+        settings: Settings {
+            appliances: vec![server("default", "appliance", "192.0.2.2")],
+            ledger_nodes: NODES.map(str::to_owned).to_vec(),
+            ledger_directory: "/var/lib/rds-csi".to_owned(),
+            ..Settings::read(&[]).unwrap()
+        },
         namespace: "rds-csi".to_owned(),
         version: Ok("v1.36.3+k3s1".to_owned()),
         nodes: NODES.map(node).to_vec(),
@@ -279,11 +294,10 @@ fn nothing_is_ok_on_a_node_that_was_not_examined() {
 
 /// Installed, with the appliance `fast` in the zone of node b. Nothing is attached there.
 fn add_fast(facts: &mut Facts) {
-    let set = [
-        "appliance.address=192.0.2.2,raftData.nodes={a,b,c}",
-        "appliances.fast.address=192.0.2.3,appliances.fast.topology.zone=b",
-    ];
-    facts.settings = Settings::new(&Value::Null, &given(&[], &set.map(str::to_owned)).unwrap()).unwrap();
+    let mut fast = server("fast", "appliances.fast", "192.0.2.3");
+    fast.topology.insert("zone".to_owned(), json!("b"));
+    facts.settings.appliances.push(fast);
+    facts.settings.topology_keys.push("zone".to_owned());
     for (node, zone) in facts.nodes.iter_mut().zip(NODES) {
         node["metadata"]["labels"]["zone"] = json!(zone);
     }
