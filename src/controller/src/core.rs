@@ -121,7 +121,7 @@ impl<P: Platform> Core<P> {
         observer: P::Observer,
         orchestrator: Option<Arc<dyn Orchestrator>>,
     ) -> Result<Self, prometheus::Error> {
-        let metrics = Metrics::new(config.has_named_appliances())?;
+        let metrics = Metrics::new(config.shows_appliance_names())?;
         let Ok(appliances) = Appliances::open::<Infallible>(config, &metrics, |name, _, _| {
             Ok((backend(name), Topology::default()))
         });

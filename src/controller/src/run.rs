@@ -84,7 +84,7 @@ pub fn run(
 }
 
 async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<(), RunError> {
-    let metrics = Metrics::new(config.has_named_appliances())?;
+    let metrics = Metrics::new(config.shows_appliance_names())?;
     let appliances = Appliances::open(&config, &metrics, |_, settings, metrics| {
         let counted = metrics.clone();
         let backend = backend::open(settings.login.clone(), move |ok, took| counted.connect(ok, took))?;

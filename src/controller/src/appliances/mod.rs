@@ -46,8 +46,8 @@ pub(crate) struct Appliance {
     pub(crate) site: Site,
     /// Its server is known to be of a release before 0.4.0.
     is_old: AtomicBool,
-    /// Messages have to say which appliance they mean.
-    pub(crate) is_named: bool,
+    /// Its name for messages, if they show one.
+    pub(crate) label: Option<ApplianceName>,
 }
 
 impl Appliance {
@@ -64,8 +64,8 @@ impl Appliance {
         self.prefix() + &message + &self.note()
     }
 
-    fn prefix(&self) -> String {
-        if self.is_named { format!("appliances.{}: ", self.name) } else { String::new() }
+    pub(crate) fn prefix(&self) -> String {
+        self.label.as_ref().map(|label| format!("appliances.{label}: ")).unwrap_or_default()
     }
 
     /// What has to follow a message that may quote the server; usually nothing.
@@ -99,7 +99,7 @@ impl Appliances {
         metrics: &Metrics,
         open: impl Fn(&ApplianceName, &NamedAppliance, &ApplianceMetrics) -> Result<(Backend, Topology), E>,
     ) -> Result<Self, E> {
-        let (is_named, leading) = (config.has_named_appliances(), Leading::default());
+        let leading = Leading::default();
         let one = |(name, settings): (ApplianceName, NamedAppliance)| {
             let metrics = metrics.of_appliance(&name, &settings.login.address);
             let (backend, topology) = open(&name, &settings, &metrics)?;
@@ -118,7 +118,7 @@ impl Appliances {
                 monitor: Monitor::default(),
                 metrics,
                 settings,
-                is_named,
+                label: config.shows_appliance_names().then(|| name.clone()),
             };
             Ok((name, Arc::new(appliance)))
         };
@@ -144,6 +144,8 @@ impl Appliances {
         self.get(name).ok_or_else(|| Status::failed_precondition(roster::describe_missing(name)))
     }
 
+    /// An appliance that is away must not delay the others, so callers get less patience and the last measurement. With
+    /// nothing else to serve, they wait for the appliance and get its own answer.
     pub(crate) fn are_several(&self) -> bool {
         self.all.len() > 1
     }
@@ -162,4 +164,36 @@ impl Appliances {
 /// The names of some appliances, for messages.
 pub(crate) fn join<'a>(appliances: impl IntoIterator<Item = &'a Arc<Appliance>>) -> String {
     Vec::from_iter(appliances.into_iter().map(|one| one.name.as_str())).join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use backend::{MemoryAppliance, Remedy};
+
+    use super::*;
+
+    #[test]
+    fn remedies_name_a_further_pool_also_if_it_is_the_only_appliance() {
+        let text = r#"
+            data_dir = "/nowhere"
+            listen = "127.0.0.1:1"
+            csi_socket = "/nowhere/csi.sock"
+            peers = []
+            tls = { ca = "/nowhere/ca.pem", cert = "/nowhere/cert.pem", key = "/nowhere/key.pem" }
+            appliance = { kind = "linux", address = "192.0.2.2", user = "rds-csi-large", private_key_file = "/key" }
+            volumes = { nvme_address = "192.0.2.2", volume_path = "/volumes" }
+        "#;
+        let config = ControllerConfig::parse_unchecked(text).unwrap();
+        let metrics = Metrics::new(config.shows_appliance_names()).unwrap();
+        let Ok(appliances) = Appliances::open::<Infallible>(&config, &metrics, |_, _, _| {
+            Ok((MemoryAppliance::new(0).connect().into(), Topology::default()))
+        });
+        let only = appliances.main().unwrap();
+        assert_eq!(
+            only.about(only.site.command(Remedy::Check)),
+            "`rds-csi storage-server --pool large check`"
+        );
+    }
 }

@@ -95,15 +95,15 @@ impl NamedAppliance {
 }
 
 impl ControllerConfig {
-    /// With the default one, in whichever form it is given.
+    /// The short form becomes the entry `default`. Nothing but the check of the settings knows that form.
     pub fn all_appliances(&self) -> BTreeMap<ApplianceName, NamedAppliance> {
         let mut all = self.appliances.clone();
         all.extend(self.short_form().map(|appliance| (ApplianceName::default(), appliance)));
         all
     }
 
-    /// Whether there is another appliance than the default one.
-    pub(crate) fn has_named_appliances(&self) -> bool {
+    /// Whether metrics and messages say which appliance they mean. With `default` alone, the user has never seen a name.
+    pub(crate) fn shows_appliance_names(&self) -> bool {
         self.appliances.keys().any(|name| !name.is_default())
     }
 

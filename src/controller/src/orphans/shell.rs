@@ -64,9 +64,9 @@ impl Orphans {
             }
         }
         if all.problems.len() == asked {
-            let is_named = all.problems.len() > 1;
-            let named = |(name, why)| if is_named { format!("appliances.{name}: {why}") } else { why };
-            return Err(Vec::from_iter(all.problems.into_iter().map(named)).join("; "));
+            let problem =
+                |one: &Arc<Appliance>| Some(one.prefix() + all.problems.get(one.name.as_str())?.as_str());
+            return Err(Vec::from_iter(self.appliances.iter().filter_map(problem)).join("; "));
         }
         Ok(all)
     }

@@ -146,9 +146,11 @@ impl Page {
                 problems.push(own.about("the appliance does not answer the leader".to_owned()));
             }
         }
-        let is_plain = self.view.appliances.iter().all(|one| !one.is_named);
+        let is_unlabelled = |name: &str| {
+            self.view.appliances.iter().any(|one| one.label.is_none() && one.name.as_str() == name)
+        };
         for found in findings(&self.view.appliances, status, ledger).into_iter().take(MAX_ROWS) {
-            let place = if is_plain || found.appliance.is_empty() {
+            let place = if is_unlabelled(&found.appliance) || found.appliance.is_empty() {
                 String::new()
             } else {
                 format!(" on {}", found.appliance)
