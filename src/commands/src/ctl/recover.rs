@@ -16,6 +16,7 @@ use tonic::{Code, Status};
 
 use super::access::Access;
 use super::{call, render};
+use crate::durable;
 use crate::failure::Failure;
 use crate::table::Table;
 use text::units;
@@ -144,12 +145,7 @@ fn last_line(file: &[u8]) -> &[u8] {
 
 /// Replaces the file atomically: an older backup with the same name is kept until the new one is on disk.
 fn write_durably(path: &Path, file: &[u8]) -> io::Result<()> {
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mut new = tempfile::NamedTempFile::new_in(directory)?;
-    new.write_all(file)?;
-    new.as_file().sync_all()?;
-    new.persist(path)?;
-    fs::File::open(directory)?.sync_all()
+    durable::replace(path, file, tempfile::NamedTempFile::new_in).map(drop)
 }
 
 fn read(name: &str) -> Result<Vec<u8>, Failure> {

@@ -2,12 +2,15 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use tempfile::{Builder, NamedTempFile};
+
+use crate::durable;
 
 /// Searched after `PATH`, which lacks some of them after `su`.
 const TOOL_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
@@ -66,20 +69,18 @@ pub(super) fn read(path: impl AsRef<Path>) -> Result<Option<Vec<u8>>> {
 pub(super) fn write(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     // A symbolic link stays one.
     let path = &fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let replace = || {
-        let directory = path.parent().ok_or(ErrorKind::InvalidInput)?;
+    let create = |directory: &Path| -> io::Result<NamedTempFile> {
         fs::create_dir_all(directory)?;
         // systemd ignores this name, and the next run reuses it.
-        let next: PathBuf = directory.join(".rds-csi.next");
-        let mut file = File::create(&next)?;
-        file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(next, path)?;
-        File::open(directory)?.sync_all()?;
-        io::Result::Ok(directory)
+        let next = Builder::new()
+            .prefix(".rds-csi.next")
+            .rand_bytes(0)
+            .make_in(directory, |next| File::create(next))?;
+        next.as_file().set_permissions(Permissions::from_mode(mode))?;
+        Ok(next)
     };
-    let directory = replace().with_context(|| format!("cannot write {}", path.display()))?;
+    let directory = durable::replace(path, content, create)
+        .with_context(|| format!("cannot write {}", path.display()))?;
     // With SELinux, sshd reads only keys that have their label.
     if has("restorecon") {
         tool("restorecon", &[]).with(directory).with(path).run()?;
