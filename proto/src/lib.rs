@@ -3,8 +3,11 @@
 //! `build.rs` compiles the `.proto` files of this package with protox, so `protoc` is not needed. Beside them
 //! are only the wire [`codec`] and the constants that both sides need; messages are interpreted by the packages that receive them.
 
+mod channel;
 pub mod codec;
 pub mod version;
+
+pub use channel::Channel;
 
 /// The most volumes in one `DescribeVolumes` request of a node.
 pub const MAX_DESCRIBED_VOLUMES: usize = 256;

@@ -26,9 +26,9 @@ impl Backoff {
         pause
     }
 
-    /// Cuts off up to half at random, so that callers do not all retry at once. Not for code that the simulator runs.
+    /// Cuts off up to half at random, so that callers do not all retry at once.
     pub fn pause_with_jitter(&mut self) -> Duration {
-        self.pause().mul_f64(rand::random_range(0.5..=1.0))
+        tasks::randomly_shortened(self.pause())
     }
 
     /// Starts again with the first pause.

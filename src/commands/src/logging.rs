@@ -15,7 +15,7 @@ use repeated::Repeated;
 
 const LEVELS: &str = "error, warn, info, debug, trace and off";
 /// The modules that a filter may name without a level: the program's own, and libraries with useful logs.
-const MODULES: [&str; 33] = [
+const MODULES: [&str; 34] = [
     "appliance",
     "axum",
     "backend",
@@ -45,6 +45,7 @@ const MODULES: [&str; 33] = [
     "state_machine",
     "storage",
     "storage_server",
+    "tasks",
     "text",
     "tls",
     "tonic",

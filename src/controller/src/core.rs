@@ -3,33 +3,35 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use backend::Backend;
 use csi::Topology;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, stream};
 use observer::Events;
 use observer::recovery::Orchestrator;
+use proto::operator::v1::{ChangePairRequest, RestorePart, RestoreReply, TakeInPart, TakeInReply};
 use replica::Replica;
 use state_machine::{ApplianceName, NodeId};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::appliances::{Appliance, Appliances, monitor, roster};
-use crate::config::{ControllerConfig, OrphansConfig};
+use crate::config::{ControllerConfig, LedgerBackupsConfig, OrphansConfig};
 use crate::dead_nodes::{Board, DeadNodes, Recoveries};
 use crate::event_poster::EventPoster;
 use crate::evidence::LeaderEvidence;
 use crate::export_check::ExportCheck;
 use crate::leading::{Panicked, Runner};
 use crate::metrics::Metrics;
-use crate::node_callers::{AdmittedNode, NodeCallers};
+use crate::node_callers::NodeCallers;
 use crate::node_gateway::Gateway;
 use crate::orphans::{LeaderLookup, Orphans, Search};
 use crate::platform::Platform;
+use crate::recovery::{Recovery, RegularBackups};
 use crate::service::ControllerService;
-use crate::sessions::{LeaderQueries, LeaderService, NodeSessions, Reports, SessionStream};
+use crate::sessions::{LeaderQueries, LeaderService, NodeSessions};
 use crate::{comparison, executor, pair, reaper};
 
 pub struct Core<P: Platform> {
@@ -43,6 +45,8 @@ pub struct Core<P: Platform> {
     /// `None` if their recovery is off.
     pub(crate) dead_nodes: Option<DeadNodes<P>>,
     pub(crate) orphans: Orphans,
+    pub(crate) recovery: Recovery<P>,
+    backup_settings: LedgerBackupsConfig,
     orphan_settings: OrphansConfig,
     reap_after: Duration,
 }
@@ -103,6 +107,8 @@ impl<P: Platform> Core<P> {
         let leader = LeaderService { sessions };
         let (orphans, orphan_settings) = (Orphans::new(service.appliances.clone()), config.orphans.clone());
         Self {
+            recovery: Recovery::new(service.leader.clone(), service.appliances.clone()),
+            backup_settings: config.ledger_backups,
             service,
             gateway,
             leader,
@@ -194,19 +200,32 @@ impl<P: Platform> Core<P> {
             one,
             Search { lookup, kubernetes, settings, orphans: self.orphans.clone() },
         );
+        let backups = RegularBackups { recovery: self.recovery.clone(), config: self.backup_settings };
+        runner.on_appliance("backups of the ledger", one, backups);
         if one.pair.is_some() {
             runner.always("reports of a pair", pair::ask(replica(), appliance()));
             runner.in_each_term("arbiter", pair::Decisions { replica: replica(), appliance: appliance() });
         }
     }
 
-    /// The gateway's `Session`, for reports that do not come from gRPC.
-    pub async fn session<R: Reports>(
+    /// `ctl restore`, without the operators' service.
+    pub async fn restore(&self, data: Vec<u8>, deadline: Instant) -> Result<RestoreReply, Status> {
+        self.recovery.restore(stream::iter([Ok(RestorePart { apply: true, data })]), deadline).await
+    }
+
+    /// The same for `ctl rebuild` and `ctl adopt`.
+    pub async fn import(
         &self,
-        caller: AdmittedNode,
-        reports: R,
-    ) -> Result<SessionStream<P, R>, Status> {
-        self.leader.sessions.serve(caller, reports, &self.gateway.callers).await
+        asked: TakeInPart,
+        by: &str,
+        deadline: Instant,
+    ) -> Result<TakeInReply, Status> {
+        self.recovery.import(stream::iter([Ok(asked)]), by, deadline).await
+    }
+
+    /// The same for `ctl pair`. Returns the epoch of the first step.
+    pub async fn change_pair(&self, name: &ApplianceName, asked: &ChangePairRequest) -> Result<u64, Status> {
+        pair::change(&self.service.replica, &self.service.appliances, name, asked).await
     }
 
     /// Time since the node's last report to this leader.

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::dead_nodes::DeadNodes;
 use crate::operator_messages::{add_exports, all_migrations, findings, history, usage_text, volume_message};
 use crate::orphans::Orphans;
-use crate::pair::{self, Arbiter};
+use crate::pair;
 use crate::recovery::{BackupStream, Recovery};
 use crate::view::{View, add_written};
 pub(crate) use drill::CsiCaller;
@@ -38,7 +38,7 @@ pub(crate) struct OperatorService {
     pub(crate) orphans: Orphans,
     /// `None`: the hotplug webhook is off.
     pub(crate) webhook: Option<Webhook>,
-    pub(crate) recovery: Recovery,
+    pub(crate) recovery: Recovery<TypeConfig>,
     /// `None`: the recovery of dead nodes is off.
     pub(crate) dead_nodes: Option<DeadNodes<TypeConfig>>,
     pub(crate) csi: CsiCaller,
@@ -278,11 +278,7 @@ impl Operator for OperatorService {
             pair::forget(&self.replica, &self.view.appliances, name).await?;
             return Ok(Response::new(v1::ChangePairReply::default()));
         }
-        let arbiter =
-            self.view.appliances.get(&name).and_then(|appliance| Arbiter::of(&self.replica, appliance));
-        let arbiter =
-            arbiter.ok_or_else(|| Status::not_found(format!("appliance: {name} is no mirrored pair")))?;
-        let epoch = arbiter.begin(asked).await?;
+        let epoch = pair::change(&self.replica, &self.view.appliances, &name, asked).await?;
         tracing::warn!(by, appliance = %name, action = asked.action, server = asked.server, "an operator has begun a change of the pair");
         Ok(Response::new(v1::ChangePairReply { epoch }))
     }

@@ -31,7 +31,6 @@ use crate::metrics::Metrics;
 use crate::node_callers::AdmitNodes;
 use crate::operator::{CsiCaller, OperatorService};
 use crate::port::Port;
-use crate::recovery::{Recovery, RegularBackups};
 use crate::status_page;
 use crate::view::View;
 
@@ -131,17 +130,12 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         appliances: appliances.clone(),
         dead_nodes: core.dead_nodes.as_ref().map(|on| on.board.clone()),
     };
-    let recovery = Recovery::new(core.service.leader.clone(), appliances.clone());
-    let mut runner = core.runner();
-    for appliance in appliances.iter() {
-        let backups = RegularBackups { recovery: recovery.clone(), config: config.ledger_backups };
-        runner.on_appliance("backups of the ledger", appliance, backups);
-    }
+    let runner = core.runner();
     let operator = OperatorService {
         replica: replica.clone(),
         orphans: core.orphans.clone(),
         webhook: webhook.clone(),
-        recovery,
+        recovery: core.recovery.clone(),
         dead_nodes: core.dead_nodes.clone(),
         csi,
         view: view.clone(),

@@ -74,17 +74,10 @@ impl NodeVolumes {
             return Ok(Vec::new());
         }
         let directory = staging.join(LINKS);
-        let failed = |error| MountError::io("list", &directory)(error);
-        let mut entries = match fs::read_dir(&directory).await {
-            Ok(entries) => entries,
-            Err(error) if is_not_there(&error) => return Ok(Vec::new()),
-            Err(error) => return Err(failed(error)),
-        };
-        let mut links = Vec::new();
-        while let Some(entry) = entries.next_entry().await.map_err(failed)? {
-            links.push(entry.path());
+        match self.kubelet.entries(&directory).await {
+            Err(error) if is_not_there(&error) => Ok(Vec::new()),
+            links => links.map_err(MountError::io("list", &directory)),
         }
-        Ok(links)
     }
 
     /// Removes the links when the volume is unstaged.
@@ -96,7 +89,7 @@ impl NodeVolumes {
             return Ok(());
         }
         let directory = staging.join(LINKS);
-        match fs::remove_dir(&directory).await {
+        match self.kubelet.remove_empty_directory(&directory).await {
             Err(error) if !is_not_there(&error) => Err(MountError::io("remove", &directory)(error)),
             Ok(()) | Err(_) => Ok(()),
         }

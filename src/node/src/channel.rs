@@ -4,7 +4,11 @@
 use std::time::Duration;
 
 use hyper_util::client::legacy::connect::HttpConnector;
+use thiserror::Error;
+use tls::{Files, OwnFiles, Tls, TlsError};
 use tonic::transport::{Channel, Endpoint};
+
+use crate::config::NodeConfig;
 
 /// Time limit for a connection attempt, in ms.
 const CONNECT_LIMIT_MS: u64 = 1_000;
@@ -22,7 +26,24 @@ pub fn connect_lazily(endpoint: Endpoint) -> Channel {
     with_limits(endpoint).connect_with_connector_lazy(connector())
 }
 
-pub(crate) fn connector() -> HttpConnector {
+#[derive(Debug, Error)]
+#[error("cannot prepare TLS for the connections to the controllers: {0}")]
+pub struct ChannelError(#[from] TlsError);
+
+/// The certificates, and a channel to each controller with its address. Needs a runtime.
+pub(crate) fn to_controllers(
+    config: &NodeConfig,
+) -> Result<(Tls, Vec<(String, proto::Channel)>), ChannelError> {
+    let own = config.tls.cert.clone().zip(config.tls.key.clone()).map(|(cert, key)| OwnFiles { cert, key });
+    let tls = Tls::follow(Files { ca: config.tls.ca.clone(), own })?;
+    let channels = config.controllers.iter().map(|address| {
+        Ok((address.clone(), tls.channel(proto::SERVER_NAME, address, connector(), with_limits)?.into()))
+    });
+    let channels = channels.collect::<Result<_, ChannelError>>()?;
+    Ok((tls, channels))
+}
+
+fn connector() -> HttpConnector {
     let mut connector = HttpConnector::new();
     // The endpoint adds TLS.
     connector.enforce_http(false);
@@ -31,7 +52,7 @@ pub(crate) fn connector() -> HttpConnector {
     connector
 }
 
-pub(crate) fn with_limits(endpoint: Endpoint) -> Endpoint {
+fn with_limits(endpoint: Endpoint) -> Endpoint {
     endpoint
         .connect_timeout(Duration::from_millis(CONNECT_LIMIT_MS))
         .http2_keep_alive_interval(Duration::from_millis(KEEP_ALIVE_MS))

@@ -286,11 +286,7 @@ impl NodeConfig {
                 socket,
                 metrics_address,
                 fabric,
-                controllers_limit: Duration::from_millis(self.deadlines.controllers_ms),
                 drain_limit: Duration::from_millis(self.deadlines.drain_ms),
-                reconcile_interval: Duration::from_secs(self.reconcile_interval_seconds),
-                session_interval: Duration::from_secs(self.session_interval_seconds),
-                kubelet_directory: self.kubelet_directory.clone(),
             }),
             _ => Err(mistakes.0),
         }
@@ -340,14 +336,10 @@ pub(crate) struct Settings {
     pub(crate) socket: SocketPath,
     pub(crate) metrics_address: SocketAddr,
     pub(crate) fabric: FabricSettings,
-    pub(crate) controllers_limit: Duration,
     pub(crate) drain_limit: Duration,
     pub(crate) topology: Topology,
     pub(crate) snapshots: bool,
     pub(crate) die_after_step: Option<Step>,
-    pub(crate) reconcile_interval: Duration,
-    pub(crate) session_interval: Duration,
-    pub(crate) kubelet_directory: PathBuf,
 }
 
 #[derive(Debug)]

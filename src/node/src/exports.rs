@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use state_machine::{ApplianceName, Generation, VolumeId};
-use tokio::time::{Instant, sleep};
+use tasks::sleep;
+use tokio::time::Instant;
 
 use crate::fabric::ExportConnection;
 use crate::outcome::NodeError;
@@ -23,7 +24,7 @@ impl NodeVolumes {
         let cuts = async {
             loop {
                 if let Err(error) =
-                    self.end_cut_connections(|connection| !connection.live, Instant::now() + ASK_LIMIT).await
+                    self.end_cut_connections(|connection| !connection.live, tasks::now() + ASK_LIMIT).await
                 {
                     tracing::warn!(%error, "cannot check whether lost connections were cut");
                 }
@@ -96,8 +97,7 @@ impl NodeVolumes {
     /// Gives the connections to an appliance the key that it expects, after having it renewed there if it is due. In the other order,
     /// I/O would hang for a minute.
     async fn refresh_key(&self, appliance: &ApplianceName) -> Result<(), NodeError> {
-        let Some((key, is_due)) =
-            self.gateway.refresh_key(appliance, None, Instant::now() + ASK_LIMIT).await?
+        let Some((key, is_due)) = self.gateway.refresh_key(appliance, None, tasks::now() + ASK_LIMIT).await?
         else {
             return Ok(());
         };
@@ -109,8 +109,7 @@ impl NodeVolumes {
         let connections = self.authenticated_connections(appliance).await?;
         // A connection that reconnects between the two changes is refused for good.
         let replaces = (is_due && connections.iter().all(|connection| connection.live)).then_some(&key);
-        let Some((key, _)) =
-            self.gateway.refresh_key(appliance, replaces, Instant::now() + ASK_LIMIT).await?
+        let Some((key, _)) = self.gateway.refresh_key(appliance, replaces, tasks::now() + ASK_LIMIT).await?
         else {
             return Ok(());
         };

@@ -17,6 +17,7 @@ pub(crate) struct Observable {
     pub(crate) metrics: Metrics,
     pub(crate) fabric: Arc<dyn Fabric>,
     pub(crate) gateway: Arc<Gateway>,
+    pub(crate) tls: tls::Tls,
     pub(crate) claims: Arc<Claims>,
 }
 
@@ -48,7 +49,7 @@ async fn scrape(State(observable): State<Observable>) -> Result<String, (StatusC
         }
         Err(error) => tracing::warn!(%error, "cannot count the connections for this scrape"),
     }
-    let expiry = observable.gateway.certificates();
+    let expiry = observable.tls.expiry();
     observable.metrics.certificate_ends("ca", expiry.ca);
     if let Some(ends) = expiry.own {
         observable.metrics.certificate_ends("node", ends);

@@ -1,6 +1,5 @@
 //! The node's identity: in registrations, reports and NVMe connections.
 
-use rustix::time::{ClockId, clock_gettime};
 use state_machine::{BootId, IdError, NodeId, NodeMoment, Nqn};
 use uuid::Uuid;
 
@@ -10,26 +9,21 @@ const HOST_NAMESPACE: Uuid = Uuid::from_u128(0x2c0f_8a41_7c1e_5d0b_8f46_0d7a_93b
 const UUID_NQN_PREFIX: &str = "nqn.2014-08.org.nvmexpress:uuid";
 
 #[derive(Debug, Clone)]
-pub(crate) struct NodeIdentity {
+pub struct NodeIdentity {
     /// The Kubernetes node's name.
-    pub(crate) node: NodeId,
-    pub(crate) boot: BootId,
-    pub(crate) host_nqn: Nqn,
+    pub node: NodeId,
+    pub boot: BootId,
+    pub host_nqn: Nqn,
     /// 0 is no limit.
-    pub(crate) max_volumes: u32,
+    pub max_volumes: u32,
 }
 
 impl NodeIdentity {
     /// The time stamp for a report. Take it before reading the state to report, so that the state is at least
     /// as new.
     pub(crate) fn moment(&self) -> NodeMoment {
-        let now = clock_gettime(ClockId::Boottime);
-        let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
-        let nanoseconds = u64::try_from(now.tv_nsec).unwrap_or_default();
-        NodeMoment {
-            boot: self.boot.clone(),
-            since_boot_ns: seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds),
-        }
+        let since_boot_ns = tasks::since_boot().as_nanos().try_into().unwrap_or(u64::MAX);
+        NodeMoment { boot: self.boot.clone(), since_boot_ns }
     }
 }
 

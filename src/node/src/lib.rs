@@ -23,12 +23,14 @@ mod gateway;
 mod http;
 mod identity;
 mod in_use;
+mod kubelet_files;
 mod metrics;
 mod mounts;
 mod operations;
 mod outcome;
 mod own_thread;
 mod ownership;
+mod plugin;
 mod pod_processes;
 mod publish;
 mod reconcile;
@@ -49,11 +51,28 @@ mod volume_io;
 mod volume_limit;
 mod volumes;
 
-pub use channel::connect_lazily;
+pub use channel::{ChannelError, connect_lazily};
 pub use config::{Deadlines, FabricConfig, NodeConfig, TlsFiles};
-pub use gateway::ChannelError;
 #[doc(hidden)]
 pub use mounts::count_mounts;
 pub use mounts::{Content, Probe, probe_disk};
 pub use run::{RunError, run};
 pub use steps::Step;
+
+/// For the simulator, which runs the [`Plugin`](machine::Plugin) on a model of a machine.
+pub mod machine {
+    pub use crate::fabric::{
+        Connect, Connection, Connections, Device, DeviceId, ExportConnection, Fabric, FabricError, Observed,
+    };
+    pub use crate::identity::NodeIdentity;
+    pub use crate::in_use::IncompleteCheck;
+    pub use crate::kubelet_files::KubeletFiles;
+    pub use crate::mounts::{
+        BindOptions, BlockTarget, Capacity, Hold, MountEntry, MountError, MountOptions, Mounts, Usage,
+    };
+    pub use crate::plugin::{Machine, Plugin};
+    pub use crate::reconcile::KubeletPaths;
+    pub use crate::service::NodeService;
+    pub use crate::tool::ToolError;
+    pub use crate::volume_io::{IoByVolume, VolumeIo};
+}

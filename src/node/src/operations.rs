@@ -6,10 +6,10 @@
 
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use state_machine::{NodeId, VolumeId};
-use tokio::time::timeout;
+use tasks::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -46,14 +46,15 @@ impl Operations {
         let mark = self.running.begin(volume.clone()).ok_or_else(busy)?;
         let (metrics, node, volume_id) = (self.metrics.clone(), self.node.clone(), volume.clone());
         let cancel = self.cancel.clone();
-        let task = self.tasks.spawn(async move {
+        let task = tasks::spawn(self.tasks.track_future(async move {
             let _until_it_ends = mark;
-            let begun = Instant::now();
+            let begun = tasks::now();
             let result = tokio::select! {
-                result = work => result,
-                () = cancel.cancelled() => Err(NodeError::Stopping),
-            };
-            let took = begun.elapsed();
+            biased;
+                            result = work => result,
+                            () = cancel.cancelled() => Err(NodeError::Stopping),
+                        };
+            let took = tasks::now() - begun;
             metrics.operation(operation, result.is_ok(), took);
             let duration_ms = took.as_secs_f64() * 1000.0;
             match &result {
@@ -69,7 +70,7 @@ impl Operations {
                 }
             }
             result
-        });
+        }));
         task.await.unwrap_or_else(|_| Err(NodeError::Interrupted { volume: volume.clone() }))
     }
 

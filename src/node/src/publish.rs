@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::fabric::{Device, Observed};
 use crate::mounts::{BindOptions, MountEntry, MountError};
 use crate::outcome::NodeError;
-use crate::volumes::{NodeVolumes, resolve};
+use crate::volumes::NodeVolumes;
 
 /// The system's own device nodes, which are never removed.
 const SYSTEM_DEVICES: &str = "/dev";
@@ -26,8 +26,8 @@ const MOUNT_OWN_FLAGS: &[&str] = &["nosuid", "nodev", "noexec", "noatime", "nodi
 impl NodeVolumes {
     /// Makes the volume available at its target path. Idempotent.
     pub(crate) async fn publish(&self, request: NodePublish, until: Instant) -> Result<(), NodeError> {
-        let staging = resolve(&request.staging_path).await?;
-        let target = resolve(&request.target_path).await?;
+        let staging = self.resolve(&request.staging_path).await?;
+        let target = self.resolve(&request.target_path).await?;
         let restage = self.stage(stage_of(&request), until);
         let is_file_system = matches!(request.access_type(), AccessType::Mount { .. });
         let device = self.device_of_staged(&request.volume, &staging, is_file_system, restage).await?;
@@ -174,7 +174,7 @@ impl NodeVolumes {
     /// Removes the volume from its target path. Idempotent.
     pub(crate) async fn unpublish(&self, request: NodeUnpublish) -> Result<(), NodeError> {
         let volume = &request.volume;
-        let target = resolve(&request.target_path).await?;
+        let target = self.resolve(&request.target_path).await?;
         let device = match self.fabric.find(volume).await? {
             Observed::Known(device) => Some(device),
             Observed::Absent | Observed::WithoutDevice(_) => None,

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use csi::{CsiServer, ServeError, Socket, SocketError};
-use prometheus::Registry;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use thiserror::Error;
@@ -17,18 +16,14 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::BoxFuture;
 
+use crate::channel::{ChannelError, to_controllers};
 use crate::config::{FabricSettings, NodeConfig, Settings};
 use crate::fabric::{Fabric, LoopFabric, NvmeFabric};
-use crate::gateway::{ChannelError, Gateway};
 use crate::http::{Observable, routes};
-use crate::metrics::Metrics;
+use crate::kubelet_files::LocalKubelet;
 use crate::mounts::{KernelMounts, Mounts};
-use crate::operations::Operations;
-use crate::reconcile::Reconciler;
+use crate::plugin::{Machine, Plugin, PluginSettings};
 use crate::required_tools::missing_tools;
-use crate::service::NodeService;
-use crate::session::Session;
-use crate::steps::Steps;
 use crate::volumes::NodeVolumes;
 #[cfg(feature = "fake")]
 use crate::{fabric::FakeFabric, fake_machine::FakeMachine, mounts::FakeMounts};
@@ -38,9 +33,6 @@ const PREDECESSOR_POLL_MS: u64 = 100;
 /// The most connections to the port for metrics and health. Prometheus and kubelet need a few, but the port
 /// is open to all.
 const HTTP_CONNECTIONS: usize = 64;
-
-/// How often the settings of all devices are checked, also while the controllers are away.
-const QUEUE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why the node plugin could not run.
 #[derive(Debug, Error)]
@@ -84,91 +76,29 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
     }
     let Some(_lock) = lock(&settings, &stop).await? else { return Ok(()) };
     let (fabric, mounts) = fabric_and_mounts(&settings).await?;
-    let metrics = Metrics::new(&Registry::new())?;
-    let identity = settings.identity.clone();
-    let gateway = Arc::new(Gateway::new(identity.clone(), &config.controllers, &config.tls)?);
-    let operations = Arc::new(Operations::new(identity.node.clone(), metrics.clone()));
-    let has_topology = !settings.topology.is_unrestricted() || !config.topology_keys.is_empty();
-    let server =
-        CsiServer::with_identity(csi::PluginIdentity { has_topology, has_snapshots: settings.snapshots });
-    let volumes = NodeVolumes {
-        identity,
-        fabric: fabric.clone(),
-        mounts,
-        gateway: gateway.clone(),
-        metrics: metrics.clone(),
-        steps: Steps::new(metrics.clone(), settings.die_after_step),
-        key_locks: Arc::default(),
-    };
-    let exports = volumes.clone().maintain_exports(settings.reconcile_interval);
-    let queues = maintain_queues(fabric.clone());
-    let reconciler = Reconciler::new(
-        volumes.clone(),
-        operations.clone(),
-        settings.kubelet_directory.clone(),
-        settings.reconcile_interval,
-    );
-    let session = Session::new(
-        volumes.clone(),
-        operations.clone(),
-        settings.kubelet_directory,
-        settings.session_interval,
-        config.recovery,
-    );
-    let service = NodeService {
-        volumes,
-        operations: operations.clone(),
-        controllers_limit: settings.controllers_limit,
-        topology: settings.topology,
-        topology_keys: config.topology_keys.clone(),
-    };
-    let address = settings.metrics_address;
+    let (has_own_connections, kubelet) = (has_own_connections(&settings.fabric), Arc::new(LocalKubelet));
+    let machine = Machine { fabric, mounts, kubelet, has_own_connections };
+    let (tls, channels) = to_controllers(&config)?;
+    let Settings { identity, topology, die_after_step, snapshots, metrics_address: address, .. } = settings;
+    let has_topology = !topology.is_unrestricted() || !config.topology_keys.is_empty();
+    let server = CsiServer::with_identity(csi::PluginIdentity { has_topology, has_snapshots: snapshots });
+    // The first task that ends, stops the others.
+    let (ending, parsed) = (stop.child_token(), PluginSettings { identity, topology, die_after_step });
+    let Plugin { service, tasks } = Plugin::new(machine, &config, parsed, channels, &ending)?;
     let http = TcpListener::bind(address).await.map_err(|source| RunError::Listen { address, source })?;
     let socket = Socket::bind(&settings.socket).await?;
 
-    // The first task that ends, stops the others.
-    let ending = stop.child_token();
-    let observable = Observable { metrics, fabric, gateway: gateway.clone(), claims: Arc::default() };
-    let (registering, serving) = (ending.clone(), ending.clone());
-    let register = tokio::spawn(async move {
-        let _stop_the_others = registering.clone().drop_guard();
-        gateway.keep_registered(registering).await;
-    });
-    let (reconciling, reporting) = (ending.clone(), ending.clone());
-    let has_own_connections = has_own_connections(&settings.fabric);
-    let reconcile = tokio::spawn(async move {
-        if has_own_connections {
-            let _stop_the_others = reconciling.clone().drop_guard();
-            reconciler.run(reconciling).await;
-        }
-    });
-    let report = tokio::spawn(async move {
-        if has_own_connections {
-            let _stop_the_others = reporting.clone().drop_guard();
-            session.run(reporting).await;
-        }
-    });
+    let (NodeVolumes { metrics, fabric, gateway, .. }, operations) =
+        (service.volumes.clone(), service.operations.clone());
+    let observable = Observable { metrics, fabric, gateway, tls, claims: Arc::default() };
     let served = async {
-        let _stop_the_others = serving.clone().drop_guard();
-        server.node(service).serve(socket, serving).await
+        let _stop_the_others = ending.clone().drop_guard();
+        server.node(service).serve(socket, ending.clone()).await
     };
     let observed = bounded_http::serve(http, routes(observable), HTTP_CONNECTIONS, ending.clone());
-    let maintained = ending.run_until_cancelled(async { tokio::join!(exports, queues) });
-    let (served, (), _) = tokio::join!(served, observed, maintained);
+    let (served, (), ()) = tokio::join!(served, observed, tasks);
     operations.drain(settings.drain_limit).await;
-    // They end with `ending`, and a panic in one has been logged.
-    register.await.ok();
-    reconcile.await.ok();
-    report.await.ok();
     Ok(served?)
-}
-
-/// Runs for ever. Its first round reaches the volumes that an earlier release has staged.
-async fn maintain_queues(fabric: Arc<dyn Fabric>) {
-    loop {
-        fabric.restore_queue_settings().await;
-        sleep(QUEUE_INTERVAL).await;
-    }
 }
 
 /// Locks out a new plugin process until this one has ended. While its operations run, no other process may

@@ -29,7 +29,7 @@ const CAPABILITIES: [rpc::Type; 5] = [
 /// How long before the caller's deadline the call returns an error with the reason, in ms.
 const ANSWER_MARGIN_MS: u64 = 200;
 
-pub(crate) struct NodeService {
+pub struct NodeService {
     pub(crate) volumes: NodeVolumes,
     pub(crate) operations: Arc<Operations>,
     /// Time limit for the controllers' answers if the caller has no earlier deadline.
@@ -60,7 +60,7 @@ impl NodeService {
     fn until(&self, metadata: &MetadataMap) -> Instant {
         let margin = Duration::from_millis(ANSWER_MARGIN_MS);
         let caller = csi::caller_timeout(metadata).map(|limit| limit.saturating_sub(margin));
-        Instant::now() + caller.map_or(self.controllers_limit, |limit| limit.min(self.controllers_limit))
+        tasks::now() + caller.map_or(self.controllers_limit, |limit| limit.min(self.controllers_limit))
     }
 }
 

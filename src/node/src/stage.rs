@@ -17,7 +17,7 @@ use crate::gateway::Login;
 use crate::mounts::{Content, MountEntry, MountOptions};
 use crate::outcome::NodeError;
 use crate::steps::Step;
-use crate::volumes::{NodeVolumes, resolve};
+use crate::volumes::NodeVolumes;
 
 /// Mount flags that the kernel prints if and only if they were given, so that existing mounts can be compared
 /// by them.
@@ -35,7 +35,7 @@ impl NodeVolumes {
 
     async fn try_to_stage(&self, request: &NodeStage, until: Instant) -> Result<(), NodeError> {
         let (volume, generation) = (&request.volume, request.publish.generation);
-        let staging = resolve(&request.staging_path).await?;
+        let staging = self.resolve(&request.staging_path).await?;
         if Nqn::attachment_of(request.publish.nvme_nqn.as_str()).is_some() {
             self.end_earlier_connection(volume, generation, until).await?;
         }
@@ -147,7 +147,7 @@ impl NodeVolumes {
     /// retry by kubelet could not change that, and `reconcile` reports the connection.
     pub(crate) async fn unstage(&self, request: NodeUnstage, until: Instant) -> Result<(), NodeError> {
         let volume = &request.volume;
-        let staging = resolve(&request.staging_path).await?;
+        let staging = self.resolve(&request.staging_path).await?;
         let observed = self.fabric.find(volume).await?;
         let ours = observed == Observed::Absent || self.is_ours(volume, until).await?;
         let device = match &observed {

@@ -12,7 +12,7 @@ use crate::condition::{Condition, VolumeHealth};
 use crate::fabric::{Device, DeviceId, Observed};
 use crate::mounts::{MountEntry, MountError, Usage};
 use crate::outcome::NodeError;
-use crate::volumes::{NodeVolumes, resolve};
+use crate::volumes::NodeVolumes;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VolumeUsage {
@@ -108,7 +108,7 @@ impl NodeVolumes {
 
     /// What `path` has of the volume. Fails if it has something else.
     pub(crate) async fn at_path(&self, volume: &VolumeId, path: &NodePath) -> Result<AtPath, NodeError> {
-        let path = resolve(path).await?;
+        let path = self.resolve(path).await?;
         let device = match self.fabric.find(volume).await? {
             Observed::Known(device) => Some(device),
             Observed::Absent | Observed::WithoutDevice(_) => None,

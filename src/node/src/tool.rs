@@ -24,7 +24,7 @@ const MAX_OUTPUT_BYTES: u64 = 64 << 10;
 const KILL_LIMIT_MS: u64 = 10_000;
 
 #[derive(Debug, Error)]
-pub(crate) enum ToolError {
+pub enum ToolError {
     /// It is not installed or not executable.
     #[error("cannot start {tool}: {source}; install it in the node plugin's image")]
     Start { tool: &'static str, source: io::Error },

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::num::NonZeroU32;
 use std::ops::Range;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use state_machine::VolumeId;
+use tasks::sleep;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
 
 use crate::fabric::Observed;
 use crate::operations::Operations;
@@ -41,7 +41,7 @@ impl NodeVolumes {
         operations: &Operations,
         mut intervals: watch::Receiver<Intervals>,
     ) {
-        let now = || UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let now = || tasks::since_1970().as_secs();
         let mut period = 0..now();
         while intervals.changed().await.is_ok() {
             period = period.end..now();
@@ -57,12 +57,12 @@ impl NodeVolumes {
     async fn trim(&self, operations: &Operations, volume: &VolumeId) {
         let (mut start, mut attempts) = (0, 0);
         while attempts < BUSY_ATTEMPTS {
-            let (volumes, id, begun) = (self.clone(), volume.clone(), Instant::now());
+            let (volumes, id, begun) = (self.clone(), volume.clone(), tasks::now());
             match operations.run("trim", volume, async move { volumes.trim_piece(&id, start).await }).await {
                 Ok(Some(next)) => {
                     start = next;
                     // Leaves the lock to kubelet's calls for half of the time.
-                    sleep(begun.elapsed()).await;
+                    sleep(tasks::now() - begun).await;
                 }
                 Err(NodeError::Busy { .. }) => {
                     attempts += 1;

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use crate::fabric::Observed;
 use crate::gateway::GatewayError;
 use crate::outcome::NodeError;
-use crate::volumes::{NodeVolumes, resolve};
+use crate::volumes::NodeVolumes;
 
 /// Time for the report to the controllers even if staging has used up the caller's time, in ms.
 const LEAST_REPORT_MS: u64 = 2_000;
@@ -73,8 +73,8 @@ impl NodeVolumes {
 
     async fn clean_up(&self, request: &NodeStage, until: Instant) -> Result<Cleanup, NodeError> {
         let volume = &request.volume;
-        let staging = resolve(&request.staging_path).await?;
-        let until = until.max(Instant::now() + Duration::from_millis(LEAST_REPORT_MS));
+        let staging = self.resolve(&request.staging_path).await?;
+        let until = until.max(tasks::now() + Duration::from_millis(LEAST_REPORT_MS));
         let observed = self.fabric.find(volume).await?;
         if let Observed::Known(device) = &observed {
             let users = self.published(&staging, device).await?;

@@ -22,12 +22,12 @@ const CLAIMS_VALID: Duration = Duration::from_secs(60);
 const CLAIMS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct VolumeIo {
+pub struct VolumeIo {
     pub(crate) read: IoCounters,
     pub(crate) written: IoCounters,
 }
 
-pub(crate) type IoByVolume = BTreeMap<VolumeId, VolumeIo>;
+pub type IoByVolume = BTreeMap<VolumeId, VolumeIo>;
 
 impl VolumeIo {
     /// Parses a block device's `stat`: operations, merges, sectors and milliseconds, first of reads, then of writes.

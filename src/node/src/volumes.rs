@@ -6,17 +6,16 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
 
 use csi::parse::NodePath;
 use parking_lot::Mutex;
 use state_machine::{ApplianceName, Generation, Nqn, VolumeId};
-use tokio::fs;
 use tokio::sync::RwLock;
 
 use crate::fabric::{Connect, Device, Fabric, Observed};
 use crate::gateway::Gateway;
 use crate::identity::NodeIdentity;
+use crate::kubelet_files::KubeletFiles;
 use crate::metrics::Metrics;
 use crate::mounts::{MountEntry, MountError, Mounts};
 use crate::outcome::NodeError;
@@ -27,6 +26,7 @@ pub(crate) struct NodeVolumes {
     pub(crate) identity: NodeIdentity,
     pub(crate) fabric: Arc<dyn Fabric>,
     pub(crate) mounts: Arc<dyn Mounts>,
+    pub(crate) kubelet: Arc<dyn KubeletFiles>,
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) metrics: Metrics,
     pub(crate) steps: Steps,
@@ -47,9 +47,9 @@ impl NodeVolumes {
         connect: &Connect,
         generation: Generation,
     ) -> Result<Device, NodeError> {
-        let begun = Instant::now();
+        let begun = tasks::now();
         let result = self.fabric.connect(connect).await;
-        self.metrics.connect(result.is_ok(), begun.elapsed());
+        self.metrics.connect(result.is_ok(), tasks::now() - begun);
         let device = result?;
         tracing::info!(
             volume = %device.volume, node = %self.identity.node, %generation, fabric = self.fabric.name(),
@@ -119,17 +119,19 @@ impl NodeVolumes {
         self.metrics.mount_operation(operation, result.is_ok());
         result
     }
-}
 
-/// `path` as the kernel prints it, with symbolic links resolved. The last component is not followed: what is
-/// mounted there may have lost its device.
-pub(crate) async fn resolve(path: &NodePath) -> Result<PathBuf, MountError> {
-    let path = path.as_path();
-    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(path.to_path_buf()) };
-    match fs::canonicalize(parent).await {
-        Ok(parent) => Ok(parent.join(name)),
-        // Nothing can be mounted below a directory that does not exist.
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(path.to_path_buf()),
-        Err(error) => Err(MountError::io("resolve", parent)(error)),
+    /// `path` as the kernel prints it, with symbolic links resolved. The last component is not followed: what is
+    /// mounted there may have lost its device.
+    pub(crate) async fn resolve(&self, path: &NodePath) -> Result<PathBuf, MountError> {
+        let path = path.as_path();
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            return Ok(path.to_path_buf());
+        };
+        match self.kubelet.canonical(parent).await {
+            Ok(parent) => Ok(parent.join(name)),
+            // Nothing can be mounted below a directory that does not exist.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(path.to_path_buf()),
+            Err(error) => Err(MountError::io("resolve", parent)(error)),
+        }
     }
 }

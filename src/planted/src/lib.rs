@@ -71,6 +71,14 @@ pub enum Bug {
     CacheTrusted,
     /// The primary of a pair connects to the standby while a flush is stuck.
     StuckFlushIgnored,
+    /// A restored ledger undoes a creation that its backup had caught, and the server removes that volume.
+    UndoAfterRestore,
+    /// The leader compares a server with a ledger that is being restored, and ends the exports that it lacks.
+    ComparisonDuringRestore,
+    /// The space guard gives up the oldest expendable snapshot, whatever that frees.
+    GuardTakesOldest,
+    /// A cut waits for the deletions of other volumes.
+    CutWaitsForDeletions,
 }
 
 pub const BUGS: &[Bug] = &[
@@ -106,6 +114,10 @@ pub const BUGS: &[Bug] = &[
     Bug::ResyncTrusted,
     Bug::CacheTrusted,
     Bug::StuckFlushIgnored,
+    Bug::UndoAfterRestore,
+    Bug::ComparisonDuringRestore,
+    Bug::GuardTakesOldest,
+    Bug::CutWaitsForDeletions,
 ];
 
 impl Bug {
@@ -145,6 +157,10 @@ impl Bug {
             Self::ResyncTrusted => "resync-trusted",
             Self::CacheTrusted => "cache-trusted",
             Self::StuckFlushIgnored => "stuck-flush-ignored",
+            Self::UndoAfterRestore => "undo-after-restore",
+            Self::ComparisonDuringRestore => "comparison-during-restore",
+            Self::GuardTakesOldest => "guard-takes-oldest",
+            Self::CutWaitsForDeletions => "cut-waits-for-deletions",
         }
     }
 }

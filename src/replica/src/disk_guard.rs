@@ -11,13 +11,13 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
 use planted::Bug;
-use state_machine::{CLUSTER_VERSION, State};
+use state_machine::State;
 use storage::{LogEntry, LogId, Vote};
 
 use crate::disk_state::{DiskState, Participation, check_disk, needs_new_term};
 use crate::error::Failure;
 use crate::local::LocalReplica;
-use crate::platform::{Identity, Log, Machine, Platform};
+use crate::platform::{Host, Identity, Log, Machine, Platform};
 use crate::promises::{KnownPromises, Promise, Promises};
 use crate::report::{Report, known_membership};
 use crate::status;
@@ -66,7 +66,7 @@ impl<P: Platform> DiskGuard<P> {
             configured: self.local.settings.peers.iter().cloned().collect(),
             membership: known_membership(&seen.committed_membership_config),
             leads: status::has_quorum(&seen, &self.local.settings.timing),
-            newest_cluster_version: CLUSTER_VERSION,
+            newest_cluster_version: self.local.host.cluster_version(),
             promises: self.known_promises.lock().clone(),
             stays_out: !self.participates_fully(),
             lost: self.local.lost(),

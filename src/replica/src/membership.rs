@@ -20,7 +20,7 @@ use proto::peer::v1::change_membership_request::Change as WireChange;
 use proto::peer::v1::{
     AdoptRequest, ChangeMembershipRequest, IdentifyRequest, ReplicaAddress, change_membership_reply,
 };
-use state_machine::{CLUSTER_VERSION, Command, State};
+use state_machine::{Command, State};
 use storage::{LogId, Membership, ReplicaNode, check_membership_size};
 
 use crate::client::Client;
@@ -30,7 +30,7 @@ use crate::forward::{Envelope, LeaderRequest, failed, invalid_answer};
 use crate::leader::{Attempt, LeaderTerm, Leadership};
 use crate::local::LocalReplica;
 use crate::past_members::PastMembers;
-use crate::platform::{Machine, Platform, leader_of};
+use crate::platform::{Host, Machine, Platform, leader_of};
 use crate::report::{IDENTIFY_TIMEOUT, identify};
 use crate::status::{MemberStatus, is_membership_committed, members};
 
@@ -234,10 +234,10 @@ impl<P: Platform> Members<P> {
     /// same log.
     async fn raise_cluster_version(&self, leader: &LeaderTerm, view: &View) {
         let present = self.local.machine.read(State::cluster_version);
-        if present >= CLUSTER_VERSION || !view.committed || view.joint {
+        let mut common = self.local.host.cluster_version();
+        if present >= common || !view.committed || view.joint {
             return;
         }
-        let mut common = CLUSTER_VERSION;
         for member in view.members.iter().filter(|member| member.id != self.local.id) {
             let peer = PeerAddress { name: member.name.clone(), address: member.address.clone() };
             match identify::<P>(&self.local.host, &peer, IdentifyRequest::default(), IDENTIFY_TIMEOUT).await {

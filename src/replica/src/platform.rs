@@ -127,6 +127,11 @@ pub trait Host<P: Platform>: Send + Sync + 'static {
         + Sync
         + 'static;
 
+    /// The newest cluster version that this replica offers.
+    fn cluster_version(&self) -> u32 {
+        state_machine::CLUSTER_VERSION
+    }
+
     /// Opens the replica's directory.
     fn open(&self) -> impl Future<Output = Result<Directory<P>, StorageError>> + Send;
 

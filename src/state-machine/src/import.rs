@@ -50,6 +50,8 @@ impl State {
     /// Whether an operation has lost its reason to change the appliance: it may have ended long ago, and its name may be in
     /// use again. Kubernetes repeats a request that it still wants.
     pub(crate) fn only_adopts(&self, generation: Generation) -> bool {
-        self.cluster_version >= IMPORT_VERSION && self.is_inherited(generation)
+        self.cluster_version >= IMPORT_VERSION
+            && self.is_inherited(generation)
+            && !planted::is(planted::Bug::UndoAfterRestore)
     }
 }

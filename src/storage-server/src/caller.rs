@@ -1,6 +1,5 @@
 //! Whether anybody still waits for the work of this thread. Each wait and each long loop asks; a change that has begun does not.
 
-use std::cell::RefCell;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -11,20 +10,16 @@ use crate::error::{PoolError, Result};
 /// How often a thread that waits asks.
 pub(crate) const POLL: Duration = Duration::from_millis(100);
 
-thread_local! {
-    static GONE: RefCell<Option<CancellationToken>> = const { RefCell::new(None) };
-}
-
 /// During `work`, [`check`] fails once `gone` is cancelled.
 pub(crate) fn on_behalf_of<T>(gone: CancellationToken, work: impl FnOnce() -> T) -> T {
-    GONE.set(Some(gone));
+    tasks::replace_caller(Some(gone));
     let result = work();
-    GONE.set(None);
+    tasks::replace_caller(None);
     result
 }
 
 pub(crate) fn check() -> Result<()> {
-    if GONE.with_borrow(|gone| gone.as_ref().is_some_and(CancellationToken::is_cancelled)) {
+    if tasks::is_caller_gone() {
         return Err(PoolError::Abandoned);
     }
     Ok(())
@@ -34,7 +29,7 @@ pub(crate) fn check() -> Result<()> {
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> Result<MutexGuard<'_, T>> {
     loop {
         check()?;
-        if let Some(guard) = mutex.try_lock_for(POLL) {
+        if let Some(guard) = tasks::try_lock_for(mutex, POLL) {
             return Ok(guard);
         }
     }

@@ -15,7 +15,7 @@ const HOW_TO_GET_XFS: &str = "a pool needs XFS: run `mkfs.xfs` on an empty disk,
                               (`zfs create -V`), and mount that there";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FileSystem {
+pub enum FileSystem {
     Xfs,
     /// Only for pools that exist already.
     Btrfs,

@@ -10,24 +10,28 @@ use std::any::Any;
 use std::sync::Arc;
 
 use crate::config::ServerConfig;
-use crate::store::{Files, Store};
-pub(crate) use clock::Clock;
-pub(crate) use configfs::{Configfs, Watch};
-pub(crate) use disk::{Disk, Draft, Naming, Unsynced};
-pub(crate) use kernel::{Kernel, PortRule};
+pub use crate::file_system::FileSystem;
+use crate::store::Files;
+pub use crate::store::{
+    Estimate, Held, ImageCopy, OtherFiles, Preallocator, Store, Stored, Survey, TargetIo, Turn, Usage,
+};
+pub use clock::Clock;
+pub use configfs::{Configfs, Watch};
+pub use disk::{Disk, Draft, Entry, Naming, Unsynced};
+pub use kernel::{Kernel, PortRule, TimedWork};
 
 /// Keeps a lock, or keeps something open, until it is dropped or the process ends.
 pub type Hold = Box<dyn Any + Send + Sync>;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Platform {
-    pub(crate) clock: Arc<dyn Clock>,
+pub struct Platform {
+    pub clock: Arc<dyn Clock>,
     /// For the records and the witness.
-    pub(crate) disk: Arc<dyn Disk>,
+    pub disk: Arc<dyn Disk>,
     /// For the data of volumes and snapshots.
-    pub(crate) store: Arc<dyn Store>,
-    pub(crate) configfs: Arc<dyn Configfs>,
-    pub(crate) kernel: Arc<dyn Kernel>,
+    pub store: Arc<dyn Store>,
+    pub configfs: Arc<dyn Configfs>,
+    pub kernel: Arc<dyn Kernel>,
 }
 
 impl Platform {

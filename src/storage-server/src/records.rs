@@ -172,7 +172,7 @@ impl Records {
         }
         records.create_fence()?;
         records.fill_ballast();
-        let pool = PoolId::parse(&uuid::Uuid::new_v4().to_string()).map_err(io::Error::other)?;
+        let pool = PoolId::parse(&random_id()).map_err(io::Error::other)?;
         records.store_identity(&PoolIdentity { pool: Some(pool), owner: None })?;
         records.disk.replace(&records.state.join("format"), FORMAT.as_bytes())?;
         Ok(true)
@@ -218,8 +218,8 @@ impl Records {
         Ok(self.disk.overwrite(&path, &content, false)?.sync()?)
     }
 
-    pub(crate) fn is_state_directory(&self, path: &Path) -> bool {
-        path == self.state
+    pub(crate) fn state_directory(&self) -> &Path {
+        &self.state
     }
 
     /// The place of a path that the controllers know.
@@ -449,6 +449,11 @@ impl Records {
     fn write(&self, path: &Path, record: &impl Serialize) -> Result<()> {
         Ok(self.disk.replace(path, &to_json(record)?)?)
     }
+}
+
+fn random_id() -> String {
+    let bytes = (u128::from(tasks::random()) << 64 | u128::from(tasks::random())).to_be_bytes();
+    uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
 }
 
 fn damage(path: &Path, cause: impl ToString) -> PoolError {

@@ -24,8 +24,8 @@ use state_machine::{
     AppliancePath, ByteSize, CopySource, Generation, HostKey, IdError, MAX_GROUP_VOLUMES, NodeId, Nqn,
     SnapshotId, VolumeId,
 };
+use tasks::sleep;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::sleep;
 use tokio_stream::StreamExt;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::codegen::BoxStream;
@@ -53,9 +53,14 @@ where
     // The stream stays open, because the server ends with it.
     let connections = tokio_stream::once(Ok::<_, io::Error>(connection)).chain(tokio_stream::pending());
     Server::builder()
-        .add_service(StorageServerServer::new(Service { pool }).max_decoding_message_size(MAX_REQUEST_BYTES))
+        .add_service(service(pool))
         .serve_with_incoming_shutdown(connections, closed.cancelled_owned())
         .await
+}
+
+/// The protocol without a connection.
+pub fn service(pool: Arc<Pool>) -> StorageServerServer<impl StorageServer> {
+    StorageServerServer::new(Service { pool }).max_decoding_message_size(MAX_REQUEST_BYTES)
 }
 
 struct Service {

@@ -22,13 +22,12 @@ use appliance::BlockPage;
 use state_machine::{AppliancePath, VolumeId};
 
 use crate::platform::Hold;
-use crate::records::Records;
 pub(crate) use copying::{ImageLocks, while_sharing};
 pub(crate) use files::Files;
-pub(crate) use survey::OtherFiles;
+pub use survey::OtherFiles;
 
 /// A change is durable when its method returns, unless the method says otherwise.
-pub(crate) trait Store: Debug + Send + Sync {
+pub trait Store: Debug + Send + Sync {
     /// The path of a volume's image, whether it exists or not. It ends with the name that [`volume_of_file`] reads.
     fn device_path(&self, directory: &AppliancePath, volume: &VolumeId) -> PathBuf;
 
@@ -100,12 +99,12 @@ pub(crate) trait Store: Debug + Send + Sync {
     /// The same, but a figure that is not enough is not one that a copy has lowered for a moment.
     fn steady_usage(&self, is_enough: &dyn Fn(Usage) -> bool) -> io::Result<Usage>;
 
-    /// All but the images with these IDs. Leaves out what cannot be read: one damaged image must not stop the pool.
-    fn survey(&self, records: &Records, known: BTreeSet<u64>) -> io::Result<Survey>;
+    /// All but the directory `records`, and the images with these IDs. Leaves out what cannot be read: one damaged image must not stop the pool.
+    fn survey(&self, records: &Path, known: BTreeSet<u64>) -> io::Result<Survey>;
 }
 
 /// Gives an image blocks of its own. What it writes is durable when the method returns.
-pub(crate) trait Preallocator {
+pub trait Preallocator {
     fn stored(&self) -> io::Result<Stored>;
 
     /// Writes a range again with its present content. A node's write in between would be lost.
@@ -116,7 +115,7 @@ pub(crate) trait Preallocator {
 }
 
 /// A copy without a path: it disappears when it is dropped, or the machine crashes.
-pub(crate) trait ImageCopy: Debug + Send + Sync {
+pub trait ImageCopy: Debug + Send + Sync {
     fn source(&self) -> io::Result<Stored>;
 
     /// Does what can be done while writes go on. For a group that is all of it: the captures share one pause.
@@ -138,25 +137,25 @@ pub(crate) trait ImageCopy: Debug + Send + Sync {
 }
 
 /// The right to hold back the writes to a copy's source, until this is dropped.
-pub(crate) trait Turn {
+pub trait Turn {
     /// Makes the copy equal to the source at one moment.
     fn capture(self: Box<Self>) -> io::Result<()>;
 }
 
 /// What a store has at a path.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Stored {
+pub struct Stored {
     /// False for anything else that has the path, such as a directory.
-    pub(crate) is_image: bool,
-    pub(crate) size_bytes: u64,
+    pub is_image: bool,
+    pub size_bytes: u64,
     /// May exceed the size: a file has an extent map, and XFS reserves blocks for later writes.
-    pub(crate) allocated_bytes: u64,
+    pub allocated_bytes: u64,
     /// Changes when the image is replaced. A file's inode.
-    pub(crate) id: u64,
+    pub id: u64,
     /// The file system that has it.
-    device: u64,
+    pub device: u64,
     /// When the last write began, if the store knows that.
-    pub(crate) modified_at: Option<SystemTime>,
+    pub modified_at: Option<SystemTime>,
 }
 
 impl Stored {
@@ -168,7 +167,7 @@ impl Stored {
 
 /// How the kernel's target has to write to an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TargetIo {
+pub enum TargetIo {
     /// Nothing needs a node's flush.
     Direct,
     /// Zeroing is durable only after a node's flush.
@@ -177,37 +176,37 @@ pub(crate) enum TargetIo {
 
 /// The store's space, as `df` shows it for a file system.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Usage {
-    pub(crate) size_bytes: u64,
-    pub(crate) writable_bytes: u64,
+pub struct Usage {
+    pub size_bytes: u64,
+    pub writable_bytes: u64,
     /// What is in use while the store is empty.
-    pub(crate) own_bytes: u64,
+    pub own_bytes: u64,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
+pub struct Survey {
     /// Images that are named like a volume's.
-    pub(crate) unrecorded: Vec<(VolumeId, PathBuf)>,
+    pub unrecorded: Vec<(VolumeId, PathBuf)>,
     /// Everything else, except snapshots and records.
-    pub(crate) others: OtherFiles,
+    pub others: OtherFiles,
 }
 
 /// The space that some images hold, in bytes, by their positions in a list.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Held {
+pub struct Held {
     /// What becomes free when all of these are removed.
-    pub(crate) within: BTreeMap<Vec<usize>, u64>,
+    pub within: BTreeMap<Vec<usize>, u64>,
     /// What one of them shares only with images outside the list.
-    pub(crate) with_others: BTreeMap<usize, u64>,
+    pub with_others: BTreeMap<usize, u64>,
 }
 
 /// What a capture would take.
 #[derive(Debug, Default)]
-pub(crate) struct Estimate {
+pub struct Estimate {
     /// On an idle machine.
-    pub(crate) least: Duration,
+    pub least: Duration,
     /// Why it would exceed its limit on a busy one.
-    pub(crate) too_slow: Option<String>,
+    pub too_slow: Option<String>,
 }
 
 /// The volume whose data an image with this path has.

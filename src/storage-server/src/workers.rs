@@ -47,11 +47,11 @@ pub(crate) async fn run<T: Send + 'static>(
         pool.workers.0[work as usize].clone().acquire_owned().await.map_err(|error| failed(&error))?;
     let (own, gone) = (pool.clone(), pool.closed.child_token());
     let _until_dropped = gone.clone().drop_guard();
-    let done = tokio::task::spawn_blocking(move || {
+    let done = tasks::spawn_blocking(move || {
         let _thread = thread;
         caller::on_behalf_of(gone, || caller::check().map_err(Into::into).and_then(|()| task(&own)))
     });
-    let result = done.await.map_err(|error| failed(&error))?;
+    let result = done.await.map_err(|_| BackendError::unavailable("the request has panicked"))?;
     // A deposed primary's disk may confirm a write that the other copy lacks.
     if pool.closed.is_cancelled() { Err(PoolError::Abandoned.into()) } else { result }
 }

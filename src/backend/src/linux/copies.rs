@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use proto::storage::v1::change_request::Change;
 use proto::storage::v1::{self, ListSnapshotsRequest, PrepareCopyRequest};
 use state_machine::{ByteSize, CopySource, FsType, SnapshotContent, SnapshotId, VolumeId};
-use tokio::time::timeout;
+use tasks::timeout;
 
 use super::{LinuxServer, spec_message, timed_out, volume_id};
 use crate::{BackendError, Copies, DiskSpec, Presence, SnapshotSpec, StoredSnapshot, Volumes};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use proto::storage::v1::{GetLedgerBackupAgeRequest, StoreLedgerBackupRequest};
-use tokio::time::timeout;
+use tasks::timeout;
 
 use super::{LinuxServer, timed_out};
 use crate::{BackendError, LedgerBackups};

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hyper_util::rt::TokioIo;
+use proto::Channel;
 use proto::storage::v1::change_request::Change;
 use proto::storage::v1::storage_server_client::StorageServerClient;
 use proto::storage::v1::{
@@ -25,10 +26,10 @@ use proto::storage::v1::{
     ListUnusedFilesRequest, ListVolumesRequest, Volume, VolumeLocation, VolumeSpec,
 };
 use state_machine::{AppliancePath, Generation, HostAddress, HostKey, NodeId, Nqn, VolumeId};
+use tasks::timeout;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::{Endpoint, Uri};
 use tonic::{Response, Status};
 
 use crate::acting::Acting;
@@ -77,7 +78,8 @@ impl LinuxServer {
         let settings = Arc::new(Settings::check(config)?);
         let logins = watch::Sender::new(());
         let connect = program::starter(command, settings.clone(), on_connect, logins.clone());
-        Ok(Self { logins, ..Self::new(connect, settings.read_timeout, settings.change_timeout) })
+        let Settings { read_timeout, change_timeout, .. } = *settings;
+        Ok(Self::over(channel(connect, read_timeout), logins, read_timeout, change_timeout))
     }
 
     /// `connect` returns a stream to the server. It is called when there is no connection.
@@ -90,14 +92,23 @@ impl LinuxServer {
         F: Future<Output = io::Result<S>> + Send + 'static,
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let client = StorageServerClient::new(channel(connect, read_timeout))
-            .max_decoding_message_size(MAX_RESPONSE_BYTES);
+        Self::over(channel(connect, read_timeout), watch::Sender::new(()), read_timeout, change_timeout)
+    }
+
+    /// `logins` has to change whenever the channel's connection begins or ends.
+    pub fn over(
+        channel: Channel,
+        logins: watch::Sender<()>,
+        read_timeout: Duration,
+        change_timeout: Duration,
+    ) -> Self {
+        let client = StorageServerClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         Self {
             changes: Queue::new(client.clone(), change_timeout),
             client,
             fence: Arc::default(),
             acting: Acting::default(),
-            logins: watch::Sender::new(()),
+            logins,
             read_timeout,
             change_timeout,
         }
@@ -140,7 +151,7 @@ impl LinuxServer {
         change: Change,
         check: impl Fn() -> Result<(), BackendError> + Send + Sync,
     ) -> Result<(), BackendError> {
-        let (term, busy_until) = (self.fence.term()?, Instant::now() + BUSY_PATIENCE);
+        let (term, busy_until) = (self.fence.term()?, tasks::now() + BUSY_PATIENCE);
         let (mut failure, mut refusal) = (None, String::new());
         let (mut attempts, mut overtakings) = (0, 0);
         while attempts < CHANGE_ATTEMPTS {
@@ -159,14 +170,14 @@ impl LinuxServer {
                     attempts += 1;
                 }
                 // The server keeps the volume free after the present piece of its copy.
-                Err(BackendError::Busy { .. }) if Instant::now() < busy_until => {}
+                Err(BackendError::Busy { .. }) if tasks::now() < busy_until => {}
                 Err(BackendError::Unavailable { reason }) => {
                     failure.get_or_insert(reason);
                     attempts += 1;
                 }
                 Err(error) => return Err(error),
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tasks::sleep(RETRY_PAUSE).await;
         }
         let problem = failure.unwrap_or(refusal);
         Err(BackendError::unavailable(format!(
@@ -191,6 +202,7 @@ where
         .keep_alive_timeout(read_timeout)
         .keep_alive_while_idle(true)
         .connect_with_connector_lazy(connector)
+        .into()
 }
 
 fn timed_out(limit: Duration) -> BackendError {

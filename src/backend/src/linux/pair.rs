@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use proto::Channel;
 use proto::storage::v1::GetVersionRequest;
 use proto::storage::v1::pair_server_client::PairServerClient;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tonic::transport::Channel;
 
 use super::{channel, program, timed_out};
 use crate::config::{ApplianceConfig, ConfigErrors, Settings};

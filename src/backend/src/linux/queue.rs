@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use proto::Channel;
 use proto::storage::v1::change_request::Change;
 use proto::storage::v1::storage_server_client::StorageServerClient;
 use proto::storage::v1::{ChangeGroupRequest, ChangeReply, ChangeRequest, Claimant};
+use tasks::timeout;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::timed_out;
@@ -106,7 +106,7 @@ impl Queue {
         waiting.changes.push_back((draft, caller));
         if !std::mem::replace(&mut waiting.has_sender, true) {
             // In a task, because a caller that is cancelled must not take the others of its group with it.
-            tokio::spawn(self.clone().send_urgent());
+            tasks::spawn(self.clone().send_urgent());
         }
         answer
     }

@@ -96,7 +96,8 @@ pub(crate) fn compare(
     after: &State,
 ) -> Differences {
     let mut found = Differences::default();
-    if before.is_importing() || after.is_importing() {
+    if (before.is_importing() || after.is_importing()) && !planted::is(planted::Bug::ComparisonDuringRestore)
+    {
         return found;
     }
     let of_server = inventory.findings.iter();

@@ -65,10 +65,7 @@ impl<P: Platform> Shell<P> {
         let mut logins = term.runner.backend.inspection.as_ref().and_then(|inspection| inspection.logins());
         let mut health = self.appliance.monitor.watch_health();
         loop {
-            while self
-                .replica
-                .read_local(|ledger| ledger.cluster_version() < POOL_VERSION || ledger.is_importing())
-            {
+            while self.replica.read_local(has_to_wait) {
                 if applied.changed().await.is_err() {
                     return;
                 }
@@ -150,4 +147,9 @@ pub(super) fn pause(ledger: &State, name: &ApplianceName, failed_after: Option<D
     let volumes = u32::try_from(ledger.volumes().totals(name).count).unwrap_or(u32::MAX);
     let shortest = if known.findings.contains_key(&Topic::Exports) { RETRY } else { INTERVAL };
     shortest.max(INTERVAL_PER_VOLUME * volumes)
+}
+
+fn has_to_wait(ledger: &State) -> bool {
+    ledger.cluster_version() < POOL_VERSION
+        || ledger.is_importing() && !planted::is(planted::Bug::ComparisonDuringRestore)
 }

@@ -122,6 +122,20 @@ pub(crate) async fn forget(
     propose(replica, Command::ForgetPair { appliance }).await
 }
 
+/// Commits the first step of an operator's request, and returns its epoch.
+pub(crate) async fn change<P: Platform>(
+    replica: &Replica<P>,
+    appliances: &Appliances,
+    name: &ApplianceName,
+    asked: &v1::ChangePairRequest,
+) -> Result<u64, Status> {
+    let arbiter = appliances.get(name).and_then(|appliance| Arbiter::of(replica, appliance));
+    arbiter
+        .ok_or_else(|| Status::not_found(format!("appliance: {name} is no mirrored pair")))?
+        .begin(asked)
+        .await
+}
+
 async fn propose<P: Platform>(replica: &Replica<P>, command: Command) -> Result<(), Status> {
     let response = replica.propose(command, P::now() + COMMIT_TIMEOUT).await;
     let response = response.map_err(|error| csi::status::no_quorum(&error.to_string()))?;
@@ -245,8 +259,7 @@ impl<'a, P: Platform> Arbiter<'a, P> {
         })
     }
 
-    /// Commits the first step of an operator's request, and returns its epoch.
-    pub(crate) async fn begin(&self, asked: &v1::ChangePairRequest) -> Result<u64, Status> {
+    async fn begin(&self, asked: &v1::ChangePairRequest) -> Result<u64, Status> {
         let grant = |situation: &Situation<'_>, _: &[Heard; 2]| {
             if situation.pair.map_or(0, |pair| pair.epoch) != asked.epoch {
                 return Err(Status::failed_precondition(

@@ -1,6 +1,7 @@
 //! Imports volumes into the ledger: `ctl adopt` and `ctl rebuild`. Collects the facts and applies the
 //! verdicts.
 
+use futures::{Stream, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,13 +10,14 @@ use backend::{BackendError, Disk, Inventory, StoredSnapshot};
 use futures::future::try_join_all;
 use proto::operator::v1::{TakeInPart, TakeInReply, TakeInRow};
 use state_machine::{ApplianceName, Command, NodeId, Refusal, SnapshotId, State, VolumeId, truncate};
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use super::import_plan::{Planned, Planner};
 use super::import_rules::{Facts, NodeReports};
 use super::objects::{Objects, PersistentVolume};
 use super::{MAX_CONCURRENT, Recovery, collect, unreached};
 use crate::appliances::Appliance;
+use crate::platform::Platform;
 use crate::sessions::ConnectionState;
 
 /// What the operator has asked for.
@@ -58,18 +60,19 @@ impl Survey {
     }
 }
 
-impl Recovery {
+impl<P: Platform> Recovery<P> {
     /// Evaluates all volumes, and imports the accepted ones if the first part has `apply`. Can be repeated
     /// safely.
     pub(crate) async fn import(
         &self,
-        mut parts: Streaming<TakeInPart>,
+        mut parts: impl Stream<Item = Result<TakeInPart, Status>> + Unpin,
         operator: &str,
         deadline: Instant,
     ) -> Result<TakeInReply, Status> {
         let first = parts
-            .message()
-            .await?
+            .next()
+            .await
+            .transpose()?
             .ok_or_else(|| Status::invalid_argument("the request has no Kubernetes objects"))?;
         let TakeInPart { apply, rebuild, drop_deleted, appliance, data } = first;
         let chosen = self.chosen(&appliance)?;

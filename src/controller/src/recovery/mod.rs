@@ -31,13 +31,13 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use proto::operator::v1::FilePart;
 use state_machine::{Command, FIRST_VERSION, IMPORT_VERSION, Refusal, State};
-use storage::TypeConfig;
+use tasks::{timeout, timeout_at};
 use tokio::sync::{Mutex, MutexGuard};
-use tokio::time::{timeout, timeout_at};
 use tonic::Status;
 
 use crate::appliance;
 use crate::appliances::{Appliance, Appliances};
+use crate::platform::Platform;
 use crate::service::wait_for;
 use crate::sessions::LeaderQueries;
 pub(crate) use schedule::RegularBackups;
@@ -62,8 +62,8 @@ pub fn rehearse_backup(file: &[u8]) -> Result<state_machine::State, String> {
 pub(crate) type BackupStream = BoxStream<'static, Result<FilePart, Status>>;
 
 #[derive(Clone)]
-pub(crate) struct Recovery {
-    pub(crate) leader: LeaderQueries<TypeConfig>,
+pub(crate) struct Recovery<P: Platform> {
+    pub(crate) leader: LeaderQueries<P>,
     appliances: Appliances,
     /// Locked while a file is in memory.
     upload: Arc<Mutex<()>>,
@@ -73,8 +73,8 @@ pub(crate) struct Recovery {
     storing: Arc<Mutex<()>>,
 }
 
-impl Recovery {
-    pub(crate) fn new(leader: LeaderQueries<TypeConfig>, appliances: Appliances) -> Self {
+impl<P: Platform> Recovery<P> {
+    pub(crate) fn new(leader: LeaderQueries<P>, appliances: Appliances) -> Self {
         Self { leader, appliances, upload: Arc::default(), coding: Arc::default(), storing: Arc::default() }
     }
 
@@ -92,11 +92,11 @@ impl Recovery {
         work: impl FnOnce() -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
         let turn = self.coding.clone().lock_owned().await;
-        let running = tokio::task::spawn_blocking(move || {
+        let running = tasks::spawn_blocking(move || {
             let _turn = turn;
             work()
         });
-        running.await.map_err(|error| error.to_string())?
+        running.await.map_err(|_| "the work on the ledger has panicked".to_owned())?
     }
 
     fn cluster_id(&self) -> String {
@@ -111,7 +111,7 @@ impl Recovery {
     /// The state, once it has the cluster version that can suspend the ledger. A new cluster needs a moment for that.
     async fn state_for_takeover(&self, deadline: Instant) -> Result<State, Status> {
         let raised = |state: &State| (state.cluster_version() != FIRST_VERSION).then_some(());
-        let limit = deadline.min(Instant::now() + VERSION_TIMEOUT);
+        let limit = deadline.min(P::now() + VERSION_TIMEOUT);
         if wait_for(&self.leader.replica, 0, limit, raised).await?.is_none() {
             return Err(Status::unavailable(
                 "the cluster is new, and waits for each replica to report its version; see `rds-csi ctl status`, and try again",

@@ -1,17 +1,19 @@
 //! Restores a backup into an empty ledger.
 
+use futures::{Stream, StreamExt};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use proto::operator::v1::{RestorePart, RestoreReply};
 use state_machine::{ApplianceName, Command, SnapshotStepKind, State, Step, StepKind, plan};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::backup::{Backup, Header, decode};
 use super::{MAX_CONCURRENT, Recovery, collect};
 use crate::appliances::Appliance;
 use crate::operator_messages::volume_message;
+use crate::platform::Platform;
 use crate::service::wait_for;
 
 /// The most volumes in a reply. A volume takes more memory there than in the ledger.
@@ -27,16 +29,19 @@ struct Rehearsed {
     used: Vec<ApplianceName>,
 }
 
-impl Recovery {
+impl<P: Platform> Recovery<P> {
     /// Checks the file, and restores it if the first part has `apply`. An interrupted restore is continued by
     /// repeating the request with the same file.
     pub(crate) async fn restore(
         &self,
-        mut parts: Streaming<RestorePart>,
+        mut parts: impl Stream<Item = Result<RestorePart, Status>> + Unpin,
         deadline: Instant,
     ) -> Result<RestoreReply, Status> {
-        let first =
-            parts.message().await?.ok_or_else(|| Status::invalid_argument("the request has no backup"))?;
+        let first = parts
+            .next()
+            .await
+            .transpose()?
+            .ok_or_else(|| Status::invalid_argument("the request has no backup"))?;
         let apply = first.apply;
         let file = collect(&mut parts, first.data, |part| part.data).await?;
         let Rehearsed { backup, content, epoch, used } =
@@ -85,8 +90,7 @@ impl Recovery {
         };
         let ended =
             |state: &State| (!state.is_importing() && !plan(state).iter().any(is_adoption)).then_some(());
-        let _ =
-            wait_for(&self.leader.replica, 0, deadline.min(Instant::now() + ADOPTION_TIMEOUT), ended).await;
+        let _ = wait_for(&self.leader.replica, 0, deadline.min(P::now() + ADOPTION_TIMEOUT), ended).await;
     }
 
     /// The appliances that the lost cluster had. One that it had not may be in use by another cluster, and is not taken over.

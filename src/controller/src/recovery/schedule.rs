@@ -1,15 +1,15 @@
 //! The leader's regular backups on each Linux server. A server knows the age of its last one, so a change of leader neither repeats
 //! nor postpones a backup.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::LedgerBackups;
 use state_machine::State;
-use tokio::time::sleep;
 
 use super::Recovery;
 use crate::config::LedgerBackupsConfig;
 use crate::leading::{Duty, Led};
+use crate::platform::Platform;
 
 /// The longest time between two checks whether a backup is due. It also passes before a leader's first one.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -18,25 +18,25 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE_FACTOR: u32 = 20;
 
 /// The leader's task for one appliance.
-pub(crate) struct RegularBackups {
-    pub(crate) recovery: Recovery,
+pub(crate) struct RegularBackups<P: Platform> {
+    pub(crate) recovery: Recovery<P>,
     pub(crate) config: LedgerBackupsConfig,
 }
 
 #[tonic::async_trait]
-impl Duty<Led> for RegularBackups {
+impl<P: Platform> Duty<Led> for RegularBackups<P> {
     async fn run(&self, Led { appliance, runner, .. }: Led) {
         let interval = Duration::from_secs(self.config.interval_seconds.into());
         let Some(store) = runner.backend.ledger_backups.filter(|_| !interval.is_zero()) else { return };
         let (mut last_problem, mut retry_pause) = (None, Duration::ZERO);
         loop {
-            sleep(CHECK_INTERVAL.min(interval).max(retry_pause)).await;
-            let begun = Instant::now();
+            P::sleep(CHECK_INTERVAL.min(interval).max(retry_pause)).await;
+            let begun = P::now();
             let stored = self.recovery.back_up_if_due(&*store, self.config).await;
             retry_pause = if stored.is_ok() {
                 Duration::ZERO
             } else {
-                (begun.elapsed() * RETRY_PAUSE_FACTOR).min(interval)
+                (P::since(begun) * RETRY_PAUSE_FACTOR).min(interval)
             };
             let problem = match stored {
                 Ok(false) => continue,
@@ -51,7 +51,7 @@ impl Duty<Led> for RegularBackups {
     }
 }
 
-impl Recovery {
+impl<P: Platform> Recovery<P> {
     /// Returns whether it has stored one.
     async fn back_up_if_due(
         &self,
@@ -59,7 +59,7 @@ impl Recovery {
         config: LedgerBackupsConfig,
     ) -> Result<bool, String> {
         let ledger =
-            self.state(Instant::now() + READ_TIMEOUT).await.map_err(|status| status.message().to_owned())?;
+            self.state(P::now() + READ_TIMEOUT).await.map_err(|status| status.message().to_owned())?;
         if may_await_a_backup(&ledger) {
             return Ok(false);
         }

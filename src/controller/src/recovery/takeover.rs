@@ -9,8 +9,9 @@ use tonic::Status;
 use super::{Recovery, unreached};
 use crate::appliances::Appliance;
 use crate::ownership::Member;
+use crate::platform::Platform;
 
-impl Recovery {
+impl<P: Platform> Recovery<P> {
     fn member(&self, on: &Appliance) -> Result<Member, Status> {
         Member::of(&self.leader.replica, &on.name, self.leader.replica.term())
             .map_err(|error| on.status_of(error))

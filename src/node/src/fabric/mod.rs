@@ -28,7 +28,7 @@ use crate::volume_io::IoByVolume;
 
 /// Identifies a device while it exists.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum DeviceId {
+pub enum DeviceId {
     /// Device number, as in `st_rdev` and `/proc/self/mountinfo`.
     Number { major: u32, minor: u32 },
     #[cfg(feature = "fake")]
@@ -47,16 +47,16 @@ impl fmt::Display for DeviceId {
 
 /// A connected volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Device {
-    pub(crate) volume: VolumeId,
-    pub(crate) id: DeviceId,
-    pub(crate) path: PathBuf,
-    pub(crate) size_bytes: u64,
+pub struct Device {
+    pub volume: VolumeId,
+    pub id: DeviceId,
+    pub path: PathBuf,
+    pub size_bytes: u64,
 }
 
 /// Whether a volume is connected. If that cannot be determined, the result is an error, never `Absent`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Observed {
+pub enum Observed {
     /// Proven not to be connected.
     Absent,
     /// Connected, connecting or reconnecting, but without a block device. Contains the connection's state,
@@ -66,74 +66,74 @@ pub(crate) enum Observed {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Connection {
-    pub(crate) volume: VolumeId,
-    pub(crate) device: Option<Device>,
+pub struct Connection {
+    pub volume: VolumeId,
+    pub device: Option<Device>,
     /// Whether I/O is possible now.
-    pub(crate) live: bool,
+    pub live: bool,
     /// The connection's state, for messages.
-    pub(crate) state: String,
+    pub state: String,
 }
 
 /// A connection to an attachment's own export.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ExportConnection {
-    pub(crate) volume: VolumeId,
+pub struct ExportConnection {
+    pub volume: VolumeId,
     /// As its host NQN shows. Each has its own key.
-    pub(crate) appliance: ApplianceName,
-    pub(crate) generation: Generation,
+    pub appliance: ApplianceName,
+    pub generation: Generation,
     /// Whether I/O is possible now.
-    pub(crate) live: bool,
+    pub live: bool,
     /// What it authenticates with.
-    pub(crate) key: Option<HostKey>,
+    pub key: Option<HostKey>,
 }
 
 /// All connections of the fabric on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Connections {
+pub struct Connections {
     /// Connections whose name is a valid volume ID. Only the ledger knows whether the volume exists.
-    pub(crate) volumes: Vec<Connection>,
+    pub volumes: Vec<Connection>,
     /// Names of connections under the driver's prefix that are not volume IDs. They are reported, never
     /// changed.
-    pub(crate) foreign: Vec<String>,
+    pub foreign: Vec<String>,
     /// Volumes that may be connected in addition, each with the reason. [`Fabric::find`] returns an error for
     /// them.
-    pub(crate) unknown: BTreeMap<VolumeId, String>,
+    pub unknown: BTreeMap<VolumeId, String>,
     /// Connections whose subsystem is not known yet. While there are any, no volume counts as absent.
-    pub(crate) unidentified: Vec<String>,
+    pub unidentified: Vec<String>,
 }
 
 /// Parameters of a connection, from the publish context and the volume context.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Connect {
-    pub(crate) volume: VolumeId,
-    pub(crate) nqn: Nqn,
+pub struct Connect {
+    pub volume: VolumeId,
+    pub nqn: Nqn,
     /// From the permission to connect.
-    pub(crate) key: Option<HostKey>,
+    pub key: Option<HostKey>,
     /// From the permission too. It gives the host NQN.
-    pub(crate) appliance: ApplianceName,
+    pub appliance: ApplianceName,
     /// The appliance's storage address.
-    pub(crate) address: HostAddress,
-    pub(crate) port: u16,
+    pub address: HostAddress,
+    pub port: u16,
     /// Directory of the backing file on the appliance. Required by the loop fabric.
-    pub(crate) volume_path: Option<AppliancePath>,
+    pub volume_path: Option<AppliancePath>,
     /// Seconds after which the kernel stops reconnecting a lost NVMe controller; -1 is never. `None` in this
     /// and the following fields is the fabric's default.
-    pub(crate) ctrl_loss_tmo_seconds: Option<i32>,
+    pub ctrl_loss_tmo_seconds: Option<i32>,
     /// Seconds between reconnect attempts.
-    pub(crate) reconnect_delay_seconds: Option<u32>,
+    pub reconnect_delay_seconds: Option<u32>,
     /// Keep-alive timeout in seconds.
-    pub(crate) keep_alive_tmo_seconds: Option<u32>,
+    pub keep_alive_tmo_seconds: Option<u32>,
     /// Seconds after which I/O to a lost NVMe controller fails; -1 is never.
-    pub(crate) fast_io_fail_tmo_seconds: Option<i32>,
+    pub fast_io_fail_tmo_seconds: Option<i32>,
     /// Number of I/O queues to request.
-    pub(crate) nr_io_queues: Option<u32>,
+    pub nr_io_queues: Option<u32>,
     /// Whether the node's kernel refuses writes to the device.
-    pub(crate) is_read_only: bool,
+    pub is_read_only: bool,
 }
 
 #[derive(Debug, Error)]
-pub(crate) enum FabricError {
+pub enum FabricError {
     /// The appliance does not offer the volume or cannot be reached. Callers retry.
     #[error("cannot connect volume {volume}: {reason}")]
     Unreachable { volume: VolumeId, reason: String },
@@ -157,7 +157,7 @@ pub(crate) enum FabricError {
 /// Connects and disconnects volumes. Callers hold the volume's operation lock, so calls for one volume never
 /// overlap.
 #[async_trait]
-pub(crate) trait Fabric: Send + Sync + 'static {
+pub trait Fabric: Send + Sync + 'static {
     fn name(&self) -> &'static str;
 
     /// Reads from the system, at each call, whether the volume is connected.

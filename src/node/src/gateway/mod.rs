@@ -8,25 +8,24 @@ mod registration;
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use proto::Channel;
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
 use proto::node::v1::{
     CheckExportRequest, DescribeVolumesRequest, GetLabelsRequest, PermitConnectRequest, RefreshKeyRequest,
     ReportDisconnectedRequest,
 };
 use state_machine::{ApplianceName, BootId, Generation, HostKey, NodeId, NodeMoment, VolumeId};
+use tasks::{sleep_until, timeout};
 use thiserror::Error;
-use tls::{Expiry, Files, OwnFiles, Tls, TlsError};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use crate::channel::{connector, with_limits};
-use crate::config::TlsFiles;
 use crate::credentials::Credentials;
 use crate::identity::NodeIdentity;
 pub(crate) use description::{Described, InLedger};
@@ -68,10 +67,6 @@ pub(crate) enum GatewayError {
     Refused { code: Code, reason: String },
 }
 
-#[derive(Debug, Error)]
-#[error("cannot prepare TLS for the connections to the controllers: {0}")]
-pub struct ChannelError(#[from] TlsError);
-
 /// The answer to a node that asks whether it may connect a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Permission {
@@ -102,33 +97,22 @@ pub(crate) struct Gateway {
     /// Index of the replica that answered last.
     preferred: AtomicUsize,
     registered: watch::Sender<bool>,
-    tls: Tls,
 }
 
 impl Gateway {
-    /// Prepares channels to the controllers at these `host:port` addresses; they connect when first used.
-    /// Needs a runtime.
+    /// `channels` has each controller's address, and the way to it.
     pub(crate) fn new(
         identity: NodeIdentity,
-        controllers: &[String],
-        tls: &TlsFiles,
-    ) -> Result<Self, ChannelError> {
-        let credentials = Credentials { token_file: tls.token_file.clone() };
-        let own = tls.cert.clone().zip(tls.key.clone()).map(|(cert, key)| OwnFiles { cert, key });
-        let tls = Tls::follow(Files { ca: tls.ca.clone(), own })?;
-        let replicas = controllers.iter().map(|address| {
-            let channel = tls.channel(proto::SERVER_NAME, address, connector(), with_limits)?;
-            let channel = InterceptedService::new(channel, credentials.clone());
-            Ok(Replica { address: address.clone(), client: Client::new(channel) })
-        });
-        let replicas = replicas.collect::<Result<Vec<_>, ChannelError>>()?;
-        let (registered, _) = watch::channel(false);
-        Ok(Self { identity, replicas, preferred: AtomicUsize::new(0), registered, tls })
-    }
-
-    /// When the certificates in use expire.
-    pub(crate) fn certificates(&self) -> Expiry {
-        self.tls.expiry()
+        channels: Vec<(String, Channel)>,
+        token_file: Option<PathBuf>,
+    ) -> Self {
+        let credentials = Credentials { token_file };
+        let replica = |(address, channel)| Replica {
+            address,
+            client: NodeGatewayClient::with_interceptor(channel, credentials.clone()),
+        };
+        let (replicas, registered) = (channels.into_iter().map(replica).collect(), watch::Sender::new(false));
+        Self { identity, replicas, preferred: AtomicUsize::new(0), registered }
     }
 
     /// Asks whether the attachment of this generation is valid, so that the node may connect the volume.
@@ -286,7 +270,7 @@ impl Gateway {
             for turn in 0..self.replicas.len() {
                 let index = (first + turn) % self.replicas.len();
                 let replica = &self.replicas[index];
-                let left = until.saturating_duration_since(Instant::now());
+                let left = until.saturating_duration_since(tasks::now());
                 if left.is_zero() {
                     let last =
                         last.unwrap_or_else(|| "the deadline had passed before the first request".to_owned());
@@ -305,11 +289,11 @@ impl Gateway {
                 };
                 tracing::debug!(reason, "trying the next controller");
                 // Keep the previous error if the deadline interrupted this attempt.
-                if last.is_none() || Instant::now() < until {
+                if last.is_none() || tasks::now() < until {
                     last = Some(reason);
                 }
             }
-            sleep_until(until.min(Instant::now() + Duration::from_millis(ROUND_PAUSE_MS))).await;
+            sleep_until(until.min(tasks::now() + Duration::from_millis(ROUND_PAUSE_MS))).await;
         }
     }
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use backoff::Backoff;
 use proto::node::v1::RegisterRequest;
-use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
+use tasks::sleep;
+use tokio::time::Instant;
 
 use super::{Gateway, GatewayError, with_limit};
 use crate::identity::NodeIdentity;
@@ -29,25 +29,17 @@ impl Gateway {
         self.registered.subscribe().wait_for(|registered| *registered).await.ok();
     }
 
-    /// Registers the node whenever it is not registered, and retries without limit, until `stop` is
-    /// cancelled.
-    pub(crate) async fn keep_registered(&self, stop: CancellationToken) {
+    /// Registers the node whenever it is not registered, and retries without limit. Never returns.
+    pub(crate) async fn keep_registered(&self) {
         let mut registered = self.registered.subscribe();
-        let keep = async {
-            while registered.wait_for(|registered| !registered).await.is_ok() {
-                self.register_with_retries().await;
-            }
-        };
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = keep => {}
+        while registered.wait_for(|registered| !registered).await.is_ok() {
+            self.register_with_retries().await;
         }
     }
 
     async fn register_with_retries(&self) {
         let (mut backoff, mut logged) = (REGISTER_PAUSE, String::new());
-        while let Err(error) = self.register(Instant::now() + Duration::from_millis(REGISTER_LIMIT_MS)).await
-        {
+        while let Err(error) = self.register(tasks::now() + Duration::from_millis(REGISTER_LIMIT_MS)).await {
             let (node, text) = (&self.identity.node, error.to_string());
             match error {
                 // Only an administrator can resolve these two, and no volume can be staged until then: log

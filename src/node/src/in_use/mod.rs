@@ -81,7 +81,7 @@ pub(crate) enum Coverage {
 /// The check could not be completed. The text says why, and what to do.
 #[derive(Debug, Error)]
 #[error("{0}")]
-pub(crate) struct IncompleteCheck(String);
+pub struct IncompleteCheck(String);
 
 #[derive(Debug)]
 pub(crate) enum Claimed {

@@ -40,16 +40,16 @@ use crate::fabric::{Device, DeviceId};
 use crate::tool::ToolError;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MountEntry {
-    pub(crate) device: DeviceId,
+pub struct MountEntry {
+    pub device: DeviceId,
     /// The directory of the file system that is mounted; `/` is all of it.
-    pub(crate) root: String,
-    pub(crate) path: PathBuf,
-    pub(crate) fs_type: String,
+    pub root: String,
+    pub path: PathBuf,
+    pub fs_type: String,
     /// Options of the mount, then of the file system, as the kernel prints them.
-    pub(crate) options: Vec<String>,
+    pub options: Vec<String>,
     /// Whether the mount or its file system is read-only.
-    pub(crate) read_only: bool,
+    pub read_only: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,11 +63,11 @@ pub enum Content {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MountOptions {
-    pub(crate) fs_type: FsType,
+pub struct MountOptions {
+    pub fs_type: FsType,
     /// Mount flags from the request.
-    pub(crate) flags: Vec<String>,
-    pub(crate) read_only: bool,
+    pub flags: Vec<String>,
+    pub read_only: bool,
 }
 
 impl MountEntry {
@@ -83,43 +83,43 @@ impl MountEntry {
 
 /// Options of a bind mount.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct BindOptions {
-    pub(crate) read_only: bool,
+pub struct BindOptions {
+    pub read_only: bool,
     /// Mount flags, as in mount(8).
-    pub(crate) flags: Vec<String>,
+    pub flags: Vec<String>,
 }
 
 /// A block volume at a pod's target path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct BlockTarget {
+pub struct BlockTarget {
     /// The device that the path opens.
-    pub(crate) device: DeviceId,
+    pub device: DeviceId,
     /// Whether the volume was published read-only.
-    pub(crate) read_only: bool,
+    pub read_only: bool,
 }
 
 /// An open device. While it exists, the device's path and number are not reused for another device.
-#[derive(Debug)]
-pub(crate) struct Hold {
+#[derive(Debug, Default)]
+pub struct Hold {
     _open: Option<File>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Usage {
-    pub(crate) bytes: Capacity,
-    pub(crate) inodes: Capacity,
+pub struct Usage {
+    pub bytes: Capacity,
+    pub inodes: Capacity,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Capacity {
-    pub(crate) total: u64,
-    pub(crate) used: u64,
+pub struct Capacity {
+    pub total: u64,
+    pub used: u64,
     /// What users other than root can still allocate.
-    pub(crate) available: u64,
+    pub available: u64,
 }
 
 #[derive(Debug, Error)]
-pub(crate) enum MountError {
+pub enum MountError {
     #[error(transparent)]
     Tool(#[from] ToolError),
     #[error("cannot {action} {}: {source}", path.display())]
@@ -185,7 +185,7 @@ fn repair_tool(fs_type: &FsType) -> &'static str {
 
 /// Operations on mounts and file systems. Callers hold the volume's operation lock.
 #[async_trait]
-pub(crate) trait Mounts: Send + Sync + 'static {
+pub trait Mounts: Send + Sync + 'static {
     /// All mounts, in the order in which they were made. Of several at one path, the last one is in force.
     async fn table(&self) -> Result<Vec<MountEntry>, MountError>;
 

@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use csi::DRIVER_NAME;
 use state_machine::VolumeId;
 use tokio::time::Instant;
 
-use super::kubelet::{self, KubeletPaths, Role};
+use super::kubelet::{KubeletPaths, Role};
 use crate::fabric::{Connection, DeviceId};
 use crate::mounts::{MountEntry, MountError};
 use crate::outcome::NodeError;
@@ -92,7 +91,7 @@ impl Observer {
             |volume: &VolumeId| device_of(&before.volumes, volume) == device_of(&now.volumes, volume);
         let mut paths = self.paths(&usage, &now.volumes).await?;
         paths.retain(|path| is_settled(&path.volume));
-        let ages = self.ages(&now.volumes, Instant::now());
+        let ages = self.ages(&now.volumes, tasks::now());
         let settled = now.volumes.iter().filter(|connection| is_settled(&connection.volume));
         let facts = settled.map(|connection| {
             let device = connection.device.as_ref().map(|device| &device.id);
@@ -183,7 +182,7 @@ pub(crate) struct VolumeUses {
 
 impl VolumeUses {
     pub(crate) async fn read(volumes: &NodeVolumes, kubelet_directory: &Path) -> Result<Self, NodeError> {
-        let kubelet = kubelet::read(kubelet_directory, DRIVER_NAME).await?;
+        let kubelet = volumes.kubelet.paths(kubelet_directory).await?;
         let table = volumes.mounts.table().await?;
         let mut nodes = Vec::new();
         for path in &kubelet.device_nodes {

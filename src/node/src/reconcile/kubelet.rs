@@ -58,7 +58,7 @@ pub(super) struct KubeletPath {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct KubeletPaths {
+pub struct KubeletPaths {
     /// Paths of this driver's volumes.
     pub(super) owned: Vec<KubeletPath>,
     /// Device nodes of block volumes, of all drivers.
@@ -72,7 +72,7 @@ struct VolumeData {
     volume_handle: String,
 }
 
-pub(super) async fn read(directory: &Path, driver: &'static str) -> Result<KubeletPaths, MountError> {
+pub(crate) async fn read(directory: &Path, driver: &'static str) -> Result<KubeletPaths, MountError> {
     let path = directory.to_path_buf();
     with_timeout(READ_LIMIT_MS, "read", directory, move || Ok(paths_in(&path, driver))).await?
 }

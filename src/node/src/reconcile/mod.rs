@@ -33,9 +33,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tasks::sleep;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
 use crate::operations::Operations;
 use crate::outcome::NodeError;
@@ -43,6 +42,8 @@ use crate::trim::Intervals;
 use crate::volumes::NodeVolumes;
 pub(crate) use facts::VolumeUses;
 use facts::{NodeFacts, Observer};
+pub use kubelet::KubeletPaths;
+pub(crate) use kubelet::read as read_kubelet_paths;
 use plan::{Finding, plan};
 pub(crate) use repair::DisconnectOutcome;
 use repair::Outcome;
@@ -75,8 +76,8 @@ impl Reconciler {
         Self { volumes, operations, kubelet_directory, interval, trim_intervals: watch::Sender::default() }
     }
 
-    /// Runs until `stop` is cancelled.
-    pub(crate) async fn run(self, stop: CancellationToken) {
+    /// Never returns.
+    pub(crate) async fn run(self) {
         let mut reports = Reports::new(self.volumes.identity.node.clone(), self.volumes.metrics.clone());
         let mut observer = Observer::new(self.volumes.clone(), self.kubelet_directory.clone());
         let work = async {
@@ -96,10 +97,10 @@ impl Reconciler {
             }
         };
         tokio::select! {
-            () = stop.cancelled() => {}
-            () = work => {}
-            () = self.volumes.trim_regularly(&self.operations, self.trim_intervals.subscribe()) => {}
-        }
+        biased;
+                    () = work => {}
+                    () = self.volumes.trim_regularly(&self.operations, self.trim_intervals.subscribe()) => {}
+                }
     }
 
     /// Reads the node before the ledger: a volume that was connected by then had its permission before, so
@@ -107,7 +108,7 @@ impl Reconciler {
     async fn find(&self, observer: &mut Observer) -> Result<Vec<Finding>, NodeError> {
         let facts: NodeFacts = observer.observe().await?;
         let asked: Vec<_> = facts.volumes().into_iter().collect();
-        let until = Instant::now() + Duration::from_millis(DESCRIBE_LIMIT_MS);
+        let until = tasks::now() + Duration::from_millis(DESCRIBE_LIMIT_MS);
         let ledger = self.volumes.gateway.describe(&asked, until).await?;
         self.trim_intervals.send_replace(ledger.trim_intervals.clone());
         Ok(plan(&facts, &ledger))

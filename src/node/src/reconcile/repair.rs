@@ -93,7 +93,7 @@ impl Reconciler {
 
 /// Deadline for an answer of the controllers.
 fn deadline() -> Instant {
-    Instant::now() + Duration::from_millis(ASK_LIMIT_MS)
+    tasks::now() + Duration::from_millis(ASK_LIMIT_MS)
 }
 
 impl NodeVolumes {

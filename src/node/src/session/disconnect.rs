@@ -7,7 +7,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use state_machine::{Generation, VolumeId};
-use tokio::time::Instant;
 
 use crate::gateway::InLedger;
 use crate::outcome::NodeError;
@@ -39,7 +38,7 @@ impl NodeVolumes {
         generation: Generation,
         kubelet: &Path,
     ) -> Result<OrderOutcome, NodeError> {
-        let until = Instant::now() + Duration::from_millis(ASK_LIMIT_MS);
+        let until = tasks::now() + Duration::from_millis(ASK_LIMIT_MS);
         let state = self.in_ledger(volume, until).await?;
         let is_valid = match state {
             InLedger::Revoking(revoked) => revoked == generation,

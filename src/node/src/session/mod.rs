@@ -16,12 +16,10 @@ use std::time::Duration;
 
 use backoff::Backoff;
 use proto::node::v1::{LeaderOrder, NodeReport};
-use rand::Rng;
 use state_machine::{Generation, VolumeId};
+use tasks::{randomly_shortened, sleep, sleep_until, timeout};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
 use crate::gateway::Client;
@@ -89,16 +87,8 @@ impl Session {
         Self { probes, observer: Observer { volumes, operations, kubelet_directory }, interval }
     }
 
-    /// Keeps a session until `stop` is cancelled.
-    pub(crate) async fn run(self, stop: CancellationToken) {
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = self.keep() => {}
-        }
-        self.observer.volumes.metrics.session_connected(false);
-    }
-
-    async fn keep(&self) {
+    /// Keeps a session. Never returns.
+    pub(crate) async fn run(self) {
         let gateway = &self.observer.volumes.gateway;
         let (mut backoff, mut logged) = (PAUSE, String::new());
         loop {
@@ -148,7 +138,7 @@ impl Session {
     /// reason.
     async fn register_again(&self, reason: String) {
         tracing::warn!(reason, "no session; registering again");
-        let until = Instant::now() + Duration::from_millis(REGISTER_LIMIT_MS);
+        let until = tasks::now() + Duration::from_millis(REGISTER_LIMIT_MS);
         if let Err(error) = self.observer.volumes.gateway.register(until).await {
             tracing::warn!(%error, "cannot register again");
         }
@@ -184,53 +174,54 @@ impl Session {
     async fn serve(&self, mut session: Accepted, leader: &str) -> Status {
         let operations = &self.observer.operations;
         let mut observing = None;
-        let (mut wanted, mut not_before) = (false, Instant::now());
+        let (mut wanted, mut not_before) = (false, tasks::now());
         // Shortened only once: it spreads the reports of nodes that connected together, and the interval
         // keeps them apart.
-        let mut due = Instant::now() + randomly_shortened(self.until_next(&session.last_report));
-        let mut poll_at = Instant::now() + Duration::from_millis(POLL_MS);
+        let mut due = tasks::now() + randomly_shortened(self.until_next(&session.last_report));
+        let mut poll_at = tasks::now() + Duration::from_millis(POLL_MS);
         loop {
-            if wanted && observing.is_none() && Instant::now() >= not_before {
+            if wanted && observing.is_none() && tasks::now() >= not_before {
                 wanted = false;
-                not_before = Instant::now() + Duration::from_millis(OBSERVATION_PAUSE_MS);
+                not_before = tasks::now() + Duration::from_millis(OBSERVATION_PAUSE_MS);
                 let (observer, echo) = (self.observer.clone(), session.echo);
                 let holders = std::mem::take(&mut session.holders);
                 observing = Some(Box::pin(async move { (echo, observer.observe(&holders).await) }));
             }
             tokio::select! {
-                order = session.orders.message() => match order {
-                    Ok(Some(LeaderOrder { probe: Some(probe), .. })) => {
-                        // The stage of a recovered pod must not wait for the replica that has died with its node.
-                        self.observer.volumes.gateway.prefer(leader);
-                        self.probes.answer(probe, &session.reports);
-                    }
-                    Ok(Some(order)) if order.wants_io => self.send_io(&session).await,
-                    Ok(Some(order)) => {
-                        self.carry_out(&mut session, order);
-                        wanted = true;
-                    }
-                    Ok(None) => return Status::unavailable("the controller ended the session"),
-                    Err(status) => return status,
-                },
-                (echo, observation) = finished(&mut observing) => {
-                    observing = None;
-                    if let Err(lost) = self.send(&mut session, echo, observation).await {
-                        return lost;
-                    }
-                    due = Instant::now() + self.until_next(&session.last_report);
-                }
-                Some((volume, holders)) = session.found_holders.1.recv() => {
-                    session.holders.insert(volume, holders);
-                    wanted = true;
-                }
-                () = operations.ended() => wanted = true,
-                () = sleep_until(not_before), if wanted && observing.is_none() => {}
-                () = sleep_until(due), if !wanted && observing.is_none() => wanted = true,
-                () = sleep_until(poll_at), if observing.is_none() => {
-                    wanted |= self.observer.connection_states().await != session.connections;
-                    poll_at = Instant::now() + Duration::from_millis(POLL_MS);
-                }
-            }
+            biased;
+                            order = session.orders.message() => match order {
+                                Ok(Some(LeaderOrder { probe: Some(probe), .. })) => {
+                                    // The stage of a recovered pod must not wait for the replica that has died with its node.
+                                    self.observer.volumes.gateway.prefer(leader);
+                                    self.probes.answer(probe, &session.reports);
+                                }
+                                Ok(Some(order)) if order.wants_io => self.send_io(&session).await,
+                                Ok(Some(order)) => {
+                                    self.carry_out(&mut session, order);
+                                    wanted = true;
+                                }
+                                Ok(None) => return Status::unavailable("the controller ended the session"),
+                                Err(status) => return status,
+                            },
+                            (echo, observation) = finished(&mut observing) => {
+                                observing = None;
+                                if let Err(lost) = self.send(&mut session, echo, observation).await {
+                                    return lost;
+                                }
+                                due = tasks::now() + self.until_next(&session.last_report);
+                            }
+                            Some((volume, holders)) = session.found_holders.1.recv() => {
+                                session.holders.insert(volume, holders);
+                                wanted = true;
+                            }
+                            () = operations.ended() => wanted = true,
+                            () = sleep_until(not_before), if wanted && observing.is_none() => {}
+                            () = sleep_until(due), if !wanted && observing.is_none() => wanted = true,
+                            () = sleep_until(poll_at), if observing.is_none() => {
+                                wanted |= self.observer.connection_states().await != session.connections;
+                                poll_at = tasks::now() + Duration::from_millis(POLL_MS);
+                            }
+                        }
         }
     }
 
@@ -247,8 +238,10 @@ impl Session {
         let Observation { since_boot_ns, content, connections } = observation;
         let changed = (content != session.last_report).then(|| content.clone());
         let report = self.report(since_boot_ns, echo, changed);
-        let queued = session.reports.send_timeout(report, Duration::from_millis(ANSWER_LIMIT_MS)).await;
-        queued.map_err(|_| Status::unavailable("the controller does not receive reports"))?;
+        let queued = timeout(Duration::from_millis(ANSWER_LIMIT_MS), session.reports.send(report)).await;
+        if !matches!(queued, Ok(Ok(()))) {
+            return Err(Status::unavailable("the controller does not receive reports"));
+        }
         (session.last_report, session.connections) = (content, connections);
         Ok(())
     }
@@ -309,7 +302,7 @@ impl Session {
     fn start_disconnect(&self, volume: VolumeId, generation: Generation, found_holders: HoldersSender) {
         let (operations, volumes) = (self.observer.operations.clone(), self.observer.volumes.clone());
         let kubelet = self.observer.kubelet_directory.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let id = volume.clone();
             let work = async move { volumes.disconnect_as_ordered(&id, generation, &kubelet).await };
             match operations.run("cut", &volume, work).await {
@@ -342,10 +335,4 @@ async fn finished<T>(observing: &mut Option<impl Future<Output = T> + Unpin>) ->
         Some(observing) => observing.await,
         None => std::future::pending().await,
     }
-}
-
-/// A random time between half of `longest` and all of it, so that nodes that lost the same leader do not
-/// reconnect at once.
-fn randomly_shortened(longest: Duration) -> Duration {
-    longest.mul_f64(rand::rng().random_range(0.5..=1.0))
 }

@@ -1,13 +1,11 @@
 //! Answers the leader's probes, and cleans up after this node was found dead (`docs/design.md`, "Dead nodes").
 
-use std::path::Path;
 use std::sync::Arc;
 
 use proto::node::v1::{CleanUp, CleanUpResult, Cut, NodeReport, Probe};
+use tasks::spawn_blocking;
 use tokio::sync::{Mutex, mpsc};
-use tokio::task::spawn_blocking;
 
-use crate::pod_processes;
 use crate::volumes::NodeVolumes;
 
 #[derive(Clone)]
@@ -33,7 +31,7 @@ impl Probes {
             return;
         };
         let (probes, reports) = (self.clone(), reports.clone());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let _turn = turn;
             if probe.wants_addresses {
                 receipt.storage_addresses = probes.addresses().await;
@@ -59,12 +57,8 @@ impl Probes {
         if !self.may_end_pods {
             return Err("its plugin does not have the setting `recovery`".to_owned());
         }
-        let kill = move || {
-            // In this order, no process can have started unnoticed.
-            let left = pod_processes::with_cgroup(Path::new(pod_processes::CGROUPS), &pod_uids)?;
-            Ok((left, pod_processes::kill(&pod_uids)?))
-        };
-        let killed = spawn_blocking(kill).await.map_err(std::io::Error::other);
+        let kubelet = self.volumes.kubelet.clone();
+        let killed = spawn_blocking(move || kubelet.end_pods(&pod_uids)).await.map_err(std::io::Error::other);
         let (left, running) =
             killed.flatten().map_err(|error| format!("cannot end the processes of its pods: {error}"))?;
         let fabric = &self.volumes.fabric;

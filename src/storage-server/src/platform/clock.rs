@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-pub(crate) trait Clock: Debug + Send + Sync {
+pub trait Clock: Debug + Send + Sync {
     /// Never goes back.
     fn now(&self) -> Instant;
 

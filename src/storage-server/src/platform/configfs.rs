@@ -20,7 +20,7 @@ const EVENT_BUFFER_BYTES: usize = 4096;
 /// No attribute is longer, and one read returns all of it.
 const ATTRIBUTE_BYTES: usize = 4096;
 
-pub(crate) trait Configfs: Debug + Send + Sync {
+pub trait Configfs: Debug + Send + Sync {
     /// The target's group, or what the machine lacks.
     fn root(&self) -> Result<PathBuf, String>;
 
@@ -64,7 +64,7 @@ pub(crate) trait Configfs: Debug + Send + Sync {
     fn watch(&self, group: &Path) -> Option<Box<dyn Watch>>;
 }
 
-pub(crate) trait Watch: Debug + Send {
+pub trait Watch: Debug + Send {
     /// The names that any program has made (true) or removed since the last call, in order. `None` if that is not known.
     fn changes(&self) -> Option<Vec<(String, bool)>>;
 }

@@ -19,7 +19,7 @@ const PADDED_BYTES: usize = 4096;
 const USUAL_FILE_BYTES: usize = 1 << 10;
 
 /// A power cut may undo each change of a name until its directory is synced, unless the method says otherwise.
-pub(crate) trait Disk: Debug + Send + Sync {
+pub trait Disk: Debug + Send + Sync {
     fn file_system(&self, path: &Path) -> io::Result<FileSystem>;
 
     /// What a path leads to. The error names no path.
@@ -64,7 +64,7 @@ pub(crate) trait Disk: Debug + Send + Sync {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Naming<'a> {
+pub enum Naming<'a> {
     /// With its parents, unless it exists.
     Directory(&'a Path),
     /// The path gets a new file, whose content is durable.
@@ -91,20 +91,20 @@ pub(crate) enum Naming<'a> {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Entry {
-    pub(crate) is_file: bool,
-    pub(crate) is_directory: bool,
-    pub(crate) size_bytes: u64,
-    pub(crate) allocated_bytes: u64,
-    pub(crate) modified_at: SystemTime,
+pub struct Entry {
+    pub is_file: bool,
+    pub is_directory: bool,
+    pub size_bytes: u64,
+    pub allocated_bytes: u64,
+    pub modified_at: SystemTime,
 }
 
 /// Data that a power cut may lose.
-pub(crate) trait Unsynced {
+pub trait Unsynced {
     fn sync(&self) -> io::Result<()>;
 }
 
-pub(crate) trait Draft: Debug + Send {
+pub trait Draft: Debug + Send {
     /// Waits until the disk has the data, which may stay in its cache.
     fn await_data(&self) -> io::Result<()>;
 

@@ -14,7 +14,7 @@ use crate::{firewall, pair, peers};
 
 /// What the packet filter does to the target's port.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum PortRule {
+pub enum PortRule {
     /// No host can begin to connect.
     Blocked,
     /// The same, but the rule ends by itself if the process dies.
@@ -24,9 +24,9 @@ pub(crate) enum PortRule {
 }
 
 /// Work that asks its argument, before each step, whether time is left.
-pub(crate) type TimedWork<'a> = &'a mut dyn FnMut(&dyn Fn() -> bool);
+pub type TimedWork<'a> = &'a mut dyn FnMut(&dyn Fn() -> bool);
 
-pub(crate) trait Kernel: Debug + Send + Sync {
+pub trait Kernel: Debug + Send + Sync {
     /// Runs `work` once, unless the rule cannot be set.
     fn with_rule(&self, port: u16, rule: PortRule, work: &mut dyn FnMut()) -> io::Result<()>;
 

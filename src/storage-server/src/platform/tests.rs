@@ -173,7 +173,7 @@ fn the_pool_has_no_way_past_its_platform() {
         "Instant::now",
         "SystemTime::now",
         ".elapsed()",
-        "thread::sleep",
+        "thread::",
         ".exists()",
         ".try_exists()",
         ".metadata()",

@@ -1,10 +1,9 @@
 //! The threads of a pool that is served. Each repeats one step, which decides nothing by sleeping; only these loops sleep.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use std::{io, thread};
 
 use super::Pool;
 use super::guard::{Guard, MAX_PAUSE};
@@ -69,12 +68,6 @@ impl Pool {
     /// The thread works until [`Pool::close`].
     pub(super) fn spawn(&self, name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
         let closed = self.closed.clone();
-        let work = move || {
-            // Without this task the pool would look well. The unit starts another process.
-            if catch_unwind(AssertUnwindSafe(|| caller::on_behalf_of(closed, work))).is_err() {
-                std::process::abort();
-            }
-        };
-        thread::Builder::new().name(name.to_owned()).spawn(work).map(drop)
+        tasks::start_thread(name, move || caller::on_behalf_of(closed, work))
     }
 }

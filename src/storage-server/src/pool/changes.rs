@@ -6,6 +6,7 @@ use std::sync::Arc;
 use appliance::{
     BackendError, Claimant, DiskSpec, ExportId, ExportSpec, FenceNumber, Host, KeyChange, SnapshotSpec,
 };
+use planted::Bug;
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
 
 use super::chores::Chore;
@@ -161,6 +162,7 @@ impl Pool {
             | Change::UndoCreate(volume, _) => Scope::DATA.with(volume),
             Change::CreateSnapshot(spec, _) => Scope::DATA.with(&spec.id),
             Change::RemoveSnapshot(spec) => self.scope_with_restores(&spec.id),
+            Change::Cut(..) if planted::is(Bug::CutWaitsForDeletions) => Scope::EVERYTHING,
             Change::Export(DiskSpec { volume, .. })
             | Change::Attach(DiskSpec { volume, .. }, _)
             | Change::Cut(volume, ..)
@@ -180,7 +182,9 @@ impl Pool {
                 self.remove(volume, directory)?;
             }
             Change::UndoCreate(volume, directory) => {
-                self.check_undo(volume, directory)?;
+                if !planted::is(Bug::UndoAfterRestore) {
+                    self.check_undo(volume, directory)?;
+                }
                 self.remove(volume, directory)?;
             }
             Change::Attach(spec, export) => self.attach(spec, export)?,
@@ -189,7 +193,9 @@ impl Pool {
                 group.has_cut = true;
             }
             Change::EndExport(export) => {
-                self.check_end(export)?;
+                if !planted::is(Bug::ComparisonDuringRestore) {
+                    self.check_end(export)?;
+                }
                 self.end_export(export)?;
                 group.has_cut = true;
             }

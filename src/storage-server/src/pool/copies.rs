@@ -103,7 +103,7 @@ impl Pool {
         let now = self.clock.since_1970();
         files.values().try_for_each(|copy| copy.sync()).map_err(as_final)?;
         // Random, because a change may reach another process after a reconnect.
-        let handle = rand::random();
+        let handle = tasks::random();
         let taken_at_ms = now.as_millis().try_into().unwrap_or(u64::MAX);
         self.prepared().insert(handle, Prepared { images: images.to_vec(), files, taken_at_ms });
         Ok(PreparedCopy { pool: self.clone(), handle })

@@ -51,7 +51,7 @@ impl Pool {
     }
 
     /// On a pair, the ledger has vouched for this copy. A server that is the primary for the first time knows nothing against that.
-    pub(crate) fn restore_after_promotion(&self) -> Result<Restored> {
+    pub fn restore_after_promotion(&self) -> Result<Restored> {
         if self.witness.is_blank() {
             self.remember(self.records.fence()?, true);
         }

@@ -115,7 +115,12 @@ impl Pool {
         Ok(Self { _registration, ..Self::open_on(&Platform::of(&config), config)? })
     }
 
-    pub(crate) fn open_on(platform: &Platform, config: ServerConfig) -> Result<Self> {
+    /// [`Pool::init`] on another machine than this one, without its checks.
+    pub fn init_on(platform: &Platform, config: &ServerConfig) -> Result<bool> {
+        Records::create(config, platform)
+    }
+
+    pub fn open_on(platform: &Platform, config: ServerConfig) -> Result<Self> {
         Ok(Self {
             records: Records::open(&config, platform)?,
             nvmet: Nvmet::open(&config, platform)?,

@@ -170,8 +170,9 @@ impl Pool {
         let volumes = self.index().volumes();
         let inside =
             volumes.iter().filter_map(|(_, entry)| entry.recorded.as_ref()).filter(|one| one.is_inside);
-        let survey =
-            self.store.survey(&self.records, inside.filter_map(|one| Some(one.image?.id)).collect())?;
+        let survey = self
+            .store
+            .survey(self.records.state_directory(), inside.filter_map(|one| Some(one.image?.id)).collect())?;
         for (volume, path) in survey.unrecorded {
             self.look_at(&Key::Volume(volume), Some(path))?;
         }

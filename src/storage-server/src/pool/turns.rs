@@ -114,7 +114,7 @@ impl Turns {
     fn wait_until(&self, holds: impl Fn(&Queue) -> bool) -> Result<()> {
         let mut queue = self.queue.lock();
         while caller::check().map(|()| !holds(&queue))? {
-            self.shortened.wait_for(&mut queue, caller::POLL);
+            tasks::wait_for(&self.shortened, &mut queue, caller::POLL);
         }
         Ok(())
     }

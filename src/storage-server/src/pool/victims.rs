@@ -46,6 +46,9 @@ impl<S: Ord + Clone> Holdings<S> {
     /// The snapshot that exceeds its share most. It frees nothing only if it holds its blocks together with others, which are
     /// next then. Of equals, the first in their order.
     pub(super) fn next(&self) -> Option<S> {
+        if planted::is(planted::Bug::GuardTakesOldest) && !self.is_empty() {
+            return self.shares.keys().next().cloned();
+        }
         let holders = self.bytes.keys().rev().max_by_key(|holders| self.excess(holders))?;
         holders.iter().rev().max_by_key(|one| self.gain(&BTreeSet::from([(*one).clone()]))).cloned()
     }
@@ -53,6 +56,7 @@ impl<S: Ord + Clone> Holdings<S> {
     /// It is gone, and the others hold its blocks without it. Returns what it frees.
     pub(super) fn remove(&mut self, gone: &S) -> u64 {
         let freed_bytes = self.gain(&BTreeSet::from([gone.clone()]));
+        self.shares.remove(gone);
         for (mut holders, bytes) in std::mem::take(&mut self.bytes) {
             holders.remove(gone);
             self.add(holders, bytes);

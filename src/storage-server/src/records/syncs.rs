@@ -61,11 +61,8 @@ impl Records {
 
     /// Syncs at the end of the group, or at once outside of one.
     pub(super) fn sync_directory(&self, directory: &Path) -> io::Result<()> {
-        match &mut *self.group.lock() {
-            Some(group) => _ = group.unsynced.insert(directory.to_owned()),
-            None => self.disk.sync_directory(directory)?,
-        }
-        Ok(())
+        let deferred = self.group.lock().as_mut().map(|group| group.unsynced.insert(directory.to_owned()));
+        deferred.map_or_else(|| self.disk.sync_directory(directory), |_| Ok(()))
     }
 
     /// The record's directory may be new.

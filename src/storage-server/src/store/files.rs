@@ -22,7 +22,6 @@ use crate::differences;
 use crate::durable::{self, BLOCK_BYTES, at, if_there};
 use crate::file_system::{FileSystem, is_mount_point, limit_cow};
 use crate::platform::Hold;
-use crate::records::Records;
 use crate::reflink::FileCopy;
 
 /// What an empty XFS shows as used: this part for its trees, and an emergency reserve.
@@ -221,7 +220,7 @@ impl Store for Files {
         Ok(best)
     }
 
-    fn survey(&self, records: &Records, known: BTreeSet<u64>) -> io::Result<Survey> {
+    fn survey(&self, records: &Path, known: BTreeSet<u64>) -> io::Result<Survey> {
         self.walk(records, known)
     }
 }

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use state_machine::VolumeId;
 
 use super::{Files, Store, Stored, Survey, volume_of_file};
-use crate::records::Records;
 
 /// Bounds the time of a survey if the pool's directory is shared with a large tree of other files.
 const MAX_OTHER_ENTRIES: usize = 20_000;
@@ -21,7 +20,7 @@ const MIN_WATCHED_BYTES: u64 = 1 << 20;
 /// Files that are not the pool's. An operator who removes one to make room expects that room at once, and the next survey may
 /// be minutes away. So the largest ones are measured each time.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct OtherFiles {
+pub struct OtherFiles {
     /// Each with its space at the survey.
     watched: BTreeSet<(u64, PathBuf)>,
     unwatched_bytes: u64,
@@ -50,7 +49,7 @@ impl OtherFiles {
 
 impl Files {
     /// By inodes, as a volume behind a link has a second path.
-    pub(super) fn walk(&self, records: &Records, mut seen: BTreeSet<u64>) -> io::Result<Survey> {
+    pub(super) fn walk(&self, records: &Path, mut seen: BTreeSet<u64>) -> io::Result<Survey> {
         let (mut survey, device) = (Survey::default(), self.device()?);
         let (mut directories, mut entries_left) = (vec![self.root.clone()], MAX_OTHER_ENTRIES);
         while let Some(directory) = directories.pop() {
@@ -62,7 +61,7 @@ impl Files {
                 entries_left = left;
                 let (path, Ok(metadata)) = (entry.path(), entry.metadata()) else { continue };
                 if metadata.is_dir() {
-                    if metadata.dev() == device && !records.is_state_directory(&path) {
+                    if metadata.dev() == device && path != records {
                         directories.push(path);
                     }
                 } else if metadata.is_file() && seen.insert(metadata.ino()) {
