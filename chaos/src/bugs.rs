@@ -95,13 +95,25 @@ fn faults(bug: Bug) -> &'static [&'static str] {
         | Bug::ResyncTrusted
         | Bug::CacheTrusted
         | Bug::StuckFlushIgnored
+        | Bug::UndoAfterRestore
+        | Bug::ComparisonDuringRestore
+        | Bug::GuardTakesOldest
+        | Bug::CutWaitsForDeletions
         | Bug::OwnerIgnored => &[],
     }
 }
 
 /// The bugs that show only with a Linux server.
-const OF_LINUX: [Bug; 4] =
-    [Bug::UnansweredCutIsProof, Bug::CutExportReturns, Bug::OwnerIgnored, Bug::PodDeletedBeforeCut];
+const OF_LINUX: [Bug; 8] = [
+    Bug::UnansweredCutIsProof,
+    Bug::CutExportReturns,
+    Bug::OwnerIgnored,
+    Bug::PodDeletedBeforeCut,
+    Bug::UndoAfterRestore,
+    Bug::ComparisonDuringRestore,
+    Bug::GuardTakesOldest,
+    Bug::CutWaitsForDeletions,
+];
 
 /// The bugs that only `chaos pair` finds.
 const OF_PAIR: [Bug; 5] =

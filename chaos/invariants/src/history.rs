@@ -16,6 +16,9 @@ pub struct History {
     pub operations: Vec<Operation>,
     /// The appliance's own log, in its order.
     pub appliance: Vec<Mutation>,
+    /// The appliances whose changes were found in their files, and so have no fence numbers.
+    #[serde(default)]
+    pub watched: BTreeSet<usize>,
     /// Real connections and disconnections on the nodes, ordered by time.
     pub connections: Vec<ConnectionChange>,
     /// Changes of attachments and migrations in the ledger, in log order, each recorded once.

@@ -12,7 +12,7 @@ use super::queries::time;
 
 pub(super) fn check(history: &History) -> Vec<String> {
     let appliances = BTreeSet::from_iter(history.appliance.iter().map(|mutation| mutation.on));
-    appliances.into_iter().flat_map(|on| check_appliance(history, on)).collect()
+    appliances.difference(&history.watched).flat_map(|on| check_appliance(history, *on)).collect()
 }
 
 fn check_appliance(history: &History, on: usize) -> Vec<String> {

@@ -21,6 +21,7 @@ pub(crate) enum Fault {
     LinkCut,
     Partition,
     UnreliableNetwork,
+    /// This and the following ones are of the controllers and the operator.
     LeaderChange,
     NoQuorum,
     LedgerLost,
@@ -77,6 +78,12 @@ impl Profile {
             writes_per_pause: rng.pick(&[3, 30, 1000]),
             takes_over_automatically: rng.one_in(2),
         }
+    }
+
+    /// Keeps the faults of the servers and their networks, and leaves time for the cluster's own.
+    pub(crate) fn leave_to_cluster(&mut self) {
+        self.faults.retain(|fault| (*fault as usize) < Fault::LeaderChange as usize);
+        (self.ticks_per_fault, self.steps_per_fault) = (10 * self.ticks_per_fault, 4 * self.steps_per_fault);
     }
 }
 
@@ -183,7 +190,8 @@ impl World {
     /// A damaged standby and a failed primary would leave no good copy.
     fn fail_disk(&mut self, at: usize, until: u64) -> bool {
         // The loss of the only current copy stops the pair for the rest of the seed, so it is rare.
-        let is_possible = self.is_awake(at)
+        let is_possible = self.cluster.is_none()
+            && self.is_awake(at)
             && self.servers[at].drbd.has_disk()
             && !self.is_damaged
             && (self.servers[at].facts().is_mirroring() || self.rng.one_in(5));

@@ -34,7 +34,7 @@ impl Ledger {
             no_quorum_until: 0,
             ends_at: u64::MAX,
         };
-        ledger.apply(Command::RaiseClusterVersion { version: POOL_VERSION });
+        ledger.apply(Command::SetClusterVersion { version: POOL_VERSION });
         ledger
     }
 

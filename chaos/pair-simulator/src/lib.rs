@@ -4,6 +4,7 @@
 mod blocks;
 mod controllers;
 mod drbd;
+mod embedded;
 mod faults;
 mod generations;
 mod ledger;
@@ -21,6 +22,7 @@ mod tests;
 mod world;
 mod writes;
 
+pub use embedded::{Cluster, Input, Output, ServerState, TICK, run_in};
 pub use search::search;
 pub use statistics::Statistics;
 pub use world::{Outcome, Violation, run};

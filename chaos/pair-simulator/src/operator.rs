@@ -47,8 +47,8 @@ impl World {
         for at in 0..2 {
             if self.servers[at].drbd.kernel.has_stuck_flush && self.rng.one_in(5 * SECOND) {
                 let report = self.situation(self.leader()).seen(Side::BOTH[at]).report();
-                if report.is_some_and(|it| it.problem.as_deref() == Some(STUCK_REQUEST)) && self.cut_power(at)
-                {
+                let is_asked = report.is_some_and(|it| it.problem.as_deref() == Some(STUCK_REQUEST));
+                if (is_asked || self.cluster.is_some()) && self.cut_power(at) {
                     self.count("reset for a stuck flush");
                 }
             }

@@ -6,6 +6,7 @@ use appliance::pair::Note;
 use state_machine::{Pair, PairPhase, Side};
 
 use crate::controllers::Replica;
+use crate::embedded::Cluster;
 use crate::faults::Profile;
 use crate::ledger::Ledger;
 use crate::link::Wire;
@@ -57,7 +58,9 @@ pub(crate) struct World {
     pub(crate) forced: Option<Pair>,
     pub(crate) statistics: Statistics,
     pub(crate) violation: Option<Violation>,
-    story: Option<Vec<String>>,
+    pub(crate) story: Option<Vec<String>>,
+    /// The shipped controllers, in place of `replicas`. The only ledger then follows theirs.
+    pub(crate) cluster: Option<Box<dyn Cluster>>,
 }
 
 /// Plays five minutes of faults, and then the recovery. The same seed has the same outcome.
@@ -100,6 +103,7 @@ impl World {
             statistics: Statistics::default(),
             violation: None,
             story: tells_story.then(Vec::new),
+            cluster: None,
         };
         world.start_cluster();
         world
@@ -112,8 +116,12 @@ impl World {
         self.step_link();
         self.step_node();
         self.check_standby();
-        self.step_ledgers();
-        self.step_controllers();
+        if self.cluster.is_some() {
+            self.exchange();
+        } else {
+            self.step_ledgers();
+            self.step_controllers();
+        }
         let first = self.rng.index(2);
         self.step_server(first);
         self.step_server(1 - first);

@@ -10,11 +10,12 @@ use std::time::Duration;
 use state_machine::VolumeId;
 use tonic::Status;
 
+use super::features::Feature;
 use super::node::NodeError;
 use super::replica::Replica;
 use super::rng::SimRng;
 use super::runtime::{now_micros, random, sleep_ms, timeout};
-use super::sidecars::{DEADLINE, Published, is_final};
+use super::sidecars::{Claim, DEADLINE, Published, is_final};
 use super::world::{RunPhase, World, in_process};
 use invariants::history::{Answer, Operation, Request, VolumeRead};
 
@@ -155,7 +156,7 @@ impl Client {
                 break;
             }
             match self.rng.below(8) {
-                0 => self.expand(volume).await,
+                0 if self.world.features.has(Feature::Growth) => self.expand(volume).await,
                 1 => self.read(volume).await,
                 2 => at = self.restart_elsewhere(volume, at).await,
                 _ => at = self.migrate(volume, at).await,
@@ -247,17 +248,10 @@ impl Client {
     pub(super) async fn publish_and_stage(&mut self, volume: &Volume, node: usize) -> bool {
         let Some(published) = self.publish(volume, node).await else { return false };
         for _ in 0..MAX_ATTEMPTS {
-            let (world, id) = (self.world.clone(), volume.id.clone());
-            let generation = published.generation;
-            match self.on_node(node, async move { world.stage(node, &id, generation).await }).await {
+            match self.world.stage(node, &volume.id, published.context.clone()).await {
                 Ok(()) => return true,
-                Err(NodeError::NotPermitted(why)) => {
-                    self.world.log_event(|| {
-                        format!("node-{node} has no permission to connect {}: {why}", volume.id)
-                    });
-                    return false;
-                }
-                Err(NodeError::Unavailable(_) | NodeError::InUse) => self.pause().await,
+                Err(NodeError::Refused(_)) => return false,
+                Err(NodeError::Unavailable) => self.pause().await,
             }
         }
         false
@@ -266,16 +260,14 @@ impl Client {
     /// Closes, unstages and unpublishes the volume. Retries until it is detached.
     pub(super) async fn unstage_and_unpublish(&mut self, volume: &Volume, node: usize) {
         self.world.use_device(node, &volume.id, |used| used.vm = None);
-        loop {
-            let (world, id) = (self.world.clone(), volume.id.clone());
-            match self.on_node(node, async move { world.unstage(node, &id).await }).await {
-                Ok(()) => break,
+        let mut is_staged = true;
+        while is_staged {
+            match self.world.unstage(node, &volume.id).await {
+                Ok(()) => is_staged = false,
                 // The unpublish waits for the proof that a machine is off.
-                Err(NodeError::Unavailable(_)) if !self.world.nodes[node].is_up() => break,
-                Err(NodeError::Unavailable(_)) if self.rng.per_mille(FORCED_PER_MILLE) => break,
-                Err(NodeError::Unavailable(_) | NodeError::NotPermitted(_) | NodeError::InUse) => {
-                    self.pause().await;
-                }
+                Err(NodeError::Unavailable) if !self.world.nodes[node].is_up() => break,
+                Err(NodeError::Unavailable) if self.rng.per_mille(FORCED_PER_MILLE) => break,
+                Err(NodeError::Unavailable | NodeError::Refused(_)) => self.pause().await,
             }
         }
         while self.unpublish_once(volume, node).await.is_err() {
@@ -284,20 +276,12 @@ impl Client {
             } else {
                 self.pause().await;
             }
+            // Only kubelet removes a mount.
+            is_staged = is_staged && (volume.shared || self.world.unstage(node, &volume.id).await.is_err());
         }
         if self.rng.per_mille(READ_AFTER_PER_MILLE) {
             self.read(volume).await;
         }
-    }
-
-    async fn on_node<T: Send + 'static>(
-        &self,
-        node: usize,
-        work: impl Future<Output = Result<T, NodeError>> + Send + 'static,
-    ) -> Result<T, NodeError> {
-        let gone = || NodeError::Unavailable("the node plugin does not run".to_owned());
-        let plugin = self.world.nodes[node].plugin().ok_or_else(gone)?;
-        in_process(plugin, work).await.unwrap_or_else(|| Err(gone()))
     }
 
     async fn create(&mut self, volume: &Volume) -> bool {
@@ -307,7 +291,7 @@ impl Client {
         loop {
             let id = id.clone();
             let serve = move |replica: Arc<Replica>| async move {
-                replica.create_volume(id.to_string(), size_bytes, shared, None).await
+                replica.create_volume(Claim::new(id.to_string(), size_bytes, shared)).await
             };
             match self.call(request.clone(), serve, |()| Answer::Ok).await {
                 Ok(()) => return true,
@@ -362,7 +346,7 @@ impl Client {
     }
 
     async fn expand(&mut self, volume: &mut Volume) {
-        let size_bytes = volume.size_bytes + GIBIBYTE;
+        let (size_bytes, _active) = (volume.size_bytes + GIBIBYTE, self.world.during(Feature::Growth));
         let request = Request::Expand { volume: volume.id.to_string(), size_bytes };
         for _ in 0..MAX_ATTEMPTS {
             let id = volume.id.clone();
@@ -394,7 +378,16 @@ impl Client {
     pub(super) fn any_replica(&mut self) -> Option<Arc<Replica>> {
         let running: Vec<_> =
             (0..self.world.hosts.len()).filter_map(|host| self.world.replica(host)).collect();
-        self.rng.pick(&running).cloned()
+        self.rng.pick(&running).filter(|_| !self.world.objects().are_sidecars_stopped).cloned()
+    }
+
+    /// Makes one call to any running replica, which the history does not have.
+    pub(super) async fn succeeds<F: Future<Output = Result<(), Status>> + Send + 'static>(
+        &mut self,
+        call: impl FnOnce(Arc<Replica>) -> F,
+    ) -> bool {
+        let Some(replica) = self.any_replica() else { return false };
+        matches!(in_process(replica.process, call(replica)).await, Some(Ok(())))
     }
 
     /// Makes one call to any running replica, and records it.

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use state_machine::{Generation, VolumeId};
+use state_machine::VolumeId;
 
 use super::runtime::{random, sleep_ms};
-use super::world::{World, in_process, spawn_world};
+use super::world::{World, spawn_world};
 
 /// Interval at which the clone's kubelet reads its pods, in ms.
 const PODS_MS: (u64, u64) = (100, 3_000);
@@ -55,27 +55,26 @@ impl World {
             for volume in machine.connected().into_keys().filter(|volume| !attached.contains_key(volume)) {
                 self.stop_pod(clone, volume).await;
             }
-            for (volume, generation) in attached {
-                self.run_pod(clone, volume, generation).await;
+            for volume in attached.into_keys() {
+                self.run_pod(clone, volume).await;
             }
         }
     }
 
-    async fn run_pod(self: &Arc<Self>, clone: usize, volume: VolumeId, generation: Generation) {
-        let Some(plugin) = self.nodes[clone].plugin() else { return };
-        let (world, id) = (self.clone(), volume.clone());
-        let staged = in_process(plugin, async move { world.stage(clone, &id, generation).await }).await;
-        if matches!(staged, Some(Ok(()))) {
+    async fn run_pod(&self, clone: usize, volume: VolumeId) {
+        let published =
+            self.objects().attachments.get(&(volume.clone(), self.nodes[clone].id.clone())).cloned();
+        if let Some(context) = published.flatten()
+            && self.stage(clone, &volume, context).await.is_ok()
+        {
             self.use_device(clone, &volume, |used| {
                 used.vm.get_or_insert_with(|| self.kubernetes.unlisted_vm());
             });
         }
     }
 
-    async fn stop_pod(self: &Arc<Self>, clone: usize, volume: VolumeId) {
+    async fn stop_pod(&self, clone: usize, volume: VolumeId) {
         self.use_device(clone, &volume, |used| used.vm = None);
-        let Some(plugin) = self.nodes[clone].plugin() else { return };
-        let world = self.clone();
-        in_process(plugin, async move { drop(world.unstage(clone, &volume).await) }).await;
+        let _ = self.unstage(clone, &volume).await;
     }
 }

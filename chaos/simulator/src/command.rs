@@ -79,7 +79,18 @@ pub fn listed_seeds() -> Result<Vec<Seed>> {
 /// The violations of a seed, and the number of volumes for which linearizability is undecided.
 #[must_use]
 pub fn check(result: &SeedResult) -> (Vec<Violation>, usize) {
-    let report = invariants::judge(&result.history);
+    let report = match &result.lost_ledger {
+        None => invariants::judge(&result.history),
+        Some(lost) => {
+            let (mut before, after) =
+                (invariants::judge(&lost.before), invariants::judge(&lost.after(&result.history)));
+            // The first cluster has no end at which all agree.
+            before.violations.retain(|found| found.invariant != "I9");
+            before.violations.extend(after.violations);
+            before.given_up.extend(after.given_up);
+            before
+        }
+    };
     let violations = report.violations.into_iter();
     let violations =
         violations.map(|found| Violation { invariant: found.invariant.to_owned(), what: found.what });

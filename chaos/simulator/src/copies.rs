@@ -9,12 +9,14 @@ use state_machine::{CopySource, SnapshotId, Source, Subject, VolumeId, VolumeNam
 use tonic::Status;
 
 use super::client::Client;
+use super::features::Feature;
 use super::replica::Replica;
-use super::runtime::{now_ns, sleep_ms};
-use super::world::in_process;
+use super::runtime::sleep_ms;
+use super::sidecars::Claim;
 
 /// Number of names for volumes, and for snapshots.
 const NAMES: u64 = 3;
+const VOLUME_BYTES: u64 = 1 << 30;
 
 /// Pause between two operations, in ms.
 const PAUSE_MS: (u64, u64) = (500, 6_000);
@@ -49,9 +51,10 @@ impl Copier {
     async fn operate(&mut self) {
         let name =
             VolumeName::parse(&format!("copy-{}", self.client.rng.below(NAMES))).expect("the name is valid");
+        let features = &self.client.world.features;
         let subject = match self.client.rng.below(4) {
-            0 => Subject::Snapshot(SnapshotId::for_name(&name)),
-            1 => Subject::Snapshot(SnapshotId::for_group_name(&name)),
+            0 if features.has(Feature::Snapshots) => Subject::Snapshot(SnapshotId::for_name(&name)),
+            1 if features.has(Feature::Groups) => Subject::Snapshot(SnapshotId::for_group_name(&name)),
             _ => Subject::Volume(VolumeId::for_name(&name)),
         };
         match subject {
@@ -71,8 +74,8 @@ impl Copier {
         });
         let source = from.clone().map(|(source, _)| source);
         let call = move |replica: Arc<Replica>| {
-            let (name, source) = (name.to_string(), source.clone());
-            async move { replica.create_volume(name, 1, true, source).await }
+            let claim = Claim { source: source.clone(), ..Claim::new(name.to_string(), VOLUME_BYTES, true) };
+            async move { replica.create_volume(claim).await }
         };
         self.create(subject_of(&image), [image.volume].into(), call, from.map(|(_, from)| subject_of(&from)))
             .await;
@@ -81,6 +84,8 @@ impl Copier {
     async fn create_snapshot(&mut self, id: SnapshotId, name: VolumeName) {
         let live = self.live_images();
         let Some(one) = self.client.rng.pick(&live).cloned() else { return };
+        let _active =
+            self.client.world.during(if id.is_group() { Feature::Groups } else { Feature::Snapshots });
         let sources = if id.is_group() { live } else { vec![one.clone()] };
         for source in &sources {
             let image = name_of(&CopySource { snapshot: Some(id.clone()), ..source.clone() });
@@ -95,7 +100,7 @@ impl Copier {
                 if is_group {
                     replica.create_group(name, of_all).await
                 } else {
-                    replica.create_snapshot(name, &of_one).await
+                    replica.create_snapshot(name, &of_one, None).await
                 }
             }
         };
@@ -109,7 +114,7 @@ impl Copier {
         call: impl Fn(Arc<Replica>) -> F,
         mut source: Option<Subject>,
     ) {
-        while !self.succeeds(&call).await {
+        while !self.client.succeeds(&call).await {
             self.write_all();
             if self.client.rng.per_mille(UNDONE_PER_MILLE) || !self.client.faults_active() {
                 return self.delete(&subject).await;
@@ -133,18 +138,7 @@ impl Copier {
                 }
             }
         };
-        while !self.succeeds(call).await {
-            self.client.pause().await;
-        }
-    }
-
-    /// Makes one call to any running replica.
-    async fn succeeds<F: Future<Output = Result<(), Status>> + Send + 'static>(
-        &mut self,
-        call: impl Fn(Arc<Replica>) -> F,
-    ) -> bool {
-        let Some(replica) = self.client.any_replica() else { return false };
-        matches!(in_process(replica.process, call(replica)).await, Some(Ok(())))
+        self.client.insist(call).await;
     }
 
     fn images(&self) -> Vec<(Source, CopySource)> {
@@ -165,8 +159,8 @@ impl Copier {
     }
 
     fn write_all(&self) {
-        for (block, image) in (now_ns() * NAMES..).zip(self.live_images()) {
-            if self.client.world.appliances.iter().any(|one| one.write(&image.volume, block)) {
+        for image in self.live_images() {
+            if let Some(block) = self.client.world.write(&image.volume, None, None) {
                 self.record(DataEvent::Written { image: name_of(&image), block });
             }
         }
@@ -174,7 +168,8 @@ impl Copier {
 
     fn read_all(&self) {
         for (_, image) in self.images() {
-            let blocks = self.client.world.appliances.iter().find_map(|one| one.read(&image));
+            let blocks =
+                self.client.world.appliances.iter().find_map(|one| one.read(&image, <[u64]>::to_vec));
             self.record(DataEvent::Read {
                 image: name_of(&image),
                 is_snapshot: image.snapshot.is_some(),

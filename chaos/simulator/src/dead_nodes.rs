@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use invariants::history::PodDeletion;
 use observer::recovery::{Choice, LeaseAges, Orchestrator};
-use state_machine::{HostAddress, NodeId, State, VolumeId, Workload};
+use state_machine::{NodeId, State, VolumeId, Workload};
 
 use super::network::Endpoint;
 use super::runtime::{now_micros, random, sleep_ms};
@@ -56,13 +56,12 @@ impl World {
     }
 
     /// A node's name is its address.
-    pub(crate) fn peers(&self, on: usize) -> BTreeMap<HostAddress, Duration> {
+    pub(crate) fn peers(&self, on: usize) -> BTreeMap<String, Duration> {
         let connected_at = lock(&self.signs.connected_at);
         let live =
             connected_at.iter().filter(|((of, _), at)| *of == on && now_micros() - **at < KEEP_ALIVE_US);
         let silence = |at: u64| Duration::from_micros(now_micros() - at);
-        live.filter_map(|((_, node), at)| Some((HostAddress::parse(node.as_str()).ok()?, silence(*at))))
-            .collect()
+        live.map(|((_, node), at)| (node.to_string(), silence(*at))).collect()
     }
 
     pub(crate) fn unfinished_recovery(&self, state: &State) -> Option<String> {

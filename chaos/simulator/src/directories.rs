@@ -23,6 +23,7 @@ impl World {
         leader.is_some_and(|leader| leader.why_incomplete().is_none())
             && (0..REPLICAS).all(take_part)
             && !self.has_rolled_back_disk()
+            && !self.objects().are_sidecars_stopped
     }
 
     /// Whether a disk was rolled back and its replica does not participate again yet. Only running processes

@@ -44,6 +44,8 @@ pub(crate) enum CrashPoint {
     AfterApply,
     BeforeStep,
     AfterStep,
+    /// It has answered a publish, and the ledger does not have the grant yet.
+    BeforeGrant,
 }
 
 /// Faults of a replica's disk.
@@ -73,6 +75,7 @@ pub(crate) enum ServerFault {
     /// The kernel's exports are removed by hand.
     ExportsCleared,
     SecondCluster,
+    ServiceKilled,
     /// `ctl detach --cut`, whatever the node does.
     OperatorCut,
 }
@@ -163,11 +166,16 @@ pub(crate) const KINDS: &[(Kind, &str)] = &[
     (Kind::Server(ServerFault::SecondCluster), "second-cluster"),
     (Kind::Server(ServerFault::OperatorCut), "operator-cut"),
     (Kind::Node(NodeFault::Frozen), "node-frozen"),
+    (Kind::Server(ServerFault::ServiceKilled), "service-killed"),
+    (Kind::CrashAt(CrashPoint::BeforeGrant), "crash-before-grant"),
 ];
 
 impl Kind {
     pub(crate) fn needs_linux(self) -> bool {
-        matches!(self, Self::Server(_) | Self::Node(NodeFault::Frozen))
+        matches!(
+            self,
+            Self::Server(_) | Self::Node(NodeFault::Frozen) | Self::CrashAt(CrashPoint::BeforeGrant)
+        )
     }
 
     pub(crate) fn name(self) -> &'static str {

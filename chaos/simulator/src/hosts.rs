@@ -1,4 +1,4 @@
-//! The hosts of the replicas: a disk and a process each. Restarts the processes of replicas and node plugins.
+//! The hosts of the replicas: a disk and a process each. Restarts their processes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -8,7 +8,6 @@ use storage::StorageError;
 use tokio::sync::oneshot;
 
 use super::disk::{Directory, Disk, Identity};
-use super::plugin;
 use super::replica::{Replica, start};
 use super::run::Flaw;
 use super::runtime::{ProcessId, exit_process, kill, new_process, random, sleep_ms, spawn_in};
@@ -17,8 +16,6 @@ use invariants::history::Installed;
 
 /// Downtime of a replica's process after it ended, in ms.
 const RESTART_MS: (u64, u64) = (300, 4_000);
-/// Downtime of a node plugin after it ended, in ms.
-const PLUGIN_RESTART_MS: (u64, u64) = (500, 5_000);
 /// Interval of the check whether a process may start again, in ms.
 const POLL_MS: u64 = 100;
 /// Maximum age of a process's clock when it starts, in seconds.
@@ -119,7 +116,7 @@ impl World {
     /// Restarts the host's replica whenever it ends.
     pub(crate) async fn supervise_replica(self: Arc<Self>, host: usize) {
         loop {
-            let (process, ended) = start_process();
+            let (process, ended) = start_process(random(|rng| rng.below(CLOCK_AGE_SECONDS)) * 1_000_000_000);
             *lock(&self.hosts[host].process) = Some(process);
             let world = self.clone();
             spawn_in(process, async move {
@@ -178,21 +175,6 @@ impl World {
         drop(replica);
     }
 
-    /// Restarts the node's plugin whenever it ends, as long as the machine is up.
-    pub(crate) async fn supervise_plugin(self: Arc<Self>, node: usize) {
-        loop {
-            while !self.nodes[node].is_up() {
-                sleep_ms(POLL_MS).await;
-            }
-            let (process, ended) = start_process();
-            self.nodes[node].set_plugin(Some(process));
-            spawn_in(process, plugin::run(self.clone(), node));
-            let _ = ended.await;
-            self.nodes[node].set_plugin(None);
-            sleep_ms(random(|rng| rng.between(PLUGIN_RESTART_MS.0, PLUGIN_RESTART_MS.1))).await;
-        }
-    }
-
     /// Powers the node's machine off without a shutdown.
     pub(crate) fn power_off_node(&self, node: usize) {
         for (volume, used) in self.nodes[node].power_off() {
@@ -203,17 +185,19 @@ impl World {
         }
     }
 
-    /// Drops the replicas, which refer to the world.
-    pub(crate) fn drop_replicas(&self) {
+    /// Drops the replicas, plugins and pools, which refer to the world.
+    pub(crate) fn drop_programs(&self) {
+        self.nodes.iter().for_each(|node| node.forget_plugin());
+        self.servers().for_each(|on| self.forget_service(on));
         for host in &self.hosts {
             drop(lock(&host.running).take());
         }
     }
 }
 
-/// Starts a process whose clock has a random age. The receiver wakes when it ends.
-fn start_process() -> (ProcessId, oneshot::Receiver<()>) {
-    let process = new_process(random(|rng| rng.below(CLOCK_AGE_SECONDS)) * 1_000_000_000);
+/// Starts a process whose clock has this age. The receiver wakes when it ends.
+pub(crate) fn start_process(clock_ns: u64) -> (ProcessId, oneshot::Receiver<()>) {
+    let process = new_process(clock_ns);
     let (guard, ended) = oneshot::channel();
     spawn_in(process, async move {
         let _guard = guard;

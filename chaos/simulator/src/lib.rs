@@ -1,31 +1,35 @@
 //! Simulates a cluster in one thread and in simulated time. A seed reproduces its run exactly.
 //!
-//! It runs the shipped replica (`src/replica` with openraft), the ledger, and the shipped controller's core. The async
-//! runtime, clocks, network, disks, appliances, sidecars, nodes with their plugins, and Kubernetes are simulated.
-//!
-//! Not covered: operators' requests, the search for orphans, TLS and file systems.
+//! It runs the shipped replica with openraft, the ledger, the controller's core, the Linux server's pool with its client, the members of
+//! a pair, and the node plugin. Time, the network, disks, the kernels, DRBD, RouterOS and Kubernetes are models (`chaos/README.md`).
 
 // The nested futures of a simulation exceed the default limit.
 #![recursion_limit = "256"]
 
 mod appliance;
 mod background;
+mod backups;
 mod client;
 mod clones;
 mod command;
+mod contents;
 mod copies;
 mod dead_nodes;
 mod directories;
 mod disk;
 mod faults;
+mod features;
+mod grpc;
 mod hosts;
 pub mod kubernetes;
+mod lost_ledger;
 mod machine;
 mod nemesis;
 mod network;
 mod node;
+mod objects;
+mod operator;
 mod platform;
-mod plugin;
 mod recorder;
 mod replica;
 mod rng;
@@ -37,7 +41,6 @@ mod sidecars;
 mod situations;
 mod statistics;
 mod story;
-mod streams;
 mod types;
 mod vm_restarts;
 mod watches;

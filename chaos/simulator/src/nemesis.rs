@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::faults::{
-    ApplianceFault, CrashPoint, KINDS, Kind, MessageFault, NodeFault, Partition, ReplicaFault, WatchFault,
+    ApplianceFault, CrashPoint, KINDS, Kind, MessageFault, NodeFault, Partition, ReplicaFault, ServerFault,
+    WatchFault,
 };
+use super::features::Feature;
 use super::hosts::{Host, host_name};
 use super::network::Endpoint;
 use super::rng::SimRng;
@@ -50,6 +52,8 @@ const RECENT_REPORT: Duration = Duration::from_secs(10);
 /// Maximum error of a clock's rate, in parts per million.
 pub(crate) const DRIFT_PPM: u64 = 20_000;
 const MS_NS: i128 = 1_000_000;
+/// A seed has it as a feature.
+const ROLLBACK: Kind = Kind::Server(ServerFault::RolledBack);
 
 /// How a fault is healed.
 enum Undo {
@@ -87,12 +91,14 @@ impl Nemesis {
         let possible = || {
             let kinds = KINDS.iter().map(|(kind, _)| *kind);
             let kinds = kinds.filter(|kind| world.kind.has_linux() || !kind.needs_linux());
+            let kinds = kinds.filter(|kind| *kind != ROLLBACK);
             kinds.filter(|kind| !(spares_replicas && affects_replicas(*kind)))
         };
         let mut kinds: Vec<Kind> = possible().filter(|_| rng.per_mille(KINDS_PER_MILLE)).collect();
         if kinds.is_empty() {
             kinds = possible().collect();
         }
+        kinds.extend(world.features.has(Feature::RestoredPool).then_some(ROLLBACK));
         let pause_ms = rng.between(PAUSE_MS.0, PAUSE_MS.1);
         Self { world, kinds, pause_ms, rng }
     }
@@ -322,6 +328,10 @@ impl Nemesis {
                 let links = both_ways(Endpoint::Replica(host), Endpoint::Appliance(on));
                 self.world.network().blocked.extend(links);
                 return (Some(Undo::Unblock(links.to_vec())), host_name(host), Some(host));
+            }
+            // A pair has power cuts of its own.
+            ApplianceFault::Restart if appliance.pair.is_some() => {
+                return (None, format!("appliance {on}"), None);
             }
             ApplianceFault::Restart => self.world.stop_appliance(on),
         }

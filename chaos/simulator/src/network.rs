@@ -171,23 +171,6 @@ impl World {
             None => Err(CallFailure::Timeout),
         }
     }
-
-    /// Sends a message without waiting for an answer.
-    pub(crate) fn send<F>(
-        self: &Arc<Self>,
-        from: Endpoint,
-        to: Endpoint,
-        deliver: impl FnOnce(Arc<Self>) -> F + Send + 'static,
-    ) where
-        F: Future<Output = ()> + Send,
-    {
-        let world = self.clone();
-        spawn_in(WORLD, async move {
-            if world.transmit(from, to).await {
-                deliver(world).await;
-            }
-        });
-    }
 }
 
 /// Leaves the caller without an answer until its time limit.

@@ -186,10 +186,15 @@ impl Identity for SimIdentity {
 pub(crate) struct SimHost {
     pub(crate) world: Arc<World>,
     pub(crate) host: usize,
+    pub(crate) cluster_version: u32,
 }
 
 impl Host<SimTypeConfig> for SimHost {
     type Channel = SimChannel;
+
+    fn cluster_version(&self) -> u32 {
+        self.cluster_version
+    }
 
     async fn open(&self) -> Result<Directory<SimTypeConfig>, StorageError> {
         let (world, host) = (&self.world, self.host);

@@ -2,19 +2,21 @@
 //!
 //! The first replica that applies an entry provides the changes of the ledger.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bincode::Options;
 use state_machine::{
     ApplianceName, AttachmentPhase, Command, CutReason, Generation, Migration, MigrationId, MigrationOutcome,
-    MigrationPhase, NodeId, Response, State, Volume, VolumeId,
+    MigrationPhase, NodeId, Pair, Response, State, Volume, VolumeId,
 };
 use storage::LogId;
 
+use super::lost_ledger::LostLedger;
 use super::runtime::now_micros;
 use super::situations::Situation;
+use super::world::REPLICAS;
 use invariants::history::{CommittedEntry, History, LedgerFact, StateHash, Transition};
 
 /// Number of events that are kept.
@@ -104,6 +106,17 @@ pub(crate) struct Recorder {
     awaited_grants: BTreeMap<Generation, u64>,
     /// The appliance of each volume that the ledger has, or had.
     pub(crate) places: BTreeMap<VolumeId, ApplianceName>,
+    /// What the ledger has: the records of pairs, a dead node's recovery, an unfinished restore or rebuild.
+    pub(crate) pairs: BTreeMap<ApplianceName, Pair>,
+    pub(crate) has_recovery: bool,
+    pub(crate) is_importing: bool,
+    /// The attachments that any ledger has revoked.
+    pub(crate) revoked: BTreeSet<Generation>,
+    /// The expendable snapshots of a volume that is not written.
+    pub(crate) idle_snapshots: BTreeSet<String>,
+    /// The newest cluster version that each host's replica knows.
+    pub(crate) offered_versions: [u32; REPLICAS],
+    pub(crate) lost_ledger: Option<LostLedger>,
     events: VecDeque<String>,
     digest: Digest,
     ledger: BTreeMap<VolumeId, KnownVolume>,
@@ -172,6 +185,14 @@ impl Recorder {
         self.reaped
     }
 
+    /// All replicas have lost their disks.
+    pub(crate) fn lose_ledger(&mut self) {
+        self.log_event("THE LEDGER IS LOST");
+        self.lost_ledger = Some(LostLedger { before: self.history.clone(), at: now_micros() });
+        (self.applied, self.migrations, self.has_recovery) = (0, 0, false);
+        (self.ledger, self.hashes, self.awaited_grants, self.pairs) = Default::default();
+    }
+
     /// Records that a replica applied an entry.
     pub(crate) fn applied(
         &mut self,
@@ -208,6 +229,13 @@ impl Recorder {
         for violation in state.violations() {
             self.add_violation("state", violation);
         }
+        if self.offered_versions.iter().any(|offered| (1..state.cluster_version()).contains(offered)) {
+            let what = format!("the cluster version is above one of {:?}", self.offered_versions);
+            self.add_violation("version", what);
+        }
+        self.pairs = state.appliances().filter_map(|(name, one)| Some((name.clone(), one.pair?))).collect();
+        (self.has_recovery, self.is_importing) =
+            (!state.dead_nodes().recoveries.is_empty(), state.is_importing());
         self.observe(state);
     }
 
@@ -263,6 +291,9 @@ impl Recorder {
         self.migrations = self.ledger.values().filter(|seen| seen.migration.is_some()).count();
         let (at, ledger_ms) = (now_micros(), state.clock().0);
         for (volume, fact) in facts {
+            if let LedgerFact::Revoking { generation, .. } | LedgerFact::Detached { generation, .. } = fact {
+                self.revoked.insert(Generation(generation));
+            }
             self.reaped += u64::from(matches!(fact, LedgerFact::Reaping { .. }));
             self.history.ledger.push(Transition {
                 at,
@@ -278,6 +309,11 @@ impl Recorder {
 fn describe(command: &Command) -> String {
     if let Command::CreateVolume { id, appliance, .. } = command {
         format!("CreateVolume {id} on {appliance}")
+    } else if let Command::Restore { piece, .. } = command {
+        format!(
+            "Restore {:?}",
+            Vec::from_iter(piece.volumes().values().map(|volume| (&volume.id, volume.phase)))
+        )
     } else {
         format!("{command:?}")
     }

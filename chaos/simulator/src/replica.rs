@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use controller::{ControllerConfig, Core};
 use http_body_util::{BodyExt, Collected};
-use openraft::AsyncRuntime;
 use openraft::async_runtime::Watch;
 use proto::leader::v1::leader_server::{self, LeaderServer};
 use proto::peer::v1::peer_server::PeerServer;
@@ -18,24 +17,36 @@ use tonic::body::Body;
 use tonic::codegen::{Bytes, Service, http};
 
 use super::REAP_AFTER_SECONDS;
+use super::appliance::Appliance;
 use super::dead_nodes::SimOrchestrator;
+use super::features::Feature;
 use super::hosts::{address_of, host_name};
+use super::operator::{CHANGING_APPLIANCE, Deployment, Listing};
 use super::platform::{SimClock, SimHost};
-use super::runtime::{
-    ProcessId, SimInstant, SimRuntime, current_process, exit_process, spawn, with_clock_of,
-};
-use super::streams::Streams;
+use super::runtime::{ProcessId, SimInstant, current_process, exit_process, spawn, with_clock_of};
 use super::types::SimTypeConfig;
 use super::watches::SimObserver;
 use super::world::World;
+use super::world::lock;
 
 /// Factor for Raft's timeouts, compared with production. It makes idle time cheaper to simulate.
 const TIMEOUT_FACTOR: u64 = 4;
 /// Number of log entries between two snapshots: small, so that snapshots are frequent.
 const SNAPSHOT_EVERY: u64 = 150;
+/// Short, so that each run has backups.
+const LEDGER_BACKUP_SECONDS: u32 = 15;
 
 /// The settings of each controller. What is not here has the default of production; files and addresses are not used.
-fn config(world: &World) -> ControllerConfig {
+fn config(world: &World, deployment: Deployment) -> ControllerConfig {
+    let login = |one: &Appliance| {
+        let kind = if one.is_linux { "linux" } else { "routeros" };
+        let pair = format!(
+            r#", pair = {{ servers = ["a", "b"], automatic_takeover = {} }}"#,
+            deployment.takes_over_automatically
+        );
+        let pair = if one.pair.is_some() { pair.as_str() } else { "" };
+        format!(r#"{{ kind = "{kind}", address = "{}", private_key_file = ""{pair} }}"#, one.name)
+    };
     let mut text = format!(
         r#"
         data_dir = ""
@@ -43,32 +54,32 @@ fn config(world: &World) -> ControllerConfig {
         csi_socket = ""
         peers = []
         tls = {{ ca = "", cert = "", key = "" }}
-        appliance = {{ address = "192.0.2.1", private_key_file = "" }}
-        volumes = {{ nvme_address = "192.0.2.1", volume_path = "/pool/csi" }}
+        appliance = {}
+        volumes = {{ nvme_address = "192.0.2.1", volume_path = "/csi" }}
         reap_after_seconds = {REAP_AFTER_SECONDS}
         recovery = {{ min_interval_seconds = 30 }}
-        "#
+        ledger_backups = {{ interval_seconds = {} }}
+        "#,
+        login(&world.appliances[0]),
+        if world.features.has(Feature::RestoredLedger) { LEDGER_BACKUP_SECONDS } else { 0 },
     );
-    for name in world.appliances.iter().map(|one| &one.name).filter(|name| !name.is_default()) {
-        text += &format!(
-            r#"
-            [appliances.{name}]
-            login = {{ kind = "linux", address = "{name}", private_key_file = "" }}
-            volumes = {{ nvme_address = "{name}", volume_path = "/csi" }}
-            labels = {{ kind = "linux" }}
-            "#
-        );
+    for one in &world.appliances[1..] {
+        let (name, login) = (&one.name, login(one));
+        let listing = if name.as_str() == CHANGING_APPLIANCE { deployment.listing } else { Listing::Open };
+        if listing != Listing::Absent {
+            text += &format!(
+                r#"
+                [appliances.{name}]
+                login = {login}
+                volumes = {{ nvme_address = "{name}", volume_path = "/csi" }}
+                labels = {{ kind = "linux" }}
+                closed = {}
+                "#,
+                listing == Listing::Closed
+            );
+        }
     }
     ControllerConfig::parse_unchecked(&text).expect("the settings are valid")
-}
-
-type WatchOf = <SimRuntime as AsyncRuntime>::Watch;
-pub(crate) type Sender<T> = <WatchOf as Watch>::Sender<T>;
-pub(crate) type Receiver<T> = <WatchOf as Watch>::Receiver<T>;
-
-/// Creates a watch channel.
-pub(crate) fn watched<T: Send + Sync + 'static>(value: T) -> Sender<T> {
-    WatchOf::channel(value).0
 }
 
 /// The process of a controller.
@@ -80,7 +91,6 @@ pub(crate) struct Replica {
     raft: replica::Replica<SimTypeConfig>,
     pub(crate) core: Core<SimTypeConfig>,
     observer: SimObserver,
-    pub(crate) streams: Streams,
 }
 
 fn settings(world: &World, host: usize) -> Settings {
@@ -96,13 +106,16 @@ fn settings(world: &World, host: usize) -> Settings {
 /// Starts the controller of a host in the current process.
 pub(crate) async fn start(world: Arc<World>, host: usize) -> Result<Arc<Replica>, StartError> {
     world.kubernetes.start_watches(host);
-    let platform_host = Arc::new(SimHost { world: world.clone(), host });
+    let deployment = *lock(&world.deployment);
+    let cluster_version = deployment.cluster_versions[host];
+    world.records().offered_versions[host] = cluster_version;
+    let platform_host = Arc::new(SimHost { world: world.clone(), host, cluster_version });
     let raft = replica::Replica::start_on(platform_host, settings(&world, host), Arc::new(SimClock)).await?;
     let observer = SimObserver::new(world.clone(), host);
     let orchestrator =
         world.has_recovery.then(|| Arc::new(SimOrchestrator { world: world.clone(), host }) as _);
     let core = Core::alone(
-        &config(&world),
+        &config(&world, deployment),
         raft.clone(),
         |name| world.backend(host, name),
         observer.clone(),
@@ -112,8 +125,8 @@ pub(crate) async fn start(world: Arc<World>, host: usize) -> Result<Arc<Replica>
     // A simulated process is only ever killed.
     let loops = core.run(CancellationToken::new());
     spawn(async { loops.await.unwrap_or_else(|panicked| panic!("{panicked}")) });
-    let (id, process, streams) = (world.id_of(host), current_process(), Streams::default());
-    let replica = Arc::new(Replica { world, host, id, process, raft, core, observer, streams });
+    let (id, process) = (world.id_of(host), current_process());
+    let replica = Arc::new(Replica { world, host, id, process, raft, core, observer });
     spawn(exit_on_failure(replica.clone()));
     Ok(replica)
 }

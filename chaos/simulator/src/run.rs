@@ -1,7 +1,10 @@
 //! Runs one seed: forms a cluster, runs clients and faults, heals all faults, and records the final state.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use std::time::Duration;
 
 use replica::ReplicaRole;
@@ -9,7 +12,9 @@ use state_machine::{AttachmentPhase, State, Step, StepKind, plan};
 
 use super::appliance::{Appliance, ApplianceKind};
 use super::client::{Client, read_of};
+use super::features::Feature;
 use super::hosts::host_name;
+use super::lost_ledger::LostLedger;
 use super::nemesis::{Nemesis, heal_all};
 use super::recorder::Violation;
 use super::runtime::{SimInstant, Simulation, now_micros, random, sleep_ms, spawn};
@@ -55,6 +60,9 @@ pub struct SeedResult {
     pub reaped: u64,
     /// How often each situation with a Linux server occurred.
     pub situations: BTreeMap<&'static str, u64>,
+    /// The features that were active at the same moment.
+    pub meetings: BTreeSet<(&'static str, &'static str)>,
+    pub(crate) lost_ledger: Option<LostLedger>,
     /// Number of messages.
     pub messages: u64,
     /// Number of polls of tasks.
@@ -91,7 +99,7 @@ pub fn run_seed_with(seed: Seed, flaw: Flaw) -> SeedResult {
     if ended.is_err() {
         world.records().add_violation("stuck", "no task is ready and no timer is set".to_owned());
     }
-    world.drop_replicas();
+    world.drop_programs();
     let simulated_micros = now_micros();
     let polls = simulation.polls();
     drop(simulation);
@@ -105,6 +113,8 @@ pub fn run_seed_with(seed: Seed, flaw: Flaw) -> SeedResult {
         violations: std::mem::take(&mut records.violations),
         reaped: records.reaped(),
         situations: std::mem::take(&mut records.situations),
+        meetings: world.features.meetings(),
+        lost_ledger: records.lost_ledger.take(),
         history: std::mem::take(&mut records.history),
         simulated_micros,
         messages,
@@ -113,6 +123,9 @@ pub fn run_seed_with(seed: Seed, flaw: Flaw) -> SeedResult {
 }
 
 async fn run(world: Arc<World>) {
+    world.log_event(|| format!("features: {}", world.features.describe()));
+    world.records().history.watched = world.servers().collect();
+    world.servers().for_each(|on| spawn_world(world.clone().supervise_server(on)));
     for host in 0..world.hosts.len() {
         spawn_world(world.clone().supervise_replica(host));
     }
@@ -124,44 +137,56 @@ async fn run(world: Arc<World>) {
         world.nodes[node].power_on();
         spawn_world(world.clone().supervise_plugin(node));
     }
-    if world.kind.has_linux() {
-        spawn_world(world.clone().run_io());
-    }
-    let clients = random(|rng| rng.between(CLIENTS.0, CLIENTS.1));
-    let busy = Arc::new(());
-    let client = |number: u64| Client::new(world.clone(), u32::try_from(number).unwrap_or(0));
-    for number in 0..clients {
-        let (client, busy) = (client(number), busy.clone());
-        spawn(async move {
-            client.run().await;
-            drop(busy);
-        });
-    }
-    let (creator, also_busy) = (client(clients), busy.clone());
-    spawn(async move {
-        creator.create_volumes().await;
-        drop(also_busy);
-    });
-    spawn(client(clients + 1).read_volumes());
-    let (copier, copier_busy) = (client(clients + 2), busy.clone());
-    spawn(async move {
-        copier.copy_volumes().await;
-        drop(copier_busy);
-    });
+    spawn_world(world.clone().run_io());
+    let chaos_ms = random(|rng| rng.between(CHAOS_SECONDS.0, CHAOS_SECONDS.1)) * 1_000;
+    let busy = start_people(&world, chaos_ms);
     spawn_world(Nemesis::new(world.clone()).run());
-    sleep_ms(random(|rng| rng.between(CHAOS_SECONDS.0, CHAOS_SECONDS.1)) * 1_000).await;
+    sleep_ms(chaos_ms).await;
     world.set_phase(RunPhase::Healing);
     heal_all(&world);
     let mut pending = String::new();
     for _ in 0..CONVERGENCE_MS / POLL_MS {
         sleep_ms(POLL_MS).await;
         // Faults that were pending while the others were healed may still take effect.
-        match pending_work(&world, Arc::strong_count(&busy) - 1) {
+        match pending_work(&world, &busy) {
             None => return record_end(&world).await,
             Some(why) => pending = why,
         }
     }
     world.records().add_violation("convergence", format!("not settled after {CONVERGENCE_MS} ms: {pending}"));
+}
+
+/// Starts the clients and the operator. Returns the name of each one's task, with a value that lives as long.
+fn start_people(world: &Arc<World>, chaos_ms: u64) -> Vec<(&'static str, Weak<()>)> {
+    let mut busy = Vec::new();
+    let mut start = |name, work: BoxFuture<'static, ()>| {
+        let running = Arc::new(());
+        busy.push((name, Arc::downgrade(&running)));
+        spawn(work.map(move |()| drop(running)));
+    };
+    let (has, clients) =
+        (|feature| world.features.has(feature), random(|rng| rng.between(CLIENTS.0, CLIENTS.1)));
+    let client = |number: u64| Client::new(world.clone(), u32::try_from(number).unwrap_or(0));
+    (0..clients).for_each(|number| start("a VM's client", client(number).run().boxed()));
+    start("the creator of volumes", client(clients).create_volumes().boxed());
+    start("the reader", client(clients + 1).read_volumes().boxed());
+    start("the copier", client(clients + 2).copy_volumes().boxed());
+    if has(Feature::Backups) {
+        start("the backup tool", client(clients + 3).make_backups().boxed());
+    }
+    if has(Feature::MixedVersions) {
+        start("the upgrade", world.clone().upgrade(chaos_ms).boxed());
+    }
+    if has(Feature::ListOfAppliances) {
+        start("the change of appliances", world.clone().change_appliances(chaos_ms).boxed());
+    }
+    if has(Feature::RestoredLedger) || has(Feature::RebuiltLedger) {
+        start("the recovery of the ledger", world.clone().lose_ledger(chaos_ms).boxed());
+    }
+    for on in world.servers().filter(|on| world.appliances[*on].pair.is_some()) {
+        start("the pair's operator", world.clone().disturb_pair(on).boxed());
+    }
+    busy
 }
 
 /// Waits until the replicas have formed a cluster.
@@ -176,9 +201,15 @@ async fn has_leader(world: &Arc<World>) -> bool {
 }
 
 /// What the cluster still has to do, if anything.
-fn pending_work(world: &Arc<World>, busy_clients: usize) -> Option<String> {
-    if busy_clients > 0 {
-        return Some(format!("{busy_clients} clients are busy"));
+fn pending_work(world: &Arc<World>, people: &[(&str, Weak<()>)]) -> Option<String> {
+    let busy = Vec::from_iter(
+        people.iter().filter(|(_, running)| running.strong_count() > 0).map(|(name, _)| *name),
+    );
+    if !busy.is_empty() {
+        return Some(format!("busy: {}", busy.join(", ")));
+    }
+    if world.appliances.iter().filter_map(|one| one.pair.as_ref()).any(|pair| !pair.is_mirrored()) {
+        return Some("a pair is not mirrored".to_owned());
     }
     let Some(leader) = world.leader().and_then(|host| world.replica(host)) else {
         return Some("there is no leader".to_owned());
@@ -239,7 +270,7 @@ fn pending_on_nodes(world: &World, state: &State) -> Option<String> {
             match (is_attached, used.is_lost) {
                 // A cut connection stays if its volume was deleted before the node learned of the cut.
                 (Some(true), false) | (None, true) => {}
-                (Some(true), true) if !world.appliance_of(&volume).exports(&volume, used.generation()) => {}
+                (Some(true), true) if !world.appliance_of(&volume).exports(&volume, used.generation) => {}
                 (Some(true), true) => return Some(format!("{} has not reconnected to {volume}", node.id)),
                 (Some(false), _) | (None, false) => {
                     return Some(format!("{} is connected to {volume} without an attachment", node.id));

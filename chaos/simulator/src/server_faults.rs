@@ -7,12 +7,15 @@ use invariants::history::Installed;
 use state_machine::{Command, CutReason};
 
 use super::faults::{Kind, ServerFault};
+use super::features::Feature;
 use super::rng::SimRng;
 use super::runtime::{SimInstant, sleep_ms};
 use super::world::{RunPhase, World, in_process};
 
 /// Age of the copy that replaces the pool, in ms.
 const COPY_AGE_MS: (u64, u64) = (200, 60_000);
+/// Interval of the leader's comparison with a server, in ms.
+const COMPARISON_MS: u64 = 10_000;
 /// Time limit of an operator's command.
 const OPERATOR_LIMIT: Duration = Duration::from_secs(10);
 
@@ -28,12 +31,15 @@ impl World {
         };
         let fault = match what {
             ServerFault::ExportsCleared => record(self.withdraw_all_exports(on)),
+            ServerFault::ServiceKilled => record(self.kill_service(on)),
             ServerFault::RolledBack => {
                 let is_installed = self.roll_back_later(on, rng.between(COPY_AGE_MS.0, COPY_AGE_MS.1)).await;
                 let fault = record(is_installed);
                 if is_installed {
+                    let _active = self.during(Feature::RestoredPool);
                     sleep_ms(ms).await;
                     self.heal_appliance(on);
+                    sleep_ms(COMPARISON_MS).await;
                 }
                 fault
             }

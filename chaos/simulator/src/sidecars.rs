@@ -13,16 +13,58 @@ use proto::csi::v1::volume_content_source as content;
 use state_machine::{AttachmentPhase, Generation, NodeId, SnapshotId, Source, VolumeId};
 use tonic::{Code, Status};
 
+use super::faults::CrashPoint;
+use super::features::Feature;
+use super::objects::PersistentVolume;
 use super::replica::Replica;
+use super::runtime::kill;
+use super::world::{World, spawn_world};
 
 /// The deadline that a controller gets.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(10);
 /// The shortest migration timeout that is allowed, so that migrations become overdue soon.
 const MIGRATION_TIMEOUT_SECONDS: u32 = 30;
 
-/// The StorageClasses of a run with several appliances. A volume's name decides, so a retry has the same one.
+/// The StorageClasses of a run with several appliances. A volume's name decides, so a retry has the same one. The first
+/// one needs a list of appliances that does not change.
 const CLASSES: [(&str, &str); 3] =
     [("pools", "default,fast,large"), ("poolSelector", "kind=linux"), ("pools", "default,fast")];
+
+#[derive(Debug, Clone)]
+pub(crate) struct Claim {
+    pub(crate) name: String,
+    pub(crate) size_bytes: u64,
+    pub(crate) shared: bool,
+    pub(crate) source: Option<Source>,
+    pub(crate) is_read_only: bool,
+    /// The number of the only appliance that its class has.
+    pub(crate) pool: Option<usize>,
+}
+
+impl Claim {
+    pub(crate) fn new(name: String, size_bytes: u64, shared: bool) -> Self {
+        Self { name, size_bytes, shared, source: None, is_read_only: false, pool: None }
+    }
+
+    /// The parameters of its StorageClass.
+    fn class(&self, world: &World) -> BTreeMap<String, String> {
+        let draw = self.name.bytes().map(usize::from).sum::<usize>();
+        let skipped = usize::from(world.features.has(Feature::ListOfAppliances));
+        let pools = match self.pool {
+            Some(on) => ("pools", world.appliances[on].name.as_str()),
+            None => CLASSES[skipped + draw % (CLASSES.len() - skipped)],
+        };
+        let timeout = MIGRATION_TIMEOUT_SECONDS.to_string();
+        let mut parameters = vec![("migrationTimeoutSeconds", timeout.as_str())];
+        parameters.extend((world.appliances.len() > 1).then_some(pools));
+        let has_only_linux = world.appliances[0].is_linux || pools.0 == "poolSelector";
+        if world.features.has(Feature::Preallocation) && has_only_linux && self.pool.is_none() && draw % 5 < 2
+        {
+            parameters.push(("preallocated", "true"));
+        }
+        parameters.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Published {
@@ -61,7 +103,7 @@ pub(crate) fn request<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     request
 }
 
-fn capability(shared: bool) -> v1::VolumeCapability {
+pub(crate) fn capability(shared: bool) -> v1::VolumeCapability {
     let (mode, access_type) = if shared {
         (Mode::MultiNodeMultiWriter, AccessType::Block(BlockVolume {}))
     } else {
@@ -88,33 +130,36 @@ fn content_source(source: Source) -> v1::VolumeContentSource {
 }
 
 impl Replica {
-    pub(crate) async fn create_volume(
-        &self,
-        name: String,
-        size_bytes: u64,
-        shared: bool,
-        source: Option<Source>,
-    ) -> Result<(), Status> {
-        let mut parameters =
-            BTreeMap::from([("migrationTimeoutSeconds".to_owned(), MIGRATION_TIMEOUT_SECONDS.to_string())]);
-        if self.world.appliances.len() > 1 {
-            let (key, value) = CLASSES[name.bytes().map(usize::from).sum::<usize>() % CLASSES.len()];
-            parameters.insert(key.to_owned(), value.to_owned());
+    pub(crate) async fn create_volume(&self, claim: Claim) -> Result<(), Status> {
+        let (parameters, mut capability) = (claim.class(&self.world), capability(claim.shared));
+        let Claim { name, size_bytes, shared, source, is_read_only, .. } = claim;
+        if is_read_only {
+            capability.access_mode = Some(AccessMode { mode: Mode::MultiNodeReaderOnly.into() });
         }
         let message = v1::CreateVolumeRequest {
             name,
             capacity_range: capacity(size_bytes),
-            volume_capabilities: vec![capability(shared)],
+            volume_capabilities: vec![capability],
             parameters,
             volume_content_source: source.map(content_source),
             ..Default::default()
         };
-        self.core.service.create_volume(request(message, DEADLINE)).await.map(drop)
+        let created = self.core.service.create_volume(request(message, DEADLINE)).await?.into_inner();
+        let v1::Volume { volume_id, volume_context: context, .. } = created.volume.unwrap_or_default();
+        let id = VolumeId::parse(&volume_id).expect("the response has an ID");
+        self.world
+            .objects()
+            .volumes
+            .insert(id, PersistentVolume { size_bytes, shared, is_read_only, context });
+        Ok(())
     }
 
     pub(crate) async fn delete_volume(&self, id: &VolumeId) -> Result<(), Status> {
+        self.world.forgive_loss_of(id);
         let message = v1::DeleteVolumeRequest { volume_id: id.to_string(), ..Default::default() };
-        self.core.service.delete_volume(request(message, DEADLINE)).await.map(drop)
+        self.core.service.delete_volume(request(message, DEADLINE)).await?;
+        self.world.objects().volumes.remove(id);
+        Ok(())
     }
 
     pub(crate) async fn expand(&self, id: &VolumeId, size_bytes: u64) -> Result<(), Status> {
@@ -123,7 +168,9 @@ impl Replica {
             capacity_range: capacity(size_bytes),
             ..Default::default()
         };
-        self.core.service.controller_expand_volume(request(message, DEADLINE)).await.map(drop)
+        self.core.service.controller_expand_volume(request(message, DEADLINE)).await?;
+        self.world.objects().volumes.entry(id.clone()).and_modify(|volume| volume.size_bytes = size_bytes);
+        Ok(())
     }
 
     pub(crate) async fn publish(
@@ -133,6 +180,7 @@ impl Replica {
         shared: bool,
     ) -> Result<Published, Status> {
         self.before_admission(id.as_str(), node.as_str());
+        self.world.objects().attachments.entry((id.clone(), node.clone())).or_default();
         let message = v1::ControllerPublishVolumeRequest {
             volume_id: id.to_string(),
             node_id: node.to_string(),
@@ -143,10 +191,15 @@ impl Replica {
         let context = response.into_inner().publish_context;
         let generation = context.get("generation").and_then(|text| text.parse().ok());
         let generation = Generation(generation.expect("the publish context has a generation"));
+        self.world.objects().attachments.insert((id.clone(), node.clone()), Some(context.clone()));
         if self.is_granting(id, node)
             && let Some(term) = self.leader_term()
         {
             self.world.records().answered_before_grant(generation, term);
+            if self.world.reaches(self.host, CrashPoint::BeforeGrant) {
+                let process = self.process;
+                spawn_world(async move { kill(process) });
+            }
         }
         Ok(Published { generation, context })
     }
@@ -162,7 +215,9 @@ impl Replica {
             node_id: node.to_string(),
             ..Default::default()
         };
-        self.core.service.controller_unpublish_volume(request(message, DEADLINE)).await.map(drop)
+        self.core.service.controller_unpublish_volume(request(message, DEADLINE)).await?;
+        self.world.objects().attachments.remove(&(id.clone(), node.clone()));
+        Ok(())
     }
 
     pub(crate) async fn get_volume(
@@ -181,9 +236,22 @@ impl Replica {
         }))
     }
 
-    pub(crate) async fn create_snapshot(&self, name: String, of: &VolumeId) -> Result<(), Status> {
-        let message =
-            v1::CreateSnapshotRequest { name, source_volume_id: of.to_string(), ..Default::default() };
+    pub(crate) async fn create_snapshot(
+        &self,
+        name: String,
+        of: &VolumeId,
+        reserved_percent: Option<u8>,
+    ) -> Result<(), Status> {
+        let parameters = reserved_percent
+            .map(|share| ("reservedPercent".to_owned(), share.to_string()))
+            .into_iter()
+            .collect();
+        let message = v1::CreateSnapshotRequest {
+            name,
+            source_volume_id: of.to_string(),
+            parameters,
+            ..Default::default()
+        };
         self.core.service.create_snapshot(request(message, DEADLINE)).await.map(drop)
     }
 

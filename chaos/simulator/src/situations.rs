@@ -21,6 +21,11 @@ pub(crate) enum Situation {
     SecondClusterRefused,
     PodRecovered,
     RunningPodRecovered,
+    SnapshotGivenUp,
+    PoolMoved,
+    LedgerRestored,
+    LedgerRebuilt,
+    ApplianceRemoved,
 }
 
 /// All situations, with their names in reports.
@@ -44,6 +49,11 @@ pub(crate) const SITUATIONS: &[(Situation, &str)] = &[
     (Situation::SecondClusterRefused, "second cluster refused"),
     (Situation::PodRecovered, "pod of a dead node deleted"),
     (Situation::RunningPodRecovered, "pod deleted on a node that still ran"),
+    (Situation::SnapshotGivenUp, "guard gave up a snapshot"),
+    (Situation::PoolMoved, "pool moved to the other server of a pair"),
+    (Situation::LedgerRestored, "ledger restored from a backup in a pool"),
+    (Situation::LedgerRebuilt, "ledger rebuilt"),
+    (Situation::ApplianceRemoved, "appliance added, closed and removed"),
 ];
 
 impl Situation {

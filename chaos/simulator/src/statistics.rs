@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use super::faults::KINDS;
+use super::features::{self, Meeting, all_meetings};
 use super::run::SeedResult;
 use super::situations::SITUATIONS;
 use invariants::history::Installed;
@@ -55,6 +56,9 @@ pub(crate) struct Statistics {
     pub(crate) faults: BTreeMap<String, FaultCount>,
     #[serde(default)]
     pub(crate) situations: BTreeMap<String, u64>,
+    /// In how many seeds two features were active at the same moment.
+    #[serde(default)]
+    pub(crate) meetings: BTreeMap<String, u64>,
 }
 
 impl Statistics {
@@ -78,6 +82,9 @@ impl Statistics {
         use invariants::history::LedgerFact;
         self.seeds += 1;
         self.linux_seeds += u64::from(result.seed.appliance.has_linux());
+        for meeting in &result.meetings {
+            *self.meetings.entry(name_of(*meeting)).or_default() += 1;
+        }
         for (name, count) in &result.situations {
             *self.situations.entry((*name).to_owned()).or_default() += count;
         }
@@ -104,6 +111,9 @@ impl Statistics {
     pub(crate) fn merge(&mut self, other: &Self) {
         self.seeds += other.seeds;
         self.linux_seeds += other.linux_seeds;
+        for (name, count) in &other.meetings {
+            *self.meetings.entry(name.clone()).or_default() += count;
+        }
         for (name, count) in &other.situations {
             *self.situations.entry(name.clone()).or_default() += count;
         }
@@ -144,10 +154,10 @@ impl Statistics {
         faults as f64 / self.cluster_hours().max(f64::MIN_POSITIVE)
     }
 
-    /// The faults that never occurred during a migration, and the situations that never occurred, although there were
+    /// The faults that never occurred during a migration, and the situations and pairs of features that never occurred, although there were
     /// enough seeds.
     #[must_use]
-    pub(crate) fn uncovered(&self) -> Vec<&'static str> {
+    pub(crate) fn uncovered(&self) -> Vec<String> {
         let is_due = |needs_linux| FULL_RUN_SEEDS <= if needs_linux { self.linux_seeds } else { self.seeds };
         let faults =
             KINDS.iter().map(|(kind, name)| (kind.needs_linux(), *name)).chain([(false, WRITES_LOST)]);
@@ -156,7 +166,9 @@ impl Statistics {
         });
         let situations = SITUATIONS.iter().map(|(_, name)| *name);
         let situations = situations.filter(|name| is_due(true) && !self.situations.contains_key(*name));
-        faults.map(|(_, name)| name).chain(situations).collect()
+        let meetings =
+            all_meetings().map(name_of).filter(|name| is_due(true) && !self.meetings.contains_key(name));
+        faults.map(|(_, name)| name).chain(situations).map(str::to_owned).chain(meetings).collect()
     }
 
     #[must_use]
@@ -174,7 +186,24 @@ impl Statistics {
             for (_, name) in SITUATIONS {
                 lines += &format!("{name:<59}{:>11}\n", self.situations.get(*name).unwrap_or(&0));
             }
+            lines += &self.table_of_meetings();
         }
         lines
     }
+
+    /// A column has the feature of the row with its number.
+    fn table_of_meetings(&self) -> String {
+        let mut lines = format!("\n{:<22}", "seeds with both active");
+        lines.extend((1..features::names().count()).map(|number| format!("{number:>5}")));
+        for (row, name) in features::names().enumerate() {
+            lines += &format!("\n{:>2} {name:<19}", row + 1);
+            let seeds = |earlier| self.meetings.get(&name_of((earlier, name))).unwrap_or(&0);
+            lines.extend(features::names().take(row).map(|earlier| format!("{:>5}", seeds(earlier))));
+        }
+        lines + "\n"
+    }
+}
+
+fn name_of((one, other): Meeting) -> String {
+    format!("{one} with {other}")
 }

@@ -1,6 +1,7 @@
-//! Adds what the shipped controller logs to the events of the seed that runs on this thread.
+//! Adds what the shipped programs log to the events of the seed that runs on this thread.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 use std::sync::{Arc, Once, Weak};
 
@@ -10,6 +11,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 use super::hosts::host_name;
+use super::node::Node;
 use super::runtime::current_process;
 use super::world::World;
 
@@ -29,7 +31,9 @@ struct Story;
 
 impl Subscriber for Story {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && *metadata.level() <= Level::INFO && metadata.target().starts_with("controller")
+        let is_shipped =
+            ["controller", "storage_server", "node"].iter().any(|name| metadata.target().starts_with(name));
+        metadata.is_event() && *metadata.level() <= Level::INFO && is_shipped
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
@@ -38,17 +42,24 @@ impl Subscriber for Story {
 
     fn event(&self, event: &Event<'_>) {
         let Some(world) = WORLD.with_borrow(Weak::upgrade) else { return };
-        let process = Some(current_process());
-        let Some(host) = world.hosts.iter().position(|host| host.process() == process) else { return };
-        let mut line = format!("{}:", host_name(host));
+        let process = current_process();
+        let host = world.hosts.iter().position(|host| host.process() == Some(process)).map(host_name);
+        let node = world.nodes.iter().find(|node| node.plugin() == Some(process)).map(Node::name);
+        let server = world.server_of(process);
+        let Some(mut line) = host.or(node).or(server.map(|on| format!("appliance {on}"))) else { return };
+        line.push(':');
+        let mut fields = BTreeMap::new();
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            let value = format!("{value:?}");
             // Writing to a string cannot fail.
             let _ = match field.name() {
-                "message" => write!(line, " {value:?}"),
-                name => write!(line, " {name}={value:?}"),
+                "message" => write!(line, " {value}"),
+                name => write!(line, " {name}={value}"),
             };
+            fields.insert(field.name(), value.trim_matches('"').to_owned());
         });
         world.log_event(|| line);
+        server.into_iter().for_each(|on| judge_pool(&world, on, &fields));
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {
@@ -62,4 +73,15 @@ impl Subscriber for Story {
     fn enter(&self, _: &Id) {}
 
     fn exit(&self, _: &Id) {}
+}
+
+/// Only its log shows why the pool has changed a file.
+fn judge_pool(world: &World, on: usize, fields: &BTreeMap<&str, String>) {
+    let field = |name| fields.get(name).map_or("", String::as_str);
+    if field("message").starts_with("gave up a snapshot") {
+        world.guard_has_given_up(on, field("snapshot"));
+    } else if let ("change completed", Ok(number)) = (field("message"), field("fence").parse()) {
+        let object = [field("volume"), field("snapshot")].concat();
+        world.pool_has_changed(on, field("change"), object, number);
+    }
 }

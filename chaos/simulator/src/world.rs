@@ -9,12 +9,16 @@ use storage::Vote;
 use tokio::sync::oneshot;
 
 use super::appliance::{Appliance, ApplianceKind};
+use super::contents::Contents;
 use super::dead_nodes::SignsOfLife;
 use super::faults::{CrashPoint, Kind};
+use super::features::{Feature, Features};
 use super::hosts::{Host, host_name};
 use super::kubernetes::{Kubernetes, VmNumber};
 use super::network::Network;
 use super::node::Node;
+use super::objects::Objects;
+use super::operator::Deployment;
 use super::recorder::Recorder;
 use super::runtime::{ProcessId, WORLD, now_micros, random, spawn_in};
 use super::situations::Situation;
@@ -48,6 +52,10 @@ pub(crate) struct World {
     pub(crate) signs: SignsOfLife,
     pub(crate) kind: ApplianceKind,
     pub(crate) appliances: Vec<Appliance>,
+    pub(crate) features: Features,
+    pub(crate) contents: Contents,
+    pub(crate) deployment: Mutex<Deployment>,
+    objects: Mutex<Objects>,
     network: Mutex<Network>,
     records: Mutex<Recorder>,
     armed: Mutex<Option<(usize, CrashPoint)>>,
@@ -72,16 +80,21 @@ impl World {
             Node::new(id, nqn.expect("the NQN is valid"), machine)
         };
         let machines = [0, 1].into_iter().flat_map(|machine| (0..nodes).map(move |index| (machine, index)));
+        let features = Features::draw(kind);
         Arc::new(Self {
             hosts: (0..REPLICAS).map(Host::new).collect(),
             nodes: machines.map(node).collect(),
             node_count: nodes,
             kubernetes: Kubernetes::default(),
             kubevirt_judges_migrations: random(|rng| rng.per_mille(500)),
-            has_recovery: kind.has_linux() && random(|rng| rng.per_mille(500)),
+            has_recovery: features.has(Feature::DeadNodes),
             signs: SignsOfLife::default(),
             kind,
-            appliances: kind.appliances(),
+            appliances: kind.appliances(&features),
+            deployment: Mutex::new(Deployment::first(|feature| features.has(feature))),
+            features,
+            contents: Contents::default(),
+            objects: Mutex::default(),
             network: Mutex::default(),
             records: Mutex::default(),
             armed: Mutex::default(),
@@ -94,6 +107,10 @@ impl World {
 
     pub(crate) fn network(&self) -> MutexGuard<'_, Network> {
         lock(&self.network)
+    }
+
+    pub(crate) fn objects(&self) -> MutexGuard<'_, Objects> {
+        lock(&self.objects)
     }
 
     pub(crate) fn records(&self) -> MutexGuard<'_, Recorder> {

@@ -1,10 +1,10 @@
-//! The data on the simulated appliance, and its snapshots and clones, by the rules of the Linux server.
+//! Snapshots and clones on the model of RouterOS. The device has none; with these, the ledger copies volumes with shared exports too.
 
 use backend::{BackendError, DiskSpec, SnapshotSpec};
 use invariants::history::ApplianceChange;
-use state_machine::{ByteSize, CopySource, SnapshotContent, SnapshotId, VolumeId};
+use state_machine::{ByteSize, CopySource, SnapshotContent};
 
-use super::{Appliance, Contents, SimDisk};
+use super::{Contents, SimDisk};
 use crate::runtime::random;
 
 /// Copies that fail because the pool is full, of a thousand.
@@ -26,25 +26,10 @@ impl CopyScript {
     }
 }
 
-impl Appliance {
-    /// Appends a block; false if the volume does not exist.
-    pub(crate) fn write(&self, volume: &VolumeId, block: u64) -> bool {
-        self.contents().disks.get_mut(volume).map(|disk| disk.blocks.push(block)).is_some()
-    }
-
-    pub(crate) fn read(&self, image: &CopySource) -> Option<Vec<u64>> {
-        self.contents().blocks(image)
-    }
-
-    pub(crate) fn snapshots(&self) -> Vec<SnapshotId> {
-        self.contents().snapshots.keys().cloned().collect()
-    }
-}
-
 impl Contents {
-    fn blocks(&self, image: &CopySource) -> Option<Vec<u64>> {
+    pub(super) fn blocks(&self, image: &CopySource) -> Option<&[u64]> {
         let disks = image.snapshot.as_ref().map_or(Some(&self.disks), |id| self.snapshots.get(id))?;
-        Some(disks.get(&image.volume)?.blocks.clone())
+        Some(&disks.get(&image.volume)?.blocks)
     }
 
     /// Only a rollback of the pool leaves a snapshot of the same name behind.
@@ -68,7 +53,7 @@ impl Contents {
         match script {
             CopyScript::Clone(spec, _) if self.disks.contains_key(&spec.volume) => {}
             CopyScript::Clone(spec, from) => {
-                let blocks = space().and(self.blocks(from).ok_or_else(missing))?;
+                let blocks = space().and(self.blocks(from).ok_or_else(missing))?.to_vec();
                 self.disks.insert(spec.volume.clone(), SimDisk { blocks, ..SimDisk::of(spec) });
                 changes.extend([ApplianceChange::Created, ApplianceChange::Exported]);
             }

@@ -11,16 +11,17 @@ use std::time::Duration;
 
 use backend::{Backend, BackendError, Capacity, Disk, DiskSpec, Presence};
 use clap::ValueEnum;
-use state_machine::{ApplianceName, Generation, Nqn, SnapshotId, VolumeId};
-use tokio::sync::{oneshot, watch};
+use state_machine::{ApplianceName, CopySource, Generation, Nqn, SnapshotId, VolumeId};
+use tokio::sync::oneshot;
 
-use self::linux::Server;
-pub(crate) use self::linux::SimLinuxServer;
+pub(crate) use self::linux::BLOCK_BYTES;
+use self::linux::{PairLink, Server};
 use self::routeros::SimRouterOs;
 use super::faults::CrashPoint;
+use super::features::{Feature, Features};
 use super::network::Endpoint;
 use super::runtime::{WORLD, exit_process, random, sleep, sleep_ms, spawn_in, timeout};
-use super::world::World;
+use super::world::{World, lock};
 
 /// Duration of a request, in ms.
 const REQUEST_MS: (u64, u64) = (5, 60);
@@ -30,6 +31,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 const LATE_EXECUTION_MS: u64 = 40_000;
 /// Capacity, in bytes.
 const TOTAL_BYTES: u64 = 1 << 44;
+/// Pools that promise more than they have, of a thousand.
+const OVERCOMMITTED_PER_MILLE: u64 = 200;
 
 /// What stores the volumes of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -39,7 +42,7 @@ pub enum ApplianceKind {
     RouterOs,
     /// One export for each attachment, which the server can cut.
     Linux,
-    /// RouterOS and two Linux servers.
+    /// Two Linux servers, and RouterOS or a third one.
     Several,
 }
 
@@ -48,16 +51,29 @@ impl ApplianceKind {
         self != Self::RouterOs
     }
 
-    pub(crate) fn appliances(self) -> Vec<Appliance> {
-        let one = |name: &str, is_linux| Appliance {
-            name: ApplianceName::parse(name).expect("the name is valid"),
-            is_linux,
-            contents: Mutex::default(),
+    pub(crate) fn appliances(self, features: &Features) -> Vec<Appliance> {
+        let kinds = match self {
+            Self::RouterOs | Self::Linux => vec![("default", self.has_linux())],
+            Self::Several => {
+                vec![("default", features.has(Feature::RestoredLedger)), ("fast", true), ("large", true)]
+            }
         };
-        match self {
-            Self::RouterOs | Self::Linux => vec![one("default", self.has_linux())],
-            Self::Several => vec![one("default", false), one("fast", true), one("large", true)],
-        }
+        let first_server = kinds.iter().position(|(_, is_linux)| *is_linux);
+        let pair = features.has(Feature::Pair).then(|| usize::from(self == Self::Several));
+        let one = |(on, (name, is_linux)): (usize, (&str, bool))| {
+            let is_small = features.has(Feature::Backups) && Some(on) == first_server;
+            let size_bytes = if is_small { crate::backups::POOL_BYTES } else { TOTAL_BYTES };
+            let overcommit_percent =
+                if random(|rng| rng.per_mille(OVERCOMMITTED_PER_MILLE)) { 50 } else { 0 };
+            Appliance {
+                name: ApplianceName::parse(name).expect("the name is valid"),
+                is_linux,
+                pair: (pair == Some(on)).then(PairLink::default),
+                contents: Mutex::default(),
+                server: Mutex::new(Server::new(size_bytes, overcommit_percent)),
+            }
+        };
+        kinds.into_iter().enumerate().map(one).collect()
     }
 }
 
@@ -95,13 +111,13 @@ impl SimDisk {
 /// The active faults of the appliance.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ApplianceFaults {
-    /// Requests neither run nor get an answer. The exports of a Linux server go on working.
+    /// RouterOS neither runs nor answers requests. A Linux server's disk completes no write.
     pub(crate) hangs: bool,
     /// The appliance is restarting.
     pub(crate) is_down: bool,
     /// Requests whose answer is lost, of a thousand.
     pub(crate) answer_lost_per_mille: u64,
-    /// Changes that stop halfway, of a thousand.
+    /// Changes that stop halfway, of a thousand. On a Linux server, its service is killed in them.
     pub(crate) half_done_per_mille: u64,
     /// Requests that run a second time later, of a thousand.
     pub(crate) twice_per_mille: u64,
@@ -109,6 +125,7 @@ pub(crate) struct ApplianceFaults {
     pub(crate) late_per_mille: u64,
 }
 
+/// Those of RouterOS, and the faults of either kind.
 #[derive(Debug, Default)]
 struct Contents {
     /// The highest fence number accepted.
@@ -118,22 +135,45 @@ struct Contents {
     faults: ApplianceFaults,
     /// Number of restarts. Each one loses the running requests.
     starts: u64,
-    /// For each client that watches its connection.
-    logins: Vec<watch::Sender<()>>,
-    /// Unused on RouterOS.
-    server: Server,
 }
 
-#[derive(Debug)]
 pub(crate) struct Appliance {
     pub(crate) name: ApplianceName,
     pub(crate) is_linux: bool,
+    pub(crate) pair: Option<PairLink>,
     contents: Mutex<Contents>,
+    /// Unused on RouterOS.
+    server: Mutex<Server>,
 }
 
 impl Appliance {
     fn contents(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn snapshots(&self) -> Vec<SnapshotId> {
+        if self.is_linux {
+            lock(&self.server).snapshots()
+        } else {
+            self.contents().snapshots.keys().cloned().collect()
+        }
+    }
+
+    /// Passes the numbers of an image's writes to `read`. `None` if there is no such image.
+    pub(crate) fn read<T>(&self, image: &CopySource, read: impl FnOnce(&[u64]) -> T) -> Option<T> {
+        if self.is_linux {
+            lock(&self.server).read(image, read)
+        } else {
+            self.contents().blocks(image).map(read)
+        }
+    }
+
+    pub(crate) fn read_volume<T>(&self, volume: &VolumeId, read: impl FnOnce(&[u64]) -> T) -> Option<T> {
+        self.read(&CopySource { volume: volume.clone(), snapshot: None }, read)
+    }
+
+    pub(crate) fn faults(&self) -> ApplianceFaults {
+        self.contents().faults
     }
 
     pub(crate) fn set_faults(&self, change: impl FnOnce(&mut ApplianceFaults)) {
@@ -142,16 +182,19 @@ impl Appliance {
 
     /// Whether the node of this attachment can connect now.
     pub(crate) fn exports(&self, volume: &VolumeId, generation: Generation) -> bool {
-        let contents = self.contents();
         if self.is_linux {
-            return contents.server.offers(volume, generation);
+            return lock(&self.server).offers(volume, generation);
         }
+        let contents = self.contents();
         let is_up = !contents.faults.hangs && !contents.faults.is_down;
         is_up && contents.disks.get(volume).is_some_and(|disk| disk.nqn.is_some())
     }
 
     /// Each volume's size, and whether it is exported.
     pub(crate) fn volumes(&self) -> BTreeMap<String, (u64, bool)> {
+        if self.is_linux {
+            return lock(&self.server).volumes();
+        }
         let contents = self.contents();
         let volumes = contents.disks.iter();
         volumes.map(|(id, disk)| (id.to_string(), (disk.size_bytes, disk.nqn.is_some()))).collect()
@@ -164,11 +207,6 @@ impl Contents {
             TOTAL_BYTES,
             TOTAL_BYTES - self.disks.values().map(|disk| disk.size_bytes).sum::<u64>(),
         )
-    }
-
-    fn end_connections(&mut self) {
-        self.starts += 1;
-        self.logins.retain(|client| client.send(()).is_ok());
     }
 
     fn presence(&self, volume: &VolumeId) -> Presence {
@@ -197,7 +235,7 @@ impl World {
         let on =
             self.appliances.iter().position(|one| one.name == *name).expect("the settings have only these");
         if self.appliances[on].is_linux {
-            SimLinuxServer::new(self.clone(), Endpoint::Replica(host), on).into()
+            self.log_in(Endpoint::Replica(host), on)
         } else {
             SimRouterOs::new(self.clone(), host, on).into()
         }
@@ -219,14 +257,30 @@ impl World {
         &self.appliances[self.place_of(volume)]
     }
 
+    /// Returns whether the write was acknowledged.
+    pub(crate) fn write_on(
+        &self,
+        on: usize,
+        target: (&VolumeId, Option<Generation>),
+        block: Option<u64>,
+        number: u64,
+    ) -> bool {
+        if self.appliances[on].is_linux {
+            return self.write_on_server(on, target, block, number);
+        }
+        self.appliances[on].contents().disks.get_mut(target.0).map(|disk| disk.blocks.push(number)).is_some()
+    }
+
     /// Takes the appliance down until it is healed. It loses the running requests, and a Linux server its exports.
     pub(crate) fn stop_appliance(&self, on: usize) {
         {
             let mut contents = self.appliances[on].contents();
-            contents.end_connections();
+            contents.starts += 1;
             contents.faults.is_down = true;
         }
-        self.stop_server(on);
+        if self.appliances[on].is_linux {
+            self.stop_server(on);
+        }
     }
 
     /// Ends all faults of the appliance.
@@ -238,13 +292,13 @@ impl World {
     }
 
     /// Ends the replica's process if it has to crash at this point of a change.
-    async fn crash_at(&self, from: Endpoint, point: CrashPoint) {
+    pub(crate) async fn crash_at(&self, from: Endpoint, point: CrashPoint) {
         if matches!(from, Endpoint::Replica(host) if self.reaches(host, point)) {
             exit_process().await;
         }
     }
 
-    /// Has the appliance run `serve`: not at all, once or twice, and possibly late. An error means that there is no
+    /// Has RouterOS run `serve`: not at all, once or twice, and possibly late. An error means that there is no
     /// answer; `serve` gives none if the appliance's program ends during the request.
     async fn ask_appliance<T: Send + 'static>(
         self: &Arc<Self>,

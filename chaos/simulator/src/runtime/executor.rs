@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -52,6 +52,8 @@ struct Task {
 #[derive(Default)]
 struct Ready {
     queue: Mutex<VecDeque<TaskId>>,
+    /// How many of them were there at the last choice.
+    known: AtomicUsize,
 }
 
 struct TaskWaker {
@@ -411,6 +413,11 @@ impl Executor {
 
     fn next_ready(&self) -> Option<TaskId> {
         let mut queue = self.ready.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        // tokio's `watch` wakes its receivers in a random order.
+        let known = self.ready.known.swap(queue.len().saturating_sub(1), Ordering::Relaxed);
+        if queue.len() > known + 1 {
+            queue.make_contiguous()[known..].sort_unstable_by_key(|task| task.number);
+        }
         if queue.len() > 1 {
             let mut inner = self.inner.borrow_mut();
             if inner.is_shuffled && inner.rng.per_mille(SHUFFLED_PER_MILLE) {

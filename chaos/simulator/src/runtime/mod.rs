@@ -4,6 +4,7 @@
 //! frozen or killed at an await. tokio's other channels are deterministic and are used.
 
 mod executor;
+mod threads;
 mod watch;
 
 use std::fmt;
@@ -22,6 +23,7 @@ use crate::rng::SimRng;
 use executor::Executor;
 pub use executor::{Deadlock, ProcessId};
 pub(crate) use executor::{TRUE_RATE_PPM, WORLD};
+pub(crate) use threads::{block_for, block_for_ms, run_thread};
 
 #[allow(deprecated, reason = "openraft exports its channels by this name only")]
 type Tokio = openraft::impls::TokioRuntime;
@@ -37,6 +39,7 @@ impl Simulation {
     pub fn new(seed: u64) -> Self {
         let executor = Executor::new(seed);
         Executor::enter(Some(executor.clone()));
+        threads::SimScheduler::enter();
         Self { executor }
     }
 
@@ -72,10 +75,12 @@ impl Drop for Simulation {
         if std::thread::panicking() {
             // The destructors of the tasks could panic again, which would end the program without a report.
             std::mem::forget(self.executor.clone());
+            threads::forget_all();
         } else {
             self.executor.clear();
         }
         Executor::enter(None);
+        tasks::enter(None);
     }
 }
 

@@ -1,263 +1,223 @@
-//! A Linux server, by the rules of `src/storage-server/src/pool`: one export for each attachment, with a record in the
-//! pool and a subsystem in the kernel. A reboot loses the subsystems, and restores them from the records,
-//! unless the pool may be an older copy.
+//! A Linux server. The shipped pool and the shipped client run on models of its file system (`files`, `images`), of the kernel's
+//! target (`target`) and of a login (`login`). `watch` judges what the pool does to them. `pair` moves the pool between two servers.
 
-mod client;
-mod machine;
-mod witness;
+mod files;
+mod images;
+mod login;
+mod pair;
+mod process;
+mod target;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, MutexGuard};
 
-use backend::rules::{check_create, check_export, check_resize};
-use backend::{
-    BackendError, DiskSpec, ExportId, ExportReport, ExportSpec, ExportStatus, FenceNumber, Inventory,
-    PoolIdentity, Presence,
-};
-use invariants::history::ApplianceChange;
-use state_machine::{Generation, NodeId, SnapshotContent, VolumeId};
+use invariants::history::{DataEvent, Rollback};
+use storage_server::platform::Platform;
+use storage_server::{Pool, PoolError, ServerConfig};
 
-pub(crate) use self::client::SimLinuxServer;
-use self::witness::Witness;
-use super::copies::CopyScript;
-use super::{Contents, SimDisk, TOTAL_BYTES, unavailable};
+pub(crate) use self::files::BLOCK_BYTES;
+use self::files::Files;
+pub(crate) use self::pair::PairLink;
+use self::process::Process;
+use self::target::Target;
+use crate::hosts::start_process;
+use crate::runtime::{ProcessId, kill, now_micros, run_thread, sleep_ms, spawn_in};
+use crate::situations::Situation;
+use crate::world::{World, lock};
 
-/// What the pool has besides the fence, the volumes and the snapshots.
-#[derive(Debug, Clone, Default)]
-struct Records {
-    identity: PoolIdentity,
-    exports: BTreeMap<ExportId, NodeId>,
-    cuts: BTreeSet<ExportId>,
-}
+const POOL: &str = "/srv/rds-csi";
+/// The directory of the volumes.
+const VOLUMES: &str = "/srv/rds-csi/csi";
+const RECORDS: &str = "/srv/rds-csi/.rds-csi";
+/// Until systemd starts the service again, and between two looks whether it may, in ms.
+const RESTART_MS: u64 = 1_000;
+const POLL_MS: u64 = 100;
 
-#[derive(Debug, Default)]
-pub(super) struct Server {
-    records: Records,
-    /// The kernel's subsystems.
-    offered: BTreeSet<ExportId>,
-    /// The kernel's port is open.
-    is_serving: bool,
-    witness: Witness,
+#[derive(Default)]
+pub(crate) struct Server {
+    pool: Files,
+    overcommit_percent: u32,
+    /// Of each server of a pair.
+    system_disks: [Files; 2],
+    /// The server that has the pool.
+    side: usize,
+    target: Target,
+    is_on: bool,
+    /// The exports are not restored yet.
+    is_booting: bool,
+    /// What the state of a pair prevents: writes, connections to its address, and a start of the service.
+    is_suspended: bool,
+    is_closed: bool,
+    is_held_down: bool,
+    process: Option<ProcessId>,
+    /// Once the process has opened it.
+    service: Option<Arc<Pool>>,
+    logins: tokio::sync::watch::Sender<()>,
+    /// The volumes and snapshots at the last commit, and whether each has its record.
+    objects: BTreeSet<(String, bool)>,
+    /// The number of the last change of each.
+    fence_numbers: BTreeMap<String, u64>,
+    /// The requests for which a cut may have to wait.
+    delays: u32,
+    /// In microseconds: when a cut last had a reason to wait, when the guard last could not work, and the last piece of a
+    /// preallocation.
+    delayed_at: u64,
+    unguarded_at: u64,
+    preallocated_at: Option<u64>,
     /// A copy of the pool waits to replace it.
     is_rollback_pending: bool,
 }
 
-#[derive(Debug, Clone)]
-enum Change {
-    Create(DiskSpec),
-    Export(DiskSpec),
-    Resize(DiskSpec),
-    Remove(VolumeId),
-    Attach(DiskSpec, ExportSpec),
-    Cut(ExportId, NodeId),
-    EndExport(ExportId),
-    Confirm(BTreeSet<ExportId>),
-    Copy(CopyScript),
-}
-
-enum Reply {
-    Done(Option<SnapshotContent>),
-    /// The fence has this number, and nothing was changed.
-    Refused(FenceNumber),
-}
-
-/// A change that is being made.
-struct Changing<'a> {
-    contents: &'a mut Contents,
-    /// The server's program is killed between the two halves of the change.
-    stops: bool,
-    log: Vec<ApplianceChange>,
-}
-
-fn export_id(volume: &VolumeId, generation: Generation) -> ExportId {
-    ExportId { volume: volume.clone(), generation }
-}
-
-fn conflict(reason: &str) -> BackendError {
-    BackendError::Conflict { reason: reason.to_owned() }
-}
-
 impl Server {
-    fn restore_exports(&mut self) {
-        (self.offered, self.is_serving) = (self.records.exports.keys().cloned().collect(), true);
-    }
-
-    /// The first export opens the port, unless others wait to be restored.
-    fn open_port(&mut self) -> Result<(), BackendError> {
-        if !self.is_serving && !self.records.exports.is_empty() {
-            return Err(unavailable("the server has not restored its exports yet"));
-        }
-        self.is_serving = true;
-        Ok(())
-    }
-
-    pub(super) fn offers(&self, volume: &VolumeId, generation: Generation) -> bool {
-        self.offered.contains(&export_id(volume, generation))
-    }
-
-    fn exports_of(&self, volume: &VolumeId) -> Vec<(ExportId, NodeId)> {
-        let all = export_id(volume, Generation(0))..=export_id(volume, Generation(u64::MAX));
-        self.records.exports.range(all).map(|(id, node)| (id.clone(), node.clone())).collect()
-    }
-
-    fn exports(&self, only: Option<&VolumeId>) -> Vec<ExportStatus> {
-        let ids = self.records.exports.keys().filter(|id| only.is_none_or(|only| *only == id.volume));
-        let status = |id: &ExportId| ExportStatus {
-            volume: id.volume.clone(),
-            generation: id.generation,
-            is_authenticated: true,
-            is_offered: self.offered.contains(id),
-        };
-        ids.map(status).collect()
+    pub(super) fn new(size_bytes: u64, overcommit_percent: u32) -> Self {
+        let system_disks = [(); 2].map(|()| Files::new("/var/lib", 0));
+        Self { pool: Files::new(POOL, size_bytes), overcommit_percent, system_disks, ..Self::default() }
     }
 }
 
-impl Change {
-    fn subject(&self) -> &str {
-        match self {
-            Self::Create(spec) | Self::Export(spec) | Self::Resize(spec) | Self::Attach(spec, _) => {
-                spec.volume.as_str()
+/// The pool at one moment.
+pub(crate) struct PoolCopy {
+    at: u64,
+    files: Files,
+}
+
+impl World {
+    pub(super) fn server(&self, on: usize) -> MutexGuard<'_, Server> {
+        lock(&self.appliances[on].server)
+    }
+
+    /// Starts the service whenever it does not run, as long as the server is on.
+    pub(crate) async fn supervise_server(self: Arc<Self>, on: usize) {
+        if self.appliances[on].pair.is_some() {
+            self.start_pair(on);
+        } else {
+            self.boot_server(on);
+        }
+        loop {
+            while !self.may_start(on) {
+                sleep_ms(POLL_MS).await;
             }
-            Self::Remove(volume) => volume.as_str(),
-            Self::Cut(id, _) | Self::EndExport(id) => id.volume.as_str(),
-            Self::Confirm(_) => "the pool",
-            Self::Copy(script) => script.subject(),
-        }
-    }
-}
-
-impl Contents {
-    fn inventory(&self) -> Inventory {
-        let Server { records, offered, is_serving, witness, .. } = &self.server;
-        let recorded = self.disks.iter().filter(|(_, disk)| disk.nqn.is_some());
-        let report = |(id, node): (&ExportId, &NodeId)| {
-            (id.clone(), ExportReport { node: Some(node.clone()), is_offered: offered.contains(id) })
-        };
-        Inventory {
-            volumes: recorded.map(|(id, disk)| (id.clone(), Ok(disk.size_bytes))).collect(),
-            exports: records.exports.iter().map(report).collect(),
-            snapshots: self.snapshots.keys().map(|id| (id.clone(), None)).collect(),
-            is_serving: *is_serving,
-            needs_confirmation: !witness.vouches_for(self.fence),
-            ..Inventory::default()
+            let (id, ended) = start_process(0);
+            self.server(on).process = Some(id);
+            let world = self.clone();
+            let start = move || {
+                if let Err(error) = world.open_pool(on, &Process::platform(world.clone(), on, id)) {
+                    world.log_event(|| format!("appliance {on}: cannot open the pool: {error}"));
+                    kill(id);
+                }
+            };
+            spawn_in(id, run_thread(start));
+            let _ = ended.await;
+            self.forget_service(on);
+            self.log_event(|| format!("appliance {on}: the service has ended"));
+            sleep_ms(RESTART_MS).await;
         }
     }
 
-    /// A disk without an NQN is a file whose record is not written yet.
-    fn find(&self, volume: &VolumeId) -> Presence {
-        match self.presence(volume) {
-            Presence::Disk(disk) if disk.nqn.is_none() => Presence::FileOnly,
-            found @ (Presence::Disk(_) | Presence::FileOnly | Presence::Absent) => found,
-        }
-    }
-}
-
-impl Changing<'_> {
-    fn make(&mut self, change: &Change) -> Result<Option<SnapshotContent>, BackendError> {
-        match change {
-            Change::Create(spec) => self.create(spec)?,
-            Change::Export(spec) => self.export_again(spec)?,
-            Change::Resize(spec) => self.resize(spec)?,
-            Change::Remove(volume) => self.remove(volume)?,
-            Change::Attach(spec, export) => self.attach(spec, export)?,
-            Change::Cut(id, node) => self.cut(id, |_, of| of == node),
-            Change::EndExport(id) => self.cut(id, |other, _| other == id),
-            Change::Confirm(counted) => self.confirm(counted)?,
-            Change::Copy(script) => return self.contents.copy(script, &mut self.log),
-        }
-        Ok(None)
+    fn may_start(&self, on: usize) -> bool {
+        let server = self.server(on);
+        server.is_on && !server.is_held_down
     }
 
-    fn create(&mut self, spec: &DiskSpec) -> Result<(), BackendError> {
-        if check_create(spec, &self.contents.find(&spec.volume), TOTAL_BYTES)? {
-            return self.export_again(spec);
-        }
-        let nqn = (!self.stops).then(|| spec.nqn.clone());
-        self.contents.disks.insert(spec.volume.clone(), SimDisk { nqn, ..SimDisk::of(spec) });
-        self.log.push(ApplianceChange::Created);
-        Ok(())
-    }
-
-    fn export_again(&mut self, spec: &DiskSpec) -> Result<(), BackendError> {
-        check_export(spec, &self.contents.find(&spec.volume))?;
-        let server = &mut self.contents.server;
-        for (id, _) in server.exports_of(&spec.volume) {
-            server.open_port()?;
-            server.offered.insert(id);
-        }
-        Ok(())
-    }
-
-    fn resize(&mut self, spec: &DiskSpec) -> Result<(), BackendError> {
-        check_resize(spec, &self.contents.find(&spec.volume), TOTAL_BYTES)?;
-        self.contents.disks.entry(spec.volume.clone()).and_modify(|disk| disk.size_bytes = spec.size.bytes());
-        self.log.push(ApplianceChange::Grown);
-        Ok(())
-    }
-
-    fn remove(&mut self, volume: &VolumeId) -> Result<(), BackendError> {
-        if !self.contents.server.exports_of(volume).is_empty() {
-            return Err(conflict("the volume has an export that is not in the ledger"));
-        }
-        if !self.stops {
-            self.contents.disks.remove(volume);
-            self.log.push(ApplianceChange::Removed);
-        }
-        Ok(())
-    }
-
-    fn attach(&mut self, spec: &DiskSpec, wanted: &ExportSpec) -> Result<(), BackendError> {
-        check_export(spec, &self.contents.find(&spec.volume))?;
-        let (server, id) = (&mut self.contents.server, export_id(&spec.volume, wanted.generation));
-        if server.records.cuts.contains(&id) {
-            return Err(conflict("the attachment existed before"));
-        }
-        if server.exports_of(&spec.volume).iter().any(|(_, node)| !wanted.attached.contains(node)) {
-            return Err(conflict("the volume has an export that is not in the ledger"));
-        }
-        server.open_port()?;
-        server.records.exports.insert(id.clone(), wanted.host.node.clone());
-        if !self.stops {
-            server.offered.insert(id);
-            self.log.push(ApplianceChange::Exported);
-        }
-        Ok(())
-    }
-
-    /// Ends this export, and those of its volume that `is_meant` selects.
-    fn cut(&mut self, id: &ExportId, is_meant: impl Fn(&ExportId, &NodeId) -> bool) {
-        let mut meant = self.contents.server.exports_of(&id.volume);
-        meant.retain(|(other, node)| is_meant(other, node));
-        self.end_exports(meant);
-        let Contents { server, fence, .. } = &mut *self.contents;
-        server.offered.remove(id);
-        if !self.stops && server.witness.vouches_for(*fence) {
-            server.witness = Witness::LastCut(*fence);
-        }
-        self.log.push(ApplianceChange::Unexported);
-    }
-
-    fn confirm(&mut self, counted: &BTreeSet<ExportId>) -> Result<(), BackendError> {
-        let Contents { server, fence, .. } = &mut *self.contents;
-        if !server.records.exports.keys().all(|id| counted.contains(id)) {
-            return Err(conflict("the pool has an export that is not among them"));
-        }
-        if !server.witness.vouches_for(*fence) {
-            server.restore_exports();
-        }
-        if !self.stops {
-            server.witness = Witness::LastCut(*fence);
-        }
-        Ok(())
-    }
-
-    fn end_exports(&mut self, exports: Vec<(ExportId, NodeId)>) {
-        let server = &mut self.contents.server;
-        for (id, _) in exports {
-            server.offered.remove(&id);
-            if !self.stops {
-                server.records.exports.remove(&id);
-                server.records.cuts.insert(id);
+    fn open_pool(&self, on: usize, platform: &Platform) -> Result<(), PoolError> {
+        let overcommit_percent = self.server(on).overcommit_percent;
+        let config = ServerConfig { directory: POOL.into(), overcommit_percent, ..ServerConfig::default() };
+        Pool::init_on(platform, &config)?;
+        let pool = Arc::new(Pool::open_on(platform, config)?);
+        let is_booting = self.server(on).is_booting;
+        if is_booting {
+            let is_pair = self.appliances[on].pair.is_some();
+            let restored = if is_pair { pool.restore_after_promotion() } else { pool.restore() }?;
+            self.log_event(|| format!("appliance {on}: has booted; {restored:?}"));
+            if restored.is_held_back {
+                self.count(Situation::ExportsHeldBack);
+            } else if restored.exports > 0 {
+                self.count(Situation::ExportsRestored);
             }
         }
+        pool.start_background()?;
+        // The process may have been killed meanwhile.
+        platform.store.usage()?;
+        let mut server = self.server(on);
+        (server.is_booting, server.service) = (false, Some(pool));
+        server.logins.send_replace(());
+        Ok(())
+    }
+
+    pub(crate) fn forget_service(&self, on: usize) {
+        let mut server = self.server(on);
+        let pool = server.service.take();
+        (server.process, server.unguarded_at) = (None, now_micros());
+        server.logins.send_replace(());
+        drop(server);
+        drop(pool);
+    }
+
+    /// Returns whether it ran.
+    pub(crate) fn kill_service(&self, on: usize) -> bool {
+        let process = self.server(on).process;
+        process.map(kill).is_some()
+    }
+
+    /// The appliance whose service this is.
+    pub(crate) fn server_of(&self, process: ProcessId) -> Option<usize> {
+        self.servers().find(|on| self.server(*on).process == Some(process))
+    }
+
+    fn is_disk_hung(&self, on: usize) -> bool {
+        self.appliances[on].faults().hangs || self.server(on).is_suspended
+    }
+
+    /// Cuts the power.
+    pub(super) fn stop_server(&self, on: usize) {
+        self.kill_service(on);
+        self.withdraw_all_exports(on);
+        {
+            let server = &mut *self.server(on);
+            (server.is_on, server.target) = (false, Target::default());
+            server.pool.lose_power();
+            server.system_disks[server.side].lose_power();
+        }
+        self.observe_pool(on);
+    }
+
+    pub(super) fn boot_server(&self, on: usize) {
+        let mut server = self.server(on);
+        (server.is_on, server.is_booting) = (true, true);
+    }
+
+    /// Returns whether the kernel had any.
+    pub(crate) fn withdraw_all_exports(&self, on: usize) -> bool {
+        let exports = self.server(on).target.remove_subsystems();
+        exports.iter().for_each(|export| _ = self.export_ends(export));
+        !exports.is_empty()
+    }
+
+    /// None for a pair, and while another copy waits for [`Self::roll_back_pool`].
+    pub(crate) fn copy_pool(&self, on: usize) -> Option<PoolCopy> {
+        let mut server = self.server(on);
+        if self.appliances[on].pair.is_some() || std::mem::replace(&mut server.is_rollback_pending, true) {
+            return None;
+        }
+        Some(PoolCopy { at: now_micros(), files: server.pool.copy() })
+    }
+
+    /// Stops the server, and replaces its pool.
+    pub(crate) fn roll_back_pool(&self, on: usize, copy: PoolCopy) {
+        self.stop_appliance(on);
+        let mut server = self.server(on);
+        let exports = server.recorded_exports();
+        (server.pool, server.is_rollback_pending) = (copy.files, false);
+        (server.objects, server.fence_numbers) = (server.present_objects(), BTreeMap::new());
+        let has_cut_export = !server.recorded_exports().is_subset(&exports);
+        drop(server);
+        if has_cut_export {
+            self.count(Situation::CutExportInPool);
+        }
+        self.forgive_losses_on(on);
+        let history = &mut self.records().history;
+        history.rollbacks.push(Rollback { on, copied_at: copy.at, at: now_micros() });
+        history.data.push(DataEvent::RolledBack);
     }
 }
