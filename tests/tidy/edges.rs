@@ -40,7 +40,8 @@ const TABLE: &[Row] = &[
     row("storage", &["state-machine", "planted"]),
     row("tls", &["text"]),
     row("text", &[]),
-    row("backoff", &[]),
+    row("tasks", &[]),
+    row("backoff", &["tasks"]),
     // It runs on operators' machines, against any version of the driver.
     row("kubectl-rds", &["text"]),
     row("bounded-http", &[]),
@@ -49,11 +50,11 @@ const TABLE: &[Row] = &[
     // The tests run the common suite for backends against the simulated appliance and the storage server.
     row_with_tests(
         "backend",
-        &["appliance", "state-machine", "text", "proto"],
+        &["appliance", "state-machine", "tasks", "text", "proto"],
         &["routeros-simulator", "storage-server"],
     ),
     // Only its tests use the client.
-    row_with_tests("storage-server", &["appliance", "proto", "state-machine"], &["backend"]),
+    row_with_tests("storage-server", &["appliance", "proto", "state-machine", "tasks"], &["backend"]),
     // It replaces hardware: shared code would hide mistakes in the driver's assumptions.
     row("routeros-simulator", &[]),
     row("csi", &["state-machine", "proto"]),
@@ -71,13 +72,14 @@ const TABLE: &[Row] = &[
             "observer",
             "proto",
             "planted",
+            "tasks",
             "text",
             "tls",
             "bounded-http",
         ],
         &["storage-server"],
     ),
-    row("node", &["backoff", "csi", "proto", "state-machine", "tls", "bounded-http"]),
+    row("node", &["backoff", "csi", "proto", "state-machine", "tasks", "tls", "bounded-http"]),
     // `ctl` is a client of the controllers, and needs the server name from `replica`. `certificates` stores
     // Secrets through `observer`.
     row(
@@ -105,7 +107,21 @@ const TABLE: &[Row] = &[
     row("pair-simulator", &["appliance", "state-machine"]),
     row(
         "simulator",
-        &["invariants", "state-machine", "storage", "replica", "backend", "controller", "observer", "proto"],
+        &[
+            "invariants",
+            "state-machine",
+            "storage",
+            "replica",
+            "backend",
+            "controller",
+            "observer",
+            "proto",
+            "csi",
+            "node",
+            "storage-server",
+            "tasks",
+            "pair-simulator",
+        ],
     ),
 ];
 

@@ -50,7 +50,7 @@ impl History {
 }
 
 impl Request {
-    pub(super) fn volume(&self) -> &str {
+    pub fn volume(&self) -> &str {
         match self {
             Self::Create { volume, .. }
             | Self::Delete { volume }

@@ -295,7 +295,10 @@ impl Client {
             };
             match self.call(request.clone(), serve, |()| Answer::Ok).await {
                 Ok(()) => return true,
-                Err(Failure::Refused) => return false,
+                Err(Failure::Refused) => {
+                    self.pause().await;
+                    return false;
+                }
                 Err(_) if self.rng.per_mille(UNDONE_PER_MILLE) => {
                     self.delete(volume).await;
                     return false;

@@ -75,7 +75,15 @@ impl Copier {
         let source = from.clone().map(|(source, _)| source);
         let call = move |replica: Arc<Replica>| {
             let claim = Claim { source: source.clone(), ..Claim::new(name.to_string(), VOLUME_BYTES, true) };
-            async move { replica.create_volume(claim).await }
+            // Kubernetes uses no name again, so it never finds an earlier volume's data.
+            let is_taken = replica.world.objects().left_alone.contains(&VolumeId::for_name(&name));
+            async move {
+                if is_taken {
+                    Err(Status::already_exists("it is left alone"))
+                } else {
+                    replica.create_volume(claim).await
+                }
+            }
         };
         self.create(subject_of(&image), [image.volume].into(), call, from.map(|(_, from)| subject_of(&from)))
             .await;

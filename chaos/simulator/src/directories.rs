@@ -18,12 +18,15 @@ impl World {
     /// Whether a replica may lose data: all replicas run, the others have all of its data, and no other loss
     /// is pending.
     pub(crate) fn can_lose_replica(&self) -> bool {
+        self.are_replicas_ready() && !self.objects().are_sidecars_stopped
+    }
+
+    pub(crate) fn are_replicas_ready(&self) -> bool {
         let leader = self.leader().and_then(|host| self.replica(host));
         let take_part = |host| self.replica(host).is_some_and(|replica| replica.participates_fully());
         leader.is_some_and(|leader| leader.why_incomplete().is_none())
             && (0..REPLICAS).all(take_part)
             && !self.has_rolled_back_disk()
-            && !self.objects().are_sidecars_stopped
     }
 
     /// Whether a disk was rolled back and its replica does not participate again yet. Only running processes

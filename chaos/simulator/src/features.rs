@@ -79,7 +79,7 @@ impl Feature {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Features {
     drawn: BTreeSet<Feature>,
     /// How many reasons each has to be active.
@@ -92,11 +92,7 @@ impl Features {
         let drawn = FEATURES.iter().filter(|(feature, _, per_mille)| {
             feature.is_possible_with(kind) && random(|rng| rng.per_mille(*per_mille))
         });
-        Self {
-            drawn: drawn.map(|(feature, ..)| *feature).collect(),
-            active: Mutex::default(),
-            met: Mutex::default(),
-        }
+        Self { drawn: drawn.map(|(feature, ..)| *feature).collect(), ..Self::default() }
     }
 
     pub(crate) fn has(&self, feature: Feature) -> bool {

@@ -46,7 +46,7 @@ mod vm_restarts;
 mod watches;
 mod world;
 
-pub use appliance::ApplianceKind;
+pub use appliance::{ApplianceKind, ApplianceModel, SimRouterOs};
 pub use command::{SimArguments, check, listed_seeds};
 pub use recorder::Violation;
 pub use run::{Flaw, Seed, SeedResult, run_seed, run_seed_with};

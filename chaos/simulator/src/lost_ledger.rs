@@ -3,38 +3,38 @@
 
 use std::collections::BTreeSet;
 
-use invariants::history::{History, Micros, Request};
+use invariants::history::{Answer, History, Micros, Request};
 
 #[derive(Debug, Clone)]
 pub(crate) struct LostLedger {
     /// The history until the loss.
     pub(crate) before: History,
     pub(crate) at: Micros,
-}
-
-fn volume_of(request: &Request) -> &String {
-    let (Request::Create { volume, .. }
-    | Request::Delete { volume }
-    | Request::Publish { volume, .. }
-    | Request::Unpublish { volume, .. }
-    | Request::Expand { volume, .. }
-    | Request::Read { volume }) = request;
-    volume
+    /// What the rebuild has refused. A repeated creation may put such a volume on a second appliance.
+    pub(crate) left_alone: BTreeSet<String>,
 }
 
 impl LostLedger {
     /// The volumes and snapshots that the first cluster has heard of.
-    pub(crate) fn inherited(&self) -> BTreeSet<&String> {
-        let requested = self.before.operations.iter().map(|operation| volume_of(&operation.request));
-        requested.chain(self.before.appliance.iter().map(|mutation| &mutation.volume)).collect()
+    pub(crate) fn inherited(&self) -> BTreeSet<&str> {
+        let requested = self.before.operations.iter().map(|operation| operation.request.volume());
+        requested.chain(self.before.appliance.iter().map(|mutation| mutation.volume.as_str())).collect()
     }
 
     /// The second cluster's part of the whole history.
     pub(crate) fn after(&self, whole: &History) -> History {
         let (mut after, inherited) = (whole.clone(), self.inherited());
-        let is_own = |volume: &String| !inherited.contains(volume);
-        after.operations.retain(|operation| is_own(volume_of(&operation.request)));
+        let is_own = |volume: &str| !inherited.contains(volume);
+        after.operations.retain_mut(|operation| {
+            if is_own(operation.request.volume()) {
+                return true;
+            }
+            // A creation still tells whether the volume is shared.
+            operation.answer = Answer::Unknown("the ledger was lost".to_owned());
+            matches!(operation.request, Request::Create { .. })
+        });
         after.ledger.retain(|transition| transition.at > self.at && is_own(&transition.volume));
+        after.appliance.retain(|mutation| !self.left_alone.contains(&mutation.volume));
         after.deletions.retain(|deletion| is_own(&deletion.volume));
         after.decided.drain(..self.before.decided.len());
         after.hashes.drain(..self.before.hashes.len());

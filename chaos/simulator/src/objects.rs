@@ -1,6 +1,6 @@
 //! The PersistentVolumes and VolumeAttachments that the sidecars keep in Kubernetes. kubelet and a rebuild of the ledger read them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
 use state_machine::{NodeId, VolumeId};
@@ -21,6 +21,8 @@ pub(crate) struct Objects {
     pub(crate) volumes: BTreeMap<VolumeId, PersistentVolume>,
     /// With the context of the publish, once that has succeeded.
     pub(crate) attachments: BTreeMap<(VolumeId, NodeId), Option<Context>>,
+    /// What a rebuild has refused for good: it is lost, or has no PersistentVolume.
+    pub(crate) left_alone: BTreeSet<VolumeId>,
     /// While the ledger is recovered.
     pub(crate) are_sidecars_stopped: bool,
 }
@@ -28,6 +30,15 @@ pub(crate) struct Objects {
 impl Objects {
     pub(crate) fn volume(&self, id: &VolumeId) -> Option<PersistentVolume> {
         self.volumes.get(id).cloned()
+    }
+
+    /// Removes the PersistentVolume if the volume is left alone, as the operator would. Returns whether it is.
+    pub(crate) fn abandon(&mut self, id: &VolumeId) -> bool {
+        let is_left_alone = self.left_alone.contains(id);
+        if is_left_alone {
+            self.volumes.remove(id);
+        }
+        is_left_alone
     }
 
     /// As `kubectl get pv,volumeattachments -o json` prints them.

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::operator::v1::{ChangePairRequest, TakeInPart};
-use state_machine::{ApplianceName, CLUSTER_VERSION};
+use proto::operator::v1::{ChangePairRequest, TakeInPart, TakeInRow};
+use state_machine::{ApplianceName, CLUSTER_VERSION, Volume, VolumeId, VolumePhase};
 use tonic::{Code, Status};
 
 use crate::features::Feature;
 use crate::replica::Replica;
-use crate::runtime::{SimInstant, kill, random, sleep_ms};
+use crate::runtime::{SimInstant, kill, random, sleep_ms, timeout};
 use crate::situations::Situation;
 use crate::world::{REPLICAS, RunPhase, World, in_process, lock};
 
@@ -24,7 +24,13 @@ const RETRY_MS: u64 = 2_000;
 const POLL_MS: u64 = 500;
 /// Between two requests to a pair, in ms.
 const PAIR_PAUSE_MS: (u64, u64) = (5_000, 90_000);
-/// How often a restore is refused before the operator only rebuilds, and how often a rebuild may refuse volumes without a fault.
+/// Recoveries with a backup that the operator has taken by hand, of a thousand, and its age in ms.
+const OWN_BACKUP_PER_MILLE: u64 = 600;
+const OWN_BACKUP_AGE_MS: u64 = 90_000;
+/// How often a restore or a rebuild is interrupted at most, and after how long, in microseconds.
+const INTERRUPTIONS: u64 = 6;
+const INTERRUPTED_AFTER_US: u64 = 40_000;
+/// How often a restore is refused before the operator only rebuilds.
 const REFUSALS: u32 = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,7 +73,7 @@ impl World {
 
     /// As a StatefulSet does, once the other replicas are ready.
     async fn restart(&self, host: usize) {
-        while !self.can_lose_replica() {
+        while !self.are_replicas_ready() {
             sleep_ms(POLL_MS).await;
         }
         self.log_event(|| format!("the operator restarts controller-{host}"));
@@ -147,18 +153,23 @@ impl World {
 
     /// Follows `docs/recover.md`.
     pub(crate) async fn lose_ledger(self: Arc<Self>, chaos_ms: u64) {
-        let mut goes_on = self.wait_up_to(chaos_ms).await;
-        while goes_on && !self.can_lose_replica() {
+        // With RouterOS, a rebuild does not correct the attachments of a backup.
+        let may_restore =
+            self.features.has(Feature::RestoredLedger) && self.appliances.iter().all(|one| one.is_linux);
+        let (mut goes_on, mut backup) = (self.wait_up_to(chaos_ms).await, None);
+        if may_restore && random(|rng| rng.per_mille(OWN_BACKUP_PER_MILLE)) {
+            backup = self.back_up_in_an_operation().await;
+            goes_on = self.wait_up_to(OWN_BACKUP_AGE_MS).await;
+        }
+        // The first machine that registers with the new ledger is the node, and that could be a clone.
+        while goes_on && (!self.can_lose_replica() || (0..self.node_count).any(|node| self.is_cloned(node))) {
             goes_on = self.wait_up_to(POLL_MS).await;
         }
         if !goes_on {
             return;
         }
-        // With RouterOS, a rebuild does not correct the attachments of a backup.
-        let may_restore =
-            self.features.has(Feature::RestoredLedger) && self.appliances.iter().all(|one| one.is_linux);
-        let backup =
-            self.servers().find_map(|on| self.record_in_pool(on, "ledger/latest")).filter(|_| may_restore);
+        let stored = || self.servers().find_map(|on| self.record_in_pool(on, "ledger/latest"));
+        let backup = backup.or_else(stored).filter(|_| may_restore);
         let _active = (
             backup.is_some().then(|| self.during(Feature::RestoredLedger)),
             self.during(Feature::RebuiltLedger),
@@ -179,59 +190,109 @@ impl World {
         if let Some(backup) = backup {
             self.restore(backup).await;
         }
-        let is_listed =
-            |name: &String| name != CHANGING_APPLIANCE || lock(&self.deployment).listing != Listing::Absent;
-        let names = self.appliances.iter().map(|one| one.name.to_string());
+        self.rebuild(None).await;
         // Only with its name is a pool without PersistentVolumes taken over.
-        for name in Vec::from_iter([String::new()].into_iter().chain(names.filter(is_listed))) {
-            self.rebuild(name).await;
+        for on in 0..self.appliances.len() {
+            self.rebuild(Some(on)).await;
         }
         self.count(Situation::LedgerRebuilt);
         self.objects().are_sidecars_stopped = false;
     }
 
+    /// Takes a backup while the volume of a VM is being created or expanded. The regular backups seldom catch that.
+    async fn back_up_in_an_operation(&self) -> Option<Vec<u8>> {
+        let is_changing = |volume: &Volume| {
+            matches!(
+                volume.phase,
+                VolumePhase::Creating { slot_was_free: true } | VolumePhase::Expanding { .. }
+            ) && self.is_of_a_vm(&volume.id)
+        };
+        let is_moment = || {
+            let leader = self.leader().and_then(|host| self.replica(host));
+            leader.is_some_and(|leader| leader.read_local(|state| state.volumes().values().any(is_changing)))
+        };
+        while !is_moment() && self.phase() == RunPhase::Chaos {
+            sleep_ms(2).await;
+        }
+        self.command("backup", |leader| async move { leader.core.backup(deadline()).await }).await.ok()
+    }
+
     async fn restore(&self, backup: Vec<u8>) {
-        let mut refusals = 0;
+        let (mut refusals, mut interruptions) = (0, random(|rng| rng.below(INTERRUPTIONS)));
         while refusals < REFUSALS {
             sleep_ms(RETRY_MS).await;
             let file = backup.clone();
-            match self
-                .command("restore", |leader| async move { leader.core.restore(file, deadline()).await })
-                .await
-            {
+            let run = |leader: Arc<Replica>| async move { leader.core.restore(file, deadline()).await };
+            match interrupt(&mut interruptions, self.command("restore", run)).await {
                 Ok(_) => return self.count(Situation::LedgerRestored),
                 Err(status) => {
                     refusals +=
-                        u32::from(status.code() == Code::FailedPrecondition && !self.records().is_importing)
+                        u32::from(status.code() == Code::FailedPrecondition && !self.records().is_importing);
                 }
             }
         }
     }
 
-    /// Repeats the command while it refuses volumes, as it does for a node without a session.
-    async fn rebuild(&self, appliance: String) {
-        let mut refusals = 0;
-        loop {
+    /// Whether the settings have the appliance.
+    pub(crate) fn is_listed(&self, on: usize) -> bool {
+        self.appliances[on].name.as_str() != CHANGING_APPLIANCE
+            || lock(&self.deployment).listing != Listing::Absent
+    }
+
+    /// Repeats the command until it refuses only the volumes that are left alone.
+    async fn rebuild(&self, only: Option<usize>) {
+        let mut interruptions = random(|rng| rng.below(INTERRUPTIONS / 2));
+        while only.is_none_or(|on| self.is_listed(on)) || self.records().is_importing {
             sleep_ms(RETRY_MS).await;
-            let (appliance, data) = (appliance.clone(), self.objects().to_json());
+            let name = only.filter(|on| self.is_listed(*on)).map(|on| self.appliances[on].name.to_string());
+            let (appliance, data) = (name.unwrap_or_default(), self.objects().to_json());
             let asked = TakeInPart { apply: true, rebuild: true, drop_deleted: true, appliance, data };
             let run = |leader: Arc<Replica>| async move {
                 leader.core.import(asked, "simulator", deadline()).await
             };
-            let refused = match self.command("rebuild", run).await {
-                Ok(reply) => {
-                    self.log_event(|| format!("{reply:?}"));
-                    reply.rows.iter().any(|row| row.verdict == "refused")
-                }
-                Err(status) if status.code() == Code::NotFound => true,
-                Err(_) => continue,
+            let Ok(reply) = interrupt(&mut interruptions, self.command("rebuild", run)).await else {
+                continue;
             };
-            refusals += u32::from(self.phase() == RunPhase::Healing);
-            if !self.records().is_importing && (!refused || refusals >= REFUSALS) {
+            let unsettled = reply.rows.iter().filter(|row| !self.settle(row)).count();
+            if unsettled == 0 && !self.records().is_importing {
                 return;
             }
         }
     }
+
+    /// Corrects a refused volume, or gives it up. Returns whether another rebuild is of no use for it.
+    fn settle(&self, TakeInRow { volume_id, verdict, size_bytes, reasons, .. }: &TakeInRow) -> bool {
+        self.log_event(|| format!("rebuild: {volume_id} is {verdict} {reasons:?}"));
+        let Some(id) = VolumeId::parse(volume_id).ok().filter(|_| verdict == "refused") else { return true };
+        let objects = &mut *self.objects();
+        match objects.volumes.get_mut(&id) {
+            Some(volume) if *size_bytes > volume.size_bytes => volume.size_bytes = *size_bytes,
+            // A node has to report first.
+            Some(volume)
+                if *size_bytes == volume.size_bytes && !reasons.iter().any(|why| is_lasting(why)) => {}
+            Some(_) | None => {
+                objects.left_alone.insert(id);
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// Whether the reason for a refusal stays while the sidecars are stopped.
+fn is_lasting(reason: &str) -> bool {
+    !reason.starts_with("node ")
+}
+
+/// The operator's connection breaks during the command, while `left` is above 0.
+async fn interrupt<T>(
+    left: &mut u64,
+    command: impl Future<Output = Result<T, Status>> + Send,
+) -> Result<T, Status> {
+    let Some(fewer) = left.checked_sub(1) else { return command.await };
+    *left = fewer;
+    let limit = Duration::from_micros(random(|rng| rng.below(INTERRUPTED_AFTER_US)));
+    timeout(limit, command).await.unwrap_or_else(|| Err(Status::cancelled("it was interrupted")))
 }
 
 fn deadline() -> std::time::Instant {

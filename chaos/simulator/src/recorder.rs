@@ -114,6 +114,8 @@ pub(crate) struct Recorder {
     pub(crate) revoked: BTreeSet<Generation>,
     /// The expendable snapshots of a volume that is not written.
     pub(crate) idle_snapshots: BTreeSet<String>,
+    /// Those that a server has not removed, because the ledger meant another snapshot of that name.
+    pub(crate) kept_snapshots: BTreeSet<String>,
     /// The newest cluster version that each host's replica knows.
     pub(crate) offered_versions: [u32; REPLICAS],
     pub(crate) lost_ledger: Option<LostLedger>,
@@ -188,7 +190,8 @@ impl Recorder {
     /// All replicas have lost their disks.
     pub(crate) fn lose_ledger(&mut self) {
         self.log_event("THE LEDGER IS LOST");
-        self.lost_ledger = Some(LostLedger { before: self.history.clone(), at: now_micros() });
+        self.lost_ledger =
+            Some(LostLedger { before: self.history.clone(), at: now_micros(), left_alone: BTreeSet::new() });
         (self.applied, self.migrations, self.has_recovery) = (0, 0, false);
         (self.ledger, self.hashes, self.awaited_grants, self.pairs) = Default::default();
     }

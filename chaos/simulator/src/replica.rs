@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use controller::{ControllerConfig, Core};
 use http_body_util::{BodyExt, Collected};
-use openraft::async_runtime::Watch;
 use proto::leader::v1::leader_server::{self, LeaderServer};
 use proto::peer::v1::peer_server::PeerServer;
 use replica::{Decided, MemberStatus, ReplicaRole, Settings, StartError, Timing};

@@ -8,11 +8,11 @@ use futures::future::BoxFuture;
 use std::time::Duration;
 
 use replica::ReplicaRole;
-use state_machine::{AttachmentPhase, State, Step, StepKind, plan};
+use state_machine::{AttachmentPhase, SnapshotId, State, Step, StepKind, plan};
 
 use super::appliance::{Appliance, ApplianceKind};
 use super::client::{Client, read_of};
-use super::features::Feature;
+use super::features::{Feature, Features};
 use super::hosts::host_name;
 use super::lost_ledger::LostLedger;
 use super::nemesis::{Nemesis, heal_all};
@@ -90,7 +90,8 @@ pub fn run_seed(seed: Seed) -> SeedResult {
 pub fn run_seed_with(seed: Seed, flaw: Flaw) -> SeedResult {
     let simulation = Simulation::new(seed.number);
     let nodes = random(|rng| rng.between(NODES.0, NODES.1));
-    let world = World::new(usize::try_from(nodes).unwrap_or(1), seed.appliance);
+    let world =
+        World::new(usize::try_from(nodes).unwrap_or(1), seed.appliance, Features::draw(seed.appliance));
     story::follow(&world);
     for host in &world.hosts {
         host.disk().flaw = flaw;
@@ -104,6 +105,7 @@ pub fn run_seed_with(seed: Seed, flaw: Flaw) -> SeedResult {
     let polls = simulation.polls();
     drop(simulation);
     let messages = world.network().transmitted;
+    let left_alone = world.objects().left_alone.iter().map(ToString::to_string).collect();
     let mut records = world.records();
     let digest = records.digest() ^ polls.rotate_left(32) ^ messages.rotate_left(16);
     SeedResult {
@@ -114,7 +116,7 @@ pub fn run_seed_with(seed: Seed, flaw: Flaw) -> SeedResult {
         reaped: records.reaped(),
         situations: std::mem::take(&mut records.situations),
         meetings: world.features.meetings(),
-        lost_ledger: records.lost_ledger.take(),
+        lost_ledger: records.lost_ledger.take().map(|lost| LostLedger { left_alone, ..lost }),
         history: std::mem::take(&mut records.history),
         simulated_micros,
         messages,
@@ -245,10 +247,15 @@ fn pending_in_ledger(world: &World, state: &State) -> Option<String> {
     if let Some(step) = plan(state).iter().find(|step| !is_endless(step)) {
         return Some(format!("{:?} of {} is pending", step.kind(), step.subject()));
     }
-    if !state.snapshots().is_empty()
-        || !world.appliances.iter().flat_map(Appliance::snapshots).all(|id| was_rolled_back(id.as_str()))
+    // An older backup of the ledger has an earlier snapshot of the copier under the same name.
+    let is_kept = |id: &SnapshotId| {
+        let records = world.records();
+        records.lost_ledger.is_some() && records.kept_snapshots.contains(id.as_str())
+    };
+    let stored = world.appliances.iter().flat_map(Appliance::snapshots).filter(|id| !is_kept(id));
+    if let Some(id) = state.snapshots().keys().cloned().chain(stored).find(|id| !was_rolled_back(id.as_str()))
     {
-        return Some("a snapshot exists after all were deleted".to_owned());
+        return Some(format!("{id} exists after all were deleted: {:?}", state.snapshots().get(&id)));
     }
     let attachments = state
         .volumes()
@@ -259,7 +266,12 @@ fn pending_in_ledger(world: &World, state: &State) -> Option<String> {
             return Some(format!("{volume} is being revoked from {node}"));
         }
     }
-    let difference = || world.servers().find_map(|on| world.difference_from_server(on, state));
+    let difference = || {
+        world
+            .servers()
+            .filter(|on| world.is_listed(*on))
+            .find_map(|on| world.difference_from_server(on, state))
+    };
     world.unfinished_recovery(state).or_else(difference)
 }
 
@@ -270,6 +282,7 @@ fn pending_on_nodes(world: &World, state: &State) -> Option<String> {
             match (is_attached, used.is_lost) {
                 // A cut connection stays if its volume was deleted before the node learned of the cut.
                 (Some(true), false) | (None, true) => {}
+                (None, false) if world.objects().left_alone.contains(&volume) => {}
                 (Some(true), true) if !world.appliance_of(&volume).exports(&volume, used.generation) => {}
                 (Some(true), true) => return Some(format!("{} has not reconnected to {volume}", node.id)),
                 (Some(false), _) | (None, false) => {

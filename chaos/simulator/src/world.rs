@@ -73,14 +73,13 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl World {
-    pub(crate) fn new(nodes: usize, kind: ApplianceKind) -> Arc<Self> {
+    pub(crate) fn new(nodes: usize, kind: ApplianceKind, features: Features) -> Arc<Self> {
         let node = |(machine, index): (u32, usize)| {
             let id = NodeId::parse(&format!("node-{index}")).expect("the node ID is valid");
             let nqn = Nqn::parse(&format!("nqn.2014-08.org.example:node-{index}"));
             Node::new(id, nqn.expect("the NQN is valid"), machine)
         };
         let machines = [0, 1].into_iter().flat_map(|machine| (0..nodes).map(move |index| (machine, index)));
-        let features = Features::draw(kind);
         Arc::new(Self {
             hosts: (0..REPLICAS).map(Host::new).collect(),
             nodes: machines.map(node).collect(),
@@ -147,6 +146,11 @@ impl World {
     /// The volumes that clients currently use.
     pub(crate) fn client_volumes(&self) -> Vec<VolumeId> {
         lock(&self.client_volumes).values().cloned().collect()
+    }
+
+    /// The client with the highest number only creates and deletes its volumes.
+    pub(crate) fn is_of_a_vm(&self, volume: &VolumeId) -> bool {
+        lock(&self.client_volumes).values().rev().skip(1).any(|used| used == volume)
     }
 
     pub(crate) fn set_client_volume(&self, client: u32, volume: &VolumeId) {

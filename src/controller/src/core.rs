@@ -208,7 +208,12 @@ impl<P: Platform> Core<P> {
         }
     }
 
-    /// `ctl restore`, without the operators' service.
+    /// `ctl backup`, without the operators' service.
+    pub async fn backup(&self, deadline: Instant) -> Result<Vec<u8>, Status> {
+        self.recovery.encode(self.recovery.state(deadline).await?).await.map_err(Status::internal)
+    }
+
+    /// The same for `ctl restore`.
     pub async fn restore(&self, data: Vec<u8>, deadline: Instant) -> Result<RestoreReply, Status> {
         self.recovery.restore(stream::iter([Ok(RestorePart { apply: true, data })]), deadline).await
     }

@@ -1,8 +1,10 @@
 //! Snapshots and clones on the model of RouterOS. The device has none; with these, the ledger copies volumes with shared exports too.
 
-use backend::{BackendError, DiskSpec, SnapshotSpec};
+use std::collections::BTreeMap;
+
+use backend::{BackendError, DiskSpec, SnapshotSpec, StoredSnapshot};
 use invariants::history::ApplianceChange;
-use state_machine::{ByteSize, CopySource, SnapshotContent};
+use state_machine::{ByteSize, CopySource, SnapshotContent, SnapshotId, VolumeId};
 
 use super::{Contents, SimDisk};
 use crate::runtime::random;
@@ -26,7 +28,25 @@ impl CopyScript {
     }
 }
 
+fn content_of(disks: &BTreeMap<VolumeId, SimDisk>) -> SnapshotContent {
+    let sizes =
+        disks.iter().filter_map(|(id, one)| Some((id.clone(), ByteSize::exactly(one.disk.size_bytes)?)));
+    SnapshotContent { sizes: sizes.collect(), taken_at_ms: 1 }
+}
+
 impl Contents {
+    pub(super) fn stored_snapshots(&self) -> Vec<StoredSnapshot> {
+        let stored = |(id, disks): (&SnapshotId, &BTreeMap<VolumeId, SimDisk>)| StoredSnapshot {
+            id: id.clone(),
+            content: content_of(disks),
+            data_bytes: disks.keys().map(|volume| (volume.clone(), 0)).collect(),
+            path: id.to_string(),
+            reserved_percent: None,
+            is_given_up: false,
+        };
+        self.snapshots.iter().map(stored).collect()
+    }
+
     pub(super) fn blocks(&self, image: &CopySource) -> Option<&[u64]> {
         let disks = image.snapshot.as_ref().map_or(Some(&self.disks), |id| self.snapshots.get(id))?;
         Some(&disks.get(&image.volume)?.blocks)
@@ -71,10 +91,7 @@ impl Contents {
                     self.snapshots.insert(spec.id.clone(), space().and(disks.ok_or_else(missing))?);
                     changes.push(ApplianceChange::Created);
                 }
-                let sizes = self.snapshots[&spec.id]
-                    .iter()
-                    .filter_map(|(id, disk)| Some((id.clone(), ByteSize::exactly(disk.size_bytes)?)));
-                return Ok(Some(SnapshotContent { sizes: sizes.collect(), taken_at_ms: 1 }));
+                return Ok(Some(content_of(&self.snapshots[&spec.id])));
             }
             CopyScript::Remove(spec) => {
                 changes.extend(self.snapshots.remove(&spec.id).map(|_| ApplianceChange::Removed))

@@ -1,22 +1,24 @@
 //! The simulated appliances: what RouterOS and a Linux server have in common, and the way of a request to them.
 
+mod alone;
 mod copies;
 mod linux;
 mod routeros;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use backend::{Backend, BackendError, Capacity, Disk, DiskSpec, Presence};
+use backend::{Backend, BackendError, Disk, DiskSpec};
 use clap::ValueEnum;
-use state_machine::{ApplianceName, CopySource, Generation, Nqn, SnapshotId, VolumeId};
+use state_machine::{ApplianceName, CopySource, Generation, SnapshotId, VolumeId};
 use tokio::sync::oneshot;
 
+pub use self::alone::ApplianceModel;
 pub(crate) use self::linux::BLOCK_BYTES;
 use self::linux::{PairLink, Server};
-use self::routeros::SimRouterOs;
+pub use self::routeros::SimRouterOs;
 use super::faults::CrashPoint;
 use super::features::{Feature, Features};
 use super::network::Endpoint;
@@ -89,22 +91,24 @@ impl fmt::Display for ApplianceKind {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct SimDisk {
-    size_bytes: u64,
-    nqn: Option<Nqn>,
-    port: u16,
-    file_path: String,
+    disk: Disk,
+    /// The number of each write that it has got.
     blocks: Vec<u64>,
 }
 
 impl SimDisk {
+    /// An empty one, exported.
     fn of(spec: &DiskSpec) -> Self {
-        Self {
-            size_bytes: spec.size.bytes(),
-            nqn: Some(spec.nqn.clone()),
-            port: spec.nvme_port,
+        let disk = Disk {
+            volume: spec.volume.clone(),
             file_path: spec.file_path(),
-            blocks: Vec::new(),
-        }
+            size_bytes: spec.size.bytes(),
+            exported: true,
+            nqn: Some(spec.nqn.clone()),
+            nvme_port: Some(spec.nvme_port),
+            hazard: None,
+        };
+        Self { disk, blocks: Vec::new() }
     }
 }
 
@@ -131,6 +135,8 @@ struct Contents {
     /// The highest fence number accepted.
     fence: u64,
     disks: BTreeMap<VolumeId, SimDisk>,
+    /// Those without a disk.
+    files: BTreeSet<String>,
     snapshots: BTreeMap<SnapshotId, BTreeMap<VolumeId, SimDisk>>,
     faults: ApplianceFaults,
     /// Number of restarts. Each one loses the running requests.
@@ -187,7 +193,7 @@ impl Appliance {
         }
         let contents = self.contents();
         let is_up = !contents.faults.hangs && !contents.faults.is_down;
-        is_up && contents.disks.get(volume).is_some_and(|disk| disk.nqn.is_some())
+        is_up && contents.disks.get(volume).is_some_and(|one| one.disk.exported)
     }
 
     /// Each volume's size, and whether it is exported.
@@ -197,31 +203,7 @@ impl Appliance {
         }
         let contents = self.contents();
         let volumes = contents.disks.iter();
-        volumes.map(|(id, disk)| (id.to_string(), (disk.size_bytes, disk.nqn.is_some()))).collect()
-    }
-}
-
-impl Contents {
-    fn capacity(&self) -> Capacity {
-        Capacity::allocated(
-            TOTAL_BYTES,
-            TOTAL_BYTES - self.disks.values().map(|disk| disk.size_bytes).sum::<u64>(),
-        )
-    }
-
-    fn presence(&self, volume: &VolumeId) -> Presence {
-        match self.disks.get(volume) {
-            None => Presence::Absent,
-            Some(disk) => Presence::Disk(Disk {
-                volume: volume.clone(),
-                file_path: disk.file_path.clone(),
-                size_bytes: disk.size_bytes,
-                exported: disk.nqn.is_some(),
-                nqn: disk.nqn.clone(),
-                nvme_port: Some(disk.port),
-                hazard: None,
-            }),
-        }
+        volumes.map(|(id, one)| (id.to_string(), (one.disk.size_bytes, one.disk.exported))).collect()
     }
 }
 

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use backend::{
     Backend, BackendError, Capacity, Copies, Disk, DiskSpec, FenceIssuer, FenceNumber, Fencing, IsUnneeded,
-    Presence, SnapshotSpec, StoredSnapshot, Volumes,
+    Presence, SnapshotSpec, StoredSnapshot, Volumes, file_path, rules, volume_of_file,
 };
 use invariants::history::ApplianceChange;
 use state_machine::{AppliancePath, CopySource, FsType, SnapshotContent, VolumeId};
 
 use super::copies::CopyScript;
-use super::{Contents, SimDisk, unavailable};
+use super::{Contents, SimDisk, TOTAL_BYTES, unavailable};
 use crate::faults::CrashPoint;
 use crate::network::Endpoint;
 use crate::runtime::{random, sleep_ms};
@@ -30,13 +30,13 @@ const RETRY_PAUSE_MS: u64 = 50;
 #[derive(Debug, Clone)]
 enum Script {
     BeginTerm(FenceNumber),
-    Read(VolumeId),
+    Read(VolumeId, AppliancePath),
     /// A read that stores its number.
-    Barrier(FenceNumber, VolumeId),
+    Barrier(FenceNumber, VolumeId, AppliancePath),
     Create(FenceNumber, DiskSpec),
     Export(FenceNumber, DiskSpec),
     Resize(FenceNumber, DiskSpec),
-    Remove(FenceNumber, VolumeId),
+    Remove(FenceNumber, VolumeId, AppliancePath),
     Copy(FenceNumber, CopyScript),
 }
 
@@ -46,8 +46,41 @@ enum Answer {
     /// The fence number is not greater than this one.
     Stale(u64),
     Refused(String),
-    Found(Presence),
+    Found(Result<Found, BackendError>),
     Copied(Result<Option<SnapshotContent>, BackendError>),
+}
+
+/// What a read shows.
+#[derive(Debug, Clone, PartialEq)]
+struct Found {
+    presence: Presence,
+    free_bytes: u64,
+}
+
+impl Contents {
+    fn free_bytes(&self) -> u64 {
+        TOTAL_BYTES - self.disks.values().map(|one| one.disk.size_bytes).sum::<u64>()
+    }
+
+    /// The appliance prints a path with or without its leading slash.
+    fn is_file_of_a_disk(&self, path: &str) -> bool {
+        self.disks
+            .values()
+            .any(|one| path.strip_suffix(&one.disk.file_path).is_some_and(|rest| rest.len() <= 1))
+    }
+
+    fn find(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Found, BackendError> {
+        let path = file_path(directory, volume);
+        let presence = match self.disks.get(volume) {
+            Some(one) => Presence::Disk(one.disk.clone()),
+            None if self.is_file_of_a_disk(&path) => {
+                return Err(BackendError::conflict(format!("{path} is the file of another disk")));
+            }
+            None if self.files.contains(&path) => Presence::FileOnly,
+            None => Presence::Absent,
+        };
+        Ok(Found { presence, free_bytes: self.free_bytes() })
+    }
 }
 
 impl World {
@@ -55,16 +88,16 @@ impl World {
     fn execute(&self, on: usize, script: &Script) -> Answer {
         let mut contents = self.appliances[on].contents();
         let number = match script {
-            Script::Read(volume) => return Answer::Found(contents.presence(volume)),
+            Script::Read(volume, directory) => return Answer::Found(contents.find(volume, directory)),
             Script::BeginTerm(number) => {
                 contents.fence = contents.fence.max(number.raw());
                 return Answer::Stale(contents.fence);
             }
-            Script::Barrier(number, _)
+            Script::Barrier(number, ..)
             | Script::Create(number, _)
             | Script::Export(number, _)
             | Script::Resize(number, _)
-            | Script::Remove(number, _)
+            | Script::Remove(number, ..)
             | Script::Copy(number, _) => *number,
         };
         if number.raw() <= contents.fence {
@@ -80,15 +113,16 @@ impl World {
             }
             Script::Export(_, spec) => export(&mut contents, spec, &mut changes),
             Script::Resize(_, spec) => resize(&mut contents, spec, &mut changes),
-            Script::Remove(_, volume) => {
+            Script::Remove(_, volume, directory) => {
+                contents.files.remove(&file_path(directory, volume));
                 if contents.disks.remove(volume).is_some() {
                     changes.extend([ApplianceChange::Unexported, ApplianceChange::Removed]);
                 }
                 Answer::Done
             }
             Script::Copy(_, copy) => Answer::Copied(contents.copy(copy, &mut changes)),
-            Script::Barrier(_, volume) => Answer::Found(contents.presence(volume)),
-            Script::BeginTerm(_) | Script::Read(_) => Answer::Done,
+            Script::Barrier(_, volume, directory) => Answer::Found(contents.find(volume, directory)),
+            Script::BeginTerm(_) | Script::Read(..) => Answer::Done,
         };
         drop(contents);
         let volume = match script {
@@ -96,7 +130,9 @@ impl World {
                 spec.volume.as_str()
             }
             Script::Copy(_, copy) => copy.subject(),
-            Script::Remove(_, volume) | Script::Barrier(_, volume) | Script::Read(volume) => volume.as_str(),
+            Script::Remove(_, volume, _) | Script::Barrier(_, volume, _) | Script::Read(volume, _) => {
+                volume.as_str()
+            }
             Script::BeginTerm(_) => return answer,
         };
         for change in changes {
@@ -112,37 +148,25 @@ fn create(
     stops: bool,
     changes: &mut Vec<ApplianceChange>,
 ) -> Answer {
-    let is_new = !contents.disks.contains_key(&spec.volume);
-    let disk = contents
-        .disks
-        .entry(spec.volume.clone())
-        .or_insert_with(|| SimDisk { nqn: None, ..SimDisk::of(spec) });
-    if is_new {
+    contents.disks.entry(spec.volume.clone()).or_insert_with(|| {
         changes.push(ApplianceChange::Created);
-    }
-    if stops {
-        return Answer::Refused("interrupted".to_owned());
-    }
-    if disk.nqn.is_none() {
-        disk.nqn = Some(spec.nqn.clone());
-        changes.push(ApplianceChange::Exported);
-    }
-    Answer::Done
+        let SimDisk { disk, blocks } = SimDisk::of(spec);
+        SimDisk { disk: Disk { exported: false, nqn: None, ..disk }, blocks }
+    });
+    if stops { Answer::Refused("interrupted".to_owned()) } else { export(contents, spec, changes) }
 }
 
 fn export(contents: &mut Contents, spec: &DiskSpec, changes: &mut Vec<ApplianceChange>) -> Answer {
-    let Some(disk) = contents.disks.get_mut(&spec.volume) else {
+    let Some(SimDisk { disk, .. }) = contents.disks.get_mut(&spec.volume) else {
         return Answer::Refused("no such item".to_owned());
     };
-    if disk.nqn.is_none() {
-        disk.nqn = Some(spec.nqn.clone());
-        changes.push(ApplianceChange::Exported);
-    }
+    changes.extend((!disk.exported).then_some(ApplianceChange::Exported));
+    *disk = Disk { size_bytes: disk.size_bytes, ..SimDisk::of(spec).disk };
     Answer::Done
 }
 
 fn resize(contents: &mut Contents, spec: &DiskSpec, changes: &mut Vec<ApplianceChange>) -> Answer {
-    let Some(disk) = contents.disks.get_mut(&spec.volume) else {
+    let Some(SimDisk { disk, .. }) = contents.disks.get_mut(&spec.volume) else {
         return Answer::Refused("no such item".to_owned());
     };
     if disk.size_bytes != spec.size.bytes() {
@@ -153,7 +177,7 @@ fn resize(contents: &mut Contents, spec: &DiskSpec, changes: &mut Vec<ApplianceC
 }
 
 /// A replica's backend.
-pub(super) struct SimRouterOs {
+pub struct SimRouterOs {
     world: Arc<World>,
     host: usize,
     /// The number of the appliance.
@@ -162,11 +186,11 @@ pub(super) struct SimRouterOs {
     change_lock: tokio::sync::Mutex<()>,
 }
 
-/// Whether the state that was read shows the result of a change.
-enum Verdict {
-    Done,
-    NotYet,
-    Conflict(String),
+/// Whether the state that was read shows the result of a change; an error if the change must not be made.
+type Verdict = Result<bool, BackendError>;
+
+fn is_served(presence: &Presence) -> bool {
+    matches!(presence, Presence::Disk(disk) if disk.is_served())
 }
 
 impl SimRouterOs {
@@ -203,12 +227,18 @@ impl SimRouterOs {
         Ok(answer)
     }
 
-    /// The state that the earlier attempts have left for good.
-    async fn settle(&self, term: u64, volume: &VolumeId) -> Result<Presence, BackendError> {
-        match self.send_numbered(term, |number| Script::Barrier(number, volume.clone())).await? {
-            Some(Answer::Found(presence)) => Ok(presence),
-            Some(_) | None => Err(unavailable("the result of a change is unknown")),
-        }
+    /// A read that needs no script.
+    async fn look<T: Send + 'static>(
+        &self,
+        read: impl Fn(&Contents) -> T + Clone + Send + 'static,
+    ) -> Result<T, BackendError> {
+        let on = self.on;
+        let read = move |world: &World| Some(read(&world.appliances[on].contents()));
+        self.world.ask_appliance(Endpoint::Replica(self.host), on, read).await
+    }
+
+    async fn find(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Found, BackendError> {
+        found_in(Some(self.send(Script::Read(volume.clone(), directory.clone())).await?))
     }
 
     /// One attempt: the executor repeats it.
@@ -228,35 +258,38 @@ impl SimRouterOs {
         volume: &VolumeId,
         directory: &AppliancePath,
         script: impl Fn(FenceNumber) -> Script + Send + Sync,
-        judge: impl Fn(&Presence) -> Verdict + Send + Sync,
+        judge: impl Fn(&Found) -> Verdict + Send + Sync,
     ) -> Result<(), BackendError> {
-        if let Verdict::Conflict(reason) = judge(&self.presence(volume, directory).await?) {
-            return Err(BackendError::Conflict { reason });
-        }
+        judge(&self.find(volume, directory).await?)?;
         let term = self.fence.term()?;
         for _ in 0..CHANGE_ATTEMPTS {
             let is_accepted = match self.send_numbered(term, &script).await? {
                 Some(Answer::Stale(_)) => continue,
                 answer => answer == Some(Answer::Done),
             };
-            let presence = if is_accepted {
-                self.presence(volume, directory).await?
+            let found = if is_accepted {
+                self.find(volume, directory).await?
             } else {
-                self.settle(term, volume).await?
+                // The earlier attempts have left this state for good.
+                let barrier = |number| Script::Barrier(number, volume.clone(), directory.clone());
+                found_in(self.send_numbered(term, barrier).await?)?
             };
-            match (judge(&presence), is_accepted) {
-                (Verdict::Done, _) => return Ok(()),
-                (Verdict::Conflict(reason), _) => return Err(BackendError::Conflict { reason }),
-                (Verdict::NotYet, true) => {
-                    return Err(BackendError::Rejected {
-                        message: "the script succeeded, but changed nothing".to_owned(),
-                    });
-                }
-                (Verdict::NotYet, false) => sleep_ms(RETRY_PAUSE_MS).await,
+            if judge(&found)? {
+                return Ok(());
             }
+            if is_accepted {
+                return Err(BackendError::Rejected {
+                    message: "the script succeeded, but changed nothing".to_owned(),
+                });
+            }
+            sleep_ms(RETRY_PAUSE_MS).await;
         }
         Err(unavailable("the change failed after several attempts"))
     }
+}
+
+fn found_in(answer: Option<Answer>) -> Result<Found, BackendError> {
+    if let Some(Answer::Found(found)) = answer { found } else { Err(unavailable("the state is unknown")) }
 }
 
 impl From<SimRouterOs> for Backend {
@@ -291,72 +324,42 @@ impl Fencing for SimRouterOs {
 
 #[async_trait]
 impl Volumes for SimRouterOs {
-    async fn presence(&self, volume: &VolumeId, _: &AppliancePath) -> Result<Presence, BackendError> {
-        match self.send(Script::Read(volume.clone())).await? {
-            Answer::Found(presence) => Ok(presence),
-            Answer::Done | Answer::Stale(_) | Answer::Copied(_) | Answer::Refused(_) => {
-                Err(unavailable("unexpected answer to a read"))
-            }
-        }
+    async fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError> {
+        Ok(self.find(volume, directory).await?.presence)
     }
 
     async fn create(&self, spec: &DiskSpec) -> Result<(), BackendError> {
-        let judge = |presence: &Presence| match presence {
-            Presence::Absent => Verdict::NotYet,
-            Presence::FileOnly => Verdict::Conflict("the file exists without its disk".to_owned()),
-            Presence::Disk(disk) => match disk.conflict_with(spec) {
-                Some(reason) => Verdict::Conflict(reason),
-                None if disk.size_bytes != spec.size.bytes() => {
-                    Verdict::Conflict(format!("slot {} has another size", spec.volume))
-                }
-                None if disk.is_served() => Verdict::Done,
-                None => Verdict::NotYet,
-            },
+        let judge = |Found { presence, free_bytes }: &Found| {
+            rules::check_create(spec, presence, *free_bytes).map(|_| is_served(presence))
         };
         self.change(&spec.volume, &spec.directory, |number| Script::Create(number, spec.clone()), judge).await
     }
 
     async fn export(&self, spec: &DiskSpec) -> Result<(), BackendError> {
-        let judge = |presence: &Presence| match presence {
-            Presence::Absent | Presence::FileOnly => Verdict::Conflict("the disk does not exist".to_owned()),
-            Presence::Disk(disk) => match disk.conflict_with(spec) {
-                Some(reason) => Verdict::Conflict(reason),
-                None if disk.size_bytes < spec.size.bytes() => {
-                    Verdict::Conflict("the disk is too small".to_owned())
-                }
-                None if disk.is_served() => Verdict::Done,
-                None => Verdict::NotYet,
-            },
-        };
+        let judge =
+            |Found { presence, .. }: &Found| rules::check_export(spec, presence).map(|_| is_served(presence));
         self.change(&spec.volume, &spec.directory, |number| Script::Export(number, spec.clone()), judge).await
     }
 
     async fn resize(&self, spec: &DiskSpec) -> Result<(), BackendError> {
-        let judge = |presence: &Presence| match presence {
-            Presence::Absent | Presence::FileOnly => Verdict::Conflict("the disk does not exist".to_owned()),
-            Presence::Disk(disk) => match disk.conflict_with(spec) {
-                Some(reason) => Verdict::Conflict(reason),
-                None if disk.size_bytes > spec.size.bytes() => {
-                    Verdict::Conflict("the disk is larger".to_owned())
-                }
-                None if disk.size_bytes < spec.size.bytes() => Verdict::NotYet,
-                None => Verdict::Done,
-            },
+        let judge = |Found { presence, free_bytes }: &Found| {
+            rules::check_resize(spec, presence, *free_bytes)?;
+            Ok(matches!(presence, Presence::Disk(disk) if disk.size_bytes == spec.size.bytes()))
         };
         self.change(&spec.volume, &spec.directory, |number| Script::Resize(number, spec.clone()), judge).await
     }
 
     async fn remove(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {
-        let judge = |presence: &Presence| match presence {
-            Presence::Absent => Verdict::Done,
-            Presence::FileOnly | Presence::Disk(_) => Verdict::NotYet,
+        let judge = |Found { presence, .. }: &Found| {
+            rules::check_remove(volume, directory, presence).map(|()| *presence == Presence::Absent)
         };
-        self.change(volume, directory, |number| Script::Remove(number, volume.clone()), judge).await
+        let script = |number| Script::Remove(number, volume.clone(), directory.clone());
+        self.change(volume, directory, script, judge).await
     }
 
     /// The real script checks and removes in one step. Only this executor exports the volume meanwhile.
     async fn undo_create(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {
-        backend::rules::check_undo(volume, directory, &self.presence(volume, directory).await?)?;
+        rules::check_undo(volume, directory, &self.presence(volume, directory).await?)?;
         self.remove(volume, directory).await
     }
 
@@ -373,17 +376,24 @@ impl Volumes for SimRouterOs {
     }
 
     async fn list(&self) -> Result<Vec<Disk>, BackendError> {
-        Ok(Vec::new())
+        self.look(|contents| {
+            let own = contents.disks.iter().filter(|(id, _)| id.as_str().starts_with(VolumeId::PREFIX));
+            own.map(|(_, one)| one.disk.clone()).collect()
+        })
+        .await
     }
 
-    async fn files_without_disk(&self, _: &AppliancePath) -> Result<Vec<VolumeId>, BackendError> {
-        Ok(Vec::new())
+    async fn files_without_disk(&self, directory: &AppliancePath) -> Result<Vec<VolumeId>, BackendError> {
+        let directory = directory.clone();
+        self.look(move |contents| {
+            let lone = contents.files.iter().filter(|path| !contents.is_file_of_a_disk(path));
+            lone.filter_map(|path| volume_of_file(path, &directory)).collect()
+        })
+        .await
     }
 
     async fn capacity(&self, _: &AppliancePath) -> Result<Capacity, BackendError> {
-        let on = self.on;
-        let measure = move |world: &World| Some(world.appliances[on].contents().capacity());
-        self.world.ask_appliance(Endpoint::Replica(self.host), on, measure).await
+        self.look(|contents| Capacity::allocated(TOTAL_BYTES, contents.free_bytes())).await
     }
 }
 
@@ -408,8 +418,7 @@ impl Copies for SimRouterOs {
         Ok(None)
     }
 
-    /// Only imports and the search for orphans list snapshots, and neither is simulated.
     async fn snapshots(&self) -> Result<Vec<StoredSnapshot>, BackendError> {
-        Ok(Vec::new())
+        self.look(Contents::stored_snapshots).await
     }
 }

@@ -8,25 +8,14 @@
 mod support;
 
 mod linux;
+#[macro_use]
 mod suite;
 
-use backend::{Backend, Disk, Fencing, Memory, MemoryAppliance, RouterOs, Volumes};
+use backend::{Disk, Memory, MemoryAppliance, RouterOs};
 use routeros_simulator::{ErrorStream, SimulatedDisk, SimulatorConfig};
 
+use suite::Fixture;
 use support::Lab;
-
-/// A kind of appliance under test.
-trait Fixture {
-    type Client: Fencing + Volumes + Into<Backend>;
-    /// Whether an export makes a disk of a file that has the volume's path and size.
-    const REPAIRS_DISKS: bool = false;
-    /// A client of the same appliance for another leader.
-    fn connect(&self) -> Self::Client;
-    /// Adds a disk without any check, in the slot that earlier releases used.
-    fn plant(&self, disk: Disk);
-    /// Adds a file without a disk.
-    fn plant_file(&self, path: &str, size_bytes: u64);
-}
 
 /// The pool size of all fixtures, in bytes.
 const POOL_BYTES: u64 = 4 << 40;
@@ -85,40 +74,8 @@ async fn simulated(change: impl FnOnce(&mut SimulatorConfig)) -> Lab {
     Lab::start(config).await
 }
 
-macro_rules! conformance {
-    (
-        with_slots { $($kind:ident: $fixture:expr;)* }
-        without_slots { $($other_kind:ident: $other_fixture:expr;)* }
-    ) => {
-        $(conformance!(@common $kind, $fixture,
-            disables_the_appliances_own_mount, never_removes_the_file_of_another_slot, undoes_an_incomplete_disk,
-        );)*
-        $(conformance!(@common $other_kind, $other_fixture,);)*
-    };
-    (@common $kind:ident, $fixture:expr, $($more:ident,)*) => {
-        conformance!(@kind $kind, $fixture,
-            creates_a_disk_as_specified, sizes_are_exact, create_is_idempotent,
-            completes_a_disk_without_its_export, export_never_creates_a_disk,
-            the_client_of_an_earlier_term_is_rejected, never_changes_a_different_disk,
-            never_reuses_an_existing_file, grows_and_never_shrinks, removes_disk_and_file,
-            removes_a_leftover_file, never_removes_a_different_file, removes_only_while_unneeded,
-            finds_files_without_a_disk, reports_a_full_pool, lists_own_and_foreign_volumes,
-            reports_the_capacity, rejects_changes_before_a_term, rejects_a_deposed_leader,
-            begin_term_is_idempotent, concurrent_calls, reports_the_highest_term,
-            cuts_exactly_if_it_says_so, never_undoes_a_volume_that_was_exported, $($more,)*
-        );
-    };
-    (@kind $kind:ident, $fixture:expr, $($test:ident,)*) => {
-        mod $kind {
-            use super::*;
-            $(
-                #[tokio::test]
-                async fn $test() {
-                    suite::$test(&$fixture.await).await;
-                }
-            )*
-        }
-    };
+fn run(test: impl Future<Output = ()>) {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
 }
 
 // People give slots their names on RouterOS, so any disk may use any file.

@@ -1,10 +1,79 @@
-//! The tests that every backend passes.
+//! The tests that every backend passes. The chaos suite's simulator includes this file, for its models of appliances.
 
 use backend::{Backend, BackendError, Disk, ExportSpec, Fencing, Host, Presence, Volumes};
+use serde_json::json;
 use state_machine::{Generation, NodeId, Nqn};
 
+use super::POOL_BYTES;
 use super::support::{GIB, directory, disk_of, spec, volume};
-use super::{Fixture, POOL_BYTES};
+
+/// A kind of appliance under test.
+pub(super) trait Fixture {
+    type Client: Fencing + Volumes + Into<Backend>;
+    /// Whether an export makes a disk of a file that has the volume's path and size.
+    const REPAIRS_DISKS: bool = false;
+    /// A client of the same appliance for another leader.
+    fn connect(&self) -> Self::Client;
+    /// Adds a disk without any check, in the slot that earlier releases used.
+    fn plant(&self, disk: Disk);
+    /// Adds a file without a disk.
+    fn plant_file(&self, path: &str, size_bytes: u64);
+}
+
+/// The records with which a Linux server has this disk, each with its path in the pool.
+pub(super) fn records_of(disk: &Disk) -> Vec<(String, String)> {
+    let (volume, prefix) = (&disk.volume, Nqn::parse("nqn.2000-02.com.mikrotik").unwrap());
+    let nqn = disk.nqn.clone().unwrap_or_else(|| Nqn::of_volume(&prefix, volume).unwrap());
+    let record = json!({
+        "volume": volume, "directory": disk.directory().unwrap(), "size_bytes": disk.size_bytes, "nqn": nqn,
+        "nvme_port": disk.nvme_port.unwrap_or(4420),
+    });
+    let mut records = vec![(format!("volumes/{volume}"), record)];
+    if !disk.exported {
+        // An attachment whose export the kernel does not have.
+        let export = json!({ "volume": volume, "generation": 1, "nqn": nqn, "node": "a", "host": "nqn.a", "inode": 0 });
+        records.push((format!("exports/{volume}/1"), export));
+        records.push(("hosts/nqn.a".to_owned(), json!({ "node": "a", "issued_at": 0 })));
+    }
+    records.into_iter().map(|(name, record)| (format!("/.rds-csi/{name}.json"), record.to_string())).collect()
+}
+
+/// The module that uses this has a function `run`, which awaits a test.
+macro_rules! conformance {
+    (
+        with_slots { $($kind:ident: $fixture:expr;)* }
+        without_slots { $($other_kind:ident: $other_fixture:expr;)* }
+    ) => {
+        $(conformance!(@common $kind, $fixture,
+            disables_the_appliances_own_mount, never_removes_the_file_of_another_slot, undoes_an_incomplete_disk,
+        );)*
+        $(conformance!(@common $other_kind, $other_fixture,);)*
+    };
+    (@common $kind:ident, $fixture:expr, $($more:ident,)*) => {
+        conformance!(@kind $kind, $fixture,
+            creates_a_disk_as_specified, sizes_are_exact, create_is_idempotent,
+            completes_a_disk_without_its_export, export_never_creates_a_disk,
+            the_client_of_an_earlier_term_is_rejected, never_changes_a_different_disk,
+            never_reuses_an_existing_file, grows_and_never_shrinks, removes_disk_and_file,
+            removes_a_leftover_file, never_removes_a_different_file, removes_only_while_unneeded,
+            finds_files_without_a_disk, reports_a_full_pool, lists_own_and_foreign_volumes,
+            reports_the_capacity, rejects_changes_before_a_term, rejects_a_deposed_leader,
+            begin_term_is_idempotent, concurrent_calls, reports_the_highest_term,
+            cuts_exactly_if_it_says_so, never_undoes_a_volume_that_was_exported, $($more,)*
+        );
+    };
+    (@kind $kind:ident, $fixture:expr, $($test:ident,)*) => {
+        mod $kind {
+            use super::*;
+            $(
+                #[test]
+                fn $test() {
+                    run(async { suite::$test(&$fixture.await).await });
+                }
+            )*
+        }
+    };
+}
 
 async fn leader<F: Fixture>(fixture: &F, term: u64) -> F::Client {
     let leader = fixture.connect();

@@ -3,12 +3,15 @@
 // Each test binary uses only some of this, and a failure here ends the test or the measurement.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used)]
 
-use backend::{ApplianceConfig, Disk, DiskSpec, Fencing, RouterOs};
+mod specs;
+
+use backend::{ApplianceConfig, Fencing, RouterOs};
 use routeros_simulator::{Simulator, SimulatorConfig, generate_client_key};
-use state_machine::{AppliancePath, ByteSize, HostAddress, Nqn, VolumeId};
+use state_machine::HostAddress;
 use tempfile::TempDir;
 
-pub const GIB: u64 = 1 << 30;
+#[allow(unused_imports)]
+pub use self::specs::*;
 
 /// A simulated appliance and an authorized key.
 pub struct Lab {
@@ -65,42 +68,6 @@ impl Lab {
 
     pub fn directory(&self) -> &std::path::Path {
         self.directory.path()
-    }
-}
-
-pub fn volume(name: &str) -> VolumeId {
-    VolumeId::parse(name).unwrap()
-}
-
-pub fn directory() -> AppliancePath {
-    AppliancePath::parse("/storage-pool/csi").unwrap()
-}
-
-pub fn spec(name: &str, size_bytes: u64) -> DiskSpec {
-    let volume = volume(name);
-    let prefix = Nqn::parse("nqn.2000-02.com.mikrotik").unwrap();
-    DiskSpec {
-        nqn: Nqn::of_volume(&prefix, &volume).unwrap(),
-        has_legacy_name: false,
-        is_preallocated: false,
-        is_read_only: false,
-        volume,
-        directory: directory(),
-        size: ByteSize::exactly(size_bytes).unwrap(),
-        nvme_port: 4420,
-    }
-}
-
-/// The complete disk for `spec`.
-pub fn disk_of(spec: &DiskSpec) -> Disk {
-    Disk {
-        volume: spec.volume.clone(),
-        file_path: spec.file_path(),
-        size_bytes: spec.size.bytes(),
-        exported: true,
-        nqn: Some(spec.nqn.clone()),
-        nvme_port: Some(spec.nvme_port),
-        hazard: None,
     }
 }
 

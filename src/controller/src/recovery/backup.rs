@@ -95,7 +95,7 @@ impl<P: Platform> Recovery<P> {
         Ok(stream::once(parts).try_flatten().boxed())
     }
 
-    pub(super) async fn encode(&self, state: State) -> Result<Vec<u8>, String> {
+    pub(crate) async fn encode(&self, state: State) -> Result<Vec<u8>, String> {
         let cluster_id = self.cluster_id();
         self.in_turn(move || encode(&state, cluster_id)).await
     }

@@ -103,7 +103,7 @@ impl<P: Platform> Recovery<P> {
         self.leader.replica.status().cluster_id.map(|id| id.to_string()).unwrap_or_default()
     }
 
-    async fn state(&self, deadline: Instant) -> Result<State, Status> {
+    pub(crate) async fn state(&self, deadline: Instant) -> Result<State, Status> {
         let read = self.leader.replica.read(deadline, State::clone).await;
         read.map_err(|error| status::no_quorum(&error.to_string()))
     }

@@ -40,13 +40,17 @@ struct Request {
 impl World {
     /// A backend in which no term has begun.
     pub(crate) fn log_in(self: &Arc<Self>, from: Endpoint, on: usize) -> Backend {
+        let pair = self.appliances[on].pair.is_some().then(|| self.pair_logins(from, on));
+        Backend { pair, ..self.client_of_server(from, on).into() }
+    }
+
+    pub(in crate::appliance) fn client_of_server(self: &Arc<Self>, from: Endpoint, on: usize) -> LinuxServer {
         let (world, logins) = (self.clone(), self.server(on).logins.clone());
         let channel = proto::Channel::new(move |request| {
             let world = world.clone();
             Box::pin(async move { world.ask_server(from, on, Call::of(request).await?).await })
         });
-        let pair = self.appliances[on].pair.is_some().then(|| self.pair_logins(from, on));
-        Backend { pair, ..LinuxServer::over(channel, logins, READ_TIMEOUT, CHANGE_TIMEOUT).into() }
+        LinuxServer::over(channel, logins, READ_TIMEOUT, CHANGE_TIMEOUT)
     }
 
     fn is_address_up(&self, on: usize) -> bool {

@@ -38,6 +38,7 @@ const POLL_MS: u64 = 100;
 pub(crate) struct Server {
     pool: Files,
     overcommit_percent: u32,
+    pub(super) capacity_bytes: Option<u64>,
     /// Of each server of a pair.
     system_disks: [Files; 2],
     /// The server that has the pool.
@@ -73,6 +74,30 @@ impl Server {
     pub(super) fn new(size_bytes: u64, overcommit_percent: u32) -> Self {
         let system_disks = [(); 2].map(|()| Files::new("/var/lib", 0));
         Self { pool: Files::new(POOL, size_bytes), overcommit_percent, system_disks, ..Self::default() }
+    }
+
+    fn config(&self) -> ServerConfig {
+        let Self { overcommit_percent, capacity_bytes, .. } = *self;
+        ServerConfig {
+            directory: POOL.into(),
+            overcommit_percent,
+            capacity_bytes,
+            // The pool's checks would otherwise report on the machine that runs the simulator.
+            simulated_nvmet: Some(target::ROOT.into()),
+            state_directory: Some("/var/lib/rds-csi".into()),
+            ..ServerConfig::default()
+        }
+    }
+
+    /// Puts a file into the pool's directory by hand.
+    pub(super) fn plant_file(&mut self, path: &str, bytes: &[u8], size_bytes: u64) {
+        let (path, file) = (format!("{POOL}{path}"), self.pool.new_file(bytes, size_bytes));
+        self.pool.make_directories(files::parent_of(&path));
+        self.pool.replace(&path, files::Entry::File(file)).expect("its directory exists");
+    }
+
+    pub(super) fn is_serving(&self) -> bool {
+        self.service.is_some()
     }
 }
 
@@ -121,8 +146,7 @@ impl World {
     }
 
     fn open_pool(&self, on: usize, platform: &Platform) -> Result<(), PoolError> {
-        let overcommit_percent = self.server(on).overcommit_percent;
-        let config = ServerConfig { directory: POOL.into(), overcommit_percent, ..ServerConfig::default() };
+        let config = self.server(on).config();
         Pool::init_on(platform, &config)?;
         let pool = Arc::new(Pool::open_on(platform, config)?);
         let is_booting = self.server(on).is_booting;

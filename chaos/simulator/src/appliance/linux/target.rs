@@ -16,7 +16,7 @@ use storage_server::platform::{Configfs, Hold, Kernel, PortRule, TimedWork, Watc
 use super::files::{File, below, names_in, parent_of};
 use super::process::{OnDrop, Process, text};
 
-const ROOT: &str = "/nvmet";
+pub(super) const ROOT: &str = "/nvmet";
 const FAILING_DEVICE: &str = "/dev/failing";
 
 #[derive(Debug)]

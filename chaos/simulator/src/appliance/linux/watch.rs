@@ -218,6 +218,8 @@ impl World {
                 }
             }
         }
+        let is_judged = |id: &VolumeId| !self.objects().left_alone.contains(id);
+        recorded.retain(|export| is_judged(&export.volume));
         if let Some(ExportId { volume, generation }) = recorded.first() {
             return Some(format!("export {generation} of {volume} has no attachment"));
         }
@@ -225,9 +227,9 @@ impl World {
             return Some(format!("the server has lost something of {lost:?}"));
         }
         let findings = state.appliance(name).findings;
-        let reported =
-            BTreeSet::from_iter(findings.keys().filter(|topic| matches!(topic, Topic::Volume(_))).cloned());
-        (reported != lost)
-            .then(|| format!("the ledger has the findings {findings:?}, expected about {lost:?}"))
+        let is_judged = |topic: &Topic| matches!(topic, Topic::Volume(id) if is_judged(id));
+        let reported = BTreeSet::from_iter(findings.keys().filter(|topic| is_judged(topic)).cloned());
+        lost.retain(is_judged);
+        (reported != lost).then(|| format!("the ledger has findings about {reported:?}, not {lost:?}"))
     }
 }
