@@ -234,8 +234,8 @@ impl VolumeUses {
 
 #[cfg(test)]
 mod tests {
-    use super::kubelet::KubeletPath;
     use super::*;
+    use crate::reconcile::kubelet::KubeletPath;
 
     #[test]
     fn a_mounted_device_node_counts_as_its_device() {
