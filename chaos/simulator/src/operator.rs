@@ -26,7 +26,9 @@ const POLL_MS: u64 = 500;
 const PAIR_PAUSE_MS: (u64, u64) = (5_000, 90_000);
 /// Recoveries with a backup that the operator has taken by hand, of a thousand, and its age in ms.
 const OWN_BACKUP_PER_MILLE: u64 = 600;
-const OWN_BACKUP_AGE_MS: u64 = 90_000;
+const OWN_BACKUP_AGE_MS: u64 = 30_000;
+/// Single servers that are lost with the ledger but for their pool's disk, of a thousand.
+const LOST_MACHINE_PER_MILLE: u64 = 400;
 /// How often a restore or a rebuild is interrupted at most, and after how long, in microseconds.
 const INTERRUPTIONS: u64 = 6;
 const INTERRUPTED_AFTER_US: u64 = 40_000;
@@ -181,6 +183,11 @@ impl World {
             host.process().into_iter().for_each(kill);
         }
         self.records().lose_ledger();
+        for on in self.servers().filter(|on| self.appliances[*on].pair.is_none()) {
+            if random(|rng| rng.per_mille(LOST_MACHINE_PER_MILLE)) {
+                self.replace_machine(on);
+            }
+        }
         for on in (0..self.appliances.len()).filter(|on| self.appliances[*on].pair.is_some()) {
             while !self.records().pairs.contains_key(&self.appliances[on].name) {
                 sleep_ms(RETRY_MS).await;

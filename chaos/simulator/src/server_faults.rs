@@ -68,11 +68,7 @@ impl World {
             return false;
         };
         sleep_ms(age_ms).await;
-        let is_possible = self.phase() == RunPhase::Chaos;
-        if is_possible {
-            self.roll_back_pool(on, copy);
-        }
-        is_possible
+        self.phase() == RunPhase::Chaos && self.roll_back_pool(on, copy)
     }
 
     /// Returns the number of the fault.

@@ -30,6 +30,7 @@ const POOL: &str = "/srv/rds-csi";
 /// The directory of the volumes.
 const VOLUMES: &str = "/srv/rds-csi/csi";
 const RECORDS: &str = "/srv/rds-csi/.rds-csi";
+const IDENTITY: &str = "identity.json";
 /// Until systemd starts the service again, and between two looks whether it may, in ms.
 const RESTART_MS: u64 = 1_000;
 const POLL_MS: u64 = 100;
@@ -72,7 +73,7 @@ pub(crate) struct Server {
 
 impl Server {
     pub(super) fn new(size_bytes: u64, overcommit_percent: u32) -> Self {
-        let system_disks = [(); 2].map(|()| Files::new("/var/lib", 0));
+        let system_disks = [system_disk(), system_disk()];
         Self { pool: Files::new(POOL, size_bytes), overcommit_percent, system_disks, ..Self::default() }
     }
 
@@ -99,6 +100,10 @@ impl Server {
     pub(super) fn is_serving(&self) -> bool {
         self.service.is_some()
     }
+}
+
+fn system_disk() -> Files {
+    Files::new("/var/lib", 0)
 }
 
 /// The pool at one moment.
@@ -211,6 +216,13 @@ impl World {
         (server.is_on, server.is_booting) = (true, true);
     }
 
+    /// Moves the pool's disk into a new machine, which holds the exports back until a leader has confirmed them.
+    pub(crate) fn replace_machine(&self, on: usize) {
+        self.stop_appliance(on);
+        self.server(on).system_disks[0] = system_disk();
+        self.heal_appliance(on);
+    }
+
     /// Returns whether the kernel had any.
     pub(crate) fn withdraw_all_exports(&self, on: usize) -> bool {
         let exports = self.server(on).target.remove_subsystems();
@@ -227,12 +239,18 @@ impl World {
         Some(PoolCopy { at: now_micros(), files: server.pool.copy() })
     }
 
-    /// Stops the server, and replaces its pool.
-    pub(crate) fn roll_back_pool(&self, on: usize, copy: PoolCopy) {
+    /// Stops the server, and replaces its pool. Returns false for a copy that a lost cluster owns: it would need another rebuild.
+    pub(crate) fn roll_back_pool(&self, on: usize, copy: PoolCopy) -> bool {
+        let owner =
+            copy.files.file(&format!("{RECORDS}/{IDENTITY}")).ok().map(|file| file.content().bytes.clone());
+        self.server(on).is_rollback_pending = false;
+        if owner != self.record_in_pool(on, IDENTITY) {
+            return false;
+        }
         self.stop_appliance(on);
         let mut server = self.server(on);
         let exports = server.recorded_exports();
-        (server.pool, server.is_rollback_pending) = (copy.files, false);
+        server.pool = copy.files;
         (server.objects, server.fence_numbers) = (server.present_objects(), BTreeMap::new());
         let has_cut_export = !server.recorded_exports().is_subset(&exports);
         drop(server);
@@ -243,5 +261,6 @@ impl World {
         let history = &mut self.records().history;
         history.rollbacks.push(Rollback { on, copied_at: copy.at, at: now_micros() });
         history.data.push(DataEvent::RolledBack);
+        true
     }
 }

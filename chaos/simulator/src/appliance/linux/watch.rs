@@ -197,11 +197,12 @@ impl World {
     }
 
     /// What the leader still has to repair or report, found without the shipped comparison. A volume or an export may be
-    /// missing only after a rollback, and the ledger then has to say so.
+    /// missing only after a rollback, or if an import has revived an attachment that was cut. The ledger then has to say so.
     pub(crate) fn difference_from_server(&self, on: usize, state: &State) -> Option<String> {
         let (name, server) = (&self.appliances[on].name, self.server(on));
         let (mut lost, mut recorded, images) = (BTreeSet::new(), server.recorded_exports(), server.volumes());
         let has_rollback = self.records().history.rollbacks.iter().any(|rollback| rollback.on == on);
+        let mut revived = BTreeSet::new();
         for (id, volume) in state.volumes().iter().filter(|(_, volume)| volume.appliance == *name) {
             match images.get(id.as_str()) {
                 Some((bytes, true)) if *bytes == volume.size.bytes() => {}
@@ -213,6 +214,10 @@ impl World {
             for held in volume.attachments.values() {
                 if !recorded.remove(&ExportId { volume: id.clone(), generation: held.generation }) {
                     lost.insert(Topic::Volume(id.clone()));
+                    let records = self.records();
+                    if records.lost_ledger.is_some() && records.revoked.contains(&held.generation) {
+                        revived.insert(id);
+                    }
                 } else if !server.offers(id, held.generation) {
                     return Some(format!("export {} of {id} is not offered", held.generation));
                 }
@@ -223,7 +228,7 @@ impl World {
         if let Some(ExportId { volume, generation }) = recorded.first() {
             return Some(format!("export {generation} of {volume} has no attachment"));
         }
-        if !lost.is_empty() && !has_rollback {
+        if lost.len() > revived.len() && !has_rollback {
             return Some(format!("the server has lost something of {lost:?}"));
         }
         let findings = state.appliance(name).findings;
