@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use state_machine::{AppliancePath, BootId, Command, Entry, HostAddress, LedgerTime};
 
 use super::*;
+use crate::recovery::since_backup::corrections;
 use crate::sessions::Usage;
 
 const ID: &str = "pvc-00000000-0000-4000-8000-000000000001";
@@ -79,6 +80,7 @@ fn state() -> State {
 
 struct World {
     disks: Vec<Disk>,
+    exports: Option<BTreeMap<ExportId, ExportReport>>,
     objects: Vec<Value>,
     reports: Vec<(&'static str, ConnectionState)>,
     rebuild: bool,
@@ -90,6 +92,7 @@ impl World {
     fn valid() -> Self {
         Self {
             disks: vec![disk()],
+            exports: None,
             objects: vec![volume()],
             reports: Vec::new(),
             rebuild: false,
@@ -104,11 +107,15 @@ impl World {
     }
 
     fn rows(&self, state: &State) -> Vec<Row> {
+        self.with_facts(state, evaluate)
+    }
+
+    fn with_facts<T>(&self, state: &State, decide: impl FnOnce(&Facts<'_>) -> T) -> T {
         let file = json!({ "items": self.objects }).to_string();
         let reports = self.reports.iter().map(|(name, report)| (node(name), report.clone())).collect();
-        evaluate(&Facts {
+        decide(&Facts {
             disks: &self.disks,
-            exports: None,
+            exports: self.exports.as_ref(),
             objects: &Objects::parse(file.as_bytes(), csi::DRIVER_NAME).unwrap(),
             reports: &NodeReports::from([(VolumeId::parse(ID).unwrap(), reports)]),
             state,
@@ -365,4 +372,34 @@ fn a_file_without_the_expected_objects_is_refused() {
         let error = Objects::parse(file.as_bytes(), csi::DRIVER_NAME).unwrap_err();
         assert!(error.contains(why), "{error}");
     }
+}
+
+/// Since the backup the volume has moved from a to b, and now a pod on a waits for it.
+#[test]
+fn an_attachment_without_an_export_has_ended_although_kubernetes_asks_for_a_new_one() {
+    let (mut state, id) = (state(), VolumeId::parse(ID).unwrap());
+    let volume = Box::new(World::with(|world| world.objects.push(attachment("a", 1, "7"))).adopted());
+    for command in [
+        Command::SetClusterVersion { version: 2 },
+        Command::AdoptVolume { volume, from: "a backup".to_owned() },
+        Command::RaiseEpoch { epoch: 1 },
+    ] {
+        state.apply(Entry { at: LedgerTime(0), command });
+    }
+    let ended = |status_on_a: Value| {
+        let world = World::with(|world| {
+            let export = ExportReport { node: Some(node("b")), is_offered: true };
+            world.exports =
+                Some([(ExportId { volume: id.clone(), generation: Generation(41) }, export)].into());
+            world.objects.extend([attachment("a", 3, "7"), attachment("b", 2, "41")]);
+            world.objects[1]["status"] = status_on_a;
+        });
+        let command =
+            world.with_facts(&state, |facts| corrections(facts, false).remove(&id).unwrap().command);
+        let Command::CorrectAttachments { ended, later, .. } = command else { panic!("{command:?}") };
+        assert_eq!(later, [(node("b"), Generation(41))].into());
+        Vec::from_iter(ended.into_keys())
+    };
+    assert_eq!(ended(json!({ "attached": false })), [node("a")]);
+    assert_eq!(ended(json!({ "attached": true })), [], "its pod may run, and the pool be an older copy");
 }

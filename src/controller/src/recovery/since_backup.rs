@@ -61,7 +61,9 @@ fn correction(
         facts.exports_of(id).filter(is_later).map(|(generation, node, _)| (node.clone(), generation)),
     );
     let has_ended = |node: &NodeId, generation: Generation| {
-        let is_gone = || object_on(node).is_none() && !facts.may_export(id, node);
+        // No pod runs with a VolumeAttachment that is not attached yet.
+        let is_gone =
+            || object_on(node).is_none_or(|one| !one.status.attached) && !facts.may_export(id, node);
         facts.state.is_inherited(generation) && (later.contains_key(node) || is_gone())
     };
     let attachments = known.attachments.iter().map(|(node, held)| (node.clone(), held.generation));
