@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto::operator::v1::{ChangePairRequest, TakeInPart, TakeInRow};
-use state_machine::{ApplianceName, CLUSTER_VERSION, Volume, VolumeId, VolumePhase};
+use state_machine::{ApplianceName, CLUSTER_VERSION, Finding, NodeId, Volume, VolumeId, VolumePhase};
 use tonic::{Code, Status};
 
 use crate::features::Feature;
 use crate::replica::Replica;
 use crate::runtime::{SimInstant, kill, random, sleep_ms, timeout};
 use crate::situations::Situation;
-use crate::world::{REPLICAS, RunPhase, World, in_process, lock};
+use crate::world::{REPLICAS, RunPhase, World, in_process, lock, spawn_world};
 
 /// That of the last release.
 const RELEASED_CLUSTER_VERSION: u32 = 7;
@@ -22,6 +22,7 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(30);
 /// Between two attempts, and between two looks at the cluster, in ms.
 const RETRY_MS: u64 = 2_000;
 const POLL_MS: u64 = 500;
+const LOOK_AT_STATUS_MS: u64 = 15_000;
 /// Between two requests to a pair, in ms.
 const PAIR_PAUSE_MS: (u64, u64) = (5_000, 90_000);
 /// Recoveries with a backup that the operator has taken by hand, of a thousand, and its age in ms.
@@ -204,6 +205,29 @@ impl World {
         }
         self.count(Situation::LedgerRebuilt);
         self.objects().are_sidecars_stopped = false;
+        spawn_world(self.clone().end_exports_of_lost_ledger());
+    }
+
+    /// Follows the advice of the status, if Kubernetes has no such attachment. A rollback of a pool can bring such an export back.
+    async fn end_exports_of_lost_ledger(self: Arc<Self>) {
+        let advice = |finding: &Finding| {
+            let command = finding.message.split_once("for a ledger that was lost")?.1.split('`').nth(3)?;
+            let mut words = command.rsplit(' ');
+            let node = NodeId::parse(words.next()?).ok()?;
+            Some((VolumeId::parse(words.next()?).ok()?, node))
+        };
+        loop {
+            sleep_ms(LOOK_AT_STATUS_MS).await;
+            let Some(leader) = self.leader().and_then(|host| self.replica(host)) else { continue };
+            for on in self.servers() {
+                let findings = leader.read_local(|state| state.appliance(&self.appliances[on].name).findings);
+                for attachment in findings.values().filter_map(advice) {
+                    if !self.objects().attachments.contains_key(&attachment) {
+                        self.cut_by_hand(on, attachment.0, attachment.1);
+                    }
+                }
+            }
+        }
     }
 
     /// Takes a backup while the volume of a VM is being created or expanded. The regular backups seldom catch that.

@@ -156,8 +156,7 @@ impl Replica {
 
     pub(crate) async fn delete_volume(&self, id: &VolumeId) -> Result<(), Status> {
         self.world.forgive_loss_of(id);
-        // An empty ledger refuses to delete what an appliance has.
-        if self.read_local(|state| state.volumes().is_empty()) && self.world.objects().abandon(id) {
+        if self.world.objects().abandon(id) {
             return Ok(());
         }
         let message = v1::DeleteVolumeRequest { volume_id: id.to_string(), ..Default::default() };

@@ -259,6 +259,9 @@ fn may_be_of_lost_ledger(
     if export.node.is_none() && !export.is_offered {
         return false;
     }
+    if ledger.is_importing() && planted::is(planted::Bug::ComparisonDuringRestore) {
+        return false;
+    }
     if id.generation > ledger.last_generation() {
         return true;
     }

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard};
 
 use invariants::history::{DataEvent, Rollback};
+use state_machine::{NodeId, VolumeId};
 use storage_server::platform::Platform;
 use storage_server::{Pool, PoolError, ServerConfig};
 
@@ -221,6 +222,17 @@ impl World {
         self.stop_appliance(on);
         self.server(on).system_disks[0] = system_disk();
         self.heal_appliance(on);
+    }
+
+    /// `storage-server cut`, if the service runs.
+    pub(crate) fn cut_by_hand(&self, on: usize, volume: VolumeId, node: NodeId) {
+        let server = self.server(on);
+        let exports = server.recorded_exports().into_iter().filter(|export| export.volume == volume);
+        let Some((process, pool)) = server.process.zip(server.service.clone()) else { return };
+        drop(server);
+        self.records().revoked.extend(exports.map(|export| export.generation));
+        self.log_event(|| format!("the operator cuts {volume} from {node} on appliance {on}"));
+        spawn_in(process, run_thread(move || drop(pool.cut_by_operator(&volume, &node))));
     }
 
     /// Returns whether the kernel had any.
