@@ -29,11 +29,13 @@ struct Copier {
     client: Client,
     /// What was acknowledged and not deleted, with its volumes.
     ready: BTreeMap<Subject, BTreeSet<VolumeId>>,
+    /// What was deleted, if the ledger may be restored. Its backup would take a new object of that name for the old one.
+    spent: BTreeSet<Subject>,
 }
 
 impl Client {
     pub(crate) async fn copy_volumes(self) {
-        let mut copier = Copier { client: self, ready: BTreeMap::new() };
+        let mut copier = Copier { client: self, ready: BTreeMap::new(), spent: BTreeSet::new() };
         while copier.client.faults_active() {
             copier.operate().await;
             copier.read_all();
@@ -49,13 +51,19 @@ impl Client {
 
 impl Copier {
     async fn operate(&mut self) {
-        let name =
-            VolumeName::parse(&format!("copy-{}", self.client.rng.below(NAMES))).expect("the name is valid");
+        let (number, kind) = (self.client.rng.below(NAMES), self.client.rng.below(4));
         let features = &self.client.world.features;
-        let subject = match self.client.rng.below(4) {
-            0 if features.has(Feature::Snapshots) => Subject::Snapshot(SnapshotId::for_name(&name)),
-            1 if features.has(Feature::Groups) => Subject::Snapshot(SnapshotId::for_group_name(&name)),
-            _ => Subject::Volume(VolumeId::for_name(&name)),
+        let candidate = |round: u32| {
+            let name = VolumeName::parse(&format!("copy-{number}-{round}")).expect("the name is valid");
+            let subject = match kind {
+                0 if features.has(Feature::Snapshots) => Subject::Snapshot(SnapshotId::for_name(&name)),
+                1 if features.has(Feature::Groups) => Subject::Snapshot(SnapshotId::for_group_name(&name)),
+                _ => Subject::Volume(VolumeId::for_name(&name)),
+            };
+            (subject, name)
+        };
+        let Some((subject, name)) = (0..).map(candidate).find(|(it, _)| !self.spent.contains(it)) else {
+            return;
         };
         match subject {
             _ if self.ready.contains_key(&subject) => self.delete(&subject).await,
@@ -137,6 +145,7 @@ impl Copier {
 
     async fn delete(&mut self, subject: &Subject) {
         self.ready.remove(subject);
+        self.spent.extend(self.client.world.features.has(Feature::RestoredLedger).then(|| subject.clone()));
         let call = |replica: Arc<Replica>| {
             let subject = subject.clone();
             async move {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto::operator::v1::{ChangePairRequest, TakeInPart, TakeInRow};
-use state_machine::{ApplianceName, CLUSTER_VERSION, Finding, NodeId, Volume, VolumeId, VolumePhase};
+use state_machine::{ApplianceName, CLUSTER_VERSION, Finding, NodeId, State, Volume, VolumeId, VolumePhase};
 use tonic::{Code, Status};
 
 use crate::features::Feature;
@@ -219,6 +219,7 @@ impl World {
         loop {
             sleep_ms(LOOK_AT_STATUS_MS).await;
             let Some(leader) = self.leader().and_then(|host| self.replica(host)) else { continue };
+            self.detach_what_kubernetes_lacks(leader.clone()).await;
             for on in self.servers() {
                 let findings = leader.read_local(|state| state.appliance(&self.appliances[on].name).findings);
                 for attachment in findings.values().filter_map(advice) {
@@ -227,6 +228,23 @@ impl World {
                     }
                 }
             }
+        }
+    }
+
+    /// A rebuild keeps an attachment of the backup if a rolled-back pool has an export to its node.
+    async fn detach_what_kubernetes_lacks(&self, leader: Arc<Replica>) {
+        let lacking = |state: &State| {
+            let mut attachments = state.volumes().values().flat_map(|volume| {
+                let inherited =
+                    volume.attachments.iter().filter(|(_, held)| state.is_inherited(held.generation));
+                inherited.map(|(node, _)| (volume.id.clone(), node.clone()))
+            });
+            attachments.find(|attachment| !self.objects().attachments.contains_key(attachment))
+        };
+        let has_rollback = !self.records().history.rollbacks.is_empty();
+        if let Some((volume, node)) = leader.read_local(lacking).filter(|_| has_rollback) {
+            let _ =
+                self.command("detach", |leader| async move { leader.unpublish(&volume, &node).await }).await;
         }
     }
 

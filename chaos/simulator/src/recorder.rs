@@ -114,8 +114,6 @@ pub(crate) struct Recorder {
     pub(crate) revoked: BTreeSet<Generation>,
     /// The expendable snapshots of a volume that is not written.
     pub(crate) idle_snapshots: BTreeSet<String>,
-    /// Those that a server has not removed, because the ledger meant another snapshot of that name.
-    pub(crate) kept_snapshots: BTreeSet<String>,
     /// The newest cluster version that each host's replica knows.
     pub(crate) offered_versions: [u32; REPLICAS],
     pub(crate) lost_ledger: Option<LostLedger>,

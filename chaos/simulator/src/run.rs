@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use std::time::Duration;
 
 use replica::ReplicaRole;
-use state_machine::{AttachmentPhase, SnapshotId, State, Step, StepKind, plan};
+use state_machine::{AttachmentPhase, State, Step, StepKind, plan};
 
 use super::appliance::{Appliance, ApplianceKind};
 use super::client::{Client, read_of};
@@ -247,12 +247,7 @@ fn pending_in_ledger(world: &World, state: &State) -> Option<String> {
     if let Some(step) = plan(state).iter().find(|step| !is_endless(step)) {
         return Some(format!("{:?} of {} is pending", step.kind(), step.subject()));
     }
-    // An older backup of the ledger has an earlier snapshot of the copier under the same name.
-    let is_kept = |id: &SnapshotId| {
-        let records = world.records();
-        records.lost_ledger.is_some() && records.kept_snapshots.contains(id.as_str())
-    };
-    let stored = world.appliances.iter().flat_map(Appliance::snapshots).filter(|id| !is_kept(id));
+    let stored = world.appliances.iter().flat_map(Appliance::snapshots);
     if let Some(id) = state.snapshots().keys().cloned().chain(stored).find(|id| !was_rolled_back(id.as_str()))
     {
         return Some(format!("{id} exists after all were deleted: {:?}", state.snapshots().get(&id)));

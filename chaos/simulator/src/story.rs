@@ -80,8 +80,6 @@ fn judge_pool(world: &World, on: usize, fields: &BTreeMap<&str, String>) {
     let field = |name| fields.get(name).map_or("", String::as_str);
     if field("message").starts_with("gave up a snapshot") {
         world.guard_has_given_up(on, field("snapshot"));
-    } else if field("message").starts_with("kept a snapshot") {
-        world.records().kept_snapshots.insert(field("snapshot").to_owned());
     } else if let ("change completed", Ok(number)) = (field("message"), field("fence").parse()) {
         let object = [field("volume"), field("snapshot")].concat();
         world.pool_has_changed(on, field("change"), object, number);

@@ -202,8 +202,11 @@ impl World {
         let (name, server) = (&self.appliances[on].name, self.server(on));
         let (mut lost, mut recorded, images) = (BTreeSet::new(), server.recorded_exports(), server.volumes());
         let has_rollback = self.records().history.rollbacks.iter().any(|rollback| rollback.on == on);
-        let mut revived = BTreeSet::new();
-        for (id, volume) in state.volumes().iter().filter(|(_, volume)| volume.appliance == *name) {
+        let (mut revived, is_judged) =
+            (BTreeSet::new(), |id: &VolumeId| !self.objects().left_alone.contains(id));
+        for (id, volume) in
+            state.volumes().iter().filter(|(id, volume)| volume.appliance == *name && is_judged(id))
+        {
             match images.get(id.as_str()) {
                 Some((bytes, true)) if *bytes == volume.size.bytes() => {}
                 Some((bytes, true)) => {
@@ -223,7 +226,6 @@ impl World {
                 }
             }
         }
-        let is_judged = |id: &VolumeId| !self.objects().left_alone.contains(id);
         recorded.retain(|export| is_judged(&export.volume));
         if let Some(ExportId { volume, generation }) = recorded.first() {
             return Some(format!("export {generation} of {volume} has no attachment"));
@@ -234,7 +236,6 @@ impl World {
         let findings = state.appliance(name).findings;
         let is_judged = |topic: &Topic| matches!(topic, Topic::Volume(id) if is_judged(id));
         let reported = BTreeSet::from_iter(findings.keys().filter(|topic| is_judged(topic)).cloned());
-        lost.retain(is_judged);
         (reported != lost).then(|| format!("the ledger has findings about {reported:?}, not {lost:?}"))
     }
 }
