@@ -50,10 +50,10 @@ impl Operations {
             let _until_it_ends = mark;
             let begun = tasks::now();
             let result = tokio::select! {
-            biased;
-                            result = work => result,
-                            () = cancel.cancelled() => Err(NodeError::Stopping),
-                        };
+                biased;
+                result = work => result,
+                () = cancel.cancelled() => Err(NodeError::Stopping),
+            };
             let took = tasks::now() - begun;
             metrics.operation(operation, result.is_ok(), took);
             let duration_ms = took.as_secs_f64() * 1000.0;

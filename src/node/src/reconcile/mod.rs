@@ -97,10 +97,10 @@ impl Reconciler {
             }
         };
         tokio::select! {
-        biased;
-                    () = work => {}
-                    () = self.volumes.trim_regularly(&self.operations, self.trim_intervals.subscribe()) => {}
-                }
+            biased;
+            () = work => {}
+            () = self.volumes.trim_regularly(&self.operations, self.trim_intervals.subscribe()) => {}
+        }
     }
 
     /// Reads the node before the ledger: a volume that was connected by then had its permission before, so

@@ -188,40 +188,40 @@ impl Session {
                 observing = Some(Box::pin(async move { (echo, observer.observe(&holders).await) }));
             }
             tokio::select! {
-            biased;
-                            order = session.orders.message() => match order {
-                                Ok(Some(LeaderOrder { probe: Some(probe), .. })) => {
-                                    // The stage of a recovered pod must not wait for the replica that has died with its node.
-                                    self.observer.volumes.gateway.prefer(leader);
-                                    self.probes.answer(probe, &session.reports);
-                                }
-                                Ok(Some(order)) if order.wants_io => self.send_io(&session).await,
-                                Ok(Some(order)) => {
-                                    self.carry_out(&mut session, order);
-                                    wanted = true;
-                                }
-                                Ok(None) => return Status::unavailable("the controller ended the session"),
-                                Err(status) => return status,
-                            },
-                            (echo, observation) = finished(&mut observing) => {
-                                observing = None;
-                                if let Err(lost) = self.send(&mut session, echo, observation).await {
-                                    return lost;
-                                }
-                                due = tasks::now() + self.until_next(&session.last_report);
-                            }
-                            Some((volume, holders)) = session.found_holders.1.recv() => {
-                                session.holders.insert(volume, holders);
-                                wanted = true;
-                            }
-                            () = operations.ended() => wanted = true,
-                            () = sleep_until(not_before), if wanted && observing.is_none() => {}
-                            () = sleep_until(due), if !wanted && observing.is_none() => wanted = true,
-                            () = sleep_until(poll_at), if observing.is_none() => {
-                                wanted |= self.observer.connection_states().await != session.connections;
-                                poll_at = tasks::now() + Duration::from_millis(POLL_MS);
-                            }
-                        }
+                biased;
+                order = session.orders.message() => match order {
+                    Ok(Some(LeaderOrder { probe: Some(probe), .. })) => {
+                        // The stage of a recovered pod must not wait for the replica that has died with its node.
+                        self.observer.volumes.gateway.prefer(leader);
+                        self.probes.answer(probe, &session.reports);
+                    }
+                    Ok(Some(order)) if order.wants_io => self.send_io(&session).await,
+                    Ok(Some(order)) => {
+                        self.carry_out(&mut session, order);
+                        wanted = true;
+                    }
+                    Ok(None) => return Status::unavailable("the controller ended the session"),
+                    Err(status) => return status,
+                },
+                (echo, observation) = finished(&mut observing) => {
+                    observing = None;
+                    if let Err(lost) = self.send(&mut session, echo, observation).await {
+                        return lost;
+                    }
+                    due = tasks::now() + self.until_next(&session.last_report);
+                }
+                Some((volume, holders)) = session.found_holders.1.recv() => {
+                    session.holders.insert(volume, holders);
+                    wanted = true;
+                }
+                () = operations.ended() => wanted = true,
+                () = sleep_until(not_before), if wanted && observing.is_none() => {}
+                () = sleep_until(due), if !wanted && observing.is_none() => wanted = true,
+                () = sleep_until(poll_at), if observing.is_none() => {
+                    wanted |= self.observer.connection_states().await != session.connections;
+                    poll_at = tasks::now() + Duration::from_millis(POLL_MS);
+                }
+            }
         }
     }
 
