@@ -374,10 +374,9 @@ fn a_file_without_the_expected_objects_is_refused() {
     }
 }
 
-/// Since the backup the volume has moved from a to b, and now a pod on a waits for it.
-#[test]
-fn an_attachment_without_an_export_has_ended_although_kubernetes_asks_for_a_new_one() {
-    let (mut state, id) = (state(), VolumeId::parse(ID).unwrap());
+/// A restored ledger, in which node a has attachment 7.
+fn restored_with_a() -> State {
+    let mut state = state();
     let volume = Box::new(World::with(|world| world.objects.push(attachment("a", 1, "7"))).adopted());
     for command in [
         Command::SetClusterVersion { version: 2 },
@@ -386,6 +385,13 @@ fn an_attachment_without_an_export_has_ended_although_kubernetes_asks_for_a_new_
     ] {
         state.apply(Entry { at: LedgerTime(0), command });
     }
+    state
+}
+
+/// Since the backup the volume has moved from a to b, and now a pod on a waits for it.
+#[test]
+fn an_attachment_without_an_export_has_ended_although_kubernetes_asks_for_a_new_one() {
+    let (state, id) = (restored_with_a(), VolumeId::parse(ID).unwrap());
     let ended = |status_on_a: Value| {
         let world = World::with(|world| {
             let export = ExportReport { node: Some(node("b")), is_offered: true };
@@ -402,4 +408,14 @@ fn an_attachment_without_an_export_has_ended_although_kubernetes_asks_for_a_new_
     };
     assert_eq!(ended(json!({ "attached": false })), [node("a")]);
     assert_eq!(ended(json!({ "attached": true })), [], "its pod may run, and the pool be an older copy");
+}
+
+#[test]
+fn an_attachment_is_kept_while_its_publish_may_still_succeed() {
+    let world = World::with(|world| {
+        world.exports = Some(BTreeMap::new());
+        world.objects.push(attachment("a", 1, "7"));
+        world.objects[1]["status"] = json!({ "attached": false });
+    });
+    assert!(world.with_facts(&restored_with_a(), |facts| corrections(facts, true).is_empty()));
 }

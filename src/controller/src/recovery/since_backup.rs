@@ -9,7 +9,7 @@ use state_machine::{
 };
 
 use super::import_rules::{Facts, mode_of};
-use super::objects::{Objects, PersistentVolume};
+use super::objects::{Objects, PersistentVolume, VolumeAttachment};
 use crate::sessions::ConnectionState;
 
 /// A change of a volume's attachments.
@@ -61,9 +61,10 @@ fn correction(
         facts.exports_of(id).filter(is_later).map(|(generation, node, _)| (node.clone(), generation)),
     );
     let has_ended = |node: &NodeId, generation: Generation| {
-        // No pod runs with a VolumeAttachment that is not attached yet.
-        let is_gone =
-            || object_on(node).is_none_or(|one| !one.status.attached) && !facts.may_export(id, node);
+        // No pod runs with a VolumeAttachment that is not attached yet. Its publish may succeed at any moment, though, unless
+        // the server refuses that because of a later export.
+        let may_be_used = |one: &VolumeAttachment| one.status.attached || later.is_empty();
+        let is_gone = || !object_on(node).is_some_and(may_be_used) && !facts.may_export(id, node);
         facts.state.is_inherited(generation) && (later.contains_key(node) || is_gone())
     };
     let attachments = known.attachments.iter().map(|(node, held)| (node.clone(), held.generation));
