@@ -107,7 +107,7 @@ impl Client {
     }
 
     async fn back_up(&mut self, round: u32, volumes: [&VolumeId; 2]) -> Backup {
-        let mut backup = Backup::default();
+        let (mut backup, _active) = (Backup::default(), self.world.during(Feature::Snapshots));
         for (text, volume) in [IDLE, BUSY].into_iter().zip(volumes.map(Clone::clone)) {
             let (of_snapshot, of_restore) =
                 (name(&format!("{text}-{round}")), name(&format!("{text}-restore-{round}")));
