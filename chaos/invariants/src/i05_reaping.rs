@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::history::{Connection, ConnectionChange, History, LedgerFact, Micros, Transition};
+use crate::history::{Connection, ConnectionChange, History, LedgerFact, Micros, Operation, Transition};
 
 use super::queries::{OBSERVER_LAG_MICROS, OBSERVER_LEAD_MICROS, time};
 
@@ -113,6 +113,18 @@ fn reap_decisions(history: &History) -> Vec<String> {
     found
 }
 
+/// When the ledger had freed the attachment at the latest. The answer to an unpublish can show that before the recorder sees it.
+fn freed_by(history: &History, transition: &Transition, node: &str, generation: u64) -> Micros {
+    let attached = LedgerFact::Attached { node: node.to_owned(), generation };
+    let began = history.ledger.iter().find(|one| one.volume == transition.volume && one.fact == attached);
+    let unpublishes = history.operations.iter().filter(|one| {
+        one.request.unpublishes(&transition.volume, node)
+            && began.is_some_and(|began| began.at <= one.started)
+    });
+    let answers = unpublishes.filter_map(Operation::acknowledged);
+    answers.filter(|at| transition.at <= at + OBSERVER_LAG_MICROS).fold(transition.at, Micros::min)
+}
+
 /// Reports a node that was still connected when the ledger freed its attachment. A newer attachment of the
 /// same node explains the connection.
 fn freed_too_early(
@@ -132,7 +144,7 @@ fn freed_too_early(
             Connection::Disconnected => (connected, open) = (None, false),
         }
     }
-    let connected = connected.filter(|since| *since <= transition.at)?;
+    let connected = connected.filter(|since| *since <= freed_by(history, transition, node, generation))?;
     let is_attached_again = history.ledger.iter().any(|later| {
         later.volume == transition.volume
             && later.at <= transition.at + OBSERVER_LAG_MICROS
@@ -223,7 +235,7 @@ fn is_down(history: &History, node: &str, at: Micros) -> bool {
 mod tests {
     use super::super::builder::*;
     use super::*;
-    use crate::history::Installed;
+    use crate::history::{Answer, Installed};
     use Connection::{Closed, Connected, Disconnected, Opened};
 
     /// Both sides are connected, and the migration is overdue.
@@ -296,6 +308,16 @@ mod tests {
         let run = reaped().connection(30_200, "b", Disconnected).connection(30_290, "b", Connected);
         assert_none(check(&run.clone().detach(30_300, "b", 2).attach(30_300, "b", 3).history()));
         assert_one(check(&run.detach(30_300, "b", 2).history()), "was freed from b");
+    }
+
+    #[test]
+    fn a_connection_after_the_answer_to_the_unpublish_belongs_to_the_next_attachment() {
+        let run = |answered| {
+            let run = reaped().connection(30_200, "b", Disconnected).connection(30_290, "b", Connected);
+            run.call(30_100, answered, unpublish("b"), Answer::Ok).detach(30_300, "b", 2).history()
+        };
+        assert_none(check(&run(30_250)));
+        assert_one(check(&run(30_295)), "was freed from b");
     }
 
     #[test]
