@@ -139,6 +139,8 @@ pub(crate) struct Records {
     group: Mutex<Option<syncs::Group>>,
     /// See [`Records::has_foreign_change`].
     last_fence: Mutex<Option<FenceNumber>>,
+    /// See [`Records::durable_identity`].
+    synced_identity: Mutex<Option<PoolIdentity>>,
 }
 
 impl Records {
@@ -151,6 +153,7 @@ impl Records {
             state: config.directory.join(STATE_DIRECTORY),
             group: Mutex::default(),
             last_fence: Mutex::default(),
+            synced_identity: Mutex::default(),
         }
     }
 

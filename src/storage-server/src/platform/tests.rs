@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
 
-use appliance::{BackendError, DiskSpec, ExportSpec, FenceNumber, Host};
+use appliance::{BackendError, Claim, DiskSpec, ExportSpec, FenceNumber, Host};
 use rustix::io::Errno;
-use state_machine::{AppliancePath, ByteSize, Generation, NodeId, Nqn, VolumeId};
+use state_machine::{AppliancePath, ByteSize, ClusterId, Generation, NodeId, Nqn, PoolId, VolumeId};
 use tempfile::TempDir;
 
 use super::disk::{Entry, Local};
@@ -158,6 +158,22 @@ fn whichever_write_of_a_record_fails_the_repeated_change_completes() {
             assert!(failing_call > 20, "only {failing_call} writes have reached the disk");
             break;
         }
+    }
+}
+
+#[test]
+fn an_owner_that_another_process_has_written_is_synced_before_it_is_shown() {
+    let ((_root, config), disk) = (new_pool(), Arc::new(Failing { calls: 0.into(), failing_call: 1 }));
+    let pool =
+        Pool::open_on(&Platform { disk: disk.clone(), ..Platform::of(&config) }, config.clone()).unwrap();
+    let (cluster, new_pool) = (ClusterId::parse("ours").unwrap(), PoolId::parse("unused").unwrap());
+    let claim = Claim { found: pool.identity().unwrap(), cluster, new_pool };
+    Pool::open(config).unwrap().claim(&claim).unwrap();
+
+    pool.claim(&claim).expect_err("the sync has failed");
+    for _ in 0..2 {
+        assert_eq!(pool.identity().unwrap(), claim.result());
+        assert_eq!(disk.calls.load(Ordering::Relaxed), 3);
     }
 }
 

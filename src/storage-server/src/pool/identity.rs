@@ -11,13 +11,13 @@ use crate::error::{PoolError, Result};
 impl Pool {
     pub fn identity(&self) -> Result<PoolIdentity, BackendError> {
         let _turn = self.turn(Scope::NOTHING)?;
-        Ok(self.records.identity()?)
+        Ok(self.records.durable_identity()?)
     }
 
     /// Changes the owner, unless the identity is no longer the one that was found. Returns the present one.
     pub fn claim(&self, claim: &Claim) -> Result<PoolIdentity, BackendError> {
         let _turn = self.turn(Scope::EVERYTHING)?;
-        let (present, new) = (self.records.identity()?, claim.result());
+        let (present, new) = (self.records.durable_identity()?, claim.result());
         if present != claim.found {
             return Ok(present);
         }
