@@ -5,12 +5,12 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use lab::dev::{Appliance, Cluster, Server};
 use serde_json::json;
-use tests::Lab;
 use tests::connected::ConnectedVolume;
-use tests::ctl::{ctl, ctl_ok};
+use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{Kubelets, objects};
-use tests::requests::{MIB, create, eventually, eventually_within};
+use tests::requests::{MIB, create, eventually, eventually_within, publish, retry};
 use tests::server::{self, HungDisk};
+use tests::{Lab, lose_everything};
 
 use crate::program::run_scenario;
 
@@ -324,4 +324,29 @@ mod long_run {
         })
         .await
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_whose_attachment_a_restored_ledger_lacks_is_not_recovered() -> Result<()> {
+    run("manual", async |scene| {
+        let (csi, mut ids) = (scene.lab.csi("controller-0")?, Vec::new());
+        for name in ["later", "pending"] {
+            let id = retry("create", || csi.create(create(name, MIB))).await?.volume_id;
+            scene.kubelets.api.put(objects::bound_claim(&id, name));
+            scene.kubelets.api.put([objects::pod_of("StatefulSet", name, A, &[name])]);
+            ids.push(id);
+        }
+        let backup = scene.lab.directory().join("ledger.backup").display().to_string();
+        ctl_ok(scene.lab, &["backup", &backup]).await?;
+        retry("publish", || csi.publish(publish(&ids[0], A))).await?;
+        lose_everything(scene.lab).await?;
+        ctl_eventually_ok(scene.lab, &["restore", &backup]).await?;
+
+        let listed = ctl_eventually_ok(scene.lab, &["recover", A, "--dry-run"]).await?;
+        for (pod, verdict) in [("later", "the restored ledger lacks"), ("pending", "recoverable")] {
+            ensure!(listed.lines().any(|line| line.contains(pod) && line.contains(verdict)), "{listed}");
+        }
+        Ok(())
+    })
+    .await
 }

@@ -79,6 +79,13 @@ impl World {
             if self.nodes.iter().any(|machine| machine.id == *node && machine.is_connected(volume)) {
                 self.count(Situation::RunningPodRecovered);
             }
+            // The history's check relies on the ledger, which may be a restored one.
+            let mut connections =
+                self.nodes.iter().filter(|one| one.id == *node).flat_map(|one| one.connected());
+            if connections.any(|(id, used)| id == *volume && !used.is_lost) {
+                let what = format!("a pod was deleted while {node} could write to {volume}");
+                self.records().add_violation("I17", what);
+            }
             let deletion =
                 PodDeletion { at: now_micros(), node: node.to_string(), volume: volume.to_string() };
             self.records().history.deletions.push(deletion);

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `witnesses` | whether a node is dead, without IO or a clock |
 //! | `peers` | who is connected to the servers |
+//! | `unknown_exports` | holds back the pods whose attachments a restored ledger lacks |
 //! | `watch` | asks the witnesses, and records the decisions and the nodes' returns in the ledger |
 //! | `steps` | does in Kubernetes what follows from the ledger |
 //! | `board` | what operators see: events, metrics, and the text in `ctl nodes` |
@@ -13,6 +14,7 @@ mod peers;
 mod steps;
 #[cfg(test)]
 mod tests;
+mod unknown_exports;
 mod watch;
 mod witnesses;
 
@@ -121,7 +123,7 @@ impl<P: Platform> DeadNodes<P> {
         })
     }
 
-    /// The node's workloads that are not recovered yet, with the obstacles that Kubernetes and the ledger show.
+    /// The node's workloads that are not recovered yet, with the obstacles that Kubernetes, the ledger and the servers show.
     pub(crate) async fn choices(&self, node: &NodeId, proof: &DeathProof) -> Result<Vec<Choice>, String> {
         let attached = self.replica.read_local(|ledger| {
             ledger.volumes().attached_to(node).map(|volume| volume.id.clone()).collect()
@@ -138,6 +140,7 @@ impl<P: Platform> DeadNodes<P> {
                     .map(|why| describe(ledger, &choice.workload, &why));
             }
         });
+        self.hold_back_unknown_exports(node, &mut choices).await;
         Ok(choices)
     }
 

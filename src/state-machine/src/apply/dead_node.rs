@@ -37,16 +37,29 @@ impl State {
         }
         let mut recovery = self.dead_nodes.recoveries.remove(&node).unwrap_or_default();
         for id in &workload.volumes {
-            let Some(attachment) = self.volumes.attachment_mut(id, &node) else { continue };
-            recovery.cuts.insert(attachment.generation, id.clone());
-            self.force_detach(id, &node, ForceDetachCause::Fault, evidence.clone());
-            self.release(id, &node, Detachment::new(DetachCause::Forced, &by, &evidence));
+            self.cut_for(&mut recovery, id, &node, &by, &evidence);
         }
         let generation = self.next_generation();
         recovery.workloads.insert(generation, workload);
         recovery.pending.insert(generation);
         self.dead_nodes.recoveries.insert(node, recovery);
         Ok(Response::Pending { generation })
+    }
+
+    /// Extends the node's recovery to an attachment that a rebuild has found after the decision.
+    pub(super) fn cut_if_recovered(&mut self, id: &VolumeId, node: &NodeId) {
+        let Some(mut recovery) = self.dead_nodes.recoveries.remove(node) else { return };
+        if recovery.workloads.values().any(|workload| workload.volumes.contains(id)) {
+            self.cut_for(&mut recovery, id, node, "recovery", "the node's recovery began before the rebuild");
+        }
+        self.dead_nodes.recoveries.insert(node.clone(), recovery);
+    }
+
+    fn cut_for(&mut self, recovery: &mut Recovery, id: &VolumeId, node: &NodeId, by: &str, evidence: &str) {
+        let Some(attachment) = self.volumes.attachment_mut(id, node) else { return };
+        recovery.cuts.insert(attachment.generation, id.clone());
+        self.force_detach(id, node, ForceDetachCause::Fault, evidence.to_owned());
+        self.release(id, node, Detachment::new(DetachCause::Forced, by, evidence));
     }
 
     /// Why the ledger would refuse to recover the workload.

@@ -111,6 +111,7 @@ impl State {
         if let ([(_, source), (_, target)], None) = (&sides[..], &volume.migration) {
             next.start_migration(id, source.clone(), target.clone(), seconds);
         }
+        later.keys().for_each(|node| next.cut_if_recovered(id, node));
         if let Some(reason) = next.volume(id).and_then(|volume| next.violations_of(volume).into_iter().next())
         {
             return Err(Refusal::Unsound { reason });
@@ -313,6 +314,24 @@ mod tests {
         done(&mut ledger, correction(&[("b", Generation(71)), ("c", Generation(70))], &[], BLOCK_RWX));
         let own = ledger.grant("a", BLOCK_RWX);
         ledger.apply(correction(&[("a", own)], &[], BLOCK_RWX)).refusal();
+    }
+
+    #[test]
+    fn an_attachment_that_is_imported_during_its_nodes_recovery_is_cut() {
+        let cuts = || Command::SetApplianceCuts { enabled: true, appliance: Default::default() };
+        let mut lost = Ledger::of_new_version();
+        lost.apply(cuts());
+        let mut lost = lost.and_volume();
+        let first = lost.connect("a", BLOCK_RWX);
+        let mut ledger = restored(&lost.state);
+        ledger.apply(cuts());
+        let workload = Workload { volumes: [volume(V)].into(), ..Workload::default() };
+        let proof = DeathProof::Operator { name: "admin".to_owned() };
+        ledger.apply(Command::RecoverWorkload { node: node("a"), workload, proof }).generation();
+
+        done(&mut ledger, correction(&[("a", first)], &[("a", 70), ("b", 71)], BLOCK_RWX));
+        assert_eq!(["a", "b"].map(|name| ledger.state.is_being_cut(&volume(V), &node(name))), [true, false]);
+        assert!(ledger.state.recovery(&node("a")).unwrap().cuts.contains_key(&Generation(70)));
     }
 
     #[test]
