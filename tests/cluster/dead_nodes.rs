@@ -8,7 +8,7 @@ use serde_json::json;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
 use tests::kubernetes::{Kubelets, objects};
-use tests::requests::{MIB, create, eventually, eventually_within, publish, retry};
+use tests::requests::{MIB, create, eventually, eventually_within, publish, retry, volume_id};
 use tests::server::{self, HungDisk};
 use tests::{Lab, lose_everything};
 
@@ -331,7 +331,7 @@ async fn a_pod_whose_attachment_a_restored_ledger_lacks_is_not_recovered() -> Re
     run("manual", async |scene| {
         let (csi, mut ids) = (scene.lab.csi("controller-0")?, Vec::new());
         for name in ["later", "pending"] {
-            let id = retry("create", || csi.create(create(name, MIB))).await?.volume_id;
+            let id = volume_id(retry("create", || csi.create(create(name, MIB))).await?);
             scene.kubelets.api.put(objects::bound_claim(&id, name));
             scene.kubelets.api.put([objects::pod_of("StatefulSet", name, A, &[name])]);
             ids.push(id);

@@ -200,6 +200,8 @@ mod tests {
         let mut ledger = Ledger::of_new_version();
         done(&mut ledger, Command::BeginRestore);
         done(&mut ledger, Command::RaiseEpoch { epoch: 9 });
+        let enabled = lost.is_freed_by_cuts(&volume(V));
+        done(&mut ledger, Command::SetApplianceCuts { enabled, appliance: Default::default() });
         lost.pieces(|_| true).for_each(|one| done(&mut ledger, piece(one, None)));
         done(&mut ledger, piece(State::default(), Some(lost.volumes().len() as u64)));
         ledger
@@ -318,13 +320,11 @@ mod tests {
 
     #[test]
     fn an_attachment_that_is_imported_during_its_nodes_recovery_is_cut() {
-        let cuts = || Command::SetApplianceCuts { enabled: true, appliance: Default::default() };
         let mut lost = Ledger::of_new_version();
-        lost.apply(cuts());
+        lost.apply(Command::SetApplianceCuts { enabled: true, appliance: Default::default() });
         let mut lost = lost.and_volume();
         let first = lost.connect("a", BLOCK_RWX);
         let mut ledger = restored(&lost.state);
-        ledger.apply(cuts());
         let workload = Workload { volumes: [volume(V)].into(), ..Workload::default() };
         let proof = DeathProof::Operator { name: "admin".to_owned() };
         ledger.apply(Command::RecoverWorkload { node: node("a"), workload, proof }).generation();
