@@ -171,6 +171,8 @@ mod tests {
         ledger.state.appliances.update(&second, |appliance| appliance.has_cuts = true);
         adopt_on(&mut ledger, &second).into_result().unwrap();
         ledger.grant("a", EXT4_RWO);
+        let moment = ledger.moment("boot-1");
+        ledger.report_off("a", moment);
         assert!(!ledger.state.appliance(&ApplianceName::default()).has_cuts);
         assert_eq!(ledger.unpublish("a"), Response::Revoking { nodes: vec![node("a")] });
         assert_eq!(ledger.steps()[0].kind, StepKind::Cut { node: node("a") });

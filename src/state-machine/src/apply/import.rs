@@ -335,6 +335,22 @@ mod tests {
     }
 
     #[test]
+    fn a_node_that_the_lost_ledger_may_have_attached_counts_as_connected_until_it_reports() {
+        let mut ledger = restored(&Ledger::with_volume().state);
+        let unpublish = || Command::unpublish(volume(V), Some(node("a")), true);
+        ledger.grant("a", BLOCK_RWX);
+        assert_eq!(ledger.apply(unpublish()), Response::Revoking { nodes: vec![node("a")] });
+        let moment = ledger.moment("boot-1");
+        ledger.report_off("a", moment);
+        ledger.grant("a", BLOCK_RWX);
+        assert_eq!(ledger.apply(unpublish()), Response::Done);
+
+        ledger.connect("a", BLOCK_RWX);
+        ledger.grant("b", BLOCK_RWX);
+        assert_eq!(ledger.volume().connected_peer(&node("b")), Some(&node("a")));
+    }
+
+    #[test]
     fn a_volume_is_forgotten_with_its_migration_unless_it_has_changed() {
         let mut ledger = Ledger::with_volume();
         ledger.connect("a", BLOCK_RWX);

@@ -7,7 +7,7 @@ use crate::migration::{MAX_MIGRATION_TIMEOUT_SECONDS, Migration, MigrationId, Mi
 use crate::observed::{Observed, VmiObservation};
 use crate::response::{Refusal, Response};
 use crate::state::State;
-use crate::version::POOL_VERSION;
+use crate::version::{IMPORT_VERSION, POOL_VERSION};
 use crate::volume::{
     Attachment, AttachmentPhase, Connection, ForceDetachCause, Generation, LedgerTime, Problem, Republish,
     Volume, VolumePhase,
@@ -142,7 +142,12 @@ impl State {
         let generation = self.next_generation();
         let clock = self.clock;
         if let Some(volume) = self.volumes.get_mut(id) {
-            let attachment = Attachment { vm: observed.vm, ..Attachment::new(mode, generation, clock) };
+            let mut attachment = Attachment { vm: observed.vm, ..Attachment::new(mode, generation, clock) };
+            // Kubernetes publishes again what a restored ledger lacks. That node is connected, and asks for no permission.
+            if self.cluster_version >= IMPORT_VERSION && volume.departures.may_have_earlier_export(Some(node))
+            {
+                attachment.connection = Connection::Permitted;
+            }
             volume.attachments.insert(node.clone(), attachment);
             volume.force_detached.remove(node);
             if let Some(source) = source {
@@ -270,7 +275,11 @@ impl Volume {
 
     /// The other node that may be connected, if `node` was admitted as a second one and is not connected yet.
     pub fn connected_peer(&self, node: &NodeId) -> Option<&NodeId> {
-        let own = self.attachments.get(node).filter(|own| own.connection == Connection::Disconnected)?;
+        let is_target = self.migration.as_ref().is_some_and(|migration| migration.target == *node);
+        // After an import, a target counts as connected before it has asked.
+        let own = self.attachments.get(node).filter(|own| {
+            own.connection == Connection::Disconnected || is_target && own.last_report.is_none()
+        })?;
         let is_shared = !own.mode.access_mode.is_single_node();
         let mut others = self.attachments.iter().filter(|(other, held)| {
             is_shared && *other != node && held.connection != Connection::Disconnected
