@@ -392,6 +392,10 @@ impl Records {
         self.write_in_group(&self.host_path(host), record)
     }
 
+    pub(crate) fn sync_hosts(&self) -> Result<()> {
+        Ok(self.disk.sync_directory(&self.state.join("hosts"))?)
+    }
+
     pub(crate) fn remove_host(&self, host: &Nqn) -> Result<()> {
         Ok(self.disk.remove(&self.host_path(host))?)
     }

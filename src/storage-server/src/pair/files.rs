@@ -83,6 +83,14 @@ impl PairFiles {
         serde_json::from_slice(&bytes).map(Some).map_err(damaged)
     }
 
+    /// The last process may have been killed before its sync. A system disk that fails must not keep the next one from starting.
+    pub(super) fn sync_note(&self) {
+        let path = self.kept(NOTE);
+        if let Err(error) = path.ancestors().take(2).try_for_each(|path| File::open(path)?.sync_all()) {
+            tracing::warn!(%error, path = %path.display(), "cannot sync the pair's note");
+        }
+    }
+
     pub(super) fn store_note(&self, note: &Note) -> io::Result<()> {
         let (path, text) = (self.kept(NOTE), format!("{:NOTE_BYTES$}", serde_json::to_string(note)?));
         // In place if possible, which also works on a full file system.

@@ -50,6 +50,7 @@ pub async fn run(owner: Arc<Owner>, stop: CancellationToken) -> io::Result<()> {
     check_kernel()?;
     let missing = || io::Error::other(format!("{} is missing; run setup again", files.kept(NOTE).display()));
     let member = Member::new(pair.id, pair.side, files.note()?.ok_or_else(missing)?);
+    files.sync_note();
     let machine = ThisMachine::new(owner.clone(), pair)?;
 
     let socket = files.transient("socket");

@@ -178,6 +178,16 @@ fn an_owner_that_another_process_has_written_is_synced_before_it_is_shown() {
 }
 
 #[test]
+fn a_key_that_another_process_has_written_is_synced_before_a_node_gets_it() {
+    let ((_root, config), disk) = (new_pool(), Arc::new(Failing { calls: 0.into(), failing_call: 0 }));
+    let other = Pool::open(config.clone()).unwrap();
+    life_of_a_volume()[..2].iter().for_each(|(change, ..)| make(&other, change).unwrap());
+    let pool = Pool::open_on(&Platform { disk, ..Platform::of(&config) }, config).unwrap();
+    pool.host_key(&host()).expect_err("the sync has failed");
+    assert!(pool.host_key(&host()).unwrap().is_some());
+}
+
+#[test]
 fn the_pool_has_no_way_past_its_platform() {
     const WAYS: [&str; 14] = [
         "fs::",

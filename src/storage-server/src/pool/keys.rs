@@ -25,7 +25,8 @@ impl Pool {
         if self.record_of(host)?.is_none() {
             return Ok(None);
         }
-        // A renewal may have been interrupted, and the node must not have the new key before the kernel.
+        // A renewal may have been interrupted, and the node must not have the new key before the disk and the kernel.
+        self.records.sync_hosts()?;
         let HostRecord { key, issued_at, .. } = self.load_host(&host.nqn)?;
         let is_due =
             self.clock.since_1970().as_secs().abs_diff(issued_at) >= self.config.key_lifetime_seconds;
