@@ -64,7 +64,12 @@ impl FileCopy {
         Ok(Self { source, file, directory: directory.to_owned(), locks, may_copy_bytes })
     }
 
-    fn prepare_on_xfs(&self, limit_us: u64, is_of_group: bool) -> io::Result<Estimate> {
+    fn prepare_on_xfs(
+        &self,
+        limit_us: u64,
+        is_of_group: bool,
+        check: &dyn Fn() -> io::Result<()>,
+    ) -> io::Result<Estimate> {
         let most = limit_us / XFS_SKIP_US;
         let found = count(&self.source, most)?;
         let least = Duration::from_nanos(found.all * XFS_FASTEST_SKIP_NS);
@@ -77,7 +82,7 @@ impl FileCopy {
             if left.unshared <= PIECE_EXTENTS as u64 && (pass > 0 || !is_of_group) {
                 break;
             }
-            self.share_pieces(pass == 0)?;
+            self.share_pieces(pass == 0, check)?;
             left = count(&self.source, most)?;
         }
         let too_slow = (left.all * XFS_SKIP_US + left.unshared * XFS_SHARE_US > limit_us).then(|| {
@@ -92,10 +97,11 @@ impl FileCopy {
     /// Shares the blocks piece by piece, while writes go on. The result is not consistent, but the capture has less to do.
     ///
     /// A volume's file is synchronous, so each call flushes the disk. That is why extents make a piece, and not bytes.
-    fn share_pieces(&self, is_first_pass: bool) -> io::Result<()> {
+    fn share_pieces(&self, is_first_pass: bool, check: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
         for piece in pieces(&self.source, 0) {
             let piece = piece?;
             caller::check()?;
+            check()?;
             if is_first_pass || piece.extents.unshared > 0 {
                 let turn = self.lock_source()?;
                 let begun = Instant::now();
@@ -142,9 +148,14 @@ impl ImageCopy for FileCopy {
         Ok(Stored::from(&self.source.metadata()?))
     }
 
-    fn prepare(&self, limit: Duration, is_of_group: bool) -> io::Result<Estimate> {
+    fn prepare(
+        &self,
+        limit: Duration,
+        is_of_group: bool,
+        check: &dyn Fn() -> io::Result<()>,
+    ) -> io::Result<Estimate> {
         if FileSystem::of(Path::new(&by_descriptor(&self.source)))? == FileSystem::Xfs {
-            return self.prepare_on_xfs(microseconds(limit), is_of_group);
+            return self.prepare_on_xfs(microseconds(limit), is_of_group, check);
         }
         Ok(Estimate { too_slow: why_too_fragmented(&self.source, limit)?, ..Estimate::default() })
     }

@@ -122,7 +122,13 @@ pub trait ImageCopy: Debug + Send + Sync {
     fn source(&self) -> io::Result<Stored>;
 
     /// Does what can be done while writes go on. For a group that is all of it: the captures share one pause.
-    fn prepare(&self, limit: Duration, is_of_group: bool) -> io::Result<Estimate>;
+    /// An error of `check`, which runs before each step, ends the work.
+    fn prepare(
+        &self,
+        limit: Duration,
+        is_of_group: bool,
+        check: &dyn Fn() -> io::Result<()>,
+    ) -> io::Result<Estimate>;
 
     /// Waits until no other copy and no change works on the source.
     fn turn(&self) -> io::Result<Box<dyn Turn + '_>>;

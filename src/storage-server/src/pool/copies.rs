@@ -2,6 +2,7 @@
 //! interrupted copy leaves nothing, and a snapshot or volume that exists is whole.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,8 +48,22 @@ pub(super) struct Prepared {
     images: Vec<CopySource>,
     files: Copies,
     taken_at_ms: u64,
-    /// The unwritten space then.
-    writable_bytes: u64,
+    allowance: Allowance,
+}
+
+/// Nothing is set aside for a copy before its change, yet it keeps each block that a guest overwrites, and hides what giving up a
+/// snapshot would free. So a short pool drops the copy once a quarter of its space has gone, and the controllers make another.
+#[derive(Debug, Clone, Copy)]
+struct Allowance {
+    /// The unwritten space when the copy began. `None` for the copy of a snapshot whose blocks are all reserved.
+    writable_bytes: Option<u64>,
+}
+
+impl Allowance {
+    fn is_used_up(self, usage: Usage) -> bool {
+        usage.spare_bytes().is_none()
+            && self.writable_bytes.is_some_and(|then| usage.writable_bytes < then / 4 * 3)
+    }
 }
 
 /// Keeps a copy for a change until it is dropped.
@@ -87,10 +102,12 @@ impl Pool {
         purpose: Purpose,
         max_stall: Duration,
     ) -> Result<PreparedCopy, BackendError> {
+        let allowance = self.allowance_for(images).map_err(as_final)?;
+        let check_room = || self.check_room(allowance);
         let files = self.begin_copies(images, purpose)?;
         let (mut too_slow, mut least) = (BTreeMap::new(), Duration::ZERO);
         for (volume, copy) in &files {
-            let estimate = copy.prepare(max_stall, files.len() > 1).map_err(as_final)?;
+            let estimate = copy.prepare(max_stall, files.len() > 1, &check_room).map_err(as_final)?;
             least += estimate.least;
             // Nothing writes to a snapshot, so it can always be restored.
             let is_live = images.iter().any(|image| image.volume == *volume && image.snapshot.is_none());
@@ -99,18 +116,36 @@ impl Pool {
         if files.len() > 1 {
             self.check_pause(least).map_err(as_final)?;
         }
-        let check =
-            || too_slow.iter().try_for_each(|(volume, why)| self.check_detached(volume, why, max_stall));
+        let check = || {
+            check_room()?;
+            too_slow.iter().try_for_each(|(volume, why)| self.check_detached(volume, why, max_stall))
+        };
         self.capture(&files, check).map_err(as_final)?;
         let now = self.clock.since_1970();
-        let writable_bytes = self.usage().map_err(as_final)?.writable_bytes;
         files.values().try_for_each(|copy| copy.sync()).map_err(as_final)?;
         // Random, because a change may reach another process after a reconnect.
         let handle = tasks::random();
         let taken_at_ms = now.as_millis().try_into().unwrap_or(u64::MAX);
-        self.prepared()
-            .insert(handle, Prepared { images: images.to_vec(), files, taken_at_ms, writable_bytes });
+        self.prepared().insert(handle, Prepared { images: images.to_vec(), files, taken_at_ms, allowance });
         Ok(PreparedCopy { pool: self.clone(), handle })
+    }
+
+    fn allowance_for(&self, images: &[CopySource]) -> Result<Allowance> {
+        let is_reserved = images.iter().all(|CopySource { volume, snapshot }| {
+            snapshot
+                .as_ref()
+                .is_some_and(|id| self.intact_member(id, volume).is_ok_and(|it| !it.is_expendable))
+        });
+        Ok(Allowance { writable_bytes: Some(self.usage()?.writable_bytes).filter(|_| !is_reserved) })
+    }
+
+    fn check_room(&self, allowance: Allowance) -> io::Result<()> {
+        if allowance.is_used_up(self.usage()?) {
+            let message =
+                "the pool ran short of space during the copy; retry when its volumes are written less";
+            return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+        }
+        Ok(())
     }
 
     fn begin_copies(&self, images: &[CopySource], purpose: Purpose) -> Result<Copies, BackendError> {
@@ -285,15 +320,9 @@ impl Pool {
         !self.prepared().is_empty()
     }
 
-    /// Nothing is set aside for a volume's copy before its change, yet it keeps each block that a guest overwrites. So a short pool drops
-    /// those under which a quarter of its space has gone, and the controllers make them again. Returns whether there was one.
+    /// Drops those that have used up their [`Allowance`]. Returns whether there was one.
     pub(super) fn drop_waiting_copies(&self, usage: Usage) -> bool {
-        let goes = |copy: &Prepared| {
-            copy.images.iter().any(|image| image.snapshot.is_none())
-                && usage.spare_bytes().is_none()
-                && usage.writable_bytes < copy.writable_bytes / 4 * 3
-        };
-        let gone = Vec::from_iter(self.prepared().extract_if(.., |_, copy| goes(copy)));
+        let gone = Vec::from_iter(self.prepared().extract_if(.., |_, copy| copy.allowance.is_used_up(usage)));
         for (_, Prepared { images, .. }) in &gone {
             tracing::warn!(?images, "dropped an unfinished copy, because the pool is nearly full");
         }

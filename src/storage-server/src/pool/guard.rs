@@ -126,6 +126,7 @@ impl Pool {
         }
         let usage = self.usage()?;
         if self.drop_waiting_copies(usage) {
+            guard.futile = None;
             return Ok((Vec::new(), MIN_PAUSE));
         }
         let is_short = guard.missing_bytes(usage, now()) > 0 && !guard.is_futile(usage, now());

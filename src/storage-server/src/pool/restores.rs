@@ -262,7 +262,7 @@ impl Pool {
         }
         let copy = self.store.begin_copy(&file)?;
         // A long capture only delays the restore's readers, and happens once.
-        copy.prepare(MAX_STALL, false)?;
+        copy.prepare(MAX_STALL, false, &|| Ok(()))?;
         copy.turn()?.capture()?;
         copy.sync()?;
         let _turn = self.turn(Scope::DATA.with(&restore.volume))?;

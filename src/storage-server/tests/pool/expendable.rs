@@ -214,9 +214,9 @@ fn only_what_is_expendable_is_given_up() {
     }
     make(&pool, &Change::RemoveSnapshot(snapshot_spec("deleted", "pvc-1"))).unwrap();
     restore(&pool, "last", "pvc-1", spec("pvc-writable", MIB)).unwrap();
-    let begun = pool.prepare_copy(&[image("pvc-1", Some("last"))], Purpose::Volume { bytes: 0 }).unwrap();
 
     run_short(machine, &pool);
+    let begun = pool.prepare_copy(&[image("pvc-1", Some("last"))], Purpose::Volume { bytes: 0 }).unwrap();
     let error = take(&pool, "new", "pvc-1", Some(0)).unwrap_err().to_string();
     assert!(error.contains("a snapshot with reservedPercent needs"), "{error}");
     let mut given_up = give_up_if_short(&pool);
@@ -285,4 +285,47 @@ fn a_copy_that_waits_for_its_change_goes_when_the_pool_runs_short_under_it() {
     give_up_if_short(&pool);
     assert_refused(&pool, &change(early.handle()), "the next attempt makes another one");
     make(&pool, &change(late.handle())).unwrap();
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn a_waiting_restore_does_not_hide_its_snapshot_from_the_guard() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = Arc::new(machine.open());
+    create_written(machine, &pool, "pvc-1", 8 * MIB);
+    take(&pool, "s", "pvc-1", SHARE).unwrap();
+    let _waiting = pool.prepare_copy(&[image("pvc-1", Some("s"))], Purpose::Volume { bytes: 0 }).unwrap();
+    write_all(machine, "pvc-1").unwrap();
+    run_short(machine, &pool);
+    let at_first = give_up_if_short(&pool);
+    settle(machine);
+    assert_eq!([at_first, give_up_if_short(&pool)].concat(), ["s"]);
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn a_copy_ends_when_the_pool_runs_short_while_it_is_made() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    let pool = Arc::new(machine.open());
+    create_written(machine, &pool, "pvc-1", MIB);
+    let is_unnamed =
+        |file: PathBuf| file.starts_with(&machine.config.directory) && file.to_string_lossy().contains("/#");
+    let has_begun = || {
+        fs::read_dir("/proc/self/fd")
+            .unwrap()
+            .flatten()
+            .flat_map(|open| fs::read_link(open.path()))
+            .any(is_unnamed)
+    };
+    std::thread::scope(|scope| {
+        let hold = pool.hold_off_copies(&Change::Resize(spec("pvc-1", MIB))).unwrap();
+        let copy = scope.spawn(|| pool.prepare_copy(&[image("pvc-1", None)], Purpose::SNAPSHOT));
+        while !has_begun() && !copy.is_finished() {
+            std::thread::yield_now();
+        }
+        run_short(machine, &pool);
+        drop(hold);
+        let error = copy.join().unwrap().unwrap_err();
+        assert!(matches!(error, BackendError::Full { .. }), "{error}");
+    });
 }

@@ -111,7 +111,7 @@ impl ImageCopy for Reflink {
         Ok(stored(&self.source))
     }
 
-    fn prepare(&self, _: Duration, _: bool) -> io::Result<Estimate> {
+    fn prepare(&self, _: Duration, _: bool, _: &dyn Fn() -> io::Result<()>) -> io::Result<Estimate> {
         let _locked = Locked::wait_for(&self.process, self.source.clone())?;
         self.process.await_disk(COPY_MS).map(|()| Estimate::default())
     }
