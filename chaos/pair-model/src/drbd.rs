@@ -1,4 +1,6 @@
 //! DRBD 8.4 on one server, with the options of `src/storage-server/src/pair/drbd.rs`.
+//!
+//! This crate follows `drivers/block/drbd/` of Linux 6.12: `drbd_nl.c`, `drbd_receiver.c`, `drbd_req.c` and `drbd_worker.c`.
 
 use appliance::pair::{Disk, Facts, Link};
 use state_machine::Incarnation;

@@ -94,6 +94,7 @@ impl<P: Platform> Recovery<P> {
     }
 
     /// The appliances that the lost cluster had. One that it had not may be in use by another cluster, and is not taken over.
+    /// The only appliance always is, as an old backup without volumes names no pool.
     fn involved(&self, header: &Header, used: &[ApplianceName]) -> Vec<Arc<Appliance>> {
         let was_known = |one: &&Arc<Appliance>| {
             used.contains(&one.name) || header.pool_of(&one.name).is_some() || !self.appliances.are_several()

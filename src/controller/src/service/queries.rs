@@ -139,8 +139,10 @@ impl<P: Platform> ControllerService<P> {
         let capacity = answer
             .ok_or_else(|| Status::unavailable("the appliance did not respond in time; try again"))?
             .map_err(|error| appliance.status_of(error))?;
+        // Less the volumes that are on their way to the pool.
+        let room = self.room_bytes(appliance, wanted.is_preallocated).filter(|_| is_monitored);
         Ok(v1::GetCapacityResponse {
-            available_capacity: signed(capacity.room_bytes(wanted.is_preallocated)),
+            available_capacity: signed(room.unwrap_or(capacity.room_bytes(wanted.is_preallocated))),
             ..Default::default()
         })
     }
