@@ -77,7 +77,7 @@ fn install_release(cluster: &mut Cluster) -> Result<()> {
     cluster.shell("rm -rf volumes/.rds-csi nvmet nvmet.state")?;
     let program = cluster.directory.join(SERVER_PROGRAM);
     symlink(tools::released(COMMIT)?, &program)?;
-    cluster.services.push(linux::start_server(cluster, &program, "serve")?);
+    cluster.services.push(linux::Server::first(cluster).start_sshd(cluster, &program, "serve")?);
     cluster.import(&[images::of_driver(TAG)?])?;
     // The manual of that release has users pin the image, and the upgrade keeps their values.
     let (port, tag) = (format!("appliance.sshPort={}", linux::SSH_PORT), format!("image.tag={TAG}"));

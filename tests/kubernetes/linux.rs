@@ -2,7 +2,7 @@
 //! snapshot controller and virt-controller. The server's NVMe target is simulated.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -15,6 +15,7 @@ use crate::program::{Program, built, run as run_command, tree};
 use crate::{changed_blocks, driver, images, network};
 
 pub(crate) const SSH_PORT: u16 = 2223;
+pub(crate) const NVME_PORT: u16 = 4420;
 
 pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
     cluster.helm_uninstall()?;
@@ -52,9 +53,7 @@ pub(crate) fn install_first(cluster: &mut Cluster, settings: &[&str]) -> Result<
 
 /// Installs the driver with a Linux server and these settings.
 fn install(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
-    let program = tools::rds_csi()?;
-    cluster.services.push(start_server(cluster, &program, "login")?);
-    cluster.services.push(start_service(cluster, &program)?);
+    Server::first(cluster).start(cluster, &tools::rds_csi()?)?;
     cluster.start_snapshot_controller("snapshot-controller", &[])?;
     let port = format!("appliance.sshPort={SSH_PORT}");
     let ours = ["appliance.sshUser=root", "snapshots.groups=true", &port];
@@ -63,47 +62,75 @@ fn install(cluster: &mut Cluster, settings: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Restarts the pool's service whenever it exits, as its unit does. `service.pid` has its process ID.
-fn start_service(cluster: &Cluster, program: &Path) -> Result<Program> {
-    let script = r#"while :; do "$0" --log info storage-server --config server.toml run & echo $! >service.pid; wait; sleep 1; done"#;
-    let mut service = Command::new("sh");
-    service.args(["-c", script]).arg(program).current_dir(&cluster.directory);
-    Program::start(STORAGE_SERVER, service, &cluster.logs())
+pub(crate) struct Server {
+    /// Begins the names of its files and logs.
+    pub(crate) prefix: String,
+    pub(crate) directory: PathBuf,
+    pub(crate) capacity_bytes: u64,
+    pub(crate) ssh_port: u16,
+    pub(crate) nvme_port: u16,
 }
 
-/// Each login starts `program`, with this command of `storage-server`.
-pub(crate) fn start_server(cluster: &Cluster, program: &Path, login: &str) -> Result<Program> {
-    let file = |name: &str| cluster.directory.join(name).display().to_string();
-    let settings = format!(
-        "directory = {:?}\nsimulated_nvmet = {:?}\ncapacity_bytes = {}",
-        file("volumes"),
-        file("nvmet"),
-        1_u64 << 40
-    );
-    fs::write(file("server.toml"), settings)?;
-    let server = format!("{} storage-server --config {}", program.display(), file("server.toml"));
-    // sshd needs a user and a directory of its own. The mounts exist only in this test's namespace.
-    let script = format!(
+impl Server {
+    /// The appliance `default`.
+    pub(crate) fn first(cluster: &Cluster) -> Self {
+        let directory = cluster.directory.join("volumes");
+        Self {
+            prefix: String::new(),
+            directory,
+            capacity_bytes: 1 << 40,
+            ssh_port: SSH_PORT,
+            nvme_port: NVME_PORT,
+        }
+    }
+
+    pub(crate) fn start(&self, cluster: &mut Cluster, program: &Path) -> Result<()> {
+        cluster.services.push(self.start_sshd(cluster, program, "login")?);
+        cluster.services.push(self.start_service(cluster, program)?);
+        Ok(())
+    }
+
+    /// Restarts the pool's service whenever it exits, as its unit does. `service.pid` has its process ID.
+    fn start_service(&self, cluster: &Cluster, program: &Path) -> Result<Program> {
+        let script = r#"while :; do "$0" --log info storage-server --config "$1"server.toml run & echo $! >"$1"service.pid; wait; sleep 1; done"#;
+        let mut service = Command::new("sh");
+        service.args(["-c", script]).arg(program).arg(&self.prefix).current_dir(&cluster.directory);
+        Program::start(&format!("{}{STORAGE_SERVER}", self.prefix), service, &cluster.logs())
+    }
+
+    /// Each login starts `program`, with this command of `storage-server`.
+    pub(crate) fn start_sshd(&self, cluster: &Cluster, program: &Path, login: &str) -> Result<Program> {
+        let Self { prefix, directory, capacity_bytes, ssh_port, nvme_port } = self;
+        let file = |name: &str| format!("{}/{prefix}{name}", cluster.directory.display());
+        let settings = format!(
+            "directory = {directory:?}\nsimulated_nvmet = {:?}\ncapacity_bytes = {capacity_bytes}\nlisten = '0.0.0.0:{nvme_port}'",
+            file("nvmet"),
+        );
+        fs::write(file("server.toml"), settings)?;
+        let server = format!("{} storage-server --config {}", program.display(), file("server.toml"));
+        // sshd needs a user and a directory of its own. The mounts exist only in this test's namespace.
+        let script = format!(
         "{server} init; mkdir -p /run/sshd; chmod 600 appliance-user appliance-host
-        printf 'root:*:0:0::/:/bin/sh\\nsshd:*:1:1::/:/bin/false\\n' >passwd; mount --bind passwd /etc/passwd
-        echo 'restrict,command=\"{server} {login}\"' $(ssh-keygen -yf appliance-user) >authorized_keys"
+            printf 'root:*:0:0::/:/bin/sh\\nsshd:*:1:1::/:/bin/false\\n' >{prefix}passwd; mount --bind {prefix}passwd /etc/passwd
+            echo 'restrict,command=\"{server} {login}\"' $(ssh-keygen -yf appliance-user) >{prefix}authorized_keys"
     );
-    run_command(Command::new("sh").args(["-ec", &script]).current_dir(&cluster.directory))?;
-    let root = tree().join("target/vm/server");
-    let mut sshd = Command::new(root.join("usr/sbin/sshd"));
-    sshd.env("LD_LIBRARY_PATH", root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH)));
-    sshd.args([
-        "-Def",
-        "/dev/null",
-        "-h",
-        &file("appliance-host"),
-        "-oStrictModes=no",
-        "-oPidFile=none",
-        "-oPasswordAuthentication=no",
-    ]);
-    sshd.args([
-        format!("-oListenAddress={}:{SSH_PORT}", network::GATEWAY),
-        format!("-oAuthorizedKeysFile={}", file("authorized_keys")),
-    ]);
-    Program::start("sshd", sshd, &cluster.logs())
+        run_command(Command::new("sh").args(["-ec", &script]).current_dir(&cluster.directory))?;
+        let root = tree().join("target/vm/server");
+        let mut sshd = Command::new(root.join("usr/sbin/sshd"));
+        sshd.env("LD_LIBRARY_PATH", root.join(format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH)));
+        sshd.args([
+            "-Def",
+            "/dev/null",
+            "-h",
+            &cluster.directory.join("appliance-host").display().to_string(),
+            "-oStrictModes=no",
+            "-oPidFile=none",
+            "-oPasswordAuthentication=no",
+        ]);
+        sshd.args([
+            format!("-oListenAddress={}:{ssh_port}", network::GATEWAY),
+            format!("-oAuthorizedKeysFile={}", file("authorized_keys")),
+        ]);
+        Program::start(&format!("{prefix}sshd"), sshd, &cluster.logs())
+    }
 }

@@ -38,6 +38,7 @@ mod node_settings;
 mod objects;
 mod pages;
 mod pods;
+mod pools;
 mod profiles;
 mod program;
 mod progress;
@@ -158,6 +159,8 @@ enum Setup {
     DeadNodes,
     /// [`backups`]: Velero, and the disasters.
     Backups,
+    /// [`pools`]: several servers.
+    Pools,
 }
 
 #[derive(Default)]
@@ -185,10 +188,11 @@ impl Arguments {
                 "--suite" => found.setup = Setup::Suite,
                 "--dead-nodes" => found.setup = Setup::DeadNodes,
                 "--backups" => found.setup = Setup::Backups,
+                "--pools" => found.setup = Setup::Pools,
                 "--hold" => found.holds = true,
                 flag if flag.starts_with('-') => {
                     anyhow::bail!(
-                        "unknown flag {flag}; use --whole, --guests, --suite, --dead-nodes, --backups, --hold or --keep-logs DIR"
+                        "unknown flag {flag}; use --whole, --guests, --suite, --dead-nodes, --backups, --pools, --hold or --keep-logs DIR"
                     )
                 }
                 _ => found.words.push(word),
@@ -271,6 +275,13 @@ async fn run() -> Result<Vec<&'static str>> {
             let result = within_limit(backups::run_all(&mut cluster, &scenarios)).await;
             finish(&cluster, &arguments, result).await?;
             Ok(scenarios.into_iter().map(backups::Scenario::name).collect())
+        }
+        Setup::Pools => {
+            let scenarios = arguments.select(&pools::Scenario::ALL, pools::Scenario::name)?;
+            let mut cluster = start().await?;
+            let result = within_limit(pools::run_all(&mut cluster, &scenarios)).await;
+            finish(&cluster, &arguments, result).await?;
+            Ok(scenarios.into_iter().map(pools::Scenario::name).collect())
         }
         Setup::Suite => {
             let mut cluster = start().await?;

@@ -85,6 +85,18 @@ impl Cluster {
         Ok(fs::set_permissions(directory.join(name), fs::Permissions::from_mode(0o755))?)
     }
 
+    /// Lets the pages' `helm` find the installed chart, and gives it loop devices.
+    pub(crate) fn define_helm(&self) -> Result<()> {
+        let (helm, renderer) = (tools::helm()?, tree().join("tests/kubernetes/use-loop-devices"));
+        let (helm, renderer) = (helm.display(), renderer.display());
+        self.define_command(
+            "helm",
+            &format!("case $1 in install | upgrade) set -- \"$@\" --post-renderer {renderer} ;; esac; exec {helm} \"$@\""),
+        )?;
+        let archive = concat!("rds-csi-", env!("CARGO_PKG_VERSION"), ".tgz");
+        self.shell(&format!("install -D {archive} target/install/rds-csi.tgz")).map(drop)
+    }
+
     /// Runs a command as the administrator's shell would, and returns its output.
     pub(crate) fn shell(&self, line: &str) -> Result<String> {
         run(&mut self.shell_command(line)?)

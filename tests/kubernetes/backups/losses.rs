@@ -1,20 +1,12 @@
 //! The losses of the cluster and of the server, and the commands by which the pages reach that server.
 
 use anyhow::Result;
-use tests::tools;
 
 use crate::cluster::{Cluster, NAMESPACE};
 use crate::driver::{self, RELEASE};
-use crate::program::tree;
 
-/// `helm` gets loop devices. `ssh` runs its command here, where `setup` only makes a pool, and `systemctl` runs what the unit would.
-pub(super) fn define_commands(cluster: &Cluster) -> Result<()> {
-    let (helm, renderer) = (tools::helm()?, tree().join("tests/kubernetes/use-loop-devices"));
-    let (helm, renderer) = (helm.display(), renderer.display());
-    cluster.define_command(
-        "helm",
-        &format!("case $1 in install | upgrade) set -- \"$@\" --post-renderer {renderer} ;; esac; exec {helm} \"$@\""),
-    )?;
+/// `ssh` runs its command here, where `setup` only makes a pool, and `systemctl` runs what the unit would.
+pub(super) fn define_ssh(cluster: &Cluster) -> Result<()> {
     cluster.define_command(
         "ssh",
         r#"shift
@@ -26,9 +18,7 @@ pub(super) fn define_commands(cluster: &Cluster) -> Result<()> {
         'rds-csi storage-server '*) shift 2 && $server "$@" ;;
         *) exit 127 ;;
         esac"#,
-    )?;
-    let archive = concat!("rds-csi-", env!("CARGO_PKG_VERSION"), ".tgz");
-    cluster.shell(&format!("install -D {archive} target/install/rds-csi.tgz")).map(drop)
+    )
 }
 
 /// Removes the pool, the exports, and what the machine remembers.

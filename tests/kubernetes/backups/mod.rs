@@ -4,8 +4,8 @@
 //! stopped, and a pod writes to its disk. A lost cluster keeps its nodes and its control plane.
 
 mod losses;
-mod store;
-mod velero;
+pub(crate) mod store;
+pub(crate) mod velero;
 mod workload;
 
 use std::time::Instant;
@@ -19,10 +19,10 @@ use crate::linux;
 use crate::pages::Section;
 use workload::Contents;
 
-const BACKUPS: &str = "docs/backups.md";
+pub(crate) const BACKUPS: &str = "docs/backups.md";
 const DISASTERS: &str = "docs/disasters.md";
 /// The backup that [`BACKUPS`] takes.
-const FIRST: &str = "first";
+pub(crate) const FIRST: &str = "first";
 
 /// Each begins and ends with a running pod on all volumes.
 #[derive(Debug, Clone, Copy)]
@@ -61,7 +61,8 @@ impl Scenario {
 pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Result<()> {
     let mut kubevirt = KubeVirt::start(cluster).await.context("cannot start KubeVirt")?;
     linux::install_first(cluster, &[])?;
-    losses::define_commands(cluster)?;
+    cluster.define_helm()?;
+    losses::define_ssh(cluster)?;
     velero::import_images(cluster)?;
     velero::replace_snapshot_controller(cluster)?;
     store::create(cluster).await?;
@@ -96,7 +97,7 @@ async fn back_up(cluster: &Cluster) -> Result<Contents> {
     workload::keep_writing(cluster).await?;
     let (saved, begun) = (workload::read(cluster)?, Instant::now());
     cluster.section(BACKUPS, "Back up each night", &[])?.run_rest()?;
-    velero::expect_backed_up(cluster, FIRST, begun).await?;
+    velero::expect_backed_up(cluster, FIRST, workload::COUNT, begun).await?;
     ensure!(workload::read(cluster)? != saved, "nothing was written during the backup");
     cluster
         .shell("kubectl rds restore --dry-run - <volumes/.rds-csi/ledger/latest")
@@ -117,11 +118,11 @@ async fn store_fails(cluster: &mut Cluster) -> Result<()> {
     cluster.eventually_slowly("an upload fails", async || one_is(cluster, "Failed")).await?;
     store::start(cluster)?;
     velero::wait_for_phase(cluster, "backup/interrupted", &["PartiallyFailed", "Failed"]).await?;
-    velero::expect_nothing_left(cluster).await?;
+    velero::expect_nothing_left(cluster, workload::COUNT).await?;
     velero::wait_for_phase(cluster, "backupstoragelocation/default", &["Available"]).await?;
     let begun = Instant::now();
     cluster.shell("velero backup create second --from-schedule nightly --wait")?;
-    velero::expect_backed_up(cluster, "second", begun).await
+    velero::expect_backed_up(cluster, "second", workload::COUNT, begun).await
 }
 
 fn disaster<'a>(cluster: &'a Cluster, heading: &str) -> Result<Section<'a>> {
@@ -133,7 +134,7 @@ async fn one_vm(cluster: &Cluster, saved: &Contents) -> Result<()> {
     expected.insert(workload::VM, saved[workload::VM].clone());
     workload::stop(cluster).await?;
     disaster(cluster, "One VM has to go back to yesterday")?.run_rest()?;
-    velero::expect_restored(cluster).await?;
+    velero::expect_restored(cluster, workload::COUNT).await?;
     workload::start_and_expect(cluster, &expected)
 }
 
@@ -148,7 +149,7 @@ async fn pool_restored(cluster: &Cluster) -> Result<()> {
     cluster.shell("find volumes -mindepth 1 -delete; cp --archive last-night/. volumes; rm -r last-night")?;
     steps.run_rest()?;
     workload::start_and_expect(cluster, &copied)?;
-    velero::expect_nothing_left(cluster).await
+    velero::expect_nothing_left(cluster, workload::COUNT).await
 }
 
 /// With the data of the moment of the loss.
@@ -160,7 +161,7 @@ async fn cluster_lost(cluster: &Cluster) -> Result<()> {
     ensure!(printed.contains(&format!("ended {} exports", workload::COUNT)), "{printed}");
     find_backups(cluster).await?;
     steps.run_rest()?;
-    velero::expect_restored(cluster).await?;
+    velero::expect_restored(cluster, workload::COUNT).await?;
     workload::start_and_expect(cluster, &latest)
 }
 
@@ -168,7 +169,7 @@ async fn server_lost(cluster: &Cluster, saved: &Contents) -> Result<()> {
     workload::change(cluster)?;
     losses::server(cluster)?;
     disaster(cluster, "The server is lost, and the cluster lives")?.run_rest()?;
-    velero::expect_restored(cluster).await?;
+    velero::expect_restored(cluster, workload::COUNT).await?;
     workload::start_and_expect(cluster, saved)
 }
 
@@ -180,7 +181,7 @@ async fn both_lost(cluster: &Cluster, saved: &Contents) -> Result<()> {
     steps.run_next()?;
     find_backups(cluster).await?;
     steps.run_rest()?;
-    velero::expect_restored(cluster).await?;
+    velero::expect_restored(cluster, workload::COUNT).await?;
     workload::start_and_expect(cluster, saved)
 }
 

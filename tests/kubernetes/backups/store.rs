@@ -13,12 +13,12 @@ use crate::program::{Program, built, run};
 const NAME: &str = "seaweedfs";
 const KEY_ID: &str = "velero";
 
-pub(super) fn url() -> String {
+pub(crate) fn url() -> String {
     format!("http://{GATEWAY}:8333")
 }
 
 /// Creates the bucket `backups`, and the files `s3-credentials` and `password` that `docs/backups.md` asks for.
-pub(super) async fn create(cluster: &mut Cluster) -> Result<()> {
+pub(crate) async fn create(cluster: &mut Cluster) -> Result<()> {
     let file = |name: &str| cluster.directory.join(name);
     let random = || fs::read_to_string("/proc/sys/kernel/random/uuid").map(|text| text.trim().to_owned());
     let key = random()?;
@@ -39,7 +39,7 @@ pub(super) async fn create(cluster: &mut Cluster) -> Result<()> {
 }
 
 /// With the data that it had.
-pub(super) fn start(cluster: &mut Cluster) -> Result<()> {
+pub(crate) fn start(cluster: &mut Cluster) -> Result<()> {
     let mut weed = Command::new(built("weed")?);
     weed.current_dir(&cluster.directory).args(["server", "-dir=s3", &format!("-ip={GATEWAY}")]);
     weed.args([
@@ -53,6 +53,6 @@ pub(super) fn start(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn kill(cluster: &mut Cluster) {
+pub(crate) fn kill(cluster: &mut Cluster) {
     cluster.services.retain(|program| program.name != NAME);
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use super::{BACKUPS, store, workload};
+use super::{BACKUPS, store};
 use crate::cluster::{Cluster, elapsed_since};
 use crate::images;
 use crate::program::built;
@@ -17,7 +17,7 @@ const FLAGS: [&str; 3] =
     ["--feature-gates=CSIVolumeGroupSnapshot=true", "--kube-api-qps=50", "--kube-api-burst=100"];
 
 /// Gives the nodes the images that `docs/backups.md` installs, made of the programs that `tests/kubernetes/prepare` has built.
-pub(super) fn import_images(cluster: &Cluster) -> Result<()> {
+pub(crate) fn import_images(cluster: &Cluster) -> Result<()> {
     let version = cluster.shell("velero version --client-only | sed -n 's/.*Version: //p'")?;
     let page = fs::read_to_string(crate::program::tree().join(BACKUPS))?;
     let plugin =
@@ -36,12 +36,12 @@ pub(super) fn import_images(cluster: &Cluster) -> Result<()> {
 }
 
 /// `tests/kubernetes/prepare` says why Velero needs this one for groups. The CRDs and the driver's sidecar stay.
-pub(super) fn replace_snapshot_controller(cluster: &mut Cluster) -> Result<()> {
+pub(crate) fn replace_snapshot_controller(cluster: &mut Cluster) -> Result<()> {
     cluster.services.retain(|program| program.name != "snapshot-controller");
     cluster.start_snapshot_controller("older-snapshot-controller", &FLAGS)
 }
 
-pub(super) async fn install(cluster: &Cluster) -> Result<()> {
+pub(crate) async fn install(cluster: &Cluster) -> Result<()> {
     cluster.section(BACKUPS, "Install Velero", &[("https://s3.example.com", &store::url())])?.run_rest()?;
     wait_for_phase(cluster, "backupstoragelocation/default", &["Available"]).await
 }
@@ -52,7 +52,7 @@ fn get(cluster: &Cluster, what: &[&str]) -> Result<Value> {
     )?)
 }
 
-pub(super) async fn wait_for_phase(cluster: &Cluster, object: &str, phases: &[&str]) -> Result<()> {
+pub(crate) async fn wait_for_phase(cluster: &Cluster, object: &str, phases: &[&str]) -> Result<()> {
     let has_phase = async || {
         let status = get(cluster, &[object])?["status"].take();
         ensure!(phases.iter().any(|phase| status["phase"] == *phase), "{status}");
@@ -62,43 +62,45 @@ pub(super) async fn wait_for_phase(cluster: &Cluster, object: &str, phases: &[&s
 }
 
 /// The phases of a backup's uploads.
-pub(super) fn uploads(cluster: &Cluster, backup: &str) -> Result<Vec<String>> {
+pub(crate) fn uploads(cluster: &Cluster, backup: &str) -> Result<Vec<String>> {
     let found = get(cluster, &["datauploads", &format!("--selector=velero.io/backup-name={backup}")])?;
     let phase = |upload: &Value| upload["status"]["phase"].as_str().unwrap_or_default().to_owned();
     Ok(found["items"].as_array().into_iter().flatten().map(phase).collect())
 }
 
-pub(super) async fn expect_backed_up(cluster: &Cluster, backup: &str, begun: Instant) -> Result<()> {
+pub(crate) async fn expect_backed_up(
+    cluster: &Cluster,
+    backup: &str,
+    volumes: usize,
+    begun: Instant,
+) -> Result<()> {
     let (status, uploads) = (get(cluster, &["backup", backup])?["status"].take(), uploads(cluster, backup)?);
-    ensure!(
-        status["phase"] == "Completed" && uploads == ["Completed"; workload::COUNT],
-        "{status}: {uploads:?}"
-    );
+    ensure!(status["phase"] == "Completed" && uploads == vec!["Completed"; volumes], "{status}: {uploads:?}");
     cluster.print(&format!("the backup {backup} took {}", elapsed_since(begun)));
-    expect_nothing_left(cluster).await
+    expect_nothing_left(cluster, volumes).await
 }
 
 /// Expects that there is one restore, that it is complete, and deletes it.
-pub(super) async fn expect_restored(cluster: &Cluster) -> Result<()> {
+pub(crate) async fn expect_restored(cluster: &Cluster, volumes: usize) -> Result<()> {
     let restores = get(cluster, &["restores"])?["items"].take();
     ensure!(restores[0]["status"]["phase"] == "Completed" && restores[1].is_null(), "{restores}");
     cluster.kubectl(&["--namespace=velero", "delete", "restores", "--all"])?;
-    expect_nothing_left(cluster).await
+    expect_nothing_left(cluster, volumes).await
 }
 
-/// Only the workload's volumes exist: in Kubernetes, in the ledger and in the pool.
-pub(super) async fn expect_nothing_left(cluster: &Cluster) -> Result<()> {
+/// Only so many volumes exist: in Kubernetes, in the ledger and in the pool.
+pub(crate) async fn expect_nothing_left(cluster: &Cluster, volumes: usize) -> Result<()> {
     let is_clean = async || {
         let kinds = "volumesnapshots,volumesnapshotcontents,volumegroupsnapshots,volumegroupsnapshotcontents";
         let objects = cluster.kubectl(&["get", kinds, "--all-namespaces", "--output=name"])?;
         let claims = cluster.kubectl(&["--namespace=velero", "get", "pvc", "--output=name"])?;
         ensure!(objects.is_empty() && claims.is_empty(), "{objects}{claims}");
-        for (what, count) in [("volumes", workload::COUNT), ("snapshots", 0), ("orphans", 0)] {
+        for (what, count) in [("volumes", volumes), ("snapshots", 0), ("orphans", 0)] {
             let found = cluster.ctl(&[what], None)?;
             ensure!(found[what].as_array().map(Vec::len) == Some(count), "{found}");
         }
         let files = cluster.shell("find volumes -name '*.img'")?;
-        ensure!(files.lines().count() == workload::COUNT, "{files}");
+        ensure!(files.lines().count() == volumes, "{files}");
         Ok(())
     };
     cluster.eventually_slowly("nothing is left", is_clean).await

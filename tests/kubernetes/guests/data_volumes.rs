@@ -11,29 +11,29 @@ use crate::cluster::{Cluster, NAMESPACE, NODES, WAIT, elapsed_since, path};
 use crate::objects;
 use crate::program::{built, run as run_command};
 
-const GOLDEN: &str = "golden";
+pub(crate) const GOLDEN: &str = "golden";
 /// Prints the checksum of the part of a disk that has the guest's files.
 const CHECKSUM: &str = "sum() { dd if=$1 bs=1M count=128 2>/dev/null | md5sum; }; sum";
 
 /// The access mode and the volume mode come from the profile.
-fn data_volume(name: &str, class: &str, size: &str, source: &Value) -> Value {
+pub(crate) fn data_volume(name: &str, class: &str, size: &str, source: &Value) -> Value {
     json!({"apiVersion": "cdi.kubevirt.io/v1beta1", "kind": "DataVolume", "metadata": {"name": name, "namespace": NAMESPACE},
            "spec": {"source": source, "storage": {"storageClassName": class, "resources": {"requests": {"storage": size}}}}})
 }
 
-pub(super) fn blank_block(name: &str) -> Value {
+pub(crate) fn blank_block(name: &str) -> Value {
     data_volume(name, "rds-vm", "1Gi", &json!({"blank": {}}))
 }
 
 /// An image in a file system.
-pub(super) fn blank_file(name: &str) -> Value {
+pub(crate) fn blank_file(name: &str) -> Value {
     let mut volume = data_volume(name, "rds-ext4", "1Gi", &json!({"blank": {}}));
     volume["spec"]["storage"]["volumeMode"] = json!("Filesystem");
     volume
 }
 
 /// Applies the DataVolumes at once, and waits until CDI has filled all.
-pub(super) fn create(cluster: &Cluster, volumes: &[Value]) -> Result<()> {
+pub(crate) fn create(cluster: &Cluster, volumes: &[Value]) -> Result<()> {
     let begun = Instant::now();
     cluster.apply(volumes)?;
     cluster.in_namespace(&["wait", "--for=condition=Ready", "dv", "--all", WAIT])?;
@@ -42,7 +42,7 @@ pub(super) fn create(cluster: &Cluster, volumes: &[Value]) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn run(cluster: &Cluster) -> Result<()> {
+pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     let golden = data_volume(GOLDEN, "rds-vm", "1Gi", &disk_source());
     create(cluster, &[blank_block("disk"), blank_file("files"), golden])?;
     for (name, access, mode) in [("disk", "ReadWriteMany", "Block"), ("files", "ReadWriteOnce", "Filesystem")]
@@ -64,7 +64,7 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
         let how = &claim(cluster, name).await?["metadata"]["annotations"]["cdi.kubevirt.io/cloneType"];
         ensure!(how == "csi-clone", "{name} was not cloned on the server, but by {how}");
     }
-    expect_image(cluster, &[&clones[..], &[GOLDEN]].concat()).await
+    expect_image(cluster, NODES[0], &[&clones[..], &[GOLDEN]].concat()).await
 }
 
 async fn claim(cluster: &Cluster, name: &str) -> Result<Value> {
@@ -72,12 +72,12 @@ async fn claim(cluster: &Cluster, name: &str) -> Result<Value> {
 }
 
 /// Each volume has the guest's disk.
-async fn expect_image(cluster: &Cluster, claims: &[&str]) -> Result<()> {
+pub(crate) async fn expect_image(cluster: &Cluster, node: &str, claims: &[&str]) -> Result<()> {
     let script = format!("{CHECKSUM} {}", built("guests/disk.raw")?.display());
     let wanted = run_command(Command::new("sh").args(["-c", &script]))?;
     let devices = Vec::from_iter(claims.iter().map(|claim| format!("/dev/{claim}")));
     let places = Vec::from_iter(claims.iter().copied().zip(devices.iter().map(String::as_str)));
-    cluster.start_pod(&objects::pod("reader", NODES[0], &places))?;
+    cluster.start_pod(&objects::pod("reader", node, &places))?;
     for device in &devices {
         let found = cluster.execute("reader", &format!("{CHECKSUM} {device}"))?;
         ensure!(found == wanted, "{device} differs from the image");

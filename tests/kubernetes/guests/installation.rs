@@ -36,11 +36,11 @@ const ENVIRONMENT: [&str; 1] = ["PATH=/usr/sbin:/usr/bin"];
 const HTTP_PORT: u16 = 8000;
 
 /// A DataVolume's source for the guest's disk.
-pub(super) fn disk_source() -> Value {
+pub(crate) fn disk_source() -> Value {
     json!({"http": {"url": format!("http://{GATEWAY}:{HTTP_PORT}/disk.qcow2")}})
 }
 
-pub(super) async fn run(cluster: &mut Cluster) -> Result<()> {
+pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
     let images = cluster.directory.join("images");
     cluster.import(&[kubevirt_images(&images.join("kubevirt"))?, cdi_images(&images.join("cdi"))?])?;
     cluster.print("the nodes have the images of KubeVirt and CDI");

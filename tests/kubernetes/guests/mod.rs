@@ -3,13 +3,13 @@
 //! Their own operators install both, and all their programs are real, with libvirt and QEMU's emulation. `libnbd.go` and
 //! `virt-handler.go` in `tests/kubernetes` say what their build changes. The appliance is the Linux server of [`linux`], with loop devices for NVMe/TCP.
 
-mod data_volumes;
+pub(crate) mod data_volumes;
 mod hotplug;
-mod installation;
+pub(crate) mod installation;
 mod migration;
 mod snapshot;
 mod validation;
-mod vm;
+pub(crate) mod vm;
 
 use anyhow::{Context, Result};
 

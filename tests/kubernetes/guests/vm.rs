@@ -13,21 +13,30 @@ use crate::kubevirt::{collection, launcher, vmi_of};
 use crate::program::tree;
 
 /// The name in the example.
-pub(super) const VM: &str = "cloud";
+pub(crate) const VM: &str = "cloud";
 /// For `records`, a file of the disk from which the guest boots.
-pub(super) const ROOT: &str = "root";
+pub(crate) const ROOT: &str = "root";
 
-pub(super) struct Vm<'a> {
+pub(crate) struct Vm<'a> {
     cluster: &'a Cluster,
 }
 
 impl<'a> Vm<'a> {
     /// Applies the example with another source of the disk, and waits until the guest has booted.
-    pub(super) async fn create(cluster: &'a Cluster) -> Result<Self> {
+    pub(crate) async fn create(cluster: &'a Cluster) -> Result<Self> {
+        Self::with_size(cluster, None).await
+    }
+
+    /// `None` keeps the size of the example's disk.
+    pub(crate) async fn with_size(cluster: &'a Cluster, size: Option<&str>) -> Result<Self> {
         let example = fs::read_to_string(tree().join("examples/cloud-vm/example.yaml"))?;
         let mut object: Value = serde_saphyr::from_str(&example)?;
         object["metadata"]["namespace"] = json!(NAMESPACE);
-        object["spec"]["dataVolumeTemplates"][0]["spec"]["source"] = disk_source();
+        let disk = &mut object["spec"]["dataVolumeTemplates"][0]["spec"];
+        disk["source"] = disk_source();
+        if let Some(size) = size {
+            disk["storage"]["resources"]["requests"]["storage"] = json!(size);
+        }
         // The guest does not react to its power button.
         object["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = json!(0);
         cluster.api.create(&object, false).await?.accepted()?;
@@ -46,13 +55,13 @@ impl<'a> Vm<'a> {
         Ok(())
     }
 
-    pub(super) async fn node(&self) -> Result<String> {
+    pub(crate) async fn node(&self) -> Result<String> {
         let vmi = vmi_of(self.cluster, VM).await?;
         Ok(vmi["status"]["nodeName"].as_str().context("the VM has no node")?.to_owned())
     }
 
     /// Runs a script in the guest, through its agent, and returns the output.
-    pub(super) async fn sh(&self, script: &str) -> Result<String> {
+    pub(crate) async fn sh(&self, script: &str) -> Result<String> {
         let pod = launcher(self.cluster, VM, &self.node().await?).await?;
         let ask = |command: &str, arguments: &Value| -> Result<Value> {
             let request = json!({"execute": command, "arguments": arguments}).to_string();
@@ -77,12 +86,12 @@ impl<'a> Vm<'a> {
     }
 
     /// Runs a command of `records` for each disk.
-    pub(super) async fn records(&self, command: &str, disks: &[&str]) -> Result<String> {
+    pub(crate) async fn records(&self, command: &str, disks: &[&str]) -> Result<String> {
         self.sh(&format!("for disk in {}; do records {command} $disk; done", disks.join(" "))).await
     }
 
     /// Starts a writer on each disk.
-    pub(super) async fn write(&self, disks: &[&str]) -> Result<()> {
+    pub(crate) async fn write(&self, disks: &[&str]) -> Result<()> {
         self.records("start", disks).await.map(drop)
     }
 
@@ -92,12 +101,12 @@ impl<'a> Vm<'a> {
     }
 
     /// Waits until each disk has taken more records, and returns how many each has acknowledged. An error of a write fails it.
-    pub(super) async fn progress(&self, disks: &[&str]) -> Result<Vec<u64>> {
+    pub(crate) async fn progress(&self, disks: &[&str]) -> Result<Vec<u64>> {
         self.cluster.progress(Duration::ZERO, async || self.acknowledged(disks).await).await
     }
 
     /// Fails unless the disks have these numbers of records.
-    pub(super) async fn check(&self, disks: &[&str], counts: &[u64]) -> Result<()> {
+    pub(crate) async fn check(&self, disks: &[&str], counts: &[u64]) -> Result<()> {
         ensure!(disks.len() == counts.len() && !counts.contains(&0), "nothing to check: {counts:?}");
         for (disk, count) in disks.iter().zip(counts) {
             let printed = self.sh(&format!("records check {disk} {count}")).await?;
@@ -108,7 +117,7 @@ impl<'a> Vm<'a> {
 
     /// The guest goes on writing to the disks, finds all that it has written, and has seen no error. QEMU has never stopped it,
     /// except to migrate it.
-    pub(super) async fn verify(&self, disks: &[&str]) -> Result<()> {
+    pub(crate) async fn verify(&self, disks: &[&str]) -> Result<()> {
         self.check(disks, &self.progress(disks).await?).await?;
         let errors = self.sh("dmesg | grep -i -e 'i/o error' -e 'fs error' || true").await?;
         ensure!(errors.is_empty(), "the guest's kernel reports {errors}");
@@ -125,25 +134,25 @@ impl<'a> Vm<'a> {
     }
 
     /// Calls an action of the VM, as `virtctl` does. Repeats it after a conflict with another one.
-    pub(super) async fn request(&self, action: &str, body: &Value) -> Result<()> {
+    pub(crate) async fn request(&self, action: &str, body: &Value) -> Result<()> {
         let path =
             format!("/apis/subresources.kubevirt.io/v1/namespaces/{NAMESPACE}/virtualmachines/{VM}/{action}");
         let send = async || self.cluster.api.send("PUT", &path, Some(body)).await?.accepted().map(drop);
         self.cluster.eventually(&format!("KubeVirt accepts {action}"), send).await
     }
 
-    pub(super) async fn stop(&self) -> Result<()> {
+    pub(crate) async fn stop(&self) -> Result<()> {
         self.request("stop", &json!({})).await?;
         self.cluster.in_namespace(&["wait", "--for=delete", "vmi", VM, WAIT]).map(drop)
     }
 
-    pub(super) async fn start(&self) -> Result<()> {
+    pub(crate) async fn start(&self) -> Result<()> {
         self.request("start", &json!({})).await?;
         self.booted().await
     }
 
     /// Migrates the VM, and runs `meanwhile` once the migration exists. Waits until the disks have left the source.
-    pub(super) async fn migrate(&self, meanwhile: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
+    pub(crate) async fn migrate(&self, meanwhile: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
         let (source, begun) = (self.node().await?, Instant::now());
         let migration = json!({"apiVersion": "kubevirt.io/v1", "kind": "VirtualMachineInstanceMigration",
                                "metadata": {"generateName": "move-", "namespace": NAMESPACE}, "spec": {"vmiName": VM}});

@@ -1,0 +1,55 @@
+//! Several pools with the real scheduler, Velero, CDI and KubeVirt: `tests/kubernetes/run --pools`.
+//!
+//! Each pool is a Linux server of [`linux`], with an sshd and a service of its own. All share one XFS, and loop devices replace NVMe/TCP.
+
+mod nights;
+mod scheduler;
+mod servers;
+mod vms;
+
+use anyhow::{Context, Result};
+
+use crate::cluster::{Cluster, WAIT};
+use crate::linux;
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Scenario {
+    Scheduler,
+    Nights,
+    Vms,
+}
+
+impl Scenario {
+    pub(crate) const ALL: [Self; 3] = [Self::Scheduler, Self::Nights, Self::Vms];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Scheduler => "scheduler",
+            Self::Nights => "nights",
+            Self::Vms => "vms",
+        }
+    }
+}
+
+pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Result<()> {
+    linux::install_first(cluster, &[]).context("the installation")?;
+    cluster.define_helm()?;
+    let mut values = servers::add(cluster).context("cannot add the pools")?;
+    for scenario in scenarios {
+        cluster.print(&format!("--- {}", scenario.name()));
+        let result = match scenario {
+            Scenario::Scheduler => scheduler::run(cluster).await,
+            Scenario::Nights => nights::run(cluster, &mut values).await,
+            Scenario::Vms => vms::run(cluster, &values).await,
+        };
+        result.with_context(|| scenario.name())?;
+        cluster.expect_healthy()?;
+        delete_all(cluster).await.with_context(|| format!("after {}", scenario.name()))?;
+    }
+    Ok(())
+}
+
+async fn delete_all(cluster: &Cluster) -> Result<()> {
+    cluster.in_namespace(&["delete", "pods,pvc", "--all", WAIT])?;
+    cluster.all_deleted().await
+}
