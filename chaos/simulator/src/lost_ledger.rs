@@ -18,7 +18,9 @@ impl LostLedger {
     /// The volumes and snapshots that the first cluster has heard of.
     pub(crate) fn inherited(&self) -> BTreeSet<&str> {
         let requested = self.before.operations.iter().map(|operation| operation.request.volume());
-        requested.chain(self.before.appliance.iter().map(|mutation| mutation.volume.as_str())).collect()
+        let changed = self.before.appliance.iter().map(|mutation| mutation.volume.as_str());
+        // A server can complete a copy after the loss.
+        requested.chain(changed).chain(self.left_alone.iter().map(String::as_str)).collect()
     }
 
     /// The second cluster's part of the whole history.
