@@ -68,14 +68,20 @@ impl Nvmet {
             .try_for_each(|name| self.write(&self.subsystem(nqn).join(name), &id.to_string()))
     }
 
+    /// Reads the IDs that other processes have given out, as at a boot. Otherwise the next attachment does, and reports any error.
+    pub(crate) fn read_ids_ahead(&self) {
+        drop(self.listing_with_ids());
+    }
+
     fn listing_with_ids(&self) -> Result<MutexGuard<'_, Listing>> {
         let mut listing = self.listing()?;
         for name in listing.unread.clone() {
+            // First, as a subsystem gets no ID once it is offered.
+            let is_offered = self.configfs.is_link(&self.port().join("subsystems").join(&name));
             let id = self.configfs.read(&self.root.join("subsystems").join(&name).join(HIGHEST_ID))?;
             match id.parse().ok().filter(|id| IDS.contains(id)) {
                 Some(id) => listing.set_id(name.clone(), id),
-                // It gets none once it is offered.
-                None if self.configfs.is_link(&self.port().join("subsystems").join(&name)) => {}
+                None if is_offered => {}
                 None => continue,
             }
             listing.unread.remove(&name);

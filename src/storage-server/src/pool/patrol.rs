@@ -123,6 +123,9 @@ impl Pool {
     }
 
     fn step(&self, patrol: &mut Patrol) -> Result<()> {
+        if self.config.reconnect_barrier {
+            self.nvmet.read_ids_ahead();
+        }
         let stepped = self.advance(&mut patrol.round);
         patrol.last_step_at = Some(self.clock.now());
         // Without its disk, the pool has looked empty.

@@ -41,3 +41,15 @@ fn the_check_names_exports_without_a_barrier_until_they_are_made_again() {
     pool.restore().unwrap();
     assert_found(&machine, "reconnects", Verdict::Ok, "no export lacks");
 }
+
+#[test]
+fn an_attachment_reads_no_id_that_the_patrol_has_read() {
+    let machine = Machine::new();
+    drop(machine.open_attached());
+    let pool = machine.open();
+    pool.capacity().unwrap();
+    let unreadable = machine.subsystem(1).join("attr_cntlid_max");
+    fs::remove_file(&unreadable).and_then(|()| fs::create_dir(&unreadable)).unwrap();
+    make(&pool, &attach("pvc-1", "b", 2)).unwrap();
+    assert!(machine.subsystem(2).join("attr_cntlid_min").exists());
+}
