@@ -126,7 +126,7 @@ async fn a_preallocation_counts_once_and_holds_up_no_snapshot() -> Result<()> {
         })
         .await?;
         eventually("half of the pool is free", async || {
-            // This measures anew.
+            // This command makes the controller measure the pools again.
             ctl_ok(lab, &["appliances"]).await?;
             let free = free_bytes(&csi, "a").await?;
             ensure!(free == 50 * MIB, "{free}");

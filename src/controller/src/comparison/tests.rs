@@ -66,7 +66,7 @@ fn attach(state: &mut State, name: &str) -> ExportId {
 }
 
 fn detach(state: &mut State, name: &str, export: &ExportId) {
-    apply(state, Command::unpublish(volume(), Some(node(name)), true));
+    apply(state, Command::unpublish(volume(), Some(node(name)), false));
     apply(state, Command::CutConfirmed { volume: volume(), node: node(name), generation: export.generation });
 }
 
