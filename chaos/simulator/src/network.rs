@@ -120,14 +120,23 @@ impl World {
         let per_mille = self.network().stuck_per_mille;
         let stuck_ms = random(|rng| if rng.per_mille(per_mille) { rng.below(STUCK_MS) } else { 0 });
         let (world, (sender, answer)) = (self.clone(), oneshot::channel());
+        let boot = self.boot_of(from);
         spawn_in(WORLD, async move {
             sleep_ms(stuck_ms).await;
+            // The sender's kernel holds the request meanwhile, which outlasts a process but not a reboot.
+            if world.boot_of(from) != boot {
+                return world.log_event(|| format!("a hung request of {from:?} is lost in its reboot"));
+            }
             let _ = sender.send(world.exchange(from, to, limit, serve).await);
         });
         match timeout(limit, answer).await {
             Some(Ok(answer)) => answer,
             Some(Err(_)) | None => Err(CallFailure::Timeout),
         }
+    }
+
+    fn boot_of(&self, end: Endpoint) -> Option<state_machine::BootId> {
+        if let Endpoint::Node(node) = end { Some(self.nodes[node].boot()) } else { None }
     }
 
     async fn exchange<R, F>(
