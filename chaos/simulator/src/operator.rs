@@ -27,6 +27,8 @@ const LOOK_AT_STATUS_MS: u64 = 15_000;
 /// Recoveries with a backup that the operator has taken by hand, of a thousand, and its age in ms.
 const OWN_BACKUP_PER_MILLE: u64 = 600;
 const OWN_BACKUP_AGE_MS: u64 = 30_000;
+/// Losses of the ledger that wait for the recovery of a dead node, of a thousand. By chance the two hardly ever meet.
+const LOSS_IN_RECOVERY_PER_MILLE: u64 = 300;
 /// Single servers that are lost with the ledger but for their pool's disk, of a thousand.
 const LOST_MACHINE_PER_MILLE: u64 = 400;
 /// How often a restore or a rebuild is interrupted at most, and after how long, in microseconds.
@@ -165,6 +167,11 @@ impl World {
             backup = self.back_up_in_an_operation().await;
             goes_on = self.wait_up_to(OWN_BACKUP_AGE_MS).await;
         }
+        if self.has_recovery && random(|rng| rng.per_mille(LOSS_IN_RECOVERY_PER_MILLE)) {
+            while goes_on && !self.records().has_recovery {
+                goes_on = self.wait_up_to(POLL_MS).await;
+            }
+        }
         // The first machine that registers with the new ledger is the node, and that could be a clone.
         while goes_on && (!self.can_lose_replica() || (0..self.node_count).any(|node| self.is_cloned(node))) {
             goes_on = self.wait_up_to(POLL_MS).await;
@@ -178,6 +185,7 @@ impl World {
             backup.is_some().then(|| self.during(Feature::RestoredLedger)),
             self.during(Feature::RebuiltLedger),
         );
+        self.sample_features();
         self.objects().are_sidecars_stopped = true;
         lock(&self.deployment).cluster_versions = [CLUSTER_VERSION; REPLICAS];
         for host in &self.hosts {
