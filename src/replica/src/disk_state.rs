@@ -134,10 +134,12 @@ pub(crate) fn needs_new_term(own: &Report, term: u64, others: &[&Report]) -> Opt
 /// Whether a quorum, `own` included, has reported. Without a membership the configured replicas count. Requiring more than a
 /// quorum would stop two healthy replicas while the third is down; so what only the third one remembers stays undetected
 /// for as long.
+///
+/// During a change, the new voters count: one of them may have the entry that ends the change, and the old ones may be gone.
 fn have_answered(own: &Report, newest: Option<&Known>, others: &[&Report]) -> bool {
     let all = others.iter().copied().chain([own]);
     match newest {
-        Some(known) => known.is_quorum(&all.map(|report| report.replica_id).collect()),
+        Some(known) => known.is_quorum_after_change(&all.map(|report| report.replica_id).collect()),
         None => all.count() > own.configured.len() / 2,
     }
 }
@@ -210,6 +212,20 @@ mod tests {
         // An empty replica can lose nothing.
         let empty = Report { initialized: false, membership: None, cluster_id: None, ..member(1) };
         assert_eq!(check_disk(&empty, Promise::default(), &Promises::default(), []), DiskState::Complete);
+    }
+
+    /// Replica 4 has replaced 2, and then the leader 3 is lost. Only 4 has the entry that ends the change, and needs this vote.
+    #[test]
+    fn a_replica_that_has_missed_the_end_of_a_change_participates_with_the_new_voters() {
+        let in_change = |id| {
+            let mut report = member(id);
+            report.membership.as_mut().unwrap().voter_sets.push([1, 3, 4].into());
+            report
+        };
+        let found = |other| {
+            check_disk(&in_change(1), promise(2, log(2, 5)), &Promises::default(), &[in_change(other)])
+        };
+        assert_eq!([found(4), found(2)], [DiskState::Complete, DiskState::Unknown]);
     }
 
     #[test]

@@ -61,9 +61,16 @@ pub(crate) struct KnownMember {
 
 impl Known {
     pub(crate) fn is_quorum(&self, present: &BTreeSet<u64>) -> bool {
-        let has_majority = |voters: &BTreeSet<u64>| voters.intersection(present).count() > voters.len() / 2;
-        !self.voter_sets.is_empty() && self.voter_sets.iter().all(has_majority)
+        !self.voter_sets.is_empty() && self.voter_sets.iter().all(|voters| is_majority(present, voters))
     }
+
+    pub(crate) fn is_quorum_after_change(&self, present: &BTreeSet<u64>) -> bool {
+        self.voter_sets.last().is_some_and(|voters| is_majority(present, voters))
+    }
+}
+
+fn is_majority(present: &BTreeSet<u64>, voters: &BTreeSet<u64>) -> bool {
+    voters.intersection(present).count() > voters.len() / 2
 }
 
 impl Report {
