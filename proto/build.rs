@@ -32,6 +32,7 @@ fn compile(files: &[&str], default_stubs: bool, codec: &str) -> Result<(), Box<d
         .message_attribute(".rdscsi.operator.v1", "#[derive(::serde::Serialize)]")
         .field_attribute(".rdscsi.operator.v1.Attachment.export", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Appliance.pair", ONLY_IF_SET)
+        .field_attribute(".rdscsi.operator.v1.Pair.verification", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Volume.source", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Volume.written_bytes", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Volume.names", ONLY_IF_SET)

@@ -341,9 +341,9 @@ fn a_pool_on_a_partition_grows_after_the_named_command() -> Result<()> {
 }
 
 #[test]
-fn neither_a_pair_nor_another_file_system_is_grown() -> Result<()> {
+fn neither_a_standby_nor_another_file_system_is_grown() -> Result<()> {
     let machine = Machine::new()?;
-    machine.expect(&format!("{JOINED}; \"$0\" storage-server grow"), 1, &["a pair cannot grow"])?;
+    machine.expect(&format!("{JOINED}; \"$0\" storage-server grow"), 1, &["only the primary"])?;
     let script = format!("{FAST} mkfs.xfs -q $DISK; mount $DISK /srv/fast; enlarge; server grow");
     machine.expect(&script, 1, &["is not a pool"]).map(drop)
 }

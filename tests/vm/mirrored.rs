@@ -11,7 +11,7 @@ use tests::requests::{PATIENCE_MS, eventually_within};
 use tests::vm::{Kernel, NODES, Origin, PAIR, POOL, ServerPair, VmLab};
 
 use crate::volume::{Kind, Volume};
-use crate::writer::Writer;
+use crate::writer::{PROGRESS_MS, Writer};
 
 /// The class parameters that docs/pair.md recommends.
 pub(crate) const SHORT_PAUSES: [(&str, &str); 2] = [("reconnectDelay", "1"), ("keepAliveTmo", "1")];
@@ -25,6 +25,8 @@ const OVERWRITE: &str = r#"while :; do dd if=/dev/urandom of="$0" bs=4k seek=$((
 const FLUSH_MS: u64 = 30;
 /// The start of the standing problem of disks with a cache.
 pub(crate) const CACHE_PROBLEM: &str = "the pool's disk has a volatile write cache";
+/// And of the one that lasts until the next verification.
+pub(crate) const DIFFERED: &str = "the copies differed in the last verification";
 
 pub(crate) fn is_alone(pair: &Pair) -> bool {
     pair.phase == "alone" && pair.servers.iter().any(|server| server.is_serving)
@@ -139,6 +141,16 @@ impl<'a> Mirrored<'a> {
         .await
     }
 
+    /// Until the script succeeds on this server.
+    pub(crate) async fn until_on(&self, index: usize, script: &str) -> Result<()> {
+        let server = self.servers.guest(index);
+        server.eventually(script, PROGRESS_MS, async || server.sh(script).await).await.map(drop)
+    }
+
+    pub(crate) async fn until_served_by(&mut self, index: usize) -> Result<()> {
+        self.until("the other server serves", |now| now.servers[index].is_serving).await.map(drop)
+    }
+
     pub(crate) async fn until_alone(&mut self) -> Result<()> {
         self.until("the primary goes on alone", is_alone).await.map(drop)
     }
@@ -175,7 +187,8 @@ impl<'a> Mirrored<'a> {
 
     pub(crate) async fn until_whole(&mut self) -> Result<()> {
         let is_whole = |pair: &Pair| {
-            let is_sound = pair.problem.is_empty() || pair.problem.starts_with(CACHE_PROBLEM);
+            let is_sound = pair.problem.is_empty()
+                || [CACHE_PROBLEM, DIFFERED].iter().any(|it| pair.problem.starts_with(it));
             pair.current_copies == 2 && is_sound && pair.phase == "mirrored"
         };
         self.until("the pair is whole", is_whole).await.map(drop)
@@ -206,9 +219,10 @@ impl<'a> Mirrored<'a> {
     async fn expect_equal_disks(&mut self) -> Result<()> {
         let (primary, standby) = self.roles().await?;
         let server = self.servers.guest(primary);
+        let bytes = 512 * server.sh("cat /sys/block/drbd4420/size").await?.parse::<usize>()?;
         server.sh(&format!("fsfreeze --freeze {POOL}; sync /dev/vda")).await?;
         self.servers.guest(standby).sh("sync /dev/vda").await?;
-        let blocks = self.servers.disk(primary).differences(self.servers.disk(standby));
+        let blocks = self.servers.disk(primary).differences(self.servers.disk(standby), bytes);
         server.sh(&format!("fsfreeze --unfreeze {POOL}")).await?;
         let blocks = blocks?;
         ensure!(

@@ -15,6 +15,7 @@ pub(crate) struct BareArbiter {
     cluster: ClusterId,
     pair: Option<Pair>,
     now: usize,
+    changed_at: usize,
     /// Each server's last report, with the time of its request.
     reports: [(Option<Report>, usize); 2],
 }
@@ -22,7 +23,7 @@ pub(crate) struct BareArbiter {
 impl BareArbiter {
     pub(crate) fn new(cluster: ClusterId, pair: Option<Pair>, now: u64) -> Self {
         let now = now as usize;
-        Self { cluster, pair, now, reports: [(None, now), (None, now)] }
+        Self { cluster, pair, now, changed_at: now, reports: [(None, now), (None, now)] }
     }
 
     /// A call's number has its time and its server.
@@ -38,14 +39,23 @@ impl BareArbiter {
             (_, age) => Seen::SilentFor(TICK * age as u32),
         });
         let (cluster, pair) = (&self.cluster, self.pair);
-        let situation = Situation { cluster, pair, servers, owns_pool: true, takes_over_automatically: true };
+        let situation = Situation {
+            cluster,
+            pair,
+            servers,
+            owns_pool: true,
+            takes_over_automatically: true,
+            unchanged_for: TICK * (self.now - self.changed_at) as u32,
+            misses_pool: false,
+        };
         let granted = output.requests.into_iter().find_map(|(request, _)| situation.grant(request).ok());
         if let Some(change) = granted.or_else(|| situation.decide()) {
-            self.pair = Pair::after(pair, change).or(pair);
+            (self.pair, self.changed_at) = (Pair::after(pair, change).or(pair), self.now);
         }
         let mut input = Input { record: self.pair, ..Input::default() };
         if self.now.is_multiple_of(CALL_INTERVAL) {
-            let order = self.pair.map(|pair| Order { cluster: cluster.clone(), pair });
+            let advice = Situation { pair: self.pair, ..situation }.advice();
+            let order = self.pair.map(|pair| Order { cluster: cluster.clone(), pair, advice });
             input.calls.extend([0, 1].map(|server| (2 * self.now + server, server, order.clone())));
         }
         input

@@ -57,7 +57,7 @@ pub struct Input {
 }
 
 /// What the faults lead to.
-pub(crate) const CONSEQUENCES: [&str; 9] = [
+pub(crate) const CONSEQUENCES: [&str; 10] = [
     "cached writes lost",
     "fault between two steps",
     "flush stuck",
@@ -65,6 +65,7 @@ pub(crate) const CONSEQUENCES: [&str; 9] = [
     "late order",
     "lost cluster goes on",
     "partial resynchronization",
+    "pool mounted past DRBD",
     "reconnection without a copy",
     "reset for a stuck flush",
 ];

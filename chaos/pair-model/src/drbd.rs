@@ -2,10 +2,11 @@
 //!
 //! This crate follows `drivers/block/drbd/` of Linux 6.12: `drbd_nl.c`, `drbd_receiver.c`, `drbd_req.c` and `drbd_worker.c`.
 
-use appliance::pair::{Disk, Facts, Link};
+use appliance::pair::{Disk, Facts, Link, Writing};
 use state_machine::Incarnation;
 
 use crate::blocks::{BlockSet, Blocks};
+use crate::cluster::TICK;
 use crate::generations::Generations;
 use crate::rng::Rng;
 use crate::writes::Write;
@@ -51,6 +52,13 @@ pub(crate) struct Kernel {
     pub(crate) is_unattended: bool,
     /// The member has suspended I/O in order to detach the disk.
     pub(crate) is_abandoning: bool,
+    /// The disk has failed without a link, and there has been none since.
+    pub(crate) has_failed_unlinked: bool,
+    /// For how long the disk has had a request that it does not complete.
+    pub(crate) hung_ticks: u64,
+    pub(crate) is_shut_down: bool,
+    /// The whole disk was read since the last copy.
+    pub(crate) is_read: bool,
     /// Ticks since the last packet from the peer.
     pub(crate) silence: u64,
 }
@@ -82,7 +90,18 @@ impl Drbd {
             differing_bytes: u64::from(differing) * 4096,
             has_cache: self.blocks.has_cache,
             has_stuck_request: (!is_hidden).then_some(self.kernel.has_stuck_flush),
+            has_failed_alone: disk == Disk::Failed
+                && (peer_disk == Disk::Incomplete || self.kernel.has_failed_unlinked),
+            writing: self.writing(),
             ..Facts::default()
+        }
+    }
+
+    fn writing(&self) -> Writing {
+        match self.kernel {
+            Kernel { is_shut_down: true, .. } => Writing::ShutDown,
+            _ if !self.kernel.is_primary || self.is_suspended() => Writing::Unknown,
+            Kernel { hung_ticks, .. } => Writing::after(TICK * hung_ticks as u32),
         }
     }
 
@@ -191,6 +210,7 @@ impl Drbd {
     /// Nothing flushes the cache. The rest stays, so the disk may be attached again.
     pub(crate) fn fail_disk(&mut self, rng: &mut Rng) {
         self.blocks.lose_power(rng);
+        self.kernel.has_failed_unlinked = !self.kernel.link.is_up();
         (self.kernel.disk, self.kernel.exposed) = (Disk::Failed, self.metadata.generations.current);
         self.check_data();
     }

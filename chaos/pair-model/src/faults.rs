@@ -1,6 +1,6 @@
 //! The faults, and how often a seed has them.
 
-use appliance::pair::{Link, Request};
+use appliance::pair::{Link, Maintenance, Request};
 use state_machine::PairPhase;
 
 use crate::blocks::BLOCKS;
@@ -19,6 +19,8 @@ pub(crate) enum Fault {
     FailingSteps,
     DiskFailure,
     DiskHang,
+    ShutDown,
+    Maintenance,
     Damage,
     LinkCut,
     Partition,
@@ -30,7 +32,7 @@ pub(crate) enum Fault {
 }
 
 /// Each fault with its name and its weight.
-pub(crate) const FAULTS: [(Fault, &str, usize); 16] = [
+pub(crate) const FAULTS: [(Fault, &str, usize); 18] = [
     (Fault::PowerCut, "power cut", 4),
     (Fault::PowerCutOfBoth, "power cut of both", 1),
     (Fault::Kill, "process killed", 3),
@@ -39,6 +41,8 @@ pub(crate) const FAULTS: [(Fault, &str, usize); 16] = [
     (Fault::FailingSteps, "failing actions and stores", 2),
     (Fault::DiskFailure, "disk failure", 1),
     (Fault::DiskHang, "disk hung", 2),
+    (Fault::ShutDown, "file system shut down", 1),
+    (Fault::Maintenance, "maintenance", 1),
     (Fault::Damage, "verification finds a difference", 2),
     (Fault::LinkCut, "link cut", 4),
     (Fault::Partition, "server cut off from the controllers", 4),
@@ -145,6 +149,12 @@ impl World {
             Fault::FailingSteps => self.servers[at].failing_until = until,
             Fault::DiskFailure => return self.fail_disk(at, until),
             Fault::DiskHang => self.servers[at].disk_hung_until = until,
+            Fault::ShutDown | Fault::Maintenance if !self.serves(at) => return false,
+            Fault::ShutDown => self.servers[at].drbd.kernel.is_shut_down = true,
+            Fault::Maintenance => {
+                (self.servers[at].maintenance, self.servers[at].maintained_until) =
+                    (Maintenance::Asked, until);
+            }
             Fault::Damage => return self.damage_standby(),
             Fault::LinkCut => self.wire.cut_until = until,
             Fault::Partition => self.network.partitioned_until[at] = until,
@@ -183,11 +193,11 @@ impl World {
 
     /// A damaged standby and a failed primary would leave no good copy.
     fn fail_disk(&mut self, at: usize, until: u64) -> bool {
-        // The loss of the only current copy stops the pair for the rest of the seed, so it is rare.
+        // The loss of the only current copy can stop the pair for the rest of the seed, so it is rare.
         let is_possible = self.is_awake(at)
             && self.servers[at].drbd.has_disk()
             && !self.is_damaged
-            && (self.servers[at].facts().is_mirroring() || self.rng.one_in(5));
+            && (self.servers[at].facts().is_mirroring() || self.rng.one_in(3));
         if is_possible {
             self.servers[at].drbd.fail_disk(&mut self.rng);
             (self.servers[at].disk_broken_until, self.burst_until) = (until, self.now + 2 * SECOND);

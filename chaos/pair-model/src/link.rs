@@ -132,6 +132,9 @@ impl World {
     }
 
     pub(crate) fn shake_hands(&mut self) {
+        if let Some(at) = self.servers.iter().position(|it| it.is_mounted_past_drbd) {
+            self.violate("loss", format!("server {at} connects while DRBD does not see its writes"));
+        }
         let is_equal = compare(self.servers.each_ref().map(|server| &server.drbd)) == Handshake::Equal;
         for at in 0..2 {
             let peer_disk = self.servers[1 - at].drbd.kernel.disk;
@@ -180,6 +183,7 @@ impl World {
             }
             // The transfer log is emptied as if the peer had flushed.
             (kernel.link, kernel.is_fenced, kernel.gives_way, kernel.transfer_log) = (link, false, false, 0);
+            (kernel.has_failed_unlinked, kernel.is_read) = (false, false);
         }
         self.wire.is_established = true;
         self.exchange_states();

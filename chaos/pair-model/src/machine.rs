@@ -2,8 +2,9 @@
 
 use std::io;
 
-use appliance::pair::{Action, Facts, Link, Machine, Note, STUCK_REQUEST};
+use appliance::pair::{Action, Disk, Facts, Link, Machine, Maintenance, Note, STUCK_REQUEST};
 
+use crate::blocks::BlockSet;
 use crate::drbd::{Kernel, Metadata};
 use crate::faults::Fault;
 use crate::world::{SECOND, World};
@@ -78,6 +79,22 @@ impl Process<'_> {
         Ok(true)
     }
 
+    /// Returns false if I/O is suspended.
+    fn unexport(&mut self) -> io::Result<bool> {
+        self.world.servers[self.at].is_exporting = false;
+        if !self.write_file_system()? {
+            return Ok(false);
+        }
+        let server = &mut self.world.servers[self.at];
+        require(!server.drbd.kernel.has_stuck_flush, STUCK_REQUEST)?;
+        server.unmount();
+        server.is_bypassing = false;
+        if server.maintenance == Maintenance::Asked {
+            server.maintenance = Maintenance::Reached;
+        }
+        Ok(true)
+    }
+
     fn await_disk(&mut self) -> io::Result<()> {
         let at = self.at;
         self.wait_while(|world| world.is_disk_hung(at))
@@ -115,7 +132,7 @@ impl Process<'_> {
             server.drbd.metadata.bitmap |= server.drbd.kernel.transfer_log;
         }
         let was_reachable = server.is_reachable;
-        server.is_exporting = false;
+        server.unmount();
         if std::mem::take::<Kernel>(&mut server.drbd.kernel).write.is_some() && was_reachable {
             self.world.violate("error", format!("server {} fails a write while its port is open", self.at));
         }
@@ -164,6 +181,12 @@ impl Process<'_> {
                 server.drbd.kernel.is_unattended = false;
             }
             Action::Export => {
+                if server.is_bypassing {
+                    server.is_mounted_past_drbd = true;
+                    (server.drbd.metadata.bitmap, server.drbd.kernel.peer_disk) =
+                        (BlockSet::MAX, Disk::Incomplete);
+                    self.world.count("pool mounted past DRBD");
+                }
                 self.world.servers[at].is_exporting = self.write_file_system()?;
                 self.world.check_export(at);
             }
@@ -171,16 +194,18 @@ impl Process<'_> {
                 server.is_reachable = action == Action::Open;
                 server.is_open = Some(server.is_reachable);
             }
+            Action::Unexport => drop(self.unexport()?),
             Action::Retire => {
-                server.is_exporting = false;
-                if self.write_file_system()? {
-                    require(!self.world.servers[at].drbd.kernel.has_stuck_flush, STUCK_REQUEST)?;
+                if self.unexport()? {
                     let drbd = &mut self.world.servers[at].drbd;
                     drbd.kernel.is_primary = false;
                     drbd.save();
                 }
             }
-            Action::Abandon => self.abandon()?,
+            Action::Abandon | Action::Bypass => {
+                self.abandon()?;
+                self.world.servers[at].is_bypassing = action == Action::Bypass;
+            }
         }
         if self.world.is_link_working() {
             self.world.exchange_states();

@@ -1,6 +1,6 @@
 //! A server: its power, and the process that runs the real [`Member`], as in `src/storage-server/src/pair/service.rs`.
 
-use appliance::pair::{Disk, Facts, Member, Note};
+use appliance::pair::{Disk, Facts, Maintenance, Member, Note, Reading};
 use state_machine::Side;
 
 use crate::drbd::{Drbd, Kernel};
@@ -18,6 +18,10 @@ pub(crate) struct Server {
     /// That of its last report.
     pub(crate) problem: Option<String>,
     pub(crate) is_exporting: bool,
+    pub(crate) is_bypassing: bool,
+    pub(crate) is_mounted_past_drbd: bool,
+    pub(crate) maintenance: Maintenance,
+    pub(crate) maintained_until: u64,
     /// Nodes reach the port.
     pub(crate) is_reachable: bool,
     /// What the process knows about that.
@@ -41,7 +45,13 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn facts(&self) -> Facts {
-        Facts { is_exporting: self.is_exporting, is_open: self.is_open, ..self.drbd.facts() }
+        let Self { is_exporting, is_open, is_bypassing, maintenance, .. } = *self;
+        let reading = if self.drbd.kernel.is_read { Reading::Readable } else { Reading::Unproven };
+        Facts { is_exporting, is_open, is_bypassing, maintenance, reading, ..self.drbd.facts() }
+    }
+
+    pub(crate) fn unmount(&mut self) {
+        (self.is_exporting, self.is_mounted_past_drbd, self.drbd.kernel.is_shut_down) = (false, false, false);
     }
 
     /// Only the kernel knows that the primary's disk has failed.
@@ -67,8 +77,9 @@ impl World {
         self.wire.is_established = false;
         let server = &mut self.servers[at];
         server.drbd.kernel = Kernel::default();
-        (server.is_exporting, server.is_reachable, server.frozen_until, server.starts_at) =
-            (false, false, 0, 0);
+        server.unmount();
+        (server.is_bypassing, server.is_reachable) = (false, false);
+        (server.frozen_until, server.starts_at, server.maintained_until) = (0, 0, 0);
         server.off_until = server.off_until.max(self.now + SECOND + self.rng.duration());
         self.tell(format_args!("server {at} is off"));
         if self.servers[at].drbd.blocks.lose_power(&mut self.rng) {
@@ -84,6 +95,9 @@ impl World {
         let server = &mut self.servers[at];
         if self.rng.one_in(30 * SECOND) {
             server.drbd.blocks.flush();
+        }
+        if self.now >= server.maintained_until {
+            server.maintenance = Maintenance::Off;
         }
         if !server.is_running && self.now >= server.starts_at {
             server.member = Some(Member::new(PAIR_ID, Side::BOTH[at], server.note.clone()));
@@ -109,6 +123,9 @@ impl World {
                 return;
             }
             self.servers[at].next_look = self.now + if report.problem.is_some() { SECOND } else { 1 };
+            if member.needs_reading(&report.facts) && self.rng.one_in(3 * SECOND) {
+                self.servers[at].drbd.kernel.is_read = true;
+            }
             self.servers[at].problem.clone_from(&report.problem);
             if let Some(call) = call {
                 self.answer(&call, Some(report));

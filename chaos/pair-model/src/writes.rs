@@ -62,7 +62,10 @@ impl World {
             self.servers[at].drbd.kernel.owes_flush = false;
             self.servers[at].drbd.blocks.flush();
         }
-        let write = self.servers[at].drbd.kernel.write?;
+        let is_hung = self.is_disk_hung(at);
+        let kernel = &mut self.servers[at].drbd.kernel;
+        kernel.hung_ticks = if is_hung { kernel.hung_ticks + 1 } else { 0 };
+        let write = kernel.write?;
         if write.stage == Stage::Flushing { self.step_flush(at, write) } else { self.step_data(at, write) }
     }
 

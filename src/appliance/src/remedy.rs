@@ -20,6 +20,7 @@ pub enum Remedy<'a> {
     /// Without a node if that is not known.
     Cut(&'a VolumeId, Option<&'a NodeId>),
     EndLogins,
+    EndMaintenance,
     StartService,
     ServiceLog,
     StopService,
@@ -58,6 +59,7 @@ impl Site {
                 own(&format!("cut {volume} {}", node.map_or("NODE", NodeId::as_str)))
             }
             Remedy::EndLogins => own("end-logins"),
+            Remedy::EndMaintenance => own("maintenance end"),
             Remedy::StartService => format!("`systemctl start {}`", self.service_unit()),
             Remedy::ServiceLog => format!("`journalctl -u {}`", self.service_unit()),
             Remedy::StopService => format!("`systemctl stop {}`", self.service_unit()),

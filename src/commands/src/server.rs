@@ -12,6 +12,7 @@ use anyhow::{bail, ensure};
 use backend::{Remedy, Site};
 use clap::{Args, Subcommand};
 use state_machine::{ApplianceName, NodeId, VolumeId};
+use storage_server::pair::maintenance;
 use storage_server::{Finding, Pool, Restored, ServerConfig, Verdict};
 
 use crate::failure::Failure;
@@ -83,6 +84,11 @@ enum Action {
     Pair,
     /// Compare the two copies of a mirrored pool while they serve; blocks that differ are then copied from the primary
     Verify,
+    /// On the primary of a pair: unmount the pool for a repair while it stays mirrored, or serve it again
+    Maintenance {
+        #[command(subcommand)]
+        step: MaintenanceStep,
+    },
     /// Create all exports again, and remove those without a record; the unit rds-csi-exports runs this at boot
     Restore {
         /// Also if the pool may be an older copy. A node that was cut off since could then write again
@@ -108,6 +114,14 @@ enum Action {
         #[arg(long, required = true)]
         nodes_are_off: bool,
     },
+}
+
+#[derive(Debug, Subcommand)]
+enum MaintenanceStep {
+    /// Unmount the pool, and name the device to work on. I/O on the nodes waits until the end
+    Begin,
+    /// Mount and serve the pool again
+    End,
 }
 
 pub async fn run(arguments: ServerArguments) -> Result<(), Failure> {
@@ -178,6 +192,17 @@ impl Action {
                     text::units::size(differing_bytes)
                 );
                 print("the copies are equal\n")
+            }
+            Self::Maintenance { step: MaintenanceStep::Begin } => {
+                let (device, end) =
+                    (maintenance::begin(&config)?, config.site().command(Remedy::EndMaintenance));
+                print(&format!(
+                    "the pool is unmounted, and I/O waits. Work only on {device}, not on the disk below it, and then run {end}\n"
+                ))
+            }
+            Self::Maintenance { step: MaintenanceStep::End } => {
+                maintenance::end(&config)?;
+                print("the pool is served again\n")
             }
             Self::Stop if config.pair.is_some() => {
                 let stop = config.site().command(Remedy::StopService);

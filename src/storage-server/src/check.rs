@@ -19,6 +19,7 @@ use crate::pair;
 use crate::platform::Platform;
 use crate::pool::Pool;
 use crate::settings::Unapplied;
+pub(crate) use machine::kernel_version;
 
 /// Maximum number of problems that one finding spells out.
 const MAX_LISTED: usize = 10;

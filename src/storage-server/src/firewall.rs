@@ -97,13 +97,17 @@ pub(crate) fn with_port_silent<T>(port: u16, work: impl FnOnce() -> T) -> io::Re
 
 /// Drops the port's packets in both directions until [`open_after_takeover`].
 pub(crate) fn close(port: u16) -> io::Result<()> {
+    nft(&[&closing_rules(port)])
+}
+
+pub(crate) fn closing_rules(port: u16) -> String {
     let table = format!("{TABLE}_pair_{port}");
-    nft(&[&format!(
+    format!(
         "add table {table}; delete table {table}; add table {table}; \
          add chain {table} input {{ type filter hook input priority filter; }}; \
          add chain {table} output {{ type filter hook output priority filter; }}; \
          add rule {table} input tcp dport {port} drop; add rule {table} output tcp sport {port} drop"
-    )])
+    )
 }
 
 /// Opens the port, but lets the connections to the former primary time out: a reset would cause the SIGPIPE that

@@ -13,6 +13,7 @@ use appliance::Remedy;
 use crate::config::ServerConfig;
 use crate::durable::at;
 use crate::file_system::{self, FileSystem, is_mount_point};
+use crate::pair;
 use crate::platform::Platform;
 use crate::pool::size;
 use crate::records::Records;
@@ -118,11 +119,8 @@ impl Part {
 
 /// Grows the pool, which may be in use. Returns the lines of a report.
 pub fn grow(config: &ServerConfig, is_dry_run: bool) -> io::Result<Vec<String>> {
-    if config.pair.is_some() {
-        return Err(io::Error::other(
-            "this pool is mirrored, and a pair cannot grow; add a further pool, as pools.md describes. Nothing was changed",
-        ));
-    }
+    let mirror = config.pair.as_ref().map(|_| pair::growth::grow_device(config, MIN_ROOM_BYTES, is_dry_run));
+    let mut lines = Vec::from_iter(mirror.transpose()?.flatten());
     // Without its disk, the directory is on the system's file system.
     Records::open(config, &Platform::of(config))?;
     if !file_system::has_own_disk(config) {
@@ -130,12 +128,12 @@ pub fn grow(config: &ServerConfig, is_dry_run: bool) -> io::Result<Vec<String>> 
             "this simulated pool has no disk of its own; change capacity_bytes instead",
         ));
     }
-    let (parts, mut lines) = (Part::all(config)?, Vec::new());
+    let (parts, is_explained) = (Part::all(config)?, !lines.is_empty());
     let unpartitioned = Vec::from_iter(parts.iter().filter_map(|part| part.unpartitioned(config)));
     if !parts.iter().any(Part::has_room) && !unpartitioned.is_empty() {
         return Err(io::Error::other(format!("{}. Nothing was changed", unpartitioned.join("; "))));
     }
-    for part in &parts {
+    for part in parts.iter().filter(|part| part.has_room() || !is_explained) {
         lines.push(if !part.has_room() {
             format!("{}: nothing to grow. Enlarge the disk, and run {}", part.describe(), part.steps(config))
         } else if is_dry_run {

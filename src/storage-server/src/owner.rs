@@ -212,6 +212,11 @@ impl Owner {
         self.state.lock().may_open = true;
     }
 
+    /// See [`Pool::probing_since`].
+    pub(crate) fn probing_since(&self) -> Option<Instant> {
+        self.state.lock().open.as_ref()?.probing_since()
+    }
+
     /// From now on no request begins, and no caller gets an answer. It never waits for the disk.
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();

@@ -37,8 +37,10 @@ const RELEASED_PROGRAM: &str = "bin/rds-csi-released";
 const RELEASED_LOGIN: &str =
     "#!/bin/sh\nexec /usr/bin/setpriv --bounding-set=-all,+net_admin rds-csi storage-server serve\n";
 
-/// Less than `mkfs.xfs` supports, as a resynchronization manages only a few MiB/s in emulation.
-const DISK_BYTES: u64 = 144 << 20;
+/// The pool's partition can grow up to this.
+const DISK_BYTES: u64 = 200 << 20;
+/// What DRBD needs behind the pool.
+const METADATA_BYTES: u64 = 44 << 10;
 const PAIR_ID: u32 = 7;
 const FILE_SYSTEM: &str = "5ca1ab1e-0000-4000-8000-000000000001";
 /// The last byte of each server's addresses, and that of the floating one.
@@ -48,8 +50,10 @@ const FLOATING_NUMBER: u8 = 9;
 /// Which version has set the pair up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// The disks' caches are off, and have to be.
+    /// The disks' caches are off, and have to be. Both disks end with DRBD's metadata.
     Present,
+    /// The same, but the first disk had no room for that.
+    Converted,
     /// The caches are on. The members are those of 0.3.0 until [`ServerPair::upgrade`].
     Released,
 }
@@ -59,6 +63,8 @@ struct Server {
     vm: Vm,
     boots_with_cache: bool,
     runs_release: bool,
+    has_metadata_on_disk: bool,
+    partition_bytes: u64,
     /// The pool's, and the one for the state directory.
     disks: [HostDisk; 2],
 }
@@ -78,6 +84,11 @@ fn on_host(number: u8) -> Ipv4Addr {
 }
 
 impl ServerPair {
+    /// Less than `mkfs.xfs` supports, as a resynchronization manages only a few MiB/s in emulation.
+    pub const POOL_BYTES: u64 = 144 << 20;
+    /// It begins with the disk, and only the kernel knows of it.
+    pub const PARTITION: &str = "/dev/vda1";
+
     /// Boots the first server as a single one that has the floating address, and adds its pool to the cluster.
     pub async fn add_single_to(lab: &mut VmLab, kernel: Kernel, origin: Origin) -> Result<Self> {
         let (maker, ssh_port) = (lab.maker(), free_port()?);
@@ -90,6 +101,7 @@ impl ServerPair {
         let contents = Contents {
             agent: tools::vm_agent()?,
             more_modules: &["drbd"],
+            more_tools: &[("util-linux", &["addpart", "resizepart"])],
             more_programs: &programs,
             more_files: &[(
                 "/usr/lib/rds-csi/drbd-handler",
@@ -109,8 +121,9 @@ impl ServerPair {
         pair.boot_machine(lab, 0).await?;
         pair.guest(0).write(SERVER_SETTINGS, "overcommit_percent = 900\n").await?;
         let single = format!(
-            "mount /dev/vda {POOL}; rds-csi storage-server init; rds-csi storage-server restore
-            ip addr add {FLOATING_ADDRESS}/32 dev eth1"
+            "mount {} {POOL}; rds-csi storage-server init; rds-csi storage-server restore
+            ip addr add {FLOATING_ADDRESS}/32 dev eth1",
+            Self::PARTITION
         );
         pair.guest(0).sh(&single).await?;
         pair.guest(0).spawn(target::SERVICE, &Vec::from_iter(target::RUN_SERVICE.split(' '))).await?;
@@ -121,15 +134,9 @@ impl ServerPair {
     /// Does what `setup` does on both servers, and then tells the controllers.
     pub async fn mirror(&mut self, lab: &mut VmLab, takes_over_automatically: bool) -> Result<()> {
         self.boot_machine(lab, 1).await?;
-        let secret = "0".repeat(48);
         for (index, note) in [Note::of_founder(PAIR_ID, Side::First), Note::default()].iter().enumerate() {
             let guest = self.guest(index);
-            guest.write(&Self::kept("secret"), &secret).await?;
-            guest.write(&Self::kept("note.json"), &serde_json::to_string(note)?).await?;
-            if self.origin == Origin::Present {
-                guest.write(&Self::kept("no-cache"), "").await?;
-            }
-            guest.sh("sync").await?;
+            self.set_up(index, note).await?;
             if index == 0 {
                 // With the pair's settings first, so that no login goes on as that of a single server.
                 guest.write(SERVER_SETTINGS, &settings(index)).await?;
@@ -138,6 +145,33 @@ impl ServerPair {
             self.start_member(index).await?;
         }
         self.set_automatic_takeover(lab, takes_over_automatically).await
+    }
+
+    async fn set_up(&self, index: usize, note: &Note) -> Result<()> {
+        let guest = self.guest(index);
+        guest.write(&Self::kept("secret"), &"0".repeat(48)).await?;
+        guest.write(&Self::kept("note.json"), &serde_json::to_string(note)?).await?;
+        if self.origin != Origin::Released {
+            guest.write(&Self::kept("no-cache"), "").await?;
+        }
+        if self.servers[index].has_metadata_on_disk {
+            guest.write(&Self::kept("metadata-on-disk"), "").await?;
+        }
+        guest.sh("sync").await.map(drop)
+    }
+
+    /// Boots with nothing but the pool's disk, and does what `setup --join` does.
+    pub async fn reinstall(&mut self, lab: &mut VmLab, index: usize) -> Result<()> {
+        self.boot_machine(lab, index).await?;
+        self.guest(index).sh(&format!("rm -r {STATE_DIRECTORY}/*")).await?;
+        self.set_up(index, &Note::default()).await?;
+        self.start_member(index).await
+    }
+
+    pub async fn enlarge_disk(&mut self, index: usize, by_bytes: u64) -> Result<()> {
+        self.servers[index].partition_bytes += by_bytes;
+        let sectors = self.servers[index].partition_bytes / 512;
+        self.guest(index).sh(&format!("resizepart /dev/vda 1 {sectors}")).await.map(drop)
     }
 
     pub async fn set_automatic_takeover(&self, lab: &mut VmLab, is_on: bool) -> Result<()> {
@@ -174,7 +208,8 @@ impl ServerPair {
 
     async fn boot_machine(&mut self, lab: &mut VmLab, index: usize) -> Result<()> {
         let switch_cache = cache_switch(self.servers[index].boots_with_cache);
-        let runs_release = self.servers[index].runs_release;
+        let (runs_release, sectors) =
+            (self.servers[index].runs_release, self.servers[index].partition_bytes / 512);
         let (vm, number) = (&mut self.servers[index].vm, NUMBERS[index]);
         vm.machine.start()?;
         vm.wait_until_up().await?;
@@ -182,7 +217,7 @@ impl ServerPair {
         let client_key = target::copy_keys(&vm.guest, &lab.cluster().directory().join("ssh")).await?;
         let script = format!(
             "ip addr add 10.0.1.{number}/24 dev eth2; ip link set eth2 mtu 9000 up
-            mount -t debugfs debugfs /sys/kernel/debug; {switch_cache}
+            mount -t debugfs debugfs /sys/kernel/debug; {switch_cache}; addpart /dev/vda 1 0 {sectors}
             mkdir -p {POOL} {STATE_DIRECTORY} /var/lock /var/lib/drbd; mount /dev/vdb {STATE_DIRECTORY}"
         );
         vm.guest.sh(&script).await?;
@@ -250,6 +285,11 @@ impl ServerPair {
         &self.servers[index].disks[0]
     }
 
+    /// That of the state directory.
+    pub fn system_disk(&self, index: usize) -> &HostDisk {
+        &self.servers[index].disks[1]
+    }
+
     pub fn guest(&self, index: usize) -> &Guest {
         &self.servers[index].vm.guest
     }
@@ -299,9 +339,10 @@ fn cache_switch(has_cache: bool) -> String {
 
 fn settings(index: usize) -> String {
     format!(
-        "overcommit_percent = 900\n[pair]\nid = {PAIR_ID}\nside = '{}'\ndisk = '/dev/vda'\nfile_system = '{FILE_SYSTEM}'\n\
+        "overcommit_percent = 900\n[pair]\nid = {PAIR_ID}\nside = '{}'\ndisk = '{}'\nfile_system = '{FILE_SYSTEM}'\n\
          link = '10.0.1.{}:7789'\npeer = '10.0.1.{}:7789'\nfloating_address = '{FLOATING_ADDRESS}'\ninterface = 'eth1'\n",
         Side::BOTH[index].name(),
+        ServerPair::PARTITION,
         NUMBERS[index],
         NUMBERS[1 - index]
     )
@@ -311,7 +352,10 @@ impl Server {
     fn new(maker: &Maker<'_>, index: usize, ssh_port: u16, origin: Origin) -> Result<Self> {
         let (name, number) = (format!("pair-{index}"), NUMBERS[index]);
         let path = |what: &str| maker.directory.join(format!("{name}-{what}"));
-        let mkfs_xfs = format!("mkfs.xfs -q --unsupported -s size=4096 -m {XFS_FEATURES},uuid={FILE_SYSTEM}");
+        let mkfs_xfs = format!(
+            "mkfs.xfs -q --unsupported -s size=4096 -d size={} -m {XFS_FEATURES},uuid={FILE_SYSTEM}",
+            ServerPair::POOL_BYTES
+        );
         let disks = [
             HostDisk::serve(&image(path("pool.img"), DISK_BYTES, &mkfs_xfs)?)?,
             HostDisk::serve(&image(path("state.img"), target::STATE_DISK_BYTES, "mkfs.ext4 -q -b 4096")?)?,
@@ -326,7 +370,16 @@ impl Server {
         let ssh = SocketAddrV4::new(on_host(number), ssh_port);
         let (vm, is_released) =
             (maker.server_of_pair(&name, number, ssh, arguments)?, origin == Origin::Released);
-        Ok(Self { vm, boots_with_cache: is_released, runs_release: is_released, disks })
+        let has_metadata_on_disk = matches!((origin, index), (Origin::Present, _) | (Origin::Converted, 1));
+        let partition_bytes = ServerPair::POOL_BYTES + if has_metadata_on_disk { METADATA_BYTES } else { 0 };
+        Ok(Self {
+            vm,
+            boots_with_cache: is_released,
+            runs_release: is_released,
+            has_metadata_on_disk,
+            partition_bytes,
+            disks,
+        })
     }
 }
 

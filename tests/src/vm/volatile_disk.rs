@@ -110,6 +110,8 @@ struct Faults {
     /// A flush waits for the end of `holds_flushes`.
     is_holding: AtomicBool,
     is_off: AtomicBool,
+    /// The offset of a block that cannot be read until it is written; 0 for none.
+    bad_block: AtomicU64,
 }
 
 impl Faults {
@@ -165,6 +167,11 @@ impl HostDisk {
         self.faults.is_broken.store(is_broken, Relaxed);
     }
 
+    /// Like a bad sector, the block fails each read until it is written.
+    pub fn spoil_block(&self, offset: u64) {
+        self.faults.bad_block.store(offset, Relaxed);
+    }
+
     pub fn fail_next_flush(&self) {
         self.faults.fails_next_flush.store(true, Relaxed);
     }
@@ -187,16 +194,17 @@ impl HostDisk {
         self.faults.is_off.store(true, Relaxed);
     }
 
-    /// The numbers of the blocks in which the durable contents of two disks differ.
-    pub fn differences(&self, other: &Self) -> io::Result<Vec<usize>> {
+    /// The numbers of the blocks in which the durable contents of two disks differ, within their first bytes.
+    pub fn differences(&self, other: &Self, bytes: usize) -> io::Result<Vec<usize>> {
         let (own, other) = (std::fs::read(&self.image)?, std::fs::read(&other.image)?);
-        let blocks = own.chunks(BLOCK_BYTES).zip(other.chunks(BLOCK_BYTES)).enumerate();
+        let blocks =
+            own.chunks(BLOCK_BYTES).zip(other.chunks(BLOCK_BYTES)).take(bytes / BLOCK_BYTES).enumerate();
         Ok(blocks.filter(|(_, (own, other))| own != other).map(|(number, _)| number).collect())
     }
 
-    pub fn damage_last_block(&self) -> io::Result<()> {
+    pub fn damage_block_before(&self, end: u64) -> io::Result<()> {
         let image = OpenOptions::new().write(true).open(&self.image)?;
-        image.write_all_at(b"damage", image.metadata()?.len() - BLOCK_BYTES as u64)
+        image.write_all_at(b"damage", end - BLOCK_BYTES as u64)
     }
 }
 
@@ -215,6 +223,15 @@ fn serve_qemu(image: &Path, mut socket: UnixStream, faults: &Faults) -> io::Resu
         if request.command == Command::Flush && faults.fails_next_flush.swap(false, Relaxed) {
             socket.write_all(&request.failure())?;
             continue;
+        }
+        let bad_block = faults.bad_block.load(Relaxed);
+        if bad_block != 0 && (request.offset..request.offset + request.data.len() as u64).contains(&bad_block)
+        {
+            if request.command == Command::Read {
+                socket.write_all(&request.failure())?;
+                continue;
+            }
+            faults.bad_block.store(0, Relaxed);
         }
         if request.command == Command::Flush {
             faults.await_flush()?;

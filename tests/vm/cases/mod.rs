@@ -16,9 +16,12 @@ mod migration;
 mod outage;
 mod pair;
 mod pair_caches;
+mod pair_disks;
+mod pair_maintenance;
 mod pair_mistakes;
 mod pair_pauses;
 mod pair_recovery;
+mod pair_stalls;
 mod power_cuts;
 mod read_only;
 mod refusals;
@@ -101,6 +104,9 @@ const LINUX: &[Case] = &[
     case!("linux_pair_loses_its_ledger_long", pair_recovery::loses_its_ledger),
     case!("linux_pair_mistakes_long", pair_mistakes::are_harmless),
     case!("linux_pair_released_with_caches_long", pair_caches::released),
+    case!("linux_pair_stalls_long", pair_stalls::end_in_a_takeover),
+    case!("linux_pair_small_faults_long", pair_disks::small_faults_stay_small),
+    case!("linux_pair_maintenance_long", pair_maintenance::keeps_the_copies_equal),
     case!("linux_pair_pauses_long", pair_pauses::measure),
     case!("linux_deposed_leader_long", cuts::deposed_leader),
     case!("linux_unflushed_write_survives", server::unflushed_write),

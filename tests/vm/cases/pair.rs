@@ -292,7 +292,7 @@ async fn failed_disk(pair: &mut Mirrored<'_>) -> Result<()> {
 async fn damaged_copy(pair: &mut Mirrored<'_>) -> Result<()> {
     let (_, standby) = pair.roles().await?;
     let before = pair.state().await?.epoch;
-    pair.servers.disk(standby).damage_last_block()?;
+    pair.servers.disk(standby).damage_block_before(ServerPair::POOL_BYTES)?;
     let printed = pair.verify().await?;
     ensure!(printed.contains("the copies differ in 4 KiB"), "{printed}");
     pair.until("the standby counts as stale", |now| now.epoch > before).await?;

@@ -30,11 +30,6 @@ pub(super) async fn released(lab: &mut VmLab) -> Result<()> {
     pair.finish(result).await
 }
 
-async fn until_on(pair: &Mirrored<'_>, index: usize, script: &str) -> Result<()> {
-    let server = pair.servers.guest(index);
-    server.eventually(script, PROGRESS_MS, async || server.sh(script).await).await.map(drop)
-}
-
 async fn hold_a_flush(pair: &Mirrored<'_>, index: usize) -> Result<()> {
     let disk = pair.servers.disk(index);
     disk.hold_flushes(true);
@@ -53,7 +48,7 @@ async fn upgrade(pair: &mut Mirrored<'_>) -> Result<()> {
     })
     .await?;
     pair.servers.upgrade(standby).await?;
-    until_on(pair, standby, &format!("grep cached_in {}", ServerPair::kept("note.json"))).await?;
+    pair.until_on(standby, &format!("grep cached_in {}", ServerPair::kept("note.json"))).await?;
     pair.expect_healed("an upgrade of the standby").await?;
     power_cut_during_a_flush(pair).await?;
     pair.servers.upgrade(primary).await?;
@@ -85,11 +80,11 @@ async fn stop_during_a_flush(pair: &mut Mirrored<'_>, idle: &Volume) -> Result<(
     hold_a_flush(pair, primary).await?;
     // The flush that is held may be a part of a write of the log, which DRBD does release.
     server.spawn("flush", &["sync", "/dev/drbd4420"]).await?;
-    until_on(pair, primary, "grep -q '^State:.D' /proc/$(pidof sync)/status").await?;
+    pair.until_on(primary, "grep -q '^State:.D' /proc/$(pidof sync)/status").await?;
     pair.servers.guest(standby).terminate(MEMBER).await?;
-    until_on(pair, primary, "grep ' s---' /proc/drbd").await?;
+    pair.until_on(primary, "grep ' s---' /proc/drbd").await?;
     pair.servers.disk(primary).hold_flushes(false);
-    until_on(pair, primary, "grep ' lo:0 ' /proc/drbd").await?;
+    pair.until_on(primary, "grep ' lo:0 ' /proc/drbd").await?;
     pair.servers.start_member(primary).await?;
     pair.until_alone().await?;
 

@@ -136,8 +136,10 @@ async fn mounted_by_hand(pair: &mut Mirrored<'_>) -> Result<()> {
     let standby = change_standby(pair, &format!("mount -t tmpfs other {POOL}")).await?;
     pair.until("the mount is named", |now| now.servers[standby].problem.contains("another file system"))
         .await?;
-    let script =
-        format!("umount {POOL}; mount /dev/vda {POOL}; xfs_io -f -c 'pwrite -q 0 8m' -c fsync {POOL}/stray");
+    let script = format!(
+        "umount {POOL}; mount -t xfs {} {POOL}; xfs_io -f -c 'pwrite -q 0 8m' -c fsync {POOL}/stray",
+        ServerPair::PARTITION
+    );
     change_standby(pair, &script).await?;
     pair.expect_healed("the standby's disk was mounted by hand").await?;
     pair.expect_equal_copies().await

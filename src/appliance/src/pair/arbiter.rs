@@ -7,10 +7,13 @@ use planted::Bug;
 use state_machine::{ClusterId, Incarnation, Pair, PairChange, PairPhase, Side};
 use thiserror::Error;
 
-use super::report::{Disk, Link, Report};
+use super::member::Advice;
+use super::report::{Disk, Link, Maintenance, Reading, Report, Writing};
 
 /// After this silence the leader no longer waits for a server. Only availability depends on it.
 const GONE_AFTER: Duration = Duration::from_secs(3);
+/// A switch-over or a takeover that has not promoted the standby by then goes another way.
+const STEP_LIMIT: Duration = Duration::from_secs(90);
 
 /// What the leader has from one server.
 #[derive(Debug, Clone, Copy)]
@@ -64,6 +67,10 @@ pub enum Refused {
         "the standby has rebooted or lost its disk since it last saw the primary, so it may lack acknowledged writes"
     )]
     Rebooted,
+    #[error("the standby could not serve; `ctl pair` shows why")]
+    Unable,
+    #[error("the pool is unmounted for maintenance; end that on the primary first")]
+    InMaintenance,
     #[error("the primary does not serve the pool together with the standby")]
     NotMirroring,
     #[error("the other server serves the pool; use a switch-over, or power that server off first")]
@@ -117,6 +124,10 @@ pub struct Situation<'a> {
     /// This cluster has claimed the pool, or has taken it over in a restore or a rebuild.
     pub owns_pool: bool,
     pub takes_over_automatically: bool,
+    /// For how long this leader has known the record.
+    pub unchanged_for: Duration,
+    /// The leader has had no answer from the floating address for a while. It tries that during [`Self::misses_primary`].
+    pub misses_pool: bool,
 }
 
 impl<'a> Situation<'a> {
@@ -179,13 +190,17 @@ impl<'a> Situation<'a> {
 
     /// The table of transitions: the first row that matches counts. The record must not be older than the reports.
     pub fn decide(&self) -> Option<PairChange> {
-        use PairChange::{AdmitStandby, BeginTakeover, ConfirmStandby, GoAlone, Mirror, Promote};
+        use PairChange::{
+            AdmitStandby, BeginSwitchOver, BeginTakeover, ConfirmStandby, GoAlone, Mirror, Promote,
+        };
         use Primary::{Behind, Connected, CutOff, Dead};
         use Standby::{Current, Stale};
         use State::*;
 
-        let serves = self.primary().is_some_and(|primary| primary.facts.is_serving());
-        let are_equal = self.are_copies_equal();
+        let is_source = self.primary().is_some_and(|primary| primary.facts.is_source());
+        let cannot_write = self.primary().is_some_and(|primary| primary.facts.cannot_write());
+        let (are_equal, is_able) = (self.are_copies_equal(), self.is_standby_able());
+        let is_overdue = self.unchanged_for >= STEP_LIMIT;
         match (self.state(), self.primary_state(), self.standby_state()) {
             (Mismatched | Foreign, _, _) => None,
             (Unadopted, _, _) => self.adoption().ok(),
@@ -193,9 +208,13 @@ impl<'a> Situation<'a> {
                 adopt([one, other])
             }
 
-            (Alone, _, _) if serves && self.is_standby_prepared() => Some(AdmitStandby),
-            (Resynchronizing, _, _) if serves && are_equal => Some(Mirror),
+            (Alone, _, _) if is_source && self.is_standby_prepared() => Some(AdmitStandby),
+            (Resynchronizing, _, _) if is_source && are_equal => Some(Mirror),
             (Confirming, _, _) if are_equal => self.flushed_incarnation().map(ConfirmStandby),
+
+            (Mirrored | SwitchingOver, _, Current) if is_able && cannot_write => Some(BeginTakeover),
+            (Mirrored, Connected, Current) if is_able && self.is_unreachable() => Some(BeginSwitchOver),
+            (Mirrored, Primary::Unknown, Current) if is_able && self.is_unreachable() => Some(BeginTakeover),
             (Mirrored, _, _) if are_equal && self.has_standby_rebooted() => Some(GoAlone),
             (Mirrored, _, _) if are_equal => None,
 
@@ -203,12 +222,18 @@ impl<'a> Situation<'a> {
             (SwitchingOver, _, _) if are_equal && self.has_stepped_down() => Some(GoAlone),
 
             (Confirming | Mirrored | SwitchingOver, CutOff, _) => Some(GoAlone),
-            (Mirrored | SwitchingOver, Behind, Current) => Some(BeginTakeover),
-            (Mirrored | SwitchingOver, Dead, Current) if self.takes_over_automatically => Some(BeginTakeover),
-            (SwitchingOver, _, _) if self.has_problem() || self.is_standby_gone() => Some(Mirror),
+            (Mirrored | SwitchingOver, Behind, Current) if is_able => Some(BeginTakeover),
+            (Mirrored | SwitchingOver, Dead, Current) if is_able && self.takes_over_automatically => {
+                Some(BeginTakeover)
+            }
+            (SwitchingOver, Primary::Unknown, Current) if is_able && is_overdue => Some(BeginTakeover),
+            (SwitchingOver, _, _) if is_overdue || self.has_problem() || self.is_standby_gone() => {
+                Some(Mirror)
+            }
 
             (TakingOver, _, Current) if self.has_standby_cut_link() => Some(Promote),
             (TakingOver, Connected | CutOff, Stale) => Some(GoAlone),
+            (TakingOver, Connected | CutOff, _) if is_overdue => Some(GoAlone),
 
             (Adopting | Alone | Resynchronizing | Confirming | Mirrored | SwitchingOver | TakingOver, ..) => {
                 None
@@ -260,6 +285,32 @@ impl<'a> Situation<'a> {
             _ if self.standby().is_some() || self.is_standby_gone() => Standby::Stale,
             _ => Standby::Unknown,
         }
+    }
+
+    /// What goes to both servers with the record.
+    pub fn advice(&self) -> Advice {
+        Advice {
+            keeps_failed_copy: self.primary().is_none_or(|it| it.facts.reading == Reading::Unproven),
+            wants_reading: self
+                .standby()
+                .is_some_and(|it| it.note.is_behind && it.facts.incarnation.is_some()),
+        }
+    }
+
+    fn is_standby_able(&self) -> bool {
+        self.standby().is_some_and(|standby| standby.checks.obstacle.is_none())
+    }
+
+    /// Whether the standby gets no answer from the floating address, and the primary gives no reason for that.
+    pub fn misses_primary(&self) -> bool {
+        let should_answer =
+            self.pair.is_some_and(|pair| self.serves(pair.primary) || self.seen(pair.primary).is_gone());
+        should_answer && self.standby().is_some_and(|standby| standby.checks.misses_primary)
+    }
+
+    /// The standby or the leader alone may have lost the network itself.
+    fn is_unreachable(&self) -> bool {
+        self.misses_primary() && self.misses_pool
     }
 
     fn are_copies_equal(&self) -> bool {
@@ -343,6 +394,9 @@ impl<'a> Situation<'a> {
         use State::{Adopting, Foreign, Mirrored, Mismatched, TakingOver, Unadopted};
 
         let mirrors = self.primary().is_some_and(|it| it.facts.is_serving() && it.facts.is_mirroring());
+        let writes =
+            self.primary().is_some_and(|it| it.facts.is_serving() && it.facts.writing == Writing::Prompt);
+        let is_in_maintenance = self.primary().is_some_and(|it| it.facts.maintenance != Maintenance::Off);
         match (request, self.state(), self.pair) {
             _ if self.are_strangers() => Err(Refused::Strangers),
             (Adopt, _, _) => self.adoption(),
@@ -350,12 +404,17 @@ impl<'a> Situation<'a> {
 
             (_, Mismatched | Foreign | Unadopted | Adopting, _) => Err(Refused::NotAdopted),
             (_, _, Some(pair)) if let Err(refused) = self.promotable(&pair) => Err(refused),
+            _ if !self.is_standby_able() => Err(Refused::Unable),
 
+            (SwitchOver, _, _) if is_in_maintenance => Err(Refused::InMaintenance),
+            (SwitchOver, _, _) if mirrors && self.misses_primary() && !self.misses_pool => {
+                Err(Refused::Unable)
+            }
             (SwitchOver, _, _) if !mirrors => Err(Refused::NotMirroring),
             (SwitchOver, Mirrored, _) => Ok(PairChange::BeginSwitchOver),
             (SwitchOver, _, _) => Err(Refused::Changing),
 
-            (TakeOver, _, Some(pair)) if self.serves(pair.primary) => Err(Refused::PrimaryServes),
+            (TakeOver, _, _) if writes && !self.misses_primary() => Err(Refused::PrimaryServes),
             (TakeOver, TakingOver, _) => Err(Refused::Changing),
             (TakeOver, _, _) => Ok(PairChange::BeginTakeover),
         }
@@ -367,7 +426,9 @@ impl<'a> Situation<'a> {
         if own.note.cluster.is_none() || own.note.pair.is_none() {
             return Err(Refused::NotAdopted);
         }
-        if self.serves(primary.other()) || own.facts.peer_is_primary && own.facts.is_mirroring() {
+        let has_stalled = self.seen(primary.other()).report().is_some_and(|other| other.facts.cannot_write());
+        let is_mirrored_to = own.facts.peer_is_primary && own.facts.is_mirroring();
+        if self.serves(primary.other()) || is_mirrored_to && !has_stalled {
             return Err(Refused::PrimaryServes);
         }
         Ok(PairChange::Force { id: own.pair_id, primary, above: self.highest_fence() })

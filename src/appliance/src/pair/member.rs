@@ -7,7 +7,7 @@ use std::io;
 use planted::Bug;
 use state_machine::{ClusterId, Incarnation, Pair, PairPhase, Side};
 
-use super::report::{Disk, Facts, Link, Note, Report};
+use super::report::{Checks, Disk, Facts, Link, Maintenance, Note, Reading, Report, Writing};
 
 /// More than any sequence of steps needs. It ends a round in which the kernel undoes them.
 const MAX_STEPS: usize = 16;
@@ -21,6 +21,16 @@ pub const STUCK_REQUEST: &str = "DRBD holds a flush that it will never complete,
 pub struct Order {
     pub cluster: ClusterId,
     pub pair: Pair,
+    pub advice: Advice,
+}
+
+/// What the leader passes from one server to the other. No acknowledged write depends on it, so the ledger does not have it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Advice {
+    /// For the standby: the primary's disk has not proven readable, so a copy whose disk has failed may still be needed.
+    pub keeps_failed_copy: bool,
+    /// For the primary: the standby waits for that proof.
+    pub wants_reading: bool,
 }
 
 /// A change of the machine. Each can be repeated.
@@ -42,16 +52,20 @@ pub enum Action {
     Distrust,
     /// Completes the suspended I/O without the other server.
     Resume,
-    /// Mounts the pool and restores its exports. Returns early if I/O gets suspended.
+    /// Mounts the pool and restores its exports. Returns early if that takes long, or I/O gets suspended.
     Export,
+    /// Withdraws the exports, unmounts, and ends a bypass. Returns early like `Export`.
+    Unexport,
     /// Opens the port, and takes the floating address.
     Open,
     /// Drops the port's packets in both directions, and gives up the floating address.
     Close,
-    /// Withdraws the exports, unmounts, and stops being the primary. Returns early if I/O gets suspended.
+    /// Like `Unexport`, and stops being the primary.
     Retire,
     /// Like `Retire`, but fails the pending I/O, and ends with the disk detached. Fails while the disk has a request.
     Abandon,
+    /// Like `Abandon`, and the next `Export` marks every block as changed and mounts the pool past DRBD.
+    Bypass,
 }
 
 /// A server's kernel and its state directory.
@@ -76,6 +90,7 @@ enum State {
     Detached,
     NewlyCached,
     Deposed,
+    Bypassed,
     Unassigned,
     Primary(PrimaryState, Pair),
     Standby(StandbyState, Pair),
@@ -90,6 +105,8 @@ enum PrimaryState {
     NewlyPromoted,
     Suspended,
     SteppingDown,
+    Admitting,
+    InMaintenance,
     Barred,
     Unexported,
     Closed,
@@ -103,9 +120,10 @@ enum StandbyState {
     TakingOver,
     Mirroring,
     AwaitingLeader,
+    Diskless,
+    Kept,
     Unusable,
     Unprepared,
-    Diskless,
     Prepared,
 }
 
@@ -118,13 +136,14 @@ pub struct Member {
     is_confirmed: bool,
     /// The link at the last flush.
     flushed_with: Option<Link>,
+    advice: Advice,
 }
 
 impl Member {
     pub fn new(pair_id: u32, side: Side, note: Note) -> Self {
         // No ledger has known this pair yet, so none can have promoted the other server.
         let is_confirmed = note.cluster.is_none() && note.pair == Some(Pair::founded_by(pair_id, side));
-        Self { side, pair_id, note, is_confirmed, flushed_with: None }
+        Self { side, pair_id, note, is_confirmed, flushed_with: None, advice: Advice::default() }
     }
 
     /// Accepts the order unless it is late, and does all that can be done now. Call it often, also without an order.
@@ -137,19 +156,26 @@ impl Member {
         let (side, pair_id, note) = (self.side, self.pair_id, self.note.clone());
         let stuck = (facts.has_stuck_request == Some(true)).then(|| STUCK_REQUEST.to_owned());
         let problem = problem.map(|error| error.to_string()).or(stuck);
-        Report { side, pair_id, note, facts, is_flushed, problem }
+        Report { side, pair_id, note, facts, checks: Checks::default(), is_flushed, problem }
+    }
+
+    /// Whether a step of either server waits for [`Reading::Readable`] of this one.
+    pub fn needs_reading(&self, facts: &Facts) -> bool {
+        let is_admitting = self.note.pair.is_some_and(|pair| pair.admits_standby);
+        facts.is_source()
+            && (self.advice.wants_reading || (self.note.is_suspect || facts.is_bypassing) && is_admitting)
     }
 
     /// Before a shutdown. To the other server this looks like a death, so the ledger decides who goes on.
     pub fn leave(&mut self, machine: &mut impl Machine) -> io::Result<()> {
         machine.act(Action::Close)?;
-        let facts = machine.facts()?;
-        let is_stopped = facts.is_suspended || facts.has_stuck_request == Some(true);
-        if facts.is_primary && !is_stopped && facts.disk != Disk::Failed {
-            // If that fails, the rest still has to happen.
-            let _ = machine.act(Action::Retire);
+        let mut facts = machine.facts()?;
+        let can_retire = |facts: &Facts| facts.is_source() && facts.has_stuck_request != Some(true);
+        // If that fails, the rest still has to happen.
+        while can_retire(&facts) && machine.act(Action::Retire).is_ok() {
+            facts = machine.facts()?;
         }
-        if facts.is_primary && facts.disk == Disk::Failed {
+        if facts.is_primary && facts.disk == Disk::Failed && !self.has_lost_nothing(&facts) {
             self.remember(machine, Note { is_behind: true, ..self.note.clone() })?;
         }
         let emptied = self.empty_cache(machine, &facts);
@@ -177,7 +203,11 @@ impl Member {
         if machine.facts()?.disk == Disk::Failed { Ok(()) } else { self.remember(machine, flushed) }
     }
 
-    fn accept(&mut self, machine: &mut impl Machine, Order { cluster, pair }: &Order) -> io::Result<()> {
+    fn accept(
+        &mut self,
+        machine: &mut impl Machine,
+        Order { cluster, pair, advice }: &Order,
+    ) -> io::Result<()> {
         let is_of_another = self.note.cluster.as_ref().is_some_and(|known| known != cluster);
         let is_late = pair.epoch < self.note.fence || pair.epoch == self.note.fence && is_of_another;
         if pair.id != self.pair_id || is_late && !planted::is(Bug::LatePermission) {
@@ -195,7 +225,7 @@ impl Member {
         };
         self.is_confirmed = false;
         self.remember(machine, note)?;
-        self.is_confirmed = names_primary;
+        (self.is_confirmed, self.advice) = (names_primary, *advice);
         Ok(())
     }
 
@@ -229,7 +259,7 @@ impl Member {
         use {Action::*, PrimaryState::*, StandbyState::*, State::*, Step::*};
 
         let note = || self.note.clone();
-        let is_clear = facts.has_stuck_request == Some(false) || planted::is(Bug::StuckFlushIgnored);
+        let is_idle = is_clear(facts) && !facts.is_busy;
         let is_off = facts.link == Link::Off;
         let differs = facts.link == Link::Connected && facts.differing_bytes > 0;
         match self.state(facts) {
@@ -237,9 +267,14 @@ impl Member {
             Detached => Do(Attach),
             NewlyCached => Remember(Note { cached_in: facts.incarnation, ..note() }),
             Deposed => Do(Abandon),
-            Unassigned => Wait,
+            Bypassed if !facts.is_busy => Do(Unexport),
+            Bypassed | Unassigned => Wait,
 
             Primary(Failed, pair) if self.is_forced(&pair) => Do(Abandon),
+            Primary(Failed, _) if self.has_lost_nothing(facts) && !self.note.is_suspect => {
+                Remember(Note { is_suspect: true, ..note() })
+            }
+            Primary(Failed, _) if self.has_lost_nothing(facts) => Do(Bypass),
             Primary(Failed, _) if facts.is_primary && !self.note.is_behind => {
                 Remember(Note { is_behind: true, ..note() })
             }
@@ -252,37 +287,41 @@ impl Member {
             }
             Primary(NewlyPromoted, pair) => Remember(self.note_of_primary(&pair, facts)),
             Primary(Suspended, pair) if is_alone(&pair) => Do(Resume),
-            Primary(SteppingDown, _) if is_clear => Do(Retire),
-            Primary(Unexported, _) => Do(Export),
+            Primary(SteppingDown, _) if is_idle => Do(Retire),
+            Primary(Admitting, _) if self.note.is_suspect => Remember(Note { is_suspect: false, ..note() }),
+            Primary(Admitting, _) => Do(Connect { gives_way: false }),
+            Primary(InMaintenance, _) if is_idle && facts.maintenance == Maintenance::Asked => Do(Unexport),
+            Primary(Unexported, _) if !facts.is_busy => Do(Export),
             Primary(Closed, _) => Do(Open),
-            Primary(Serving, pair) if pair.admits_standby && is_off && is_clear => {
-                Do(Connect { gives_way: false })
-            }
             // DRBD copies what a verification has found only at the next connection.
-            Primary(Serving, pair) if is_alone(&pair) && differs => Do(Disconnect),
-            Primary(Failed | Unpromoted | Suspended | SteppingDown | Barred | Serving, _) => Wait,
+            Primary(InMaintenance | Serving, pair) if is_alone(&pair) && differs => Do(Disconnect),
+            Primary(Failed | Unpromoted | Suspended | SteppingDown, _) => Wait,
+            Primary(InMaintenance | Barred | Unexported | Serving, _) => Wait,
 
             Standby(NewlyAhead, _) => Remember(Note { is_ahead: true, ..note() }),
-            Standby(Ahead | TakingOver, _) if !is_off => Do(Disconnect),
-            Standby(Unusable, pair) => Record(Forget, self.fresh_note(&pair)),
-            Standby(Unprepared, _) => Remember(Note { unflushed_in: facts.incarnation, ..note() }),
+            Standby(Ahead | TakingOver | Kept, _) if !is_off => Do(Disconnect),
+            Standby(Diskless, _) if !self.note.is_behind => Remember(Note { is_behind: true, ..note() }),
             Standby(Diskless, _) => Do(Abandon),
+            Standby(Unusable, pair) => Record(Forget, Note { is_suspect: false, ..self.fresh_note(&pair) }),
+            Standby(Unprepared, _) => Remember(Note { unflushed_in: facts.incarnation, ..note() }),
             // Before the admission, a primary with a stuck request may still be listening.
             Standby(Prepared, pair) if pair.admits_standby && is_off => Do(Connect { gives_way: true }),
-            Standby(Ahead | TakingOver | Mirroring | AwaitingLeader | Prepared, _) => Wait,
+            Standby(Ahead | TakingOver | Mirroring | AwaitingLeader | Kept | Prepared, _) => Wait,
         }
     }
 
     /// The first state whose condition holds, here and in the next two functions.
     fn state(&self, facts: &Facts) -> State {
-        let may_be_open =
-            self.note.pair.is_some_and(|pair| pair.primary == self.side && may_serve(&pair, facts));
+        let own = self.note.pair.filter(|pair| pair.primary == self.side);
+        let ends_bypass = facts.is_bypassing && !own.is_some_and(|pair| needs_bypass(&pair, facts));
+        let may_be_open = own.is_some_and(|pair| may_serve(&pair, facts)) && !ends_bypass;
         match self.note.pair {
             _ if facts.is_open != Some(false) && !may_be_open => State::Exposed,
             _ if facts.incarnation.is_none() => State::Detached,
             _ if facts.has_cache && self.note.cached_in.is_none() => State::NewlyCached,
+            _ if facts.is_primary && own.is_none() => State::Deposed,
+            _ if ends_bypass && !facts.is_suspended => State::Bypassed,
             Some(pair) if pair.primary == self.side => State::Primary(self.primary_state(&pair, facts), pair),
-            _ if facts.is_primary => State::Deposed,
             Some(pair) => State::Standby(self.standby_state(&pair, facts), pair),
             None => State::Unassigned,
         }
@@ -296,6 +335,10 @@ impl Member {
             _ if self.note != self.note_of_primary(pair, facts) => PrimaryState::NewlyPromoted,
             Facts { is_suspended: true, .. } => PrimaryState::Suspended,
             _ if pair.phase == PairPhase::SwitchingOver => PrimaryState::SteppingDown,
+            Facts { link: Link::Off, .. } if pair.admits_standby && self.can_be_copied(facts) => {
+                PrimaryState::Admitting
+            }
+            _ if facts.maintenance != Maintenance::Off => PrimaryState::InMaintenance,
             _ if !may_serve(pair, facts) => PrimaryState::Barred,
             Facts { is_exporting: false, .. } => PrimaryState::Unexported,
             Facts { is_open: None | Some(false), .. } => PrimaryState::Closed,
@@ -315,13 +358,26 @@ impl Member {
             // A note never has the record of an adoption.
             PairPhase::Mirrored | PairPhase::SwitchingOver | PairPhase::Adopting => StandbyState::Mirroring,
             PairPhase::Alone if !self.is_confirmed => StandbyState::AwaitingLeader,
+            PairPhase::Alone if facts.disk == Disk::Failed => StandbyState::Diskless,
+            PairPhase::Alone if note.is_behind && self.advice.keeps_failed_copy => StandbyState::Kept,
             PairPhase::Alone if !is_related || note.is_behind || self.has_lost_blocks(facts) => {
                 StandbyState::Unusable
             }
             PairPhase::Alone if note.unflushed_in != facts.incarnation => StandbyState::Unprepared,
-            PairPhase::Alone if facts.disk == Disk::Failed => StandbyState::Diskless,
             PairPhase::Alone => StandbyState::Prepared,
         }
+    }
+
+    fn can_be_copied(&self, facts: &Facts) -> bool {
+        is_clear(facts)
+            && !facts.is_bypassing
+            && (!self.note.is_suspect || facts.reading == Reading::Readable)
+    }
+
+    /// Whether this server's failed disk is the only copy that counts, and has every acknowledged write.
+    fn has_lost_nothing(&self, facts: &Facts) -> bool {
+        let is_only_copy = self.note.pair.is_some_and(|pair| pair.primary == self.side && is_alone(&pair));
+        is_only_copy && facts.has_failed_alone && !facts.has_cache && !self.note.is_behind
     }
 
     /// Whether the record is that of a forced promotion which this server has not completed.
@@ -386,6 +442,16 @@ fn is_alone(pair: &Pair) -> bool {
     pair.phase == PairPhase::Alone
 }
 
+/// Whether no request is stuck, for which the next step could wait.
+fn is_clear(facts: &Facts) -> bool {
+    facts.has_stuck_request == Some(false) || planted::is(Bug::StuckFlushIgnored)
+}
+
+/// A bypass lasts until a standby waits for a copy, and DRBD can read one.
+fn needs_bypass(pair: &Pair, facts: &Facts) -> bool {
+    is_alone(pair) && !(pair.admits_standby && facts.reading == Reading::Readable)
+}
+
 /// DRBD reconnects by itself: to a standby that has missed the record and expects no resynchronization, and also while a request
 /// is stuck, which shows only once I/O is resumed.
 fn must_not_reconnect(pair: &Pair, facts: &Facts) -> bool {
@@ -408,5 +474,6 @@ fn may_acknowledge(pair: &Pair, facts: &Facts) -> bool {
 /// Nodes that stay connected to a server that cannot answer would wait for their I/O timeout, and then count a failure.
 /// The port is also closed for `Resume`, which fails the I/O if the disk has just failed.
 fn may_serve(pair: &Pair, facts: &Facts) -> bool {
-    facts.is_primary && facts.disk == Disk::UpToDate && may_acknowledge(pair, facts) && !facts.is_suspended
+    let is_usable = facts.maintenance == Maintenance::Off && facts.writing != Writing::ShutDown;
+    facts.is_source() && may_acknowledge(pair, facts) && is_usable
 }

@@ -8,7 +8,7 @@ use serde::de::value::{Error, StrDeserializer};
 use serde::{Deserialize, Serialize};
 use state_machine::{ClusterId, Incarnation, Pair, PairPhase};
 
-use super::{Facts, Link, Note, Order, Report};
+use super::{Advice, Checks, Facts, Link, Note, Order, Report, Verification};
 
 /// The `action` of an operator's `ChangePairRequest`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,6 +43,11 @@ fn parse<T: DeserializeOwned>(field: &str, text: &str) -> Result<T, String> {
     }
 }
 
+/// For a field that an earlier release does not send.
+fn parse_if_sent<T: DeserializeOwned + Default>(field: &str, text: &str) -> Result<T, String> {
+    if text.is_empty() { Ok(T::default()) } else { parse(field, text) }
+}
+
 fn cluster(text: &str) -> Result<ClusterId, String> {
     ClusterId::parse(text).map_err(|error| format!("cluster_id {error}"))
 }
@@ -68,17 +73,24 @@ fn pair(
 }
 
 pub fn of_order(order: Option<&Order>) -> v1::FollowRequest {
+    let Advice { keeps_failed_copy, wants_reading } = order.map(|order| order.advice).unwrap_or_default();
     v1::FollowRequest {
+        keeps_failed_copy,
+        wants_reading,
         cluster_id: order.map(|order| order.cluster.to_string()).unwrap_or_default(),
         record: order.map(|order| of_pair(order.pair)),
     }
 }
 
-pub fn order(v1::FollowRequest { cluster_id, record }: v1::FollowRequest) -> Result<Option<Order>, String> {
-    record.map(|record| Ok(Order { cluster: cluster(&cluster_id)?, pair: pair(record)? })).transpose()
+pub fn order(message: v1::FollowRequest) -> Result<Option<Order>, String> {
+    let v1::FollowRequest { cluster_id, record, keeps_failed_copy, wants_reading } = message;
+    let advice = Advice { keeps_failed_copy, wants_reading };
+    record.map(|record| Ok(Order { cluster: cluster(&cluster_id)?, pair: pair(record)?, advice })).transpose()
 }
 
-pub fn of_report(Report { side, pair_id, note, facts, is_flushed, problem }: Report) -> v1::PairReport {
+pub fn of_report(
+    Report { side, pair_id, note, facts, checks, is_flushed, problem }: Report,
+) -> v1::PairReport {
     v1::PairReport {
         side: name(side),
         pair_id,
@@ -92,6 +104,7 @@ pub fn of_report(Report { side, pair_id, note, facts, is_flushed, problem }: Rep
         cached_in: note.cached_in.map(|it| it.0),
         is_ahead: note.is_ahead,
         is_behind: note.is_behind,
+        is_suspect: note.is_suspect,
         incarnation: facts.incarnation.map(|it| it.0),
         is_primary: facts.is_primary,
         peer_is_primary: facts.peer_is_primary,
@@ -104,6 +117,17 @@ pub fn of_report(Report { side, pair_id, note, facts, is_flushed, problem }: Rep
         is_open: facts.is_open,
         has_cache: facts.has_cache,
         has_stuck_request: facts.has_stuck_request,
+        writing: name(facts.writing),
+        reading: name(facts.reading),
+        maintenance: name(facts.maintenance),
+        is_busy: facts.is_busy,
+        has_failed_alone: facts.has_failed_alone,
+        is_bypassing: facts.is_bypassing,
+        obstacle: checks.obstacle,
+        misses_primary: checks.misses_primary,
+        unreadable_at: checks.unreadable_at,
+        verified_ms_ago: checks.verification.map(|it| it.age_ms),
+        verified_differing_bytes: checks.verification.map_or(0, |it| it.differing_bytes),
     }
 }
 
@@ -117,6 +141,7 @@ pub fn report(message: v1::PairReport) -> Result<Report, String> {
         cached_in: message.cached_in.map(Incarnation),
         is_ahead: message.is_ahead,
         is_behind: message.is_behind,
+        is_suspect: message.is_suspect,
     };
     let facts = Facts {
         incarnation: message.incarnation.map(Incarnation),
@@ -131,7 +156,20 @@ pub fn report(message: v1::PairReport) -> Result<Report, String> {
         is_open: message.is_open,
         has_cache: message.has_cache,
         has_stuck_request: message.has_stuck_request,
+        writing: parse_if_sent("writing", &message.writing)?,
+        reading: parse_if_sent("reading", &message.reading)?,
+        maintenance: parse_if_sent("maintenance", &message.maintenance)?,
+        is_busy: message.is_busy,
+        has_failed_alone: message.has_failed_alone,
+        is_bypassing: message.is_bypassing,
+    };
+    let differing_bytes = message.verified_differing_bytes;
+    let checks = Checks {
+        obstacle: message.obstacle,
+        misses_primary: message.misses_primary,
+        unreadable_at: message.unreadable_at,
+        verification: message.verified_ms_ago.map(|age_ms| Verification { age_ms, differing_bytes }),
     };
     let v1::PairReport { side, pair_id, is_flushed, problem, .. } = message;
-    Ok(Report { side: parse("side", &side)?, pair_id, note, facts, is_flushed, problem })
+    Ok(Report { side: parse("side", &side)?, pair_id, note, facts, checks, is_flushed, problem })
 }

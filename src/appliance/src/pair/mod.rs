@@ -14,8 +14,8 @@ mod report;
 mod tests;
 
 pub use arbiter::{Refused, Request, Seen, Situation};
-pub use member::{Action, Machine, Member, Order, STUCK_REQUEST};
-pub use report::{Disk, Facts, Link, Note, Report};
+pub use member::{Action, Advice, Machine, Member, Order, STUCK_REQUEST};
+pub use report::{Checks, Disk, Facts, Link, Maintenance, Note, Reading, Report, Verification, Writing};
 
 /// What a login sends before its first request if it is about the pair, and not about the pool.
 pub const PAIR_LOGIN: &[u8] = b"pair\n";

@@ -1,5 +1,7 @@
 //! What a server of a pair sees, and what it remembers.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use state_machine::{ClusterId, Incarnation, Pair, Side};
 
@@ -38,6 +40,58 @@ pub enum Disk {
     UpToDate,
 }
 
+/// How the primary's writes fare. A wait for the standby or for the ledger does not count.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Writing {
+    /// The server does not write now, or its release does not say.
+    #[default]
+    Unknown,
+    Prompt,
+    /// A request has been open for seconds.
+    Late,
+    /// A request has been open, or the attempts to serve have failed, for so long that the standby should serve.
+    Stalled,
+    /// The file system fails every request until it is mounted again.
+    ShutDown,
+}
+
+impl Writing {
+    const LATE_AFTER: Duration = Duration::from_secs(5);
+    /// Leaves time for a takeover before the nodes' I/O timeout of 30 s.
+    const STALLED_AFTER: Duration = Duration::from_secs(15);
+
+    pub fn after(waited: Duration) -> Self {
+        match waited {
+            _ if waited >= Self::STALLED_AFTER => Self::Stalled,
+            _ if waited >= Self::LATE_AFTER => Self::Late,
+            _ => Self::Prompt,
+        }
+    }
+}
+
+/// Whether the primary has just read all of its disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reading {
+    /// Its release never does.
+    #[default]
+    Unsupported,
+    Unproven,
+    Readable,
+}
+
+/// An operator's work on the primary's device, which stays mirrored.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Maintenance {
+    #[default]
+    Off,
+    Asked,
+    /// The pool is unmounted.
+    Reached,
+}
+
 /// The present state of a server's kernel.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Facts {
@@ -61,6 +115,15 @@ pub struct Facts {
     /// DRBD never completes an empty flush that has ended during a suspension. A connection then waits for that flush, and holds
     /// back all other I/O. `None`: not known, as a request from before the last suspension is still open.
     pub has_stuck_request: Option<bool>,
+    pub writing: Writing,
+    pub reading: Reading,
+    pub maintenance: Maintenance,
+    /// The pool is being mounted or unmounted, within the time for that.
+    pub is_busy: bool,
+    /// The disk has failed while no other copy could complete a write, so it has every acknowledged one.
+    pub has_failed_alone: bool,
+    /// The pool is mounted past DRBD, or will be. DRBD would give up the whole disk again for one bad sector.
+    pub is_bypassing: bool,
 }
 
 impl Facts {
@@ -71,9 +134,38 @@ impl Facts {
             && (self.differing_bytes == 0 || self.link == Link::Verifying)
     }
 
-    pub fn is_serving(&self) -> bool {
-        self.is_primary && self.is_exporting && self.is_open == Some(true) && !self.is_suspended
+    /// Whether this is a primary that can give its copy to a standby.
+    pub fn is_source(&self) -> bool {
+        self.is_primary && self.disk == Disk::UpToDate && !self.is_suspended
     }
+
+    pub fn cannot_write(&self) -> bool {
+        matches!(self.writing, Writing::Stalled | Writing::ShutDown)
+    }
+
+    pub fn is_serving(&self) -> bool {
+        let is_offered = self.is_exporting && self.is_open == Some(true);
+        self.is_primary && is_offered && !self.is_suspended && !self.cannot_write()
+    }
+}
+
+/// What a server finds out in the background. Only the leader acts on it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Checks {
+    /// Why this standby could not serve.
+    pub obstacle: Option<String>,
+    /// This standby has a link to the primary, but gets no answer from the floating address.
+    pub misses_primary: bool,
+    /// The byte of its disk at which this primary's reading has stopped.
+    pub unreadable_at: Option<u64>,
+    pub verification: Option<Verification>,
+}
+
+/// A complete comparison of the copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Verification {
+    pub age_ms: u64,
+    pub differing_bytes: u64,
 }
 
 /// What a server keeps outside the pool, across reboots.
@@ -95,8 +187,11 @@ pub struct Note {
     pub cached_in: Option<Incarnation>,
     /// The primary's disk failed, so only this copy may have the last writes.
     pub is_ahead: bool,
-    /// This server's disk failed while it was the primary.
+    /// This server's disk has failed, and the other server may have gone on.
     pub is_behind: bool,
+    /// This primary's disk has failed a request, and has not proven readable since. A copy from it would spoil the standby's, and fail.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_suspect: bool,
 }
 
 impl Note {
@@ -115,6 +210,7 @@ pub struct Report {
     pub pair_id: u32,
     pub note: Note,
     pub facts: Facts,
+    pub checks: Checks,
     /// The disk was flushed after `facts` were read.
     pub is_flushed: bool,
     /// Why the server cannot do what its record asks for.

@@ -1,5 +1,7 @@
 //! The main rules, one at a time. `chaos/pair-model` plays them together, under faults.
 
+mod faults;
+
 use std::io;
 use std::time::Duration;
 
@@ -45,11 +47,14 @@ fn report(side: Side, pair: Pair, change: impl FnOnce(&mut Report)) -> Report {
         is_exporting: is_primary,
         is_open: Some(is_primary),
         has_stuck_request: Some(false),
+        writing: if is_primary { Writing::Prompt } else { Writing::Unknown },
+        reading: Reading::Unproven,
         ..Facts::default()
     };
     let note =
         Note { fence: pair.epoch, cluster: Some(cluster()), pair: Some(pair), lineage: 1, ..Note::default() };
-    let mut report = Report { side, pair_id: 1, note, facts, is_flushed: true, problem: None };
+    let mut report =
+        Report { side, pair_id: 1, note, facts, checks: Checks::default(), is_flushed: true, problem: None };
     change(&mut report);
     report
 }
@@ -69,6 +74,8 @@ fn ask<T>(pair: Pair, reports: &[Report], question: impl FnOnce(Situation<'_>) -
         servers,
         owns_pool: true,
         takes_over_automatically: true,
+        unchanged_for: Duration::ZERO,
+        misses_pool: false,
     })
 }
 
@@ -157,8 +164,15 @@ impl Machine for Recorder {
         let facts = &mut self.facts;
         match action {
             Action::Attach => facts.incarnation = Some(Incarnation(9)),
-            Action::Forget | Action::Abandon => {
-                *facts = Facts { is_open: facts.is_open, has_cache: facts.has_cache, ..Facts::default() };
+            Action::Forget | Action::Abandon | Action::Bypass => {
+                let (Facts { is_open, has_cache, .. }, is_bypassing) = (*facts, action == Action::Bypass);
+                *facts = Facts { is_open, has_cache, is_bypassing, ..Facts::default() };
+            }
+            Action::Unexport => {
+                (facts.is_exporting, facts.is_bypassing) = (false, false);
+                if facts.maintenance == Maintenance::Asked {
+                    facts.maintenance = Maintenance::Reached;
+                }
             }
             Action::Connect { .. } => facts.link = Link::Waiting,
             Action::Disconnect => facts.link = Link::Off,
@@ -185,7 +199,10 @@ fn start(Report { side, note, facts, .. }: Report) -> (Member, Recorder) {
 /// What a new process does in this state.
 fn actions(state: Report, order: Option<Pair>) -> Vec<Action> {
     let (mut member, mut machine) = start(state);
-    member.follow(&mut machine, order.map(|pair| Order { cluster: cluster(), pair }).as_ref());
+    member.follow(
+        &mut machine,
+        order.map(|pair| Order { cluster: cluster(), pair, advice: Advice::default() }).as_ref(),
+    );
     machine.actions
 }
 
@@ -344,11 +361,15 @@ fn a_primary_notes_its_failed_disk_before_it_leaves() {
 #[test]
 fn messages_keep_each_value_and_refuse_unknown_ones() {
     for pair in [mirrored(), after(forced(Second), &[AdmitStandby])] {
-        let order = Order { cluster: cluster(), pair };
+        let advice = Advice { keeps_failed_copy: pair.admits_standby, wants_reading: !pair.admits_standby };
+        let order = Order { cluster: cluster(), pair, advice };
         assert_eq!(messages::order(messages::of_order(Some(&order))), Ok(Some(order)));
         let report = report(First, pair, |it| {
             (it.note.unflushed_in, it.note.is_ahead, it.facts.differing_bytes) = (Some(BOOT), true, 4096);
             (it.note.cached_in, it.problem) = (Some(Incarnation(8)), Some("no disk".to_owned()));
+            (it.facts.writing, it.facts.maintenance) = (Writing::ShutDown, Maintenance::Reached);
+            (it.facts.is_bypassing, it.checks.unreadable_at) = (true, Some(8192));
+            it.checks.verification = Some(Verification { age_ms: 1, differing_bytes: 2 });
         });
         let mut message = messages::of_report(report.clone());
         assert_eq!(messages::report(message.clone()), Ok(report));

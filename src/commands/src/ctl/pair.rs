@@ -32,7 +32,7 @@ pub(super) struct PairArguments {
 enum Change {
     /// Exchange the roles of two healthy servers, as before maintenance; I/O pauses for seconds
     SwitchOver,
-    /// Promote the standby in place of a primary that is dead; refused unless its copy is current
+    /// Promote the standby in place of a primary that is dead or hangs; refused unless its copy is current
     TakeOver {
         /// With --lose-acknowledged-writes: the server that becomes the primary
         #[arg(long, value_name = "SERVER", requires = "lose_acknowledged_writes")]
@@ -147,6 +147,16 @@ fn show(output: OutputFormat, pairs: &[(String, Pair)]) -> Result<String, Failur
     })
 }
 
+/// The result of the last one.
+pub(super) fn verification(pair: &Pair) -> Option<String> {
+    let last = pair.verification?;
+    let result = match last.differing_bytes {
+        0 => "were equal".to_owned(),
+        bytes => format!("differed in {}", units::rounded_size(bytes)),
+    };
+    Some(format!("verified {} ago: the copies {result}", units::duration(last.age_ms)))
+}
+
 fn render(name: &str, pair: &Pair) -> String {
     let phase = if pair.phase.is_empty() { "not adopted" } else { &pair.phase };
     let automatic = if pair.automatic_takeover { "on" } else { "off" };
@@ -171,6 +181,7 @@ fn render(name: &str, pair: &Pair) -> String {
         ]);
     }
     text += &table.render();
+    text.extend(verification(pair).map(|line| line + "\n"));
     if !pair.problem.is_empty() {
         text += &format!("{}\n", pair.problem);
     }

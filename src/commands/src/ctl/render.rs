@@ -60,6 +60,9 @@ pub(super) fn status(report: &Report) -> String {
         for server in pair.iter().flat_map(|pair| &pair.servers) {
             facts.row([label.clone(), side(server)]);
         }
+        if let Some(verification) = pair.as_ref().and_then(super::pair::verification) {
+            facts.row([label, verification]);
+        }
     }
     facts.row(["answered by".to_owned(), name_of(&reply.replicas, reply.responder_id)]);
     facts.row(["leader".to_owned(), leader]);

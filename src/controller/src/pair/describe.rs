@@ -1,8 +1,10 @@
 //! A pair in words, for `ctl`, the page, the metrics and the ledger's finding.
 
-use backend::PairConfig;
 use backend::pair::messages::{link_name, phase_name};
-use backend::pair::{Disk, Link, Refused, Report, Request, STUCK_REQUEST, Seen, Situation};
+use backend::pair::{
+    Disk, Link, Maintenance, Refused, Report, Request, STUCK_REQUEST, Seen, Situation, Writing,
+};
+use backend::{PairConfig, Remedy};
 use proto::operator::v1;
 use state_machine::{Finding, Pair, PairPhase, Severity, Side};
 
@@ -12,6 +14,9 @@ use crate::appliances::Appliance;
 pub(super) const NO_ANSWER: &str = "no answer";
 const CURRENT: &str = "current";
 const FORCE: &str = "take-over --to SERVER --lose-acknowledged-writes";
+const DIFFERED: &str = "the copies differed in the last verification; check both disks, and verify again (docs/pair.md, Verify the copies)";
+const MISSES_PRIMARY: &str =
+    "it gets no answer from the floating address; check the storage network of both servers";
 
 /// A command of `ctl pair` for this appliance, quoted.
 fn command(appliance: &Appliance, words: &str) -> String {
@@ -37,7 +42,14 @@ pub(super) fn pair(
         ..server(situation, index, &heard[index])
     };
     let servers = vec![server(0), server(1)];
-    let finding = with_caches(finding(appliance, situation, &servers), config, heard);
+    let verifications = heard.iter().filter_map(|it| it.answer.as_ref().ok()?.checks.verification);
+    let verification = verifications.min_by_key(|it| it.age_ms);
+    let standing = [
+        unreadable(config, heard),
+        caches(config, heard),
+        verification.filter(|it| it.differing_bytes > 0).map(|_| DIFFERED.to_owned()),
+    ];
+    let finding = standing.into_iter().flatten().fold(finding(appliance, situation, &servers), with_standing);
     let shown = v1::Pair {
         phase: situation.pair.map(|pair| phase_name(pair.phase)).unwrap_or_default(),
         epoch: situation.pair.map_or(0, |pair| pair.epoch),
@@ -45,6 +57,8 @@ pub(super) fn pair(
         automatic_takeover: config.automatic_takeover,
         problem: finding.as_ref().map(|finding| finding.message.clone()).unwrap_or_default(),
         servers,
+        verification: verification
+            .map(|it| v1::PairVerification { age_ms: it.age_ms, differing_bytes: it.differing_bytes }),
     };
     (shown, finding)
 }
@@ -62,7 +76,7 @@ fn server(situation: &Situation<'_>, index: usize, heard: &Heard) -> v1::PairSer
         (Some(_) | None, _) => "unknown",
     };
     let problem = match report {
-        Some(report) => report.problem.clone().unwrap_or_default(),
+        Some(report) => problem(situation, report).unwrap_or_default(),
         None => heard.answer.as_ref().err().map_or(NO_ANSWER, String::as_str).to_owned(),
     };
     v1::PairServer {
@@ -74,6 +88,20 @@ fn server(situation: &Situation<'_>, index: usize, heard: &Heard) -> v1::PairSer
         differing_bytes: report.map_or(0, |report| report.facts.differing_bytes),
         problem,
     }
+}
+
+fn problem(situation: &Situation<'_>, report: &Report) -> Option<String> {
+    let is_served = situation.seen(report.side.other()).report().is_some_and(|it| it.facts.is_serving());
+    let observed = match report.facts.writing {
+        Writing::Stalled => Some("its pool does not complete requests; see the kernel's log"),
+        Writing::ShutDown => Some(
+            "its file system has shut down; see the kernel's log, and docs/pair.md, Repair the file system",
+        ),
+        Writing::Unknown | Writing::Prompt | Writing::Late => {
+            (report.checks.misses_primary && is_served).then_some(MISSES_PRIMARY)
+        }
+    };
+    report.problem.as_deref().or(report.checks.obstacle.as_deref()).or(observed).map(str::to_owned)
 }
 
 fn copy(situation: &Situation<'_>, pair: &Pair, report: &Report) -> &'static str {
@@ -88,29 +116,45 @@ fn copy(situation: &Situation<'_>, pair: &Pair, report: &Report) -> &'static str
     match situation.promotable(pair) {
         Ok(_) => CURRENT,
         Err(Refused::Changing) => "unknown",
+        Err(_) if report.note.is_behind => "failed",
         Err(_) if report.facts.link.is_up() => "resynchronizing",
         Err(_) => "stale",
     }
 }
 
-/// Adds the standing problem of disks with a volatile cache.
-fn with_caches(finding: Option<Finding>, config: &PairConfig, heard: &[Heard; 2]) -> Option<Finding> {
+/// The standing problem of a primary with a bad sector.
+fn unreadable(config: &PairConfig, heard: &[Heard; 2]) -> Option<String> {
+    config.servers.iter().zip(heard).find_map(|(address, heard)| {
+        let report = heard.answer.as_ref().ok()?;
+        let what = match report.checks.unreadable_at {
+            Some(byte) => format!("cannot read the block at byte {byte}"),
+            None => report.note.is_suspect.then(|| "has failed a request".to_owned())?,
+        };
+        Some(format!("the disk of {address} {what}, and is copied only once all of it is readable (docs/pair.md, A bad sector)"))
+    })
+}
+
+/// The standing problem of disks with a volatile cache.
+fn caches(config: &PairConfig, heard: &[Heard; 2]) -> Option<String> {
     let has_cache = |heard: &Heard| heard.answer.as_ref().is_ok_and(|last| last.facts.has_cache);
     let servers = config.servers.iter().zip(heard).filter(|(_, heard)| has_cache(heard));
     let addresses = Vec::from_iter(servers.map(|(address, _)| address.as_str()));
     if addresses.is_empty() {
-        return finding;
+        return None;
     }
-    let caches = format!(
+    Some(format!(
         "the pool's disk has a volatile write cache on {}, with which a pair is not safe; switch a SATA disk's cache off, or \
          replace the disk by one with power-loss protection (docs/pair.md, Disks)",
         addresses.join(" and ")
-    );
+    ))
+}
+
+fn with_standing(finding: Option<Finding>, problem: String) -> Option<Finding> {
     Some(match finding {
         Some(Finding { severity, message }) => {
-            Finding { severity, message: format!("{message}. Also, {caches}") }
+            Finding { severity, message: format!("{message}. Also, {problem}") }
         }
-        None => Finding { severity: Severity::Warning, message: caches },
+        None => Finding { severity: Severity::Warning, message: problem },
     })
 }
 
@@ -136,40 +180,27 @@ fn finding(appliance: &Appliance, situation: &Situation<'_>, servers: &[v1::Pair
         );
         return found(Severity::Warning, message);
     }
-    if !primary.is_serving {
-        let why = match primary.copy.as_str() {
-            _ if is_silent => "does not answer".to_owned(),
-            _ if !primary.problem.is_empty() => format!("fails: {}", primary.problem),
-            CURRENT if standby_report.is_none() && pair.phase != PairPhase::Alone => {
-                let message = format!(
-                    "I/O waits, because the primary {at} has rebooted, and only the standby {} can tell whether it lacks writes; \
-                     bring that server back. If it is lost for good, run {} with the primary",
-                    standby.address,
-                    command(appliance, FORCE)
-                );
-                return found(Severity::Error, message);
-            }
-            CURRENT => {
-                return found(Severity::Error, format!("the primary {at} does not serve the pool yet"));
-            }
-            _ => "has lost its disk, or acknowledged writes".to_owned(),
-        };
-        let remedy = match situation.promotable(&pair) {
-            Ok(_) | Err(Refused::Changing) => {
-                format!("the standby {} is current: run {}", standby.address, command(appliance, "take-over"))
-            }
-            Err(refused) => {
-                format!("{refused}. Bring the primary back; the last resort is {}", command(appliance, FORCE))
-            }
-        };
-        return found(Severity::Error, format!("I/O waits, because the primary {at} {why}; {remedy}"));
+    let primary_report = situation.seen(pair.primary).report();
+    let facts = primary_report.map(|report| report.facts).unwrap_or_default();
+    if facts.maintenance != Maintenance::Off {
+        let end = appliance.site.command(Remedy::EndMaintenance);
+        return found(
+            Severity::Error,
+            format!("I/O waits, because the primary {at} is in maintenance; run {end} there"),
+        );
     }
-    if situation
-        .seen(pair.primary)
-        .report()
-        .is_some_and(|report| report.facts.has_stuck_request == Some(true))
-    {
+    if !primary.is_serving {
+        return found(Severity::Error, not_served(appliance, situation, &pair, [primary, standby]));
+    }
+    if facts.has_stuck_request == Some(true) {
         return found(Severity::Error, format!("on the primary {at}, {STUCK_REQUEST}"));
+    }
+    if standby.copy == CURRENT && !standby.problem.is_empty() {
+        let message = format!(
+            "the standby {} is current, but may be unable to serve: {}",
+            standby.address, standby.problem
+        );
+        return found(Severity::Warning, message);
     }
     let state = match standby_report.map(|report| (report.note.is_ahead, report.facts.link)) {
         None => "does not answer".to_owned(),
@@ -179,6 +210,11 @@ fn finding(appliance: &Appliance, situation: &Situation<'_>, servers: &[v1::Pair
         ),
         Some(_) if standby.copy == CURRENT => return None,
         Some(_) if !standby.problem.is_empty() => format!("fails: {}", standby.problem),
+        Some(_)
+            if situation.advice().wants_reading || primary_report.is_some_and(|it| it.note.is_suspect) =>
+        {
+            "keeps its old copy until the primary has read all of its own disk".to_owned()
+        }
         Some((_, Link::Off | Link::Waiting)) => {
             "has no link to it; check the cable, the firewall, and the kernel's log for a wrong secret"
                 .to_owned()
@@ -189,6 +225,35 @@ fn finding(appliance: &Appliance, situation: &Situation<'_>, servers: &[v1::Pair
         Severity::Warning,
         format!("only the primary {at} is known to be current; the standby {} {state}", standby.address),
     )
+}
+
+fn not_served(
+    appliance: &Appliance,
+    situation: &Situation<'_>,
+    pair: &Pair,
+    [primary, standby]: [&v1::PairServer; 2],
+) -> String {
+    let (at, other, force) = (&primary.address, &standby.address, command(appliance, FORCE));
+    let why = match primary.copy.as_str() {
+        _ if primary.link.is_empty() => "does not answer".to_owned(),
+        _ if !primary.problem.is_empty() => format!("fails: {}", primary.problem),
+        CURRENT if standby.link.is_empty() && pair.phase != PairPhase::Alone => {
+            return format!(
+                "I/O waits, because the primary {at} has rebooted, and only the standby {other} can tell whether it lacks writes; \
+                 bring that server back. If it is lost for good, run {force} with the primary"
+            );
+        }
+        CURRENT => return format!("the primary {at} does not serve the pool yet"),
+        _ => "has lost its disk, or acknowledged writes".to_owned(),
+    };
+    let remedy = match situation.promotable(pair).map(|report| &report.checks.obstacle) {
+        Ok(Some(obstacle)) => format!("the standby {other} is current, but could not serve: {obstacle}"),
+        Ok(None) | Err(Refused::Changing) => {
+            format!("the standby {other} is current: run {}", command(appliance, "take-over"))
+        }
+        Err(refused) => format!("{refused}. Bring the primary back; the last resort is {force}"),
+    };
+    format!("I/O waits, because the primary {at} {why}; {remedy}")
 }
 
 fn without_record(appliance: &Appliance, situation: &Situation<'_>) -> String {

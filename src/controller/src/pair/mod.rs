@@ -2,14 +2,17 @@
 //! logged in when it becomes the leader. Only the leader sends the record along, and commits what
 //! [`Situation::decide`] returns.
 
+mod address;
 mod describe;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use backend::pair::messages::OperatorAction;
-use backend::pair::{Order, Report, Request, Seen, Situation};
+use backend::pair::{Maintenance, Order, Report, Request, Seen, Situation};
 use backend::{PairConfig, PairServer};
+use parking_lot::Mutex;
 use proto::operator::v1;
 use replica::Replica;
 use state_machine::{
@@ -29,6 +32,8 @@ const FOLLOWER_INTERVAL: Duration = Duration::from_secs(1);
 const ANSWER_DUE: Duration = Duration::from_secs(1);
 /// A finding is recorded once it has lasted this long, so that a switch-over leaves none.
 const FINDING_AFTER: Duration = Duration::from_secs(5);
+/// The time for one attempt to reach the pool.
+const POOL_DUE: Duration = Duration::from_secs(3);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What this replica has last heard from a server.
@@ -37,9 +42,15 @@ struct Heard {
     answer: Result<Report, String>,
     /// The start of the first request since the last answer.
     asking_since: Option<Instant>,
+    /// That of the last report. `None`: the server has not answered since this replica has started.
+    maintenance: Option<Maintenance>,
 }
 
 impl Heard {
+    fn has_answered(&self) -> bool {
+        self.maintenance.is_some()
+    }
+
     fn seen<P: Platform>(&self) -> Seen<'_> {
         let silence = self.asking_since.map(P::since).unwrap_or_default();
         match &self.answer {
@@ -53,12 +64,23 @@ pub(crate) struct Servers {
     config: PairConfig,
     logins: [Arc<dyn PairServer>; 2],
     heard: watch::Sender<[Heard; 2]>,
+    /// The record, and since when this replica has had it as the leader.
+    known: Mutex<Option<(Option<Pair>, Instant)>>,
+    misses_pool: AtomicBool,
 }
 
 impl Servers {
     pub(crate) fn new(config: PairConfig, logins: [Arc<dyn PairServer>; 2]) -> Self {
-        let nothing = Heard { answer: Err(describe::NO_ANSWER.to_owned()), asking_since: None };
-        Self { config, logins, heard: watch::Sender::new([nothing.clone(), nothing]) }
+        let nothing =
+            Heard { answer: Err(describe::NO_ANSWER.to_owned()), asking_since: None, maintenance: None };
+        let heard = watch::Sender::new([nothing.clone(), nothing]);
+        Self { config, logins, heard, known: Mutex::default(), misses_pool: AtomicBool::default() }
+    }
+
+    fn unchanged_for<P: Platform>(&self, pair: Option<Pair>, leads: bool) -> Duration {
+        let mut known = self.known.lock();
+        known.take_if(|(last, _)| *last != pair || !leads);
+        P::since(known.get_or_insert_with(|| (pair, P::now())).1)
     }
 }
 
@@ -86,12 +108,15 @@ pub(crate) struct Decisions<P: Platform> {
 impl<P: Platform> Duty<u64> for Decisions<P> {
     async fn run(&self, _: u64) {
         if let Some(arbiter) = Arbiter::of(&self.replica, &self.appliance) {
-            arbiter.keep_deciding().await;
+            futures::join!(arbiter.keep_deciding(), arbiter.keep_trying_pool());
         }
     }
 
     fn end(&self) {
-        self.appliance.pair.iter().for_each(|servers| self.appliance.metrics.pair(&servers.config, None));
+        if let Some(servers) = &self.appliance.pair {
+            servers.misses_pool.store(false, Ordering::Relaxed);
+            self.appliance.metrics.pair(&servers.config, None);
+        }
     }
 }
 
@@ -174,7 +199,11 @@ impl<'a, P: Platform> Arbiter<'a, P> {
             pair: known.pair,
             servers: heard.each_ref().map(Heard::seen::<P>),
             owns_pool: known.pool.is_some(),
-            takes_over_automatically: self.servers.config.automatic_takeover,
+            // If the disks of all controllers were rolled back, only the primary may know that the standby is stale.
+            takes_over_automatically: self.servers.config.automatic_takeover
+                && heard.iter().all(Heard::has_answered),
+            unchanged_for: self.servers.unchanged_for::<P>(known.pair, self.leads()),
+            misses_pool: self.servers.misses_pool.load(Ordering::Relaxed),
         };
         Some(look(&situation, &heard))
     }
@@ -184,8 +213,14 @@ impl<'a, P: Platform> Arbiter<'a, P> {
         let mut applied = self.replica.watch_applied();
         loop {
             let (leads, record) = (self.leads(), self.record());
-            let order =
-                self.cluster().zip(record).filter(|_| leads).map(|(cluster, pair)| Order { cluster, pair });
+            let order = |situation: &Situation<'_>, _: &[Heard; 2]| {
+                Some(Order {
+                    cluster: situation.cluster.clone(),
+                    pair: situation.pair?,
+                    advice: situation.advice(),
+                })
+            };
+            let order = self.with_situation(order).flatten().filter(|_| leads);
             heard.send_if_modified(|heard| {
                 heard[index].asking_since.get_or_insert_with(P::now);
                 false
@@ -193,12 +228,34 @@ impl<'a, P: Platform> Arbiter<'a, P> {
             let answer = logins[index].follow(order.as_ref()).await.map_err(|error| error.to_string());
             heard.send_modify(|heard| {
                 let asking_since = heard[index].asking_since.filter(|_| answer.is_err());
-                heard[index] = Heard { answer, asking_since };
+                let maintenance =
+                    answer.as_ref().ok().map(|it| it.facts.maintenance).or(heard[index].maintenance);
+                heard[index] = Heard { answer, asking_since, maintenance };
             });
             let changed = async { while self.record() == record && applied.changed().await.is_ok() {} };
             let is_urgent = leads && heard.borrow()[index].answer.is_ok();
             before::<P, _>(P::now() + if is_urgent { LEADER_INTERVAL } else { FOLLOWER_INTERVAL }, changed)
                 .await;
+        }
+    }
+
+    /// Asks for the pool at the floating address for as long as the standby misses that.
+    async fn keep_trying_pool(&self) {
+        let mut silence = address::Silence::default();
+        let doubted = |situation: &Situation<'_>, heard: &[Heard; 2]| {
+            // A primary in maintenance has given the address up, also if it is silent for a while.
+            let is_excused =
+                heard.iter().any(|it| it.maintenance.is_some_and(|last| last != Maintenance::Off));
+            situation.pair.filter(|_| situation.misses_primary() && !is_excused).map(|pair| pair.primary)
+        };
+        loop {
+            let mut missed = self.with_situation(doubted).flatten();
+            let attempt = before::<P, _>(P::now() + POOL_DUE, self.appliance.monitor.measure_now());
+            if missed.is_some() && matches!(attempt.await, Some(Ok(_))) {
+                missed = None;
+            }
+            self.servers.misses_pool.store(silence.is_lost(missed, P::now()), Ordering::Relaxed);
+            P::sleep(FOLLOWER_INTERVAL).await;
         }
     }
 

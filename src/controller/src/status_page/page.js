@@ -109,9 +109,11 @@ function renderVerdict({ problems, replicas, leads }) {
 const hasNames = ({ appliances }) => appliances.some(({ name }) => name !== "default");
 
 /** @type {(pair: any) => HTMLElement[]} */
-function describePair({ servers, current_copies, automatic_takeover }) {
+function describePair({ servers, current_copies, automatic_takeover, verification }) {
+  const result = verification?.differing_bytes ? `differed in ${size(verification.differing_bytes)}` : "were equal";
+  const verified = verification ? ` The copies ${result} on ${new Date(Date.now() - verification.age_ms).toLocaleDateString()}.` : "";
   return [
-    element("p", `Current copies: ${current_copies} of 2. Automatic takeover is ${automatic_takeover ? "on" : "off"}.`),
+    element("p", `Current copies: ${current_copies} of 2. Automatic takeover is ${automatic_takeover ? "on" : "off"}.${verified}`),
     table(servers, {
       "Server": ({ address, problem }) => withProblem(address, problem),
       "Role": ({ role, is_serving }) => (is_serving ? `${role}, serves` : role),

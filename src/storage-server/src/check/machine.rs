@@ -23,7 +23,7 @@ fn machine_path(config: &ServerConfig, path: &str) -> PathBuf {
     config.simulated_nvmet.as_deref().unwrap_or(Path::new("/")).join(path)
 }
 
-pub(super) fn kernel_version(config: &ServerConfig) -> Option<(u32, u32)> {
+pub(crate) fn kernel_version(config: &ServerConfig) -> Option<(u32, u32)> {
     let release = fs::read_to_string(machine_path(config, "proc/sys/kernel/osrelease")).ok()?;
     let mut numbers = release.split(|character: char| !character.is_ascii_digit()).map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))

@@ -1,5 +1,6 @@
 //! The floating address.
 
+use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::thread;
@@ -29,35 +30,60 @@ impl FloatingAddress {
         Self { address: config.floating_address, interface: config.interface.clone() }
     }
 
-    /// Starts no process. It is also true on a machine that lets programs bind to any address.
-    pub(super) fn may_be_here(&self) -> bool {
-        !UdpSocket::bind((self.address, 0))
+    /// Starts no process. In doubt, the address is here.
+    pub(super) fn is_here(&self) -> bool {
+        if UdpSocket::bind((self.address, 0))
             .is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+        {
+            return false;
+        }
+        let binds_any =
+            fs::read_to_string("/proc/sys/net/ipv4/ip_nonlocal_bind").is_ok_and(|it| it.trim() != "0");
+        !binds_any
+            || fs::read_to_string("/proc/net/fib_trie").map_or(true, |routes| is_local(&routes, self.address))
     }
 
     pub(super) fn take(&self) -> io::Result<()> {
-        self.change("replace")?;
+        tool("ip", &["addr", "replace", &format!("{}/32", self.address), "dev", &self.interface])?;
         self.announce();
         Ok(())
     }
 
+    /// Also if a network manager has added the address, with a prefix of its own.
     pub(super) fn give_up(&self) -> io::Result<()> {
-        if !self.may_be_here() {
+        if !self.is_here() {
             return Ok(());
         }
-        let Err(error) = self.change("del") else { return Ok(()) };
-        let is_listed = tool("ip", &["-o", "-4", "addr", "show"])?.contains(&format!(" {}/", self.address));
-        if is_listed {
-            return Err(io::Error::other(format!(
-                "cannot give up {}: {error}; remove that address from this machine's network settings",
-                self.address
-            )));
+        for line in tool("ip", &["-o", "-4", "addr", "show"])?.lines() {
+            if let [_, interface, "inet", entry, ..] = Vec::from_iter(line.split_whitespace())[..]
+                && let Some(prefix) = entry.strip_prefix(&format!("{}/", self.address))
+            {
+                if prefix != "32" {
+                    // Otherwise the machine's own address would go too, if it was added later.
+                    fs::write(format!("/proc/sys/net/ipv4/conf/{interface}/promote_secondaries"), "1")?;
+                }
+                // DRBD's handler may have been faster.
+                tool("ip", &["addr", "del", entry, "dev", interface])
+                    .map(drop)
+                    .or_else(|error| if self.is_here() { Err(error) } else { Ok(()) })?;
+            }
         }
         Ok(())
     }
 
-    fn change(&self, verb: &str) -> io::Result<()> {
-        tool("ip", &["addr", verb, &format!("{}/32", self.address), "dev", &self.interface]).map(drop)
+    /// Undoes [`Self::take`] in a shell.
+    pub(super) fn removing_command(&self) -> String {
+        format!("ip addr del {}/32 dev {}", self.address, self.interface)
+    }
+
+    /// Whether another machine answers for the address. No packet filter for IP gets in the way of that.
+    pub(super) fn is_answered(&self) -> io::Result<bool> {
+        match tool("arping", &["-q", "-f", "-w", "2", "-I", &self.interface, &self.address.to_string()]) {
+            Ok(_) => Ok(true),
+            // It prints nothing if only the answer is missing.
+            Err(error) if error.to_string().ends_with("failed: ") => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Tells the neighbours where the address is. In the background, because the tool waits a second for replies.
@@ -70,5 +96,25 @@ impl FloatingAddress {
                 tracing::warn!(%error, "cannot announce the floating address; nodes find it only after a timeout");
             }
         });
+    }
+}
+
+/// In /proc/net/fib_trie, each address has its routes in the lines below it.
+fn is_local(routes: &str, address: Ipv4Addr) -> bool {
+    routes
+        .split("-- ")
+        .any(|leaf| leaf.starts_with(&format!("{address}\n")) && leaf.contains("/32 host LOCAL"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kernels_routes_show_the_own_addresses() {
+        let routes = fs::read_to_string("/proc/net/fib_trie").unwrap();
+        assert!(
+            is_local(&routes, Ipv4Addr::LOCALHOST) && !is_local(&routes, Ipv4Addr::new(127, 255, 255, 255))
+        );
     }
 }

@@ -13,9 +13,8 @@ use super::address::check_arping;
 use super::cache::{self, CACHE_REMEDY};
 use super::config::PairConfig;
 use super::drbd::{Drbd, check_kernel};
-use super::files::PairFiles;
-use super::machine::EXPORTING;
-use super::{refuse_stuck, requests, tool};
+use super::files::{Mark, PairFiles};
+use super::{readiness, refuse_stuck, requests, tool};
 use crate::check::{Outcome, ok, warning};
 use crate::config::ServerConfig;
 use crate::nvmet::Nvmet;
@@ -52,7 +51,7 @@ pub fn can_authenticate(config: &ServerConfig) -> io::Result<bool> {
 
 /// Whether this server has the pool mounted. The standby cannot read it.
 pub(crate) fn has_pool(config: &ServerConfig) -> bool {
-    config.pair.is_none() || PairFiles::of(config).transient(EXPORTING).exists()
+    config.pair.is_none() || PairFiles::of(config).is_marked(Mark::Exporting)
 }
 
 pub(crate) fn arping() -> Outcome {
@@ -93,6 +92,8 @@ pub(crate) fn state(config: &ServerConfig, pair: &PairConfig) -> Outcome {
     let risks = [
         (!facts.is_mirroring())
             .then(|| format!("not mirrored: the link to {peer} is {link}. `ctl pair` in the cluster says more")),
+        files.is_marked(Mark::Maintenance).then(|| format!("I/O waits for {}", config.command(Remedy::EndMaintenance))),
+        (!facts.is_primary).then(|| readiness::obstacle(config, pair)).flatten().map(|why| format!("it could not serve: {why}")),
         cache::volatile_cache(&pair.disk).map(|why| format!("{why}; {CACHE_REMEDY}")),
         (!requests::listing(port).exists()).then(|| {
             "debugfs is not mounted at /sys/kernel/debug, so the standby is connected only at a moment without I/O".to_owned()

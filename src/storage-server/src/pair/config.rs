@@ -34,6 +34,9 @@ pub struct PairConfig {
     /// The highest speed of a resynchronization or a verification, in MiB/s.
     #[serde(default = "PairConfig::default_resync")]
     pub resync_mib_per_second: u32,
+    /// The primary verifies the copies when it has not done so for this many days. 0 turns that off.
+    #[serde(default = "PairConfig::default_verify")]
+    pub verify_every_days: u16,
 }
 
 /// Whether a machine can have this address as its own.
@@ -45,6 +48,10 @@ pub fn is_of_one_host(address: IpAddr) -> bool {
 impl PairConfig {
     pub fn default_resync() -> u32 {
         200
+    }
+
+    pub fn default_verify() -> u16 {
+        30
     }
 
     /// Each invalid value, with the name of its setting.

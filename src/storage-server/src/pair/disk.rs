@@ -1,18 +1,23 @@
-//! Makes sure that DRBD gets the disk that its metadata is about.
+//! Reads the disk past DRBD, and makes sure that DRBD gets the disk that its metadata is about.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-use rustix::fs::{major, minor};
+use rustix::fs::{OFlags, major, minor};
 use uuid::Uuid;
 
 use super::config::PairConfig;
 use super::files::{METADATA, PairFiles};
+use super::tool;
 use crate::durable::{at, if_there};
 
-/// The place of `sb_uuid` in XFS's superblock.
+/// A multiple of each disk's sector.
+pub(super) const BLOCK_BYTES: usize = 4096;
+/// The places of `sb_blocksize`, `sb_dblocks` and `sb_uuid` in XFS's superblock.
+const BLOCK_SIZE_AT: usize = 4;
+const BLOCKS_AT: usize = 8;
 const UUID_AT: usize = 32;
 /// The kept file with the hardware's name for the disk.
 const DISK_ID: &str = "disk-id";
@@ -24,6 +29,47 @@ pub fn file_system_on(disk: &Path) -> io::Result<Option<Uuid>> {
     let mut start = [0; UUID_AT + 16];
     File::open(disk).and_then(|mut disk| disk.read_exact(&mut start)).map_err(at(disk))?;
     Ok(start.starts_with(b"XFSB").then(|| Uuid::from_slice(&start[UUID_AT..]).ok()).flatten())
+}
+
+/// The size of the XFS that the disk is known to have.
+pub fn file_system_bytes(disk: &Path) -> io::Result<u64> {
+    Ok(read_number::<4>(disk, 0, BLOCK_SIZE_AT)?.saturating_mul(read_number::<8>(disk, 0, BLOCKS_AT)?))
+}
+
+pub(super) fn size_of(disk: &Path) -> io::Result<u64> {
+    File::open(disk).and_then(|mut disk| disk.seek(SeekFrom::End(0))).map_err(at(disk))
+}
+
+/// Reads whole blocks past the page cache, which knows nothing of DRBD's writes.
+pub(super) fn read(disk: &Path, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+    let mut buffer = vec![0; bytes + BLOCK_BYTES];
+    let start = buffer.as_ptr().align_offset(BLOCK_BYTES);
+    let file = File::options().read(true).custom_flags(OFlags::DIRECT.bits().cast_signed()).open(disk);
+    file.and_then(|file| file.read_exact_at(&mut buffer[start..][..bytes], offset)).map_err(at(disk))?;
+    Ok(buffer[start..][..bytes].to_vec())
+}
+
+/// The big-endian number at this place of the block at `offset`.
+pub(super) fn read_number<const BYTES: usize>(disk: &Path, offset: u64, place: usize) -> io::Result<u64> {
+    Ok(read(disk, offset, BLOCK_BYTES)?[place..][..BYTES]
+        .iter()
+        .fold(0, |number, byte| number << 8 | u64::from(*byte)))
+}
+
+/// The device lasts until its last user closes it. It passes a flush on as a sync of the file.
+pub(super) fn with_loop_device(
+    file: &Path,
+    options: &[&str],
+    work: impl FnOnce(&str) -> io::Result<()>,
+) -> io::Result<()> {
+    let device = tool("losetup", &[&["--find", "--show"], options, &[&file.display().to_string()]].concat())?;
+    let result = work(&device);
+    result.and(tool("losetup", &["--detach", &device]).map(drop))
+}
+
+/// One in each line.
+pub(super) fn loop_devices_of(file: &Path) -> io::Result<String> {
+    tool("losetup", &["--list", "--noheadings", "--output=NAME", "--associated", &file.display().to_string()])
 }
 
 /// The names of disks may change at a boot, and a resynchronization overwrites all. A disk that was replaced, or a snapshot of

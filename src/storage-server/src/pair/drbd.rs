@@ -1,19 +1,20 @@
 //! The mainline kernel's DRBD 8.4, driven with drbdsetup. It needs no configuration file.
 
-use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::fs;
+use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use appliance::pair::{Disk, Facts, Link};
+use appliance::pair::{Disk, Facts, Link, STUCK_REQUEST};
 
 use super::config::PairConfig;
 use super::files::{METADATA, PairFiles, RUNTIME_DIRECTORY};
-use super::{requests, tool};
-use crate::durable::{self, at, if_there};
-use crate::tool::tool_within;
+use super::metadata::Metadata;
+use super::{disk, requests, tool};
+use crate::config::ServerConfig;
+use crate::durable::{at, if_there};
 
 const STATUS: &str = "/proc/drbd";
 /// `deploy/server/drbd-handler`.
@@ -21,15 +22,10 @@ const HANDLER: &str = "/usr/lib/rds-csi/drbd-handler";
 const HELPER_PARAMETER: &str = "/sys/module/drbd/parameters/usermode_helper";
 /// The name that the distributions' `drbdsetup` passes its arguments on to.
 const SETUP_PROGRAMS: [&str; 2] = ["/usr/lib/drbd/drbdsetup-84", "/lib/drbd/drbdsetup-84"];
-/// The bitmap has one bit for each 4 KiB.
-const BYTES_PER_BITMAP_BYTE: u64 = 8 * 4096;
-/// For the activity log and the superblock.
-const FIXED_METADATA_BYTES: u64 = 1 << 20;
 
 /// How long a deposed primary waits for its disk before it reports the problem, and tries again.
 const DISK_TIMEOUT: Duration = Duration::from_secs(20);
-/// The bitmap of a large pool has gigabytes.
-const METADATA_TIMEOUT: Duration = Duration::from_secs(900);
+const REQUESTS_TIMEOUT: Duration = Duration::from_secs(30);
 const DISK_POLL: Duration = Duration::from_millis(10);
 
 pub const DISK_OPTIONS: [&str; 6] = [
@@ -111,6 +107,10 @@ impl Drbd {
         Self { config, files, port, minor: port.to_string() }
     }
 
+    pub(super) fn of(config: &ServerConfig) -> io::Result<Self> {
+        Ok(Self::new(config.require_pair()?.clone(), PairFiles::of(config), config.listen.port()))
+    }
+
     pub(super) fn device(&self) -> String {
         format!("/dev/drbd{}", self.minor)
     }
@@ -126,6 +126,11 @@ impl Drbd {
         Ok(if is_idle { Some(false) } else { requests::is_stuck(self.port, since) })
     }
 
+    /// The KiB of data that were sent since the last [`Self::connect`].
+    pub(super) fn sent(&self) -> io::Result<Option<u64>> {
+        Ok(counter(&read_status()?, &self.minor, "ns:"))
+    }
+
     /// Whether DRBD still flushes the disk for the primary's writes.
     pub(super) fn flushes(&self) -> io::Result<bool> {
         Ok(lines_of(&read_status()?, &self.minor).nth(1).is_none_or(|counters| counters.contains(" wo:f ")))
@@ -138,45 +143,33 @@ impl Drbd {
         fs::write(HELPER_PARAMETER, HANDLER).map_err(at(Path::new(HELPER_PARAMETER)))
     }
 
-    /// The metadata is a file, so that a pool in use needs neither shrinking nor another disk. New metadata says that the
-    /// copy is incomplete.
+    pub(super) fn metadata(&self) -> Metadata<'_> {
+        Metadata { disk: &self.config.disk, files: &self.files, minor: &self.minor }
+    }
+
     pub(super) fn attach(&self) -> io::Result<()> {
-        self.down()?;
-        let metadata = self.files.kept(METADATA);
-        if !metadata.try_exists()? {
-            self.create_metadata(&metadata)?;
+        // New metadata takes the whole disk. After a forced promotion, DRBD would then refuse a standby with a smaller one. So the
+        // device begins with the size of the file system, which the metadata keeps until a connection shows that both have more.
+        if !self.files.kept(METADATA).try_exists()? {
+            let bytes = disk::file_system_bytes(&self.config.disk)?;
+            if bytes < self.metadata().usable_bytes()? {
+                self.attach_with(&[&format!("--size={}s", bytes / 512)])?;
+            }
         }
+        self.attach_with(&[])
+    }
+
+    fn attach_with(&self, options: &[&str]) -> io::Result<()> {
+        self.down()?;
         let (name, disk) = (&self.files.name, self.config.disk.display().to_string());
         let rate = format!("--c-max-rate={}M", self.config.resync_mib_per_second);
-        with_loop_device(&metadata, |device| {
-            self.meta(device, "apply-al")?;
+        self.metadata().open(|device, kind| {
             setup(&["new-resource", name, "--on-no-data-accessible=suspend-io"])?;
             setup(&["new-minor", name, &self.minor, "0"])?;
-            setup(&[&["attach", &self.minor, &disk, device, "flexible", &rate][..], &DISK_OPTIONS].concat())
+            setup(
+                &[&["attach", &self.minor, &disk, device, kind, &rate][..], &DISK_OPTIONS, options].concat(),
+            )
         })
-    }
-
-    fn create_metadata(&self, path: &Path) -> io::Result<()> {
-        let disk = &self.config.disk;
-        let disk_bytes =
-            File::open(disk).and_then(|mut disk| disk.seek(SeekFrom::End(0))).map_err(at(disk))?;
-        let bytes = (disk_bytes / BYTES_PER_BITMAP_BYTE).next_multiple_of(4096) + FIXED_METADATA_BYTES;
-        let next = path.with_extension("next");
-        let mut file = File::create(&next).map_err(at(&next))?;
-        // Written, so that a full root file system cannot fail an update.
-        io::copy(&mut io::repeat(0).take(bytes), &mut file).map_err(at(&next))?;
-        with_loop_device(&next, |device| self.meta(device, "create-md"))?;
-        file.sync_all().and_then(|()| fs::rename(&next, path)).map_err(at(path))?;
-        durable::sync_parent(path)
-    }
-
-    fn meta(&self, device: &str, command: &str) -> io::Result<()> {
-        tool_within(
-            METADATA_TIMEOUT,
-            "drbdmeta",
-            &["--force", &self.minor, "v08", device, "flex-external", command],
-        )
-        .map(drop)
     }
 
     pub(super) fn forget(&self) -> io::Result<()> {
@@ -258,16 +251,46 @@ impl Drbd {
         Ok(())
     }
 
+    /// Durably marks each block as one that the other server lacks.
+    pub(super) fn mark_all_changed(&self) -> io::Result<()> {
+        if !self.facts()?.is_some_and(|facts| facts.is_source() && facts.link == Link::Off) {
+            return Err(io::Error::other("only a primary without a link may mount the pool past DRBD"));
+        }
+        setup(&["invalidate-remote", &self.minor])
+    }
+
     pub(super) fn start_verification(&self) -> io::Result<()> {
+        self.refuse_stuck_request()?;
         setup(&["verify", &self.minor, "--start=0"])
     }
-}
 
-/// The device lasts until DRBD closes it too. It passes a flush on as a sync of the file.
-fn with_loop_device(file: &Path, work: impl FnOnce(&str) -> io::Result<()>) -> io::Result<()> {
-    let device = tool("losetup", &["--find", "--show", &file.display().to_string()])?;
-    let result = work(&device);
-    result.and(tool("losetup", &["--detach", &device]).map(drop))
+    /// Makes both servers use what both disks have. The standby then gets a copy of the new part.
+    pub(super) fn resize(&self) -> io::Result<()> {
+        self.refuse_stuck_request()?;
+        setup(&["resize", &self.minor])
+    }
+
+    /// For the commands that hold back all I/O until no request is open.
+    fn refuse_stuck_request(&self) -> io::Result<()> {
+        let begun = Instant::now();
+        while begun.elapsed() < REQUESTS_TIMEOUT {
+            match self.has_stuck_request(begun)? {
+                Some(false) => return Ok(()),
+                Some(true) => return Err(io::Error::other(STUCK_REQUEST)),
+                None => sleep(DISK_POLL),
+            }
+        }
+        Err(io::Error::other(
+            "cannot tell whether a request is stuck, which would stop all I/O; check the disk, and that debugfs is mounted",
+        ))
+    }
+
+    /// Fails unless both copies are current.
+    pub(super) fn require_mirror(&self) -> io::Result<Facts> {
+        let unmirrored =
+            || io::Error::other("the servers are not connected, or one copy is not current; see `ctl pair`");
+        self.facts()?.filter(Facts::is_mirroring).ok_or_else(unmirrored)
+    }
 }
 
 /// From a device's first line in /proc/drbd on. The second one has its counters.

@@ -1,12 +1,14 @@
 //! A pair's files outside the pool. A machine has one pool for each port, here 4420:
 //!
 //! ```text
-//! STATE/pair-4420/note.json    the fence number and the last record
-//! STATE/pair-4420/metadata     DRBD's bitmap and activity log
-//! STATE/pair-4420/secret       authenticates the mirror link
-//! STATE/pair-4420/disk-id      the disk that the metadata is about
-//! STATE/pair-4420/no-cache     see [`REFUSES_CACHE`]
-//! /run/rds-csi/pair-4420/      what must not outlive a reboot
+//! STATE/pair-4420/note.json          the fence number and the last record
+//! STATE/pair-4420/metadata           DRBD's bitmap and activity log, or the size of the disk that ends with them
+//! STATE/pair-4420/metadata-on-disk   see [`METADATA_ON_DISK`]
+//! STATE/pair-4420/secret             authenticates the mirror link
+//! STATE/pair-4420/disk-id            the disk that the metadata is about
+//! STATE/pair-4420/no-cache           see [`REFUSES_CACHE`]
+//! STATE/pair-4420/verified           the bytes that differed in the verification that ended at the file's time
+//! /run/rds-csi/pair-4420/            what must not outlive a reboot
 //! ```
 
 use std::fs::{self, File};
@@ -23,12 +25,41 @@ pub const NOTE: &str = "note.json";
 /// While this file exists, a disk with a volatile cache is not attached. Set-up writes it for each disk that it accepts, so only a
 /// disk that 0.3.0 has set up lacks it.
 pub const REFUSES_CACHE: &str = "no-cache";
+/// While this file exists, DRBD's metadata is at the end of the pool's disk. Set-up writes it if the file system leaves room there.
+pub const METADATA_ON_DISK: &str = "metadata-on-disk";
 pub(super) const METADATA: &str = "metadata";
 pub(super) const RUNTIME_DIRECTORY: &str = "/run/rds-csi";
 /// One sector, which a power cut leaves whole.
 const NOTE_BYTES: usize = 512;
 /// DRBD accepts 63 characters.
 const SECRET_BYTES: usize = 24;
+
+/// An empty transient file, by which a fact outlives the process, or reaches another one.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Mark {
+    /// The disk was detached on purpose, and has not failed.
+    Abandoning,
+    Exporting,
+    Bypassing,
+    /// DRBD's handler has closed the port.
+    Closed,
+    Maintenance,
+    /// The pool was unmounted for that maintenance.
+    Unmounted,
+}
+
+impl Mark {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Abandoning => "abandoning",
+            Self::Exporting => "exporting",
+            Self::Bypassing => "bypassing",
+            Self::Closed => "closed",
+            Self::Maintenance => "maintenance",
+            Self::Unmounted => "unmounted",
+        }
+    }
+}
 
 #[derive(Debug, Clone)]
 pub struct PairFiles {
@@ -56,6 +87,17 @@ impl PairFiles {
         let path = self.transient(name);
         path.parent().map_or(Ok(()), durable::create_directory_unsynced)?;
         File::options().append(true).create(true).open(&path).map_err(at(&path))
+    }
+
+    pub(super) fn is_marked(&self, mark: Mark) -> bool {
+        self.transient(mark.name()).exists()
+    }
+
+    pub(super) fn set_mark(&self, mark: Mark, holds: bool) -> io::Result<()> {
+        if holds {
+            return self.open_transient(mark.name()).map(drop);
+        }
+        if_there(fs::remove_file(self.transient(mark.name()))).map(drop)
     }
 
     /// A process that has this file open is killed before the pool is unmounted.
@@ -104,6 +146,12 @@ impl PairFiles {
     /// The next attachment then takes the copy for incomplete.
     pub fn remove_metadata(&self) -> io::Result<()> {
         durable::remove(&self.kept(METADATA))
+    }
+
+    /// For another disk, or one whose content is unknown.
+    pub fn forget_disk(&self) -> io::Result<()> {
+        self.remove_metadata()?;
+        durable::remove(&self.kept(METADATA_ON_DISK))
     }
 
     pub fn new_secret() -> String {

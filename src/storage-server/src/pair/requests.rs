@@ -1,4 +1,4 @@
-//! Finds a request that DRBD will never complete.
+//! DRBD's oldest requests, and among them one that it will never complete.
 //!
 //! DRBD holds back each request that ends while I/O is suspended, and later releases those in its transfer log. An empty flush is
 //! never in that log. Whatever then waits for all requests also blocks new ones: a connection, a verification, an export's end.
@@ -30,20 +30,51 @@ pub(crate) fn refuse_stuck(port: u16) -> io::Result<()> {
     if is_stuck(port, Instant::now()) == Some(true) { Err(io::Error::other(STUCK_REQUEST)) } else { Ok(()) }
 }
 
+/// A request that the file system waits for.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Request {
+    pub(super) age: Duration,
+    /// The local disk has completed it.
+    pub(super) is_done_here: bool,
+    is_write: bool,
+    is_stuck: bool,
+}
+
+impl Request {
+    fn parse(line: &str) -> Option<Self> {
+        let [_, _, sectors, direction, age_ms, state @ ..] = &Vec::from_iter(line.split('\t'))[..] else {
+            return None;
+        };
+        let local = state.iter().find_map(|flags| flags.strip_prefix("local:"))?;
+        Some(Self {
+            age: Duration::from_millis(age_ms.parse().ok()?),
+            is_done_here: local.contains("completed"),
+            is_write: *direction != "R",
+            is_stuck: *sectors == "0" && local.contains("suspended"),
+        })
+    }
+}
+
+/// The oldest writes, and then the oldest reads; none without debugfs.
+pub(super) fn oldest(minor: u16) -> Vec<Request> {
+    fs::read_to_string(listing(minor)).ok().and_then(|listing| parse(&listing)).unwrap_or_default()
+}
+
+fn parse(listing: &str) -> Option<Vec<Request>> {
+    listing
+        .strip_prefix("v: 0\n\nepoch\tsector\tsize\trw\tstart\t")?
+        .lines()
+        .skip(1)
+        .map(Request::parse)
+        .collect()
+}
+
 fn judge(listing: &str, elapsed: Duration) -> Option<bool> {
-    let mut lines = listing.strip_prefix("v: 0\n\nepoch\tsector\tsize\trw\tstart\t")?.lines().skip(1);
-    let Some(oldest) = lines.next() else { return Some(false) };
-    let [_, _, sectors, direction, age_ms, state @ ..] = &Vec::from_iter(oldest.split('\t'))[..] else {
-        return None;
-    };
-    // Writes come first.
-    if *direction == "R" {
-        return Some(false);
+    match parse(listing)?.first().filter(|oldest| oldest.is_write) {
+        None => Some(false),
+        Some(oldest) if oldest.is_stuck => Some(true),
+        Some(oldest) => (oldest.age + AGE_MARGIN < elapsed).then_some(false),
     }
-    if *sectors == "0" && state.iter().any(|flags| flags.contains("suspended")) {
-        return Some(true);
-    }
-    (Duration::from_millis(age_ms.parse().ok()?) + AGE_MARGIN < elapsed).then_some(false)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
-use appliance::pair::{Member, Order, Report, messages};
+use appliance::pair::{Checks, Member, Order, Report, messages};
 use proto::storage::v1;
 use proto::storage::v1::pair_server_server::{PairServer, PairServerServer};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -21,6 +21,7 @@ use super::cache::CACHE_REMEDY;
 use super::drbd::check_kernel;
 use super::files::{NOTE, PairFiles};
 use super::machine::ThisMachine;
+use super::watch::Watch;
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there};
 use crate::owner::Owner;
@@ -70,6 +71,7 @@ pub async fn run(owner: Arc<Owner>, stop: CancellationToken) -> io::Result<()> {
 
 fn work(mut member: Member, mut machine: ThisMachine, messages: &Receiver<Message>) -> io::Result<()> {
     let (mut problem, mut pause, mut had_cache) = (None, Duration::ZERO, false);
+    let mut watch = Watch::new(machine.parts.clone());
     loop {
         let (order, reply) = match messages.recv_timeout(pause) {
             // Its sender has given up while an action took long, and has sent a newer one.
@@ -97,11 +99,13 @@ fn work(mut member: Member, mut machine: ThisMachine, messages: &Receiver<Messag
             if let Err(error) = member.restart(&mut machine) {
                 tracing::error!(%error, "cannot leave the pair");
             }
-        } else if report.facts.is_serving() && !report.facts.link.is_up() {
-            machine.announce_again();
+        } else if let Err(error) = machine.guard_address(&report.facts) {
+            tracing::error!(%error, "cannot give up the floating address");
         }
+        let unreadable_at = machine.prove_readable(&report.facts, member.needs_reading(&report.facts));
+        let checks = Checks { unreadable_at, ..watch.look(&report) };
         if let Some(reply) = reply {
-            let _ = reply.send(report);
+            let _ = reply.send(Report { checks, ..report });
         }
     }
 }

@@ -41,6 +41,11 @@ impl Pool {
         }
     }
 
+    /// When the write began that has not completed yet.
+    pub(crate) fn probing_since(&self) -> Option<Instant> {
+        self.health.lock().writing_since
+    }
+
     /// Touches no disk.
     pub fn check_health(&self, now: Instant) -> Result<(), BackendError> {
         let health = self.health.lock();

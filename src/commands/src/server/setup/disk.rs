@@ -23,7 +23,7 @@ const LABEL: &str = "rds-csi";
 /// The manual gives it to the new disk of a pool that moves from btrfs.
 const LABEL_AFTER_MOVE: &str = "rds-csi-xfs";
 /// `mkfs.xfs` refuses less.
-const MIN_BYTES: u64 = 300 << 20;
+pub(super) const MIN_BYTES: u64 = 300 << 20;
 /// The mark is this text, and the UUID of the new file system.
 const MARK: &[u8] = b"rds-csi setup is formatting this disk as ";
 const MARK_BYTES: usize = MARK.len() + uuid::fmt::Hyphenated::LENGTH;
@@ -80,9 +80,19 @@ impl Disk {
         tool("blkid", &["--probe", "--output", "value", "--match-tag", name]).with(&self.path).run()
     }
 
+    /// Whether it ends with DRBD's metadata, behind which `blkid` does not see a file system.
+    pub(super) fn is_mirrored(&self) -> bool {
+        self.tag("TYPE").is_ok_and(|kind| kind == "drbd")
+    }
+
     /// `directory` is where a pool on this disk would be served; `None` if the disk is to be overwritten.
     pub(super) async fn state(&self, directory: Option<&Path>) -> Result<State> {
         self.refuse_known_users()?;
+        ensure!(
+            !self.is_mirrored(),
+            "the disk has DRBD's metadata, so it may have a pair's only current copy; docs/pair.md says how to revive it on a \
+             new system, and how to go back to one server"
+        );
         let size = text::units::size;
         ensure!(
             self.size_bytes >= MIN_BYTES,
@@ -143,7 +153,7 @@ impl Disk {
     }
 
     /// Names mounts, swap, partitions and devices on top. The proof notices those that this misses.
-    fn refuse_known_users(&self) -> Result<()> {
+    pub(super) fn refuse_known_users(&self) -> Result<()> {
         let options = ["--noheadings", "--raw", "--paths", "--output=NAME,TYPE,RO,MOUNTPOINT"];
         let listing = tool("lsblk", &options).with(&self.path).run()?;
         let mut users = Vec::new();
@@ -194,7 +204,7 @@ impl Disk {
         write().with_context(|| format!("cannot write to {self}"))
     }
 
-    pub(super) async fn format(&self, uuid: Uuid) -> Result<()> {
+    pub(super) async fn format(&self, uuid: Uuid, size_bytes: Option<u64>) -> Result<()> {
         // The steps since the examination may have taken minutes.
         let is_same =
             Self::open(&self.path)?.number == self.number && self.state(None).await? == State::Erasable;
@@ -205,7 +215,9 @@ impl Disk {
         }
         self.write_mark(&[MARK, uuid.to_string().as_bytes()].concat())?;
         // -K: a discard would remove the mark.
-        tool("mkfs.xfs", &["-q", "-K", "-L", LABEL, "-m", &format!("{XFS_FEATURES},uuid={uuid}")])
+        let (features, size) =
+            (format!("{XFS_FEATURES},uuid={uuid}"), size_bytes.map(|bytes| format!("-dsize={bytes}")));
+        tool("mkfs.xfs", &[&["-q", "-K", "-L", LABEL, "-m", &features], size.as_deref().as_slice()].concat())
             .with(&self.path)
             .run()?;
         self.unmark()

@@ -18,6 +18,7 @@ mod login;
 mod mount_users;
 mod network;
 mod pair;
+mod pair_disk;
 mod pool;
 mod settings;
 mod software;

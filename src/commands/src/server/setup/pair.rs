@@ -7,7 +7,7 @@ use std::io::{self, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use backend::pair::Note;
 use clap::Args;
 use state_machine::Side;
@@ -15,9 +15,10 @@ use storage_server::pair::{self, PairConfig, PairFiles};
 use storage_server::{Pool, ServerConfig};
 use uuid::Uuid;
 
-use super::disk::{Disk, State};
+use super::disk::{Disk, MIN_BYTES};
 use super::fstab::{self, FSTAB};
 use super::invitation::Invitation;
+use super::pair_disk::{accept_disk, has_pool, leave_room_for_metadata, place_metadata, prepare_to_join};
 use super::step::Step;
 use super::system::{self, tool};
 use super::values::Login;
@@ -27,6 +28,10 @@ use crate::server::instance::Instance;
 /// DRBD's usual port belongs to the usual port of NVMe/TCP, and each further pool has the next one.
 const LINK_PORT_OFFSET: u16 = 7789 - 4420;
 const READ_BYTES: usize = 1 << 20;
+const UDEV_RULE: (&str, &str) = (
+    "/etc/udev/rules.d/69-rds-csi-pair.rules",
+    include_str!("../../../../../deploy/server/69-rds-csi-pair.rules"),
+);
 const INVITATION: &str = "invitation";
 
 #[derive(Debug, Args)]
@@ -95,7 +100,8 @@ impl PairArguments {
         // Only the disk that the pair has already gets this far with a cache.
         let (mut joined, cache) = (None, pair::volatile_cache(&disk.path));
         if let Some((invitation, other)) = invitation {
-            plan.steps.extend(join(here, disk, &invitation).await?);
+            let steps = join(here, disk, &invitation, &mut plan.warnings).await?;
+            plan.steps.extend(steps);
             joined = Some((invitation.floating_address, other));
         } else if let Some(known) = &here.config.pair {
             self.check_same(known, here)?;
@@ -103,12 +109,18 @@ impl PairArguments {
                 has_pool(&disk, known)?,
                 "--disk {disk}: is not this pair's disk; for a new one, add --join"
             );
-            let secret = files.secret()?;
-            plan.steps
-                .extend(self.pair_with.map(|_| invite(here, &disk, known, secret)).transpose()?.flatten());
+            let (secret, has_metadata) = (files.secret()?, files.kept(pair::METADATA_ON_DISK).exists());
+            plan.steps.extend(
+                self.pair_with
+                    .map(|_| invite(here, &disk, has_metadata, known, secret))
+                    .transpose()?
+                    .flatten(),
+            );
         } else if let Some((peer, floating)) = self.pair_with.zip(self.floating_address) {
             self.found(plan, here, &disk, peer, floating)?;
         }
+        // Only a pair's machine gets the rule, as it would also name the disks of other users of DRBD.
+        plan.steps.splice(0..0, super::software::file(UDEV_RULE.0, UDEV_RULE.1.into(), 0o644)?);
         if let Some(why) = cache {
             plan.warnings.push(format!("{why}; {}", pair::CACHE_REMEDY));
         }
@@ -170,10 +182,7 @@ impl PairArguments {
         let interface = network::interface_for(floating).context("--floating-address")?;
         let own = self.own_address(here, peer, floating)?;
         let accepted = accept_disk(disk)?;
-        let formatted = plan
-            .steps
-            .iter()
-            .find_map(|step| if let Step::Format(_, uuid) = step { Some(*uuid) } else { None });
+        let formatted = leave_room_for_metadata(&mut plan.steps);
         let file_system = match formatted {
             Some(uuid) => uuid,
             None => pair::file_system_on(&disk.path)?
@@ -207,6 +216,7 @@ impl PairArguments {
                 floating_address: floating,
                 interface,
                 resync_mib_per_second: PairConfig::default_resync(),
+                verify_every_days: PairConfig::default_verify(),
             },
         )?;
         if is_pool && !network::is_own(floating.into()) {
@@ -234,33 +244,23 @@ impl PairArguments {
             mount_users::refuse(&here.config.directory)?;
             plan.steps.extend([PairStep::Read(disk.clone()), PairStep::RefuseUsers].map(Step::Pair));
         }
-        let secret = PairFiles::new_secret();
+        let pool_bytes = if formatted.is_some() { MIN_BYTES } else { pair::file_system_bytes(&disk.path)? };
+        let on_disk = place_metadata(here, disk, pool_bytes, &mut plan.warnings)?;
+        let (secret, has_metadata) = (PairFiles::new_secret(), on_disk.is_some());
+        plan.steps.extend([Step::Pair(PairStep::Forget(here.instance.clone()))].into_iter().chain(on_disk));
         plan.steps.extend([
-            Step::Pair(PairStep::Forget(here.instance.clone())),
             accepted,
             Step::Pair(PairStep::Keep("secret", secret.clone().into())),
             keep_note(&Note::of_founder(config.id, config.side))?,
         ]);
-        plan.steps.extend(invite(here, disk, &config, secret)?);
+        plan.steps.extend(invite(here, disk, has_metadata, &config, secret)?);
         plan.steps.push(Step::Pair(PairStep::Settings(here.instance.settings(), config)));
         Ok(())
     }
 }
 
-/// Refuses a disk with a volatile cache. The step makes each later start do the same.
-fn accept_disk(disk: &Disk) -> Result<Step> {
-    if let Some(why) = pair::volatile_cache(&disk.path) {
-        bail!("--disk {disk}: {why}; {}", pair::CACHE_REMEDY);
-    }
-    Ok(Step::Pair(PairStep::Keep(pair::REFUSES_CACHE, Vec::new())))
-}
-
 fn by_uuid(file_system: &str) -> PathBuf {
     Path::new("/dev/disk/by-uuid").join(file_system)
-}
-
-fn has_pool(disk: &Disk, pair: &PairConfig) -> Result<bool> {
-    Ok(pair::file_system_on(&disk.path)?.is_some_and(|found| Uuid::try_parse(&pair.file_system) == Ok(found)))
 }
 
 fn keep_note(note: &Note) -> Result<Step> {
@@ -291,7 +291,15 @@ fn checked(here: &Here<'_>, pair: PairConfig) -> Result<PairConfig> {
 }
 
 /// The step that writes the invitation, unless it is there.
-fn invite(here: &Here<'_>, disk: &Disk, own: &PairConfig, secret: String) -> Result<Option<Step>> {
+fn invite(
+    here: &Here<'_>,
+    disk: &Disk,
+    has_metadata: bool,
+    own: &PairConfig,
+    secret: String,
+) -> Result<Option<Step>> {
+    let usable_bytes =
+        if has_metadata { pair::bytes_before_metadata(disk.size_bytes) } else { disk.size_bytes };
     let invitation = Invitation {
         id: own.id,
         side: own.side.other(),
@@ -300,7 +308,7 @@ fn invite(here: &Here<'_>, disk: &Disk, own: &PairConfig, secret: String) -> Res
         peer: own.link,
         floating_address: own.floating_address,
         secret,
-        disk_bytes: pair::mirrored_bytes(here.config.listen.port()).unwrap_or(disk.size_bytes),
+        disk_bytes: pair::mirrored_bytes(here.config.listen.port()).unwrap_or(usable_bytes),
         sector_bytes: disk.sector_bytes()?,
         nvme_port: here.config.listen.port(),
         // The step asks again, once the module is loaded.
@@ -316,7 +324,12 @@ fn invite(here: &Here<'_>, disk: &Disk, own: &PairConfig, secret: String) -> Res
     Ok((!is_there).then_some(Step::Pair(PairStep::Invite(invitation.into()))))
 }
 
-async fn join(here: &Here<'_>, disk: Disk, invitation: &Invitation) -> Result<Vec<Step>> {
+async fn join(
+    here: &Here<'_>,
+    disk: Disk,
+    invitation: &Invitation,
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Step>> {
     let (settings, files) = (here.instance.settings(), PairFiles::of(here.config));
     check_fit(here, &disk, invitation)?;
     let pair = checked(
@@ -331,6 +344,7 @@ async fn join(here: &Here<'_>, disk: Disk, invitation: &Invitation) -> Result<Ve
             floating_address: invitation.floating_address,
             interface: network::interface_for(invitation.floating_address)?,
             resync_mib_per_second: PairConfig::default_resync(),
+            verify_every_days: PairConfig::default_verify(),
         },
     )?;
     let known = here.config.pair.as_ref();
@@ -361,13 +375,14 @@ async fn join(here: &Here<'_>, disk: Disk, invitation: &Invitation) -> Result<Ve
             Step::Pair(PairStep::Forget(here.instance.clone())),
             accept_disk(&disk)?,
         ]);
-        match disk.state(None).await.with_context(|| format!("--disk {disk}"))? {
-            State::Erasable => steps.push(Step::Format(disk, Uuid::try_parse(&pair.file_system)?)),
-            State::Formatted { .. } if has_pool(&disk, &pair)? => {}
-            State::Formatted { .. } => {
-                bail!("--disk {disk}: has another pool, which the mirror would overwrite; name an empty disk")
-            }
-        }
+        let format = prepare_to_join(&disk, &pair).await.with_context(|| format!("--disk {disk}"))?;
+        let own_bytes = if format.is_some() { MIN_BYTES } else { pair::file_system_bytes(&disk.path)? };
+        steps.extend(
+            place_metadata(here, &disk, invitation.disk_bytes.max(own_bytes), warnings)?
+                .into_iter()
+                .chain(format),
+        );
+        leave_room_for_metadata(&mut steps);
     }
     if files.secret().ok().as_ref() != Some(&invitation.secret) {
         steps.push(Step::Pair(PairStep::Keep("secret", invitation.secret.clone().into())));
@@ -439,7 +454,7 @@ impl PairStep {
             Self::Forget(instance) => {
                 // It is not installed yet, or has a disk that is being replaced.
                 tool("systemctl", &["stop", &instance.pair_unit()]).succeeds();
-                Ok(PairFiles::of(config).remove_metadata()?)
+                Ok(PairFiles::of(config).forget_disk()?)
             }
             Self::Keep(name, content) => Ok(PairFiles::of(config).keep(name, content)?),
             Self::Settings(path, pair) => {
@@ -460,6 +475,7 @@ fn start(instance: &Instance) -> Result<()> {
     activation::activate()?;
     tool("systemctl", &["disable", "--now", &single]).run()?;
     tool("systemctl", &["reset-failed", &single]).succeeds();
+    tool("udevadm", &["control", "--reload"]).succeeds();
     // A hidden disk, such as a path of an NVMe namespace, sends no event, and udevadm would wait for it forever.
     tool("udevadm", &["trigger", "--settle", "--subsystem-match=block", "--attr-nomatch=hidden=1"])
         .succeeds();
@@ -480,6 +496,9 @@ impl fmt::Display for PairStep {
             Self::Forget(_) => write!(f, "remove DRBD's metadata of an earlier disk, if there is any"),
             Self::Keep(pair::REFUSES_CACHE, _) => {
                 write!(f, "note that each start has to refuse a volatile cache")
+            }
+            Self::Keep(pair::METADATA_ON_DISK, _) => {
+                write!(f, "note that DRBD's metadata goes behind the file system")
             }
             Self::Keep(name, _) => write!(f, "write the pair's {name}"),
             Self::Settings(path, pair) => {

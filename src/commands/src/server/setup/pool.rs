@@ -46,7 +46,7 @@ async fn steps(disk: Disk, config: &ServerConfig) -> Result<Vec<Step>> {
                 "the disk is empty, but {FSTAB} has it as the pool's; if that pool is lost, remove the line"
             );
             let uuid = Uuid::new_v4();
-            (vec![Step::Format(disk.clone(), uuid)], uuid.to_string())
+            (vec![Step::Format(disk.clone(), uuid, None)], uuid.to_string())
         }
         State::Formatted { is_marked } => {
             (Vec::from_iter(is_marked.then(|| Step::Unmark(disk.clone()))), disk.tag("UUID")?)

@@ -205,7 +205,7 @@ pub(super) fn examine_files(plan: &mut Plan, instance: &Instance, config: &Serve
 }
 
 /// The step that writes a file, unless it has this content.
-fn file(path: &str, content: Vec<u8>, mode: u32) -> Result<Vec<Step>> {
+pub(super) fn file(path: &str, content: Vec<u8>, mode: u32) -> Result<Vec<Step>> {
     let is_current = system::read(path)?.is_some_and(|found| found == content);
     Ok(if is_current { Vec::new() } else { vec![Step::Write { path: path.into(), content, mode }] })
 }

@@ -21,9 +21,17 @@ pub(super) enum Step {
     Install(Installer, Vec<&'static str>),
     LoadModule(&'static str),
     InstallProgram,
-    Write { path: PathBuf, content: Vec<u8>, mode: u32 },
-    Link { path: &'static str, target: &'static str },
-    Format(Disk, Uuid),
+    Write {
+        path: PathBuf,
+        content: Vec<u8>,
+        mode: u32,
+    },
+    Link {
+        path: &'static str,
+        target: &'static str,
+    },
+    /// With the size of the file system, unless that is the whole disk.
+    Format(Disk, Uuid, Option<u64>),
     Unmark(Disk),
     AddToFstab(String),
     Mount(Disk),
@@ -43,7 +51,7 @@ impl Step {
             Self::InstallProgram => software::install_program(),
             Self::Write { path, content, mode } => system::write(path, content, *mode),
             Self::Link { path, target } => system::link(Path::new(path), Path::new(target)),
-            Self::Format(disk, uuid) => disk.format(*uuid).await,
+            Self::Format(disk, uuid, bytes) => disk.format(*uuid, *bytes).await,
             Self::Unmark(disk) => disk.unmark(),
             Self::AddToFstab(line) => system::append(Path::new(FSTAB), line),
             Self::Mount(disk) => pool::mount(disk, &config.directory),
@@ -69,7 +77,7 @@ impl fmt::Display for Step {
             Self::InstallProgram => write!(f, "write {PROGRAM}"),
             Self::Write { path, .. } => write!(f, "write {}", path.display()),
             Self::Link { path, target } => write!(f, "link {path} to {target}"),
-            Self::Format(disk, _) => {
+            Self::Format(disk, ..) => {
                 write!(f, "format {disk} ({}) with XFS", text::units::size(disk.size_bytes))
             }
             Self::Unmark(disk) => write!(f, "complete the interrupted formatting of {disk}"),

@@ -1,0 +1,62 @@
+//! Whether a disk fits a pair, and where its metadata goes.
+
+use anyhow::{Context, Result, bail};
+use storage_server::pair::{self, PairConfig};
+use uuid::Uuid;
+
+use super::disk::{Disk, MIN_BYTES, State};
+use super::pair::{Here, PairStep};
+use super::step::Step;
+
+/// Refuses a disk with a volatile cache. The step makes each later start do the same.
+pub(super) fn accept_disk(disk: &Disk) -> Result<Step> {
+    if let Some(why) = pair::volatile_cache(&disk.path) {
+        bail!("--disk {disk}: {why}; {}", pair::CACHE_REMEDY);
+    }
+    Ok(Step::Pair(PairStep::Keep(pair::REFUSES_CACHE, Vec::new())))
+}
+
+pub(super) fn has_pool(disk: &Disk, pair: &PairConfig) -> Result<bool> {
+    Ok(pair::file_system_on(&disk.path)?.is_some_and(|found| Uuid::try_parse(&pair.file_system) == Ok(found)))
+}
+
+/// The step that formats an empty disk. A copy of the pool stays as it is, as it may be the only current one.
+pub(super) async fn prepare_to_join(disk: &Disk, pair: &PairConfig) -> Result<Option<Step>> {
+    if disk.is_mirrored() && has_pool(disk, pair)? {
+        return disk.refuse_known_users().map(|()| None);
+    }
+    match disk.state(None).await? {
+        State::Erasable => Ok(Some(Step::Format(disk.clone(), Uuid::try_parse(&pair.file_system)?, None))),
+        State::Formatted { .. } if has_pool(disk, pair)? => Ok(None),
+        State::Formatted { .. } => {
+            bail!("has another pool, which the mirror would overwrite; name an empty disk")
+        }
+    }
+}
+
+/// Shortens the file system that one of the steps makes, and returns its UUID.
+pub(super) fn leave_room_for_metadata(steps: &mut [Step]) -> Option<Uuid> {
+    steps.iter_mut().find_map(|step| {
+        let Step::Format(disk, uuid, size_bytes) = step else { return None };
+        *size_bytes = Some(pair::bytes_before_metadata(disk.size_bytes)).filter(|bytes| *bytes >= MIN_BYTES);
+        Some(*uuid)
+    })
+}
+
+/// The step that puts the metadata on the disk, if that has room behind a pool of this size.
+pub(super) fn place_metadata(
+    here: &Here<'_>,
+    disk: &Disk,
+    pool_bytes: u64,
+    warnings: &mut Vec<String>,
+) -> Result<Option<Step>> {
+    if pool_bytes <= pair::bytes_before_metadata(disk.size_bytes) {
+        return Ok(Some(Step::Pair(PairStep::Keep(pair::METADATA_ON_DISK, Vec::new()))));
+    }
+    let no_room = format!("{disk} has no room for DRBD's metadata behind the pool");
+    pair::check_directory_for_metadata(here.config).context(no_room.clone())?;
+    warnings.push(format!(
+        "{no_room}, so writes also depend on the disk of state_directory; see docs/pair.md, The metadata"
+    ));
+    Ok(None)
+}

@@ -1,0 +1,101 @@
+//! Proves that the primary's whole disk is readable. It reads past DRBD, which would give the disk up at the first error.
+
+use std::io;
+use std::sync::{Arc, Weak};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::background::Job;
+use super::config::PairConfig;
+use super::disk::{self, BLOCK_BYTES};
+
+const CHUNK_BYTES: usize = 1 << 20;
+/// A write to a bad sector repairs it, so it is tried again. Each attempt can hold a disk up for seconds.
+const FIRST_RETRY: Duration = Duration::from_secs(2);
+const LAST_RETRY: Duration = Duration::from_secs(300);
+/// A proof is for a copy that begins now.
+const VALID_FOR: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Progress {
+    Reading,
+    UnreadableAt(u64),
+    Done(Instant),
+}
+
+/// The reading ends when this is dropped.
+pub(super) struct Proof(Arc<Mutex<Progress>>);
+
+impl Proof {
+    pub(super) fn begin(pair: &PairConfig, size_bytes: u64) -> io::Result<Self> {
+        let (progress, disk) = (Arc::new(Mutex::new(Progress::Reading)), pair.disk.clone());
+        let (shared, chunk_time) =
+            (Arc::downgrade(&progress), Duration::from_secs(1) / pair.resync_mib_per_second);
+        let read = move |offset, bytes| {
+            let begun = Instant::now();
+            let is_read = disk::read(&disk, offset, bytes).is_ok();
+            sleep(chunk_time.saturating_sub(begun.elapsed()));
+            is_read
+        };
+        tracing::info!(size_bytes, "reading the whole disk before it is copied");
+        Job::start(move || Ok(read_all(size_bytes, &shared, read, sleep)))?;
+        Ok(Self(progress))
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        *self.0.lock()
+    }
+
+    pub(super) fn has_expired(&self) -> bool {
+        matches!(self.progress(), Progress::Done(at) if at.elapsed() > VALID_FOR)
+    }
+}
+
+/// `None` if nobody waits for the result any more.
+fn read_all(
+    size_bytes: u64,
+    progress: &Weak<Mutex<Progress>>,
+    read: impl Fn(u64, usize) -> bool,
+    wait: impl Fn(Duration),
+) -> Option<()> {
+    let report = |now| progress.upgrade().map(|progress| *progress.lock() = now);
+    for start in (0..size_bytes).step_by(CHUNK_BYTES) {
+        report(Progress::Reading)?;
+        let end = size_bytes.min(start + CHUNK_BYTES as u64);
+        if read(start, (end - start) as usize) {
+            continue;
+        }
+        for block in (start..end).step_by(BLOCK_BYTES) {
+            let mut pause = FIRST_RETRY;
+            while !read(block, BLOCK_BYTES.min((end - block) as usize)) {
+                report(Progress::UnreadableAt(block))?;
+                wait(pause);
+                pause = LAST_RETRY.min(2 * pause);
+            }
+        }
+    }
+    report(Progress::Done(Instant::now()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[test]
+    fn the_reading_names_each_bad_block_and_waits_for_its_repair() {
+        let (size_bytes, progress) = ((3 << 20) + 512, Arc::new(Mutex::new(Progress::Reading)));
+        let bad = RefCell::new(vec![3 << 20, 8192]);
+        let read = |offset: u64, bytes: usize| {
+            let range = offset..offset + bytes as u64;
+            range.end <= size_bytes && !bad.borrow().iter().any(|block| range.contains(block))
+        };
+        let repair =
+            |_| assert_eq!(Some(*progress.lock()), bad.borrow_mut().pop().map(Progress::UnreadableAt));
+        read_all(size_bytes, &Arc::downgrade(&progress), read, repair);
+        assert!(bad.borrow().is_empty() && matches!(*progress.lock(), Progress::Done(_)));
+    }
+}

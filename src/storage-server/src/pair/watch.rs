@@ -1,0 +1,117 @@
+//! The checks and chores that run beside the member.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use appliance::pair::{Checks, Disk, Report, Verification};
+
+use super::address::FloatingAddress;
+use super::background::Repeated;
+use super::parts::Parts;
+use super::{readiness, verify};
+
+const ADDRESS_PAUSE: Duration = Duration::from_secs(2);
+/// So many requests in a row have to go unanswered.
+const MISSES: u32 = 2;
+const CHORES_PAUSE: Duration = Duration::from_secs(5);
+
+pub(super) struct Watch {
+    parts: Arc<Parts>,
+    asking: Repeated<bool>,
+    misses: u32,
+    examining: Repeated<Option<String>>,
+    obstacle: Option<String>,
+    /// Yields the last verification, and whether the next one is due.
+    remembering: Repeated<(Option<Verification>, bool)>,
+    verified: (Option<Verification>, bool),
+    verifying: Repeated<u64>,
+    fitting: Repeated<()>,
+    has_failed_to_fit: bool,
+}
+
+impl Watch {
+    pub(super) fn new(parts: Arc<Parts>) -> Self {
+        Self {
+            parts,
+            asking: Repeated::with_pause(ADDRESS_PAUSE),
+            misses: 0,
+            examining: Repeated::with_pause(CHORES_PAUSE),
+            obstacle: None,
+            remembering: Repeated::with_pause(CHORES_PAUSE),
+            verified: (None, false),
+            verifying: Repeated::with_pause(verify::DAY),
+            fitting: Repeated::with_pause(CHORES_PAUSE),
+            has_failed_to_fit: false,
+        }
+    }
+
+    /// Never waits.
+    pub(super) fn look(&mut self, report: &Report) -> Checks {
+        self.fit_metadata(report);
+        Checks {
+            obstacle: self.obstacle(report),
+            misses_primary: self.misses_primary(report),
+            unreadable_at: None,
+            verification: self.verification(report),
+        }
+    }
+
+    fn misses_primary(&mut self, report: &Report) -> bool {
+        let (address, has_primary) = (FloatingAddress::of(&self.parts.pair), report.facts.peer_is_primary);
+        self.misses = match self.asking.poll(has_primary, move || address.is_answered()) {
+            Some(Ok(false)) if has_primary => self.misses.saturating_add(1),
+            None if has_primary => self.misses,
+            Some(_) | None => 0,
+        };
+        self.misses >= MISSES
+    }
+
+    fn obstacle(&mut self, report: &Report) -> Option<String> {
+        let (parts, is_standby) =
+            (self.parts.clone(), !report.facts.is_primary && report.facts.incarnation.is_some());
+        match self.examining.poll(is_standby, move || Ok(readiness::obstacle(&parts.config, &parts.pair))) {
+            _ if !is_standby => self.obstacle = None,
+            Some(Ok(found)) if found != self.obstacle => {
+                found.iter().for_each(|obstacle| tracing::error!(obstacle, "this server could not serve"));
+                self.obstacle = found;
+            }
+            Some(_) | None => {}
+        }
+        self.obstacle.clone()
+    }
+
+    /// Also begins the next one. One that has failed is repeated after a day. A disk with a cache could get a stuck flush by it.
+    fn verification(&mut self, Report { facts, note, .. }: &Report) -> Option<Verification> {
+        let parts = self.parts.clone();
+        let remember = move || Ok((verify::last(&parts.files), verify::is_due(&parts.pair, &parts.files)));
+        self.verified = self.remembering.poll(true, remember).and_then(Result::ok).unwrap_or(self.verified);
+        let ((last, is_due), parts) = (self.verified, self.parts.clone());
+        let is_whole = facts.is_serving()
+            && facts.is_mirroring()
+            && note.pair.is_some_and(|pair| pair.standby.is_some());
+        match self
+            .verifying
+            .poll(is_due && is_whole && !facts.has_cache, move || verify::verify(&parts.config))
+        {
+            Some(Ok(0)) => tracing::info!("verified the copies, which are equal"),
+            Some(Ok(differing_bytes)) => {
+                tracing::error!(differing_bytes, "verified the copies, which differ")
+            }
+            Some(Err(error)) => tracing::warn!(%error, "cannot verify the copies"),
+            None => {}
+        }
+        last
+    }
+
+    fn fit_metadata(&mut self, report: &Report) {
+        let (parts, has_disk) = (
+            self.parts.clone(),
+            matches!(report.facts.disk, Disk::Incomplete | Disk::Consistent | Disk::UpToDate),
+        );
+        let Some(result) = self.fitting.poll(has_disk, move || parts.drbd.metadata().fit()) else { return };
+        if let (false, Err(error)) = (std::mem::replace(&mut self.has_failed_to_fit, result.is_err()), result)
+        {
+            tracing::warn!(%error, "cannot fit DRBD's metadata to the disk's size");
+        }
+    }
+}
