@@ -84,7 +84,7 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     .await?;
     expect(&second, SETUP, 0, &["nothing to change"]).await?;
     for server in [&first, &second] {
-        server.sh("test -e /var/lib/rds-csi-server/pair-4420/no-cache").await?;
+        server.sh("cd /var/lib/rds-csi-server/pair-4420; ls no-cache metadata-on-disk").await?;
     }
     pass("a pair from two bare systems, as in the manual");
 
@@ -112,6 +112,9 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     first.sh("ls /srv/rds-csi/volumes/*.img; rds-csi storage-server verify").await?;
     pass("a replaced disk that is smaller than the other one");
 
+    repair_and_revival(&first, &second, &cluster).await?;
+    pass("a repair, a mount past DRBD beside udev, and the only current copy on a new system");
+
     let first_values = std::fs::read("server.yaml")?;
     further_pool_in_use(&first, &second, &mut cluster).await?;
     std::fs::write("server.yaml", first_values)?;
@@ -137,9 +140,43 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
 
     second.sh(REMOVE_TABLE).await?;
     let found = format!("{SETUP} --pair-with 10.0.0.2 --floating-address 10.0.0.7");
+    expect_unchanged(&second, &found, 2, &["has DRBD's metadata"]).await?;
+    second.sh("wipefs --all --types drbd /dev/vdb; udevadm settle").await?;
     expect_unchanged(&second, &found, 2, &["may be an older copy"]).await?;
     pass("the former standby founds no pair");
     Ok(())
+}
+
+/// The first server is the primary. A mark stands in for its bad sector, and the removal of its files for a new system.
+async fn repair_and_revival(first: &DebianMachine, second: &DebianMachine, cluster: &Cluster) -> Result<()> {
+    let shows = async |words: &str| {
+        eventually_within(PATIENCE_MS, words, async || {
+            tokio::time::sleep(POLL).await;
+            let shown = ctl_ok(cluster, &["pair"]).await?;
+            ensure!(shown.contains(words), "{shown}");
+            Ok(())
+        })
+        .await
+    };
+    second.sh("systemctl stop rds-csi-pair").await?;
+    shows("alone").await?;
+    let overwrite =
+        format!("{}touch /run/rds-csi/pair-4420/bypassing; xfs_repair", commands("## A bad sector")?);
+    first.sh(&commands("## Repair the file system")?.replace("xfs_repair", &overwrite)).await?;
+    first
+        .sh("udevadm settle; findmnt /srv/rds-csi | grep loop; realpath /dev/disk/by-uuid/* | grep vdb")
+        .await?;
+
+    first
+        .sh(&format!("systemctl disable --now rds-csi-pair; rm -r /var/lib/rds-csi-server/*; {REMOVE_TABLE}"))
+        .await?;
+    second.sh("systemctl start rds-csi-pair").await?;
+    expect_unchanged(first, SETUP, 2, &["only current copy"]).await?;
+    here(first, commands("## Replace a disk")?)?;
+    shows("has lost its disk").await?;
+    ctl_ok(cluster, &["pair", "take-over", "--to", "10.0.0.2", "--lose-acknowledged-writes"]).await?;
+    expect_whole(cluster, FIRST_POOL, "10.0.0.2").await?;
+    first.sh("ls /srv/rds-csi/volumes/*.img").await.map(drop)
 }
 
 /// A script that installs another program. The unit then has to run that program.

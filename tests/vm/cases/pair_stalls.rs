@@ -68,7 +68,7 @@ async fn frozen_file_system(pair: &mut Mirrored<'_>) -> Result<()> {
 async fn lost_storage_network(pair: &mut Mirrored<'_>) -> Result<()> {
     let (primary, standby) = pair.roles().await?;
     let server = pair.servers.guest(primary).clone();
-    let cut = "nft 'add table netdev cut; add chain netdev cut all { type filter hook ingress device eth1 priority 0; policy drop; }'";
+    let cut = "nft 'add table netdev cut; add chain netdev cut input { type filter hook ingress device eth1 priority 0; policy drop; }'";
     server.sh(cut).await?;
     pair.until_served_by(standby).await?;
     pair.expect_progress().await?;
