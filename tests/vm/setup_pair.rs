@@ -172,6 +172,12 @@ async fn repair_and_revival(first: &DebianMachine, second: &DebianMachine, clust
         .await?;
     second.sh("systemctl start rds-csi-pair").await?;
     expect_unchanged(first, SETUP, 2, &["only current copy"]).await?;
+    first.sh("rm /etc/udev/rules.d/69-rds-csi-pair.rules; udevadm control --reload; udevadm trigger --settle /dev/vdb").await?;
+    let wrong_disk = commands("## Replace a disk")?.replace(
+        "vdb --key rds-csi.pub --join - > server.yaml",
+        "vdc --key rds-csi.pub --join - >said 2>&1 || true",
+    );
+    here(first, &format!("{wrong_disk}grep '/dev/vdb has a copy' said"))?;
     here(first, commands("## Replace a disk")?)?;
     shows("has lost its disk").await?;
     ctl_ok(cluster, &["pair", "take-over", "--to", "10.0.0.2", "--lose-acknowledged-writes"]).await?;

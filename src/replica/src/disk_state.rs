@@ -135,7 +135,8 @@ pub(crate) fn needs_new_term(own: &Report, term: u64, others: &[&Report]) -> Opt
 /// quorum would stop two healthy replicas while the third is down; so what only the third one remembers stays undetected
 /// for as long.
 ///
-/// During a change, the new voters count: one of them may have the entry that ends the change, and the old ones may be gone.
+/// During a change, the new voters count: one of them may have the entry that ends the change, and the old ones may be gone. So
+/// a disk that was rolled back to a change which never took effect can be trusted before an old voter has reported.
 fn have_answered(own: &Report, newest: Option<&Known>, others: &[&Report]) -> bool {
     let all = others.iter().copied().chain([own]);
     match newest {

@@ -8,6 +8,9 @@ use crate::mirrored::{Choices, Mirrored};
 pub(super) async fn end_in_a_takeover(lab: &mut VmLab) -> Result<()> {
     let mut pair = Mirrored::start(lab, Choices { class: &[], ..Choices::MANUAL }).await?;
     let result = async {
+        for index in 0..2 {
+            pair.servers.guest(index).sh("echo 0 >/proc/sys/kernel/hung_task_timeout_secs").await?;
+        }
         hung_disk(&mut pair).await?;
         shut_down_file_system(&mut pair).await?;
         frozen_file_system(&mut pair).await?;

@@ -11,7 +11,7 @@ use super::background::Job;
 use super::config::PairConfig;
 use super::drbd::Drbd;
 use super::files::{Mark, PairFiles};
-use super::{cache, disk, mount, refuse_stuck, tool};
+use super::{cache, disk, mount, refuse_stuck};
 use crate::config::ServerConfig;
 use crate::file_system::is_mount_point;
 use crate::nvmet::Nvmet;

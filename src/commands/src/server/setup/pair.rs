@@ -119,8 +119,11 @@ impl PairArguments {
         } else if let Some((peer, floating)) = self.pair_with.zip(self.floating_address) {
             self.found(plan, here, &disk, peer, floating)?;
         }
-        // Only a pair's machine gets the rule, as it would also name the disks of other users of DRBD.
-        plan.steps.splice(0..0, super::software::file(UDEV_RULE.0, UDEV_RULE.1.into(), 0o644)?);
+        let places_metadata =
+            |step: &Step| matches!(step, Step::Pair(PairStep::Keep(pair::METADATA_ON_DISK, _)));
+        if files.kept(pair::METADATA_ON_DISK).exists() || plan.steps.iter().any(places_metadata) {
+            plan.steps.splice(0..0, super::software::file(UDEV_RULE.0, UDEV_RULE.1.into(), 0o644)?);
+        }
         if let Some(why) = cache {
             plan.warnings.push(format!("{why}; {}", pair::CACHE_REMEDY));
         }
@@ -367,7 +370,7 @@ async fn join(
         let is_elsewhere = pair.disk.exists() && !disk.is_at(&pair.disk.display().to_string());
         ensure!(
             !is_elsewhere,
-            "--disk {disk}: {} has a copy of the pool; erase or remove that one",
+            "--disk {disk}: {} has a copy of the pool, which may be the only current one; name that disk, or take it out",
             pair.disk.display()
         );
         steps.extend([
@@ -377,11 +380,8 @@ async fn join(
         ]);
         let format = prepare_to_join(&disk, &pair).await.with_context(|| format!("--disk {disk}"))?;
         let own_bytes = if format.is_some() { MIN_BYTES } else { pair::file_system_bytes(&disk.path)? };
-        steps.extend(
-            place_metadata(here, &disk, invitation.disk_bytes.max(own_bytes), warnings)?
-                .into_iter()
-                .chain(format),
-        );
+        let pool_bytes = if disk.is_mirrored() { own_bytes } else { own_bytes.max(invitation.disk_bytes) };
+        steps.extend(place_metadata(here, &disk, pool_bytes, warnings)?.into_iter().chain(format));
         leave_room_for_metadata(&mut steps);
     }
     if files.secret().ok().as_ref() != Some(&invitation.secret) {
@@ -396,8 +396,11 @@ async fn join(
 /// Nodes and controllers must find the same behind the floating address, whichever server has it.
 fn check_fit(here: &Here<'_>, disk: &Disk, other: &Invitation) -> Result<()> {
     let (bytes, sector_bytes, port) = (disk.size_bytes, disk.sector_bytes()?, here.config.listen.port());
+    // A standby that has never been connected asks for the size of its own disk, which may be the larger one.
+    let is_revived =
+        pair::file_system_on(&disk.path)?.is_some_and(|found| found.to_string() == other.file_system);
     ensure!(
-        bytes >= other.disk_bytes,
+        bytes >= other.disk_bytes || is_revived,
         "--disk {disk}: has {bytes} bytes, and needs {} for the other server's pool",
         other.disk_bytes
     );

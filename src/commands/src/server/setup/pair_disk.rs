@@ -1,12 +1,13 @@
 //! Whether a disk fits a pair, and where its metadata goes.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use storage_server::pair::{self, PairConfig};
 use uuid::Uuid;
 
 use super::disk::{Disk, MIN_BYTES, State};
 use super::pair::{Here, PairStep};
 use super::step::Step;
+use super::system::tool;
 
 /// Refuses a disk with a volatile cache. The step makes each later start do the same.
 pub(super) fn accept_disk(disk: &Disk) -> Result<Step> {
@@ -24,6 +25,15 @@ pub(super) fn has_pool(disk: &Disk, pair: &PairConfig) -> Result<bool> {
 pub(super) async fn prepare_to_join(disk: &Disk, pair: &PairConfig) -> Result<Option<Step>> {
     if disk.is_mirrored() && has_pool(disk, pair)? {
         return disk.refuse_known_users().map(|()| None);
+    }
+    // A new system has no link to such a disk yet. blkid fails if it finds none.
+    let mirrored =
+        tool("blkid", &["--cache-file=/dev/null", "--match-token=TYPE=drbd", "--output=device"]).run();
+    for other in mirrored.unwrap_or_default().lines() {
+        ensure!(
+            !Disk::open(other.as_ref()).and_then(|other| has_pool(&other, pair)).unwrap_or(false),
+            "{other} has a copy of the pool, which may be the only current one; name that disk, or take it out"
+        );
     }
     match disk.state(None).await? {
         State::Erasable => Ok(Some(Step::Format(disk.clone(), Uuid::try_parse(&pair.file_system)?, None))),
