@@ -141,6 +141,8 @@ pub(crate) struct Records {
     last_fence: Mutex<Option<FenceNumber>>,
     /// See [`Records::durable_identity`].
     synced_identity: Mutex<Option<PoolIdentity>>,
+    /// See [`Records::take_last_cut`].
+    last_cut: Mutex<Option<ExportId>>,
 }
 
 impl Records {
@@ -154,6 +156,7 @@ impl Records {
             group: Mutex::default(),
             last_fence: Mutex::default(),
             synced_identity: Mutex::default(),
+            last_cut: Mutex::default(),
         }
     }
 
@@ -351,6 +354,7 @@ impl Records {
             let [from, to] =
                 [RECORD_SUFFIX, CUT_SUFFIX].map(|suffix| self.export_path(volume, *generation, suffix));
             self.with_room(|| self.disk.change(Naming::Rename { from: &from, to: &to }))?;
+            *self.last_cut.lock() = Some(ExportId { volume: volume.clone(), generation: *generation });
         }
         let directory = self.exports_path(volume);
         let mut cuts: Vec<u64> = self
@@ -364,6 +368,15 @@ impl Records {
             self.disk.change(Naming::RemoveTree(&self.export_path(volume, Generation(old), CUT_SUFFIX)))?;
         }
         Ok(self.sync_directory(&directory)?)
+    }
+
+    /// The export that this process has cut last, if it has cut one since the last call.
+    pub(crate) fn take_last_cut(&self) -> Option<ExportId> {
+        self.last_cut.lock().take()
+    }
+
+    pub(crate) fn has_export(&self, ExportId { volume, generation }: &ExportId) -> bool {
+        self.disk.exists(&self.export_path(volume, *generation, RECORD_SUFFIX))
     }
 
     pub(crate) fn was_cut(&self, volume: &VolumeId, generation: Generation) -> Result<bool> {

@@ -1,20 +1,22 @@
 //! What the machine remembers outside the pool: the fence number of the pool's last cut. A pool with a lower number is an
-//! older copy, whose records would bring back exports that were cut.
+//! older copy, whose records would bring back exports that were cut. The fence is raised before the cut is made, so the machine
+//! also remembers the export that was cut last: a copy from between the two still has its record.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use appliance::{FenceNumber, PoolIdentity};
+use appliance::{ExportId, FenceNumber, PoolIdentity};
 use parking_lot::Mutex;
-use state_machine::{PoolId, SnapshotId};
+use state_machine::{Generation, PoolId, SnapshotId, VolumeId};
 
 use crate::config::ServerConfig;
 use crate::durable::if_there;
 use crate::platform::{Clock, Disk, Naming, Platform};
 
-/// Of the same length, so that the file is overwritten in place.
+/// One sector, so that the file is overwritten in place.
+const LAST_CUT_BYTES: usize = 512;
 const CURRENT: &str = "current";
 const SUSPECT: &str = "suspect";
 
@@ -24,6 +26,7 @@ struct LastCut {
     pool: String,
     /// False from when a pool was found to be older until a leader has confirmed its exports.
     is_current: bool,
+    export: Option<ExportId>,
 }
 
 impl LastCut {
@@ -63,11 +66,20 @@ impl Witness {
         let _not_half_written = self.writing.lock();
         let text = if_there(self.disk.read_text(&self.path("last-cut"))).unwrap_or(Some(String::new()))?;
         let parse = || {
-            let [number, pool, state] = text.split_whitespace().collect::<Vec<_>>().try_into().ok()?;
+            let (number, pool, state, export) = match Vec::from_iter(text.split_whitespace())[..] {
+                [number, pool, state] => (number, pool, state, None),
+                [number, pool, state, volume, generation] => {
+                    let (volume, generation) =
+                        (VolumeId::parse(volume).ok()?, Generation(generation.parse().ok()?));
+                    (number, pool, state, Some(ExportId { volume, generation }))
+                }
+                _ => return None,
+            };
             Some(LastCut {
                 number: number.parse().ok()?,
                 pool: pool.to_owned(),
                 is_current: state == CURRENT,
+                export,
             })
         };
         Some(parse().unwrap_or_default())
@@ -94,12 +106,25 @@ impl Witness {
         )
     }
 
-    /// From now on, a copy of the pool with a lower number is known to be older.
-    pub(crate) fn store(&self, pool: &PoolId, number: FenceNumber, is_current: bool) -> io::Result<()> {
+    /// The export that the pool has cut last, unless the pool was found to be older since.
+    pub(crate) fn cut_export(&self) -> Option<ExportId> {
+        self.last_cut()?.export
+    }
+
+    /// From now on, a copy of the pool with a lower number, or with that export, is known to be older.
+    pub(crate) fn store(
+        &self,
+        pool: &PoolId,
+        number: FenceNumber,
+        is_current: bool,
+        export: Option<ExportId>,
+    ) -> io::Result<()> {
         let state = if is_current { CURRENT } else { SUSPECT };
-        let (path, text) = (self.path("last-cut"), format!("{:020} {pool} {state}\n", number.raw()));
+        let export = export.map(|it| format!(" {} {}", it.volume, it.generation)).unwrap_or_default();
+        let line = format!("{:020} {pool} {state}{export}\n", number.raw());
+        let (path, text) = (self.path("last-cut"), format!("{line:LAST_CUT_BYTES$}"));
         // In place if possible, which also works on a full file system.
-        if self.disk.find(&path).is_ok_and(|found| found.size_bytes == text.len() as u64) {
+        if self.disk.find(&path).is_ok_and(|found| (1..=text.len() as u64).contains(&found.size_bytes)) {
             let writing = self.writing.lock();
             let written = self.disk.overwrite(&path, text.as_bytes(), false);
             drop(writing);

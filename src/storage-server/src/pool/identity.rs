@@ -41,8 +41,10 @@ impl Pool {
         identity.admit(claimant)?;
         // An older copy has an older fence, which would let a deposed leader undo the cuts of its successor.
         let (floor, fence) = (self.witness.floor(&identity), self.records.fence()?);
-        if fence < floor {
+        if fence < floor || self.has_cut_export() {
             self.remember(floor, false);
+        }
+        if fence < floor {
             self.records.write_fence(floor).and_then(|()| self.records.sync_fence()).map_err(not_stored)?;
         }
         Ok(fence.max(floor))
@@ -50,7 +52,13 @@ impl Pool {
 
     /// Whether the records are known to have every cut.
     pub fn is_current(&self) -> Result<bool> {
-        self.witness.vouches_for(&self.records.identity().unwrap_or_default(), || self.records.fence())
+        let identity = self.records.identity().unwrap_or_default();
+        Ok(self.witness.vouches_for(&identity, || self.records.fence())? && !self.has_cut_export())
+    }
+
+    /// A record that cannot be found is not served either.
+    fn has_cut_export(&self) -> bool {
+        self.witness.cut_export().is_some_and(|export| self.records.has_export(&export))
     }
 
     /// Makes copies of the pool from before this cut suspect.
@@ -61,7 +69,9 @@ impl Pool {
 
     pub(super) fn remember(&self, number: FenceNumber, is_current: bool) {
         if let Ok(PoolIdentity { pool: Some(pool), owner: Some(_) }) = self.records.identity() {
-            warn_of(self.witness.store(&pool, number, is_current));
+            let export =
+                self.records.take_last_cut().or_else(|| self.witness.cut_export()).filter(|_| is_current);
+            warn_of(self.witness.store(&pool, number, is_current, export));
         }
     }
 
@@ -79,7 +89,11 @@ impl Pool {
                 tracing::warn!(problem, "an export is missing");
             }
         }
-        Ok(self.records.identity()?.pool.map_or(Ok(()), |pool| self.witness.store(&pool, number, true))?)
+        Ok(self
+            .records
+            .identity()?
+            .pool
+            .map_or(Ok(()), |pool| self.witness.store(&pool, number, true, None))?)
     }
 }
 

@@ -98,6 +98,27 @@ fn an_older_copy_admits_no_deposed_leader_and_serves_only_what_is_confirmed() {
     assert!(inventory.exports.is_empty() && inventory.is_serving && !inventory.needs_confirmation);
 }
 
+/// The cut has raised the fence, and waits for its turn or for the disk. Later it is repeated, which ends no export.
+#[test]
+fn a_copy_from_the_middle_of_a_cut_is_an_older_one() {
+    let machine = Machine::new();
+    let (pool, copy) = (OLD.open(&machine), tempfile::tempdir().unwrap());
+    let ours = own(&pool);
+    shell(machine.root.path(), &format!("cp -a . {}", copy.path().display()));
+    assert_eq!([200, 201].map(|number| make_for(&pool, &ours, number, &OLD.cut())), [Ok(true), Ok(true)]);
+    assert!(!machine.reboot().restore().unwrap().is_held_back);
+
+    let back =
+        format!("cp .rds-csi/fence {0}/.rds-csi; rm -r .rds-csi csi; cp -a {0}/. .", copy.path().display());
+    shell(machine.root.path(), &back);
+    let pool = machine.reboot();
+    assert!(pool.restore().unwrap().is_held_back && !OLD.subsystem(&machine).exists());
+    assert_eq!(make_for(&pool, &ours, 202, &Change::EndExport(export_id(&OLD))), Ok(true));
+    assert!(pool.inventory().unwrap().needs_confirmation);
+    assert_eq!(make_for(&pool, &ours, 203, &Change::ConfirmExports([].into())), Ok(true));
+    assert!(!pool.inventory().unwrap().needs_confirmation);
+}
+
 #[test]
 fn a_pool_on_a_new_machine_waits_for_a_leader_or_an_operator_and_stays_stopped() {
     let machine = Machine::new();
