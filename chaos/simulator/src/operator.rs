@@ -4,9 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use backend::ExportId;
 use backend::pair::Request;
 use proto::operator::v1::{ChangePairRequest, TakeInPart, TakeInRow};
-use state_machine::{ApplianceName, CLUSTER_VERSION, Finding, NodeId, State, Volume, VolumeId, VolumePhase};
+use state_machine::{
+    ApplianceName, CLUSTER_VERSION, Finding, Generation, NodeId, State, Volume, VolumeId, VolumePhase,
+};
 use tonic::{Code, Status};
 
 use crate::features::Feature;
@@ -217,7 +220,7 @@ impl World {
         spawn_world(self.clone().end_exports_of_lost_ledger());
     }
 
-    /// Follows the advice of the status, if Kubernetes has no such attachment. A rollback of a pool can bring such an export back.
+    /// Follows the advice of the status, if no attachment in Kubernetes uses the export. A rollback of a pool can bring such an export back.
     async fn end_exports_of_lost_ledger(self: Arc<Self>) {
         let advice = |finding: &Finding| {
             let command = finding.message.split_once("for a ledger that was lost")?.1.split('`').nth(3)?;
@@ -232,12 +235,20 @@ impl World {
             for on in self.servers() {
                 let findings = leader.read_local(|state| state.appliance(&self.appliances[on].name).findings);
                 for attachment in findings.values().filter_map(advice) {
-                    if !self.objects().attachments.contains_key(&attachment) {
+                    if !self.may_use_export(on, &attachment) {
                         self.cut_by_hand(on, attachment.0, attachment.1);
                     }
                 }
             }
         }
+    }
+
+    fn may_use_export(&self, on: usize, attachment: &(VolumeId, NodeId)) -> bool {
+        let Some(context) = self.objects().attachments.get(attachment).cloned() else { return false };
+        let generation = context.and_then(|context| context.get("generation")?.parse().ok()).map(Generation);
+        generation.is_none_or(|generation| {
+            self.has_record_of(on, &ExportId { volume: attachment.0.clone(), generation })
+        })
     }
 
     /// A rebuild keeps an attachment of the backup if a rolled-back pool has an export to its node.

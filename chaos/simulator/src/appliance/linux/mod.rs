@@ -12,6 +12,7 @@ mod watch;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard};
 
+use backend::ExportId;
 use invariants::history::{DataEvent, Rollback};
 use state_machine::{NodeId, VolumeId};
 use storage_server::platform::Platform;
@@ -233,6 +234,10 @@ impl World {
         self.records().revoked.extend(exports.map(|export| export.generation));
         self.log_event(|| format!("the operator cuts {volume} from {node} on appliance {on}"));
         spawn_in(process, run_thread(move || drop(pool.cut_by_operator(&volume, &node))));
+    }
+
+    pub(crate) fn has_record_of(&self, on: usize, export: &ExportId) -> bool {
+        self.server(on).recorded_exports().contains(export)
     }
 
     /// Returns whether the kernel had any.
