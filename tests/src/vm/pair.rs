@@ -107,7 +107,6 @@ impl ServerPair {
                 "/usr/lib/rds-csi/drbd-handler",
                 include_str!("../../../deploy/server/drbd-handler"),
             )],
-            ..Contents::default()
         };
         initrd::write_with(maker.artifacts, kernel, &contents, &initrd_path(&directory, kernel))?;
         let maker = Maker { directory: &directory, extras: None, ..maker };
