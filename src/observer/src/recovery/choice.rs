@@ -28,12 +28,20 @@ pub(super) struct PodFacts {
     pub(super) target_pod: Option<Pod>,
 }
 
+/// What the pods of a group have in common.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Tie<'a> {
+    Volume(&'a VolumeId),
+    /// A pod's namespace and UID. A tenant can name any UID as an owner, also one of another namespace.
+    Family(&'a str, &'a str),
+}
+
 /// The node's pods that may have volumes of this driver. Those that share one are a group, and so is a VM's pod with its hotplug pods.
 pub(super) fn groups<'a>(node: &NodeId, pods: &'a [Pod], volumes: &Volumes) -> Vec<Vec<&'a Pod>> {
-    let mut groups: Vec<(BTreeSet<&str>, Vec<&Pod>)> = Vec::new();
+    let mut groups: Vec<(BTreeSet<Tie<'_>>, Vec<&Pod>)> = Vec::new();
     for pod in pods.iter().filter(|pod| pod.spec.node_name == node.as_str() && !pod.has_ended()) {
-        let family = pod.launcher_uid().unwrap_or(&pod.metadata.uid);
-        let ties = BTreeSet::from_iter(own_volumes(pod, volumes).map(VolumeId::as_str).chain([family]));
+        let family = Tie::Family(&pod.metadata.namespace, pod.launcher_uid().unwrap_or(&pod.metadata.uid));
+        let ties = BTreeSet::from_iter(own_volumes(pod, volumes).map(Tie::Volume).chain([family]));
         let mut group = (ties.clone(), vec![pod]);
         for (more_ties, more_pods) in groups.extract_if(.., |(others, _)| !others.is_disjoint(&ties)) {
             group.0.extend(more_ties);

@@ -184,3 +184,16 @@ fn an_attached_volume_that_no_pod_needs_is_recovered_unless_its_namespace_opts_o
         choose_without_pod(volume, claim, typed(&opted_out)).obstacle.unwrap().contains("two has opted out")
     );
 }
+
+#[test]
+fn a_pod_of_another_namespace_cannot_join_a_group() {
+    for owner in ["uid-of-db", "one"] {
+        let mut stranger = pod_of("Pod", "stranger", "dead", &[]);
+        stranger["metadata"]["namespace"] = json!("other");
+        stranger["metadata"]["labels"]["kubevirt.io"] = json!("hotplug-disk");
+        stranger["metadata"]["ownerReferences"][0]["uid"] = json!(owner);
+        let pods: [Pod; 2] = [typed(&of_kind("StatefulSet").pod), typed(&stranger)];
+        let found = groups(&NodeId::parse("dead").unwrap(), &pods, &volumes()).concat();
+        assert_eq!(Vec::from_iter(found.iter().map(|pod| pod.metadata.name.as_str())), ["db"], "{owner}");
+    }
+}
