@@ -42,6 +42,68 @@ impl Limits {
     }
 }
 
+/// Finds the end of a key or a value in text that arrives in pieces. It does not check the syntax.
+#[derive(Debug, Default)]
+pub struct ValueEnd {
+    depth: usize,
+    is_in_string: bool,
+    is_escaped: bool,
+}
+
+impl ValueEnd {
+    /// The position of the comma, colon or bracket that follows the value, if this piece has it.
+    pub fn find(&mut self, piece: &[u8]) -> Option<usize> {
+        let mut rest = piece;
+        while let [byte, after @ ..] = rest {
+            match *byte {
+                _ if self.is_escaped => self.is_escaped = false,
+                b'\\' => self.is_escaped = true,
+                b'"' => self.is_in_string = !self.is_in_string,
+                _ if self.is_in_string => {}
+                b',' | b':' | b']' | b'}' if self.depth == 0 => return Some(piece.len() - rest.len()),
+                b'[' | b'{' => self.depth += 1,
+                b']' | b'}' => self.depth -= 1,
+                _ => {}
+            }
+            rest = after;
+        }
+        None
+    }
+}
+
+/// A copy without the members for which `is_unused(parent, key)` holds. `parent` is the key of the member's object, or of
+/// the array around that object. `None` if the copy is too long or too deep, and for some errors of syntax.
+pub fn without(json: &[u8], is_unused: fn(&str, &str) -> bool, max_bytes: usize) -> Option<Vec<u8>> {
+    let (mut copy, mut parents, mut key, mut rest) = (Vec::<u8>::new(), Vec::<&str>::new(), "", json);
+    while let [byte, after @ ..] = rest {
+        let length = if *byte == b'"' { string_length(after) + 2 } else { 1 };
+        let (token, following) = rest.split_at_checked(length)?;
+        rest = following.trim_ascii_start();
+        match (token, rest) {
+            ([b'"', name @ .., b'"'], [b':', value @ ..]) => {
+                key = std::str::from_utf8(name).ok()?;
+                if is_unused(parents.last().copied()?, key) {
+                    let end = value.get(ValueEnd::default().find(value)?..)?;
+                    rest = end.strip_prefix(b",").unwrap_or(end).trim_ascii_start();
+                    continue;
+                }
+            }
+            ([b'[' | b'{'], _) => parents.push(key),
+            ([b']' | b'}'], _) => {
+                key = parents.pop()?;
+                // The last member may have been left out.
+                copy.pop_if(|last| *last == b',');
+            }
+            _ => {}
+        }
+        if copy.len() + length > max_bytes || parents.len() > MAX_DEPTH {
+            return None;
+        }
+        copy.extend_from_slice(token);
+    }
+    Some(copy)
+}
+
 /// The number of bytes before the closing quote.
 fn string_length(json: &[u8]) -> usize {
     let mut length = 0;
@@ -72,5 +134,31 @@ mod tests {
         }
         let nested = |depth| Limits { values: usize::MAX, string_bytes: 0 }.check(&b"[".repeat(depth));
         assert!(nested(MAX_DEPTH).is_ok() && nested(MAX_DEPTH + 1).is_err());
+    }
+
+    #[test]
+    fn the_end_of_a_value_is_found_wherever_the_text_is_split() {
+        for value in ["", "12", r#""a\",\\""#, r#"{"a":["}",{}],"b":1} "#] {
+            let text = format!("{value},1]");
+            for at in 0..text.len() {
+                let ((first, second), mut end) = (text.as_bytes().split_at(at), ValueEnd::default());
+                let found = end.find(first).or_else(|| Some(at + end.find(second)?));
+                assert_eq!(found, Some(value.len()), "{value} at {at}");
+            }
+        }
+    }
+
+    #[test]
+    fn unused_members_are_left_out_and_the_rest_is_limited() {
+        for (json, expected) in [
+            (r#"{"a":{"x":[1,"}"],"y":"x"},"x":2}"#, Some(r#"{"a":{"y":"x"},"x":2}"#)),
+            (r#"{"a": [{"y": {}, "x" : 1, "x": 2 }, {"x": 3}]}"#, Some(r#"{"a":[{"y":{}},{}]}"#)),
+            (r#"{"b":{"x":"more than the limit"}}"#, None),
+            (r#"{"a":{"x":1"#, None),
+            (r#"{"a\"#, None),
+        ] {
+            let copy = without(json.as_bytes(), |parent, key| parent == "a" && key == "x", 24);
+            assert_eq!(copy.as_deref(), expected.map(str::as_bytes), "{json}");
+        }
     }
 }
