@@ -5,6 +5,7 @@
 //! completely, and while its watch is broken. The driver also works without Kubernetes ([`Observer::none`],
 //! [`Events::none`]).
 
+mod budget;
 mod client;
 mod events;
 mod facts;
@@ -14,6 +15,7 @@ mod labels;
 mod objects;
 mod permits;
 mod quantity;
+mod reader;
 pub mod recovery;
 mod secrets;
 mod snapshots;

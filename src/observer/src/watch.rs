@@ -4,36 +4,37 @@
 //! complete listing, because only that shows what was missed. A watch that reaches its time limit continues
 //! without a listing. A kind that the API server does not have (KubeVirt's) is retried for ever.
 
+use std::convert::Infallible;
 use std::ops::Deref;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use backoff::Backoff;
-use futures::StreamExt;
-use kube::runtime::watcher;
-use kube::{Api, Client};
+use kube::Client;
+use kube::api::{ListParams, WatchParams};
+use kube::core::{Request, Resource};
 use parking_lot::RwLock;
-use text::with_causes;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::facts::{
-    ClaimFact, Kind, NamespaceFact, NodeFact, PodFact, SettingsFact, VmiFact, VmimFact, VolumeFact,
+    ClaimFact, Key, Kind, NamespaceFact, NodeFact, PodFact, SettingsFact, VmiFact, VmimFact, VolumeFact,
 };
 use crate::index::{Change, Index};
 use crate::objects::Watched;
+use crate::reader::{self, Identity, Item, ReadError, Reader};
 
-/// Objects in one page of a listing. A page is in memory as a whole.
+/// Objects in one page of a listing.
 pub const LIST_PAGE: u32 = 500;
 
-/// For one page of a listing.
+/// The longest wait for more of a listing.
 pub const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time limit of one watch request. A dead connection is detected 5 s after it.
 pub const WATCH_TIMEOUT_SECONDS: u32 = 60;
+const WATCH_PATIENCE: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS as u64 + 5);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
@@ -175,7 +176,6 @@ enum Ended {
 }
 
 async fn watch_forever<W: Watched>(client: Client, settings: Settings, shared: Arc<Shared>) {
-    let api: Api<W::Object> = Api::all_with(client, &W::api_resource());
     let mut backoff = Backoff::new(settings.first_pause, settings.longest_pause);
     let mut refreshes = shared.refreshes.subscribe();
     let mut was_broken = false;
@@ -186,7 +186,7 @@ async fn watch_forever<W: Watched>(client: Client, settings: Settings, shared: A
                 info!(kind = %W::KIND, items, "watch works again");
             }
         };
-        let ended = watch_once::<W>(&api, &settings, &shared, &mut refreshes, on_listed).await;
+        let ended = watch_once::<W>(&client, &settings, &shared, &mut refreshes, on_listed).await;
         let now = Instant::now();
         if now - started > settings.longest_pause {
             backoff.reset();
@@ -214,7 +214,7 @@ async fn watch_forever<W: Watched>(client: Client, settings: Settings, shared: A
 
 /// Lists one kind and watches it until the watch fails or a new listing is requested.
 async fn watch_once<W: Watched>(
-    api: &Api<W::Object>,
+    client: &Client,
     settings: &Settings,
     shared: &Shared,
     refreshes: &mut watch::Receiver<u64>,
@@ -222,35 +222,57 @@ async fn watch_once<W: Watched>(
 ) -> Ended {
     // This listing serves all requests so far.
     refreshes.borrow_and_update();
-    let config = watcher::Config::default().page_size(LIST_PAGE).timeout(WATCH_TIMEOUT_SECONDS);
-    let mut events = pin!(watcher(api.clone(), config));
-    let mut is_listing = true;
-    loop {
-        let item = if is_listing {
-            match timeout(LIST_TIMEOUT, events.next()).await {
-                Ok(item) => item,
-                Err(_) => return Ended::Failed(format!("a listing timed out after {LIST_TIMEOUT:?}")),
-            }
-        } else {
-            tokio::select! {
-                item = events.next() => item,
-                () = refresh_requested::<W>(refreshes) => return Ended::Refresh,
-            }
-        };
-        let event = match item {
-            Some(Ok(event)) => event,
-            Some(Err(error)) => return ended_by::<W>(&error),
-            None => return Ended::Failed("the watch ended".to_owned()),
-        };
-        let is_complete = matches!(event, watcher::Event::InitDone);
-        is_listing = matches!(event, watcher::Event::Init | watcher::Event::InitApply(_));
-        if let Some(change) = change_of::<W>(event, &settings.driver) {
-            shared.change(|index| W::table(index).apply(change));
+    let collection = <W::Object as Resource>::url_path(&W::api_resource(), None);
+    apply::<W>(shared, Change::ListingStarted(Instant::now().into_std()));
+    let each = |item: Item| -> Result<(), ReadError> {
+        match fact_of::<W>(&item, &settings.driver)? {
+            Found::Fact(fact) => apply(shared, Change::Listed(fact)),
+            Found::Unread => apply::<W>(shared, Change::Unread(key_of(item.identity()?))),
+            Found::NotNeeded => {}
         }
-        if is_complete {
-            on_listed(shared.index.read().facts_of(W::KIND));
+        Ok(())
+    };
+    let pages = ListParams::default().limit(LIST_PAGE);
+    let version = match reader::list(client, &collection, pages, LIST_TIMEOUT, each).await {
+        Ok(version) => version,
+        Err(ReadError::Refused(status)) if W::MAY_BE_ABSENT && status.is_not_found() => {
+            return Ended::NotInstalled;
+        }
+        Err(error) => return Ended::Failed(reason_of::<W>(&error)),
+    };
+    apply::<W>(shared, Change::ListingDone);
+    on_listed(shared.index.read().facts_of(W::KIND));
+    tokio::select! {
+        ended = follow::<W>(client, &collection, version, &settings.driver, shared) => {
+            let Err(error) = ended;
+            Ended::Failed(reason_of::<W>(&error))
+        }
+        () = refresh_requested::<W>(refreshes) => Ended::Refresh,
+    }
+}
+
+/// Applies all changes after `version`.
+async fn follow<W: Watched>(
+    client: &Client,
+    collection: &str,
+    mut version: String,
+    driver: &str,
+    shared: &Shared,
+) -> Result<Infallible, ReadError> {
+    let parameters = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
+    // A watch without a version would miss deletions.
+    while !version.is_empty() {
+        let request = Request::new(collection).watch(&parameters, &version);
+        let mut events = Reader::open(client, request, WATCH_PATIENCE).await?;
+        loop {
+            match events.event().await {
+                Ok((verb, item)) => version = apply_event::<W>(&verb, &item, driver, shared)?,
+                Err(ReadError::Ended | ReadError::TimedOut(_)) => break,
+                Err(error) => return Err(error),
+            }
         }
     }
+    Err(ReadError::Other("the API server sent no resource version".to_owned()))
 }
 
 /// Completes when a new listing is requested, and never for a kind that refreshes do not include.
@@ -261,38 +283,59 @@ async fn refresh_requested<W: Watched>(refreshes: &mut watch::Receiver<u64>) {
     }
 }
 
-fn change_of<W: Watched>(event: watcher::Event<W::Object>, driver: &str) -> Option<Change<W>> {
-    match event {
-        watcher::Event::Init => Some(Change::ListingStarted(Instant::now().into_std())),
-        watcher::Event::InitApply(object) => W::read(object, driver).map(Change::Listed),
-        watcher::Event::InitDone => Some(Change::ListingDone),
-        watcher::Event::Apply(object) => W::read(object, driver).map(Change::Updated),
-        watcher::Event::Delete(object) => W::read(object, driver).map(|fact| Change::Deleted(fact.key())),
+fn apply<W: Watched>(shared: &Shared, change: Change<W>) {
+    shared.change(|index| W::table(index).apply(change));
+}
+
+/// Returns the event's resource version.
+fn apply_event<W: Watched>(
+    verb: &str,
+    item: &Item,
+    driver: &str,
+    shared: &Shared,
+) -> Result<String, ReadError> {
+    let exists = match verb {
+        "ADDED" | "MODIFIED" => true,
+        "DELETED" => false,
+        "BOOKMARK" => return Ok(item.identity()?.resource_version),
+        "ERROR" => return Err(ReadError::Refused(item.parse()?)),
+        _ => return Err(ReadError::Other(format!("the API server sent an event of type {verb:?}"))),
+    };
+    let identity = item.identity()?;
+    let version = identity.resource_version.clone();
+    let change = match fact_of::<W>(item, driver)? {
+        Found::Fact(fact) if exists => Change::Updated(fact),
+        Found::Fact(fact) => Change::Deleted(fact.key()),
+        Found::Unread if exists => Change::Unread(key_of(identity)),
+        // An object that is not needed may have been unread before.
+        Found::Unread | Found::NotNeeded => Change::Deleted(key_of(identity)),
+    };
+    apply(shared, change);
+    Ok(version)
+}
+
+enum Found<W> {
+    Fact(W),
+    NotNeeded,
+    Unread,
+}
+
+fn fact_of<W: Watched>(item: &Item, driver: &str) -> Result<Found<W>, ReadError> {
+    match item.parse::<W::Object>() {
+        Ok(object) => Ok(W::read(object, driver).map_or(Found::NotNeeded, Found::Fact)),
+        // An unread PersistentVolume could be that of any volume. No tenant writes one.
+        Err(ReadError::TooLarge) if W::KIND != Kind::PersistentVolume => Ok(Found::Unread),
+        Err(error) => Err(error),
     }
 }
 
-fn ended_by<W: Watched>(error: &watcher::Error) -> Ended {
-    if W::MAY_BE_ABSENT
-        && let watcher::Error::InitialListFailed(kube::Error::Api(status)) = error
-        && status.is_not_found()
-    {
-        return Ended::NotInstalled;
-    }
-    Ended::Failed(reason_of::<W>(error))
+fn key_of(Identity { namespace, name, .. }: Identity) -> Key {
+    if namespace.is_empty() { (name, String::new()) } else { (namespace, name) }
 }
 
 /// The reason for logs and messages. If RBAC forbids the watch, it says which permission is missing.
-fn reason_of<W: Watched>(error: &watcher::Error) -> String {
-    let status = match error {
-        watcher::Error::InitialListFailed(kube::Error::Api(status))
-        | watcher::Error::WatchStartFailed(kube::Error::Api(status))
-        | watcher::Error::WatchFailed(kube::Error::Api(status))
-        | watcher::Error::WatchError(status) => Some(status),
-        watcher::Error::InitialListFailed(_)
-        | watcher::Error::WatchStartFailed(_)
-        | watcher::Error::WatchFailed(_)
-        | watcher::Error::NoResourceVersion => None,
-    };
+fn reason_of<W: Watched>(error: &ReadError) -> String {
+    let status = if let ReadError::Refused(status) = error { Some(status) } else { None };
     match status.filter(|status| status.code == FORBIDDEN) {
         Some(status) => format!(
             "RBAC forbids it; allow the controller's ServiceAccount to list and watch {} in all \
@@ -300,6 +343,6 @@ fn reason_of<W: Watched>(error: &watcher::Error) -> String {
             W::KIND,
             status.message
         ),
-        None => with_causes(error.to_string(), error),
+        None => error.to_string(),
     }
 }

@@ -11,7 +11,7 @@ use super::hotplug::{AttachmentPod, PodPhase, SpecVolume, VolumeStatus};
 pub(crate) type Key = (String, String);
 
 /// An entry of a table.
-pub(crate) trait Fact {
+pub(crate) trait Fact: fmt::Debug {
     /// Does not change while the object exists.
     fn key(&self) -> Key;
 }

@@ -47,8 +47,8 @@ impl Users {
 impl Index {
     /// Absent: the Node object does not exist.
     pub fn node(&self, node: &NodeId) -> Answer<NodeSeen> {
-        Answer::of(self.nodes.current().map(|nodes| {
-            nodes.get(&(node.as_str().to_owned(), String::new())).map(|fact| NodeSeen {
+        Answer::of(self.nodes.get(node.as_str(), "").map(|found| {
+            found.map(|fact| NodeSeen {
                 uid: fact.uid.clone(),
                 out_of_service: fact.out_of_service,
                 deleting: fact.deleting,
@@ -66,6 +66,7 @@ impl Index {
     }
 
     /// The driver's volumes, by the namespace and the name of their existing claims: those in these namespaces, and those in `also`.
+    /// A namespace with an unread claim has none, so nothing in it is recovered.
     pub(crate) fn volumes_by_claim(
         &self,
         namespaces: &BTreeSet<&str>,
@@ -75,6 +76,7 @@ impl Index {
         let bound = |volume: &VolumeFact| {
             let (id, claim) = (VolumeId::parse(&volume.handle).ok()?, volume.claim.as_ref()?);
             (namespaces.contains(claim.namespace.as_str()) || also.contains(&id)).then_some(())?;
+            self.claims.current_in(&claim.namespace).ok()?;
             let key = (claim.namespace.clone(), claim.name.clone());
             claims.get(&key).filter(|existing| claim.uid.as_ref() == Some(&existing.uid))?;
             Some((key, id))
@@ -138,11 +140,12 @@ impl Index {
 
     /// The claim that the volume is bound to, if that claim still exists.
     pub(super) fn existing_claim(&self, volume: &VolumeId) -> Result<Option<ClaimRef>, UnknownReason> {
-        let claims = self.claims.current()?;
+        self.claims.current()?;
         let Some(claim) = bound_claim(with_handle(self.volumes.current()?, volume))? else { return Ok(None) };
         // A claim that was deleted and created again under the same name belongs to another volume.
-        let exists = claims
-            .get(&(claim.namespace.clone(), claim.name.clone()))
+        let exists = self
+            .claims
+            .get(&claim.namespace, &claim.name)?
             .is_some_and(|fact| claim.uid.as_ref().is_none_or(|uid| *uid == fact.uid));
         Ok(exists.then_some(claim))
     }
@@ -157,8 +160,9 @@ impl Index {
         volume: &VolumeId,
         counts: impl Fn(Option<&NodeId>) -> bool,
     ) -> Result<Option<Users>, UnknownReason> {
-        let all = self.pods.current()?;
+        self.pods.current()?;
         let Some(claim) = self.existing_claim(volume)? else { return Ok(None) };
+        let all = self.pods.current_in(&claim.namespace)?;
         let mut pods = Vec::new();
         let mut vms = BTreeSet::new();
         let mut unresolved = None;

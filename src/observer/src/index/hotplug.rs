@@ -1,7 +1,8 @@
 //! Collects the facts on which the hotplug guard and the mutation decide.
 //!
 //! The pod itself comes from the admission request, the rest from the watches. A broken watch makes only its
-//! own part unknown.
+//! own part unknown. So does an unread object. Searches in a namespace skip such objects, because an unknown
+//! result would switch the guard off for all VMs there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,10 +31,11 @@ impl Index {
             request,
             annotated_hold,
             remembered_hold,
-            namespace_terminating: Answer::of(self.namespaces.current().map(|namespaces| {
-                let found = namespaces.get(&(pod.namespace.clone(), String::new()));
-                found.map(|namespace| namespace.terminating)
-            })),
+            namespace_terminating: Answer::of(
+                self.namespaces
+                    .get(&pod.namespace, "")
+                    .map(|found| found.map(|namespace| namespace.terminating)),
+            ),
             owner: Answer::of(launcher.clone().map(|launcher| {
                 launcher.map(|launcher| OwnerPod {
                     terminating: launcher.terminating,
@@ -60,9 +62,8 @@ impl Index {
         names: impl Iterator<Item = &'a String>,
     ) -> BTreeMap<String, Answer<Claim>> {
         let wanted: BTreeSet<&String> = names.collect();
-        let known = self.claims.current().and_then(|claims| Ok((claims, self.volumes.current()?)));
-        let (claims, volumes) = match known {
-            Ok(tables) => tables,
+        let volumes = match self.claims.current().and_then(|_| self.volumes.current()) {
+            Ok(volumes) => volumes,
             Err(why) => {
                 return wanted.into_iter().map(|name| (name.clone(), Answer::Unknown(why.clone()))).collect();
             }
@@ -76,8 +77,10 @@ impl Index {
             .map(|(claim, volume)| (&claim.name, (claim, volume)))
             .collect();
         let of = |name: &String| {
-            let Some(claim) = claims.get(&(namespace.to_owned(), name.clone())) else {
-                return Answer::Absent;
+            let claim = match self.claims.get(namespace, name) {
+                Ok(Some(claim)) => claim,
+                Ok(None) => return Answer::Absent,
+                Err(why) => return Answer::Unknown(why),
             };
             // A claim that was created again under the same name belongs to another volume.
             let volume = ours.get(name).filter(|(of, _)| of.uid.as_ref().is_none_or(|uid| *uid == claim.uid));
@@ -104,24 +107,24 @@ impl Index {
 
     /// The attachment pod with the namespace, name and UID of `wanted`.
     pub(crate) fn attachment_pod(&self, wanted: &AttachmentPod) -> Answer<HotplugFact> {
-        Answer::of(self.pods.current().map(|pods| {
-            let found = pods.get(&(wanted.namespace.clone(), wanted.name.clone()))?.hotplug.as_deref();
+        Answer::of(self.pods.get(&wanted.namespace, &wanted.name).map(|pod| {
+            let found = pod?.hotplug.as_deref();
             found.filter(|found| found.pod.uid == wanted.uid).cloned()
         }))
     }
 
     /// The virt-launcher pod that owns the attachment pod.
     fn launcher(&self, attachment: &HotplugFact) -> Result<Option<&PodFact>, UnknownReason> {
-        let pods = self.pods.current()?;
+        self.pods.current()?;
         let Some((name, uid)) = &attachment.owner else { return Ok(None) };
-        let found = pods.get(&(attachment.pod.namespace.clone(), name.clone()));
+        let found = self.pods.get(&attachment.pod.namespace, name)?;
         Ok(found.filter(|pod| pod.uid == *uid))
     }
 
     fn vmi_of(&self, launcher: Option<&PodFact>) -> Result<Option<&VmiFact>, UnknownReason> {
         let Some(PodFact { namespace, owner: PodOwner::Vm(name), .. }) = launcher else { return Ok(None) };
-        match self.vmis.current() {
-            Ok(vmis) => Ok(vmis.get(&(namespace.clone(), name.clone()))),
+        match self.vmis.get(namespace, name) {
+            Ok(vmi) => Ok(vmi),
             // Without KubeVirt there are no virtual machines.
             Err(UnknownReason::NotInstalled(_)) => Ok(None),
             Err(why) => Err(why),

@@ -126,6 +126,7 @@ impl Index {
             Err(why) => return Err(why),
         };
         let Some(claim) = self.existing_claim(volume)? else { return Ok(None) };
+        self.vmis.current_in(&claim.namespace)?;
         let using = vmis_using(&claim.namespace, &claim.name, vmis);
         match using.as_slice() {
             [] => Ok(None),
@@ -164,6 +165,7 @@ impl Index {
         }
         let Some(vmi) = self.find_vmi(volume, None)? else { return Ok(None) };
         let vmims = self.vmims.newer_than(newer_than)?;
+        self.vmims.current_in(&vmi.namespace)?;
         let counts = |vmim: &&VmimFact| vmim.phase != MigrationPhase::Unfinished || is_between(vmi, vmim);
         let latest = migrations_of(vmi, vmims).filter(counts).max_by_key(|vmim| vmim.created_at_s);
         check_agreement(vmi, latest)?;
@@ -202,7 +204,7 @@ impl Index {
 
     /// Whether the target of an unfinished migration is, or may be, one of these nodes.
     fn may_end_on(&self, vmi: &VmiFact, vmim: &VmimFact, nodes: [&NodeId; 2]) -> bool {
-        let Ok(pods) = self.pods.current() else { return true };
+        let Ok(pods) = self.pods.current_in(&vmi.namespace) else { return true };
         let is_target_pod = |pod: &&PodFact| pod.migration.as_ref() == Some(&vmim.uid);
         let target_pods: Vec<_> = in_namespace(pods, &vmi.namespace).filter(is_target_pod).collect();
         let state = vmi.migration.as_ref().filter(|state| state.uid == vmim.uid);
@@ -224,7 +226,7 @@ impl Index {
         let Some(claim) = self.find_claim(volume)? else { return Ok(None) };
         let using = vmis_using(&claim.namespace, &claim.name, vmis);
         if using.is_empty() {
-            self.vmis.current()?;
+            self.vmis.current_in(&claim.namespace)?;
         }
         let limits: Vec<_> = using.into_iter().map(|vmi| self.completion_timeout_of(vmi)).collect();
         match limits.iter().flatten().max() {

@@ -51,7 +51,7 @@ impl Index {
             Err(UnknownReason::NotInstalled(_)) => return Ok(VmView::NoKubeVirt),
             Err(why) => return Err(why),
         };
-        let unfinished: Vec<_> = migrations_of(vmi, self.vmims.current()?)
+        let unfinished: Vec<_> = migrations_of(vmi, self.vmims.current_in(&vmi.namespace)?)
             .filter(|vmim| vmim.phase == MigrationPhase::Unfinished)
             .collect();
         let is_target = |pod: &&PodFact| {
@@ -61,7 +61,7 @@ impl Index {
         };
         Ok(VmView::One(VmFacts {
             runs_on: vmi.node.clone().filter(|_| vmi.phase == VmiPhase::Running),
-            targets: in_namespace(self.pods.current()?, &vmi.namespace)
+            targets: in_namespace(self.pods.current_in(&vmi.namespace)?, &vmi.namespace)
                 .filter(is_target)
                 .filter_map(|pod| pod.node.clone())
                 .collect(),

@@ -1,9 +1,12 @@
 //! The facts of one kind. A complete listing replaces them all, which also removes what was deleted between
 //! watches. While the watch is broken the facts stay, but decisions must not use them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use tracing::warn;
+
+use crate::budget::Budget;
 use crate::facts::{Fact, Key, Kind, UnknownReason};
 
 /// Facts kept of one kind. A kind with more objects is unknown, not partly known.
@@ -40,6 +43,8 @@ pub(crate) enum Change<F> {
     Listed(F),
     ListingDone,
     Updated(F),
+    /// The object is too large to read. It belongs to the listing, if one is running.
+    Unread(Key),
     Deleted(Key),
     /// The watch or the listing failed.
     Failed(Instant, String),
@@ -47,17 +52,69 @@ pub(crate) enum Change<F> {
     NotInstalled(Instant),
 }
 
+#[derive(Debug, Clone)]
+struct Facts<F> {
+    read: BTreeMap<Key, F>,
+    /// Objects that exist, but are too large to read or to keep.
+    unread: BTreeSet<Key>,
+    budget: Budget,
+}
+
+impl<F: Fact> Facts<F> {
+    fn new() -> Self {
+        Self { read: BTreeMap::new(), unread: BTreeSet::new(), budget: Budget::default() }
+    }
+
+    fn is_over_limit(&self) -> bool {
+        self.read.len() + self.unread.len() > MAX_FACTS_OF_A_KIND
+    }
+
+    /// Without a fact, the object is unread.
+    fn put(&mut self, kind: Kind, key: Key, fact: Option<F>) {
+        // One fact above the limit is enough for `check_limit` to see that it is exceeded.
+        if self.is_over_limit() {
+            return;
+        }
+        let was_all_read = self.first_unread(&key.0).is_none();
+        self.remove(&key);
+        if let Some(fact) = fact.filter(|fact| self.budget.admit(&key.0, fact)) {
+            self.read.insert(key, fact);
+            return;
+        }
+        if was_all_read {
+            warn!(reason = %too_large(kind, &key), "object is treated as unknown");
+        }
+        self.unread.insert(key);
+    }
+
+    /// Returns whether there was such an object.
+    fn remove(&mut self, key: &Key) -> bool {
+        let Some(fact) = self.read.remove(key) else { return self.unread.remove(key) };
+        self.budget.release(&key.0, &fact);
+        true
+    }
+
+    fn first_unread(&self, namespace: &str) -> Option<&Key> {
+        self.unread.range((namespace.to_owned(), String::new())..).next().filter(|key| key.0 == namespace)
+    }
+}
+
+fn too_large(kind: Kind, key: &Key) -> UnknownReason {
+    let name = if key.1.is_empty() { key.0.clone() } else { format!("{}/{}", key.0, key.1) };
+    UnknownReason::Unclear(format!("{name} ({kind}) is too large to read; make it smaller, or delete it"))
+}
+
 /// A listing that is not complete.
 #[derive(Debug, Clone)]
 struct Listing<F> {
     started: Instant,
-    facts: BTreeMap<Key, F>,
+    facts: Facts<F>,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Table<F> {
     kind: Kind,
-    facts: BTreeMap<Key, F>,
+    facts: Facts<F>,
     listing: Option<Listing<F>>,
     health: Health,
     /// Whether the facts were ever complete.
@@ -66,33 +123,36 @@ pub(crate) struct Table<F> {
 
 impl<F: Fact> Table<F> {
     pub(super) fn new(kind: Kind) -> Self {
-        Self { kind, facts: BTreeMap::new(), listing: None, health: Health::NotListed, was_listed: false }
+        Self { kind, facts: Facts::new(), listing: None, health: Health::NotListed, was_listed: false }
     }
 
     /// Applies a change and returns whether answers may differ now.
     pub(crate) fn apply(&mut self, change: Change<F>) -> bool {
         match change {
             Change::ListingStarted(started) => {
-                self.listing = Some(Listing { started, facts: BTreeMap::new() });
+                self.listing = Some(Listing { started, facts: Facts::new() });
                 return false;
             }
             Change::Listed(fact) => {
                 if let Some(listing) = &mut self.listing {
-                    // One fact above the limit is enough for `check_limit` to see that it is exceeded.
-                    if listing.facts.len() <= MAX_FACTS_OF_A_KIND {
-                        listing.facts.insert(fact.key(), fact);
-                    }
+                    listing.facts.put(self.kind, fact.key(), Some(fact));
                 }
                 return false;
             }
             Change::ListingDone => self.end_listing(),
             Change::Updated(fact) => {
-                self.facts.insert(fact.key(), fact);
+                self.facts.put(self.kind, fact.key(), Some(fact));
                 self.check_limit();
             }
-            Change::Deleted(key) => {
-                self.facts.remove(&key);
+            Change::Unread(key) => {
+                if let Some(listing) = &mut self.listing {
+                    listing.facts.put(self.kind, key, None);
+                    return false;
+                }
+                self.facts.put(self.kind, key, None);
+                self.check_limit();
             }
+            Change::Deleted(key) => return self.facts.remove(&key),
             Change::Failed(at, reason) => self.fail(at, reason),
             Change::NotInstalled(as_of) => {
                 self.listing = None;
@@ -128,10 +188,10 @@ impl<F: Fact> Table<F> {
     }
 
     fn check_limit(&mut self) {
-        if self.facts.len() <= MAX_FACTS_OF_A_KIND {
+        if !self.facts.is_over_limit() {
             return;
         }
-        self.facts.clear();
+        self.facts = Facts::new();
         self.was_listed = false;
         if let Health::Current { as_of } = &self.health {
             let reason = format!("there are more than {MAX_FACTS_OF_A_KIND} objects");
@@ -139,10 +199,23 @@ impl<F: Fact> Table<F> {
         }
     }
 
-    /// The facts, if they are complete and watched.
+    /// The current fact of one object; `None` if it is absent.
+    pub(super) fn get(&self, namespace: &str, name: &str) -> Result<Option<&F>, UnknownReason> {
+        let (facts, key) = (self.current()?, (namespace.to_owned(), name.to_owned()));
+        if self.facts.unread.contains(&key) { Err(too_large(self.kind, &key)) } else { Ok(facts.get(&key)) }
+    }
+
+    /// The current facts, if no object in the namespace is unread.
+    pub(super) fn current_in(&self, namespace: &str) -> Result<&BTreeMap<Key, F>, UnknownReason> {
+        let facts = self.current()?;
+        self.facts.first_unread(namespace).map_or(Ok(facts), |key| Err(too_large(self.kind, key)))
+    }
+
+    /// The facts, if they are listed and watched. Unread objects are missing: only [`Self::get`] and
+    /// [`Self::current_in`] show that an object is absent.
     pub(super) fn current(&self) -> Result<&BTreeMap<Key, F>, UnknownReason> {
         match &self.health {
-            Health::Current { .. } => Ok(&self.facts),
+            Health::Current { .. } => Ok(&self.facts.read),
             Health::NoKubernetes => Err(UnknownReason::NoKubernetes),
             Health::NotListed => Err(UnknownReason::NotListed(self.kind)),
             Health::Broken { since, reason } => {
@@ -168,7 +241,7 @@ impl<F: Fact> Table<F> {
     /// The facts, if they were ever complete: for values that do not change, or that only advise. An object
     /// that is missing here may still exist, unless the facts are current.
     pub(super) fn last_known(&self) -> Result<&BTreeMap<Key, F>, UnknownReason> {
-        if self.was_listed { Ok(&self.facts) } else { self.current() }
+        if self.was_listed { Ok(&self.facts.read) } else { self.current() }
     }
 }
 
@@ -194,7 +267,7 @@ impl<F> AnyTable for Table<F> {
     }
 
     fn len(&self) -> usize {
-        self.facts.len()
+        self.facts.read.len()
     }
 }
 
@@ -298,6 +371,6 @@ mod tests {
         assert_eq!(has(&table, "0"), Ok(true));
         table.apply(Change::Updated(node("one more")));
         assert!(has(&table, "0").is_err());
-        assert!(table.last_known().is_err() && table.facts.is_empty());
+        assert!(table.last_known().is_err() && table.facts.read.is_empty());
     }
 }

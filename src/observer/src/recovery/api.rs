@@ -4,18 +4,17 @@ use std::time::Duration;
 
 use kube::Client;
 use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, Preconditions};
-use kube::core::{Request, request};
-use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use kube::core::Request;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use state_machine::{NodeId, PodRef};
-use text::with_causes;
 use tokio::time::timeout;
 
 use super::objects::Pod;
+use crate::reader::{self, BuiltRequest, Item, ReadError, Reader};
 
 /// Short, because the API server behind an open connection may have died with the node.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 const NOT_FOUND: u16 = 404;
 const CONFLICT: u16 = 409;
 const NODES: &str = "/api/v1/nodes";
@@ -24,34 +23,20 @@ const NODE_ATTEMPTS: u32 = 5;
 
 pub(super) struct JsonApi(pub(super) Client);
 
-#[derive(Deserialize)]
-struct List<T> {
-    items: Option<Vec<T>>,
-}
-
-pub(super) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
 fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
 impl JsonApi {
     /// `None` after a refusal with one of the `expected` codes.
-    async fn send<T: DeserializeOwned>(
-        &self,
-        request: Result<axum::http::Request<Vec<u8>>, request::Error>,
-        expected: &[u16],
-    ) -> Result<Option<T>, String> {
+    async fn send(&self, request: BuiltRequest, expected: &[u16]) -> Result<Option<Item>, String> {
         let request = request.map_err(|error| error.to_string())?;
         let what = format!("{} {}", request.method(), request.uri().path());
-        match timeout(TIMEOUT, self.0.request(request)).await {
-            Ok(Ok(object)) => Ok(Some(object)),
-            Ok(Err(kube::Error::Api(status))) if expected.contains(&status.code) => Ok(None),
-            Ok(Err(kube::Error::Api(status))) => Err(format!("{what}: {} ({})", status.message, status.code)),
-            Ok(Err(error)) => Err(with_causes(format!("{what}: {error}"), &error)),
-            Err(_) => Err(format!("{what}: no answer within {TIMEOUT:?}")),
+        let reading = async { Reader::open(&self.0, Ok(request), TIMEOUT).await?.object().await };
+        match timeout(TIMEOUT, reading).await.unwrap_or(Err(ReadError::TimedOut(TIMEOUT))) {
+            Ok(item) => Ok(Some(item)),
+            Err(ReadError::Refused(status)) if expected.contains(&status.code) => Ok(None),
+            Err(error) => Err(format!("{what}: {error}")),
         }
     }
 
@@ -60,20 +45,25 @@ impl JsonApi {
         &self,
         collection: &str,
         name: &str,
-    ) -> Result<Option<T>, String> {
-        self.send(Request::new(collection).get(name, &GetParams::default()), &[NOT_FOUND]).await
+    ) -> Result<Option<T>, ReadError> {
+        let found = self.send(Request::new(collection).get(name, &GetParams::default()), &[NOT_FOUND]).await;
+        found.map_err(ReadError::Other)?.map(|item| item.parse()).transpose()
     }
 
-    pub(super) async fn list<T: DeserializeOwned>(
+    /// It may take up to `limit` while the answer keeps arriving.
+    pub(super) async fn list(
         &self,
         collection: &str,
-        parameters: &ListParams,
-    ) -> Result<Vec<T>, String> {
-        let list: Option<List<T>> = self.send(Request::new(collection).list(parameters), &[]).await?;
-        list.and_then(|list| list.items).ok_or_else(|| format!("GET {collection}: the answer is not a list"))
+        parameters: ListParams,
+        limit: Duration,
+        each: impl FnMut(Item) -> Result<(), ReadError>,
+    ) -> Result<(), String> {
+        let listed = timeout(limit, reader::list(&self.0, collection, parameters, TIMEOUT, each)).await;
+        let listed = listed.unwrap_or(Err(ReadError::TimedOut(limit)));
+        listed.map(drop).map_err(|error| format!("GET {collection}: {error}"))
     }
 
-    pub(super) async fn pod(&self, namespace: &str, name: &str) -> Result<Option<Pod>, String> {
+    pub(super) async fn pod(&self, namespace: &str, name: &str) -> Result<Option<Pod>, ReadError> {
         self.get(&format!("/api/v1/namespaces/{namespace}/pods"), name).await
     }
 
@@ -82,7 +72,7 @@ impl JsonApi {
         let only_this = Preconditions { uid: Some(pod.uid.clone()), resource_version: None };
         let parameters = DeleteParams::background().grace_period(0).preconditions(only_this);
         let pods = Request::new(format!("/api/v1/namespaces/{}/pods", pod.namespace));
-        self.send::<IgnoredAny>(pods.delete(&pod.name, &parameters), &[NOT_FOUND, CONFLICT]).await.map(drop)
+        self.send(pods.delete(&pod.name, &parameters), &[NOT_FOUND, CONFLICT]).await.map(drop)
     }
 
     /// Edits the list `field` in the `spec` or `status` of a node, without undoing the changes of others.
@@ -106,7 +96,7 @@ impl JsonApi {
                 "status" => nodes.patch_subresource(part, node.as_str(), &parameters, &patch),
                 _ => nodes.patch(node.as_str(), &parameters, &patch),
             };
-            if self.send::<IgnoredAny>(request, &[CONFLICT]).await?.is_some() {
+            if self.send(request, &[CONFLICT]).await?.is_some() {
                 return Ok(());
             }
         }

@@ -98,6 +98,15 @@ pub(super) fn choose_without_pod(volume: &VolumeId, claim: &Key, namespace: Opti
     }
 }
 
+/// An object that was not read may use any claim of its namespace, or opt out.
+pub(super) fn leave_unread_alone(choices: &mut [Choice], unread: &BTreeSet<String>, volumes: &Volumes) {
+    for ((namespace, _), volume) in volumes.iter().filter(|(claim, _)| unread.contains(&claim.0)) {
+        for choice in choices.iter_mut().filter(|choice| choice.workload.volumes.contains(volume)) {
+            choice.obstacle = Some(format!("namespace {namespace} has an object that is too large to read"));
+        }
+    }
+}
+
 impl PodFacts {
     fn opt_out(&self) -> Option<String> {
         let objects = [

@@ -1,9 +1,10 @@
 //! The [`Orchestrator`] of a real API server.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use async_trait::async_trait;
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use kube::Client;
 use kube::api::ListParams;
 use serde::de::DeserializeOwned;
@@ -13,15 +14,23 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::api::JsonApi;
-use super::choice::{PodFacts, choose, choose_without_pod, groups, without_pods};
+use super::choice::{PodFacts, choose, choose_without_pod, groups, leave_unread_alone, without_pods};
 use super::leases::Leases;
 use super::objects::{Metadata, Pod, VM, VMI, Vm, Vmi};
 use super::{Choice, LeaseAges, Orchestrator};
+use crate::budget::{Budget, excess_bytes};
 use crate::objects::RECOVERY_TAINT;
+use crate::reader::{Item, ReadError};
 use crate::watch::Observer;
 
 /// Workloads whose objects are read at the same time.
 const CONCURRENT_WORKLOADS: usize = 16;
+/// Pods of one workload that are read or deleted at the same time.
+const CONCURRENT_PODS: usize = 8;
+/// The memory of one workload's objects, beyond that of ordinary ones.
+const MAX_WORKLOAD_BYTES: usize = 4 << 20;
+/// For all pods of a node. It is the API server's own default limit.
+const PODS_TIMEOUT: Duration = Duration::from_secs(60);
 const NAMESPACES: &str = "/api/v1/namespaces";
 
 pub struct Cluster {
@@ -41,8 +50,27 @@ impl Cluster {
         Self { api: JsonApi(client), observer, leases, driver, status_edit: Mutex::default() }
     }
 
-    async fn facts_of(&self, pods: &[&Pod]) -> Result<Vec<PodFacts>, String> {
-        let mut facts = Vec::new();
+    /// The node's pods that have not ended, and the namespaces of those that are too large.
+    async fn pods_on(&self, node: &NodeId) -> Result<(Vec<Pod>, BTreeSet<String>), String> {
+        let (mut pods, mut unread, mut budget) = (Vec::new(), BTreeSet::new(), Budget::default());
+        let each = |item: Item| -> Result<(), ReadError> {
+            match item.parse::<Pod>() {
+                Ok(pod) if pod.has_ended() => {}
+                Ok(pod) if budget.admit(&pod.metadata.namespace, &pod) => pods.push(pod),
+                Ok(_) | Err(ReadError::TooLarge) => {
+                    unread.insert(item.identity()?.namespace);
+                }
+                Err(error) => return Err(error),
+            }
+            Ok(())
+        };
+        let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
+        self.api.list("/api/v1/pods", on_node, PODS_TIMEOUT, each).await?;
+        Ok((pods, unread))
+    }
+
+    async fn facts_of(&self, pods: &[&Pod]) -> Result<Vec<PodFacts>, ReadError> {
+        let (mut facts, mut bytes) = (Vec::new(), 0);
         for &pod in pods {
             let namespace = self.api.get(NAMESPACES, &pod.metadata.namespace).await?;
             let vmi = self.vmi_of(pod).await?;
@@ -50,7 +78,12 @@ impl Cluster {
                 Some(vmi) => self.kubevirt_owner(&vmi.metadata, VM, |vm: &Vm| &vm.metadata).await?,
                 None => None,
             };
-            facts.push(PodFacts { pod: pod.clone(), namespace, vmi, vm, target_pod: None });
+            let of_pod = PodFacts { pod: pod.clone(), namespace, vmi, vm, target_pod: None };
+            bytes += excess_bytes(&of_pod);
+            if bytes > MAX_WORKLOAD_BYTES {
+                return Err(ReadError::TooLarge);
+            }
+            facts.push(of_pod);
         }
         Ok(facts)
     }
@@ -71,7 +104,7 @@ impl Cluster {
         })
     }
 
-    async fn vmi_of(&self, pod: &Pod) -> Result<Option<Vmi>, String> {
+    async fn vmi_of(&self, pod: &Pod) -> Result<Option<Vmi>, ReadError> {
         self.kubevirt_owner(&pod.metadata, VMI, |vmi: &Vmi| &vmi.metadata).await
     }
 
@@ -81,7 +114,7 @@ impl Cluster {
         object: &Metadata,
         kind: &str,
         metadata_of: fn(&T) -> &Metadata,
-    ) -> Result<Option<T>, String> {
+    ) -> Result<Option<T>, ReadError> {
         let Some(reference) = object.controller_of_kind(kind) else { return Ok(None) };
         let collection =
             format!("/apis/kubevirt.io/v1/namespaces/{}/{}s", object.namespace, kind.to_lowercase());
@@ -99,20 +132,36 @@ impl Orchestrator for Cluster {
     }
 
     async fn workloads(&self, node: &NodeId, attached: &BTreeSet<VolumeId>) -> Result<Vec<Choice>, String> {
-        let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
-        let pods: Vec<Pod> = self.api.list("/api/v1/pods", &on_node).await?;
+        let (pods, mut unread) = self.pods_on(node).await?;
         let namespaces = pods.iter().map(|pod| pod.metadata.namespace.as_str()).collect();
         let volumes =
             self.observer.index().volumes_by_claim(&namespaces, attached).map_err(|why| why.to_string())?;
         let mut choices = Vec::new();
         for some in groups(node, &pods, &volumes).chunks(CONCURRENT_WORKLOADS) {
-            let facts = try_join_all(Vec::from_iter(some.iter().map(|group| self.facts_of(group)))).await?;
-            choices.extend(facts.iter().map(|group| choose(group, &volumes)));
+            let read = join_all(Vec::from_iter(some.iter().map(|group| self.facts_of(group)))).await;
+            for (group, facts) in some.iter().zip(read) {
+                match facts {
+                    Ok(facts) => choices.push(choose(&facts, &volumes)),
+                    Err(ReadError::TooLarge) => {
+                        unread.extend(group.iter().map(|pod| pod.metadata.namespace.clone()))
+                    }
+                    Err(error) => return Err(error.to_string()),
+                }
+            }
         }
         choices.retain(|choice| !choice.workload.volumes.is_empty());
         for (claim, volume) in without_pods(attached, &choices, &volumes) {
-            choices.push(choose_without_pod(volume, claim, self.api.get(NAMESPACES, &claim.0).await?));
+            let namespace = match self.api.get(NAMESPACES, &claim.0).await {
+                Ok(namespace) => namespace,
+                Err(ReadError::TooLarge) => {
+                    unread.insert(claim.0.clone());
+                    None
+                }
+                Err(error) => return Err(error.to_string()),
+            };
+            choices.push(choose_without_pod(volume, claim, namespace));
         }
+        leave_unread_alone(&mut choices, &unread, &volumes);
         Ok(choices)
     }
 
@@ -134,8 +183,13 @@ impl Orchestrator for Cluster {
     /// Kubernetes deletes a VolumeAttachment as soon as no pod needs it and the node's status does not have it in use. It would
     /// notice the deletion of that object only at its next check, and the out-of-service taint would free other drivers' volumes.
     async fn release(&self, node: &NodeId, workload: &Workload) -> Result<(), String> {
-        try_join_all(Vec::from_iter(workload.pods.iter().map(|pod| self.check_no_successor(pod)))).await?;
-        try_join_all(Vec::from_iter(workload.pods.iter().map(|pod| self.api.delete_pod(pod)))).await?;
+        let pods = Vec::from_iter(&workload.pods);
+        for some in pods.chunks(CONCURRENT_PODS) {
+            try_join_all(Vec::from_iter(some.iter().map(|pod| self.check_no_successor(pod)))).await?;
+        }
+        for some in pods.chunks(CONCURRENT_PODS) {
+            try_join_all(Vec::from_iter(some.iter().map(|pod| self.api.delete_pod(pod)))).await?;
+        }
         let cut = Vec::from_iter(
             workload.volumes.iter().map(|id| json!(format!("kubernetes.io/csi/{}^{id}", self.driver))),
         );

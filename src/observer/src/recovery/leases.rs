@@ -11,12 +11,12 @@ use kube::core::{ApiResource, GroupVersionKind, NotUsed, Object};
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
 use parking_lot::{Mutex, MutexGuard};
-use serde_json::Value;
 use state_machine::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::LeaseAges;
-use super::api::{JsonApi, text};
+use super::api::{JsonApi, TIMEOUT};
+use crate::reader::{Identity, Item};
 use crate::watch::WATCH_TIMEOUT_SECONDS;
 
 const GROUP: &str = "coordination.k8s.io";
@@ -79,18 +79,19 @@ impl Leases {
     /// Lists them, because a watch that has silently died looks as if no node renewed its Lease.
     pub(super) async fn ages(&self, api: &JsonApi) -> Result<LeaseAges, String> {
         let asked_at = Instant::now();
-        let listed = api
-            .list(&format!("/apis/{GROUP}/v1/namespaces/{NAMESPACE}/leases"), &ListParams::default())
-            .await;
+        let collection = format!("/apis/{GROUP}/v1/namespaces/{NAMESPACE}/leases");
+        let mut leases = Vec::new();
+        let each = |item: Item| item.identity().map(|lease| leases.push(lease));
+        let listed = api.list(&collection, ListParams::default(), TIMEOUT, each).await;
         let mut seen = self.seen();
-        let listed = listed.inspect_err(|_| seen.failed_at = Instant::now())?;
-        let age = |lease: &Value| {
-            let name = text(&lease["metadata"]["name"]);
-            let age = seen.note(name, text(&lease["metadata"]["resourceVersion"]));
+        listed.inspect_err(|_| seen.failed_at = Instant::now())?;
+        let age = |lease: &Identity| {
+            let name = lease.name.as_str();
+            let age = seen.note(name, &lease.resource_version);
             // The list may be as old as its request.
             Some((NodeId::parse(name).ok()?, age.saturating_sub(asked_at.elapsed())))
         };
-        let unchanged_for = listed.iter().filter_map(age).collect();
+        let unchanged_for = leases.iter().filter_map(age).collect();
         Ok(LeaseAges { unchanged_for, reachable_for: asked_at.saturating_duration_since(seen.failed_at) })
     }
 }

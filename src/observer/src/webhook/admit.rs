@@ -3,12 +3,9 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use k8s_openapi::api::core::v1::Pod as ApiPod;
-use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
-use text::with_causes;
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout_at};
 use tracing::{info, warn};
 
 use super::review::{self, AdmissionResponse};
@@ -17,6 +14,7 @@ use crate::events::{Event, Subject};
 use crate::facts::{Answer, ClaimRef, HotplugFact};
 use crate::hotplug::{Facts, HoldTimes, NewPod, Reason, Request, Verdict, decide, mutate};
 use crate::objects::pod::{self, HELD_FIRST, HELD_SINCE};
+use crate::reader::{ReadError, Reader};
 
 /// The shortest time between two decisions about the same request.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
@@ -219,22 +217,21 @@ impl Shared {
         let version = version.ok_or("the pod in the request has no resourceVersion")?;
         let text = |time| holds::format_time(time).ok_or("the time is out of range");
         let pod = &facts.pod;
-        let api: Api<ApiPod> = Api::namespaced(client, &pod.namespace);
+        let pods = kube::core::Request::new(format!("/api/v1/namespaces/{}/pods", pod.namespace));
         let patch = Patch::Merge(json!({"metadata": {
             "uid": pod.uid, "resourceVersion": version,
             "annotations": {HELD_SINCE: text(hold.since)?, HELD_FIRST: text(hold.series_since)?},
         }}));
         // Through the status subresource: permission to patch pods would allow to run any image on any node.
-        match timeout(
-            self.settings.limits.write,
-            api.patch_status(&pod.name, &PatchParams::default(), &patch),
-        )
-        .await
-        {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(kube::Error::Api(status))) => Err(status.message.clone()),
-            Ok(Err(error)) => Err(with_causes(error.to_string(), &error)),
-            Err(_) => Err(format!("the API server did not answer within {:?}", self.settings.limits.write)),
+        let request = pods.patch_subresource("status", &pod.name, &PatchParams::default(), &patch);
+        match Reader::open(&client, request, self.settings.limits.write).await {
+            Ok(answer) => {
+                tokio::spawn(answer.finish());
+                Ok(())
+            }
+            Err(ReadError::Refused(status)) => Err(status.message.clone()),
+            Err(ReadError::TimedOut(limit)) => Err(format!("the API server did not answer within {limit:?}")),
+            Err(error) => Err(error.to_string()),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use observer::recovery::{self, Orchestrator};
 use observer::{
     Answer, Health, Index, Kind, LIST_PAGE, MigrationSeen, Observer, Settings, UnknownReason, Users,
 };
@@ -262,4 +263,52 @@ async fn a_simulated_cluster_can_be_changed() {
         Observer::none().index().node(&node("worker-a")),
         Answer::Unknown(UnknownReason::NoKubernetes)
     );
+}
+
+fn pod_with_owners(namespace: &str, owners: usize) -> serde_json::Value {
+    let mut pod = testkit::objects::pod_of("Job", "large", "worker-c", &[]);
+    let owner = pod["metadata"]["ownerReferences"][0].clone();
+    pod["metadata"]["namespace"] = json!(namespace);
+    pod["metadata"]["ownerReferences"] = json!(vec![owner; owners]);
+    pod
+}
+
+#[tokio::test]
+async fn a_pod_that_is_too_large_makes_only_its_own_namespace_unknown() {
+    let fixture = Fixture::of(&Cluster::recorded().with(pod_with_owners("stranger", 4_000)), |_| ()).await;
+    let is_known = |index: &Index| second_node(index) == SecondNode::Migrates;
+    let is_unread = |index: &Index| matches!(second_node(index), SecondNode::Unknown { why } if why.contains("too large"));
+    fixture.until(is_known).await;
+    let namespace = fixture.observer.index().claim(&volume()).known().unwrap().namespace;
+    let large = pod_with_owners(&namespace, 4_000);
+    fixture.server.put([large.clone()]);
+    fixture.until(is_unread).await;
+    fixture.server.delete(large.clone());
+    fixture.until(is_known).await;
+    fixture.server.put([large]);
+    fixture.until(is_unread).await;
+
+    // Fields that the driver does not read may have any size.
+    let mut readable = pod_with_owners(&namespace, 1);
+    readable["metadata"]["labels"] = (0..20_000).map(|number| (format!("l{number}"), "")).collect();
+    readable["metadata"]["finalizers"] = json!(vec!["a/b"; 20_000]);
+    readable["spec"]["containers"] = json!([{"args": vec!["a"; 20_000]}]);
+    fixture.server.put([readable]);
+    fixture.until(is_known).await;
+    assert_eq!(fixture.server.lists("/pods"), 1);
+}
+
+#[tokio::test]
+async fn a_recovery_leaves_only_the_namespace_of_an_unread_pod_alone() {
+    let fixture = Fixture::ready().await;
+    let own = fixture.observer.index().claim(&volume()).known().unwrap().namespace;
+    let recovery =
+        recovery::Cluster::start(client(&fixture.server), fixture.observer.clone(), DRIVER, &fixture.stop);
+    for (namespace, is_left_alone) in [("stranger", false), (own.as_str(), true)] {
+        let mut pod = pod_with_owners(namespace, 4_000);
+        pod["spec"]["nodeName"] = json!("dead");
+        fixture.server.put([pod]);
+        let choices = recovery.workloads(&node("dead"), &[volume()].into()).await.unwrap();
+        assert_eq!(Vec::from_iter(choices.iter().map(|choice| choice.obstacle.is_some())), [is_left_alone]);
+    }
 }

@@ -1,7 +1,7 @@
 //! A pod in an admission request. Anyone can send one, so no API server has validated it.
 //!
 //! Names are copied, the pod's into the claim of each ephemeral volume, and lists are compared with each other. So both
-//! are limited here. The watches have no such limits, because one refused pod would break the watch of all.
+//! are limited here. The watches have the wider limits of `crate::reader`.
 
 use std::collections::BTreeMap;
 
