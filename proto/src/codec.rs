@@ -1,5 +1,7 @@
 //! The codec for long-lived streams of thousands of nodes: prost encoding with small buffers, and a limit on the
-//! number of fields in a message.
+//! number of fields in a message. [`LongLists`] is the codec for storage servers.
+
+mod lists;
 
 use std::marker::PhantomData;
 
@@ -9,6 +11,8 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 use tonic_prost::ProstCodec;
+
+pub use lists::{Field, LimitedEntries, LongLists, Shape, Shaped};
 
 /// Initial buffer sizes in bytes. Buffers grow with their messages and keep that size. tonic's default is 8
 /// KiB in each direction, most of which would be unused. A node's report of about twenty volumes fits into
@@ -78,26 +82,27 @@ fn count_fields(mut message: &[u8], levels: usize) -> usize {
     let mut count = 0;
     while levels > 0
         && count <= MAX_FIELDS
-        && let Some(content) = next_field(&mut message)
+        && let Some((_, content)) = next_field(&mut message)
     {
         count += 1 + count_fields(content, levels - 1);
     }
     count
 }
 
-/// Skips a field, and returns its content if that may be a message.
-fn next_field<'a>(message: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let skipped_bytes = match decode_key(message).ok()?.1 {
+/// Skips a field, and returns its number, and its content if that may be a message.
+fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+    let (number, wire_type) = decode_key(message).ok()?;
+    let skipped_bytes = match wire_type {
         WireType::LengthDelimited => {
             let length = usize::try_from(decode_varint(message).ok()?).ok()?;
-            return message.split_off(..length);
+            return message.split_off(..length).map(|content| (number, content));
         }
         WireType::Varint => decode_varint(message).map(|_| 0).ok()?,
         WireType::SixtyFourBit => 8,
         WireType::ThirtyTwoBit => 4,
         WireType::StartGroup | WireType::EndGroup => 0,
     };
-    message.split_off(..skipped_bytes).map(|_| &[][..])
+    message.split_off(..skipped_bytes).map(|_| (number, &[][..]))
 }
 
 #[cfg(test)]

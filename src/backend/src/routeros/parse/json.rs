@@ -1,14 +1,18 @@
 //! Parses the JSON that `:serialize to=json` makes of `print as-value`.
 
 use serde_json::{Map, Value};
+use text::json::Limits;
 
 use super::{ParseError, Record};
 
 /// Integers up to this one are exact in an `f64`.
 const MAX_EXACT_FLOAT: f64 = 9_007_199_254_740_992.0;
+/// 10,000 disks with 60 properties each. The size of a response limits its strings.
+const LIMITS: Limits = Limits { values: 610_000, string_bytes: usize::MAX };
 
 /// Parses `N` consecutive lists of items. The appliance may print a list of one item as the item itself.
 pub(crate) fn lists<const N: usize>(output: &[u8]) -> Result<[Vec<Record>; N], ParseError> {
+    LIMITS.check(output).map_err(|why| ParseError::new(format!("JSON: the output {why}")))?;
     let values = serde_json::Deserializer::from_slice(output).into_iter::<Value>();
     let lists = values
         .map(|value| list(value.map_err(|error| ParseError::new(format!("JSON: {error}")))?))
