@@ -9,13 +9,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use commands::certificates::{Authority, Owner};
 use futures::future::try_join_all;
+use lab::dev::{Appliance, Cluster};
 use lab::http::Connection;
 use proto::node::v1::node_gateway_client::NodeGatewayClient;
 use proto::node::v1::{NodeReport, VolumeReport};
 use serde_json::{Value, json};
+use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok};
-use tests::kubernetes::{SimulatedApiServer, watch_simulated};
-use tests::requests::eventually;
+use tests::kubernetes::{Kubelets, SimulatedApiServer, objects, watch_simulated};
+use tests::requests::{create, eventually, eventually_within};
 use tests::{Lab, SERVER_NAME, tls_channel, tools};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -279,4 +281,74 @@ async fn a_file_goes_to_the_next_replica_only_if_the_last_one_did_not_get_it() -
         Ok(())
     })
     .await
+}
+
+/// The first one dies. Each has a pod and a claim, which are named like the node.
+const NODES: [&str; 3] = ["node-a", "node-b", "node-c"];
+/// Three unoptimized controllers list the pods, and the leader lists them again.
+const LARGE_PODS_PATIENCE_MS: u64 = 300_000;
+
+/// A pod of another namespace, with the API server's filler in a field that is skipped, or in one that is needed.
+fn large_pod(number: usize) -> Value {
+    let mut pod = objects::pod_of("ReplicaSet", &format!("large-{number}"), NODES[0], &[]);
+    pod["metadata"]["namespace"] = json!("tenant");
+    match number % 10 {
+        0 => pod["spec"]["volumes"] = json!("FILLER"),
+        1 => pod["spec"]["containers"] = json!([{"env": "FILLER"}]),
+        _ => pod["metadata"]["managedFields"] = json!([{"fieldsV1": {"f:spec": "FILLER"}}]),
+    }
+    pod
+}
+
+async fn recover_beside_pods_of_1_mb(pods: usize) -> Result<()> {
+    let (mut kubelets, dead) = (Kubelets::start(&NODES).await?, NODES[0]);
+    let filler = json!(vec![json!({"name": "a", "ephemeral": {}}); 36_000]).to_string();
+    ensure!(filler.len() >= 1_000_000);
+    kubelets.api.scene(|scene| scene.filler = Some(filler));
+    kubelets.api.put((0..pods).map(large_pod));
+    let builder = Cluster::builder().nodes(3).appliance(Appliance::Linux).api_server(kubelets.api.address());
+    Lab::run_on(builder.recovery(toml::toml! { mode = "automatic" }), async |lab| {
+        eventually_within(LARGE_PODS_PATIENCE_MS, "all controllers have listed the pods", async || {
+            ensure!(kubelets.api.scene(|scene| scene.watches("/pods")) >= 3, "not yet");
+            Ok(())
+        })
+        .await?;
+        for node in NODES {
+            let volume =
+                ConnectedVolume::requested(lab, &lab.csi("controller-0")?, create(node, 1 << 20), node)
+                    .await?;
+            lab.open_device(node, &volume.id)?;
+            kubelets.api.put(objects::bound_claim(&volume.id, node));
+            kubelets.api.put([objects::pod_of("StatefulSet", node, node, &[node])]);
+            lab.set_peer(node, true)?;
+            eventually("the address is known", async || lab.expect_storage_address(node).await).await?;
+        }
+        lab.set_peer(dead, false)?;
+        kubelets.set_running(dead, false);
+        lab.suspend(dead)?;
+        eventually_within(LARGE_PODS_PATIENCE_MS, "the dead node's pod is deleted", async || {
+            ensure!(!kubelets.has_pod(dead), "not yet");
+            Ok(())
+        })
+        .await?;
+        for name in ["controller-0", "controller-1", "controller-2"] {
+            expect_peak(lab, name, "a recovery beside large pods", chart_limit_bytes()? / 2)?;
+        }
+        lab.resume(dead)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fifty_pods_of_1_mb_need_little_memory_also_during_a_recovery() -> Result<()> {
+    recover_beside_pods_of_1_mb(50).await
+}
+
+mod long_run {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn five_hundred_pods_of_1_mb_need_little_memory_also_during_a_recovery() -> Result<()> {
+        recover_beside_pods_of_1_mb(500).await
+    }
 }

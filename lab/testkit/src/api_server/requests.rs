@@ -1,6 +1,7 @@
 //! Answers the requests to the simulated API server.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
@@ -66,7 +67,14 @@ async fn list(shared: &Shared, path: &str, from: usize, limit: usize) -> Respons
         metadata["continue"] = json!(next.to_string());
     }
     let items: Vec<_> = all.into_iter().skip(from).take(limit).collect();
-    reply(200, &json!({"kind": "List", "apiVersion": "v1", "metadata": metadata, "items": items}))
+    let list = json!({"kind": "List", "apiVersion": "v1", "metadata": metadata, "items": items});
+    let Some(filler) = scene.filler.clone().map(Bytes::from) else { return reply(200, &list) };
+    let mut pieces: Vec<Result<Bytes, Infallible>> = Vec::new();
+    for piece in list.to_string().split("\"FILLER\"") {
+        pieces.extend([Ok(Bytes::from(piece.to_owned())), Ok(filler.clone())]);
+    }
+    pieces.pop();
+    Response::new(Body::from_stream(futures::stream::iter(pieces)))
 }
 
 /// Reviews a token, or creates an event.

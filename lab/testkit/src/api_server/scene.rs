@@ -36,6 +36,8 @@ pub struct Scene {
     pub omits_bookmarks: bool,
     /// Only the first page of a list is answered.
     pub holds_pages: bool,
+    /// Lists have this JSON in place of each string `FILLER`, so that large objects need no memory here.
+    pub filler: Option<String>,
     /// The number of open watches.
     pub watching: usize,
     /// The review status of each valid token.
@@ -84,6 +86,11 @@ impl Scene {
         self.version += 1;
         self.oldest_version = self.version;
         self.changes.clear();
+    }
+
+    /// The number of watch requests for the kind.
+    pub fn watches(&self, plural: &str) -> usize {
+        self.requests.iter().filter(|(path, verb)| path.ends_with(plural) && *verb == "watch").count()
     }
 
     /// The number of list requests for the kind, including pages.
