@@ -3,9 +3,11 @@
 //! - `edges`: the dependencies between packages, and which of them may use openraft, sled and the Kubernetes
 //!   client
 //! - `sources`: unfinished work, and text that must not be in the repository
+//! - `bounds`: each parser of a controller has a bound on its memory
 //! - `core`: the state machine has no IO, clock or randomness
 //! - `documents`: the paths in ARCHITECTURE.md and docs/design.md exist
 
+mod bounds;
 mod circles;
 mod core;
 mod documents;
