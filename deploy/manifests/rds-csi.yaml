@@ -1268,6 +1268,55 @@ webhooks:
     rules:
       - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE], scope: Namespaced}
 ---
+# Source: rds-csi/templates/hotplug/policy.yaml
+# The right to patch pods/status also covers the labels, finalizers, phase and addresses of every pod.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: rds-csi-controller-holds
+  labels:
+    app.kubernetes.io/name: rds-csi
+    app.kubernetes.io/instance: rds-csi
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: kustomize
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [pods/status]}
+  matchConditions:
+    - name: by-the-controllers
+      expression: request.userInfo.username == 'system:serviceaccount:rds-csi:rds-csi-controller'
+  variables:
+    - {name: before, expression: dyn(oldObject)}
+    - {name: after, expression: dyn(object)}
+  validations:
+    - message: rds-csi may change only attachment pods
+      expression: variables.before.metadata.?labels[?'kubevirt.io'].orValue('') == 'hotplug-disk'
+    - message: rds-csi may change only the annotations of a pod
+      expression: >-
+        ['metadata', 'status'].all(part, [variables.before, variables.after].all(pod, pod[part].all(field,
+          field in ['annotations', 'managedFields'] || variables.before[part][?field] == variables.after[part][?field])))
+    - message: rds-csi may change only the annotations of a hold
+      expression: >-
+        [variables.before, variables.after].all(pod, pod.metadata.?annotations.orValue({}).all(key,
+          key in ['rds.csi.srvlab.io/held-since', 'rds.csi.srvlab.io/held-first'] ||
+            variables.before.metadata.?annotations[?key] == variables.after.metadata.?annotations[?key]))
+---
+# Source: rds-csi/templates/hotplug/policy.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: rds-csi-controller-holds
+  labels:
+    app.kubernetes.io/name: rds-csi
+    app.kubernetes.io/instance: rds-csi
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: kustomize
+spec:
+  policyName: rds-csi-controller-holds
+  validationActions: [Deny]
+---
 # Source: rds-csi/templates/hotplug/webhooks.yaml
 # Denies the deletion of attachment pods in use. It fails open: without an answer within 2 s the pod is deleted, and the
 # node's check for use still protects the data.

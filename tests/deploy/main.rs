@@ -5,6 +5,7 @@
 //! - `appliance`, `ledger`: the appliance's address and keys, and the ledgers' volumes; `api_server` simulates
 //!   what Helm finds in a cluster
 //! - `appliances`: several appliances, and the classes that select them
+//! - `holds`: the admission policy for the annotations of attachment pods
 //! - `pair`: an appliance that is a mirrored pair of servers
 //! - `parameters`: the chart refuses the classes that a real controller refuses
 //! - `scripts`: the builder of a release, ignored secrets, and the cgroups of test nodes
@@ -33,6 +34,7 @@ mod build;
 mod changed_blocks;
 mod chart;
 mod custom;
+mod holds;
 mod ledger;
 mod ledger_disks;
 mod manifests;
