@@ -41,7 +41,7 @@ pub(super) struct Given<'a> {
     helm: &'a Path,
     chart: TempDir,
     /// Each with a copy, as a pipe can be read only once.
-    files: Vec<(&'a PathBuf, NamedTempFile)>,
+    pub(super) files: Vec<(&'a PathBuf, NamedTempFile)>,
     assignments: &'a [String],
     /// With the defaults of `values.yaml`.
     values: Value,

@@ -8,6 +8,7 @@ mod pods;
 mod probe;
 mod report;
 mod runtime;
+mod server_values;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -57,5 +58,11 @@ fn examine(kubectl: &Kubectl, options: &Options) -> Result<Report> {
         has_values.then(|| Given::new(Path::new("helm"), &options.values, &options.set)).transpose()?;
     let mut facts = Facts::of_cluster(kubectl, given.as_ref())?;
     facts.add_probes(kubectl, options);
-    Ok(judge::all(&facts))
+    let mut report = judge::all(&facts);
+    for (file, copy) in given.iter().flat_map(|given| &given.files) {
+        if let Some(verdict) = server_values::judge(file, &text::read_text(copy.path())?) {
+            report.add("server-values", None, None, verdict);
+        }
+    }
+    Ok(report)
 }

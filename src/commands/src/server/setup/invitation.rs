@@ -9,7 +9,7 @@ use state_machine::Side;
 use storage_server::PublicKey;
 use storage_server::pair::PairFiles;
 
-use super::values::Login;
+use super::values::{Login, parse_address};
 
 /// As the server that joins sees the pair.
 #[derive(Clone, Serialize, Deserialize)]
@@ -47,6 +47,11 @@ impl Invitation {
                 anyhow!("not an invitation, or cut off; copy the file that `setup --pair-with` has named")
             })?;
             ensure!(PairFiles::is_secret(&invitation.secret), "secret: is damaged; copy the file again");
+            // The other server has written it, and it becomes part of the Helm values.
+            ensure!(
+                parse_address(&invitation.address).is_ok(),
+                "address: is not that of a server; copy the file again"
+            );
             let keys = invitation.host_keys.iter().map(|key| PublicKey::parse(key));
             let host_keys = keys.collect::<Result<_, _>>().map_err(|error| anyhow!("host_keys: {error}"))?;
             let login =
@@ -54,5 +59,45 @@ impl Invitation {
             Ok((invitation, login))
         };
         read().map_err(|error: anyhow::Error| anyhow!("--join {}: {error:#}", path.display()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read_with(address: &str) -> Result<String> {
+        let link = SocketAddr::from(([192, 0, 2, 2], 7789));
+        let invitation = Invitation {
+            id: 0,
+            side: Side::Second,
+            file_system: String::new(),
+            link,
+            peer: link,
+            floating_address: Ipv4Addr::new(192, 0, 2, 4),
+            secret: "0".repeat(48),
+            disk_bytes: 1 << 30,
+            sector_bytes: 512,
+            nvme_port: 4420,
+            can_authenticate: true,
+            address: address.to_owned(),
+            ssh_port: 22,
+            user: "rds-csi".to_owned(),
+            host_keys: Vec::new(),
+        };
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(file.path(), toml::to_string(&invitation)?)?;
+        Ok(Invitation::read(file.path())?.1.address)
+    }
+
+    #[test]
+    fn an_invitations_address_cannot_add_helm_values() {
+        for address in ["192.0.2.2", "2001:db8::2", "server.example"] {
+            assert_eq!(read_with(address).unwrap(), address);
+        }
+        for address in ["", "a\", \"b", "a\"]\nimage: {repository: other}\n#"] {
+            let error = read_with(address).unwrap_err().to_string();
+            assert!(error.contains("address: ") && !error.contains("repository"), "{error}");
+        }
     }
 }
