@@ -66,6 +66,19 @@ matching() {
     done
 }
 
+# The rules of udev that activate LVM or md, and the driver's rule that hides its volumes from them.
+udev() {
+    for directory in /etc /lib /usr/lib; do
+        for file in $(matching "$directory/udev/rules.d/*lvm*.rules") $(matching "$directory/udev/rules.d/*md*.rules"); do
+            if grep -qs '^[^#]*LVM2_member' "$ROOT$file"; then echo "udev-activates LVM"; fi
+            if grep -qs '^[^#]*linux_raid_member' "$ROOT$file"; then echo "udev-activates md"; fi
+        done
+        if grep -qs '^[^#]*UDEV_DISABLE_PERSISTENT' "$(on_node "$directory/udev/rules.d/59-rds-csi.rules")"; then
+            echo "udev-rule $directory"
+        fi
+    done
+}
+
 imports() {
     awk '/^[ \t]*imports[ \t]*=/ { on = 1 } on { sub(/#.*/, ""); print } /\]/ { on = 0 }' "$ROOT$1" |
         tr "'" '"' | grep -o '"[^"]*"' | tr -d '"' | sed "s|^[^/]|${1%/*}/&|" |
@@ -140,6 +153,7 @@ for program in awk cat cut grep head mktemp readlink rm sed seq sha256sum sync t
 done
 [ -z "$MODULES" ] || modules
 [ -z "$ROOT" ] || machine_id
+[ -z "$ROOT" ] || udev
 [ -z "$KUBELET" ] || kubelet
 [ -z "$RUNTIME" ] || runtime
 [ -z "$LEDGER" ] || ledger

@@ -26,11 +26,12 @@ const OF_CLUSTER: [(&str, ClusterRule); 5] = [
 ];
 
 /// For each node that runs the node plugin.
-const OF_NODES: [(&str, NodeRule); 4] = [
+const OF_NODES: [(&str, NodeRule); 5] = [
     ("modules", nodes::modules),
     ("machine-id", nodes::machine_id),
     ("kubelet-directory", nodes::kubelet_directory),
     ("device-ownership", nodes::device_ownership),
+    ("guest-disks", nodes::guest_disks),
 ];
 
 /// For each of these nodes and each appliance in its topology.

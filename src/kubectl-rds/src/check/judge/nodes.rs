@@ -112,6 +112,23 @@ pub(super) fn device_ownership(facts: &Facts, node: &Value) -> Known<Verdict> {
     })
 }
 
+pub(super) fn guest_disks(facts: &Facts, node: &Value) -> Known<Verdict> {
+    let answer = facts.on_host(node.name())?;
+    let mut activated = answer.all("udev-activates");
+    activated.sort_unstable();
+    activated.dedup();
+    Ok(if answer.first("udev-rule").is_some() {
+        ok("udev has the rule 59-rds-csi.rules")
+    } else if activated.is_empty() {
+        ok("not needed: udev has no rules of LVM or md")
+    } else {
+        Warning.with(
+            format!("udev can activate a guest's {}, which keeps its volume in use", activated.join(" or ")),
+            "Copy deploy/node/59-rds-csi.rules to /etc/udev/rules.d, and run `udevadm control --reload`.",
+        )
+    })
+}
+
 pub(super) fn no_ledgers(facts: &Facts) -> Known<Verdict> {
     let class = &facts.settings.ledger_class;
     if class.is_empty() {

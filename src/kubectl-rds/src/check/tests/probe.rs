@@ -85,6 +85,23 @@ fn it_reads_the_files_of_a_node_through_absolute_links() {
 
 #[test]
 #[ignore = "needs busybox: tests/all runs it"]
+fn it_finds_the_rules_of_lvm_and_md_and_the_one_against_them() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let variables = [("ROOT", root.to_str().unwrap())];
+    write(root, "lib/udev/rules.d/69-lvm.rules", "ENV{ID_FS_TYPE}!=\"LVM2_member\"\n");
+    write(root, "usr/lib/udev/rules.d/64-md-raid-assembly.rules", "ENV{ID_FS_TYPE}==\"linux_raid_member\"\n");
+    write(root, "etc/udev/rules.d/59-rds-csi.rules", "");
+    let answer = run(&variables);
+    assert_eq!(answer.all("udev-activates"), ["LVM", "md"]);
+    assert_eq!(answer.first("udev-rule"), None);
+    let rule = include_str!("../../../../../deploy/node/59-rds-csi.rules");
+    write(root, "etc/udev/rules.d/59-rds-csi.rules", rule);
+    assert_eq!(run(&variables).first("udev-rule"), Some("/etc"));
+}
+
+#[test]
+#[ignore = "needs busybox: tests/all runs it"]
 fn it_measures_a_disk_and_leaves_no_file() {
     let directory = tempfile::tempdir().unwrap();
     let answer = run(&[("DISK", directory.path().to_str().unwrap())]);

@@ -165,6 +165,7 @@ fn nothing_is_named_on_a_healthy_cluster() {
         |f| _ = install(f),
         |f| host(f, "port-storage 0", REFUSED),
         |f| pod(f, "port-storage 143", REFUSED),
+        |f| host(f, "\nend", "\nudev-activates LVM\nudev-rule /etc\nend"),
         |f| ledgers_in_class(f, &NODES),
         |f| f.nodes.push(json!({"metadata": {"name": "w", "labels": {"kubernetes.io/os": "windows"}}})),
         |f| f.kubevirt_namespaces = Ok(Vec::new()),
@@ -212,6 +213,7 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| f.settings.modprobe = false, "modules", Failed, "not loaded", "modules-load.d"),
     (|f| f.nodes[1]["status"]["nodeInfo"]["osImage"] = json!("Talos (v1.9)"), "modules", Failed, "Talos", "modprobe: false"),
     (|f| host(f, "machine-id of-b\n", ""), "machine-id", Failed, "missing", "systemd-machine-id-setup"),
+    (|f| host(f, "\nend", "\nudev-activates md\nudev-activates LVM\nend"), "guest-disks", Warning, "LVM or md", "59-rds-csi.rules"),
     (|f| host(f, "of-b", "of-a"), "machine-id", Warning, "the same", "systemd-machine-id-setup"),
     (|f| host(f, "\nkubelet ", "\nkubelet /k0s\nkubelet "), "kubelet-directory", Failed, "uses /k0s", "kubeletDirectory: /k0s"),
     (|f| host(f, "kubelet /var/lib/kubelet\n", ""), "kubelet-directory", Failed, "does not use", "--root-dir"),
@@ -285,10 +287,10 @@ fn nothing_is_ok_on_a_node_that_was_not_examined() {
         let report = judge::all(&facts);
         let of_node = Vec::from_iter(report.rows.iter().filter(|row| row.nodes.contains(&"b".to_owned())));
         assert!(
-            of_node.len() == 8 && of_node.iter().all(|row| row.verdict.status == Unknown),
+            of_node.len() == 9 && of_node.iter().all(|row| row.verdict.status == Unknown),
             "{of_node:#?}"
         );
-        assert!(report.render(Format::Table).ends_with("could not be checked: 8.\n"));
+        assert!(report.render(Format::Table).ends_with("could not be checked: 9.\n"));
     }
 }
 
