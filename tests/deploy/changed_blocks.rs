@@ -24,6 +24,14 @@ fn backup_tools_get_the_certificate_of_the_sidecar_and_nothing_is_there_when_it_
 }
 
 #[test]
+fn a_list_that_is_not_read_has_a_time_limit() {
+    let objects = objects_of(&template_flags("linux", &[ON]));
+    assert!(
+        objects.of_kind("StatefulSet").any(|set| set.to_string().contains("--max-streaming-duration-min=10"))
+    );
+}
+
+#[test]
 fn it_is_refused_without_snapshots() {
     expect_refusal(&template_flags("minimal", &[ON]), "snapshots.changedBlocks: snapshots are off");
 }

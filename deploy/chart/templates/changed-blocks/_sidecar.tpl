@@ -14,6 +14,8 @@
     - --csi-address=/csi/csi.sock
     - --port=9444
     - --http-endpoint=:9815
+    {{- /* Only the sidecar can end a list that is not read: flow control holds back the driver's error, too. */}}
+    - --max-streaming-duration-min=10
     - --tls-cert=/tls/tls.crt
     - --tls-key=/tls/tls.key
   ports:
