@@ -64,6 +64,8 @@ END
 
 # Static, so that it also starts where the C library is older.
 FROM source AS build-plugin
+# The image of `kubectl rds check` with its digest. Without it, the plugin names a tag.
+ARG RDS_CSI_CHECK_IMAGE
 ARG TARGETARCH
 RUN --mount=type=cache,target=/usr/local/cargo/registry,id=rds-csi-registry-${TARGETARCH},sharing=locked \
     --mount=type=cache,target=/source/target,id=rds-csi-target-${TARGETARCH},sharing=locked <<END

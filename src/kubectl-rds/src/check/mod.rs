@@ -24,6 +24,9 @@ use helm::{Given, Refusal};
 pub(crate) use report::Format;
 use report::Report;
 
+/// `deploy/pin-images` reads this line. A release is compiled with the result in `RDS_CSI_CHECK_IMAGE`.
+const IMAGE: &str = "busybox:1.37";
+
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// The chart's values, as for Helm; may be repeated; needs helm [default: those of the installation, or the chart's defaults]
@@ -34,8 +37,8 @@ pub(crate) struct Options {
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 
-    /// The image of the pods that examine the nodes; it needs busybox
-    #[arg(long, default_value = "busybox:1.37")]
+    /// The image of the pods that examine the nodes; it needs busybox, and is as powerful as root on each node
+    #[arg(long, default_value = option_env!("RDS_CSI_CHECK_IMAGE").unwrap_or(IMAGE))]
     image: String,
 
     /// How long to wait for each group of these pods
