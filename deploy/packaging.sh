@@ -15,6 +15,7 @@ start() {
     release=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)
     version=$(deploy/version)
     machine=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
+    pins='' pin_flags=()
     work=$(mktemp --directory)
     trap 'rm -rf "$work"' EXIT
 }
@@ -40,10 +41,22 @@ check_registry() {
 
 has_docker() { docker buildx version >/dev/null 2>&1; }
 
+# Sets `pins` to the output of deploy/pin-images. What is built or packaged afterwards uses these digests.
+pin_images() {
+    local pin
+    pins=$(deploy/pin-images)
+    for pin in $pins; do
+        case $pin in
+        rust:* | debian:*) pin_flags+=(--build-context "${pin%@*}=docker-image://$pin") ;;
+        busybox:*) pin_flags+=(--build-arg "RDS_CSI_CHECK_IMAGE=$pin") ;;
+        esac
+    done
+}
+
 # build_image ARCHITECTURES NAME OPTION...: ARCHITECTURES is a list such as amd64,arm64.
 build_image() {
     docker buildx build --file deploy/Dockerfile --build-arg "VERSION=$version" --platform "linux/${1//,/,linux/}" \
-        --tag "$2" "${@:3}" .
+        --tag "$2" "${@:3}" "${pin_flags[@]}" .
 }
 
 # push_image ARCHITECTURES NAME: sets `pushed` to a sentence for the user. It never overwrites a tag, as nodes would then run
@@ -60,14 +73,20 @@ push_image() {
 # export_stage STAGE ARCHITECTURE DIRECTORY: writes the files of a stage of the Dockerfile.
 export_stage() {
     docker buildx build --file deploy/Dockerfile --build-arg "VERSION=$version" --platform "linux/$2" --target "$1" \
-        --output "type=local,dest=$3" .
+        --output "type=local,dest=$3" "${pin_flags[@]}" .
 }
 
 # package_chart REPOSITORY DIRECTORY: writes rds-csi-VERSION.tgz, with REPOSITORY, which may be empty, as image.repository. With
 # RUNBOOK_URL in the environment, the alerts link to that copy of docs/troubleshooting.md.
 package_chart() {
+    local pin name
     cp -RL deploy/chart "$work/chart"
     sed -i "/^image:/,/^$/s|repository: \"\"|repository: \"$1\"|" "$work/chart/values.yaml"
+    # As part of the tag: the value `digest` would override a tag that the user sets.
+    for pin in $pins; do
+        name=${pin%@*}
+        sed -i "s|\({repository: ${name%:*}, tag: \)${name##*:},|\1\"${name##*:}@${pin#*@}\",|" "$work/chart/values.yaml"
+    done
     if [ -n "${RUNBOOK_URL-}" ]; then
         [[ $RUNBOOK_URL =~ ^https?://[A-Za-z0-9._~:/%+@-]+$ ]] || fail "RUNBOOK_URL: '$RUNBOOK_URL' is not a URL without a query"
         sed -i "s|^  runbook: \"\"|  runbook: \"$RUNBOOK_URL\"|" "$work/chart/values.yaml"

@@ -11,6 +11,7 @@
 //! - `scripts`: the builder of a release, ignored secrets, and the cgroups of test nodes
 //! - `platforms`: CDI, Argo CD, wrapper charts and distributions
 //! - `build`: the script `deploy/build`, and the five commands of the installation
+//! - `supply_chain`: what a release is made of
 //! - `versions`: each build has a version of its own
 //! - `strict`: each object fits its type in the Kubernetes API, without unknown fields; `custom` does this
 //!   for CRDs
@@ -50,6 +51,7 @@ mod recovery;
 mod scripts;
 mod settings;
 mod strict;
+mod supply_chain;
 mod versions;
 
 use std::path::{Path, PathBuf};
