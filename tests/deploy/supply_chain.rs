@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::build::{REGISTRY, Work};
 use crate::chart::{KUBERNETES, expect_refusal, stderr};
+use crate::objects::{list, text};
 use crate::root;
 
 /// Knows the images of others, and passes other calls on.
@@ -51,4 +52,14 @@ fn a_missing_digest_ends_a_pinned_build() {
     let work = Work::new();
     expect_refusal(&work.build(&["--pin", REGISTRY]), "cannot get the digest of rust:");
     assert!(work.built().is_empty() && !work.read("calls").contains("--push"));
+}
+
+#[test]
+fn the_sbom_has_the_shipped_crates_and_the_images_and_no_local_path() {
+    let printed = shell(&Work::new(), r#""$0/deploy/sbom" 1.2.3 "base:1@sha256:$(printf %064d 0)""#);
+    let sbom: serde_json::Value = serde_json::from_str(&printed).expect("JSON");
+    assert_eq!(text(&sbom, "metadata/component/version"), "1.2.3");
+    let has = |name: &str| list(&sbom, "components").iter().any(|one| text(one, "name") == name);
+    assert_eq!(["openraft", "tar", "base", "testkit"].map(has), [true, true, true, false]);
+    assert!(!printed.contains(&format!("{}/", root().display())));
 }
