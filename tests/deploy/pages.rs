@@ -15,9 +15,10 @@ use crate::chart::{render_values, values_of_chart};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-pub(crate) const PAGES: [&str; 28] = [
+pub(crate) const PAGES: [&str; 29] = [
     "CHANGELOG.md",
     "README.md",
+    "SECURITY.md",
     "deploy/README.md",
     "docs/backups.md",
     "docs/check.md",
