@@ -99,12 +99,15 @@ fn faults(bug: Bug) -> &'static [&'static str] {
         | Bug::ComparisonDuringRestore
         | Bug::GuardTakesOldest
         | Bug::CutWaitsForDeletions
+        | Bug::TrashEndsEarly
+        | Bug::TrashIsNotFree
+        | Bug::TrashMakesNoRoom
         | Bug::OwnerIgnored => &[],
     }
 }
 
 /// The bugs that show only with a Linux server.
-const OF_LINUX: [Bug; 8] = [
+const OF_LINUX: [Bug; 11] = [
     Bug::UnansweredCutIsProof,
     Bug::CutExportReturns,
     Bug::OwnerIgnored,
@@ -113,6 +116,9 @@ const OF_LINUX: [Bug; 8] = [
     Bug::ComparisonDuringRestore,
     Bug::GuardTakesOldest,
     Bug::CutWaitsForDeletions,
+    Bug::TrashEndsEarly,
+    Bug::TrashIsNotFree,
+    Bug::TrashMakesNoRoom,
 ];
 
 /// The bugs of a mirrored pair.

@@ -10,6 +10,7 @@ numbers:
   nrIoQueues: [1, 128]
   migrationTimeoutSeconds: [30, 86400]
   trimIntervalSeconds: [0, 31536000]
+  trashSeconds: [0, 31536000]
 
 words:
   fsType: [ext4, xfs, ""]

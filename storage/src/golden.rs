@@ -120,6 +120,7 @@ fn parameters() -> VolumeParameters {
         is_preallocated: false,
         is_read_only: false,
         trim_interval_seconds: 0,
+        trash_seconds: None,
     }
 }
 
@@ -229,7 +230,7 @@ fn ledger_commands() -> Vec<Command> {
             message_count: 9,
             proof: OffProof::Operator { name: "ann".to_owned() },
         },
-        Command::DeleteVolume { volume: volume.clone() },
+        Command::DeleteVolume { volume: volume.clone(), claim: None },
         Command::VolumeDeleted { volume, generation: generation(9) },
     ]
 }
@@ -411,7 +412,7 @@ fn commands_of_cluster_version_8() {
     assert_hashes(
         commands,
         "ed4f9f862ebf9c69e81398fba826686c930bd9b710cd86086551ba25d0f55aa5",
-        "6062b95c80c9041522e04b5ce3c66482b5e44a8ac3495c3dc86ccc5eff5d14b9",
+        "8b785a850954e885ee48f490d382e2f1b5cc367a5f9d44315b74fd91af1a6ca7",
     );
 }
 

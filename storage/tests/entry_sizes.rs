@@ -92,6 +92,7 @@ fn longest_commands() -> Vec<Command> {
         is_preallocated: false,
         is_read_only: false,
         trim_interval_seconds: 0,
+        trash_seconds: None,
     };
     let mode = AttachmentMode {
         access_mode: AccessMode::MultiNodeMultiWriter,

@@ -84,5 +84,6 @@ mod several;
 mod snapshots;
 mod status_page;
 mod topology;
+mod trash;
 mod view;
 mod wiped;

@@ -37,3 +37,12 @@ pub async fn ctl_ok(lab: &Cluster, arguments: &[&str]) -> Result<String> {
 pub async fn ctl_eventually_ok(lab: &Cluster, arguments: &[&str]) -> Result<String> {
     eventually("the command succeeds", async || ctl_ok(lab, arguments).await).await
 }
+
+/// For a test that fills a pool, in which the deleted volumes of earlier tests would make room.
+pub async fn empty_trash(lab: &Cluster) -> Result<()> {
+    let trash: serde_json::Value = serde_json::from_str(&ctl_ok(lab, &["trash", "--output=json"]).await?)?;
+    for entry in trash["entries"].as_array().context("no list")? {
+        ctl_ok(lab, &["purge", entry["id"].as_str().context("no ID")?, "--yes", "--deadline=90"]).await?;
+    }
+    Ok(())
+}

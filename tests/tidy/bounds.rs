@@ -45,6 +45,7 @@ const KNOWN: &[(&str, usize, &str)] = &[
     ("src/controller/src/recovery/backup.rs", 1, "an operator's file, in pieces of limited size"),
     ("src/controller/src/recovery/mod.rs", 1, "calls backup.rs"),
     ("src/controller/src/recovery/objects/parse.rs", 1, "json::Limits"),
+    ("src/controller/src/service/trash.rs", 1, "MAX_LABEL_BYTES"),
     ("src/observer/src/events.rs", 2, "the driver's own events"),
     ("src/observer/src/labels.rs", 1, "one Node, which no tenant writes"),
     ("src/observer/src/reader.rs", 2, "LIMITS"),

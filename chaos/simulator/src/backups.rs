@@ -53,6 +53,7 @@ impl World {
 
     pub(crate) fn guard_has_given_up(&self, on: usize, snapshot: &str) {
         self.count(Situation::SnapshotGivenUp);
+        self.judge_loss_of_backup(on, snapshot);
         let mut records = self.records();
         let has_rollback = records.history.rollbacks.iter().any(|rollback| rollback.on == on);
         if records.idle_snapshots.contains(snapshot) && !has_rollback {

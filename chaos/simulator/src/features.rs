@@ -31,10 +31,12 @@ pub(crate) enum Feature {
     RestoredPool,
     /// Some replicas offer only the cluster version of the last release. They run today's code.
     MixedVersions,
+    /// An operator undeletes a volume. One pool is small, so its trash has to make room.
+    Trash,
 }
 
 /// Each with its name, and how many of a thousand seeds have it, if their appliances can.
-const FEATURES: [(Feature, &str, u64); 12] = [
+const FEATURES: [(Feature, &str, u64); 13] = [
     (Feature::ListOfAppliances, "list of appliances", 600),
     (Feature::Pair, "pair", 350),
     (Feature::DeadNodes, "dead nodes", 500),
@@ -47,6 +49,7 @@ const FEATURES: [(Feature, &str, u64); 12] = [
     (Feature::RebuiltLedger, "rebuilt ledger", 150),
     (Feature::RestoredPool, "restored pool", 500),
     (Feature::MixedVersions, "mixed versions", 300),
+    (Feature::Trash, "trash", 400),
 ];
 
 /// The names of two features.
@@ -76,6 +79,7 @@ impl Feature {
             | Self::DeadNodes
             | Self::Preallocation
             | Self::Backups
+            | Self::Trash
             | Self::RestoredLedger
             | Self::RestoredPool => kind.has_linux(),
         }

@@ -42,6 +42,7 @@ mod situations;
 mod statistics;
 mod story;
 mod types;
+mod undeletions;
 mod vm_restarts;
 mod watches;
 mod world;

@@ -367,6 +367,6 @@ async fn interrupt<T>(
     timeout(limit, command).await.unwrap_or_else(|| Err(Status::cancelled("it was interrupted")))
 }
 
-fn deadline() -> std::time::Instant {
+pub(crate) fn deadline() -> std::time::Instant {
     (SimInstant::now() + COMMAND_LIMIT).into()
 }

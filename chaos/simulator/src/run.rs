@@ -186,6 +186,9 @@ fn start_people(world: &Arc<World>, chaos_ms: u64) -> Vec<(&'static str, Weak<()
     if has(Feature::Backups) {
         start("the backup tool", client(clients + 3).make_backups().boxed());
     }
+    if has(Feature::Trash) {
+        start("the undeleter", client(clients + 4).undelete_volumes().boxed());
+    }
     if has(Feature::MixedVersions) {
         start("the upgrade", world.clone().upgrade(chaos_ms).boxed());
     }

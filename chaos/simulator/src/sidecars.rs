@@ -62,6 +62,9 @@ impl Claim {
         {
             parameters.push(("preallocated", "true"));
         }
+        if has_only_linux && !world.features.has(Feature::MixedVersions) && draw % 3 == 0 {
+            parameters.push(("trashSeconds", "60"));
+        }
         parameters.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
     }
 }
@@ -144,7 +147,8 @@ impl Replica {
             volume_content_source: source.map(content_source),
             ..Default::default()
         };
-        let created = self.core.service.create_volume(request(message, DEADLINE)).await?.into_inner();
+        let created = self.core.service.create_volume(request(message, DEADLINE)).await;
+        let created = created.inspect_err(|status| self.world.judge_refusal(status))?.into_inner();
         let v1::Volume { volume_id, volume_context: context, .. } = created.volume.unwrap_or_default();
         let id = VolumeId::parse(&volume_id).expect("the response has an ID");
         self.world

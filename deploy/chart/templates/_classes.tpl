@@ -68,7 +68,7 @@ parameters does not stop an upgrade: they cannot be changed, and its old volumes
   a trim would undo the preallocation; remove this parameter or preallocated
 {{- else if and (eq .key "csi.storage.k8s.io/fstype") (hasKey .all "fsType") -}}
   the provisioner refuses it together with fsType; remove one of them
-{{- else if and (eq .key "preallocated") (eq .value "true") .pools -}}
+{{- else if and (or (and (eq .key "preallocated") (eq .value "true")) (and (eq .key "trashSeconds") (atoi .value))) .pools -}}
   {{- $kinds := list -}}
   {{- range .pools }}{{ $kinds = append $kinds .kind }}{{ end -}}
   {{- if not (has "linux" $kinds) }}needs a Linux server, and the class has only RouterOS{{ end -}}

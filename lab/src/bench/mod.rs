@@ -22,6 +22,7 @@ mod scale;
 mod sessions;
 mod temporary_pool;
 mod timers;
+mod trash;
 mod volumes;
 mod webhook;
 
@@ -101,6 +102,7 @@ enum Measurement {
     Sessions(sessions::SessionsArguments),
     Reconnect(reconnect::ReconnectArguments),
     Timers(timers::TimersArguments),
+    Trash(trash::TrashArguments),
     Volumes(volumes::VolumesArguments),
     Webhook(webhook::WebhookArguments),
 }
@@ -132,6 +134,10 @@ pub async fn run(arguments: BenchArguments, stop: CancellationToken) -> Result<(
             Some(Measurement::Requests(requests)) => {
                 let requests = requests.clone();
                 tokio::task::spawn_blocking(move || requests::measure(&requests)).await?
+            }
+            Some(Measurement::Trash(trash)) => {
+                let trash = trash.clone();
+                tokio::task::spawn_blocking(move || trash::measure(&trash)).await?
             }
             Some(Measurement::Volumes(volumes)) => volumes::measure(volumes).await,
             Some(Measurement::Pools(pools)) => pools::measure(pools).await,

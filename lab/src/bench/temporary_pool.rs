@@ -37,12 +37,16 @@ pub(super) fn host(node: &str) -> anyhow::Result<Host> {
 
 impl TemporaryPool {
     pub(super) fn within(parent: &Path) -> anyhow::Result<Self> {
+        Self::with_capacity(parent, 1 << 50)
+    }
+
+    pub(super) fn with_capacity(parent: &Path, bytes: u64) -> anyhow::Result<Self> {
         let directory = tempfile::tempdir_in(parent).context("cannot create the pool")?;
         // The kernel's target is not on a disk either.
         let memory = tempfile::tempdir_in("/dev/shm")?;
         let config = ServerConfig {
             directory: directory.path().canonicalize()?,
-            capacity_bytes: Some(1 << 50),
+            capacity_bytes: Some(bytes),
             simulated_nvmet: Some(memory.path().join("target")),
             ..ServerConfig::default()
         };
@@ -126,7 +130,7 @@ impl TemporaryPool {
     }
 
     pub(super) fn remove(&self, spec: DiskSpec) -> anyhow::Result<()> {
-        self.change(Change::Remove(spec.volume, spec.directory))
+        self.change(Change::Remove(spec.volume, spec.directory, Default::default()))
     }
 
     pub(super) fn new_export(&self, spec: &DiskSpec, node: &str) -> anyhow::Result<ExportSpec> {
@@ -155,7 +159,7 @@ impl TemporaryPool {
         Ok(spec)
     }
 
-    fn file_of(&self, spec: &DiskSpec) -> PathBuf {
+    pub(super) fn file_of(&self, spec: &DiskSpec) -> PathBuf {
         self.config.directory.join(spec.file_path().trim_start_matches('/'))
     }
 

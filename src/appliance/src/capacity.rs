@@ -1,5 +1,7 @@
 //! A pool's space. A server admits volumes by these figures, and the controllers choose between pools by them.
 
+use crate::TrashTotals;
+
 /// The part of a file system that is never promised: records and the extent maps of fragmented files need it.
 pub const RESERVE_PERCENT: u64 = 2;
 /// A pool with less unwritten space is nearly full, as for the alert.
@@ -18,6 +20,8 @@ pub struct Capacity {
     pub volume_bytes: Option<u64>,
     /// What is set aside for snapshots.
     pub snapshot_bytes: u64,
+    /// The other figures count its space as free. RouterOS and a server before 0.4.0 have none.
+    pub trash: Option<TrashTotals>,
 }
 
 impl Capacity {
@@ -30,6 +34,7 @@ impl Capacity {
             preallocatable_bytes: 0,
             volume_bytes: None,
             snapshot_bytes: 0,
+            trash: None,
         }
     }
 

@@ -13,6 +13,7 @@ pub mod pair;
 mod remedy;
 pub mod rules;
 mod snapshots;
+mod trash;
 mod volumes;
 
 pub use blocks::{BlockPage, BlockQuery};
@@ -24,6 +25,9 @@ pub use identity::{Claim, Claimant, PoolIdentity};
 pub use inventory::{ExportId, ExportReport, Inventory};
 pub use remedy::{POOL_USER_PREFIX, Remedy, Site};
 pub use snapshots::{SnapshotSpec, StoredSnapshot};
+pub use trash::{
+    DEFAULT_TRASH_SECONDS, Keeping, MAX_LABEL_BYTES, MAX_TRASH_ENTRIES, TrashEntry, TrashTotals,
+};
 pub use volumes::{
     Disk, DiskSpec, Presence, file_path, parse_driver_volume, volume_of_file, volume_of_file_name,
 };

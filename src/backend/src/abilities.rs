@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use crate::pair::{Order, Report};
 use crate::{
     Backend, BackendError, BlockPage, BlockQuery, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId,
-    ExportSpec, ExportStatus, Host, Inventory, IssuedKey, KeyChange, PoolIdentity, Presence, SnapshotSpec,
-    StoredSnapshot,
+    ExportSpec, ExportStatus, Host, Inventory, IssuedKey, Keeping, KeyChange, PoolIdentity, Presence,
+    SnapshotSpec, StoredSnapshot, TrashEntry,
 };
 
 /// Returns whether an orphaned disk or file is still unneeded.
@@ -140,6 +140,33 @@ pub trait Copies: Send + Sync {
 pub trait BlockLists: Send + Sync {
     /// One page of the answer. Read-only. Fails with [`BackendError::Conflict`] if a snapshot is missing or damaged.
     async fn blocks(&self, query: &BlockQuery) -> Result<BlockPage, BackendError>;
+}
+
+/// Keeps removed volumes for a while. The removals of [`Volumes`] keep them for the default time, without a label.
+#[async_trait]
+pub trait Trash: Send + Sync {
+    /// As [`Volumes::remove`].
+    async fn discard(
+        &self,
+        volume: &VolumeId,
+        directory: &AppliancePath,
+        keeping: Keeping,
+    ) -> Result<(), BackendError>;
+
+    /// One entry, or all. Read-only. A server before 0.4.0 rejects the question.
+    async fn entries(&self, only: Option<&VolumeId>) -> Result<Vec<TrashEntry>, BackendError>;
+
+    /// Makes the entry with the ID of `spec` that volume. Idempotent, and needs no term. Fails with [`BackendError::Full`] rather
+    /// than remove another entry.
+    async fn undelete(&self, claimant: Claimant, spec: &DiskSpec) -> Result<(), BackendError>;
+
+    /// Removes an entry for good, but never the volume that it has become. Idempotent, and needs no term.
+    async fn purge(
+        &self,
+        claimant: Claimant,
+        id: &VolumeId,
+        only_if_undeleted: bool,
+    ) -> Result<(), BackendError>;
 }
 
 /// Keeps backups of the ledger beside the volumes.

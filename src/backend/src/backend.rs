@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     AttachmentExports, BackendError, BlockLists, Copies, Fencing, HostKeys, HostLists, Inspection,
-    LedgerBackups, Ownership, PairServer, PoolIdentity, StoredSnapshot, Volumes,
+    LedgerBackups, Ownership, PairServer, PoolIdentity, StoredSnapshot, Trash, Volumes,
 };
 
 /// One client of an appliance, with the abilities that the appliance has. They follow from the settings: sidecars ask for
@@ -20,6 +20,7 @@ pub struct Backend {
     pub copies: Option<Arc<dyn Copies>>,
     pub block_lists: Option<Arc<dyn BlockLists>>,
     pub ledger_backups: Option<Arc<dyn LedgerBackups>>,
+    pub trash: Option<Arc<dyn Trash>>,
     pub keys: Option<Arc<dyn HostKeys>>,
     pub inspection: Option<Arc<dyn Inspection>>,
     /// In the order of the settings. A client for another term does not have them.
@@ -49,6 +50,7 @@ impl Backend {
             copies: None,
             block_lists: None,
             ledger_backups: None,
+            trash: None,
             keys: None,
             inspection: None,
             pair: None,
@@ -107,6 +109,10 @@ impl Backend {
             Exports::Open | Exports::Restricted(_) => Err(shared_exports()),
             Exports::PerAttachment(exports) => Ok(&**exports),
         }
+    }
+
+    pub fn require_trash(&self) -> Result<&dyn Trash, BackendError> {
+        self.trash.as_deref().ok_or_else(|| BackendError::rejected("it has no trash, and deletes at once"))
     }
 
     pub fn require_keys(&self) -> Result<&dyn HostKeys, BackendError> {

@@ -23,6 +23,7 @@ use crate::operator_messages::{add_exports, all_migrations, findings, history, u
 use crate::orphans::Orphans;
 use crate::pair;
 use crate::recovery::{BackupStream, Recovery};
+use crate::service::ControllerService;
 use crate::view::{View, add_written};
 pub(crate) use drill::CsiCaller;
 
@@ -42,6 +43,7 @@ pub(crate) struct OperatorService {
     /// `None`: the recovery of dead nodes is off.
     pub(crate) dead_nodes: Option<DeadNodes<TypeConfig>>,
     pub(crate) csi: CsiCaller,
+    pub(crate) volumes: ControllerService<TypeConfig>,
     pub(crate) view: View,
 }
 
@@ -325,6 +327,28 @@ impl Operator for OperatorService {
         Ok(Response::new(reply))
     }
 
+    async fn list_trash(
+        &self,
+        request: Request<v1::ListTrashRequest>,
+    ) -> Result<Response<v1::ListTrashReply>, Status> {
+        Ok(Response::new(self.volumes.list_trash(deadline(&request)).await))
+    }
+
+    async fn undelete(
+        &self,
+        request: Request<v1::UndeleteRequest>,
+    ) -> Result<Response<v1::UndeleteReply>, Status> {
+        self.volumes
+            .undelete(request.get_ref(), &operator_name(&request)?, deadline(&request))
+            .await
+            .map(Response::new)
+    }
+
+    async fn purge(&self, request: Request<v1::PurgeRequest>) -> Result<Response<v1::PurgeReply>, Status> {
+        self.volumes.purge(request.get_ref(), &operator_name(&request)?, deadline(&request)).await?;
+        Ok(Response::new(v1::PurgeReply {}))
+    }
+
     async fn list_hotplug_holds(
         &self,
         _: Request<v1::ListHotplugHoldsRequest>,
@@ -388,7 +412,7 @@ fn deadline<T>(request: &Request<T>) -> Instant {
     crate::deadline::of::<TypeConfig>(request.metadata(), ANSWER_TIMEOUT)
 }
 
-fn field<T>(name: &str, parsed: Result<T, IdError>) -> Result<T, Status> {
+pub(crate) fn field<T>(name: &str, parsed: Result<T, IdError>) -> Result<T, Status> {
     parsed.map_err(|error| Status::invalid_argument(format!("{name} {error}")))
 }
 

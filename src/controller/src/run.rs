@@ -138,6 +138,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         recovery: core.recovery.clone(),
         dead_nodes: core.dead_nodes.clone(),
         csi,
+        volumes: core.service.clone(),
         view: view.clone(),
     };
     tasks.running.spawn(serve_peers(&config, listener, operator, &core, stop.clone())?);

@@ -249,6 +249,8 @@ async fn describe(appliance: &Appliance, replica: &Replica, ledger: &State) -> v
             available_bytes: Some(available(false)),
             available_preallocated_bytes: is_thin.then(|| available(true)),
             disabled_by: disabled_by.unwrap_or_default(),
+            trash_volumes: capacity.trash.map(|trash| trash.volumes),
+            trash_bytes: capacity.trash.map(|trash| trash.bytes),
         }
     };
     let measured = appliance.monitor.measure_now();

@@ -47,6 +47,7 @@ pub fn class_parameters(parameters: &VolumeParameters) -> BTreeMap<String, Strin
     let optional = [
         (class::MKFS_OPTIONS, parameters.mkfs_options.as_ref().map(ToString::to_string)),
         (class::NR_IO_QUEUES, parameters.nr_io_queues.map(|queues| queues.to_string())),
+        (class::TRASH, parameters.trash_seconds.map(|seconds| seconds.to_string())),
         (class::PREALLOCATED, parameters.is_preallocated.then(|| true.to_string())),
         (
             class::TRIM_INTERVAL,

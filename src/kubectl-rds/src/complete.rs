@@ -10,7 +10,7 @@ const WITH_FILES: &str = ":0\n";
 const WITHOUT_FILES: &str = ":4\n";
 
 /// The commands of `rds-csi ctl`. `tests/plugin.rs` compares them with its help.
-const CTL: [(&str, &str); 19] = [
+const CTL: [(&str, &str); 21] = [
     ("status", "Show the replicas and the leader"),
     ("appliances", "List the appliances"),
     ("pair", "Show a mirrored pair, or change its primary"),
@@ -20,6 +20,8 @@ const CTL: [(&str, &str); 19] = [
     ("migrations", "List running and recent migrations"),
     ("nodes", "List the nodes"),
     ("top", "Show the I/O of the volumes"),
+    ("trash", "List the deleted volumes that can come back"),
+    ("purge", "Remove a deleted volume for good"),
     ("orphans", "List orphaned volumes and snapshots"),
     ("hotplug", "List attachment pods that cannot be deleted yet"),
     ("detach", "Force-detach volumes from a node"),

@@ -13,6 +13,7 @@ mod json;
 mod kubectl;
 mod pair;
 mod scratch;
+mod undelete;
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -42,6 +43,7 @@ Examples:
   kubectl rds status
   kubectl rds appliances
   kubectl rds volumes -o json
+  kubectl rds undelete my-vms/my-disk
   kubectl rds backup - > ledger.backup"
 )]
 struct Arguments {
@@ -64,6 +66,8 @@ enum Action {
     /// Show who holds a volume, what it waits for, and what to do
     #[command(subcommand)]
     Explain(explain::Subject),
+    /// Bring deleted claims back with their data; `kubectl rds trash` lists them
+    Undelete(undelete::Options),
     /// Write an archive with settings, states, logs and events for a bug report; it reads no Secrets
     Bundle {
         /// A file that does not exist yet [default: rds-csi-TIME.tar.gz]
@@ -99,6 +103,7 @@ fn run(Arguments { kubectl, action }: Arguments) -> Result<ExitCode> {
         Action::RemoveProbes { run } => scratch::remove_at_end_of_input(&kubectl, &run)?,
         Action::Bench(options) => print(&bench::run(&kubectl, &options)?)?,
         Action::Explain(subject) => print(&explain::run(&kubectl, &subject)?)?,
+        Action::Undelete(options) => undelete::run(&kubectl, &options)?,
         Action::Bundle { file } => print(&bundle::write(&kubectl, file)?)?,
         Action::Ctl(words) => {
             let words = command_first(&words);

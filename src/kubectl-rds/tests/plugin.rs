@@ -394,3 +394,66 @@ fn a_failed_benchmark_names_the_cause_and_removes_its_namespace() {
         assert!(cluster.read("calls").contains("delete namespaces"));
     }
 }
+
+const OWN_CLAIM: &str =
+    r#"{"metadata": {"uid": "u"}, "spec": {"volumeName": "pvc-1"}, "status": {"phase": "Bound"}}"#;
+
+/// The claim shop/root is in the trash.
+fn with_trash() -> Cluster {
+    let cluster = Cluster::new();
+    let entry =
+        json!({"id": "pvc-1", "names": {"namespace": "shop", "claim": "root"}, "storage_class": "vm"});
+    cluster.write("trash", &json!({"entries": [entry]}).to_string());
+    cluster.write("undelete-volume", r#"{"size_bytes": 1048576, "topology": {"zone": "a"}}"#);
+    cluster.set_ctl("cat $3");
+    cluster.write("namespace_shop.json", "{}");
+    cluster
+        .write("storageclass_vm.json", r#"{"provisioner": "rds.csi.srvlab.io", "reclaimPolicy": "Delete"}"#);
+    cluster
+}
+
+#[test]
+fn an_undeletion_changes_nothing_while_something_is_in_its_way() {
+    for (file, content, flag, code, expected) in [
+        ("other", "", " --dry-run", 0, "shop/root would come back"),
+        ("namespace_shop", "", "", 1, "add --create-namespace"),
+        ("namespace_shop", r#"{"metadata": {"deletionTimestamp": "t"}}"#, "", 1, "is still being deleted"),
+        ("storageclass_vm", "", "", 1, "another one with --class"),
+        ("pvc_root", "{}", "", 1, "is never replaced"),
+        ("pv_pvc-1", r#"{"spec": {"claimRef": {"namespace": "a", "name": "b"}}}"#, "", 1, "to the claim a/b"),
+    ] {
+        let cluster = with_trash();
+        cluster.write(&format!("{file}.json"), content);
+        let (status, output) = cluster.run(&format!("undelete shop/root{flag}"));
+        assert!(status == code && output.contains(expected), "{output}");
+        assert!(cluster.read("created").is_empty() && !cluster.read("calls").contains("undelete-volume"));
+    }
+}
+
+#[test]
+fn an_interrupted_undeletion_goes_on_and_binds_the_volume_to_the_uid_of_its_claim() {
+    let cluster = with_trash();
+    cluster.write("after-create", &format!("echo '{OWN_CLAIM}' >pvc_root.json; rm after-create; exit 1"));
+    assert_eq!(cluster.run("undelete shop/root").0, 1);
+    assert!(
+        cluster.read("created").contains(r#""volumeName":"pvc-1""#)
+            && !cluster.read("calls").contains("--finish")
+    );
+    cluster.write("created", "");
+    assert_eq!(cluster.run("undelete shop/root").0, 0);
+    let created: Value = serde_json::from_str(&cluster.read("created")).unwrap();
+    let spec = &created["items"][0]["spec"];
+    assert!(spec["claimRef"]["uid"] == "u" && spec["nodeAffinity"].to_string().contains("zone"), "{spec}");
+    assert!(cluster.read("calls").contains("--finish"));
+}
+
+#[test]
+fn a_claim_that_appears_during_an_undeletion_does_not_get_the_volume() {
+    let cluster = with_trash();
+    cluster.set_ctl("cat $3; [ $3 = trash ] || echo {} >pvc_root.json");
+    let (status, output) = cluster.run("undelete shop/root");
+    assert!(
+        status == 1 && output.contains("is never replaced") && cluster.read("created").is_empty(),
+        "{output}"
+    );
+}

@@ -99,6 +99,9 @@ pub(crate) struct VolumeSpec {
     csi: Option<CsiSource>,
     claim_ref: Option<ObjectName>,
     volume_mode: Option<String>,
+    storage_class_name: Option<String>,
+    access_modes: Option<Vec<String>>,
+    mount_options: Option<Vec<String>>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -127,7 +130,15 @@ impl Watched for VolumeFact {
             Some(ClaimRef { namespace: claim.namespace?, name: claim.name?, uid })
         });
         let block = object.spec.volume_mode.as_deref() == Some("Block");
-        Some(Self { handle: csi.volume_handle, name: name(&object.metadata)?, claim, block })
+        Some(Self {
+            handle: csi.volume_handle,
+            name: name(&object.metadata)?,
+            claim,
+            block,
+            class: object.spec.storage_class_name.unwrap_or_default(),
+            access_modes: object.spec.access_modes.unwrap_or_default(),
+            mount_options: object.spec.mount_options.unwrap_or_default(),
+        })
     }
 
     fn table(index: &mut Index) -> &mut Table<Self> {

@@ -79,6 +79,12 @@ pub enum Bug {
     GuardTakesOldest,
     /// A cut waits for the deletions of other volumes.
     CutWaitsForDeletions,
+    /// A deleted volume is kept for a tenth of its time.
+    TrashEndsEarly,
+    /// The space of the trash counts as promised.
+    TrashIsNotFree,
+    /// Nothing leaves the trash before its time.
+    TrashMakesNoRoom,
 }
 
 pub const BUGS: &[Bug] = &[
@@ -118,6 +124,9 @@ pub const BUGS: &[Bug] = &[
     Bug::ComparisonDuringRestore,
     Bug::GuardTakesOldest,
     Bug::CutWaitsForDeletions,
+    Bug::TrashEndsEarly,
+    Bug::TrashIsNotFree,
+    Bug::TrashMakesNoRoom,
 ];
 
 impl Bug {
@@ -161,6 +170,9 @@ impl Bug {
             Self::ComparisonDuringRestore => "comparison-during-restore",
             Self::GuardTakesOldest => "guard-takes-oldest",
             Self::CutWaitsForDeletions => "cut-waits-for-deletions",
+            Self::TrashEndsEarly => "trash-ends-early",
+            Self::TrashIsNotFree => "trash-is-not-free",
+            Self::TrashMakesNoRoom => "trash-makes-no-room",
         }
     }
 }

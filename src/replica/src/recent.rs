@@ -143,7 +143,7 @@ fn subject(command: &Command) -> Subject {
         | Command::VolumeCreated { volume, .. }
         | Command::ExpandVolume { volume, .. }
         | Command::VolumeExpanded { volume, .. }
-        | Command::DeleteVolume { volume }
+        | Command::DeleteVolume { volume, .. }
         | Command::VolumeDeleted { volume, .. }
         | Command::OperationFailed { volume, .. }
         | Command::OperationAbandoned { volume, .. }
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     fn delete(volume: &str) -> Command {
-        Command::DeleteVolume { volume: VolumeId::parse(volume).unwrap() }
+        Command::DeleteVolume { volume: VolumeId::parse(volume).unwrap(), claim: None }
     }
 
     fn unpublish(volume: &str) -> Command {

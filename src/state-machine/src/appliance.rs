@@ -257,7 +257,7 @@ mod tests {
 
         create_on(&mut ledger, V, "fast", None);
         assert!(matches!(ledger.apply(forget()).refusal(), Refusal::ApplianceInUse { .. }));
-        ledger.apply(Command::DeleteVolume { volume: volume(V) });
+        ledger.apply(Command::DeleteVolume { volume: volume(V), claim: None });
         assert_eq!(
             [forget(), record("twin")].map(|command| ledger.apply(command)),
             [const { Response::Done }; 2]

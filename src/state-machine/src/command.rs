@@ -17,7 +17,10 @@ use crate::pair::PairChange;
 use crate::pool::{Finding, PoolId, Topic};
 use crate::snapshot::{SnapshotContent, SnapshotId, Source};
 use crate::state::State;
-use crate::version::{IMPORT_VERSION, NAMED_ONLY_VERSION, NAMED_VERSION, POOL_VERSION, VERSION_6};
+use crate::trash::FormerClaim;
+use crate::version::{
+    IMPORT_VERSION, NAMED_ONLY_VERSION, NAMED_VERSION, POOL_VERSION, TRASH_VERSION, VERSION_6,
+};
 use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeParameters};
 
 /// A log entry: a command and the ledger time at which the leader stamped it. Its encoding is positional, so it cannot gain a
@@ -62,7 +65,12 @@ pub enum Command {
     /// The appliance has expanded the volume.
     VolumeExpanded { volume: VolumeId, generation: Generation },
     /// Records the intent to delete a volume.
-    DeleteVolume { volume: VolumeId },
+    DeleteVolume {
+        volume: VolumeId,
+        /// What the proposer saw in Kubernetes.
+        #[serde(default, skip_serializing_if = "is_default")]
+        claim: Option<Box<FormerClaim>>,
+    },
     /// The disk and its file are gone from the appliance.
     VolumeDeleted { volume: VolumeId, generation: Generation },
     /// An operation failed and will be retried.
@@ -273,6 +281,12 @@ impl Command {
             // No release has a command for these combinations.
             Self::Publish { exported: Some(_), is_returning: true, .. }
             | Self::Unpublish { require_proof: false, only_if_disconnected: true, .. } => NAMED_ONLY_VERSION,
+            Self::DeleteVolume { claim: Some(_), .. } => TRASH_VERSION,
+            Self::CreateVolume { parameters, .. } if parameters.trash_seconds.is_some() => TRASH_VERSION,
+            Self::AdoptVolume { volume, .. } if volume.has_trash_fields() => TRASH_VERSION,
+            Self::Restore { piece, .. } if piece.volumes.values().any(Volume::has_trash_fields) => {
+                TRASH_VERSION
+            }
             Self::CreateVolume { .. }
             | Self::CreateSnapshot { .. }
             | Self::Restore { .. }

@@ -206,7 +206,7 @@ impl VolumeId {
     }
 
     /// Every ID is a valid name.
-    pub(crate) fn to_name(&self) -> VolumeName {
+    pub fn to_name(&self) -> VolumeName {
         VolumeName(self.0.clone())
     }
 

@@ -32,6 +32,7 @@ mod snapshots;
 mod state;
 #[cfg(test)]
 mod testing;
+mod trash;
 mod version;
 mod volume;
 mod volumes;
@@ -67,9 +68,10 @@ pub use snapshot::{
 };
 pub use snapshots::Snapshots;
 pub use state::{FAILURES_KEPT, Failure, Node, OperationStatus, State};
+pub use trash::{FormerClaim, TrashLabel};
 pub use version::{
     AWAITED_GRANT_VERSION, CLUSTER_VERSION, FIRST_VERSION, IMPORT_VERSION, NAMED_VERSION, POOL_VERSION,
-    UnsupportedVersion, check_version,
+    TRASH_VERSION, UnsupportedVersion, check_version,
 };
 pub use volume::{
     Attachment, AttachmentPhase, Connection, DEFAULT_CTRL_LOSS_TMO_SECONDS, DEFAULT_FAST_IO_FAIL_TMO_SECONDS,

@@ -8,6 +8,7 @@ use crate::appliance::ApplianceName;
 use crate::ids::{ByteSize, NodeId, Nqn, VolumeId};
 use crate::snapshot::{CopySource, Snapshot, SnapshotId, SnapshotPhase};
 use crate::state::State;
+use crate::trash::TrashLabel;
 use crate::volume::{
     AttachmentPhase, Generation, Problem, ProblemKind, Volume, VolumeParameters, VolumePhase,
 };
@@ -115,6 +116,8 @@ pub struct VolumeStep {
     pub size: ByteSize,
     pub problem: Option<Problem>,
     pub kind: StepKind,
+    /// Of a deletion.
+    pub label: Option<Box<TrashLabel>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -213,6 +216,7 @@ fn steps_of(state: &State, volume: &Volume) -> Vec<VolumeStep> {
         parameters: volume.parameters.clone(),
         size: volume.size,
         problem: problem.clone(),
+        label: (kind == StepKind::Delete).then(|| volume.trash_label().into()),
         kind,
     };
     let operation = match volume.phase {

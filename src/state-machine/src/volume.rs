@@ -14,6 +14,7 @@ use crate::is_default;
 use crate::migration::{DEFAULT_MIGRATION_TIMEOUT_SECONDS, Migration};
 use crate::mkfs::MkfsOptions;
 use crate::snapshot::Source;
+use crate::trash::FormerClaim;
 
 /// The default of `ctrlLossTmo`, in seconds: never. A restart of the appliance must not cause I/O errors in every guest, and
 /// a revoked volume is disconnected anyway.
@@ -131,6 +132,9 @@ pub struct VolumeParameters {
     /// Seconds between two trims of the mounted file system (`trimIntervalSeconds`); 0 means never.
     #[serde(default, skip_serializing_if = "is_default")]
     pub trim_interval_seconds: u32,
+    /// Seconds for which a server keeps the deleted volume (`trashSeconds`); `None` means the default.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub trash_seconds: Option<u32>,
     /// Restored from a snapshot only to be read, so the appliance reserves no space for writes. The claim's access mode
     /// decides this, not its class.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -154,6 +158,7 @@ impl VolumeParameters {
             same_vm_check: true,
             is_preallocated: false,
             trim_interval_seconds: 0,
+            trash_seconds: None,
             is_read_only: false,
         }
     }
@@ -222,6 +227,12 @@ pub struct Volume {
     pub is_pristine: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     pub departures: Departures,
+    /// The last VM that it was published for, as `NAMESPACE/NAME`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub last_vm: Option<String>,
+    /// Set by its deletion.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub former_claim: Option<Box<FormerClaim>>,
 }
 
 impl Volume {
@@ -244,6 +255,8 @@ impl Volume {
             source: None,
             is_pristine: false,
             departures: Departures::default(),
+            last_vm: None,
+            former_claim: None,
         }
     }
 }

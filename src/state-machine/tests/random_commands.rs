@@ -197,7 +197,7 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
         Draft::Expand { volume: v, gibibytes } => {
             Command::ExpandVolume { volume: volume(v), required: size(gibibytes), limit_bytes: None }
         }
-        Draft::Delete { volume: v } => Command::DeleteVolume { volume: volume(v) },
+        Draft::Delete { volume: v } => Command::DeleteVolume { volume: volume(v), claim: None },
         Draft::Settle { pick, how } => settle(state, pick, how),
         Draft::Late { volume: v, node: n, back, what } => {
             let generation = Generation(newest.0.saturating_sub(back));

@@ -7,6 +7,7 @@
 //! .rds-csi/exports/pvc-1/5.cut    an export that was cut
 //! .rds-csi/snapshots/snapshot-1/  a snapshot: snapshot.json and pvc-1.img, or `lost` once it is given up
 //! .rds-csi/bases/pvc-2.img        the data with which a read-only restore began, if its snapshot may be gone
+//! .rds-csi/trash/pvc-3.img        a deleted volume, under the ID with which it would come back; and pvc-3.json
 //! .rds-csi/hosts/NQN.json         a host with exports, and its key
 //! .rds-csi/ledger/000007.backup   a backup of the ledger; `latest` links to the newest
 //! .rds-csi/fence                  the highest fence number that was accepted; also the lock
@@ -18,7 +19,7 @@
 //! .rds-csi/format                 the version of all this
 //! ```
 //!
-//! Cuts and deletions create no file, so that they work on a full file system.
+//! Cuts and deletions need no new file, so that they work on a full file system.
 //!
 //! A damaged record affects only its own object: reading it fails with [`PoolError::Damaged`], and listings leave it out.
 
@@ -31,6 +32,7 @@ mod locks;
 mod provenance;
 mod snapshots;
 mod syncs;
+mod trash;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -49,6 +51,7 @@ use crate::platform::{Clock, Disk, Naming, Platform};
 use crate::store::Store;
 pub(crate) use ballast::BALLAST_BYTES;
 pub(crate) use snapshots::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
+pub(crate) use trash::TrashRecord;
 
 /// [`AppliancePath`] has no hidden components, so no volume is in it.
 const STATE_DIRECTORY: &str = ".rds-csi";

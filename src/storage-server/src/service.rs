@@ -10,7 +10,7 @@ use std::time::Duration;
 use appliance::messages::MAX_GROUP_CHANGES;
 use appliance::{
     BackendError, BlockPage, BlockQuery, Claimant, Disk, DiskSpec, ExportSpec, ExportStatus, FenceNumber,
-    Host, KeyChange, Presence, SnapshotSpec, StoredSnapshot, messages,
+    Host, Keeping, KeyChange, Presence, SnapshotSpec, StoredSnapshot, messages,
 };
 use proto::storage::v1::change_request::Change as ChangeMessage;
 use proto::storage::v1::storage_server_server::{StorageServer, StorageServerServer};
@@ -296,6 +296,27 @@ impl StorageServer for Service {
         Ok(Response::new(v1::StoreLedgerBackupReply {}))
     }
 
+    async fn list_trash(&self, request: Request<v1::ListTrashRequest>) -> Answer<v1::ListTrashReply> {
+        let only = request.into_inner().id.map(|id| parse("id", &id, VolumeId::parse)).transpose()?;
+        let entries = self.run(Work::List, move |pool| pool.trash(only.as_ref())).await?.into_iter();
+        Ok(Response::new(v1::ListTrashReply { entries: entries.map(messages::of_trash_entry).collect() }))
+    }
+
+    async fn undelete(&self, request: Request<v1::UndeleteRequest>) -> Answer<v1::UndeleteReply> {
+        let v1::UndeleteRequest { claimant, volume } = request.into_inner();
+        let (claimant, spec) =
+            (parse_claimant(claimant)?, parse_spec(volume.ok_or_else(|| missing("volume"))?)?);
+        self.run(Work::Change, move |pool| pool.undelete(claimant.as_ref(), &spec)).await?;
+        Ok(Response::new(v1::UndeleteReply {}))
+    }
+
+    async fn purge(&self, request: Request<v1::PurgeRequest>) -> Answer<v1::PurgeReply> {
+        let v1::PurgeRequest { claimant, id, only_if_undeleted } = request.into_inner();
+        let (claimant, id) = (parse_claimant(claimant)?, parse("id", &id, VolumeId::parse)?);
+        self.run(Work::Change, move |pool| pool.purge(claimant.as_ref(), &id, only_if_undeleted)).await?;
+        Ok(Response::new(v1::PurgeReply {}))
+    }
+
     async fn prepare_copy(
         &self,
         request: Request<v1::PrepareCopyRequest>,
@@ -485,9 +506,9 @@ fn parse_change(change: Option<ChangeMessage>) -> Result<Change, Status> {
         ChangeMessage::RemoveSnapshot(spec) | ChangeMessage::RemoveMember(spec) => {
             Change::RemoveSnapshot(parse_snapshot(spec)?)
         }
-        ChangeMessage::Remove(location) => {
-            let (volume, directory) = parse_location(location)?;
-            Change::Remove(volume, directory)
+        ChangeMessage::Remove(v1::Removal { volume_id, directory, keep_seconds, label }) => {
+            let (volume, directory) = parse_location(VolumeLocation { volume_id, directory })?;
+            Change::Remove(volume, directory, Keeping { seconds: keep_seconds, label })
         }
         ChangeMessage::UndoCreate(location) => {
             let (volume, directory) = parse_location(location)?;

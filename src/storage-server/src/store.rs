@@ -72,6 +72,12 @@ pub trait Store: Debug + Send + Sync {
     /// Removes an image, if it exists.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
+    /// The same, but the space is free when this returns, which can take long. Nothing may be reading the image.
+    fn erase(&self, path: &Path) -> io::Result<()>;
+
+    /// Gives an image another path, which has to be free.
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+
     /// Removes a directory with its images, if it exists. Does not sync.
     fn remove_all(&self, directory: &Path) -> io::Result<()>;
 

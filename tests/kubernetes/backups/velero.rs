@@ -99,7 +99,7 @@ pub(crate) async fn expect_nothing_left(cluster: &Cluster, volumes: usize) -> Re
             let found = cluster.ctl(&[what], None)?;
             ensure!(found[what].as_array().map(Vec::len) == Some(count), "{found}");
         }
-        let files = cluster.shell("find volumes -name '*.img'")?;
+        let files = cluster.shell("find volumes -name '*.img' ! -path '*/.rds-csi/trash/*'")?;
         ensure!(files.lines().count() == volumes, "{files}");
         Ok(())
     };

@@ -73,7 +73,7 @@ async fn move_disk(cluster: &Cluster) -> Result<()> {
     cluster.in_namespace(&["delete", "datavolume", VM, WAIT])?;
     cluster.in_namespace(&["delete", "pods", "--field-selector=status.phase=Succeeded"])?;
     let is_alone = async || {
-        let files = cluster.shell("find volumes -name '*.img'")?;
+        let files = cluster.shell("find volumes -name '*.img' ! -path '*/.rds-csi/trash/*'")?;
         ensure!(files.lines().count() == 1, "{files}");
         Ok(())
     };

@@ -75,6 +75,7 @@ pub(super) async fn given_up(lab: &mut VmLab) -> Result<()> {
         expect_checksum(lab, reading, &restored.data(), &checksum).await?;
         reader.spawn("reader", &["sh", "-c", &read]).await?;
 
+        tests::ctl::empty_trash(lab.cluster()).await?;
         // The margin of this pool is a tenth of it. 8 MiB are left above that.
         let fill = format!(
             "set -- $(stat -fc '%a %b %S' {POOL}); xfs_io -fc \"falloc 0 $((($1 - $2 / 10) * $3 - 8388608))\" {POOL}/other"

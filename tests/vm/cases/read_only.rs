@@ -54,6 +54,7 @@ pub(super) async fn written_by_ioctl(lab: &mut VmLab) -> Result<()> {
 
     // The pool has promised all of its space, and the restore is the last copy of its data.
     retry("delete the snapshot", || controller.delete_snapshot(&snapshot)).await?;
+    tests::ctl::empty_trash(lab.cluster()).await?;
     let fill = format!(
         "set -- $(stat -fc '%a %S' {POOL}); xfs_io -fc \"falloc 0 $(($1 * $2 - (100 << 20)))\" {POOL}/other"
     );

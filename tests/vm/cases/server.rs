@@ -65,6 +65,7 @@ pub(super) async fn mistakes(lab: &mut VmLab) -> Result<()> {
 
     volume.bring(lab, node).await?;
     let writer = Writer::start(lab, node, &volume).await?;
+    tests::ctl::empty_trash(lab.cluster()).await?;
     let fill = format!(
         r#"set -- $(stat -f -c "%a %S" {POOL}); xfs_io -f -c "falloc 0 $(($1 * $2 - (2 << 20)))" {POOL}/filler
         ! cat /dev/zero >>{POOL}/filler"#

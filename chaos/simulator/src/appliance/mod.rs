@@ -65,7 +65,8 @@ impl ApplianceKind {
         let first_server = kinds.iter().position(|(_, is_linux)| *is_linux);
         let pair = features.has(Feature::Pair).then(|| usize::from(self == Self::Several));
         let one = |(on, (name, is_linux)): (usize, (&str, bool))| {
-            let is_small = features.has(Feature::Backups) && Some(on) == first_server;
+            let is_small =
+                (features.has(Feature::Backups) || features.has(Feature::Trash)) && Some(on) == first_server;
             let size_bytes = if is_small { crate::backups::POOL_BYTES } else { TOTAL_BYTES };
             let overcommit_percent =
                 if random(|rng| rng.per_mille(OVERCOMMITTED_PER_MILLE)) { 50 } else { 0 };

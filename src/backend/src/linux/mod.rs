@@ -9,6 +9,7 @@ mod ledger_backups;
 mod pair;
 mod program;
 mod queue;
+mod trash;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -38,8 +39,8 @@ use crate::config::{ApplianceConfig, ConfigErrors, Settings};
 use crate::{
     AttachmentExports, Backend, BackendError, Capacity, Claim, Claimant, Disk, DiskSpec, ExportId,
     ExportSpec, ExportStatus, Exports, FenceIssuer, FenceNumber, Fencing, Host, HostKeys, Inspection,
-    Inventory, IsUnneeded, IssuedKey, KeyChange, Ownership, PoolIdentity, Presence, Volumes, messages,
-    parse_driver_volume, volume_of_file,
+    Inventory, IsUnneeded, IssuedKey, Keeping, KeyChange, Ownership, PoolIdentity, Presence, Volumes,
+    messages, parse_driver_volume, volume_of_file,
 };
 pub(crate) use pair::PairLogin;
 use queue::{Draft, Queue};
@@ -256,6 +257,7 @@ impl From<LinuxServer> for Backend {
             copies: Some(client.clone()),
             block_lists: Some(client.clone()),
             ledger_backups: Some(client.clone()),
+            trash: Some(client.clone()),
             keys: Some(client.clone()),
             inspection: Some(client.clone()),
             is_thin: true,
@@ -345,7 +347,7 @@ impl Volumes for LinuxServer {
             let needed = || BackendError::conflict(format!("{volume} is needed again; it was not removed"));
             is_unneeded().then_some(()).ok_or_else(needed)
         };
-        self.change_if(Change::Remove(location(volume, directory)), check).await
+        self.change_if(trash::removal(volume, directory, Keeping::default()), check).await
     }
 
     async fn undo_create(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<(), BackendError> {

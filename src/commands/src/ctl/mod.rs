@@ -21,6 +21,7 @@ mod select;
 mod snapshots;
 mod status;
 mod top;
+mod trash;
 mod versions;
 mod view;
 mod volumes;
@@ -108,6 +109,11 @@ enum Action {
     Recover(dead_node::Recover),
     /// Show the servers of a mirrored pair, or change its primary
     Pair(pair::PairArguments),
+    /// Remove a deleted volume from the trash for good
+    Purge(trash::Purge),
+    /// Started by `kubectl rds undelete`, which also makes the claim
+    #[command(hide = true)]
+    UndeleteVolume(trash::Undeletion),
     /// Write a backup of the ledger to a file
     Backup(recover::Backup),
     /// Load a backup into a new cluster with an empty ledger
@@ -180,7 +186,7 @@ impl CtlArguments {
         let only_shows = matches!(&self.action, Action::View(_))
             || matches!(&self.action, Action::Pair(pair) if pair.only_shows());
         if self.watch && !only_shows {
-            let mistake = "--watch is for status, appliances, pair, volumes, volume, snapshots, migrations, nodes, top, orphans and hotplug";
+            let mistake = "--watch is for status, appliances, pair, volumes, volume, snapshots, migrations, nodes, top, trash, orphans and hotplug";
             return Err(Failure::Usage(vec![mistake.to_owned()]));
         }
         Ok(())
@@ -234,6 +240,8 @@ async fn run_action(
         Action::Detach(detach) => detach.run(access, deadline, output).await,
         Action::Recover(recover) => recover.run(access, deadline, output).await,
         Action::Pair(pair) => pair.run(access, deadline, output).await,
+        Action::Purge(purge) => purge.run(access, deadline, output).await,
+        Action::UndeleteVolume(undeletion) => undeletion.run(access, deadline).await,
         Action::Backup(backup) => backup.run(access, deadline).await,
         Action::Restore(restore) => {
             format_as(output, &restore.run(access, deadline).await?, recover::render_restore)

@@ -13,7 +13,7 @@ use super::call::{Client, any_replica, preferred_replica};
 use super::select::Selection;
 use super::{
     Access, OutputFormat, appliances, format_as, hotplug, nodes, orphans, render, snapshots, status, top,
-    volumes,
+    trash, volumes,
 };
 use crate::failure::Failure;
 
@@ -51,6 +51,8 @@ pub(super) enum View {
     Nodes,
     /// Measure the I/O of the connected volumes for a second, and list the busiest first
     Top(Selection),
+    /// List the deleted volumes that `kubectl rds undelete` can bring back
+    Trash(Selection),
     /// List orphaned volumes and snapshots on the appliance, and which of them will be removed
     Orphans,
     /// List KubeVirt attachment pods that cannot be deleted yet, because nothing else holds their volumes
@@ -125,6 +127,11 @@ impl View {
             Self::Top(selection) => {
                 format_as(output, &top::measure(selection, access, deadline).await?, |top| {
                     top::render(top, selection)
+                })
+            }
+            Self::Trash(selection) => {
+                format_as(output, &trash::list(selection, access, deadline).await?, |reply| {
+                    trash::render(reply, selection)
                 })
             }
             Self::Orphans => {

@@ -5,6 +5,7 @@ mod decide;
 mod shell;
 #[cfg(test)]
 mod tests;
+mod trash;
 
 use std::collections::BTreeMap;
 
@@ -54,8 +55,13 @@ pub(crate) async fn compare_and_repair(
         match inspection.inventory().await {
             // A server of 0.2.0 has none, and the finding above says so.
             Err(BackendError::Rejected { .. }) if !findings.is_empty() => {}
-            read => findings
-                .extend(repair_all(runner, name, site, &before, &read?, &ledger, &mut commands).await?),
+            read => {
+                let inventory = read?;
+                trash::rescue(runner, member, &before, &inventory).await;
+                findings.extend(
+                    repair_all(runner, name, site, &before, &inventory, &ledger, &mut commands).await?,
+                );
+            }
         }
     }
     commands.extend(record(&ledger(), name, bounded(findings, site)));

@@ -61,7 +61,7 @@ fn expand() -> Command {
 }
 
 fn delete() -> Command {
-    Command::DeleteVolume { volume: id() }
+    Command::DeleteVolume { volume: id(), claim: None }
 }
 
 impl World {
@@ -214,6 +214,7 @@ async fn a_missing_disk_is_reported_and_not_recreated() {
     let (runner, volume) = (world.runner.clone(), world.ledger.volumes()[&id()].clone());
     runner.backend.volumes.remove(&id(), &volume.parameters.volume_path).await.unwrap();
     let confirm = VolumeStep {
+        label: None,
         volume: id(),
         has_legacy_name: false,
         generation: volume.generation,

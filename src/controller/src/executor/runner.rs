@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use backend::{Backend, BackendError, DiskSpec, ExportId, ExportSpec, Exports, Host, Presence, SnapshotSpec};
+use backend::{
+    Backend, BackendError, DiskSpec, ExportId, ExportSpec, Exports, Host, Keeping, Presence, SnapshotSpec,
+};
 use state_machine::{
     ByteSize, CopySource, Generation, IdError, NodeId, Nqn, SnapshotStep, SnapshotStepKind, State, Step,
     StepKind, Volume, VolumeId, VolumeParameters, VolumePhase, VolumeStep,
@@ -202,7 +204,15 @@ impl StepRunner {
     }
 
     async fn remove(&self, step: &VolumeStep) -> Result<(), BackendError> {
-        self.backend.volumes.remove(&step.volume, &step.parameters.volume_path).await
+        let directory = &step.parameters.volume_path;
+        let Some(trash) = &self.backend.trash else {
+            return self.backend.volumes.remove(&step.volume, directory).await;
+        };
+        let label =
+            step.label.as_ref().and_then(|label| serde_json::to_string(label).ok()).unwrap_or_default();
+        trash
+            .discard(&step.volume, directory, Keeping { seconds: step.parameters.trash_seconds, label })
+            .await
     }
 
     async fn undo_create(&self, step: &VolumeStep) -> Result<(), BackendError> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use backend::{Capacity, PairConfig};
+use backend::{Capacity, PairConfig, TrashTotals};
 use parking_lot::Mutex;
 use prometheus::{
     GaugeVec, Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry,
@@ -25,6 +25,9 @@ pub(super) struct Families {
     connects: IntCounterVec,
     connect_seconds: Histogram,
     pool: IntGaugeVec,
+    trash_volumes: IntGaugeVec,
+    trash_bytes: IntGaugeVec,
+    early_removals: IntCounterVec,
     pub(super) findings: IntGaugeVec,
     ledger_backups: IntCounterVec,
     orphans: IntGaugeVec,
@@ -60,6 +63,21 @@ impl Families {
                 "Space of a pool with thin volumes; on the leader only.",
                 &["kind"],
             )?,
+            trash_volumes: gauges(
+                "rds_csi_trash_volumes",
+                "Deleted volumes that a pool keeps; on the leader only.",
+                &[],
+            )?,
+            trash_bytes: gauges(
+                "rds_csi_trash_bytes",
+                "The data of these volumes; on the leader only.",
+                &[],
+            )?,
+            early_removals: counters(
+                "rds_csi_trash_early_removals_total",
+                "Deleted volumes that had to make room, as the server counts them; on the leader only.",
+                &labels(&[]),
+            )?,
             findings: gauges(
                 "rds_csi_appliance_findings",
                 "Problems on the appliance that the leader cannot repair; on the leader only.",
@@ -88,6 +106,9 @@ impl Families {
         registry.register(Box::new(self.connects.clone()))?;
         registry.register(Box::new(self.connect_seconds.clone()))?;
         registry.register(Box::new(self.pool.clone()))?;
+        registry.register(Box::new(self.trash_volumes.clone()))?;
+        registry.register(Box::new(self.trash_bytes.clone()))?;
+        registry.register(Box::new(self.early_removals.clone()))?;
         registry.register(Box::new(self.findings.clone()))?;
         registry.register(Box::new(self.ledger_backups.clone()))?;
         registry.register(Box::new(self.orphans.clone()))?;
@@ -159,6 +180,20 @@ impl ApplianceMetrics {
     pub(crate) fn pool(&self, capacity: Option<Capacity>) {
         let bytes = capacity.map(|it| [it.total_bytes, it.free_bytes, it.writable_bytes, it.snapshot_bytes]);
         self.set(&self.all.pool, POOL_KINDS, bytes);
+        self.trash(capacity.and_then(|it| it.trash));
+    }
+
+    fn trash(&self, totals: Option<TrashTotals>) {
+        self.set_one(&self.all.trash_volumes, &[], totals.map(|it| it.volumes));
+        self.set_one(&self.all.trash_bytes, &[], totals.map(|it| it.bytes));
+        let (family, labels) = (&self.all.early_removals, self.all.labels(&self.name, &[]));
+        let Some(totals) = totals else { return drop(family.remove_label_values(&labels)) };
+        let counter = family.with_label_values(&labels);
+        // The server's service has restarted.
+        if counter.get() > totals.early_removals {
+            counter.reset();
+        }
+        counter.inc_by(totals.early_removals.saturating_sub(counter.get()));
     }
 
     pub(crate) fn ledger_backup(&self, ok: bool) {

@@ -16,6 +16,7 @@ mod placement;
 mod queries;
 mod second_node;
 mod snapshots;
+mod trash;
 mod volumes;
 mod wait;
 

@@ -163,7 +163,7 @@ impl<P: Platform> ControllerService<P> {
         let parse::DeleteVolume { volume: id } = parse::DeleteVolume::parse(&request)?;
         self.refuse_for_lost_ledger(Subject::Volume(id.clone()), deadline).await?;
         self.refuse_while_connected(&id, deadline).await?;
-        let command = Command::DeleteVolume { volume: id.clone() };
+        let command = Command::DeleteVolume { volume: id.clone(), claim: self.former_claim(&id).await };
         let Decided { response, index, .. } = accepted(self.propose(command, deadline).await?)?;
         if let Response::Pending { generation } = response {
             let ended = self.wait_for_operation(&id, generation, index, deadline).await?;

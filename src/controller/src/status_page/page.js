@@ -138,6 +138,13 @@ function describeDisk({ free_bytes, writable_bytes }) {
   return [element("p", `${start} disk has room for ${size(writable_bytes)} of new data.`)];
 }
 
+/** @type {(space: any) => string} */
+function describeTrash({ trash_volumes: count, trash_bytes: bytes }) {
+  if (count === null) return "It has no trash: a deletion is final.";
+  if (count === 0) return "The trash is empty.";
+  return `The trash has ${count} deleted volume${count === 1 ? "" : "s"} with ${size(bytes)}, which counts as free.`;
+}
+
 /** @type {(appliance: any, isNamed: boolean) => HTMLElement[]} */
 function describeAppliance({ name, kind, address, space, closed, pair, version }, isNamed) {
   const type = pair ? "Mirrored pair" : kind === "linux" ? "Linux server" : "RouterOS";
@@ -151,6 +158,7 @@ function describeAppliance({ name, kind, address, space, closed, pair, version }
     element("p", `Of ${size(space.total_bytes)}, volumes have ${size(space.volume_bytes)} and snapshots ${size(space.snapshot_bytes)}.`),
     element("p", describeRoom(space, closed)),
     ...describeDisk(space),
+    element("p", describeTrash(space)),
     ...(version === null ? [] : [element("p", `Version: ${release(version)}`)]), ...sides];
 }
 

@@ -22,8 +22,8 @@ const MAX_LOSS_SECONDS: i32 = 86_400;
 const MAX_IO_QUEUES: u32 = 128;
 /// For `reconnectDelay` and `keepAliveTmo`.
 const MAX_TIMER_SECONDS: u32 = 3_600;
-/// For `trimIntervalSeconds`: a year.
-const MAX_TRIM_SECONDS: u32 = 31_536_000;
+/// For `trimIntervalSeconds` and `trashSeconds`: a year.
+const MAX_PERIOD_SECONDS: u32 = 31_536_000;
 
 /// The names of the parameters. The volume context has them, too, except `fsType`.
 pub(crate) mod keys {
@@ -41,12 +41,13 @@ pub(crate) mod keys {
     pub(crate) const SAME_VM_CHECK: &str = "sameVmCheck";
     pub(crate) const PREALLOCATED: &str = "preallocated";
     pub(crate) const TRIM_INTERVAL: &str = "trimIntervalSeconds";
+    pub(crate) const TRASH: &str = "trashSeconds";
 
     /// These two choose the appliance, and are no property of the volume.
     pub(crate) const POOLS: &str = "pools";
     pub(crate) const POOL_SELECTOR: &str = "poolSelector";
 
-    pub(super) const ALL: [&str; 14] = [
+    pub(super) const ALL: [&str; 15] = [
         VOLUME_PATH,
         NVME_ADDRESS,
         NVME_PORT,
@@ -61,6 +62,7 @@ pub(crate) mod keys {
         SAME_VM_CHECK,
         PREALLOCATED,
         TRIM_INTERVAL,
+        TRASH,
     ];
 }
 
@@ -118,6 +120,8 @@ pub struct ClassParameters {
     pub is_preallocated: Option<bool>,
     /// 0 means never.
     pub trim_interval_seconds: Option<u32>,
+    /// 0 means that a deleted volume is not kept.
+    pub trash_seconds: Option<u32>,
 }
 
 impl ClassParameters {
@@ -186,8 +190,9 @@ impl ClassParameters {
             keys::SAME_VM_CHECK => self.same_vm_check = Some(flag(&field, value)?),
             keys::PREALLOCATED => self.is_preallocated = Some(flag(&field, value)?),
             keys::TRIM_INTERVAL => {
-                self.trim_interval_seconds = Some(number(&field, value, 0, MAX_TRIM_SECONDS)?)
+                self.trim_interval_seconds = Some(number(&field, value, 0, MAX_PERIOD_SECONDS)?)
             }
+            keys::TRASH => self.trash_seconds = Some(number(&field, value, 0, MAX_PERIOD_SECONDS)?),
             _ => return Ok(false),
         }
         Ok(true)
@@ -247,6 +252,7 @@ impl ClassParameters {
             same_vm_check: self.same_vm_check.unwrap_or(own.same_vm_check),
             is_preallocated: self.is_preallocated.unwrap_or(own.is_preallocated),
             trim_interval_seconds: self.trim_interval_seconds.unwrap_or(own.trim_interval_seconds),
+            trash_seconds: self.trash_seconds.or(own.trash_seconds),
             is_read_only: own.is_read_only,
         }
     }
@@ -280,6 +286,7 @@ impl ClassParameters {
             (keys::SAME_VM_CHECK, differs(&self.same_vm_check, &volume.same_vm_check)),
             (keys::PREALLOCATED, differs(&self.is_preallocated, &volume.is_preallocated)),
             (keys::TRIM_INTERVAL, differs(&self.trim_interval_seconds, &volume.trim_interval_seconds)),
+            (keys::TRASH, differs_or_lacks(&self.trash_seconds, &volume.trash_seconds)),
         ];
         rows.into_iter().find_map(|(key, differs)| differs.then_some(key))
     }

@@ -55,6 +55,9 @@ pub(crate) struct VolumeFact {
     pub(crate) claim: Option<ClaimRef>,
     /// `volumeMode` is Block.
     pub(crate) block: bool,
+    pub(crate) class: String,
+    pub(crate) access_modes: Vec<String>,
+    pub(crate) mount_options: Vec<String>,
 }
 
 impl Fact for VolumeFact {

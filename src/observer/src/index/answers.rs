@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use state_machine::{NodeId, VolumeId};
+use state_machine::{FormerClaim, NodeId, VolumeId};
 
 use super::Index;
 use super::table::in_namespace;
@@ -136,6 +136,17 @@ impl Index {
             self.volumes.current()?;
         }
         Ok(found)
+    }
+
+    /// What the volume's PersistentVolume says about its claim, which may be gone.
+    pub fn former_claim(&self, volume: &VolumeId) -> Answer<FormerClaim> {
+        Answer::of(self.find_claim(volume).map(|claim| {
+            let ClaimRef { namespace, name, .. } = claim?;
+            let bound =
+                with_handle(self.volumes.last_known().ok()?, volume).find(|fact| fact.claim.is_some())?;
+            let VolumeFact { class, access_modes, block: is_block, mount_options, .. } = bound.clone();
+            Some(FormerClaim { namespace, name, class, access_modes, is_block, mount_options })
+        }))
     }
 
     /// The claim that the volume is bound to, if that claim still exists.

@@ -142,7 +142,10 @@ async fn is_created_after(meanwhile: Option<Command>) -> bool {
 
 #[tokio::test]
 async fn a_delayed_command_is_rejected_after_a_newer_one_for_the_same_volume() {
-    assert!(!is_created_after(Some(Command::DeleteVolume { volume: VolumeId::for_name(&name()) })).await);
+    assert!(
+        !is_created_after(Some(Command::DeleteVolume { volume: VolumeId::for_name(&name()), claim: None }))
+            .await
+    );
 }
 
 /// That is correct: the caller only knows that the outcome is unknown.
@@ -150,7 +153,7 @@ async fn a_delayed_command_is_rejected_after_a_newer_one_for_the_same_volume() {
 async fn a_delayed_command_is_applied_without_a_newer_one_for_the_same_volume() {
     let other = VolumeId::for_name(&VolumeName::parse("another-volume").unwrap());
     assert!(is_created_after(None).await);
-    assert!(is_created_after(Some(Command::DeleteVolume { volume: other })).await);
+    assert!(is_created_after(Some(Command::DeleteVolume { volume: other, claim: None })).await);
 }
 
 #[tokio::test]

@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn operations_out_of_a_backup_only_adopt_and_new_ones_change_the_appliance() {
         let mut lost = Ledger::with_volume();
-        let generation = lost.apply(Command::DeleteVolume { volume: volume(V) }).generation();
+        let generation = lost.apply(Command::DeleteVolume { volume: volume(V), claim: None }).generation();
         lost.create(OTHER, 1);
         let abandon = || Command::OperationAbandoned {
             volume: volume(V),
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(kinds(&ledger), phases.map(|phase| StepKind::Adopt { phase }));
         done(&mut ledger, abandon());
         assert!(matches!(ledger.state.operation(&volume(V), generation), OperationStatus::Abandoned(_)));
-        ledger.apply(Command::DeleteVolume { volume: volume(V) });
+        ledger.apply(Command::DeleteVolume { volume: volume(V), claim: None });
         assert_eq!(kinds(&ledger)[0], StepKind::Delete);
     }
 

@@ -58,7 +58,7 @@ impl State {
                 self.expand_volume(&volume, required, limit_bytes)
             }
             Command::VolumeExpanded { volume, generation } => self.volume_expanded(&volume, generation),
-            Command::DeleteVolume { volume } => self.delete_volume(&volume),
+            Command::DeleteVolume { volume, claim } => self.delete_volume(&volume, claim),
             Command::VolumeDeleted { volume, generation } => self.volume_deleted(&volume, generation),
             Command::OperationFailed { volume, generation, problem } => {
                 self.operation_failed(&volume, generation, problem)

@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(shown(&ledger).as_deref(), Some("own"));
 
         ledger.unpublish("a");
-        let generation = ledger.apply(Command::DeleteVolume { volume: volume(V) }).generation();
+        let generation = ledger.apply(Command::DeleteVolume { volume: volume(V), claim: None }).generation();
         ledger.apply(Command::VolumeDeleted { volume: volume(V), generation });
         ledger.apply(Command::SetFinding {
             topic: Topic::Exports,

@@ -7,7 +7,7 @@ use crate::migration::{MAX_MIGRATION_TIMEOUT_SECONDS, Migration, MigrationId, Mi
 use crate::observed::{Observed, VmiObservation};
 use crate::response::{Refusal, Response};
 use crate::state::State;
-use crate::version::{IMPORT_VERSION, POOL_VERSION};
+use crate::version::{IMPORT_VERSION, POOL_VERSION, TRASH_VERSION};
 use crate::volume::{
     Attachment, AttachmentPhase, Connection, ForceDetachCause, Generation, LedgerTime, Problem, Republish,
     Volume, VolumePhase,
@@ -142,6 +142,9 @@ impl State {
         let generation = self.next_generation();
         let clock = self.clock;
         if let Some(volume) = self.volumes.get_mut(id) {
+            if self.cluster_version >= TRASH_VERSION && observed.vm.is_some() {
+                volume.last_vm.clone_from(&observed.vm);
+            }
             let mut attachment = Attachment { vm: observed.vm, ..Attachment::new(mode, generation, clock) };
             // Kubernetes publishes again what a restored ledger lacks. That node is connected, and asks for no permission.
             if self.cluster_version >= IMPORT_VERSION && volume.departures.may_have_earlier_export(Some(node))
@@ -425,7 +428,8 @@ mod tests {
             ledger.volume().attachments.get(&node("a")).map(|attachment| attachment.phase.name())
         };
         let create_again = |ledger: &mut Ledger| {
-            let generation = ledger.apply(Command::DeleteVolume { volume: volume(V) }).generation();
+            let generation =
+                ledger.apply(Command::DeleteVolume { volume: volume(V), claim: None }).generation();
             ledger.apply(Command::VolumeDeleted { volume: volume(V), generation });
             let generation = ledger.create(V, 1).generation();
             ledger.created(V, generation);
@@ -491,7 +495,7 @@ mod tests {
             Row::new(
                 "volume not ready",
                 |l| {
-                    l.apply(Command::DeleteVolume { volume: volume(V) });
+                    l.apply(Command::DeleteVolume { volume: volume(V), claim: None });
                 },
                 refused!(Refusal::VolumeBusy { .. }),
             ),

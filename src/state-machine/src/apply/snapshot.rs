@@ -385,7 +385,7 @@ mod tests {
     }
 
     fn delete(ledger: &mut Ledger, id: &str) {
-        let generation = ledger.apply(Command::DeleteVolume { volume: volume(id) }).generation();
+        let generation = ledger.apply(Command::DeleteVolume { volume: volume(id), claim: None }).generation();
         assert_eq!(ledger.apply(Command::VolumeDeleted { volume: volume(id), generation }), Response::Done);
     }
 
@@ -413,7 +413,7 @@ mod tests {
             let mut ledger = Ledger::with_volume();
             ledger.apply(copy).generation();
             let expansion = Command::ExpandVolume { volume: volume(V), required: size(2), limit_bytes: None };
-            for change in [expansion, Command::DeleteVolume { volume: volume(V) }] {
+            for change in [expansion, Command::DeleteVolume { volume: volume(V), claim: None }] {
                 assert!(matches!(ledger.apply(change).refusal(), Refusal::BeingCopied { .. }));
             }
             ledger.grant("a", EXT4_RWO);

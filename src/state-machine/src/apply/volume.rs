@@ -6,6 +6,7 @@ use crate::pool::Topic;
 use crate::response::{Refusal, Response};
 use crate::snapshot::Source;
 use crate::state::{Failure, State};
+use crate::trash::FormerClaim;
 use crate::version::GROWING_SOURCE_VERSION;
 use crate::volume::{Generation, Problem, ProblemKind, Volume, VolumeParameters, VolumePhase};
 
@@ -155,7 +156,11 @@ impl State {
         }
     }
 
-    pub(super) fn delete_volume(&mut self, id: &VolumeId) -> Result<Response, Refusal> {
+    pub(super) fn delete_volume(
+        &mut self,
+        id: &VolumeId,
+        claim: Option<Box<FormerClaim>>,
+    ) -> Result<Response, Refusal> {
         self.check_not_copied(Source::Volume(id.clone()))?;
         let next = Generation(self.last_generation.0 + 1);
         let Some(volume) = self.volumes.get_mut(id) else { return Ok(Response::Done) };
@@ -164,6 +169,7 @@ impl State {
             return Err(Refusal::StillAttached { volume: id.clone(), nodes });
         }
         volume.problem = None;
+        volume.former_claim = claim.or(volume.former_claim.take());
         match volume.phase {
             VolumePhase::Deleting => Ok(Response::Pending { generation: volume.generation }),
             VolumePhase::Creating { slot_was_free: false } => {
@@ -366,7 +372,7 @@ mod tests {
     }
 
     fn delete() -> Command {
-        Command::DeleteVolume { volume: volume(V) }
+        Command::DeleteVolume { volume: volume(V), claim: None }
     }
 
     #[test]

@@ -209,7 +209,7 @@ frozen! {
         VolumeCreated { volume: VolumeId, generation: Generation },
         ExpandVolume { volume: VolumeId, required: ByteSize, limit_bytes: Option<u64> },
         VolumeExpanded { volume: VolumeId, generation: Generation },
-        DeleteVolume { volume: VolumeId },
+        DeleteVolume { volume: VolumeId } added { claim },
         VolumeDeleted { volume: VolumeId, generation: Generation },
         OperationFailed { volume: VolumeId, generation: Generation, problem: Problem },
         OperationAbandoned { volume: VolumeId, generation: Generation, problem: Problem },

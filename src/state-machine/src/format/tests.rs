@@ -69,7 +69,7 @@ fn eventful(version: u32) -> Ledger {
         appliance: Default::default(),
     });
     ledger.create("pvc-gone", 1);
-    ledger.apply(Command::DeleteVolume { volume: volume("pvc-gone") });
+    ledger.apply(Command::DeleteVolume { volume: volume("pvc-gone"), claim: None });
     let finding = Some(Finding { severity: Severity::Error, message: "m".to_owned() });
     ledger.apply(Command::SetFinding { topic: Topic::Exports, finding, appliance: Default::default() });
     ledger

@@ -91,7 +91,7 @@ frozen! {
         force_detached: ForceDetached,
         created_at: LedgerTime,
         history: VecDeque<Record>,
-    } added { appliance } derived { source, is_pristine, departures };
+    } added { appliance, last_vm, former_claim } derived { source, is_pristine, departures };
 
     struct VolumeParameters {
         volume_path: AppliancePath,
@@ -106,7 +106,7 @@ frozen! {
         nr_io_queues: Option<u32>,
         migration_timeout_seconds: u32,
         same_vm_check: bool,
-    } added { is_preallocated, trim_interval_seconds, is_read_only };
+    } added { is_preallocated, trim_interval_seconds, trash_seconds, is_read_only };
 
     enum FsType {
         Ext4,

@@ -114,7 +114,7 @@ fn life_of_a_volume() -> [(Change, usize, usize); 5] {
         (Change::Attach(spec(1), export), 1, 1),
         (Change::Resize(spec(2)), 1, 1),
         (Change::Cut(volume.clone(), host().node, nqn("1")), 1, 0),
-        (Change::Remove(volume.clone(), directory.clone()), 0, 0),
+        (Change::Remove(volume.clone(), directory.clone(), Default::default()), 0, 0),
     ]
 }
 
@@ -153,7 +153,17 @@ fn whichever_write_of_a_record_fails_the_repeated_change_completes() {
             let other = Pool::open(config.clone()).unwrap();
             let found = (other.volumes().unwrap().len(), other.exports(None).unwrap().len());
             assert_eq!(found, (volumes, exports), "call {failing_call}, {change:?}");
+            if exports > 0 {
+                Local.overwrite(&config.directory.join("csi/pvc-1.img"), b"data", false).unwrap();
+            }
         }
+        let [entry] = &pool.trash(None).unwrap()[..] else {
+            panic!("call {failing_call}: the volume is not kept once")
+        };
+        let Change::Resize(spec) = life_of_a_volume()[2].0.clone() else { unreachable!() };
+        let spec = DiskSpec { volume: entry.id.clone(), ..spec };
+        pool.undelete(None, &spec).or_else(|_| pool.undelete(None, &spec)).unwrap();
+        assert_eq!(pool.volumes().unwrap().len(), 1, "call {failing_call}");
         if disk.calls.load(Ordering::Relaxed) <= failing_call {
             assert!(failing_call > 20, "only {failing_call} writes have reached the disk");
             break;

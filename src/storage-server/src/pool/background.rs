@@ -32,6 +32,7 @@ impl Pool {
         self.repeat("space", "cannot give up snapshots", move |pool| {
             Ok(pool.guard_space(&mut guard, || pool.clock.now())?.1)
         })?;
+        self.repeat("trash", "cannot empty the trash", Self::tend_trash)?;
         self.repeat("restores", "cannot bound the writes to read-only restores", move |pool| {
             pool.guard_restores(&mut reviews, pool.clock.now())
         })?;

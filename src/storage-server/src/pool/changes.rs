@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use appliance::{
-    BackendError, Claimant, DiskSpec, ExportId, ExportSpec, FenceNumber, Host, KeyChange, SnapshotSpec,
+    BackendError, Claimant, DiskSpec, ExportId, ExportSpec, FenceNumber, Host, Keeping, KeyChange,
+    SnapshotSpec,
 };
 use planted::Bug;
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
@@ -22,7 +23,7 @@ pub enum Change {
     Create(DiskSpec),
     Export(DiskSpec),
     Resize(DiskSpec),
-    Remove(VolumeId, AppliancePath),
+    Remove(VolumeId, AppliancePath, Keeping),
     UndoCreate(VolumeId, AppliancePath),
     Attach(DiskSpec, ExportSpec),
     Cut(VolumeId, NodeId, Nqn),
@@ -158,7 +159,7 @@ impl Pool {
                 Scope::DATA.with(volume).and(if was_exported { Scope::EXPORTS } else { Scope::NOTHING })
             }
             Change::Resize(DiskSpec { volume, .. })
-            | Change::Remove(volume, _)
+            | Change::Remove(volume, ..)
             | Change::UndoCreate(volume, _) => Scope::DATA.with(volume),
             Change::CreateSnapshot(spec, _) => Scope::DATA.with(&spec.id),
             Change::RemoveSnapshot(spec) => self.scope_with_restores(&spec.id),
@@ -177,15 +178,15 @@ impl Pool {
             Change::Create(spec) => self.create(spec)?,
             Change::Export(spec) => self.export_again(spec)?,
             Change::Resize(spec) => self.resize(spec)?,
-            Change::Remove(volume, directory) => {
+            Change::Remove(volume, directory, keeping) => {
                 self.check_removal(volume)?;
-                self.remove(volume, directory)?;
+                self.remove(volume, directory, keeping)?;
             }
             Change::UndoCreate(volume, directory) => {
                 if !planted::is(Bug::UndoAfterRestore) {
                     self.check_undo(volume, directory)?;
                 }
-                self.remove(volume, directory)?;
+                self.remove(volume, directory, &Keeping::default())?;
             }
             Change::Attach(spec, export) => self.attach(spec, export)?,
             Change::Cut(volume, node, nqn) => {
@@ -264,7 +265,7 @@ impl Change {
             Self::Create(spec) => ("create", Some(&spec.volume), None),
             Self::Export(spec) => ("export", Some(&spec.volume), None),
             Self::Resize(spec) => ("resize", Some(&spec.volume), None),
-            Self::Remove(volume, _) => ("remove", Some(volume), None),
+            Self::Remove(volume, ..) => ("remove", Some(volume), None),
             Self::UndoCreate(volume, _) => ("undo create", Some(volume), None),
             Self::Attach(spec, export) => ("attach", Some(&spec.volume), Some(&export.host.node)),
             Self::Cut(volume, node, _) => ("cut", Some(volume), Some(node)),

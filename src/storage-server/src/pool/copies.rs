@@ -300,7 +300,7 @@ impl Pool {
         let (Change::Export(DiskSpec { volume, .. })
         | Change::Resize(DiskSpec { volume, .. })
         | Change::Attach(DiskSpec { volume, .. }, _)
-        | Change::Remove(volume, _)
+        | Change::Remove(volume, ..)
         | Change::UndoCreate(volume, _)
         | Change::EndExport(ExportId { volume, .. })
         | Change::Cut(volume, ..)) = change
@@ -411,7 +411,12 @@ impl Pool {
             self.check_can_give_up()?;
         }
         let data_bytes = Vec::from_iter(record.data_bytes.values().copied());
-        record.reserved_percent = self.space()?.admit_snapshot(&data_bytes, spec.reserved_percent)?;
+        let space = self.space()?;
+        record.reserved_percent = space.admit_snapshot(&data_bytes, spec.reserved_percent)?;
+        self.make_room_for_promise(
+            &space,
+            record.members().map(|member| member.reserved_bytes).fold(0, u64::saturating_add),
+        )?;
         if record.reserved_percent != spec.reserved_percent {
             let percent = record.reserved_percent;
             tracing::warn!(snapshot = %spec.id, percent, "the pool can set aside only a part of the snapshot's share");

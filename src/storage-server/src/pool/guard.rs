@@ -19,7 +19,7 @@ use crate::store::{Held, Usage};
 const FASTEST_BYTES_PER_MS: u64 = 10 << 20;
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 /// The longest pause while there are expendable snapshots: zeroing takes space without writing it, at any speed.
-const WATCHFUL_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const WATCHFUL_PAUSE: Duration = Duration::from_millis(100);
 pub(super) const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long XFS may take to free the blocks of a removed file, which it does in the background.
@@ -117,14 +117,15 @@ impl Pool {
         if self.witness.is_stopped() {
             return Ok((Vec::new(), MAX_PAUSE));
         }
-        let is_needless = {
+        let (is_complete, has_expendables) = {
             let index = self.index();
-            index.is_complete() && !index.may_have_expendables()
+            (index.is_complete(), index.may_have_expendables())
         };
-        if is_needless && self.is_patrolled() && !self.has_waiting_copies() {
+        let has_work = has_expendables || self.has_waiting_copies();
+        if is_complete && self.is_patrolled() && !has_work {
             return Ok((Vec::new(), MAX_PAUSE));
         }
-        let usage = self.usage()?;
+        let usage = if has_work { self.usage()? } else { self.steady_usage()? };
         if self.drop_waiting_copies(usage) {
             guard.futile = None;
             return Ok((Vec::new(), MIN_PAUSE));
@@ -146,7 +147,7 @@ impl Pool {
             } else if let Some(victim) = holdings.next() {
                 (victim, Urgency::BelowMargin)
             } else {
-                guard.futile = Some((now(), self.usage()?.writable_bytes));
+                guard.futile = Some((now(), self.steady_usage()?.writable_bytes));
                 let Some(victim) = last_resort.take() else { break };
                 (victim, Urgency::BelowHalfMargin)
             };

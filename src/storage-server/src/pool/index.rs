@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use state_machine::{ByteSize, Generation, Nqn, SnapshotId, VolumeId};
 
+use super::trashed::Trashed;
 use crate::records::{ExportRecord, Origin, Preallocation, VolumeRecord};
 use crate::store::{OtherFiles, Stored};
 
@@ -16,6 +17,7 @@ use crate::store::{OtherFiles, Stored};
 pub(crate) enum Key {
     Volume(VolumeId),
     Snapshot(SnapshotId),
+    Trash(VolumeId),
 }
 
 impl From<&VolumeId> for Key {
@@ -174,6 +176,8 @@ pub(super) struct Sums {
     pub(super) unfinished_bytes: u128,
     /// What is set aside for snapshots.
     pub(super) snapshot_bytes: u128,
+    pub(super) trash_volumes: u128,
+    pub(super) trash_bytes: u128,
 }
 
 /// What the last round of the patrol has found beside volumes and snapshots.
@@ -188,6 +192,7 @@ pub(super) struct Surroundings {
 pub(crate) struct Index {
     volumes: BTreeMap<VolumeId, Arc<VolumeEntry>>,
     snapshots: BTreeMap<SnapshotId, Arc<SnapshotEntry>>,
+    trash: BTreeMap<VolumeId, Arc<Trashed>>,
     sums: Sums,
     /// A snapshot's member and its restores share one reservation. With their number.
     reservations: BTreeMap<Origin, u32>,
@@ -272,6 +277,21 @@ impl Index {
         }
     }
 
+    pub(super) fn set_trashed(&mut self, id: &VolumeId, entry: Option<Trashed>) {
+        let sums = |entry: &Trashed| Sums {
+            trash_volumes: entry.kept().is_some().into(),
+            trash_bytes: entry.bytes().into(),
+            ..Sums::default()
+        };
+        if let Some(old) = self.trash.remove(id) {
+            self.count(sums(&old), false);
+        }
+        if let Some(entry) = entry {
+            self.count(sums(&entry), true);
+            self.trash.insert(id.clone(), Arc::new(entry));
+        }
+    }
+
     fn count_volume(&mut self, volume: &VolumeId, entry: &VolumeEntry, is_added: bool) {
         self.count(entry.sums(), is_added);
         entry.reservation().into_iter().for_each(|origin| self.count_reservation(origin, is_added));
@@ -312,6 +332,8 @@ impl Index {
             written_bytes: apply(self.sums.written_bytes, part.written_bytes),
             unfinished_bytes: apply(self.sums.unfinished_bytes, part.unfinished_bytes),
             snapshot_bytes: apply(self.sums.snapshot_bytes, part.snapshot_bytes),
+            trash_volumes: apply(self.sums.trash_volumes, part.trash_volumes),
+            trash_bytes: apply(self.sums.trash_bytes, part.trash_bytes),
         };
     }
 
@@ -323,6 +345,7 @@ impl Index {
         match key {
             Key::Volume(volume) => self.volumes.contains_key(volume),
             Key::Snapshot(id) => self.snapshots.contains_key(id),
+            Key::Trash(id) => self.trash.contains_key(id),
         }
     }
 
@@ -339,6 +362,14 @@ impl Index {
         self.snapshots.iter().map(|(id, entry)| (id.clone(), entry.clone())).collect()
     }
 
+    pub(super) fn trashed(&self, id: &VolumeId) -> Option<Arc<Trashed>> {
+        self.trash.get(id).cloned()
+    }
+
+    pub(super) fn trash(&self) -> Vec<(VolumeId, Arc<Trashed>)> {
+        self.trash.iter().map(|(id, entry)| (id.clone(), entry.clone())).collect()
+    }
+
     pub(super) fn is_exported_to(&self, host: &Nqn) -> bool {
         self.exported.of(&Some(host.clone())).next().is_some()
     }
@@ -347,7 +378,7 @@ impl Index {
     pub(super) fn may_be_exported_to(&self, host: &Nqn) -> Vec<VolumeId> {
         let changing = self.changing.iter().filter_map(|key| match key {
             Key::Volume(volume) => Some(volume),
-            Key::Snapshot(_) => None,
+            Key::Snapshot(_) | Key::Trash(_) => None,
         });
         self.exported
             .of(&Some(host.clone()))

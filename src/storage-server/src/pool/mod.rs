@@ -5,11 +5,13 @@
 //! - `volumes`, `copies`, `exports`, `keys`, `strays`, `second_key`: the changes themselves
 //! - `background`, `health`, `chores`, `preallocation`, `thinning`: what the server does on its own
 //! - `guard`, `victims`, `expendable`, `restores`: what is given up when space runs short
+//! - `trash`, `trashed`, `emptying`: deleted volumes
 
 mod background;
 mod changes;
 mod chores;
 mod copies;
+mod emptying;
 mod expendable;
 mod exports;
 mod forecast;
@@ -27,6 +29,8 @@ mod second_key;
 mod space;
 mod strays;
 mod thinning;
+mod trash;
+mod trashed;
 mod turns;
 mod victims;
 mod volumes;
@@ -55,6 +59,7 @@ pub use changes::{Change, Changed};
 use chores::Chores;
 use copies::Prepared;
 pub use copies::{PreparedCopy, Purpose};
+use emptying::Emptying;
 pub use exports::Restored;
 pub use guard::Guard;
 use health::Health;
@@ -90,6 +95,7 @@ pub struct Pool {
     prepared: Mutex<BTreeMap<u64, Prepared>>,
     chores: Chores,
     restores: Measurements,
+    emptying: Emptying,
     /// Marks this process as one to end before a pair unmounts the pool.
     _registration: Option<Hold>,
 }
@@ -143,6 +149,7 @@ impl Pool {
             prepared: Mutex::default(),
             chores: Chores::default(),
             restores: Measurements::default(),
+            emptying: Emptying::default(),
             _registration: None,
         })
     }

@@ -11,6 +11,7 @@ use state_machine::{SnapshotId, VolumeId};
 
 use super::Pool;
 use super::index::{Index, Key, Member, Recorded, SnapshotEntry, Surroundings, VolumeEntry};
+use super::trashed::Trashed;
 use super::turns::Scope;
 use crate::caller;
 use crate::error::{PoolError, Result};
@@ -53,6 +54,7 @@ impl Drop for Changing<'_> {
 enum Read {
     Volume(VolumeId, Box<VolumeEntry>),
     Snapshot(SnapshotId, Option<SnapshotEntry>),
+    Trash(VolumeId, Option<Trashed>),
 }
 
 impl Read {
@@ -60,6 +62,7 @@ impl Read {
         match self {
             Self::Volume(volume, entry) => index.set_volume(&volume, *entry),
             Self::Snapshot(id, entry) => index.set_snapshot(&id, entry),
+            Self::Trash(id, entry) => index.set_trashed(&id, entry),
         }
     }
 }
@@ -161,6 +164,8 @@ impl Pool {
         keys.extend(self.records.volumes_with_base_file()?.into_iter().map(Key::Volume));
         keys.extend(volumes.into_iter().map(|(volume, _)| Key::Volume(volume)));
         keys.extend(snapshots.into_iter().map(|(id, _)| Key::Snapshot(id)));
+        keys.extend(self.records.trash_ids()?.into_iter().map(Key::Trash));
+        keys.extend(self.index().trash().into_iter().map(|(id, _)| Key::Trash(id)));
         Ok(Round { left: keys.into_iter().collect(), doubts, writable_bytes })
     }
 
@@ -184,7 +189,8 @@ impl Pool {
         }
         // What guests have written during the round may be in neither figure, so the earlier one counts too.
         let writable_bytes = self.store.usage()?.writable_bytes.max(round.writable_bytes);
-        let found_bytes = writable_bytes.saturating_add(self.written_in_all());
+        let found_bytes =
+            writable_bytes.saturating_add(self.written_in_all()).saturating_add(self.trash_bytes());
         self.records.check_format()?;
         let mut index = self.index();
         index.surroundings = Surroundings { others: survey.others, found_bytes };
@@ -263,6 +269,7 @@ impl Pool {
         Ok(match key {
             Key::Volume(volume) => Read::Volume(volume.clone(), Box::new(self.read_volume(volume, image)?)),
             Key::Snapshot(id) => Read::Snapshot(id.clone(), self.read_snapshot(id)?),
+            Key::Trash(id) => Read::Trash(id.clone(), self.read_trashed(id)?),
         })
     }
 

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use appliance::{BackendError, Capacity, RESERVE_PERCENT};
+use appliance::{BackendError, Capacity, RESERVE_PERCENT, TrashTotals};
 use state_machine::VolumeId;
 
 use super::Pool;
 use super::index::Surroundings;
+use crate::caller;
 use crate::error::{PoolError, Result};
 use crate::records::reserved_bytes;
 use crate::store::Usage;
@@ -35,6 +36,11 @@ impl Usage {
     /// What the server may write itself.
     fn preallocatable_bytes(self) -> u64 {
         self.writable_bytes.saturating_sub(self.reserve_bytes())
+    }
+
+    /// As if the trash were empty. It is too much by the blocks that the trash shares.
+    fn without_trash(self, trash_bytes: u64) -> Self {
+        Self { writable_bytes: self.writable_bytes.saturating_add(trash_bytes).min(self.size_bytes), ..self }
     }
 
     fn is_full(self) -> bool {
@@ -73,7 +79,11 @@ pub(crate) struct Space {
     unfinished_bytes: u64,
     /// The largest allowed sum.
     limit_bytes: u64,
+    /// The same, whatever is free at the moment.
+    steady_limit_bytes: u64,
+    /// With the space of the trash as unwritten.
     usage: Usage,
+    trash: TrashTotals,
     /// The settings from which the limit was computed.
     overcommit_percent: u32,
     capacity_bytes: Option<u64>,
@@ -82,7 +92,13 @@ pub(crate) struct Space {
 
 impl Space {
     pub(crate) fn free_bytes(&self) -> u64 {
-        self.limit_bytes.saturating_sub(self.promised_bytes)
+        let withheld_bytes = if planted::is(planted::Bug::TrashIsNotFree) { self.trash.bytes } else { 0 };
+        self.limit_bytes.saturating_sub(self.promised_bytes).saturating_sub(withheld_bytes)
+    }
+
+    /// At least [`Space::free_bytes`], which is too low while the file system frees a removed file.
+    pub(super) fn unpromised_bytes(&self) -> u64 {
+        self.steady_limit_bytes.saturating_sub(self.promised_bytes)
     }
 
     pub(crate) fn limit_bytes(&self) -> u64 {
@@ -152,6 +168,7 @@ impl Space {
                 .min(self.free_bytes()),
             volume_bytes: Some(self.volume_bytes),
             snapshot_bytes: self.snapshot_bytes,
+            trash: Some(self.trash),
         }
     }
 }
@@ -168,8 +185,20 @@ impl Pool {
         Ok(self.indexed_space()?.capacity())
     }
 
-    /// A figure below the margin is not a momentary one.
+    /// For a decision to give up or refuse something, so the trash makes room first.
     pub(super) fn usage(&self) -> Result<Usage> {
+        let usage = self.steady_usage()?;
+        if usage.spare_bytes().is_some() || self.trash_bytes() == 0 {
+            return Ok(usage);
+        }
+        // The trash's own thread reports an entry that cannot be removed.
+        let _ = self.clear_margins();
+        caller::check()?;
+        self.steady_usage()
+    }
+
+    /// A figure below the margin is not a momentary one.
+    pub(super) fn steady_usage(&self) -> Result<Usage> {
         Ok(self.store.steady_usage(&|usage| usage.spare_bytes().is_some())?)
     }
 
@@ -181,7 +210,13 @@ impl Pool {
     /// For what the server writes itself, beside `other_bytes`. With overcommitment, that must not fill the pool under the guests.
     pub(super) fn check_writable(&self, needed_bytes: u64, other_bytes: u64) -> Result<()> {
         let left_bytes = |usage: Usage| usage.preallocatable_bytes().saturating_sub(other_bytes);
-        let left_bytes = left_bytes(self.store.steady_usage(&|usage| needed_bytes <= left_bytes(usage))?);
+        let is_enough = |usage: Usage| needed_bytes <= left_bytes(usage);
+        let mut usage = self.store.steady_usage(&is_enough)?;
+        if !is_enough(usage) && is_enough(usage.without_trash(self.trash_bytes())) {
+            self.make_room_until(&is_enough)?;
+            usage = self.store.steady_usage(&is_enough)?;
+        }
+        let left_bytes = left_bytes(usage.without_trash(self.trash_bytes()));
         if needed_bytes <= left_bytes {
             return Ok(());
         }
@@ -221,8 +256,13 @@ impl Pool {
     }
 
     pub(crate) fn indexed_space(&self) -> Result<Space> {
-        let (usage, written_bytes, own_bytes) =
-            (self.usage()?, self.written_in_all(), self.restores.own_bytes());
+        // First, so that an entry which goes meanwhile is in one of the figures.
+        let trash = self.trash_totals();
+        let (usage, written_bytes, own_bytes) = (
+            self.steady_usage()?.without_trash(trash.bytes),
+            self.written_in_all(),
+            self.restores.own_bytes(),
+        );
         let (sums, around) = {
             let index = self.index();
             (index.sums(), index.surroundings.clone())
@@ -234,15 +274,18 @@ impl Pool {
         let space_bytes =
             capacity_bytes.unwrap_or_else(|| usage.space_bytes(written_bytes, other_bytes, &around));
         let most_bytes = usage.most_space_bytes(other_bytes).min(capacity_bytes.unwrap_or(u64::MAX));
+        let overcommitted =
+            |bytes: u64| bytes.saturating_add((bytes / 100).saturating_mul(overcommit_percent.into()));
         Ok(Space {
             promised_bytes,
             volume_bytes: narrow(sums.volume_bytes),
             unfinished_bytes: self.unfinished_bytes(),
             snapshot_bytes: narrow(sums.snapshot_bytes),
             overdraft_bytes: promised_bytes.saturating_sub(most_bytes).min(own_bytes),
-            limit_bytes: space_bytes
-                .saturating_add((space_bytes / 100).saturating_mul(overcommit_percent.into())),
+            limit_bytes: overcommitted(space_bytes),
+            steady_limit_bytes: overcommitted(capacity_bytes.unwrap_or(most_bytes)),
             usage,
+            trash,
             overcommit_percent,
             capacity_bytes,
             how_to_enlarge: self.config.how_to_enlarge(),
@@ -266,6 +309,6 @@ impl Pool {
     }
 }
 
-fn narrow(bytes: u128) -> u64 {
+pub(super) fn narrow(bytes: u128) -> u64 {
     bytes.try_into().unwrap_or(u64::MAX)
 }

@@ -4,11 +4,11 @@
 use std::path::{Path, PathBuf};
 
 use appliance::rules::{check_create, check_export, check_resize, check_size};
-use appliance::{BackendError, Disk, DiskSpec, Presence, file_path};
+use appliance::{BackendError, Disk, DiskSpec, Keeping, Presence, file_path};
 use state_machine::{AppliancePath, VolumeId};
 
 use super::Pool;
-use super::index::{Recorded, VolumeEntry};
+use super::index::{Key, Recorded, VolumeEntry};
 use super::restores::revoked;
 use super::turns::Scope;
 use crate::error::{PoolError, Result};
@@ -85,10 +85,12 @@ impl Pool {
                 return Err(BackendError::Rejected { message });
             }
             let needed_bytes = if origin.is_some() { 0 } else { spec.size.bytes() };
-            self.space()?.check(needed_bytes)?;
+            let space = self.space()?;
+            space.check(needed_bytes)?;
             if spec.is_preallocated {
                 self.check_writable(spec.size.bytes(), self.unfinished_bytes())?;
             }
+            self.make_room_for_promise(&space, needed_bytes)?;
             self.records.create_directory(&spec.directory)?;
             self.records.store_maker(spec.volume.as_str())?;
             make_file(&file)?;
@@ -116,11 +118,14 @@ impl Pool {
                 (spec.size.bytes(), disk.size_bytes.max(record.growing_to_bytes()));
             // The file may have been grown by hand.
             self.refresh(&(&spec.volume).into());
-            self.space()?.check(to_bytes.saturating_sub(promised_bytes))?;
-            if spec.is_preallocated && disk.size_bytes < to_bytes {
-                if record.unfinished.is_none() {
-                    self.check_writable(to_bytes - disk.size_bytes, self.unfinished_bytes())?;
-                }
+            let (space, needed_bytes) = (self.space()?, to_bytes.saturating_sub(promised_bytes));
+            space.check(needed_bytes)?;
+            let is_written = spec.is_preallocated && disk.size_bytes < to_bytes;
+            if is_written && record.unfinished.is_none() {
+                self.check_writable(to_bytes - disk.size_bytes, self.unfinished_bytes())?;
+            }
+            self.make_room_for_promise(&space, needed_bytes)?;
+            if is_written {
                 let record = VolumeRecord { unfinished: Some(Preallocation::Growth { to_bytes }), ..record };
                 self.records.with_room(|| self.records.store_volume(&record))?;
                 return self.check_preallocated(record);
@@ -143,7 +148,12 @@ impl Pool {
     }
 
     /// The caller has checked that the volume has no export.
-    pub(super) fn remove(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<()> {
+    pub(super) fn remove(
+        &self,
+        volume: &VolumeId,
+        directory: &AppliancePath,
+        keeping: &Keeping,
+    ) -> Result<()> {
         if let Some(record) = self.readable_record(volume)?.filter(|record| record.directory != *directory) {
             return Err(PoolError::Conflict(format!(
                 "{volume} is in {}, not in {directory}",
@@ -152,6 +162,10 @@ impl Pool {
         }
         self.chores.take_failure(volume);
         self.restores.forget(volume);
+        // The entry from which it may have come has no volume afterwards.
+        let is_undeleted = self.index().trashed(volume).is_some();
+        let _changing = self.changing(is_undeleted.then(|| Key::Trash(volume.clone())));
+        self.move_to_trash(volume, directory, keeping)?;
         self.records.with_room(|| {
             self.remove_base(volume)?;
             self.records.remove_volume(volume)?;
@@ -277,7 +291,7 @@ fn disk(record: &VolumeRecord, image: Option<Stored>, is_exported: bool) -> Disk
     }
 }
 
-fn record_of(spec: &DiskSpec) -> VolumeRecord {
+pub(super) fn record_of(spec: &DiskSpec) -> VolumeRecord {
     VolumeRecord {
         volume: spec.volume.clone(),
         directory: spec.directory.clone(),

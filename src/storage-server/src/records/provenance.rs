@@ -34,6 +34,10 @@ impl Records {
         Ok(self.disk.change(Naming::RemoveTree(&self.maker_path(id)))?)
     }
 
+    pub(crate) fn sync_makers(&self) -> Result<()> {
+        Ok(self.disk.sync_directory(&self.state.join("makers"))?)
+    }
+
     /// False also for what a release before 0.4.0 made.
     pub(crate) fn is_made_by_owner(&self, id: &str) -> Result<bool> {
         let path = self.maker_path(id);

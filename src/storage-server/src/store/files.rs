@@ -11,7 +11,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use appliance::{BlockPage, file_path};
-use rustix::fs::{Advice, fadvise};
+use rustix::fs::{Advice, Mode, OFlags, fadvise, open, syncfs};
 use state_machine::{AppliancePath, VolumeId};
 
 use super::allocation::{self, LockedFile};
@@ -32,6 +32,9 @@ const MAX_EMERGENCY_BYTES: u64 = 32 << 20;
 /// While copies share extents without a break, the best of so many readings of the free space counts.
 const MAX_READINGS: usize = 1_000;
 const READING_PAUSE: Duration = Duration::from_millis(1);
+
+/// On average. No signal ends a truncation, and a pair has to end this process before it can unmount the pool.
+const ERASED_AT_ONCE_BYTES: u64 = 256 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Files {
@@ -157,6 +160,33 @@ impl Store for Files {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         durable::remove(path)
+    }
+
+    fn erase(&self, path: &Path) -> io::Result<()> {
+        let file =
+            open(path, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
+        durable::remove(path)?;
+        // XFS would free the blocks in the background. An operator may have given the file a further name to keep it.
+        if let Ok(file) = file.map(File::from)
+            && file.metadata()?.nlink() == 0
+        {
+            let Stored { size_bytes, allocated_bytes, .. } = Stored::from(&file.metadata()?);
+            let pieces = allocated_bytes.div_ceil(ERASED_AT_ONCE_BYTES);
+            (0..pieces)
+                .rev()
+                .try_for_each(|left| file.set_len(size_bytes / pieces * left))
+                .map_err(at(path))?;
+            if FileSystem::of(&self.root)? == FileSystem::Btrfs {
+                syncfs(&file)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to).map_err(at(from))?;
+        durable::sync_parent(to)?;
+        durable::sync_parent(from)
     }
 
     fn remove_all(&self, directory: &Path) -> io::Result<()> {

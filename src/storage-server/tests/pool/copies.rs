@@ -48,7 +48,7 @@ fn clone(pool: &Arc<Pool>, from: CopySource, to: DiskSpec) -> Result<(), Backend
 
 fn remove(pool: &Pool, volume: &str) {
     let DiskSpec { volume, directory, .. } = spec(volume, MIB);
-    make(pool, &Change::Remove(volume, directory)).unwrap();
+    make(pool, &Change::Remove(volume, directory, Default::default())).unwrap();
 }
 
 #[track_caller]

@@ -189,7 +189,7 @@ fn a_volume_path_has_to_be_a_plain_directory_of_the_pool() {
         );
         assert!(!exists(&pool, &volume));
         // The controllers undo a creation that was refused.
-        make(&pool, &Change::Remove(volume.volume, volume.directory)).unwrap();
+        make(&pool, &Change::Remove(volume.volume, volume.directory, Default::default())).unwrap();
     }
 
     shell(&machine.config.directory, "mv csi second; ln -s second/csi csi");

@@ -97,7 +97,7 @@ pub(crate) fn write_all(machine: &Machine, volume: &str) -> io::Result<File> {
 
 pub(crate) fn removal(volume: &str) -> Change {
     let DiskSpec { volume, directory, .. } = spec(volume, MIB);
-    Change::Remove(volume, directory)
+    Change::Remove(volume, directory, Default::default())
 }
 
 pub(crate) fn snapshot_spec(name: &str, volume: &str) -> SnapshotSpec {

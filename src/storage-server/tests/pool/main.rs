@@ -25,6 +25,7 @@ mod service;
 mod space;
 mod speed;
 mod target;
+mod trash;
 
 use std::fs;
 use std::net::TcpListener;
@@ -167,7 +168,7 @@ fn a_late_change_of_a_deposed_leader_is_refused() {
     let volume = spec("pvc-1", MIB);
     assert_eq!(old.change(number(7, 1), &Change::Create(volume.clone())), Ok(None));
     new.raise_fence(number(8, 0)).unwrap();
-    let removal = Change::Remove(volume.volume.clone(), volume.directory.clone());
+    let removal = Change::Remove(volume.volume.clone(), volume.directory.clone(), Default::default());
     assert_eq!(old.change(number(7, 2), &removal), Ok(Some(number(8, 0))));
     assert!(exists(&new, &volume));
     // Nor does it lower the number.
@@ -190,7 +191,11 @@ fn changes_of_several_processes_do_not_overlap() {
                 for change in 1..=20 {
                     let next = match change % 2 {
                         1 => Change::Create(volume.clone()),
-                        _ => Change::Remove(volume.volume.clone(), volume.directory.clone()),
+                        _ => Change::Remove(
+                            volume.volume.clone(),
+                            volume.directory.clone(),
+                            Default::default(),
+                        ),
                     };
                     pool.change(number(term, change), &next).unwrap();
                 }
@@ -440,7 +445,11 @@ fn a_file_that_somebody_removed_is_named_and_not_made_again() {
     }
     // The others are still listed, and the volume can be deleted.
     assert_eq!(pool.volumes().unwrap()[0].size_bytes, 0);
-    pool.change(number(1, 9), &Change::Remove(volume.volume.clone(), volume.directory.clone())).unwrap();
+    pool.change(
+        number(1, 9),
+        &Change::Remove(volume.volume.clone(), volume.directory.clone(), Default::default()),
+    )
+    .unwrap();
     assert!(!exists(&pool, &volume));
 }
 

@@ -70,6 +70,8 @@ pub(super) struct Content {
     pub(super) blocks: BTreeMap<u64, Arc<Block>>,
     /// The data of an image: the number of each write that it has got.
     pub(super) writes: Vec<u64>,
+    /// A VM has written to this very image.
+    pub(super) is_used: bool,
 }
 
 /// The state of a file's `flock`.

@@ -15,7 +15,7 @@ use storage_server::platform::{
 };
 
 use super::POOL;
-use super::files::{BLOCK_BYTES, Entry, File, below};
+use super::files::{BLOCK_BYTES, Content, Entry, File, below};
 use super::process::{OnDrop, POLL, Process, text};
 use crate::runtime::{block_for, now_micros, random};
 use crate::world::lock;
@@ -149,7 +149,7 @@ struct Capture<'a> {
 
 impl Turn for Capture<'_> {
     fn capture(self: Box<Self>) -> io::Result<()> {
-        *self.copy.content() = self.source.file.content().clone();
+        *self.copy.content() = Content { is_used: false, ..self.source.file.content().clone() };
         Ok(())
     }
 }
@@ -242,6 +242,9 @@ impl Store for Process {
     /// Only the removal of a volume is slow, and not while the guard may wait for it.
     fn remove(&self, path: &Path) -> io::Result<()> {
         let is_volume = text(path).starts_with(super::VOLUMES) && self.file(path).is_ok();
+        if let Ok(file) = self.file(path) {
+            self.world.judge_removal(self.on, text(path), &file);
+        }
         self.change(Naming::RemoveFile(path))?;
         self.commit(path)?;
         if is_volume
@@ -251,6 +254,17 @@ impl Store for Process {
             self.await_disk(SLOW_REMOVAL_MS)?;
         }
         Ok(())
+    }
+
+    fn erase(&self, path: &Path) -> io::Result<()> {
+        self.remove(path)?;
+        self.server()?.pool.space.free_unreferenced();
+        Ok(())
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.change(Naming::Rename { from, to })?;
+        self.commit(to)
     }
 
     fn remove_all(&self, directory: &Path) -> io::Result<()> {

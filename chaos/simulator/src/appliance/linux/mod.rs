@@ -7,6 +7,7 @@ mod login;
 mod pair;
 mod process;
 mod target;
+mod trash;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +70,8 @@ pub(crate) struct Server {
     delayed_at: u64,
     unguarded_at: u64,
     preallocated_at: Option<u64>,
+    /// When volumes and snapshots alone last left little room, in microseconds.
+    crowded_at: Option<u64>,
     /// A copy of the pool waits to replace it.
     is_rollback_pending: bool,
 }

@@ -100,6 +100,7 @@ impl World {
         let (is_hung, is_short) = (self.is_disk_hung(on), self.is_pool_short(on));
         let mut server = self.server(on);
         server.pool.space.free_unreferenced();
+        server.note_crowding();
         if is_hung || server.service.is_none() {
             server.unguarded_at = now_micros();
         }
@@ -128,6 +129,7 @@ impl World {
         let blocks = file.content().size_bytes / BLOCK_BYTES;
         if file.own_block(position.unwrap_or_else(|| random(|rng| rng.below(blocks)))).is_ok() {
             file.content().writes.push(number);
+            file.content().is_used |= generation.is_some();
             return true;
         }
         let is_unguarded = server.service.is_none() || now_micros() - server.unguarded_at < GUARD_RECOVERY_US;

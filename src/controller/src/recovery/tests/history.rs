@@ -142,7 +142,7 @@ fn request(ledger: &State, random: &mut TestRng) -> Command {
         }
         1 | 2 if ledger.snapshots().contains_key(&snapshot) => Command::DeleteSnapshot { id: snapshot },
         1 | 2 => Command::CreateSnapshot { id: snapshot, volumes: [id].into(), reserved_percent: None },
-        3 | 4 if volume.attachments.is_empty() => Command::DeleteVolume { volume: id },
+        3 | 4 if volume.attachments.is_empty() => Command::DeleteVolume { volume: id, claim: None },
         _ if volume.attachments.contains_key(&node) => Command::unpublish(id, Some(node), true),
         _ => Command::publish(id, node, MODE, Observed::default(), None),
     }

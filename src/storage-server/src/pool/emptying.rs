@@ -1,0 +1,169 @@
+//! When entries leave the trash for good. Before its time an entry goes, oldest first, by one of two rules:
+//!
+//! - The trash has only space that is not promised. So without overcommitment it fails no write, even while the service is down.
+//! - Where more can be written than is promised, it leaves twice the pool's margin unwritten. So it is empty before anything else
+//!   is given up.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use appliance::{BackendError, Claimant, MAX_TRASH_ENTRIES, TrashTotals};
+use parking_lot::Mutex;
+use state_machine::VolumeId;
+
+use super::Pool;
+use super::guard::{MAX_PAUSE, WATCHFUL_PAUSE};
+use super::index::Key;
+use super::space::{Space, narrow};
+use super::trashed::{Place, Sighting, Trashed};
+use crate::caller;
+use crate::error::Result;
+use crate::store::{Store, Usage};
+
+#[derive(Debug, Default)]
+pub(super) struct Emptying {
+    /// Held while an entry leaves the trash, in either direction. Its holder never waits for a turn.
+    pub(super) work: Mutex<()>,
+    early_removals: AtomicU64,
+}
+
+impl Emptying {
+    pub(super) fn count_early_removal(&self) {
+        self.early_removals.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Why entries go before their time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Need {
+    RoomToPromise,
+    RoomToWrite,
+    /// The smallest go first, so that many scratch volumes cannot push out a VM's disk.
+    FewerEntries,
+}
+
+impl Pool {
+    pub(super) fn trash_bytes(&self) -> u64 {
+        narrow(self.index().sums().trash_bytes)
+    }
+
+    pub(super) fn trash_totals(&self) -> TrashTotals {
+        let (sums, early_removals) =
+            (self.index().sums(), self.emptying.early_removals.load(Ordering::Relaxed));
+        TrashTotals { volumes: narrow(sums.trash_volumes), bytes: narrow(sums.trash_bytes), early_removals }
+    }
+
+    /// Removes what has expired or is in the way. Returns the pause until the next look.
+    pub fn tend_trash(&self) -> Result<Duration> {
+        let entries = self.index().trash();
+        // The operator may have unmounted the pool.
+        if entries.is_empty() || self.witness.is_stopped() {
+            return Ok(MAX_PAUSE);
+        }
+        // Otherwise the oldest entry may be unknown.
+        self.complete_index()?;
+        let is_over = |entry: &Trashed| entry.left(Sighting::now(&*self.clock)) == Some(Duration::ZERO);
+        let expire = |id: &VolumeId| {
+            let _work = caller::lock(&self.emptying.work)?;
+            let entry = self.read_trashed(id)?;
+            if entry.is_none_or(|entry| is_over(&entry)) {
+                self.remove_entry(id, None)?;
+                tracing::info!(entry = %id, "an entry of the trash has expired");
+            }
+            Ok(())
+        };
+        // One that cannot be removed must not keep the others.
+        let mut result = Ok(());
+        for (id, _) in entries.iter().filter(|(_, entry)| is_over(entry)) {
+            result = result.and(self.keep_room_for_writes()).and(expire(id));
+        }
+        let is_too_long = || Ok(self.trash_totals().volumes > MAX_TRASH_ENTRIES as u64);
+        result.and(self.keep_room_for_writes()).and(self.empty_while(Need::FewerEntries, is_too_long))?;
+        Ok(self.store.usage()?.pause().max(WATCHFUL_PAUSE))
+    }
+
+    /// Call it when `space` has admitted a request, and before the promise is stored.
+    pub(super) fn make_room_for_promise(&self, space: &Space, bytes: u64) -> Result<()> {
+        let is_in_the_way =
+            || Ok(bytes > 0 && self.trash_bytes() > space.unpromised_bytes().saturating_sub(bytes));
+        self.empty_while(Need::RoomToPromise, is_in_the_way)
+    }
+
+    fn keep_room_for_writes(&self) -> Result<()> {
+        let has_expendables = self.index().may_have_expendables();
+        let is_overcommitted = self.config.overcommit_percent > 0 || self.config.capacity_bytes.is_some();
+        if has_expendables || is_overcommitted || self.has_waiting_copies() {
+            return self.clear_margins();
+        }
+        // Only other files can take this.
+        self.make_room_until(&|usage| usage.writable_bytes >= usage.reserve_bytes())
+    }
+
+    pub(super) fn clear_margins(&self) -> Result<()> {
+        self.make_room_until(&|usage| usage.writable_bytes >= 2 * usage.margin_bytes())
+    }
+
+    pub(super) fn make_room_until(&self, is_enough: &dyn Fn(Usage) -> bool) -> Result<()> {
+        let is_short = || Ok(self.trash_bytes() > 0 && !is_enough(self.store.steady_usage(is_enough)?));
+        self.empty_while(Need::RoomToWrite, is_short)
+    }
+
+    /// Fails only if the need remains because an entry cannot be removed.
+    fn empty_while(&self, need: Need, is_needed: impl Fn() -> Result<bool>) -> Result<()> {
+        if !is_needed()? || planted::is(planted::Bug::TrashMakesNoRoom) {
+            return Ok(());
+        }
+        let _work = caller::lock(&self.emptying.work)?;
+        let (mut entries, mut result) = (self.index().trash(), Ok(()));
+        entries
+            .retain(|(_, entry)| entry.kept().is_some() && (entry.bytes() > 0 || need == Need::FewerEntries));
+        entries.sort_by_key(|(_, entry)| {
+            ((need == Need::FewerEntries).then(|| entry.bytes()), entry.deleted_at())
+        });
+        for (id, entry) in entries {
+            if !is_needed()? {
+                return Ok(());
+            }
+            if let Err(error) = self.remove_entry(&id, Some(need)) {
+                result = Err(error);
+                continue;
+            }
+            self.emptying.count_early_removal();
+            let volume = entry.record.as_ref().map(|record| record.volume.as_str());
+            tracing::warn!(entry = %id, volume, ?need, "removed a volume from the trash before its time");
+        }
+        result.or_else(|error| if is_needed()? { Err(error) } else { Ok(()) })
+    }
+
+    /// Removes an entry, if it exists. The volume that it may have become stays.
+    pub fn purge(
+        &self,
+        claimant: Option<&Claimant>,
+        id: &VolumeId,
+        only_if_undeleted: bool,
+    ) -> Result<(), BackendError> {
+        self.identity()?.admit(claimant)?;
+        let _work = caller::lock(&self.emptying.work)?;
+        match (self.read_trashed(id)?.map(|entry| entry.place), only_if_undeleted) {
+            (Some(Place::Trash(_)), true) => {
+                return Err(BackendError::conflict(format!("{id} is still in the trash")));
+            }
+            (Some(Place::Volume(_)), false) => {
+                return Err(BackendError::conflict(format!("{id} was undeleted meanwhile")));
+            }
+            _ => {}
+        }
+        self.remove_entry(id, None)?;
+        tracing::info!(entry = %id, was_undeleted = only_if_undeleted, "purged an entry of the trash");
+        Ok(())
+    }
+
+    /// The caller holds [`Emptying::work`].
+    fn remove_entry(&self, id: &VolumeId, need: Option<Need>) -> Result<()> {
+        let (_changing, file) = (self.changing([Key::Trash(id.clone())]), self.records.trash_file(id));
+        // A promise need not wait for the blocks: XFS frees them before it fails a write.
+        let remove = if need == Some(Need::RoomToPromise) { <dyn Store>::remove } else { <dyn Store>::erase };
+        self.records.with_room(|| remove(&*self.store, &file))?;
+        self.records.remove_trashed(id)
+    }
+}
