@@ -12,7 +12,7 @@ use std::time::Duration;
 use backoff::Backoff;
 use kube::Client;
 use kube::api::{ListParams, WatchParams};
-use kube::core::{Request, Resource};
+use kube::core::{Request, Resource, Status};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -235,7 +235,7 @@ async fn watch_once<W: Watched>(
     let pages = ListParams::default().limit(LIST_PAGE);
     let version = match reader::list(client, &collection, pages, LIST_TIMEOUT, each).await {
         Ok(version) => version,
-        Err(ReadError::Refused(status)) if W::MAY_BE_ABSENT && status.is_not_found() => {
+        Err(ReadError::Refused(status)) if W::MAY_BE_ABSENT && is_unknown_kind(&status) => {
             return Ended::NotInstalled;
         }
         Err(error) => return Ended::Failed(reason_of::<W>(&error)),
@@ -249,6 +249,11 @@ async fn watch_once<W: Watched>(
         }
         () = refresh_requested::<W>(refreshes) => Ended::Refresh,
     }
+}
+
+/// For a whole API group that it lacks, the API server answers in plain text, which the client does not recognise.
+fn is_unknown_kind(status: &Status) -> bool {
+    status.is_not_found() || (status.code == 404 && status.message == "404 page not found")
 }
 
 /// Applies all changes after `version`.

@@ -38,3 +38,10 @@ pub(super) fn usual_refusal(code: u16) -> Response<Body> {
     };
     refusal(code, reason)
 }
+
+/// As kube-apiserver 1.32 answers for an API group that it does not have.
+pub(super) fn unknown_group() -> Response<Body> {
+    let mut response = Response::new(Body::from("404 page not found\n"));
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    response
+}

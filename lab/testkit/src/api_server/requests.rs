@@ -34,6 +34,9 @@ pub(super) async fn answer(
         }
         scene.refused.iter().find(|(part, _)| path.contains(part.as_str())).map(|(_, code)| *code)
     });
+    if refused == Some(404) {
+        return super::replies::unknown_group();
+    }
     if let Some(code) = refused {
         return usual_refusal(code);
     }
