@@ -72,7 +72,10 @@ impl<P: Platform> Evidence for LeaderEvidence<P> {
                 | UnknownReason::Unclear(_)),
             ) => KubeVirt::Unknown { why: why.to_string() },
             Answer::Unknown(
-                why @ (UnknownReason::NotListed(_) | UnknownReason::Broken { .. } | UnknownReason::TooOld(_)),
+                why @ (UnknownReason::NotListed(_)
+                | UnknownReason::Broken { .. }
+                | UnknownReason::TooOld(_)
+                | UnknownReason::TooLarge(..)),
             ) => KubeVirt::Awaited { why: why.to_string() },
             Answer::Known(MigrationSeen::Running { uid }) => {
                 KubeVirt::Unfinished { phase: format!("running, {uid}") }

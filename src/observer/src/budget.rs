@@ -5,6 +5,8 @@ use std::fmt::{self, Debug, Write};
 
 /// Only what an object needs beyond this counts.
 const ORDINARY_BYTES: usize = 4 << 10;
+/// What a namespace gets even if others have used up the total. A VM with many disks needs some of it.
+const ASSURED_BYTES: usize = 512 << 10;
 const MAX_NAMESPACE_BYTES: usize = 16 << 20;
 const MAX_TOTAL_BYTES: usize = 64 << 20;
 /// A string in a list is written in four pieces, and needs about 32 bytes beside its text.
@@ -38,7 +40,9 @@ impl Budget {
     pub(crate) fn admit(&mut self, namespace: &str, value: &impl Debug) -> bool {
         let bytes = excess_bytes(value);
         let used = self.namespace_bytes.get(namespace).copied().unwrap_or(0) + bytes;
-        let fits = used <= MAX_NAMESPACE_BYTES && self.total_bytes + bytes <= MAX_TOTAL_BYTES;
+        let fits = bytes == 0
+            || used <= ASSURED_BYTES
+            || (used <= MAX_NAMESPACE_BYTES && self.total_bytes + bytes <= MAX_TOTAL_BYTES);
         if fits && bytes > 0 {
             self.total_bytes += bytes;
             self.namespace_bytes.insert(namespace.to_owned(), used);
@@ -68,6 +72,9 @@ mod tests {
         let admitted = ["a", "a", "b", "c", "d", "e"].map(|namespace| budget.admit(namespace, &large));
         assert_eq!(admitted, [true, false, true, true, true, false]);
         assert!(budget.admit("a", &"small") && budget.admit("e", &"small"));
+        let medium = "x".repeat(ASSURED_BYTES);
+        assert!(budget.admit("f", &medium) && !budget.admit("f", &medium) && budget.admit("a", &"small"));
+        budget.release("f", &medium);
         budget.release("a", &large);
         assert!(budget.admit("e", &large));
     }

@@ -72,6 +72,9 @@ pub enum UnknownReason {
     /// The caller needs facts from a newer listing.
     #[error("the last listing of {0} is too old")]
     TooOld(Kind),
+    /// An object that the answer depends on, with its name.
+    #[error("{1} ({0}) is too large to read; make it smaller, or delete it")]
+    TooLarge(Kind, String),
     /// The facts are incomplete or contradict each other.
     #[error("{0}")]
     Unclear(String),

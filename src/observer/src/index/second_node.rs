@@ -99,6 +99,7 @@ fn is_transient(why: &UnknownReason) -> bool {
         UnknownReason::NoKubernetes
         | UnknownReason::Broken { .. }
         | UnknownReason::NotInstalled(_)
+        | UnknownReason::TooLarge(..)
         | UnknownReason::TooOld(_) => false,
     }
 }

@@ -101,7 +101,7 @@ impl<F: Fact> Facts<F> {
 
 fn too_large(kind: Kind, key: &Key) -> UnknownReason {
     let name = if key.1.is_empty() { key.0.clone() } else { format!("{}/{}", key.0, key.1) };
-    UnknownReason::Unclear(format!("{name} ({kind}) is too large to read; make it smaller, or delete it"))
+    UnknownReason::TooLarge(kind, name)
 }
 
 /// A listing that is not complete.
