@@ -49,7 +49,7 @@ pub(crate) const PAGES: [&str; 29] = [
 /// The chart, as `deploy/build` leaves it.
 const CHART: &str = "target/install/rds-csi.tgz";
 /// The commands that `kubectl rds` does not pass to `ctl`.
-const PLUGIN_COMMANDS: [&str; 4] = ["bench", "bundle", "check", "explain"];
+const PLUGIN_COMMANDS: [&str; 5] = ["bench", "bundle", "check", "explain", "undelete"];
 /// Directories in `examples`.
 const EXAMPLES: [&str; 6] = ["block", "cloud-vm", "filesystem", "linux-server", "migrating-vm", "routeros"];
 /// The header of a table whose first column has values of the Go driver's chart.
