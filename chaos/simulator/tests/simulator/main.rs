@@ -17,8 +17,9 @@ const SEEDS_TO_DETECT_REUSED_ID: u64 = 30;
 
 static ROUTEROS: LazyLock<SeedResult> = LazyLock::new(|| run_seed(routeros(3)));
 static LINUX: LazyLock<SeedResult> = LazyLock::new(|| run_seed(linux(1)));
+/// This seed draws no small pool, which placement would avoid.
 static SEVERAL: LazyLock<SeedResult> =
-    LazyLock::new(|| run_seed(Seed { appliance: ApplianceKind::Several, number: 2 }));
+    LazyLock::new(|| run_seed(Seed { appliance: ApplianceKind::Several, number: 65 }));
 static PAIR: LazyLock<SeedResult> =
     LazyLock::new(|| run_seed(Seed { appliance: ApplianceKind::Pair, number: 1 }));
 
