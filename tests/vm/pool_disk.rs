@@ -15,6 +15,8 @@ const USUAL: &str = "/mnt/usual";
 const IMAGE: &str = "/mnt/usual/simulated.img";
 /// Mount point of the simulated disk while the records are copied.
 const SIMULATED: &str = "/mnt/simulated";
+/// The deleted volumes of earlier cases would make a copy of the pool take minutes.
+const TRASH: &str = ".rds-csi/trash";
 /// Empties the kernel's target at once, as a power cut does. `storage-server stop` would wait for the nodes.
 const FORGET_EXPORTS: &str = r#"cd /sys/kernel/config/nvmet
     rm -f ports/*/subsystems/* subsystems/*/allowed_hosts/*
@@ -61,8 +63,9 @@ impl PoolDisk {
         );
         disk.server.sh(&create).await?;
         disk.switch_on(cache).await?;
-        let copy =
-            format!("mount /dev/nbd0 {SIMULATED}; cp -a {USUAL}/.rds-csi {SIMULATED}; umount {SIMULATED}");
+        let copy = format!(
+            "mount /dev/nbd0 {SIMULATED}; rm -rf {USUAL}/{TRASH}; cp -a {USUAL}/.rds-csi {SIMULATED}; umount {SIMULATED}"
+        );
         disk.server.sh(&copy).await?;
         disk.serve_simulated(cache).await?;
         Ok(disk)
@@ -90,7 +93,7 @@ impl PoolDisk {
     pub(crate) async fn remove(self) -> Result<()> {
         self.release_pool().await?;
         let copy = format!(
-            "mount /dev/nbd0 {SIMULATED}; rm -r {USUAL}/.rds-csi; cp -a {SIMULATED}/.rds-csi {USUAL}; umount {SIMULATED}"
+            "mount /dev/nbd0 {SIMULATED}; rm -rf {USUAL}/.rds-csi {SIMULATED}/{TRASH}; cp -a {SIMULATED}/.rds-csi {USUAL}; umount {SIMULATED}"
         );
         self.server.sh(&copy).await?;
         self.server.kill(PROCESS).await?;
