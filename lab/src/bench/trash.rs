@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use backend::Keeping;
+use backend::{DiskSpec, Keeping};
 use clap::Args;
 use storage_server::Change;
 
 use super::samples::Samples;
-use super::temporary_pool::{TemporaryPool, timed};
+use super::temporary_pool::TemporaryPool;
 
 /// Measure creations and deletions on the server's side, in a pool whose free space is all trash and in one that keeps nothing
 #[derive(Debug, Clone, Args)]
@@ -32,11 +32,12 @@ pub(super) fn measure(arguments: &TrashArguments) -> anyhow::Result<()> {
         let new_pool = || TemporaryPool::with_capacity(&arguments.directory, VOLUMES_IN_POOL * VOLUME_BYTES);
         let (full, off) = (new_pool()?, new_pool()?);
         let removals = || anyhow::Ok(full.pool.capacity()?.trash.context("no trash")?.early_removals);
-        (0..2 * VOLUMES_IN_POOL).try_for_each(|_| cycle(&full, extents, None).map(drop))?;
+        let (mut in_full, mut in_off) = (full.create(VOLUME_BYTES)?, off.create(VOLUME_BYTES)?);
+        (0..2 * VOLUMES_IN_POOL).try_for_each(|_| cycle(&full, &mut in_full, extents, None).map(drop))?;
         let (mut times, before) = ([Vec::new(), Vec::new()], removals()?);
         for _ in 0..ROUNDS {
-            times[0].push(cycle(&full, extents, None)?);
-            times[1].push(cycle(&off, extents, Some(0))?);
+            times[0].push(cycle(&full, &mut in_full, extents, None)?);
+            times[1].push(cycle(&off, &mut in_off, extents, Some(0))?);
         }
         ensure!(removals()? - before >= ROUNDS, "not each creation had to make room");
         let [with, without] = times.map(|times| Samples::new(times).quantile_ms(0.5).unwrap_or(f64::NAN));
@@ -48,19 +49,25 @@ pub(super) fn measure(arguments: &TrashArguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The time of the creation and the deletion of a volume that is attached and written in between.
-fn cycle(pool: &TemporaryPool, extents: u64, seconds: Option<u32>) -> anyhow::Result<Duration> {
-    let begun = Instant::now();
-    let spec = pool.create(VOLUME_BYTES)?;
-    let creation = begun.elapsed();
-    let (cut, step_bytes) = (pool.attach(&spec, "a")?, VOLUME_BYTES / extents);
+/// Attaches and writes the volume. Returns the time to delete it and to create the next one.
+///
+/// XFS frees a removed file in the background, which slows what follows. In this order, that is a request to the same pool.
+fn cycle(
+    pool: &TemporaryPool,
+    spec: &mut DiskSpec,
+    extents: u64,
+    seconds: Option<u32>,
+) -> anyhow::Result<Duration> {
+    let (cut, step_bytes) = (pool.attach(spec, "a")?, VOLUME_BYTES / extents);
     let (file, piece) =
-        (File::options().write(true).open(pool.file_of(&spec))?, vec![1; (step_bytes - GAP_BYTES) as usize]);
+        (File::options().write(true).open(pool.file_of(spec))?, vec![1; (step_bytes - GAP_BYTES) as usize]);
     (0..extents).try_for_each(|number| file.write_all_at(&piece, number * step_bytes))?;
     file.sync_all()?;
     // The kernel's target leaves nothing in the page cache either.
     rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
     pool.change(cut)?;
-    let removal = Change::Remove(spec.volume, spec.directory, Keeping { seconds, ..Keeping::default() });
-    Ok(creation + timed(|| pool.change(removal))?)
+    let (keeping, begun) = (Keeping { seconds, ..Keeping::default() }, Instant::now());
+    pool.change(Change::Remove(spec.volume.clone(), spec.directory.clone(), keeping))?;
+    *spec = pool.create(VOLUME_BYTES)?;
+    Ok(begun.elapsed())
 }

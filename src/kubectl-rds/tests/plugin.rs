@@ -448,6 +448,35 @@ fn an_interrupted_undeletion_goes_on_and_binds_the_volume_to_the_uid_of_its_clai
 }
 
 #[test]
+fn the_undeletion_of_a_namespace_waits_for_a_volume_that_is_not_yet_in_the_trash() {
+    let cluster = with_trash();
+    let volume = |namespace: &str, name: &str, policy: &str| {
+        json!({"spec": {"csi": {"driver": "rds.csi.srvlab.io"}, "persistentVolumeReclaimPolicy": policy,
+                        "claimRef": {"namespace": namespace, "name": name, "uid": name}}})
+    };
+    let mut volumes = vec![
+        volume("shop", "used", "Delete"),
+        volume("shop", "kept", "Retain"),
+        volume("other", "gone", "Delete"),
+    ];
+    cluster.list("later", json!(volumes));
+    volumes.push(volume("shop", "root", "Delete"));
+    cluster.list("pv", json!(volumes));
+    cluster.list("pvc", json!([{"metadata": {"uid": "used"}}]));
+    cluster.write("after-create", &format!("echo '{OWN_CLAIM}' >pvc_root.json"));
+    cluster.set_ctl("[ -e later.json ] && echo {} || cat $3");
+    let (status, output) = thread::scope(|scope| {
+        let command = scope.spawn(|| cluster.run("undelete --all -n shop"));
+        while cluster.read("calls").matches(" pvc --namespace=shop").count() < 2 && !command.is_finished() {
+            thread::sleep(Duration::from_millis(10));
+        }
+        fs::rename(cluster.0.path().join("later.json"), cluster.0.path().join("pv.json")).unwrap();
+        command.join().unwrap()
+    });
+    assert!(status == 0 && output.contains("not yet in the trash: shop/root\n"), "{output}");
+}
+
+#[test]
 fn a_claim_that_appears_during_an_undeletion_does_not_get_the_volume() {
     let cluster = with_trash();
     cluster.set_ctl("cat $3; [ $3 = trash ] || echo {} >pvc_root.json");

@@ -4,6 +4,7 @@
 //! `virt-handler.go` in `tests/kubernetes` say what their build changes. The appliance is the Linux server of [`linux`], with loop devices for NVMe/TCP.
 
 pub(crate) mod data_volumes;
+mod deleted_namespace;
 mod hotplug;
 pub(crate) mod installation;
 mod migration;
@@ -18,6 +19,8 @@ use crate::linux;
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Scenario {
+    /// First, as the trash would return the claims of earlier scenarios too.
+    DeletedNamespace,
     Migration,
     HotplugBlock,
     HotplugFiles,
@@ -27,7 +30,8 @@ pub(crate) enum Scenario {
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 6] = [
+    pub(crate) const ALL: [Self; 7] = [
+        Self::DeletedNamespace,
         Self::Migration,
         Self::HotplugBlock,
         Self::HotplugFiles,
@@ -38,6 +42,7 @@ impl Scenario {
 
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Self::DeletedNamespace => "deleted-namespace",
             Self::Migration => "migration",
             Self::HotplugBlock => "hotplug-block",
             Self::HotplugFiles => "hotplug-files",
@@ -54,6 +59,7 @@ pub(crate) async fn run_all(cluster: &mut Cluster, scenarios: &[Scenario]) -> Re
     for scenario in scenarios {
         cluster.print(&format!("--- {}", scenario.name()));
         let result = match scenario {
+            Scenario::DeletedNamespace => deleted_namespace::run(cluster).await,
             Scenario::Migration => migration::run(cluster).await,
             Scenario::HotplugBlock => hotplug::run(cluster, hotplug::Mode::Block).await,
             Scenario::HotplugFiles => hotplug::run(cluster, hotplug::Mode::Filesystem).await,

@@ -87,6 +87,13 @@ fn is_label(text: &str) -> bool {
     !text.is_empty() && text.trim_matches('-') == text && text.bytes().all(is_allowed)
 }
 
+/// Whether CDI has used the claim during an import: `prime-UID-scratch`.
+fn is_scratch(entry: &Value) -> bool {
+    let uid =
+        entry.text("/names/claim").strip_prefix("prime-").and_then(|rest| rest.strip_suffix("-scratch"));
+    uid.is_some_and(|uid| uid.split('-').map(str::len).eq([8, 4, 4, 4, 12]))
+}
+
 pub(super) fn choose(trash: &Value, options: &Options) -> Result<Vec<Wanted>> {
     let mut chosen = BTreeMap::new();
     for name in options.names.iter().map(|name| Some(name.as_str())).chain(options.all.then_some(None)) {
@@ -132,7 +139,8 @@ fn matching<'a>(trash: &'a Value, name: Option<&str>, options: &Options) -> Resu
         entry["names"]["claim"] == name || entry.list("/names/vms").iter().any(|vm| vm == name)
     };
     let is_meant = |entry: &&Value| {
-        entry["names"]["namespace"] == namespace && name.is_none_or(|name| is_called(entry, name))
+        entry["names"]["namespace"] == namespace
+            && name.map_or_else(|| !is_scratch(entry), |name| is_called(entry, name))
     };
     let times = options.since.unwrap_or(Timestamp::MIN)..options.before.unwrap_or(Timestamp::MAX);
     let found = Vec::from_iter(entries().filter(is_meant).filter(|entry| times.contains(&deleted_at(entry))));
@@ -168,6 +176,7 @@ mod tests {
             {"id": "pvc-6"},
             entry("pvc-7", "tpm", "persistent-state-for-web-a", &["web"]),
             entry("pvc-8", "tpm", "persistent-state-for-web-b", &["web"]),
+            entry("pvc-9", "shop", "prime-00000000-0000-4000-8000-000000000001-scratch", &[]),
         ]})
     }
 

@@ -2,6 +2,7 @@
 //!
 //! An entry stays listed until its claim is bound, and each step finds what an earlier run has made. So the command can be repeated.
 
+mod arrivals;
 mod choice;
 mod objects;
 
@@ -64,6 +65,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let controller = kubectl.controller()?;
+    let late = arrivals::await_them(kubectl, options)?;
     let all = choice::choose(&controller.ctl(&["trash", CTL_DEADLINE])?, options)?;
     let missing_namespaces = check(kubectl, &all, options).context("nothing was changed")?;
     if options.dry_run {
@@ -81,6 +83,11 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
             Ok(()) => report(wanted, "is back")?,
             Err(error) => failures.push(format!("{wanted}: {error:#}")),
         }
+    }
+    if options.all {
+        failures.extend(
+            late.iter().map(|claim| format!("{claim}: not yet in the trash; `kubectl describe pv` says why")),
+        );
     }
     ensure!(
         failures.is_empty(),

@@ -176,6 +176,21 @@ fn an_overcommitted_pool_makes_room_for_a_preallocated_volume() {
 
 #[test]
 #[ignore = "needs root or file system tools: tests/all runs it"]
+fn beyond_the_limit_of_entries_the_smallest_go() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    fill_trash(machine, &machine.open(), &["pvc-oldest"], 1);
+    for number in 0..=backend::MAX_TRASH_ENTRIES {
+        fs::write(machine.config.directory.join(format!(".rds-csi/trash/pvc-{number}.img")), "").unwrap();
+    }
+    let pool = machine.open();
+    assert_eq!(labels(&pool).len(), backend::MAX_TRASH_ENTRIES + 2);
+    pool.tend_trash().unwrap();
+    assert_eq!(labels(&pool).len(), backend::MAX_TRASH_ENTRIES);
+    undelete(&pool, &entry(&pool, "pvc-oldest")).unwrap();
+}
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
 fn an_undeletion_without_room_loses_nothing() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
     let pool = machine.open();
