@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, PAUSE, WAIT};
+use crate::cluster::{Cluster, NAMESPACE, PAUSE, WAIT};
 use crate::{images, objects};
 
 /// A claim, and where a pod has it. Below `/dev`, that is a block volume.
@@ -32,18 +32,39 @@ pub(super) struct Writer<'a> {
 
 impl Writer<'_> {
     pub(super) fn start(&self, cluster: &Cluster, node: &str) -> Result<()> {
+        cluster.start_pod(&self.pod(node, |file| format!("write {file} {RECORDS}")))
+    }
+
+    /// Creates a StatefulSet of this pod, which the recovery of dead nodes may therefore delete. The pod writes slowly, and leaves
+    /// the CPU to the servers.
+    pub(super) fn create_set(&self, cluster: &Cluster, node: &str) -> Result<()> {
+        let name = self.name.strip_suffix("-0").context("the name of a set's first pod ends with -0")?;
+        let mut spec = self.pod(node, |file| format!("write-slowly {file}"))["spec"].take();
+        spec["restartPolicy"] = json!("Always");
+        cluster.apply(&[json!({
+            "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": name, "namespace": NAMESPACE},
+            "spec": {"serviceName": name, "selector": {"matchLabels": {"app": name}},
+                     "template": {"metadata": {"labels": {"app": name}}, "spec": spec}},
+        })])
+    }
+
+    /// Waits for the pod of [`Self::create_set`].
+    pub(super) async fn ready(&self, cluster: &Cluster) -> Result<()> {
+        cluster.eventually(&format!("{} is ready", self.name), async || cluster.pod_ready(self.name)).await
+    }
+
+    /// `command` gives the arguments of `vm-agent` for a file. The pod stays after an error, so that the error can be read.
+    fn pod(&self, node: &str, command: fn(&str) -> String) -> Value {
         // A new file's name is durable only after a sync of its directory.
         let write = |place: &Place| {
             let file = file(*place);
-            format!(
-                ": >>{file}; sync; (vm-agent write {file} {RECORDS} || echo failed) >/tmp/{} 2>&1 & ",
-                place.0
-            )
+            let command = command(&file);
+            format!(": >>{file}; sync; (vm-agent {command} || echo failed) >/tmp/{} 2>&1 & ", place.0)
         };
         let mut pod = pod(self.name, node, self.places);
-        let script = format!("{}wait", String::from_iter(self.places.iter().map(write)));
+        let script = format!("{}sleep infinity", String::from_iter(self.places.iter().map(write)));
         pod["spec"]["containers"][0]["command"] = json!(["sh", "-c", script]);
-        cluster.start_pod(&pod)
+        pod
     }
 
     /// Waits until each volume has taken more records, and returns how many each has acknowledged. An error of a write fails it.
@@ -52,7 +73,10 @@ impl Writer<'_> {
     }
 
     async fn acknowledged(&self, cluster: &Cluster) -> Result<Vec<u64>> {
-        let last = |(claim, _): &Place| format!("echo $(cat /tmp/{claim} 2>/dev/null | tail -n 2);");
+        // A slow write has a further line.
+        let last = |(claim, _): &Place| {
+            format!("echo $(tail -n 4 /tmp/{claim} 2>/dev/null | grep -v ^waited | tail -n 2);")
+        };
         let printed = cluster.read_in(self.name, &String::from_iter(self.places.iter().map(last))).await?;
         let count = |line: &str| {
             // The last number can be unfinished.
