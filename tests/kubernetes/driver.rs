@@ -111,8 +111,8 @@ impl Cluster {
 
     /// Removes the release, and waits for the end of its pods.
     pub(crate) fn helm_uninstall(&self) -> Result<()> {
-        run(self.helm("uninstall")?.args(["--wait", "--timeout=90s"]))?;
-        self.in_release(&["wait", "--for=delete", "pods", "--all", "--timeout=90s"]).map(drop)
+        run(self.helm("uninstall")?.args(["--wait", WAIT]))?;
+        self.in_release(&["wait", "--for=delete", "pods", "--all", WAIT]).map(drop)
     }
 
     /// A Helm command for the release.

@@ -32,10 +32,16 @@ pub(crate) fn port(number: u8) -> Port {
     }
 }
 
-/// Creates the network of a Linux server, which has the manual's address. The first node routes to it.
+/// The places of the Linux servers, with the manual's addresses. Only a pair has the second one.
+pub(crate) const SERVERS: [Port; 2] = [server_port(2), server_port(3)];
+
+const fn server_port(host: u8) -> Port {
+    Port { address: Ipv4Addr::new(10, 0, 0, host), gateway: Ipv4Addr::new(10, 0, 0, 1), bridge: "storage" }
+}
+
+/// Creates the network of [`SERVERS`], and returns the first one's place. The first node routes to it.
 pub(crate) fn create_server_port() -> Result<Port> {
-    let port =
-        Port { address: Ipv4Addr::new(10, 0, 0, 2), gateway: Ipv4Addr::new(10, 0, 0, 1), bridge: "storage" };
+    let port = SERVERS[0];
     ip(&["link", "add", port.bridge, "up", "type", "bridge"])?;
     ip(&["address", "add", &format!("{}/{PREFIX}", port.gateway), "dev", port.bridge])?;
     Ok(port)

@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, PAUSE, path};
 use crate::{kubevirt, objects};
 
 const VM: &str = "vm";
-const DISK: &str = "vm-disk";
+pub(super) const DISK: &str = "vm-disk";
 const REPORT: &str = "/dev/shm/report";
 const MONITOR_PORT: u16 = 4444;
 const MIGRATION_PORT: u16 = 49_152;
@@ -20,14 +20,14 @@ const MIGRATION_PORT: u16 = 49_152;
 pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let volume = cluster.claim(&objects::disk(DISK)).await?;
     let home = kubevirt::start_vm(cluster, VM, DISK).await?;
-    let source = Qemu::start(cluster, &home, "").await?;
+    let source = Qemu::start(cluster, VM, &home, "").await?;
     source.progress("").await.context("after the boot")?;
 
     let leader = cluster.leader().await?;
     kubevirt::start_migration(cluster, VM).await?;
     leader.kill()?;
     let away = kubevirt::copy_guest(cluster, VM).await?;
-    let target = Qemu::start(cluster, &away, &format!("-incoming tcp:0.0.0.0:{MIGRATION_PORT}")).await?;
+    let target = Qemu::start(cluster, VM, &away, &format!("-incoming tcp:0.0.0.0:{MIGRATION_PORT}")).await?;
     source.progress("").await.context("with the disk on two nodes")?;
 
     let leader = cluster.leader().await?;
@@ -49,15 +49,15 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
 }
 
 /// QEMU in a launcher's pod, as the pod's user.
-struct Qemu<'a> {
+pub(super) struct Qemu<'a> {
     cluster: &'a Cluster,
     pod: String,
     address: IpAddr,
 }
 
 impl<'a> Qemu<'a> {
-    async fn start(cluster: &'a Cluster, node: &str, options: &str) -> Result<Self> {
-        let pod = kubevirt::launcher(cluster, VM, node).await?;
+    pub(super) async fn start(cluster: &'a Cluster, vm: &str, node: &str, options: &str) -> Result<Self> {
+        let pod = kubevirt::launcher(cluster, vm, node).await?;
         let found = cluster.api.get(&format!("{}/{pod}", path("pods"))).await?;
         let address = found["status"]["podIP"].as_str().context("a pod without an address")?.parse()?;
         let command = firmware::command(&format!("/dev/{DISK}"), REPORT);
@@ -87,7 +87,7 @@ impl<'a> Qemu<'a> {
     }
 
     /// Waits for more writes, and returns their number with those that the guest has reported `before` it came here.
-    async fn progress(&self, before: &str) -> Result<Vec<u64>> {
+    pub(super) async fn progress(&self, before: &str) -> Result<Vec<u64>> {
         self.cluster
             .progress(PAUSE, async || {
                 let count = firmware::completed_writes(&format!("{before}{}", self.report().await?))?;

@@ -9,6 +9,7 @@ mod guest;
 mod installation;
 mod load;
 mod node;
+mod pair;
 mod validation;
 mod volumes;
 
@@ -28,10 +29,13 @@ pub(crate) enum Scenario {
     Guest,
     DeadNode,
     Validation,
+    /// At the end, because it replaces the server.
+    Pair,
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 4] = [Self::Volumes, Self::Guest, Self::DeadNode, Self::Validation];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Volumes, Self::Guest, Self::DeadNode, Self::Validation, Self::Pair];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -39,6 +43,7 @@ impl Scenario {
             Self::Guest => "guest",
             Self::DeadNode => "dead-node",
             Self::Validation => "validation",
+            Self::Pair => "pair",
         }
     }
 }
@@ -48,6 +53,8 @@ pub(crate) struct System {
     server: DebianMachine,
     /// Those of [`VIRTUAL_NODES`].
     nodes: [DebianMachine; 2],
+    /// Those of [`Scenario::Pair`], once that has begun.
+    pair: Option<[DebianMachine; 2]>,
 }
 
 impl System {
@@ -61,7 +68,7 @@ impl System {
             node::join(cluster, &artifacts, VIRTUAL_NODES[1], number + 1, &images),
         )?;
         cluster.print("the server and 2 more nodes are ready");
-        Ok(Self { server, nodes: [first, second] })
+        Ok(Self { server, nodes: [first, second], pair: None })
     }
 }
 
@@ -83,6 +90,7 @@ pub(crate) async fn run_all(
             Scenario::Guest => guest::run(cluster).await,
             Scenario::DeadNode => dead_node::run(cluster, system).await,
             Scenario::Validation => validation::run(cluster, system).await,
+            Scenario::Pair => pair::run(cluster, system).await,
         };
         result.with_context(|| scenario.name())?;
         let is_tidy = async {
