@@ -238,8 +238,15 @@ impl Nvmet {
 
     /// Adds a subsystem to the port, so that its host can connect.
     pub(crate) fn offer(&self, nqn: &Nqn) -> Result<()> {
+        self.offer_all([nqn])
+    }
+
+    /// One check of the port is enough: from the first link on, the kernel refuses each change of its settings.
+    pub(crate) fn offer_all<'a>(&self, nqns: impl IntoIterator<Item = &'a Nqn>) -> Result<()> {
         self.check_port_settings()?;
-        self.configfs.link(&self.subsystem(nqn), &self.link(nqn)).map_err(|error| self.cannot_listen(&error))
+        nqns.into_iter()
+            .try_for_each(|nqn| self.configfs.link(&self.subsystem(nqn), &self.link(nqn)))
+            .map_err(|error| self.cannot_listen(&error))
     }
 
     /// Makes the kernel read the size of a volume's file again, and notify the host.

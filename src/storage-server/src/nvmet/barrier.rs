@@ -63,7 +63,13 @@ impl Nvmet {
         // Older kernels refuse the second write, which leaves a range that works as before.
         [HIGHEST_ID, LOWEST_ID]
             .iter()
-            .try_for_each(|name| self.write(&self.subsystem(nqn).join(name), &id.to_string()))
+            .try_for_each(|name| self.write(&self.subsystem(nqn).join(name), &id.to_string()))?;
+        // The next export need not read it back. The listing still forgets the ID when the subsystem is removed.
+        let mut listing = self.listing.lock();
+        if listing.unread.remove(nqn.as_str()) {
+            listing.set_id(nqn.to_string(), id);
+        }
+        Ok(())
     }
 
     /// Reads the IDs that other processes have given out, as at a boot. Otherwise the next attachment does, and reports any error.

@@ -69,19 +69,21 @@ impl Pool {
         if may_serve()? {
             return self.restore_exports();
         }
-        Ok(Restored { is_held_back: true, withdrawn: self.withdraw_strays()?, ..Restored::default() })
+        let withdrawn = self.withdraw_strays(&self.records.all_exports()?)?;
+        Ok(Restored { is_held_back: true, withdrawn, ..Restored::default() })
     }
 
     pub(super) fn restore_exports(&self) -> Result<Restored> {
         self.records.fill_ballast();
-        let mut restored = Restored { withdrawn: self.withdraw_strays()?, ..Restored::default() };
-        self.records.damaged_hosts()?.iter().for_each(|(host, _)| self.release_host(host));
-        let mut exports = Vec::new();
+        // One reading serves all steps: the caller has the turn for everything, so no export is cut meanwhile.
+        let (mut restored, mut exports) = (Restored::default(), Vec::new());
         for volume in self.records.exported_volumes()? {
-            let (readable, damaged) = restored.note(self.records.read_exports(&volume)).unwrap_or_default();
+            let (readable, damaged) = self.records.read_exports(&volume)?;
             exports.extend(readable);
             restored.problems.extend(damaged.iter().map(|(_, error)| error.to_string()));
         }
+        restored.withdrawn = self.withdraw_strays(&exports)?;
+        self.records.damaged_hosts()?.iter().for_each(|(host, _)| self.release_host(host));
         let (present, mut missing): (Vec<_>, Vec<_>) =
             exports.into_iter().partition(|export| self.nvmet.is_offered_to(&export.nqn, &export.host));
         // nvmetcli restores hosts without their keys.
@@ -91,7 +93,7 @@ impl Pool {
         missing.retain(|export| restored.note(self.prepare(export)).is_some());
         self.nvmet.with_port_blocked(|| {
             self.nvmet.make_port()?;
-            if let Err(error) = missing.iter().try_for_each(|export| self.nvmet.offer(&export.nqn)) {
+            if let Err(error) = self.nvmet.offer_all(missing.iter().map(|export| &export.nqn)) {
                 // A port counts as restored, and the next attachment would open it without the others.
                 self.nvmet.remove_port()?;
                 return Err(error);

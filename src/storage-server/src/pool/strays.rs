@@ -19,9 +19,9 @@ impl Pool {
         Ok(self.strays_among(self.unrecorded_now()?)?.into_iter().map(|stray| stray.nqn).collect())
     }
 
-    /// Ends [`Pool::stray_subsystems`], and returns them. The caller has the turn for everything.
-    pub(crate) fn withdraw_strays(&self) -> Result<Vec<Nqn>> {
-        let strays = self.strays_among(self.unrecorded(&self.records.all_exports()?, |_| true)?)?;
+    /// Ends [`Pool::stray_subsystems`], and returns them. The caller has the turn for everything, and has read all `exports` in it.
+    pub(super) fn withdraw_strays(&self, exports: &[ExportRecord]) -> Result<Vec<Nqn>> {
+        let strays = self.strays_among(self.unrecorded(exports, |_| true)?)?;
         self.withdraw_all(&strays)?;
         for Subsystem { nqn, .. } in &strays {
             tracing::warn!(%nqn, "removed an export without a record");

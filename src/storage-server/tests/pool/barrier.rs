@@ -53,3 +53,13 @@ fn an_attachment_reads_no_id_that_the_patrol_has_read() {
     make(&pool, &attach("pvc-1", "b", 2)).unwrap();
     assert!(machine.subsystem(2).join("attr_cntlid_min").exists());
 }
+
+#[test]
+fn an_attachment_reads_no_id_that_this_process_has_given_out() {
+    let machine = Machine::new();
+    let pool = machine.open_attached();
+    let unreadable = machine.subsystem(1).join("attr_cntlid_max");
+    fs::remove_file(&unreadable).and_then(|()| fs::create_dir(&unreadable)).unwrap();
+    make(&pool, &attach("pvc-1", "b", 2)).unwrap();
+    assert!(machine.subsystem(2).join("attr_cntlid_min").exists());
+}
