@@ -4,7 +4,7 @@ use std::io;
 use std::thread::{self, JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
-const POLL: Duration = Duration::from_millis(10);
+pub(super) const POLL: Duration = Duration::from_millis(10);
 
 /// If it is dropped, the work goes on, and its result is lost.
 pub(super) struct Job<T> {

@@ -121,6 +121,10 @@ impl ThisMachine {
         facts.has_cache && cache::has_come_on(&self.parts.pair.disk, &self.parts.files)
     }
 
+    pub(super) fn has_running_job(&self) -> bool {
+        self.job.as_ref().is_some_and(|(_, job)| !job.has_ended())
+    }
+
     /// Returns false if the work goes on in the background, or waits for that of another action.
     fn run_job(&mut self, action: Action, work: fn(&Parts) -> io::Result<()>) -> io::Result<bool> {
         self.job.take_if(|(earlier, job)| *earlier != action && job.has_ended());
@@ -324,7 +328,7 @@ impl Machine for ThisMachine {
             writing: self.writing(&facts),
             reading,
             maintenance: maintenance::state(files),
-            is_busy: self.job.as_ref().is_some_and(|(_, job)| !job.has_ended()) && self.check_job().is_ok(),
+            is_busy: self.has_running_job() && self.check_job().is_ok(),
             has_failed_alone: self.has_failed_alone(&facts, sent)?,
             is_bypassing: files.is_marked(Mark::Bypassing),
             ..facts

@@ -117,11 +117,12 @@ impl Parts {
             self.mount_past_drbd()?;
         }
         mount::mount(&self.drbd.device(), &self.config.directory, self.has_cache())?;
-        let pool = Pool::open(self.config.clone())?;
+        let (mounted_at, pool) = (Instant::now(), Pool::open(self.config.clone())?);
         let restored = pool.restore_after_promotion()?;
         tracing::info!(
             exports = restored.exports,
             is_held_back = restored.is_held_back,
+            took_ms = mounted_at.elapsed().as_millis(),
             "restored the exports"
         );
         for problem in restored.problems {

@@ -4,7 +4,7 @@ use std::fs::{self, TryLockError};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use appliance::pair::{Checks, Member, Order, Report, messages};
 use proto::storage::v1;
@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
+use super::background::POLL;
 use super::cache::CACHE_REMEDY;
 use super::drbd::check_kernel;
 use super::files::{NOTE, PairFiles};
@@ -73,7 +74,7 @@ fn work(mut member: Member, mut machine: ThisMachine, messages: &Receiver<Messag
     let (mut problem, mut pause, mut had_cache) = (None, Duration::ZERO, false);
     let mut watch = Watch::new(machine.parts.clone());
     loop {
-        let (order, reply) = match messages.recv_timeout(pause) {
+        let (order, reply) = match receive(messages, pause, || machine.has_running_job()) {
             // Its sender has given up while an action took long, and has sent a newer one.
             Ok(Message::Follow(_, reply)) if reply.is_closed() => continue,
             Ok(Message::Follow(order, reply)) => (order, Some(reply)),
@@ -110,6 +111,24 @@ fn work(mut member: Member, mut machine: ThisMachine, messages: &Receiver<Messag
     }
 }
 
+/// Also times out when a job ends: nodes wait for the step after it. The member may look at the kernel at any time.
+fn receive(
+    messages: &Receiver<Message>,
+    pause: Duration,
+    has_job: impl Fn() -> bool,
+) -> Result<Message, RecvTimeoutError> {
+    if !has_job() {
+        return messages.recv_timeout(pause);
+    }
+    let begun = Instant::now();
+    loop {
+        match messages.recv_timeout(POLL) {
+            Err(RecvTimeoutError::Timeout) if has_job() && begun.elapsed() < pause => {}
+            received => return received,
+        }
+    }
+}
+
 struct Service(Sender<Message>);
 
 #[tonic::async_trait]
@@ -136,4 +155,20 @@ pub async fn relay(config: &ServerConfig, login: impl AsyncRead + AsyncWrite) ->
     let absent =
         |error| io::Error::other(format!("the unit {} does not run: {error}", config.site().service_unit()));
     carry(socket.map_err(absent)?, login).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn the_end_of_a_job_ends_the_pause_and_a_job_delays_no_message() {
+        let ((sender, messages), has_job) = (mpsc::channel(), Cell::new(true));
+        assert!(receive(&messages, Duration::MAX, || has_job.take()).is_err());
+        assert!(receive(&messages, Duration::ZERO, || true).is_err());
+        sender.send(Message::Leave).unwrap();
+        assert!(receive(&messages, Duration::MAX, || true).is_ok());
+    }
 }
