@@ -18,6 +18,22 @@ const MAX_OUTPUT_BYTES: u64 = 16 << 20;
 /// Tools that were killed and have not ended, as they hang in the kernel; by what they do.
 static HUNG: Mutex<Vec<(String, Child)>> = Mutex::new(Vec::new());
 
+#[derive(Debug, thiserror::Error)]
+#[error("{label} failed: {printed}")]
+struct Failure {
+    label: String,
+    code: Option<i32>,
+    printed: String,
+}
+
+/// For a tool that answers "no" with the exit code 1. BusyBox has that code for errors too, but then prints a message.
+pub(crate) fn ask_tool(program: &str, arguments: &[&str]) -> io::Result<bool> {
+    let Err(error) = tool(program, arguments) else { return Ok(true) };
+    let failure = error.get_ref().and_then(|inner| inner.downcast_ref::<Failure>());
+    let is_no = failure.is_some_and(|failure| failure.code == Some(1) && failure.printed.is_empty());
+    if is_no { Ok(false) } else { Err(error) }
+}
+
 /// Returns the tool's output. An error names the tool and the first word of its arguments; others may be secret.
 pub(crate) fn tool(program: &str, arguments: &[&str]) -> io::Result<String> {
     tool_within(LIMIT, program, arguments)
@@ -57,7 +73,7 @@ pub(crate) fn tool_within(limit: Duration, program: &str, arguments: &[&str]) ->
         return Ok(text_of(stdout)?.trim().to_owned());
     }
     let printed = Vec::from_iter(text_of(stderr)?.split_whitespace()).join(" ");
-    Err(io::Error::other(format!("{label} failed: {printed}")))
+    Err(io::Error::other(Failure { label, code: status.code(), printed }))
 }
 
 fn is_hung(label: &str) -> bool {
@@ -84,6 +100,13 @@ mod tests {
         while is_hung("`sleep 600`") {
             sleep(SHORTEST_POLL);
         }
+    }
+
+    #[test]
+    fn only_a_silent_exit_code_of_one_means_no() {
+        let answers = ["true", "false", "echo broken >&2; false", "exit 2", "kill -9 $$"]
+            .map(|script| ask_tool("sh", &["-c", script]).ok());
+        assert_eq!(answers, [Some(true), Some(false), None, None, None]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::thread;
 
 use super::config::PairConfig;
-use super::tool;
+use crate::tool::{ask_tool, tool};
 
 /// `help` is the output of `arping -h`. Debian's package `arping` has a program of that name whose flags mean other things than
 /// those of iputils and BusyBox.
@@ -82,12 +82,7 @@ impl FloatingAddress {
 
     /// Whether another machine answers for the address. No packet filter for IP gets in the way of that.
     pub(super) fn is_answered(&self) -> io::Result<bool> {
-        match tool("arping", &["-q", "-f", "-w", "2", "-I", &self.interface, &self.address.to_string()]) {
-            Ok(_) => Ok(true),
-            // It prints nothing if only the answer is missing.
-            Err(error) if error.to_string().ends_with("failed: ") => Ok(false),
-            Err(error) => Err(error),
-        }
+        ask_tool("arping", &["-q", "-f", "-w", "2", "-I", &self.interface, &self.address.to_string()])
     }
 
     /// Tells the neighbours where the address is. In the background, because the tool waits a second for replies.
