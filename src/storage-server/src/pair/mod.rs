@@ -43,6 +43,7 @@ pub use disk::{file_system_bytes, file_system_on};
 pub use drbd::{DISK_OPTIONS, LINK_OPTIONS, check_kernel, mirrored_bytes};
 pub use files::{METADATA_ON_DISK, NOTE, PairFiles, REFUSES_CACHE};
 pub use metadata::{bytes_before_metadata, check_directory_for_metadata};
+pub use reading::check_readable;
 pub(crate) use requests::refuse_stuck;
 pub use service::{relay, run};
 pub use verify::verify;

@@ -1,7 +1,9 @@
 //! Proves that the primary's whole disk is readable. It reads past DRBD, which would give the disk up at the first error.
 
-use std::io;
-use std::sync::{Arc, Weak};
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::path::Path;
+use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -10,6 +12,7 @@ use parking_lot::Mutex;
 use super::background::Job;
 use super::config::PairConfig;
 use super::disk::{self, BLOCK_BYTES};
+use crate::durable::at;
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// A write to a bad sector repairs it, so it is tried again. Each attempt can hold a disk up for seconds.
@@ -40,7 +43,8 @@ impl Proof {
             is_read
         };
         tracing::info!(size_bytes, "reading the whole disk before it is copied");
-        Job::start(move || Ok(read_all(size_bytes, &shared, read, sleep)))?;
+        let report = move |now: Progress| shared.upgrade().map(|progress| *progress.lock() = now).ok_or(());
+        Job::start(move || Ok(read_all(size_bytes, report, read, sleep)))?;
         Ok(Self(progress))
     }
 
@@ -49,18 +53,29 @@ impl Proof {
     }
 
     pub(super) fn has_expired(&self) -> bool {
-        matches!(self.progress(), Progress::Done(at) if at.elapsed() > VALID_FOR)
+        matches!(self.progress(), Progress::Done(time) if time.elapsed() > VALID_FOR)
     }
 }
 
-/// `None` if nobody waits for the result any more.
-fn read_all(
+/// Reads a whole disk at full speed, and fails at the first unreadable block.
+pub fn check_readable(path: &Path) -> io::Result<()> {
+    let size_bytes = File::open(path).and_then(|mut file| file.seek(SeekFrom::End(0))).map_err(at(path))?;
+    let report = |progress: Progress| match progress {
+        Progress::UnreadableAt(offset) => {
+            Err(io::Error::other(format!("cannot read the block at byte {offset}")))
+        }
+        Progress::Reading | Progress::Done(_) => Ok(()),
+    };
+    read_all(size_bytes, report, |offset, bytes| disk::read(path, offset, bytes).is_ok(), sleep)
+}
+
+/// Ends early if `report` fails.
+fn read_all<E>(
     size_bytes: u64,
-    progress: &Weak<Mutex<Progress>>,
+    report: impl Fn(Progress) -> Result<(), E>,
     read: impl Fn(u64, usize) -> bool,
     wait: impl Fn(Duration),
-) -> Option<()> {
-    let report = |now| progress.upgrade().map(|progress| *progress.lock() = now);
+) -> Result<(), E> {
     for start in (0..size_bytes).step_by(CHUNK_BYTES) {
         report(Progress::Reading)?;
         let end = size_bytes.min(start + CHUNK_BYTES as u64);
@@ -95,7 +110,13 @@ mod tests {
         };
         let repair =
             |_| assert_eq!(Some(*progress.lock()), bad.borrow_mut().pop().map(Progress::UnreadableAt));
-        read_all(size_bytes, &Arc::downgrade(&progress), read, repair);
+        let refuse = |now: Progress| if now == Progress::Reading { Ok(()) } else { Err(now) };
+        assert_eq!(read_all(size_bytes, refuse, read, repair), Err(Progress::UnreadableAt(8192)));
+        let report = |now: Progress| {
+            *progress.lock() = now;
+            Ok::<(), ()>(())
+        };
+        read_all(size_bytes, report, read, repair).unwrap();
         assert!(bad.borrow().is_empty() && matches!(*progress.lock(), Progress::Done(_)));
     }
 }
