@@ -51,10 +51,6 @@ impl FloatingAddress {
 
     /// Also if a network manager has added the address, with a prefix of its own.
     pub(super) fn give_up(&self) -> io::Result<()> {
-        if self.is_here() {
-            // Nodes are waiting, and the entry of `take` needs no listing. The rest handles whatever this leaves.
-            let _ = tool("ip", &["addr", "del", &format!("{}/32", self.address), "dev", &self.interface]);
-        }
         if !self.is_here() {
             return Ok(());
         }
