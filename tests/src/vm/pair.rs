@@ -313,8 +313,13 @@ impl ServerPair {
     }
 
     /// Its pool has to be empty.
-    pub async fn remove_from(mut self, lab: &mut VmLab) -> Result<()> {
+    pub async fn remove_from(self, lab: &mut VmLab) -> Result<()> {
         set_appliances(lab, &toml::Table::new()).await?;
+        self.power_off(lab).await
+    }
+
+    /// Also searches the servers' logs for alarms.
+    pub async fn power_off(mut self, lab: &mut VmLab) -> Result<()> {
         for server in &mut self.servers {
             lab.cut_power_of(&mut server.vm).await?;
         }

@@ -107,7 +107,6 @@ const LINUX: &[Case] = &[
     case!("linux_pair_stalls_long", pair_stalls::end_in_a_takeover),
     case!("linux_pair_small_faults_long", pair_disks::small_faults_stay_small),
     case!("linux_pair_maintenance_long", pair_maintenance::keeps_the_copies_equal),
-    case!("linux_pair_pauses_long", pair_pauses::measure),
     case!("linux_deposed_leader_long", cuts::deposed_leader),
     case!("linux_unflushed_write_survives", server::unflushed_write),
     case!("linux_guest_migrates_there_and_back", migration::there_and_back),
@@ -123,6 +122,8 @@ const LINUX: &[Case] = &[
     case!("linux_partly_cached_read_on_btrfs_long", power_cuts::partly_cached_read),
     case!("linux_power_cuts_on_btrfs_long", power_cuts::btrfs, power_cuts::ALL_DISKS),
     case!("linux_server_restarts_with_new_kernel_long", server::restarts, Kernel::New),
-    // Last, because the server keeps this kernel.
+    // The server keeps this kernel.
     case!("linux_server_restarts_with_old_kernel_long", server::restarts, Kernel::Old),
+    // Last, because its pair and volumes stay in the ledger.
+    case!("linux_pair_pauses_long", pair_pauses::measure),
 ];

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::csi::v1::CreateVolumeRequest;
 use tests::requests::{MIB, PATIENCE_MS, create};
-use tests::vm::{NODES, NodeOptions, PAIR, VmLab};
+use tests::vm::{Kernel, NODES, NodeOptions, PAIR, VmLab};
 
 use crate::mirrored::{Choices, Mirrored};
 use crate::volume::{Kind, Volume};
@@ -28,26 +28,28 @@ fn print(what: &str, mut pauses: Vec<Duration>, reboot: Option<Duration>) -> Dur
 
 pub(super) async fn measure(lab: &mut VmLab) -> Result<()> {
     let reboot = of_single_server(lab).await?;
-    restart_plugins(lab, "max_volumes = 256").await?;
+    for node in NODES {
+        lab.restart_node(node, &NodeOptions { settings: "max_volumes = 256".to_owned() }).await?;
+    }
     let mut pair = Mirrored::start(lab, Choices { is_busy: false, class: &[], ..Choices::AUTOMATIC }).await?;
     let result = of_pair(&mut pair, reboot).await;
-    pair.finish(result).await?;
-    restart_plugins(lab, "").await
-}
-
-async fn restart_plugins(lab: &mut VmLab, settings: &str) -> Result<()> {
-    for node in NODES {
-        lab.restart_node(node, &NodeOptions { settings: settings.to_owned() }).await?;
+    if result.is_err() {
+        return pair.finish(result).await;
     }
-    Ok(())
+    // No case follows, and the removal of all volumes would take long.
+    pair.stop_overwriting().await?;
+    for (_, writer, _) in &pair.writers {
+        writer.stop().await?;
+    }
+    pair.servers.power_off(pair.lab).await
 }
 
 async fn of_pair(pair: &mut Mirrored<'_>, reboot: Duration) -> Result<()> {
-    let mut idle = Vec::new();
+    let mut present = pair.writers.len();
     for exports in EXPORTS {
-        let new =
-            stream::iter(pair.writers.len() + idle.len()..exports).map(|number| export(pair.lab, number));
-        idle.extend(new.buffered(CALLS_AT_ONCE).try_collect::<Vec<_>>().await?);
+        let new = stream::iter(present..exports).map(|number| export(pair.lab, number));
+        new.buffer_unordered(CALLS_AT_ONCE).try_collect::<()>().await?;
+        present = exports;
         for (what, is_killed) in [("a switch-over", false), ("an automatic takeover", true)] {
             let (mut pauses, mut logs) = (Vec::new(), Vec::new());
             for _ in 0..ROUNDS {
@@ -66,25 +68,20 @@ async fn of_pair(pair: &mut Mirrored<'_>, reboot: Duration) -> Result<()> {
     let node = pair.lab.guest(NODES[0])?;
     let is_back = async || node.sh("grep -x 5 /sys/class/nvme/*/reconnect_delay").await;
     node.eventually("the class's delay is back", PATIENCE_MS, is_back).await?;
-    pair.expect_healed("all changes of the primary").await?;
-    let remove = async |(mut volume, node): (Volume, &str)| {
-        volume.detach(pair.lab, node).await?;
-        volume.delete(pair.lab).await
-    };
-    stream::iter(idle).map(remove).buffered(CALLS_AT_ONCE).try_collect().await
+    pair.expect_healed("all changes of the primary").await
 }
 
-async fn export(lab: &VmLab, number: usize) -> Result<(Volume, &'static str)> {
+async fn export(lab: &VmLab, number: usize) -> Result<()> {
     let (parameters, node) = ([("pools".to_owned(), PAIR.to_owned())].into(), NODES[number % NODES.len()]);
     let request = CreateVolumeRequest { parameters, ..create(&format!("idle-{number}"), MIB) };
     let mut volume = Volume::requested(lab, Kind::Block, request).await?;
-    volume.attach(lab, node).await?;
-    Ok((volume, node))
+    volume.attach(lab, node).await
 }
 
-/// Returns the longest write of both writers.
+/// Returns the longest write of both writers, and prints the times of the servers' steps.
 async fn change_primary(pair: &mut Mirrored<'_>, is_killed: bool) -> Result<Duration> {
-    let (primary, _) = pair.roles().await?;
+    let (primary, standby) = pair.roles().await?;
+    let logged = [primary, standby].map(|index| (index, pair.servers.console(index).lines().count()));
     let since = [pair.writers[0].1.acknowledged().await?, pair.writers[1].1.acknowledged().await?];
     if is_killed {
         pair.servers.cut_power(primary)?;
@@ -96,6 +93,13 @@ async fn change_primary(pair: &mut Mirrored<'_>, is_killed: bool) -> Result<Dura
     for ((_, writer, _), since) in pair.writers.iter().zip(since) {
         pause = pause.max(writer.longest_write(since).await?);
     }
+    println!("vm: a pause of {pause:.1?}");
+    for (index, earlier) in logged {
+        let console = pair.servers.console(index);
+        for line in console.lines().skip(earlier).filter(|line| line.contains("took_ms")) {
+            println!("vm:   server {index}: {line}");
+        }
+    }
     if is_killed {
         pair.servers.boot(pair.lab, primary).await?;
     }
@@ -105,6 +109,7 @@ async fn change_primary(pair: &mut Mirrored<'_>, is_killed: bool) -> Result<Dura
 
 /// The machine has no firmware and no systemd to wait for.
 async fn of_single_server(lab: &mut VmLab) -> Result<Duration> {
+    lab.set_target_kernel(Kernel::New);
     let mut volume = Volume::create(lab, "single", Kind::Block, &[]).await?;
     volume.bring(lab, NODES[0]).await?;
     let (writer, mut pauses) = (Writer::start_slowly(lab, NODES[0], &volume).await?, Vec::new());

@@ -2,8 +2,6 @@
 //! its disk with the pool's UUID, by which it knows the disk from then on.
 
 use std::fmt;
-use std::fs::File;
-use std::io::{self, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -27,7 +25,6 @@ use crate::server::instance::Instance;
 
 /// DRBD's usual port belongs to the usual port of NVMe/TCP, and each further pool has the next one.
 const LINK_PORT_OFFSET: u16 = 7789 - 4420;
-const READ_BYTES: usize = 1 << 20;
 pub(super) const UDEV_RULE: (&str, &str) = (
     "/etc/udev/rules.d/69-rds-csi-pair.rules",
     include_str!("../../../../../deploy/server/69-rds-csi-pair.rules"),
@@ -455,14 +452,9 @@ impl PairStep {
                 Ok(PairFiles::of(config).keep(INVITATION, toml::to_string(&invitation)?.as_bytes())?)
             }
             Self::RefuseTakenAddress(pair) => network::refuse_taken(pair.floating_address, &pair.interface),
-            Self::Read(disk) => {
-                let read = File::open(&disk.path).and_then(|file| {
-                    io::copy(&mut BufReader::with_capacity(READ_BYTES, file), &mut io::sink())
-                });
-                read.map(drop).with_context(|| {
-                    format!("{disk} has a sector that cannot be read; move the pool to a sound disk first")
-                })
-            }
+            Self::Read(disk) => pair::check_readable(&disk.path).with_context(|| {
+                format!("{disk} has a sector that cannot be read; move the pool to a sound disk first")
+            }),
             Self::RefuseUsers => mount_users::refuse(&config.directory),
             Self::Forget(instance) => {
                 // It is not installed yet, or has a disk that is being replaced.
