@@ -64,28 +64,7 @@ impl<P: Platform> Evidence for LeaderEvidence<P> {
 
     fn kubevirt(&self, volume: &VolumeId, migration: &Migration) -> KubeVirt {
         let newer_than = self.listed_since(migration.id);
-        match self.observer.migration(volume, migration, newer_than) {
-            Answer::Absent => KubeVirt::NoVm,
-            Answer::Unknown(
-                why @ (UnknownReason::NoKubernetes
-                | UnknownReason::NotInstalled(_)
-                | UnknownReason::Unclear(_)),
-            ) => KubeVirt::Unknown { why: why.to_string() },
-            Answer::Unknown(
-                why @ (UnknownReason::NotListed(_)
-                | UnknownReason::Broken { .. }
-                | UnknownReason::TooOld(_)
-                | UnknownReason::TooLarge(..)),
-            ) => KubeVirt::Awaited { why: why.to_string() },
-            Answer::Known(MigrationSeen::Running { uid }) => {
-                KubeVirt::Unfinished { phase: format!("running, {uid}") }
-            }
-            Answer::Known(MigrationSeen::Ended { completed, lost, .. }) => {
-                let lost = if lost == migration.source { Side::Source } else { Side::Target };
-                let how = if completed { "completed" } else { "failed" };
-                KubeVirt::Ended { lost, how: how.to_owned() }
-            }
-        }
+        kubevirt_of(self.observer.migration(volume, migration, newer_than), &migration.source)
     }
 
     fn standing(&self, node: &NodeId) -> NodeStatus {
@@ -104,5 +83,39 @@ impl<P: Platform> Evidence for LeaderEvidence<P> {
     fn watch(&self) -> watch::Receiver<u64> {
         // Changes in Kubernetes need no notification: the reaper checks them every second.
         self.sessions.watch_reports()
+    }
+}
+
+fn kubevirt_of(answer: Answer<MigrationSeen>, source: &NodeId) -> KubeVirt {
+    match answer {
+        Answer::Absent => KubeVirt::NoVm,
+        Answer::Unknown(
+            why @ (UnknownReason::NoKubernetes | UnknownReason::NotInstalled(_) | UnknownReason::Unclear(_)),
+        ) => KubeVirt::Unknown { why: why.to_string() },
+        Answer::Unknown(
+            why @ (UnknownReason::NotListed(_)
+            | UnknownReason::Broken { .. }
+            | UnknownReason::TooOld(_)
+            | UnknownReason::TooLarge(..)),
+        ) => KubeVirt::Awaited { why: why.to_string() },
+        Answer::Known(MigrationSeen::Running { uid }) => {
+            KubeVirt::Unfinished { phase: format!("running, {uid}") }
+        }
+        Answer::Known(MigrationSeen::Ended { completed, lost, .. }) => {
+            let lost = if lost == *source { Side::Source } else { Side::Target };
+            let how = if completed { "completed" } else { "failed" };
+            KubeVirt::Ended { lost, how: how.to_owned() }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reaper_waits_for_an_unread_vm() {
+        let unread = Answer::Unknown(UnknownReason::TooLarge(observer::Kind::Vmi, "vms/web".to_owned()));
+        assert!(matches!(kubevirt_of(unread, &NodeId::parse("a").unwrap()), KubeVirt::Awaited { .. }));
     }
 }

@@ -37,7 +37,11 @@ impl Fixture {
     }
 
     async fn ready() -> Self {
-        let fixture = Self::of(&Cluster::recorded(), |_| ()).await;
+        Self::ready_with(&Cluster::recorded()).await
+    }
+
+    async fn ready_with(cluster: &Cluster) -> Self {
+        let fixture = Self::of(cluster, |_| ()).await;
         fixture.until(|index| Kind::ALL.iter().all(|kind| is_current(index, *kind))).await;
         fixture.server.until(|scene| scene.watching == Kind::ALL.len()).await;
         fixture
@@ -310,5 +314,22 @@ async fn a_recovery_leaves_only_the_namespace_of_an_unread_pod_alone() {
         fixture.server.put([pod]);
         let choices = recovery.workloads(&node("dead"), &[volume()].into()).await.unwrap();
         assert_eq!(Vec::from_iter(choices.iter().map(|choice| choice.obstacle.is_some())), [is_left_alone]);
+    }
+}
+
+fn with_too_large(kind: &str, name: &str) -> Cluster {
+    Cluster::recorded().set(kind, name, "/spec/padding", json!(vec![0; 20_000]))
+}
+
+#[tokio::test]
+async fn an_unread_vm_or_migration_is_neither_absent_nor_unclear() {
+    for (kind, name) in
+        [("VirtualMachineInstance", "web"), ("VirtualMachineInstanceMigration", "web-migration-2")]
+    {
+        let started = Instant::now();
+        let fixture = Fixture::ready_with(&with_too_large(kind, name)).await;
+        let seen =
+            fixture.observer.index().migration(&volume(), &node("worker-a"), &node("worker-b"), started);
+        assert!(matches!(seen, Answer::Unknown(UnknownReason::TooLarge(..))), "{kind}: {seen:?}");
     }
 }
