@@ -111,6 +111,19 @@ impl Item {
         self.parse_any_size::<Object>().map(|object| object.metadata)
     }
 
+    /// `status.phase`, also of an object that is too large. Empty if there is none.
+    pub(crate) fn phase(&self) -> Result<String, ReadError> {
+        #[derive(Deserialize)]
+        struct Object {
+            status: Option<Phase>,
+        }
+        #[derive(Deserialize)]
+        struct Phase {
+            phase: Option<String>,
+        }
+        Ok(self.parse_any_size::<Object>()?.status.and_then(|status| status.phase).unwrap_or_default())
+    }
+
     fn parse_any_size<T: DeserializeOwned>(&self) -> Result<T, ReadError> {
         serde_json::from_slice(&self.json).map_err(|error| malformed(&error.to_string()))
     }

@@ -66,22 +66,27 @@ impl Index {
     }
 
     /// The driver's volumes, by the namespace and the name of their existing claims: those in these namespaces, and those in `also`.
-    /// A namespace with an unread claim has none, so nothing in it is recovered.
+    /// An unread claim counts as existing, so the caller has to ask [`Self::unread_claim`] too.
     pub(crate) fn volumes_by_claim(
         &self,
         namespaces: &BTreeSet<&str>,
         also: &BTreeSet<VolumeId>,
     ) -> Result<BTreeMap<Key, VolumeId>, UnknownReason> {
-        let claims = self.claims.current()?;
+        self.claims.current()?;
         let bound = |volume: &VolumeFact| {
             let (id, claim) = (VolumeId::parse(&volume.handle).ok()?, volume.claim.as_ref()?);
             (namespaces.contains(claim.namespace.as_str()) || also.contains(&id)).then_some(())?;
-            self.claims.current_in(&claim.namespace).ok()?;
-            let key = (claim.namespace.clone(), claim.name.clone());
-            claims.get(&key).filter(|existing| claim.uid.as_ref() == Some(&existing.uid))?;
-            Some((key, id))
+            if let Ok(found) = self.claims.get(&claim.namespace, &claim.name) {
+                found.filter(|existing| claim.uid.as_ref() == Some(&existing.uid))?;
+            }
+            Some(((claim.namespace.clone(), claim.name.clone()), id))
         };
         Ok(self.volumes.current()?.values().filter_map(bound).collect())
+    }
+
+    /// Why not all claims of the namespace are known.
+    pub(crate) fn unread_claim(&self, namespace: &str) -> Option<UnknownReason> {
+        self.claims.current_in(namespace).err()
     }
 
     /// Whether a PersistentVolume has this handle.

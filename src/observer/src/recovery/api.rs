@@ -67,6 +67,16 @@ impl JsonApi {
         self.get(&format!("/api/v1/namespaces/{namespace}/pods"), name).await
     }
 
+    pub(super) async fn pod_with_only_phase(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Pod>, String> {
+        let request =
+            Request::new(format!("/api/v1/namespaces/{namespace}/pods")).get(name, &GetParams::default());
+        Ok(self.send(request, &[NOT_FOUND]).await?.as_ref().map(Pod::with_only_phase).transpose()?)
+    }
+
     /// Spares a later pod of the same name, as a StatefulSet creates.
     pub(super) async fn delete_pod(&self, pod: &PodRef) -> Result<(), String> {
         let only_this = Preconditions { uid: Some(pod.uid.clone()), resource_version: None };

@@ -16,6 +16,9 @@ const REPLACING: [&str; 3] = ["StatefulSet", "ReplicaSet", "ReplicationControlle
 /// This driver's volumes, by the namespace and the name of their claims.
 pub(super) type Volumes = BTreeMap<Key, VolumeId>;
 
+/// For each namespace with objects that are too large to read, a sentence that names one of them.
+pub(super) type Unread = BTreeMap<String, String>;
+
 /// A pod, with the objects that decide about it, as far as they exist.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PodFacts {
@@ -99,10 +102,11 @@ pub(super) fn choose_without_pod(volume: &VolumeId, claim: &Key, namespace: Opti
 }
 
 /// An object that was not read may use any claim of its namespace, or opt out.
-pub(super) fn leave_unread_alone(choices: &mut [Choice], unread: &BTreeSet<String>, volumes: &Volumes) {
-    for ((namespace, _), volume) in volumes.iter().filter(|(claim, _)| unread.contains(&claim.0)) {
+pub(super) fn leave_unread_alone(choices: &mut [Choice], unread: &Unread, volumes: &Volumes) {
+    for ((namespace, _), volume) in volumes {
+        let Some(why) = unread.get(namespace) else { continue };
         for choice in choices.iter_mut().filter(|choice| choice.workload.volumes.contains(volume)) {
-            choice.obstacle = Some(format!("namespace {namespace} has an object that is too large to read"));
+            choice.obstacle = Some(why.clone());
         }
     }
 }

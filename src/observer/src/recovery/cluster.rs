@@ -14,13 +14,13 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::api::JsonApi;
-use super::choice::{PodFacts, choose, choose_without_pod, groups, leave_unread_alone, without_pods};
+use super::choice::{PodFacts, Unread, choose, choose_without_pod, groups, leave_unread_alone, without_pods};
 use super::leases::Leases;
 use super::objects::{Metadata, Pod, VM, VMI, Vm, Vmi};
 use super::{Choice, LeaseAges, Orchestrator};
 use crate::budget::{Budget, excess_bytes};
 use crate::objects::RECOVERY_TAINT;
-use crate::reader::{Item, ReadError};
+use crate::reader::{Identity, Item, ReadError};
 use crate::watch::Observer;
 
 /// Workloads whose objects are read at the same time.
@@ -51,14 +51,16 @@ impl Cluster {
     }
 
     /// The node's pods that have not ended, and the namespaces of those that are too large.
-    async fn pods_on(&self, node: &NodeId) -> Result<(Vec<Pod>, BTreeSet<String>), String> {
-        let (mut pods, mut unread, mut budget) = (Vec::new(), BTreeSet::new(), Budget::default());
+    async fn pods_on(&self, node: &NodeId) -> Result<(Vec<Pod>, Unread), String> {
+        let (mut pods, mut unread, mut budget) = (Vec::new(), Unread::new(), Budget::default());
         let each = |item: Item| -> Result<(), ReadError> {
             match item.parse::<Pod>() {
                 Ok(pod) if pod.has_ended() => {}
+                Err(ReadError::TooLarge) if Pod::with_only_phase(&item)?.has_ended() => {}
                 Ok(pod) if budget.admit(&pod.metadata.namespace, &pod) => pods.push(pod),
                 Ok(_) | Err(ReadError::TooLarge) => {
-                    unread.insert(item.identity()?.namespace);
+                    let Identity { namespace, name, .. } = item.identity()?;
+                    unread.insert(namespace.clone(), too_large(&format!("pod {namespace}/{name}")));
                 }
                 Err(error) => return Err(error),
             }
@@ -93,7 +95,7 @@ impl Cluster {
         let Some(pod) = found.filter(|pod| pod.metadata.uid == meant.uid) else { return Ok(()) };
         let vmi = self.vmi_of(&pod).await?;
         let target_pod = match vmi.as_ref().and_then(|vmi| vmi.status.migration_state.target_pod.as_ref()) {
-            Some(name) => self.api.pod(&meant.namespace, name).await?,
+            Some(name) => self.api.pod_with_only_phase(&meant.namespace, name).await?,
             None => None,
         };
         PodFacts { pod, vmi, target_pod, ..PodFacts::default() }.possible_successor().map_or(Ok(()), |target| {
@@ -125,6 +127,10 @@ impl Cluster {
     }
 }
 
+fn too_large(what: &str) -> String {
+    format!("{what} is too large to read")
+}
+
 #[async_trait]
 impl Orchestrator for Cluster {
     async fn lease_ages(&self) -> Result<LeaseAges, String> {
@@ -134,8 +140,14 @@ impl Orchestrator for Cluster {
     async fn workloads(&self, node: &NodeId, attached: &BTreeSet<VolumeId>) -> Result<Vec<Choice>, String> {
         let (pods, mut unread) = self.pods_on(node).await?;
         let namespaces = pods.iter().map(|pod| pod.metadata.namespace.as_str()).collect();
-        let volumes =
-            self.observer.index().volumes_by_claim(&namespaces, attached).map_err(|why| why.to_string())?;
+        let volumes = {
+            let index = self.observer.index();
+            let volumes = index.volumes_by_claim(&namespaces, attached).map_err(|why| why.to_string())?;
+            for (namespace, _) in volumes.keys() {
+                unread.extend(index.unread_claim(namespace).map(|why| (namespace.clone(), why.to_string())));
+            }
+            volumes
+        };
         let mut choices = Vec::new();
         for some in groups(node, &pods, &volumes).chunks(CONCURRENT_WORKLOADS) {
             let read = join_all(Vec::from_iter(some.iter().map(|group| self.facts_of(group)))).await;
@@ -143,7 +155,10 @@ impl Orchestrator for Cluster {
                 match facts {
                     Ok(facts) => choices.push(choose(&facts, &volumes)),
                     Err(ReadError::TooLarge) => {
-                        unread.extend(group.iter().map(|pod| pod.metadata.namespace.clone()))
+                        for Metadata { namespace, name, .. } in group.iter().map(|pod| &pod.metadata) {
+                            let what = format!("the workload or the namespace of pod {namespace}/{name}");
+                            unread.insert(namespace.clone(), too_large(&what));
+                        }
                     }
                     Err(error) => return Err(error.to_string()),
                 }
@@ -154,7 +169,7 @@ impl Orchestrator for Cluster {
             let namespace = match self.api.get(NAMESPACES, &claim.0).await {
                 Ok(namespace) => namespace,
                 Err(ReadError::TooLarge) => {
-                    unread.insert(claim.0.clone());
+                    unread.insert(claim.0.clone(), too_large(&format!("namespace {}", claim.0)));
                     None
                 }
                 Err(error) => return Err(error.to_string()),

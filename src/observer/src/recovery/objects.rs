@@ -6,6 +6,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
 use crate::objects::pod::HOTPLUG_DISK;
+use crate::reader::{Item, ReadError};
 
 pub(super) const VMI: &str = "VirtualMachineInstance";
 pub(super) const VM: &str = "VirtualMachine";
@@ -166,6 +167,11 @@ impl Metadata {
 }
 
 impl Pod {
+    /// Works for a pod of any size.
+    pub(super) fn with_only_phase(item: &Item) -> Result<Self, ReadError> {
+        Ok(Self { status: PodStatus { phase: item.phase()? }, ..Self::default() })
+    }
+
     pub(super) fn is_launcher(&self) -> bool {
         self.metadata.controller_of_kind(VMI).is_some()
     }

@@ -308,9 +308,12 @@ async fn a_recovery_leaves_only_the_namespace_of_an_unread_pod_alone() {
     let own = fixture.observer.index().claim(&volume()).known().unwrap().namespace;
     let recovery =
         recovery::Cluster::start(client(&fixture.server), fixture.observer.clone(), DRIVER, &fixture.stop);
-    for (namespace, is_left_alone) in [("stranger", false), (own.as_str(), true)] {
+    for (namespace, phase, is_left_alone) in
+        [("stranger", "Running", false), (own.as_str(), "Running", true), (own.as_str(), "Failed", false)]
+    {
         let mut pod = pod_with_owners(namespace, 4_000);
         pod["spec"]["nodeName"] = json!("dead");
+        pod["status"]["phase"] = json!(phase);
         fixture.server.put([pod]);
         let choices = recovery.workloads(&node("dead"), &[volume()].into()).await.unwrap();
         assert_eq!(Vec::from_iter(choices.iter().map(|choice| choice.obstacle.is_some())), [is_left_alone]);
@@ -331,5 +334,19 @@ async fn an_unread_vm_or_migration_is_neither_absent_nor_unclear() {
         let seen =
             fixture.observer.index().migration(&volume(), &node("worker-a"), &node("worker-b"), started);
         assert!(matches!(seen, Answer::Unknown(UnknownReason::TooLarge(..))), "{kind}: {seen:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_recovery_names_an_unread_claim_as_the_obstacle() {
+    let pod = testkit::objects::pod_of("StatefulSet", "db", "dead", &["web-disk"]);
+    let fixture = Fixture::ready_with(&with_too_large("PersistentVolumeClaim", "web-disk").with(pod)).await;
+    let recovery =
+        recovery::Cluster::start(client(&fixture.server), fixture.observer.clone(), DRIVER, &fixture.stop);
+    for (name, pods) in [("dead", 1), ("without-pods", 0)] {
+        let choices = recovery.workloads(&node(name), &[volume()].into()).await.unwrap();
+        assert_eq!(Vec::from_iter(choices.iter().map(|choice| choice.workload.pods.len())), [pods]);
+        let why = choices[0].obstacle.as_ref().unwrap();
+        assert!(why.contains("vms/web-disk") && why.contains("too large"), "{why}");
     }
 }
