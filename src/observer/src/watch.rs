@@ -40,7 +40,7 @@ const WATCH_PATIENCE: Duration = Duration::from_secs(WATCH_TIMEOUT_SECONDS as u6
 pub struct Settings {
     /// The driver's name in its PersistentVolumes.
     pub driver: String,
-    /// The pause after the first failure of a watch, and the shortest time between two listings.
+    /// The pause after the first failure of a watch, and the shortest time between two listings or two watch requests.
     pub first_pause: Duration,
     pub longest_pause: Duration,
 }
@@ -243,7 +243,7 @@ async fn watch_once<W: Watched>(
     apply::<W>(shared, Change::ListingDone);
     on_listed(shared.index.read().facts_of(W::KIND));
     tokio::select! {
-        ended = follow::<W>(client, &collection, version, &settings.driver, shared) => {
+        ended = follow::<W>(client, &collection, version, settings, shared) => {
             let Err(error) = ended;
             Ended::Failed(reason_of::<W>(&error))
         }
@@ -261,21 +261,24 @@ async fn follow<W: Watched>(
     client: &Client,
     collection: &str,
     mut version: String,
-    driver: &str,
+    settings: &Settings,
     shared: &Shared,
 ) -> Result<Infallible, ReadError> {
     let parameters = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
     // A watch without a version would miss deletions.
     while !version.is_empty() {
+        let started = Instant::now();
         let request = Request::new(collection).watch(&parameters, &version);
         let mut events = Reader::open(client, request, WATCH_PATIENCE).await?;
         loop {
             match events.event().await {
-                Ok((verb, item)) => version = apply_event::<W>(&verb, &item, driver, shared)?,
+                Ok((verb, item)) => version = apply_event::<W>(&verb, &item, &settings.driver, shared)?,
                 Err(ReadError::Ended | ReadError::TimedOut(_)) => break,
                 Err(error) => return Err(error),
             }
         }
+        // A proxy, or an API server that shuts down, may end each watch at once.
+        sleep(settings.first_pause.saturating_sub(started.elapsed())).await;
     }
     Err(ReadError::Other("the API server sent no resource version".to_owned()))
 }

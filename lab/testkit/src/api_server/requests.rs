@@ -46,6 +46,10 @@ pub(super) async fn answer(
     match method {
         Method::POST => create(&shared, &path, &body).await,
         Method::PATCH => annotate(&shared, &path, &body),
+        Method::GET if is_watch && path.ends_with("/nodes") && shared.lock().empty_watches > 0 => {
+            shared.change(|scene| scene.empty_watches -= 1);
+            Response::new(Body::empty())
+        }
         Method::GET if is_watch => {
             let number = |key: &str| query.get(key).and_then(|text| text.parse::<u64>().ok());
             let lasts = Duration::from_secs(number("timeoutSeconds").unwrap_or(WATCH_SECONDS));

@@ -32,6 +32,8 @@ pub struct Scene {
     pub refused: BTreeMap<String, u16>,
     /// Watches whose path contains this get no events, as on a dead connection.
     pub mute: Option<String>,
+    /// The number of further watches of nodes that end at once.
+    pub empty_watches: u32,
     /// Watches get no bookmarks.
     pub omits_bookmarks: bool,
     /// Only the first page of a list is answered.

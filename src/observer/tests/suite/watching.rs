@@ -15,6 +15,7 @@ use crate::server::{SimulatedApiServer, client, serve};
 
 /// After this time a test fails.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
+const FIRST_PAUSE: Duration = Duration::from_millis(10);
 
 struct Fixture {
     server: SimulatedApiServer,
@@ -27,7 +28,7 @@ impl Fixture {
         let server = serve(cluster).await;
         prepare(&server);
         let settings = Settings {
-            first_pause: Duration::from_millis(10),
+            first_pause: FIRST_PAUSE,
             longest_pause: Duration::from_millis(40),
             ..Settings::of_driver(DRIVER)
         };
@@ -349,4 +350,14 @@ async fn a_recovery_names_an_unread_claim_as_the_obstacle() {
         let why = choices[0].obstacle.as_ref().unwrap();
         assert!(why.contains("vms/web-disk") && why.contains("too large"), "{why}");
     }
+}
+
+#[tokio::test]
+async fn a_watch_that_ends_at_once_is_continued_after_a_pause() {
+    let started = Instant::now();
+    let fixture =
+        Fixture::of(&Cluster::recorded(), |server| server.scene(|scene| scene.empty_watches = 51)).await;
+    fixture.server.until(|scene| scene.empty_watches == 0).await;
+    assert!(started.elapsed() >= 50 * FIRST_PAUSE);
+    assert_eq!(fixture.server.lists("/nodes"), 1);
 }
