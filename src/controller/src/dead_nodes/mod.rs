@@ -116,7 +116,10 @@ impl<P: Platform> DeadNodes<P> {
             let is_connected = ledger.dead_nodes().is_among(node, peers);
             match witnesses::stranger(ledger, peers) {
                 Some(address) if !is_connected => {
-                    Err(format!("the connection from {address} may be node {node}'s"))
+                    Err(format!(
+                    "the connection from {address} may be node {node}'s; if it is not, close it, or cut the node off with \
+                     `detach --all {node} --cut`"
+                ))
                 }
                 _ => Ok(is_connected),
             }

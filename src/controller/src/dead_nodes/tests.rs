@@ -53,8 +53,11 @@ impl Scene {
                 (BootId::parse(name).unwrap(), Nqn::parse("nqn.2014-08.org.example:host").unwrap());
             apply(Command::RegisterNode { node: node(name), boot, replaces: None, host_nqn, max_volumes: 0 });
             let address = HostAddress::parse(name).unwrap();
-            let parameters =
+            let mut parameters =
                 VolumeParameters::with_defaults(AppliancePath::parse("/pool").unwrap(), address.clone(), 1);
+            if name == "c" {
+                parameters.keep_alive_tmo_seconds = 59;
+            }
             let (id, size) = (VolumeId::parse(name).unwrap(), ByteSize::at_least(1).unwrap());
             let mut volume = Box::new(Volume::new(id, VolumeName::parse(name).unwrap(), size, parameters));
             let mode = AttachmentMode {
@@ -218,8 +221,8 @@ fn an_unknown_host_is_reported_before_a_node_dies_unless_it_is_only_new() {
 fn a_connection_lives_until_its_keep_alive_timeout_has_passed_in_silence() {
     let ledger = Scene::with_addresses_of("ab").ledger;
     let address = |name: &str| HostAddress::parse(name).unwrap();
-    let peers = [("a", 6_000), ("b", 6_001), ("c", 60_000)];
+    let peers = [("a", 6_000), ("b", 6_001), ("c", 60_000), ("x", 60_001)];
     let peers = peers.map(|(name, ms)| (address(name), Duration::from_millis(ms))).into();
-    // Nothing is known about the timeout of c.
+    // The unknown addresses c and x get the longest timeout of all nodes.
     assert_eq!(living(&ledger, peers), [address("a"), address("c")].into());
 }

@@ -2,6 +2,7 @@
 //!
 //! The first two are counted in rounds, not in time: a leader that was paused, or whose clock jumped, has missed nothing.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -187,10 +188,13 @@ impl Witnesses {
 /// Those of the server's peers whose connections live. By NVMe's rules a connection has ended when its keep-alive timeout has passed in
 /// silence, but Linux's target closes it up to one more such period later.
 pub(super) fn living(ledger: &State, peers: BTreeMap<HostAddress, Duration>) -> BTreeSet<HostAddress> {
+    let timeout_of =
+        |node: &NodeId| on_servers(ledger, node).map(|volume| volume.parameters.keep_alive_tmo_seconds).max();
+    // An unknown address may be that of any node.
+    let longest = LazyCell::new(|| ledger.nodes().keys().filter_map(timeout_of).max());
     let has_expired = |address: &HostAddress, silence: Duration| {
         let owners = ledger.dead_nodes().addresses.iter().filter(|(_, own)| own.contains(address));
-        let volumes = owners.flat_map(|(node, _)| on_servers(ledger, node));
-        let timeout = volumes.map(|volume| volume.parameters.keep_alive_tmo_seconds).max();
+        let timeout = owners.map(|(node, _)| timeout_of(node)).max().unwrap_or_else(|| *longest);
         timeout.is_some_and(|seconds| silence > Duration::from_secs(seconds.into()) + KEEP_ALIVE_MARGIN)
     };
     let is_alive = |(address, silence): &(HostAddress, Duration)| {
