@@ -32,8 +32,8 @@ const MACHINE_LIMIT: Duration = Duration::from_secs(1_800);
 #[derive(Debug, Parser)]
 #[command(bin_name = "tests/speed/run")]
 struct Options {
-    /// The versions of Linux
-    #[arg(long, value_delimiter = ',', default_value = "6.12,6.18", value_parser = ["6.12", "6.18"])]
+    /// The versions of Linux; newest is that of Debian's backports
+    #[arg(long, value_delimiter = ',', default_value = "6.12,6.18", value_parser = ["6.12", "6.18", "newest"])]
     kernels: Vec<String>,
     /// The kinds of disk: no-cache, cache, cache-with-fua
     #[arg(long, value_delimiter = ',', default_value = "no-cache,cache")]
@@ -76,8 +76,13 @@ async fn main() -> Result<()> {
     }
     let options = Options::parse();
     for version in &options.kernels {
+        let kernel = match version.as_str() {
+            "6.12" => Kernel::New,
+            "6.18" => Kernel::Parallel,
+            _ => Kernel::Newest,
+        };
         for disk in &options.disks {
-            measure_in_guest(if version == "6.12" { Kernel::New } else { Kernel::Parallel }, *disk).await?;
+            measure_in_guest(kernel, *disk).await?;
         }
     }
     Ok(())

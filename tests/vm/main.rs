@@ -6,7 +6,7 @@
 //!
 //! `cargo test -p tests --test vm -- grow reboot` runs only the cases whose names contain one of these words;
 //! `-- --list` lists all cases, and `-- --skip virtual-machines` runs none. Cases whose names end with `_long` run only
-//! with `-- --long`.
+//! with `-- --long`. With `SERVER_KERNEL=newest`, the servers run the kernel of `tests/vm/prepare newest` in place of Linux 6.12.
 
 mod cases;
 mod durations;

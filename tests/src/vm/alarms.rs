@@ -8,6 +8,8 @@ const SIGNS: &[&str] = &[
     "BUG:",
     "Oops",
     "WARNING: CPU",
+    // The same warning in Linux 7.3.
+    ", CPU#",
     "general protection fault",
     "Out of memory",
     "blocked for more than",
@@ -59,6 +61,7 @@ mod tests {
                     [   30.1] rcu: INFO: rcu_preempt self-detected stall on CPU\n\
                     [   31.1] rcu: INFO: rcu_preempt detected stalls on CPUs/tasks:\n\
                     [   32.1] WARNING: CPU: 0 PID: 9 at fs/ext4/inode.c:1 ext4_x+0x1/0x2\n\
+                    [   32.2] WARNING: fs/ext4/inode.c:1 at ext4_x+0x1/0x2, CPU#0: sh/9\n\
                     [   33.1] Out of memory: Killed process 7 (rds-csi)\n\
                     thread 'main' panicked at src/node/src/run.rs:1:1:\n\
                     [   34.1] BUG: kernel NULL pointer dereference\n\

@@ -1,7 +1,7 @@
 //! The files that `tests/vm/prepare` created in `target/vm`. Tests fail without them.
 
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 
@@ -12,6 +12,9 @@ const REMEDY: &str = "run tests/vm/prepare (tests/all does)";
 const LIBRARIES: &[&str] = &["usr/lib/x86_64-linux-gnu", "lib/x86_64-linux-gnu"];
 const FIRMWARE: &[&str] = &["usr/share/qemu", "usr/share/seabios"];
 
+/// The variable that selects [`Kernel::Newest`] for the servers of a lab.
+const SERVER_KERNEL: &str = "SERVER_KERNEL";
+
 /// A kernel for guests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kernel {
@@ -21,15 +24,24 @@ pub enum Kernel {
     New,
     /// Linux 6.18, whose XFS runs a file's first writes in parallel. Only `tests/vm/prepare parallel` downloads it.
     Parallel,
+    /// The newest one in the next release's backports. Only `tests/vm/prepare newest` downloads it.
+    Newest,
 }
 
 impl Kernel {
+    /// What a lab's server runs in place of this kernel.
+    pub fn on_server(self) -> Self {
+        let wants_newest = env::var_os(SERVER_KERNEL).is_some_and(|value| value == "newest");
+        if self == Self::New && wants_newest { Self::Newest } else { self }
+    }
+
     /// The kernel's name in file names.
     pub fn name(self) -> &'static str {
         match self {
             Self::Old => "kernel-old",
             Self::New => "kernel-new",
             Self::Parallel => "kernel-parallel",
+            Self::Newest => "kernel-newest",
         }
     }
 }
@@ -52,6 +64,10 @@ impl Artifacts {
         for kernel in [Kernel::Old, Kernel::New] {
             found.kernel(kernel)?;
             found.modules(kernel)?;
+        }
+        if let Some(value) = env::var_os(SERVER_KERNEL).filter(|value| !value.is_empty()) {
+            ensure!(value == "newest", "{SERVER_KERNEL} is {}: use `newest`, or unset it", value.display());
+            ensure!(found.kernel(Kernel::Newest).is_ok(), "{SERVER_KERNEL} needs `tests/vm/prepare newest`");
         }
         Ok(found)
     }
@@ -93,7 +109,9 @@ impl Artifacts {
     pub fn versions(&self) -> Result<String> {
         let path = self.directory.join("versions");
         let text = fs::read_to_string(&path).with_context(|| format!("{}: {REMEDY}", path.display()))?;
-        Ok(text.lines().collect::<Vec<_>>().join(", "))
+        let modules = self.modules(Kernel::New.on_server())?;
+        let release = modules.file_name().unwrap_or_default().display();
+        Ok(format!("{}; servers run {release}", text.lines().collect::<Vec<_>>().join(", ")))
     }
 
     fn programs(&self) -> PathBuf {
@@ -120,6 +138,9 @@ impl Artifacts {
     }
 
     pub fn kernel(&self, kernel: Kernel) -> Result<PathBuf> {
+        if kernel == Kernel::Newest {
+            return only_entry(&self.modules(kernel)?, "vmlinuz");
+        }
         only_entry(&self.directory.join(kernel.name()).join("boot"), "vmlinuz-")
     }
 

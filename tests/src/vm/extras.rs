@@ -16,7 +16,7 @@ use super::{cipher, modules};
 pub const EXTRAS: &str = "/extras";
 /// Size of the disk. The file is sparse.
 const DISK_SIZE: &str = "256M";
-/// Modules for the newer kernel.
+/// Modules for the server's kernel.
 const MODULES: [&str; 2] = ["nbd", "btrfs"];
 const FIRMWARE_SOURCE: &str = include_str!("../../vm/firmware.s");
 
@@ -31,7 +31,7 @@ pub(super) fn write(artifacts: &Artifacts, directory: &Path) -> Result<()> {
     copy_programs(artifacts, &[tool("dmsetup", "dmsetup")?], &root)?;
     for wanted in MODULES.into_iter().chain(cipher::MODULES) {
         let mut order = String::new();
-        for module in modules::in_order(&artifacts.modules(Kernel::New)?, &[wanted], directory)? {
+        for module in modules::in_order(&artifacts.modules(Kernel::New.on_server())?, &[wanted], directory)? {
             fs::write(root.join(format!("{}.ko", module.name)), &module.content)?;
             order += &format!("{}\n", module.name);
         }

@@ -67,7 +67,9 @@ impl VmLab {
     /// Starts everything, and returns when all programs are ready. If that fails, all logs are printed.
     pub async fn start(artifacts: Artifacts, appliance: Appliance) -> Result<Self> {
         let directory = LabDirectory::claim(artifacts.lab(&format!("{appliance:?}").to_lowercase()))?;
-        for kernel in [Kernel::Old, Kernel::New] {
+        let mut kernels = vec![Kernel::Old, Kernel::New, Kernel::New.on_server()];
+        kernels.dedup();
+        for kernel in kernels {
             initrd::write(&artifacts, kernel, &initrd_path(directory.path(), kernel))?;
         }
         let ssh = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()?));
@@ -284,7 +286,7 @@ impl VmLab {
 
     /// From the target's next start on.
     pub fn set_target_kernel(&mut self, kernel: Kernel) {
-        self.target.machine.set_kernel(kernel);
+        self.target.machine.set_kernel(kernel.on_server());
     }
 
     pub async fn boot_node(&mut self, name: &str) -> Result<()> {

@@ -130,7 +130,7 @@ impl Maker<'_> {
                 self.disk("state.img", target::STATE_DISK_BYTES, "mkfs.ext4")?,
             ],
         };
-        let settings = self.settings("target", 1, Kernel::New);
+        let settings = self.settings("target", 1, Kernel::New.on_server());
         let forwards = vec![forward(ssh_port, target::SSH_PORT)];
         self.with(MachineSettings { disks, forwards, ..settings }, target::PROGRAM)
     }
@@ -144,7 +144,7 @@ impl Maker<'_> {
         ];
         let forwards = vec![forward(ssh_port, target::SSH_PORT)];
         self.with(
-            MachineSettings { disks, forwards, ..self.settings("second", 2, Kernel::New) },
+            MachineSettings { disks, forwards, ..self.settings("second", 2, Kernel::New.on_server()) },
             target::PROGRAM,
         )
     }
@@ -159,7 +159,11 @@ impl Maker<'_> {
     ) -> Result<Vm> {
         let forwards = vec![(ssh, SocketAddrV4::new(GUEST_ADDRESS, target::SSH_PORT))];
         self.with(
-            MachineSettings { forwards, more_arguments, ..self.settings(name, number, Kernel::New) },
+            MachineSettings {
+                forwards,
+                more_arguments,
+                ..self.settings(name, number, Kernel::New.on_server())
+            },
             target::PROGRAM,
         )
     }

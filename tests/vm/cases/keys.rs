@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use tests::ctl::ctl_ok;
 use tests::requests::eventually;
-use tests::vm::{NODES, NodeOptions, VmLab};
+use tests::vm::{Kernel, NODES, NodeOptions, VmLab};
 
 use super::export::{CONNECT, CONNECT_LIMIT};
 use super::outage::FAST_RECONNECT;
@@ -28,7 +28,10 @@ pub(super) async fn nqns_open_nothing(lab: &mut VmLab) -> Result<()> {
     configure(lab, "").await?;
     // From Linux 6.16 on, only queue 0 is, and a key then protects no data.
     let authenticated = lab.target().sh("dmesg | grep 'host authenticated'").await?;
-    ensure!(authenticated.contains("qid 1 "), "the I/O queue is not authenticated:\n{authenticated}");
+    ensure!(
+        authenticated.contains("qid 1 ") == (Kernel::New.on_server() == Kernel::New),
+        "the authenticated queues contradict the table of kernels in docs/sizing.md:\n{authenticated}"
+    );
     let (context, host) = (volume.publish_context(node)?, guest.sh("cat /sys/class/nvme/*/hostnqn").await?);
     let host_id = guest.sh("cat /sys/class/nvme/*/hostid").await?;
     let names = format!("{},hostnqn={host},hostid={host_id}", context["nvme_nqn"]);

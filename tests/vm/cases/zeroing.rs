@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use tests::requests::MIB;
-use tests::vm::{Guest, NODES, VmLab};
+use tests::vm::{Guest, Kernel, NODES, VmLab};
 
 use crate::volume::{Kind, Volume};
 
@@ -33,6 +33,10 @@ pub(super) async fn large_request(lab: &mut VmLab) -> Result<()> {
         let left = marks_left(&guest, &device).await?;
         println!("vm: after zeroing 257 MiB at once, {node} has data at MiB {left}");
         let affected = usize::from(left != "300 399");
+        ensure!(
+            affected == 0 || Kernel::New.on_server() != Kernel::Newest,
+            "the server's limit has not protected {node}"
+        );
         let metric = format!("rds_csi_node_incomplete_zeroing_volumes {affected}\n");
         ensure!(lab.metrics(node).await?.contains(&metric), "{node} does not report {metric}");
         let warnings = lab.node_log(node).await?.matches("leaves old data").count();
