@@ -7,6 +7,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
+/// DRBD requests it at run time, and guests cannot load modules on request. Linux 6.12 has the algorithm built in.
+const CHECKSUM_OF_DRBD: &str = "crc32c_cryptoapi";
+
 /// A kernel module that can be loaded.
 #[derive(Debug)]
 pub(super) struct Module {
@@ -28,6 +31,9 @@ pub(super) fn in_order(directory: &Path, wanted: &[&str], scratch: &Path) -> Res
     collect(&directory.join("kernel"), &mut search.files)?;
     for name in wanted {
         search.add(name)?;
+    }
+    if wanted.contains(&"drbd") && search.files.contains_key(CHECKSUM_OF_DRBD) {
+        search.add(CHECKSUM_OF_DRBD)?;
     }
     Ok(search.found)
 }

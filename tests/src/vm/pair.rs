@@ -91,6 +91,7 @@ impl ServerPair {
 
     /// Boots the first server as a single one that has the floating address, and adds its pool to the cluster.
     pub async fn add_single_to(lab: &mut VmLab, kernel: Kernel, origin: Origin) -> Result<Self> {
+        let kernel = kernel.on_server();
         let (maker, ssh_port) = (lab.maker(), free_port()?);
         let directory = maker.directory.join(PAIR);
         fs::create_dir_all(&directory)?;
