@@ -84,7 +84,7 @@ COPY --from=build-plugin /out/ /
 
 FROM debian:${DEBIAN}-slim AS files
 RUN apt-get update && \
-    apt-get install -y --no-install-recommends e2fsprogs kmod mount util-linux xfsprogs
+    apt-get install -y --no-install-recommends e2fsprogs kmod mount nftables util-linux xfsprogs
 COPY deploy/image-root /usr/local/bin/
 COPY --from=build /out/rds-csi /out/
 RUN image-root /image /out/rds-csi

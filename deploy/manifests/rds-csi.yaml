@@ -630,6 +630,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: RDS_CSI_LOG
               value: "info"
+            - name: RDS_CSI_STORAGE_PORTS
+              value: "192.0.2.10:4420,192.0.2.20:4420"
+            - name: RDS_CSI_BLOCK_PODS
+              value: "true"
           ports:
             - {name: metrics, containerPort: 9809, protocol: TCP}
           # The probes that restart a container are patient: a restart does not help a node that is short of CPU.

@@ -66,6 +66,17 @@ fn an_appliance_has_its_own_host_keys_and_may_share_the_private_key() {
 }
 
 #[test]
+fn nodes_block_the_port_of_each_pool_unless_that_is_turned_off() {
+    for (flag, blocks) in [("node.blockPods=null", "true"), ("node.blockPods=false", "false")] {
+        let objects = with(&[flag]);
+        let plugin = pod(&objects, "DaemonSet", "rds-csi-node");
+        let variables = plugin["containers"][0]["env"].as_array().expect("variables");
+        assert!(variables.contains(&json!({"name": "RDS_CSI_BLOCK_PODS", "value": blocks})));
+        assert!(variables.iter().any(|one| one.to_string().contains("192.0.2.30:4420,192.0.2.30:4421")));
+    }
+}
+
+#[test]
 fn with_a_topology_of_its_own_nodes_report_their_labels() {
     let objects = with(&[OWN_TOPOLOGY]);
     let node = settings(&objects, "rds-csi-node", "node.toml");

@@ -69,6 +69,15 @@ pub struct NodeArguments {
     /// The name of the Kubernetes node [default: `node_id` in the settings file]
     #[arg(long, value_name = "ID", env = "NODE_NAME", value_parser = NonEmptyStringValueParser::new())]
     pub node_id: Option<String>,
+    /// The pools' addresses for NVMe/TCP, separated by commas
+    #[arg(long, value_name = "HOST:PORT", env = "RDS_CSI_STORAGE_PORTS", value_delimiter = ',')]
+    pub storage_ports: Vec<node::StoragePort>,
+    /// Forward no connections to --storage-ports. Without it, that rule is removed
+    #[arg(long, env = "RDS_CSI_BLOCK_PODS")]
+    pub block_pods: bool,
+    /// With --block-pods: the addresses or networks of nodes that reach a pool through this node
+    #[arg(long, value_name = "NETWORK", env = "RDS_CSI_ROUTED_NODES", value_delimiter = ',')]
+    pub routed_nodes: Vec<node::Network>,
 }
 
 /// Runs a controller replica until a signal stops it.
@@ -85,7 +94,12 @@ pub async fn controller(arguments: &ControllerArguments) -> Result<(), Failure> 
 
 /// Runs the node plugin until a signal stops it.
 pub async fn node(arguments: &NodeArguments) -> Result<(), Failure> {
-    let config = node_config(&arguments.config, arguments.node_id.as_deref())?;
+    let mut config = node_config(&arguments.config, arguments.node_id.as_deref())?;
+    config.storage_ports = node::StoragePorts {
+        ports: arguments.storage_ports.clone(),
+        block_pods: arguments.block_pods,
+        routed_nodes: arguments.routed_nodes.clone(),
+    };
     let stop = stop_token(arguments.exit_with_parent)?;
     node::run(config, stop).await.context("the node plugin failed")?;
     Ok(())

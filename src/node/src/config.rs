@@ -16,6 +16,7 @@ use crate::fabric::{DEFAULT_NR_IO_QUEUES, NvmeSettings};
 use crate::identity::{NodeIdentity, host_id, host_nqn};
 use crate::in_use::Roots;
 use crate::steps::Step;
+use crate::storage_ports::StoragePorts;
 use crate::volume_limit::{memory_bytes, volume_limit};
 
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
@@ -87,6 +88,9 @@ pub struct NodeConfig {
     /// Kubelet's root directory.
     #[serde(default = "default_kubelet_directory")]
     pub kubelet_directory: PathBuf,
+    /// From the command line: an older plugin that restarts during an upgrade would refuse a new setting in the file.
+    #[serde(skip)]
+    pub storage_ports: StoragePorts,
 }
 
 /// Certificates and token for the connections to the controllers.

@@ -39,6 +39,7 @@ mod stage;
 mod stale;
 mod stats;
 mod steps;
+mod storage_ports;
 mod sysfs;
 mod tool;
 mod trim;
@@ -55,6 +56,7 @@ pub use mounts::count_mounts;
 pub use mounts::{Content, Probe, probe_disk};
 pub use run::{RunError, run};
 pub use steps::Step;
+pub use storage_ports::{Network, StoragePort, StoragePorts};
 
 /// For the simulator, which runs the [`Plugin`](machine::Plugin) on a model of a machine.
 pub mod machine {

@@ -85,6 +85,8 @@ mod tests {
         let mut called = called_under(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
         // Only the loop fabric uses it.
         assert!(called.remove("losetup"));
+        // Volumes work without it.
+        assert!(called.remove("nft"));
         let required: BTreeSet<String> = REQUIRED.iter().map(|(tool, _)| (*tool).to_owned()).collect();
         assert_eq!(called, required);
     }

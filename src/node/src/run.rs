@@ -69,7 +69,8 @@ pub fn run(config: NodeConfig, stop: CancellationToken) -> BoxFuture<(), RunErro
 
 async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), RunError> {
     let settings = config.check().map_err(RunError::Config)?;
-    if matches!(settings.fabric, FabricSettings::Nvme(_)) {
+    let is_nvme = matches!(settings.fabric, FabricSettings::Nvme(_));
+    if is_nvme {
         let missing = missing_tools();
         if !missing.is_empty() {
             return Err(RunError::Tools(missing));
@@ -97,13 +98,19 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
 
     let (NodeVolumes { metrics, fabric, gateway, .. }, operations) =
         (service.volumes.clone(), service.operations.clone());
-    let observable = Observable { metrics, fabric, gateway, tls, claims: Arc::default() };
+    let observable = Observable { metrics, fabric, gateway: gateway.clone(), tls, claims: Arc::default() };
+    let guarded = async {
+        if is_nvme {
+            let report = |sources: Vec<String>| *gateway.route_sources.lock() = sources;
+            ending.run_until_cancelled(config.storage_ports.maintain(report)).await;
+        }
+    };
     let served = async {
         let _stop_the_others = ending.clone().drop_guard();
         server.node(service).serve(socket, ending.clone()).await
     };
     let observed = bounded_http::serve(http, routes(observable), HTTP_CONNECTIONS, ending.clone());
-    let (served, (), ()) = tokio::join!(served, observed, tasks);
+    let (served, (), (), ()) = tokio::join!(served, observed, guarded, tasks);
     operations.drain(settings.drain_limit).await;
     Ok(served?)
 }

@@ -1,3 +1,17 @@
+{{/* Each address at which a pool may listen, with its port. */}}
+{{- define "rds-csi.storagePorts" -}}
+{{- $ports := list -}}
+{{- range $pool := include "rds-csi.appliances" . | fromJsonArray -}}
+  {{- range concat (list .storageIP) .sshAddresses .allowedStorageIPs | compact -}}
+    {{- $ports = append $ports (printf "%s:%d" . (int $pool.nvmePort)) -}}
+  {{- end -}}
+{{- end -}}
+{{ $ports | uniq | sortAlpha | join "," }}
+{{- end }}
+
+{{/* Reused values of an earlier release lack the key. */}}
+{{- define "rds-csi.blocksPods" -}}{{ ne (toJson .Values.node.blockPods) "false" }}{{- end }}
+
 {{- define "rds-csi.nodeContainers" -}}
 - name: node
   image: {{ include "rds-csi.image" . }}
@@ -11,6 +25,17 @@
       valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
     - name: RDS_CSI_LOG
       value: {{ .Values.node.log | quote }}
+    - name: RDS_CSI_STORAGE_PORTS
+      value: {{ include "rds-csi.storagePorts" . | quote }}
+    - name: RDS_CSI_BLOCK_PODS
+      value: {{ include "rds-csi.blocksPods" . | quote }}
+    {{- with .Values.node.routedNodes }}
+    {{- range . }}
+    {{- include "rds-csi.checkAddress" (dict "name" "node.routedNodes" "address" (splitList "/" . | first) "port" "appliance.nvmePort") }}
+    {{- end }}
+    - name: RDS_CSI_ROUTED_NODES
+      value: {{ join "," . | quote }}
+    {{- end }}
   ports:
     - {name: metrics, containerPort: {{ include "rds-csi.nodePort" (dict "root" . "name" "metrics") }}, protocol: TCP}
   # The probes that restart a container are patient: a restart does not help a node that is short of CPU.

@@ -36,13 +36,13 @@ pub(super) fn storage_from_node(facts: &Facts, appliance: &Appliance, node: &Val
         Port::Open => ok(format!("{endpoint} is open")),
         Port::Refused if facts.has_attachments(appliance)? => Failed.with(
             format!("{endpoint} refuses connections, although volumes are attached"),
-            format!("Check {section}.nvmePort and the server's firewall. On a Linux server, run `rds-csi storage-server check`, with `--pool` for a further pool."),
+            format!("Check {section}.nvmePort and the server's firewall. On a Linux server, check the setting `listen`, and run `rds-csi storage-server check`, with `--pool` for a further pool."),
         ),
         // The kernel's target listens only while it has an export.
         Port::Refused => ok(format!("{endpoint} is reached; nothing listens there until a volume is attached")),
         Port::Blocked(how) => Failed.with(
             format!("cannot reach {endpoint}: {how}"),
-            format!("Open this TCP port for the nodes in the server's firewall, and check {section}.storageIP and the route."),
+            format!("Open this TCP port for the nodes in the server's firewall, and check {section}.storageIP and the route. If the route leads through another node, set node.routedNodes. A server with only_nodes admits a node once its plugin runs, and not through NAT."),
         ),
         Port::Unresolved => unresolved(address),
         Port::Unknown(why) => return Err(why),
@@ -58,7 +58,8 @@ pub(super) fn storage_from_pod(facts: &Facts, appliance: &Appliance, node: &Valu
     let reached = |endpoint: &str| {
         Warning.with(
             format!("pods reach {endpoint}, and so the volumes' data"),
-            "Block this port for pods with a policy of your network plugin, before others use the cluster: docs/network-policy.md.",
+            "Block it before others use the cluster. The node plugin does so once it runs with this pool and node.blockPods. If it already \
+             does and its log has no warning, your network plugin bypasses nftables, and needs a policy: docs/network-policy.md.",
         )
     };
     let judge = |endpoint: &str, port| match (port, &from_node) {

@@ -95,6 +95,7 @@ pub(crate) fn config(directory: &Path, gateway: &gateway::Gateway) -> NodeConfig
         session_interval_seconds: 10,
         kubelet_directory,
         topology_keys: Default::default(),
+        storage_ports: Default::default(),
     }
 }
 
