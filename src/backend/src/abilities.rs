@@ -4,6 +4,7 @@
 //! after a lost response; a later call resolves it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -228,6 +229,13 @@ pub trait Inspection: Send + Sync {
     /// The addresses that have storage connections, each with the time since it last sent something. Fails while no host could
     /// connect. Read-only.
     async fn peers(&self) -> Result<BTreeMap<HostAddress, Duration>, BackendError>;
+
+    /// Lets the server close its storage port to other addresses for a while, unless there is a doubt that these are all.
+    async fn admit_nodes(
+        &self,
+        addresses: BTreeSet<IpAddr>,
+        doubt: Option<String>,
+    ) -> Result<(), BackendError>;
 
     /// Changes whenever a connection begins or ends: the appliance may have been rebooted or replaced. `None` if the
     /// client does not notice that.

@@ -4,6 +4,7 @@
 //! Both are in [`Core`], which is generic over a [`platform`]. [`run`] adds the servers, the operators' services and the
 //! ledger's backups. At shutdown, [`run`] transfers leadership before it stops serving. A fatal storage error ends the process.
 
+mod admission;
 mod appliance;
 mod appliances;
 mod comparison;

@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
+use crate::admission::Admission;
 use crate::appliances::Appliances;
 use crate::config::{ControllerConfig, LimitsConfig, count};
 use crate::core::{Core, Surroundings};
@@ -132,6 +133,10 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         dead_nodes: core.dead_nodes.as_ref().map(|on| on.board.clone()),
     };
     let mut runner = core.runner();
+    for appliance in appliances.iter() {
+        let admission = Admission { replica: replica.clone(), sessions: core.leader.sessions.clone() };
+        runner.on_appliance("admission", appliance, admission);
+    }
     let operator = OperatorService {
         replica: replica.clone(),
         orphans: core.orphans.clone(),

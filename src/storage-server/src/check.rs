@@ -134,6 +134,7 @@ pub(crate) fn indexed_findings(pool: &Pool) -> Vec<Finding> {
     let config: &ServerConfig = &pool.config;
     let mut outcomes =
         vec![("settings", settings), ("authentication", machine::authentication(config, &pool.nvmet))];
+    outcomes.extend(pool.admission.warning(|| pool.clock.now()).map(|why| ("admission", warning(why))));
     let has_own_disk = has_own_disk(config);
     if has_own_disk {
         outcomes.push(("file system", file_system::inspect(config).and_then(machine::file_system)));

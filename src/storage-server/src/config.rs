@@ -27,6 +27,8 @@ pub struct ServerConfig {
     pub directory: PathBuf,
     /// Address and port for NVMe/TCP. The port is the `nvmePort` of all StorageClasses. A change needs `end-logins`.
     pub listen: SocketAddr,
+    /// Admit only the cluster's nodes to the port, while the controllers can tell their addresses. `setup` sets it for a new pool.
+    pub only_nodes: bool,
     /// Export volumes only with DH-HMAC-CHAP. Otherwise it is used where the kernels of server and node have it.
     pub require_authentication: bool,
     /// Age at which a node's key is renewed, in seconds.
@@ -57,6 +59,7 @@ impl Default for ServerConfig {
         Self {
             directory: "/srv/rds-csi".into(),
             listen: (Ipv4Addr::UNSPECIFIED, 4420).into(),
+            only_nodes: false,
             require_authentication: false,
             key_lifetime_seconds: 30 * 24 * 3_600,
             overcommit_percent: 0,
@@ -128,7 +131,7 @@ impl ServerConfig {
             ),
             (
                 self.pair.is_none() || self.listen.ip().is_unspecified(),
-                "listen: a server of a pair has to listen on all addresses, as with 0.0.0.0".to_owned(),
+                "listen: a server of a pair has to listen on all addresses, as with 0.0.0.0; docs/pair.md says how to change that".to_owned(),
             ),
             (
                 self.pair.is_none() || self.simulated_nvmet.is_none(),

@@ -8,7 +8,7 @@ use proto::STILL_SERVING;
 
 use crate::tool::tool;
 
-const TABLE: &str = "inet rds_csi";
+pub(crate) const TABLE: &str = "inet rds_csi";
 
 /// The header of a command without data, and its opcode.
 const KEEP_ALIVE_CAPSULE: &str = "0x040048004800000018";
@@ -175,7 +175,7 @@ pub(crate) fn ruleset() -> io::Result<String> {
     output_of_nft(&["list", "ruleset"])
 }
 
-fn nft(arguments: &[&str]) -> io::Result<()> {
+pub(crate) fn nft(arguments: &[&str]) -> io::Result<()> {
     output_of_nft(arguments).map(drop)
 }
 

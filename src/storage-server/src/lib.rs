@@ -13,7 +13,7 @@
 //! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored or a group is copied
 //! - `file_system`, `settings`: what the pool is on; the settings file, which may change at any time
 //! - `growth`: the room of an enlarged disk
-//! - `peers`: who is connected to the target
+//! - `peers`, `admission`: who is connected to the target; who may connect
 //! - `pair`: this machine as one of two that mirror the pool
 //! - `login`: the SSH keys of the controllers
 //! - `check`: what the machine lacks
@@ -21,6 +21,7 @@
 //! - `workers`, `caller`: the threads that run requests; whether anybody still waits for one
 //! - `error`, `tool`: why something has failed; other programs, with a deadline
 
+mod admission;
 mod caller;
 mod check;
 mod config;

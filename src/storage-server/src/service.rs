@@ -1,6 +1,8 @@
 //! The protocol `rdscsi.storage.v1`, on one connection.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -214,6 +216,22 @@ impl StorageServer for Service {
         let peers = self.run(Work::Urgent, |pool| pool.peers()).await?.into_iter();
         let silence_ms = peers.map(|(address, silence)| (address, silence.as_millis() as u64)).collect();
         Ok(Response::new(v1::ListPeersReply { silence_ms }))
+    }
+
+    async fn admit_nodes(&self, request: Request<v1::AdmitNodesRequest>) -> Answer<v1::AdmitNodesReply> {
+        let v1::AdmitNodesRequest { claimant, addresses, doubt } = request.into_inner();
+        let nodes: Result<BTreeSet<IpAddr>, _> =
+            addresses.iter().map(|text| text.parse::<IpAddr>()).collect();
+        let nodes = nodes.map_err(|error| Status::invalid_argument(format!("addresses: {error}")))?;
+        let claimant = parse_claimant(claimant)?;
+        self.run(Work::Read, move |pool| {
+            pool.identity()?.admit(claimant.as_ref())?;
+            pool.config.reload();
+            pool.admission.admit(&pool.config, &nodes, doubt, pool.clock.now());
+            Ok(())
+        })
+        .await?;
+        Ok(Response::new(v1::AdmitNodesReply {}))
     }
 
     async fn get_host_key(&self, request: Request<v1::Host>) -> Answer<GetHostKeyReply> {

@@ -14,6 +14,7 @@ mod trash;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -465,6 +466,17 @@ impl Inspection for LinuxServer {
                 .map_err(|error| BackendError::unavailable(format!("address {text:?} {error}")))
         };
         listed.silence_ms.iter().map(|(text, ms)| Ok((parse(text)?, Duration::from_millis(*ms)))).collect()
+    }
+
+    async fn admit_nodes(
+        &self,
+        addresses: BTreeSet<IpAddr>,
+        doubt: Option<String>,
+    ) -> Result<(), BackendError> {
+        let addresses = addresses.iter().map(ToString::to_string).collect();
+        let request = v1::AdmitNodesRequest { claimant: self.claimant(), addresses, doubt };
+        self.ask(self.client.clone().admit_nodes(request)).await?;
+        Ok(())
     }
 
     fn logins(&self) -> Option<watch::Receiver<()>> {

@@ -6,7 +6,7 @@ use proto::node::v1;
 use state_machine::{Generation, HostAddress, truncate};
 
 /// The most storage addresses of one node. All have to fit into a log entry.
-const MAX_ADDRESSES: usize = 16;
+pub(super) const MAX_ADDRESSES: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct Answers {

@@ -6,15 +6,36 @@
 use std::net::IpAddr;
 
 use super::{Outcome, ok, warning};
+use crate::admission;
 use crate::config::ServerConfig;
 
 /// `rules` is the output of `nft list ruleset`, which includes those of firewalld, and of ufw unless it uses the legacy iptables.
 pub(super) fn all(rules: &str, config: &ServerConfig) -> Vec<(&'static str, Outcome)> {
-    let mut outcomes = vec![("firewall", admits(rules, config.listen.port(), None))];
+    let mut outcomes = vec![
+        ("firewall", admits(rules, config.listen.port(), None)),
+        ("admission", only_nodes(rules, config)),
+    ];
     if let Some(pair) = &config.pair {
         outcomes.push(("link firewall", admits(rules, pair.link.port(), Some(pair.peer.ip()))));
+        if !admission::is_link_closed(rules, config.listen.port()) {
+            let unit = config.site().service_unit();
+            outcomes.push((
+                "link admission",
+                warning(format!("any host can reach the link; see the log of {unit}")),
+            ));
+        }
     }
     outcomes
+}
+
+fn only_nodes(rules: &str, config: &ServerConfig) -> Outcome {
+    match (config.only_nodes, admission::is_closed(rules, config.listen.port())) {
+        (true, true) => ok("only the cluster's nodes can connect"),
+        (true, false) => ok("any host can connect until the controllers name all nodes"),
+        (false, _) => {
+            warning("any host can connect, unless your firewall prevents it; set `only_nodes = true`")
+        }
+    }
 }
 
 /// Without a `peer`, the port is for the nodes.

@@ -9,11 +9,14 @@ use super::address::FloatingAddress;
 use super::background::Repeated;
 use super::parts::Parts;
 use super::{readiness, verify};
+use crate::admission;
 
 const ADDRESS_PAUSE: Duration = Duration::from_secs(2);
 /// So many requests in a row have to go unanswered.
 const MISSES: u32 = 2;
 const CHORES_PAUSE: Duration = Duration::from_secs(5);
+/// How soon the link's rule is back after a flush.
+const LINK_PAUSE: Duration = Duration::from_secs(60);
 
 pub(super) struct Watch {
     parts: Arc<Parts>,
@@ -27,6 +30,7 @@ pub(super) struct Watch {
     verifying: Repeated<u64>,
     fitting: Repeated<()>,
     has_failed_to_fit: bool,
+    closing_link: Repeated<()>,
 }
 
 impl Watch {
@@ -42,17 +46,27 @@ impl Watch {
             verifying: Repeated::with_pause(verify::DAY),
             fitting: Repeated::with_pause(CHORES_PAUSE),
             has_failed_to_fit: false,
+            closing_link: Repeated::with_pause(LINK_PAUSE),
         }
     }
 
     /// Never waits.
     pub(super) fn look(&mut self, report: &Report) -> Checks {
         self.fit_metadata(report);
+        self.close_link();
         Checks {
             obstacle: self.obstacle(report),
             misses_primary: self.misses_primary(report),
             unreadable_at: None,
             verification: self.verification(report),
+        }
+    }
+
+    fn close_link(&mut self) {
+        let parts = self.parts.clone();
+        let close = move || admission::admit_only_peer(parts.config.listen.port(), &parts.pair);
+        if let Some(Err(error)) = self.closing_link.poll(true, close) {
+            tracing::warn!(%error, "cannot close the link to other hosts");
         }
     }
 
