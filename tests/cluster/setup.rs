@@ -440,6 +440,18 @@ const CHECK_OF_PAIR: &str = r#"
     mount -t tmpfs none /sys/kernel; unshare --net "$0" storage-server check"#;
 
 #[test]
+fn only_a_new_pool_with_unedited_settings_is_closed() -> Result<()> {
+    let (machine, step) = (Machine::new()?, "admit only the cluster's nodes, require authentication");
+    machine.expect("setup --address 127.0.0.2", 0, &["listen on 127.0.0.2:4420", step])?;
+    machine.expect("setup --address nas.example.com", 0, &["listen on 0.0.0.0:4420", step])?;
+    for before in ["mkfs.xfs -q -L rds-csi $DISK", "echo >/etc/rds-csi/storage-server.toml"] {
+        let (_, said) = machine.expect(&format!("{before}; setup"), 0, &[])?;
+        ensure!(!said.contains(step), "{before}: {said}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_pair_needs_the_arping_of_iputils() -> Result<()> {
     let (machine, remedy) = (Machine::new()?, ["apt-get install iputils-arping"]);
     let other = r"printf '#!/bin/sh\necho ARPing 2.23' >bin/arping; chmod +x bin/arping";

@@ -352,8 +352,8 @@ async fn from_the_package(server: &DebianMachine) -> Result<()> {
     let package = format!("$(DPKG_DEB_COMPRESSOR_TYPE=none '{build}' '' '{}' .)", program.display());
     here(server, &format!("scp \"{package}\" root@10.0.0.2:server.deb"))?;
     server.sh("dpkg --install server.deb").await?;
-    let values = expect(server, SETUP.trim_start_matches("./"), 0, &["step 1 of 6: format"]).await?;
+    let values = expect(server, SETUP.trim_start_matches("./"), 0, &["step 2 of 7: format"]).await?;
     controller(&values, "rds-csi")?.fencing.begin_term(1).await?;
     expect_unchanged(server, SETUP, 0, &["nothing to change", "belongs to a package"]).await?;
-    server.sh("test -z \"$(dpkg --verify rds-csi-server)\"").await.map(drop)
+    server.sh("test -z \"$(dpkg --verify rds-csi-server | grep -v storage-server.toml)\"").await.map(drop)
 }

@@ -30,6 +30,10 @@ pub(super) struct Invitation {
     /// Left out otherwise, so that an older release can read the file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_encrypted: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) require_authentication: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) only_nodes: bool,
     /// How the controllers reach the server that invites.
     pub(super) address: String,
     pub(super) ssh_port: u16,
@@ -84,6 +88,8 @@ mod tests {
             nvme_port: 4420,
             can_authenticate: true,
             is_encrypted: false,
+            require_authentication: false,
+            only_nodes: false,
             address: address.to_owned(),
             ssh_port: 22,
             user: "rds-csi".to_owned(),

@@ -3,7 +3,7 @@
 //! Everything is examined before anything is changed. What is left to do is read from the machine, never remembered, so a run
 //! completes one that was killed, and a second run has no steps.
 //!
-//! - `software`, `settings`, `login`, `pool`: each examines its part, and adds its steps to the [`Plan`]
+//! - `software`, `settings`, `login`, `pool`, `protection`: each examines its part, and adds its steps to the [`Plan`]
 //! - `disk`, `fstab`: whether the disk may be erased; where it is mounted at boot
 //! - `pair`, `invitation`, `network`, `mount_users`: the same for a server of a mirrored pair
 //! - `encryption`, `luks`, `crypttab`, `secret`, `locked`: LUKS below the pool. Its inside is examined once it is unlocked
@@ -27,6 +27,7 @@ mod network;
 mod pair;
 mod pair_disk;
 mod pool;
+mod protection;
 mod secret;
 mod settings;
 mod software;
@@ -245,6 +246,10 @@ impl SetupArguments {
         } else {
             Servers::One
         };
+        let address = login.address.parse().ok().filter(|_| !is_pair);
+        let invitation = inputs.invitation.as_ref().map(|(invitation, _)| invitation);
+        protection::examine(&mut plan, instance, &config, address, invitation)
+            .map_err(|error| vec![format!("{error:#}")])?;
         let values = Values::new(self.name.clone(), instance, login, servers, &config);
         plan.warnings.extend(values.doubt(&config));
         Ok((plan, config, values))
@@ -261,10 +266,14 @@ fn lock() -> Result<File> {
 }
 
 async fn carry_out(steps: &[Step], config: &ServerConfig) -> Result<()> {
+    let mut config = config.clone();
     for (number, step) in (1..).zip(steps) {
         say(&format!("step {number} of {}: {step}", steps.len()));
-        let done = step.apply(config).await;
+        let done = step.apply(&config).await;
         done.with_context(|| format!("step {number} failed; correct the cause, and run setup again"))?;
+        if let Step::Protect(protection) = step {
+            config = protection.result()?;
+        }
     }
     Ok(())
 }

@@ -186,6 +186,9 @@ impl PairArguments {
     ) -> Result<()> {
         let interface = network::interface_for(floating).context("--floating-address")?;
         let own = self.own_address(here, peer, floating)?;
+        if self.link_address.is_none() {
+            plan.warnings.push("the mirror link is not encrypted, and shares the cluster's network; --link-address selects another one".to_owned());
+        }
         let accepted = accept_disk(disk)?;
         let formatted = leave_room_for_metadata(&mut plan.steps);
         let file_system = match formatted {
@@ -319,6 +322,8 @@ fn invite(
         // The step asks again, once the module is loaded.
         can_authenticate: pair::can_authenticate(here.config).unwrap_or_default(),
         is_encrypted: here.is_encrypted,
+        require_authentication: here.config.require_authentication,
+        only_nodes: here.config.only_nodes,
         address: here.login.address.clone(),
         ssh_port: here.login.ssh_port,
         user: here.instance.user(),
@@ -447,8 +452,12 @@ impl PairStep {
                 Ok(pair::check_kernel()?)
             }
             Self::Invite(invitation) => {
-                let invitation =
-                    Invitation { can_authenticate: pair::can_authenticate(config)?, ..*invitation.clone() };
+                let invitation = Invitation {
+                    can_authenticate: pair::can_authenticate(config)?,
+                    require_authentication: config.require_authentication,
+                    only_nodes: config.only_nodes,
+                    ..*invitation.clone()
+                };
                 Ok(PairFiles::of(config).keep(INVITATION, toml::to_string(&invitation)?.as_bytes())?)
             }
             Self::RefuseTakenAddress(pair) => network::refuse_taken(pair.floating_address, &pair.interface),

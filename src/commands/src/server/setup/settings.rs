@@ -12,7 +12,7 @@ use crate::server::{self, SETTINGS};
 
 const DEFAULT_SETTINGS: &str = include_str!("../../../../../deploy/server/storage-server.toml");
 
-/// Returns the settings that the pool will have. An existing file is never changed. `port` is that of the other server of a pair.
+/// Returns the settings that the pool will have. Only `protection` changes an existing file. `port` is that of the other server of a pair.
 pub(super) fn examine(
     plan: &mut Plan,
     instance: &Instance,
@@ -61,7 +61,7 @@ fn free_port(instance: &Instance, others: &[(PathBuf, ServerConfig)]) -> u16 {
         .unwrap_or(first)
 }
 
-fn new_settings(instance: &Instance, is_ipv6: bool, port: u16) -> String {
+pub(super) fn new_settings(instance: &Instance, is_ipv6: bool, port: u16) -> String {
     let usual = ServerConfig::default();
     let host = if is_ipv6 { "[::]" } else { "0.0.0.0" };
     DEFAULT_SETTINGS

@@ -14,6 +14,7 @@ use super::login;
 use super::luks::LuksStep;
 use super::pair::PairStep;
 use super::pool;
+use super::protection::Protection;
 use super::software::{self, Installer, PROGRAM};
 use super::system::{self, tool};
 use crate::server::instance::Instance;
@@ -36,6 +37,7 @@ pub(super) enum Step {
     Unmark(Disk),
     AddToFstab(String),
     Mount(Disk),
+    Protect(Protection),
     Init,
     CreateUser(Instance),
     Authorize(PathBuf, PublicKey),
@@ -58,6 +60,7 @@ impl Step {
             Self::Unmark(disk) => disk.unmark(),
             Self::AddToFstab(line) => system::append(Path::new(FSTAB), line),
             Self::Mount(disk) => pool::mount(disk, &config.directory),
+            Self::Protect(protection) => protection.apply(config),
             Self::Init => Ok(Pool::init(config).map(drop)?),
             Self::CreateUser(instance) => login::create_user(instance),
             Self::Authorize(file, key) => system::append(file, &key.authorized_line()),
@@ -87,6 +90,7 @@ impl fmt::Display for Step {
             Self::Unmark(disk) => write!(f, "complete the interrupted formatting of {disk}"),
             Self::AddToFstab(line) => write!(f, "add to {FSTAB}: {line}"),
             Self::Mount(disk) => write!(f, "mount {disk}"),
+            Self::Protect(protection) => protection.fmt(f),
             Self::Init => write!(f, "create the pool, unless the disk has one"),
             Self::CreateUser(instance) => write!(f, "create the user {}", instance.user()),
             Self::Authorize(_, key) => write!(f, "authorize the key {}", key.fingerprint()),
