@@ -1,5 +1,5 @@
-//! The five commands of docs/install.md, as printed, from a bare server to a pod that has written to its volume. Then what the
-//! manual recommends next: pods are kept away from the storage port, and the server requires authentication.
+//! The five commands of docs/install.md, as printed, from a bare server to a pod that has written to its volume. They leave the
+//! storage port closed to pods and to other hosts.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -14,9 +14,14 @@ use crate::check::ANY_DISK;
 use crate::cluster::{self, Cluster, WAIT};
 use crate::program::{run as run_command, tree};
 
-/// The rules of docs/network-policy.md.
-const BLOCK_PODS: &str = "nft add table inet storage; nft add chain inet storage forward '{ type filter hook forward priority -10; }'
-    nft add rule inet storage forward ip daddr 10.0.0.2 tcp dport 4420 drop";
+const SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
+const PODS_TABLE: &str = "table inet rds_csi_pods";
+/// These print 0 after a connection, and the status of `timeout` if the packets are dropped.
+const FROM_POD: &str =
+    "kubectl exec example -- sh -c 'timeout 5 telnet 10.0.0.2 4420 </dev/null >/dev/null 2>&1; echo $?'";
+const FROM_HOST: &str = "timeout 5 bash -c ': </dev/tcp/10.0.0.2/4420' && echo 0 || echo $?";
+const OPEN: &[&str] = &["0"];
+const CLOSED: &[&str] = &["124", "143"];
 
 pub(super) async fn five_commands(cluster: &Cluster, system: &System) -> Result<()> {
     prepare_workstation(cluster, system)?;
@@ -36,14 +41,46 @@ pub(super) async fn five_commands(cluster: &Cluster, system: &System) -> Result<
 
 /// Follows [`five_commands`], and deletes its pod.
 pub(super) async fn secure(cluster: &Cluster, system: &System) -> Result<()> {
-    expect_findings(cluster, &["storage-from-pods"])?;
-    for node in &system.nodes {
-        node.sh(BLOCK_PODS).await?;
-    }
+    port_is_closed(cluster, system).await?;
     install_package(cluster, system).await?;
-    expect_findings(cluster, &[])?;
+    expect_no_findings(cluster)?;
     cluster.shell("kubectl delete -f examples/filesystem")?;
     cluster.all_deleted().await
+}
+
+/// The test's own machine has no node plugin, so it is no node for the server.
+async fn port_is_closed(cluster: &Cluster, system: &System) -> Result<()> {
+    let expect = |script: &str, wanted: &[&str]| -> Result<()> {
+        let status = cluster.shell(script)?;
+        ensure!(wanted.contains(&status.trim()), "{script}: {status}");
+        Ok(())
+    };
+    let only_nodes = |value: bool| format!("sed -i 's/^only_nodes = .*/only_nodes = {value}/' {SETTINGS}");
+    let settings = format!(
+        "grep -x 'require_authentication = true' {SETTINGS}; grep -x 10.0.0.2 /sys/kernel/config/nvmet/ports/4420/addr_traddr"
+    );
+    system.server.sh(&settings).await?;
+    expect(FROM_POD, CLOSED)?;
+    cluster.eventually("the server drops another host", async || expect(FROM_HOST, CLOSED)).await?;
+    // One of them has no volume.
+    for node in &system.nodes {
+        node.sh(&format!("nft list {PODS_TABLE}; timeout 60 bash -c ': </dev/tcp/10.0.0.2/4420'")).await?;
+    }
+
+    system.server.sh(&only_nodes(false)).await?;
+    cluster.eventually("the server's lease ends", async || expect(FROM_HOST, OPEN)).await?;
+    expect(FROM_POD, CLOSED).context("with only the node's rule")?;
+    cluster
+        .eventually("the pod connects without the rules", async || {
+            let delete = format!("nft add {PODS_TABLE}; nft delete {PODS_TABLE}");
+            tokio::try_join!(system.nodes[0].sh(&delete), system.nodes[1].sh(&delete))?;
+            expect(FROM_POD, OPEN)
+        })
+        .await?;
+    cluster.eventually("the node's rule is back", async || expect(FROM_POD, CLOSED)).await?;
+    system.server.sh(&only_nodes(true)).await?;
+    cluster.print("only nodes reach the storage port; without the rules, a pod and another host do");
+    Ok(())
 }
 
 /// Gives the shell what the page's section "Build" leaves, and root's login on the server.
@@ -71,11 +108,10 @@ fn prepare_workstation(cluster: &Cluster, system: &System) -> Result<()> {
     )
 }
 
-/// The package replaces the static program, while a volume is in use. Its settings then require authentication.
+/// The package replaces the static program, while a volume is in use. The settings stay.
 async fn install_package(cluster: &Cluster, system: &System) -> Result<()> {
     cluster.shell("scp target/install/rds-csi-server_*.deb root@10.0.0.2:server.deb")?;
-    let script = "dpkg --install server.deb
-        sed -i 's/^require_authentication = false/require_authentication = true/' /etc/rds-csi/storage-server.toml
+    let script = "dpkg --install --force-confold server.deb
         grep -q '^require_authentication = true' /etc/rds-csi/storage-server.toml; rds-csi storage-server check";
     system.server.sh(script).await?;
     cluster.shell("kubectl exec example -- sh -ec 'date >>/data/starts; sync /data/starts'")?;
@@ -83,16 +119,13 @@ async fn install_package(cluster: &Cluster, system: &System) -> Result<()> {
     Ok(())
 }
 
-/// `kubectl rds check` names these checks, and no other.
-fn expect_findings(cluster: &Cluster, wanted: &[&str]) -> Result<()> {
+fn expect_no_findings(cluster: &Cluster) -> Result<()> {
     let printed =
         cluster.shell(&format!("kubectl rds check --output json --timeout 500 {ANY_DISK} || true"))?;
     let report: Value = serde_json::from_str(&printed)?;
     let rows = report["checks"].as_array().context("no checks")?;
-    let found = Vec::from_iter(
-        rows.iter().filter(|row| row["status"] != "ok").filter_map(|row| row["check"].as_str()),
-    );
-    ensure!(found == wanted, "{report}");
-    cluster.print(&format!("kubectl rds check names {wanted:?}"));
+    ensure!(rows.iter().all(|row| row["status"] == "ok"), "{report}");
+    ensure!(rows.iter().any(|row| row["check"] == "storage-from-pods"), "{report}");
+    cluster.print("kubectl rds check finds nothing");
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The lock, clock and tasks around the core. Runs its effects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use state_machine::{ApplianceName, BootId, Command, NodeId, Response, State, Vol
 use tokio::sync::{Notify, Semaphore, watch};
 use tonic::Status;
 
-use super::answers::Answers;
+use super::answers::{Answers, MAX_ADDRESSES};
 use super::connection::Observation;
 use super::core::{Effect, Event, Note, Refused, SessionId, Sessions};
 use super::reboot::NotReplaced;
@@ -71,6 +72,8 @@ struct Inner {
     answers: BTreeMap<NodeId, Answers>,
     /// Of the plugins.
     versions: BTreeMap<SessionId, String>,
+    /// Outlives a session, as a node's connections do.
+    route_sources: BTreeMap<NodeId, BTreeSet<IpAddr>>,
     last_session: u64,
 }
 
@@ -193,6 +196,16 @@ impl<P: Platform> NodeSessions<P> {
         if let Some(answers) = self.lock().answers.get_mut(node) {
             answers.add(message);
         }
+        if !message.route_sources.is_empty() {
+            let sources =
+                message.route_sources.iter().take(MAX_ADDRESSES).filter_map(|text| text.parse().ok());
+            self.lock().route_sources.insert(node.clone(), sources.collect());
+        }
+    }
+
+    /// The addresses from which each node would connect to the pools, as last reported.
+    pub(crate) fn route_sources(&self) -> BTreeMap<NodeId, BTreeSet<IpAddr>> {
+        self.lock().route_sources.clone()
     }
 
     pub(crate) fn has_session(&self, node: &NodeId) -> bool {

@@ -152,6 +152,7 @@ impl Fixture {
             version: String::new(),
             cleaned_up: None,
             storage_addresses: Vec::new(),
+            route_sources: Vec::new(),
             node_id: name.to_owned(),
             boot_id: BOOT.to_owned(),
             host_nqn: format!("nqn.2014-08.{name}"),

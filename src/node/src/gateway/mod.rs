@@ -96,6 +96,8 @@ pub(crate) struct Gateway {
     replicas: Vec<Replica>,
     /// Index of the replica that answered last.
     preferred: AtomicUsize,
+    /// For the session's reports: the addresses from which this node reaches the pools.
+    pub(crate) route_sources: parking_lot::Mutex<Vec<String>>,
     registered: watch::Sender<bool>,
 }
 
@@ -112,7 +114,13 @@ impl Gateway {
             client: NodeGatewayClient::with_interceptor(channel, credentials.clone()),
         };
         let (replicas, registered) = (channels.into_iter().map(replica).collect(), watch::Sender::new(false));
-        Self { identity, replicas, preferred: AtomicUsize::new(0), registered }
+        Self {
+            identity,
+            replicas,
+            preferred: AtomicUsize::new(0),
+            route_sources: Default::default(),
+            registered,
+        }
     }
 
     /// Asks whether the attachment of this generation is valid, so that the node may connect the volume.

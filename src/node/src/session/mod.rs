@@ -256,6 +256,7 @@ impl Session {
             node_id: identity.node.to_string(),
             boot_id: identity.boot.to_string(),
             host_nqn: String::new(),
+            route_sources: self.observer.volumes.gateway.route_sources.lock().clone(),
             since_boot_ns,
             echo,
             unchanged,

@@ -245,7 +245,9 @@ impl Pool {
 
     fn check_may_be_open(&self, why: &str) -> Result<()> {
         if self.config.require_authentication {
-            return Err(PoolError::Conflict(format!("the server has require_authentication, but {why}")));
+            return Err(PoolError::Conflict(format!(
+                "the server has require_authentication, but {why}; to admit nodes without a key, set it to false in the pool's settings on the server"
+            )));
         }
         Ok(())
     }

@@ -44,6 +44,7 @@ use parking_lot::Mutex;
 use state_machine::Nqn;
 use tokio_util::sync::CancellationToken;
 
+use crate::admission::Admission;
 use crate::config::ServerConfig;
 use crate::error::{PoolError, Result};
 use crate::file_system;
@@ -83,6 +84,7 @@ pub struct Pool {
     is_patrolled: AtomicBool,
     health: Mutex<Health>,
     pub(crate) workers: Workers,
+    pub(crate) admission: Admission,
     pub(crate) closed: CancellationToken,
     /// Done when this process has looked at the files that were attached before it started.
     provided: Once,
@@ -141,6 +143,7 @@ impl Pool {
             is_patrolled: AtomicBool::default(),
             health: Mutex::default(),
             workers: Workers::default(),
+            admission: Admission::default(),
             closed: CancellationToken::new(),
             provided: Once::new(),
             can_give_up: AtomicBool::default(),
