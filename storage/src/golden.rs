@@ -121,6 +121,7 @@ fn parameters() -> VolumeParameters {
         is_read_only: false,
         trim_interval_seconds: 0,
         trash_seconds: None,
+        io_limits: Default::default(),
     }
 }
 

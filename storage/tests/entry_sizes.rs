@@ -93,6 +93,7 @@ fn longest_commands() -> Vec<Command> {
         is_read_only: false,
         trim_interval_seconds: 0,
         trash_seconds: None,
+        io_limits: Default::default(),
     };
     let mode = AttachmentMode {
         access_mode: AccessMode::MultiNodeMultiWriter,

@@ -150,6 +150,7 @@ fn subject(command: &Command) -> Subject {
         | Command::Publish { volume, .. }
         | Command::UpdateVolume { volume, .. }
         | Command::CorrectAttachments { volume, .. }
+        | Command::ChangeIoLimits { volume, .. }
         | Command::ForgetVolume { volume, .. }
         | Command::ExportConfirmed { volume, .. }
         | Command::GrantFailed { volume, .. }

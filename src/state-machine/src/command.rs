@@ -10,6 +10,7 @@ use crate::cut::CutReason;
 use crate::dead_nodes::{DeathProof, Workload};
 use crate::format::has_released_layout;
 use crate::ids::{BootId, ByteSize, HostAddress, NodeId, Nqn, VolumeId, VolumeName};
+use crate::io_limits::IoLimitChanges;
 use crate::is_default;
 use crate::migration::{MigrationId, ReapDecision};
 use crate::observed::{Observed, OffProof};
@@ -19,7 +20,8 @@ use crate::snapshot::{SnapshotContent, SnapshotId, Source};
 use crate::state::State;
 use crate::trash::FormerClaim;
 use crate::version::{
-    IMPORT_VERSION, NAMED_ONLY_VERSION, NAMED_VERSION, POOL_VERSION, TRASH_VERSION, VERSION_6,
+    IMPORT_VERSION, IO_LIMITS_VERSION, NAMED_ONLY_VERSION, NAMED_VERSION, POOL_VERSION, TRASH_VERSION,
+    VERSION_6,
 };
 use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeParameters};
 
@@ -256,6 +258,8 @@ pub enum Command {
     ForgetVolume { volume: VolumeId, generation: Generation },
     /// The same for a snapshot or a whole group.
     ForgetSnapshot { id: SnapshotId, generation: Generation },
+    /// Sets or removes I/O limits of a volume, which may be in use.
+    ChangeIoLimits { volume: VolumeId, changes: IoLimitChanges },
 }
 
 impl Command {
@@ -281,6 +285,12 @@ impl Command {
             // No release has a command for these combinations.
             Self::Publish { exported: Some(_), is_returning: true, .. }
             | Self::Unpublish { require_proof: false, only_if_disconnected: true, .. } => NAMED_ONLY_VERSION,
+            Self::ChangeIoLimits { .. } => IO_LIMITS_VERSION,
+            Self::CreateVolume { parameters, .. } if !parameters.io_limits.is_empty() => IO_LIMITS_VERSION,
+            Self::AdoptVolume { volume, .. } if volume.has_io_limits() => IO_LIMITS_VERSION,
+            Self::Restore { piece, .. } if piece.volumes.values().any(Volume::has_io_limits) => {
+                IO_LIMITS_VERSION
+            }
             Self::DeleteVolume { claim: Some(_), .. } => TRASH_VERSION,
             Self::CreateVolume { parameters, .. } if parameters.trash_seconds.is_some() => TRASH_VERSION,
             Self::AdoptVolume { volume, .. } if volume.has_trash_fields() => TRASH_VERSION,

@@ -19,6 +19,7 @@ mod host_key;
 mod ids;
 mod import;
 mod invariants;
+mod io_limits;
 mod migration;
 mod mkfs;
 mod observed;
@@ -51,6 +52,7 @@ pub use ids::{
     AppliancePath, BootId, ByteSize, HostAddress, IdError, MAX_NODE_ID_BYTES, MAX_NQN_BYTES, MAX_PATH_BYTES,
     MAX_VOLUME_ID_BYTES, NodeId, Nqn, VolumeId, VolumeName,
 };
+pub use io_limits::{IoLimit, IoLimitChanges, IoLimits};
 pub use migration::{
     DEFAULT_MIGRATION_TIMEOUT_SECONDS, ENDED_MIGRATIONS_KEPT, EndedMigration, MAX_MIGRATION_TIMEOUT_SECONDS,
     MIN_MIGRATION_TIMEOUT_SECONDS, Migration, MigrationId, MigrationOutcome, MigrationPhase, ReapDecision,

@@ -6,7 +6,7 @@
 //! | 2 | 0.1.0 | restore, raised epochs, imported volumes |
 //! | 6 | 0.2.0 | stricter admission of a second node, memory of replaced boots, creations that a later request corrects, short slots, cuts, snapshots and clones, publishes and unpublishes that need the quorum only once |
 //! | 7 | 0.3.0 | named fields, several appliances, mirrored pairs, the pool's ID, findings, deletion of a group's members, more ways out of a pending operation, preallocated and trimmed volumes, the recovery of dead nodes, read-only restores, expendable snapshots |
-//! | 8 | | a ledger that waits for the end of its import, operations out of a backup that only adopt, corrections of a restored ledger, publishes that are answered before their grant is recorded, named fields in every command and response, copies of a volume that grows, names and times for the trash |
+//! | 8 | | a ledger that waits for the end of its import, operations out of a backup that only adopt, corrections of a restored ledger, publishes that are answered before their grant is recorded, named fields in every command and response, copies of a volume that grows, names and times for the trash, I/O limits |
 
 use thiserror::Error;
 
@@ -29,6 +29,9 @@ pub(crate) const GROWING_SOURCE_VERSION: u32 = 8;
 
 /// From this cluster version on, a deleted volume takes its names and its class's time into the trash.
 pub const TRASH_VERSION: u32 = 8;
+
+/// From this cluster version on, a volume can have I/O limits.
+pub(crate) const IO_LIMITS_VERSION: u32 = 8;
 
 /// From this cluster version on, the state has the pool's ID and the findings, and the rules of version 7 apply.
 pub const POOL_VERSION: u32 = 7;

@@ -10,6 +10,7 @@ use crate::appliance::ApplianceName;
 use crate::departures::Departures;
 use crate::history::{Detachment, Record};
 use crate::ids::{AppliancePath, BootId, ByteSize, HostAddress, NodeId, VolumeId, VolumeName};
+use crate::io_limits::IoLimits;
 use crate::is_default;
 use crate::migration::{DEFAULT_MIGRATION_TIMEOUT_SECONDS, Migration};
 use crate::mkfs::MkfsOptions;
@@ -84,7 +85,7 @@ pub struct Problem {
     pub message: String,
 }
 
-/// The parameters of the StorageClass, with defaults. They do not change once a node has used the volume.
+/// The parameters of the StorageClass, with defaults. Only the I/O limits change once a node has used the volume.
 ///
 /// Every volume of a snapshot repeats the encoded names, so they are short.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,6 +140,8 @@ pub struct VolumeParameters {
     /// decides this, not its class.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_read_only: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub io_limits: IoLimits,
 }
 
 impl VolumeParameters {
@@ -160,6 +163,7 @@ impl VolumeParameters {
             trim_interval_seconds: 0,
             trash_seconds: None,
             is_read_only: false,
+            io_limits: IoLimits::default(),
         }
     }
 }
@@ -236,6 +240,10 @@ pub struct Volume {
 }
 
 impl Volume {
+    pub fn has_io_limits(&self) -> bool {
+        !self.parameters.io_limits.is_empty()
+    }
+
     /// A ready volume on the default appliance, without an attachment, a generation or a history.
     pub fn new(id: VolumeId, name: VolumeName, size: ByteSize, parameters: VolumeParameters) -> Self {
         Self {

@@ -58,6 +58,7 @@ impl State {
                 self.expand_volume(&volume, required, limit_bytes)
             }
             Command::VolumeExpanded { volume, generation } => self.volume_expanded(&volume, generation),
+            Command::ChangeIoLimits { volume, changes } => self.change_io_limits(&volume, &changes),
             Command::DeleteVolume { volume, claim } => self.delete_volume(&volume, claim),
             Command::VolumeDeleted { volume, generation } => self.volume_deleted(&volume, generation),
             Command::OperationFailed { volume, generation, problem } => {

@@ -2,6 +2,7 @@
 
 use crate::history::Fact;
 use crate::ids::{ByteSize, VolumeId, VolumeName};
+use crate::io_limits::IoLimitChanges;
 use crate::pool::Topic;
 use crate::response::{Refusal, Response};
 use crate::snapshot::Source;
@@ -153,6 +154,22 @@ impl State {
             VolumePhase::Creating { .. } | VolumePhase::Ready | VolumePhase::Deleting => {
                 Err(stale(id, generation))
             }
+        }
+    }
+
+    pub(super) fn change_io_limits(
+        &mut self,
+        id: &VolumeId,
+        changes: &IoLimitChanges,
+    ) -> Result<Response, Refusal> {
+        let volume =
+            self.volumes.get_mut(id).ok_or_else(|| Refusal::VolumeNotFound { volume: id.clone() })?;
+        match volume.phase {
+            VolumePhase::Ready | VolumePhase::Expanding { .. } => {
+                volume.parameters.io_limits = volume.parameters.io_limits.with(changes);
+                Ok(Response::Done)
+            }
+            VolumePhase::Creating { .. } | VolumePhase::Deleting => Err(volume.busy()),
         }
     }
 

@@ -106,7 +106,7 @@ frozen! {
         nr_io_queues: Option<u32>,
         migration_timeout_seconds: u32,
         same_vm_check: bool,
-    } added { is_preallocated, trim_interval_seconds, trash_seconds, is_read_only };
+    } added { is_preallocated, trim_interval_seconds, trash_seconds, is_read_only, io_limits };
 
     enum FsType {
         Ext4,
