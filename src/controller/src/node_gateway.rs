@@ -242,6 +242,10 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         let generation = generation.0;
         tracing::info!(%volume, %node, generation, term, stands, reason, "node requested to connect");
         let mut reply = v1::PermitConnectReply { stands, reason, ..Default::default() };
+        if stands {
+            let limits = |state: &State| Some(state.volume(&volume)?.parameters.io_limits.by_name());
+            reply.io_limits = self.replica.read_local(limits).unwrap_or_default();
+        }
         if stands && let Some(name) = self.server_of(&volume) {
             if !name.is_default() && !message.knows_appliances {
                 let reason =
@@ -398,6 +402,10 @@ fn description(state: &State, node: &NodeId, volumes: &[VolumeId]) -> v1::Descri
                 phase: phase(attachment.phase).into(),
             }),
             claim: None,
+            io_limits: attachment
+                .and(volume)
+                .map(|volume| volume.parameters.io_limits.by_name())
+                .unwrap_or_default(),
             trim_interval_seconds: attachment
                 .and(volume)
                 .map_or(0, |volume| volume.parameters.trim_interval_seconds),

@@ -89,6 +89,7 @@ impl OperatorService {
             attachments.iter().filter_map(|one| NodeId::parse(&one.node_id).ok()).collect();
         let reports =
             self.recovery.leader.connection_states(id, &nodes, false, Instant::now() + USAGE_TIMEOUT).await;
+        self.view.add_limit_problems(id, attachments).await;
         for attachment in attachments {
             let report = reports.iter().flatten().find(|(node, _)| node.as_str() == attachment.node_id);
             attachment.usage = report.map(|(_, connection)| usage_text(connection));

@@ -11,7 +11,7 @@ use observer::Observer;
 use proto::node::v1 as node;
 use proto::operator::v1;
 use replica::Replica;
-use state_machine::{ApplianceName, Generation, NodeId, State, Topic, VolumeId};
+use state_machine::{ApplianceName, Generation, IoLimits, NodeId, State, Topic, Volume, VolumeId, truncate};
 use storage::TypeConfig;
 
 use crate::appliance::{self, OPTIONAL_READ_TIMEOUT};
@@ -199,16 +199,37 @@ impl View {
         ledger.nodes().iter().map(message).collect()
     }
 
+    /// Asks the nodes of a volume with I/O limits whether their kernels have them.
+    pub(crate) async fn add_limit_problems(&self, id: &VolumeId, attachments: &mut [v1::Attachment]) {
+        let limited = |state: &State| state.volume(id).filter(|volume| volume.has_io_limits()).cloned();
+        let Some(volume) = self.replica.read_local(limited) else { return };
+        for attachment in attachments {
+            if !attachment.problem.is_empty() {
+                continue;
+            }
+            let Ok(node) = NodeId::parse(&attachment.node_id) else { continue };
+            attachment.problem = match self.sample_of(&node, Instant::now() + IO_TIMEOUT).await {
+                Some(sample) => {
+                    let io = sample.volumes.iter().find(|io| io.volume_id == id.as_str());
+                    io.map(|io| limits_problem(&volume.parameters.io_limits, io, &sample)).unwrap_or_default()
+                }
+                None => "the node has not confirmed the I/O limits".to_owned(),
+            };
+        }
+    }
+
+    async fn sample_of(&self, node: &NodeId, deadline: Instant) -> Option<node::IoSample> {
+        let answer = self.sessions.request_io(node)?;
+        before::<TypeConfig, _>(deadline, answer).await?.ok()
+    }
+
     /// Asks all nodes with volumes at once.
     pub(crate) async fn io(&self, ledger: &State) -> v1::ListIoReply {
         let deadline = Instant::now() + IO_TIMEOUT;
         let nodes = ledger.nodes().keys().filter(|node| ledger.volumes().attached_to(node).next().is_some());
         let nodes = Vec::from_iter(nodes);
-        let ask = |node: &&NodeId| {
-            let answer = self.sessions.request_io(node);
-            async move { before::<TypeConfig, _>(deadline, answer?).await?.ok() }
-        };
-        let samples = join_all(Vec::from_iter(nodes.iter().map(ask))).await;
+        let asked = Vec::from_iter(nodes.iter().map(|node| self.sample_of(node, deadline)));
+        let samples = join_all(asked).await;
         let mut reply = v1::ListIoReply::default();
         for (node, sample) in nodes.into_iter().zip(samples) {
             match sample {
@@ -304,24 +325,48 @@ fn io_of_attachments(ledger: &State, node: &NodeId, sample: &node::IoSample) -> 
         bytes,
         duration_ms,
     };
-    let message = |io: &&node::VolumeIo| v1::VolumeIo {
-        volume_id: io.volume_id.clone(),
-        names: None,
-        node_id: node.to_string(),
-        since_boot_ns: sample.since_boot_ns,
-        read: io.read.map(counters),
-        written: io.written.map(counters),
+    let message = |volume: &Volume| {
+        let io = reported.get(volume.id.as_str())?;
+        Some(v1::VolumeIo {
+            volume_id: io.volume_id.clone(),
+            names: None,
+            node_id: node.to_string(),
+            since_boot_ns: sample.since_boot_ns,
+            read: io.read.map(counters),
+            written: io.written.map(counters),
+            io_limits: volume.parameters.io_limits.by_name(),
+            limits_problem: limits_problem(&volume.parameters.io_limits, io, sample),
+        })
     };
-    ledger
-        .volumes()
-        .attached_to(node)
-        .filter_map(|volume| reported.get(volume.id.as_str()))
-        .map(message)
-        .collect()
+    ledger.volumes().attached_to(node).filter_map(message).collect()
+}
+
+/// Empty if the node's kernel has exactly the wanted limits.
+fn limits_problem(wanted: &IoLimits, io: &node::VolumeIo, sample: &node::IoSample) -> String {
+    let why = match sample.limits_problem.as_deref() {
+        _ if io.io_limits == wanted.to_text() => return String::new(),
+        None => "the node plugin is older than 0.4.0; upgrade it",
+        Some("") => "the node has not applied them yet; if that lasts, see its plugin's log",
+        Some(problem) => problem,
+    };
+    truncate(format!("I/O limits NOT enforced: {why}"))
 }
 
 pub(crate) fn add_written(volumes: &mut [v1::Volume], written: &BTreeMap<VolumeId, u64>) {
     for volume in volumes {
         volume.written_bytes = VolumeId::parse(&volume.id).ok().and_then(|id| written.get(&id).copied());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_older_plugin_is_a_problem_only_for_a_volume_with_limits() {
+        let (io, older) = (node::VolumeIo::default(), node::IoSample::default());
+        assert_eq!(limits_problem(&IoLimits::default(), &io, &older), "");
+        let limits = IoLimits([(state_machine::IoLimit::ReadIops, 100)].into());
+        assert!(limits_problem(&limits, &io, &older).contains("older than 0.4.0"));
     }
 }

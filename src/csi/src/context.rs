@@ -55,7 +55,8 @@ pub fn class_parameters(parameters: &VolumeParameters) -> BTreeMap<String, Strin
         ),
     ];
     let given = optional.into_iter().filter_map(|(key, value)| Some((key, value?)));
-    required.into_iter().chain(given).map(|(key, value)| (key.to_owned(), value)).collect()
+    let limits = parameters.io_limits.0.iter().map(|(limit, rate)| (limit.name(), rate.to_string()));
+    required.into_iter().chain(given).chain(limits).map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 /// The volume context of a new volume; `appliance` is the appliance's management address.

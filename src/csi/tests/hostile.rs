@@ -49,8 +49,7 @@ const HOSTILE: &[&str] = &[
 /// Not checked, because the driver never reads them. A test below proves that.
 const UNREAD: &str = "secrets";
 /// These return UNIMPLEMENTED without parsing the request.
-const NOT_IMPLEMENTED: &[&str] =
-    &["ControllerModifyVolume", "CreateSnapshot", "DeleteSnapshot", "GetSnapshot", "ListSnapshots"];
+const NOT_IMPLEMENTED: &[&str] = &["CreateSnapshot", "DeleteSnapshot", "GetSnapshot", "ListSnapshots"];
 
 type Parse = Box<dyn Fn(&[u8]) -> Result<(), Status>>;
 
@@ -186,6 +185,11 @@ fn controller_rpcs() -> Vec<Rpc> {
         volume_capability: Some(capability()),
         ..Default::default()
     };
+    let modify = v1::ControllerModifyVolumeRequest {
+        volume_id: volume_id(),
+        mutable_parameters: map(&[("writeIops", "500")]),
+        ..Default::default()
+    };
     let delete = v1::DeleteVolumeRequest { volume_id: volume_id(), ..Default::default() };
     let get = v1::ControllerGetVolumeRequest { volume_id: volume_id() };
     vec![
@@ -197,6 +201,7 @@ fn controller_rpcs() -> Vec<Rpc> {
         rpc("ListVolumes", list, parse::ListVolumes::parse),
         rpc("GetCapacity", capacity, move |request| parse::GetCapacity::parse(request, &defaults())),
         rpc("ControllerExpandVolume", expand, parse::ControllerExpand::parse),
+        rpc("ControllerModifyVolume", modify, parse::ControllerModify::parse),
         rpc("ControllerGetVolume", get, parse::ControllerGet::parse),
     ]
 }

@@ -212,7 +212,7 @@ fn unsupported_fields_of_create_volume_are_refused_by_name() {
             request.parameters.insert("compress".to_owned(), "yes".to_owned());
         }),
         ("volume_content_source", |request| request.volume_content_source = Some(Default::default())),
-        ("mutable_parameters", |request| {
+        ("mutable_parameters[iops]", |request| {
             request.mutable_parameters.insert("iops".to_owned(), "100".to_owned());
         }),
         ("parameters[nvmePort]", |request| {

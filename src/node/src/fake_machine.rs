@@ -56,6 +56,11 @@ impl FakeMachine {
         self.directory.join("stat")
     }
 
+    /// In place of `/sys/fs/cgroup`, if a test creates it. The last line of a device in an `io.max` counts.
+    pub(crate) fn cgroups(&self) -> PathBuf {
+        self.directory.join("cgroup")
+    }
+
     /// The time for the journal.
     pub(crate) fn now_ns() -> u64 {
         let now = clock_gettime(ClockId::Monotonic);

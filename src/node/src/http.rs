@@ -1,5 +1,6 @@
 //! HTTP endpoints: `/metrics`, `/healthz` (the process runs) and `/readyz` (the node is registered).
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Router;
@@ -38,7 +39,7 @@ async fn ready(State(observable): State<Observable>) -> (StatusCode, &'static st
 }
 
 async fn scrape(State(observable): State<Observable>) -> Result<String, (StatusCode, String)> {
-    let mut io = IoByVolume::new();
+    let (mut io, mut limits) = (IoByVolume::new(), BTreeMap::new());
     match observable.fabric.connections().await {
         Ok(connections) => {
             observable.metrics.connections(connections.volumes.len());
@@ -46,6 +47,7 @@ async fn scrape(State(observable): State<Observable>) -> Result<String, (StatusC
             let affected = devices.filter(|device| observable.fabric.zeroes_incompletely(device));
             observable.metrics.incomplete_zeroing(affected.count());
             io = volume_io::of_connections(&*observable.fabric, &connections);
+            limits = volume_io::limits(&*observable.fabric, &connections).unwrap_or_default();
         }
         Err(error) => tracing::warn!(%error, "cannot count the connections for this scrape"),
     }
@@ -55,6 +57,7 @@ async fn scrape(State(observable): State<Observable>) -> Result<String, (StatusC
         observable.metrics.certificate_ends("node", ends);
     }
     let claims = observable.claims.of(io.keys().cloned().collect(), &observable.gateway).await;
-    let text = observable.metrics.render().and_then(|text| Ok(text + &metrics::render_io(&io, &claims)?));
+    let text =
+        observable.metrics.render().and_then(|text| Ok(text + &metrics::render_io(&io, &limits, &claims)?));
     text.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }

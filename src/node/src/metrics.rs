@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prometheus::{
-    CounterVec, Encoder, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
-    IntGaugeVec, Opts, Registry, TextEncoder,
+    CounterVec, Encoder, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec,
+    IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
 };
 use proto::node::v1::Claim;
-use state_machine::VolumeId;
+use state_machine::{IoLimit, IoLimits, VolumeId};
 
 use crate::volume_io::IoByVolume;
 
 /// Buckets of all durations, in seconds: from reading a table to formatting a large volume.
 const DURATION_BUCKETS_SECONDS: &[f64] =
     &[0.001, 0.005, 0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0];
+const IO_LABELS: &[&str] = &["volume", "claim_namespace", "claim", "direction"];
 
 #[derive(Debug, Clone)]
 pub(crate) struct Metrics {
@@ -26,6 +27,7 @@ pub(crate) struct Metrics {
     connect_duration: Histogram,
     connections: IntGauge,
     incomplete_zeroing: IntGauge,
+    unenforced_limits: IntGauge,
     step_duration: HistogramVec,
     stale_mounts: IntCounter,
     stale_recoveries: IntCounterVec,
@@ -93,6 +95,11 @@ impl Metrics {
             "Connected volumes on which a large request to write zeros succeeds but leaves old data.",
         )?;
         registry.register(Box::new(incomplete_zeroing.clone()))?;
+        let unenforced_limits = IntGauge::new(
+            "rds_csi_node_unenforced_limit_volumes",
+            "Connected volumes whose I/O limits this node could not set at its last check.",
+        )?;
+        registry.register(Box::new(unenforced_limits.clone()))?;
         let stale_mounts = IntCounter::new(
             "rds_csi_stale_mounts_detected_total",
             "Mounts found whose device is gone, or whose file system has stopped after I/O errors.",
@@ -131,6 +138,7 @@ impl Metrics {
             connect_duration,
             connections,
             incomplete_zeroing,
+            unenforced_limits,
             step_duration,
             stale_mounts,
             stale_recoveries,
@@ -160,6 +168,10 @@ impl Metrics {
 
     pub(crate) fn incomplete_zeroing(&self, volumes: usize) {
         self.incomplete_zeroing.set(i64::try_from(volumes).unwrap_or(i64::MAX));
+    }
+
+    pub(crate) fn unenforced_limits(&self, volumes: usize) {
+        self.unenforced_limits.set(i64::try_from(volumes).unwrap_or(i64::MAX));
     }
 
     pub(crate) fn step(&self, step: &str, took: Duration) {
@@ -196,12 +208,12 @@ impl Metrics {
 /// The kernel's counters, in a registry for one scrape: the series of a volume end when it is disconnected.
 pub(crate) fn render_io(
     volumes: &IoByVolume,
+    limits: &BTreeMap<VolumeId, IoLimits>,
     claims: &BTreeMap<VolumeId, Claim>,
 ) -> Result<String, prometheus::Error> {
     let registry = Registry::new();
     let counters = |name: &str, help: &str| -> Result<CounterVec, prometheus::Error> {
-        let metric =
-            CounterVec::new(Opts::new(name, help), &["volume", "claim_namespace", "claim", "direction"])?;
+        let metric = CounterVec::new(Opts::new(name, help), IO_LABELS)?;
         registry.register(Box::new(metric.clone()))?;
         Ok(metric)
     };
@@ -209,8 +221,26 @@ pub(crate) fn render_io(
     let bytes = counters("rds_csi_volume_io_bytes_total", "Bytes read from and written to a volume.")?;
     let seconds =
         counters("rds_csi_volume_io_seconds_total", "The sum of the durations of reads and writes.")?;
+    let gauges = |name: &str, help: &str| -> Result<GaugeVec, prometheus::Error> {
+        let metric = GaugeVec::new(Opts::new(name, help), IO_LABELS)?;
+        registry.register(Box::new(metric.clone()))?;
+        Ok(metric)
+    };
+    let most_operations =
+        gauges("rds_csi_volume_io_operations_limit", "The kernel's limit of operations a second.")?;
+    let most_bytes = gauges("rds_csi_volume_io_bytes_limit", "The kernel's limit of bytes a second.")?;
     for (volume, io) in volumes {
         let Claim { namespace, name } = claims.get(volume).cloned().unwrap_or_default();
+        for (limit, rate) in limits.get(volume).into_iter().flat_map(|limits| &limits.0) {
+            let (gauge, direction) = match limit {
+                IoLimit::ReadIops => (&most_operations, "read"),
+                IoLimit::WriteIops => (&most_operations, "write"),
+                IoLimit::ReadBytes => (&most_bytes, "read"),
+                IoLimit::WriteBytes => (&most_bytes, "write"),
+            };
+            let labels = [volume.as_str(), &namespace, &name, direction];
+            gauge.with_label_values(&labels).set(*rate as f64);
+        }
         for (direction, counted) in [("read", io.read), ("write", io.written)] {
             let labels = [volume.as_str(), &namespace, &name, direction];
             operations.with_label_values(&labels).inc_by(counted.operations as f64);

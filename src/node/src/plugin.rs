@@ -82,6 +82,7 @@ impl Plugin {
             steps: Steps::new(metrics.clone(), settings.die_after_step),
             metrics,
             key_locks: Arc::default(),
+            limits_outdated: Arc::default(),
         };
         let (directory, interval) =
             (&config.kubelet_directory, Duration::from_secs(config.reconcile_interval_seconds));

@@ -53,6 +53,7 @@ impl NodeVolumes {
             same_key = self.key_lock(&login.appliance).read_owned().await;
             login = self.ask_permission(volume, generation, until).await?;
         }
+        let io_limits = login.io_limits.clone();
         let connect = connect_of(request, login);
         let device = match observed {
             // The fabric checks that the existing connection has the right target and works.
@@ -62,34 +63,49 @@ impl NodeVolumes {
             }
         };
         drop(same_key);
-        let mounted = self.mount_without_stale(&staging, &device).await?;
+        self.stage_device(request, &device, &staging).await?;
+        // Last, because the plugin is a pod too: the limits would slow down its mkfs and fsck.
+        if let Err(error) = self.set_limits(&device, io_limits).await {
+            tracing::warn!(%volume, %error, "I/O limits not enforced");
+            self.limits_outdated.notify_one();
+        }
+        Ok(())
+    }
+
+    async fn stage_device(
+        &self,
+        request: &NodeStage,
+        device: &Device,
+        staging: &Path,
+    ) -> Result<(), NodeError> {
+        let volume = &request.volume;
+        let mounted = self.mount_without_stale(staging, device).await?;
         match request.access_type() {
             AccessType::Block => match mounted {
-                Some(entry) if entry.is_of(&device) => {
-                    Err(NodeError::incompatible(volume, &staging, &describe(&entry), "a block device"))
+                Some(entry) if entry.is_of(device) => {
+                    Err(NodeError::incompatible(volume, staging, &describe(&entry), "a block device"))
                 }
                 // It would hide the links to the block targets.
-                Some(entry) => Err(NodeError::other_device(volume, &staging, &entry.device)),
+                Some(entry) => Err(NodeError::other_device(volume, staging, &entry.device)),
                 None => Ok(()),
             },
             AccessType::Mount { fs_type } => {
-                if let Some(target) = self.block_targets(&staging, &device).await?.live.first() {
+                if let Some(target) = self.block_targets(staging, device).await?.live.first() {
                     let existing = format!("a block device, published at {}", target.display());
-                    return Err(NodeError::incompatible(volume, &staging, &existing, "a file system"));
+                    return Err(NodeError::incompatible(volume, staging, &existing, "a file system"));
                 }
                 let options = options_of(request, fs_type);
                 match mounted {
-                    Some(entry) if entry.is_of(&device) => {
+                    Some(entry) if entry.is_of(device) => {
                         check_same_mount(volume, &entry, &options, is_read_only_copy(request))?
                     }
-                    Some(entry) => return Err(NodeError::other_device(volume, &staging, &entry.device)),
-                    None => self.mount_file_system(request, &device, &staging, options.clone()).await?,
+                    Some(entry) => return Err(NodeError::other_device(volume, staging, &entry.device)),
+                    None => self.mount_file_system(request, device, staging, options.clone()).await?,
                 }
                 // Kubernetes does not know that a copy may be larger than its source, and requests no expansion.
                 if request.context.is_copy
                     && !options.read_only
-                    && let Err(error) =
-                        self.counted("grow", self.mounts.grow(&device, &staging, fs_type)).await
+                    && let Err(error) = self.counted("grow", self.mounts.grow(device, staging, fs_type)).await
                 {
                     // The data is intact, and a full file system may need a pod to free space first.
                     tracing::warn!(%volume, %error, "cannot grow the copied file system; the next stage retries");
@@ -216,7 +232,7 @@ fn other_file_system(found: FsType, wanted: FsType, is_copy: bool) -> String {
     format!("it has {found}, but {wanted} was requested; {advice}")
 }
 
-fn connect_of(request: &NodeStage, Login { appliance, key }: Login) -> Connect {
+fn connect_of(request: &NodeStage, Login { appliance, key, .. }: Login) -> Connect {
     let parameters = &request.context.parameters;
     Connect {
         volume: request.volume.clone(),

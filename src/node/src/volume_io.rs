@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use proto::node::v1::{self, Claim, IoCounters};
-use state_machine::VolumeId;
+use state_machine::{IoLimits, VolumeId};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::fabric::{Connections, Device, DeviceId, Fabric};
 use crate::gateway::Gateway;
+use crate::io_max::IoMax;
 use crate::sysfs::names_in;
 
 /// The unit of a device's `stat`, whatever its block size.
@@ -57,13 +59,30 @@ pub(crate) fn of_connections(fabric: &dyn Fabric, connections: &Connections) -> 
     fabric.io_counters(&Vec::from_iter(devices))
 }
 
-pub(crate) fn to_message(since_boot_ns: u64, volumes: IoByVolume) -> v1::IoSample {
+/// The limits that the kernel has for these connections, or why it can have none.
+pub(crate) fn limits(
+    fabric: &dyn Fabric,
+    connections: &Connections,
+) -> io::Result<BTreeMap<VolumeId, IoLimits>> {
+    let io_max = IoMax::read(fabric)?;
+    let devices = connections.volumes.iter().filter_map(|connection| connection.device.as_ref());
+    Ok(devices.map(|device| (device.volume.clone(), io_max.of(&device.id))).collect())
+}
+
+pub(crate) fn to_message(
+    since_boot_ns: u64,
+    volumes: IoByVolume,
+    limits: io::Result<BTreeMap<VolumeId, IoLimits>>,
+) -> v1::IoSample {
+    let limits_problem = Some(limits.as_ref().err().map(ToString::to_string).unwrap_or_default());
+    let limits = limits.unwrap_or_default();
     let message = |(volume, io): (VolumeId, VolumeIo)| v1::VolumeIo {
+        io_limits: limits.get(&volume).map(IoLimits::to_text).unwrap_or_default(),
         volume_id: volume.into(),
         read: Some(io.read),
         written: Some(io.written),
     };
-    v1::IoSample { since_boot_ns, volumes: volumes.into_iter().map(message).collect() }
+    v1::IoSample { since_boot_ns, limits_problem, volumes: volumes.into_iter().map(message).collect() }
 }
 
 /// [`Fabric::io_counters`] for block devices.

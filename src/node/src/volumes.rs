@@ -10,7 +10,7 @@ use std::sync::Arc;
 use csi::parse::NodePath;
 use parking_lot::Mutex;
 use state_machine::{ApplianceName, Generation, Nqn, VolumeId};
-use tokio::sync::RwLock;
+use tokio::sync::{Notify, RwLock};
 
 use crate::fabric::{Connect, Device, DeviceId, Fabric, Observed};
 use crate::gateway::Gateway;
@@ -30,6 +30,8 @@ pub(crate) struct NodeVolumes {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) metrics: Metrics,
     pub(crate) steps: Steps,
+    /// Starts the next comparison with the ledger at once.
+    pub(crate) limits_outdated: Arc<Notify>,
     /// See [`Self::key_lock`].
     pub(crate) key_locks: Arc<Mutex<BTreeMap<ApplianceName, Arc<RwLock<()>>>>>,
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use proto::operator::v1::{IoCounters, ListIoReply, ListIoRequest, Names, VolumeIo};
 use serde::Serialize;
+use state_machine::{IoLimit, IoLimits};
 
 use super::select::{self, Selection};
 use super::{Access, call};
@@ -32,6 +33,29 @@ struct Row {
     node_id: String,
     read: Rate,
     written: Rate,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    io_limits: BTreeMap<String, u64>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    limits_problem: String,
+}
+
+impl Row {
+    /// The kernel does not count throttled requests, so this shows how much of each limit is used.
+    fn use_of_limits(&self) -> String {
+        if !self.limits_problem.is_empty() {
+            return self.limits_problem.clone();
+        }
+        let describe = |(limit, most): (IoLimit, u64)| {
+            let (used, shown) = match limit {
+                IoLimit::ReadIops => (self.read.operations_per_second, format!("{most} reads")),
+                IoLimit::WriteIops => (self.written.operations_per_second, format!("{most} writes")),
+                IoLimit::ReadBytes => (self.read.bytes_per_second, units::size(most) + " read"),
+                IoLimit::WriteBytes => (self.written.bytes_per_second, units::size(most) + " written"),
+            };
+            format!("{} % of {shown}", used.saturating_mul(100) / most.max(1))
+        };
+        Vec::from_iter(IoLimits::from_names(&self.io_limits).0.into_iter().map(describe)).join(", ")
+    }
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -67,6 +91,8 @@ fn between(before: ListIoReply, after: ListIoReply) -> Top {
             node_id: now.node_id.clone(),
             read: rate(then.read?, now.read?, seconds)?,
             written: rate(then.written?, now.written?, seconds)?,
+            io_limits: now.io_limits.clone(),
+            limits_problem: now.limits_problem.clone(),
         })
     };
     let mut volumes = Vec::from_iter(after.volumes.iter().filter_map(row));
@@ -104,7 +130,7 @@ pub(super) fn render(top: &Top, selection: &Selection) -> String {
         "WRITE TIME",
     ]);
     let latency = |rate: &Rate| rate.latency_ms.map(|ms| format!("{ms:.2} ms")).unwrap_or_default();
-    for Row { volume_id, names, node_id, read, written } in &top.volumes {
+    for Row { volume_id, names, node_id, read, written, .. } in &top.volumes {
         table.row([
             if names.is_some() { select::claim(names.as_ref()) } else { volume_id.clone() },
             select::vms(names.as_ref()),
@@ -116,6 +142,10 @@ pub(super) fn render(top: &Top, selection: &Selection) -> String {
             units::rounded_size(written.bytes_per_second),
             latency(written),
         ]);
+    }
+    let limits = top.volumes.iter().map(Row::use_of_limits);
+    if limits.clone().any(|cell| !cell.is_empty()) {
+        table.insert_column(usize::MAX, "LIMITS/S", limits);
     }
     let mut text = table.render_or(&selection.nothing("connected volume"));
     if !top.silent_node_ids.is_empty() {
@@ -139,8 +169,17 @@ mod tests {
             since_boot_ns: at_seconds * 1_000_000_000,
             read: Some(IoCounters { operations: reads, bytes: reads * 4_096, duration_ms: reads * 2 }),
             written: Some(IoCounters::default()),
-            names: None,
+            ..VolumeIo::default()
         }
+    }
+
+    #[test]
+    fn a_limit_is_shown_with_its_use() {
+        let reply = |io| ListIoReply { volumes: vec![io], ..ListIoReply::default() };
+        let io_limits = [("readIops".to_owned(), 50), ("writeBytesPerSecond".to_owned(), 1 << 20)].into();
+        let top = between(reply(io("a", 10, 0)), reply(VolumeIo { io_limits, ..io("a", 12, 98) }));
+        let text = render(&top, &Selection::default());
+        assert!(text.ends_with("98 % of 50 reads, 0 % of 1 MiB written\n"), "{text}");
     }
 
     #[test]

@@ -170,7 +170,10 @@ impl Facts<'_> {
         let fs_type = FsType::parse(&csi.fs_type).filter(|_| !csi.fs_type.is_empty()).or(given.fs_type);
         let given = ClassParameters { fs_type, ..given.clone() };
         let parameters = match known {
-            Some(known) => given.or(known.parameters.clone()),
+            // The ledger's I/O limits are newer than those of the creation.
+            Some(known) => {
+                ClassParameters { io_limits: BTreeMap::new(), ..given }.or(known.parameters.clone())
+            }
             None => {
                 VolumeParameters { is_read_only: context.is_read_only, ..given.or_defaults(self.defaults) }
             }
@@ -242,6 +245,13 @@ impl Facts<'_> {
                  up a lost connection at once"
                     .to_owned(),
             );
+        }
+        if volume.spec.has_attributes_class
+            && self.state.volume(id).is_none_or(|known| self.state.is_inherited(known.generation))
+        {
+            let warning =
+                "its I/O limits may be outdated; apply its VolumeAttributesClass again (docs/io-limits.md)";
+            row.warnings.push(warning.to_owned());
         }
         row.warnings.extend(disk.hazard.clone());
     }

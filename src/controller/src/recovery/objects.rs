@@ -36,6 +36,7 @@ pub(super) struct VolumeSpec {
     pub(super) capacity: BTreeMap<String, String>,
     pub(super) access_modes: Vec<String>,
     pub(super) volume_mode: String,
+    pub(super) has_attributes_class: bool,
 }
 
 #[derive(Debug, Clone, Deserialize)]

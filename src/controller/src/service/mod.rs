@@ -119,7 +119,7 @@ fn invalid_nqn(volume: &VolumeId, error: &IdError) -> Status {
     Status::failed_precondition(format!("volume {volume}: its NQN {error}"))
 }
 
-const CAPABILITIES: [rpc::Type; 8] = [
+const CAPABILITIES: [rpc::Type; 9] = [
     rpc::Type::CreateDeleteVolume,
     rpc::Type::PublishUnpublishVolume,
     rpc::Type::ListVolumes,
@@ -127,6 +127,7 @@ const CAPABILITIES: [rpc::Type; 8] = [
     rpc::Type::GetVolume,
     rpc::Type::GetCapacity,
     rpc::Type::ExpandVolume,
+    rpc::Type::ModifyVolume,
     rpc::Type::SingleNodeMultiWriter,
 ];
 
@@ -258,9 +259,9 @@ impl<P: Platform> Controller for ControllerService<P> {
 
     async fn controller_modify_volume(
         &self,
-        _: Request<v1::ControllerModifyVolumeRequest>,
+        request: Request<v1::ControllerModifyVolumeRequest>,
     ) -> Result<Response<v1::ControllerModifyVolumeResponse>, Status> {
-        Err(Status::unimplemented("ControllerModifyVolume is not supported by this driver"))
+        rpc!(self, "controller_modify_volume", do_modify_volume, request)
     }
 }
 

@@ -253,6 +253,19 @@ impl<P: Platform> ControllerService<P> {
         })
     }
 
+    /// Does not wait for the nodes: one that is away must not block the change for the others.
+    pub(super) async fn do_modify_volume(
+        &self,
+        request: v1::ControllerModifyVolumeRequest,
+        deadline: Instant,
+    ) -> Result<v1::ControllerModifyVolumeResponse, Status> {
+        let parse::ControllerModify { volume, changes } = parse::ControllerModify::parse(&request)?;
+        let command = Command::ChangeIoLimits { volume: volume.clone(), changes: changes.clone() };
+        accepted(self.propose(command, deadline).await?)?;
+        tracing::info!(%volume, ?changes, "I/O limits changed");
+        Ok(v1::ControllerModifyVolumeResponse {})
+    }
+
     /// A linearizable read of the volume; NOT_FOUND if it does not exist.
     pub(super) async fn read_volume(&self, id: &VolumeId, deadline: Instant) -> Result<Volume, Status> {
         let volume = self.read(deadline, |state| state.volume(id).cloned()).await?;

@@ -9,7 +9,7 @@ use futures::channel::{mpsc, oneshot};
 use parking_lot::{Mutex, MutexGuard};
 use proto::node::v1;
 use replica::{ProposeError, Replica};
-use state_machine::{ApplianceName, BootId, Command, NodeId, Response, State, VolumeId};
+use state_machine::{ApplianceName, BootId, Command, IoLimits, NodeId, Response, State, VolumeId};
 use tokio::sync::{Notify, Semaphore, watch};
 use tonic::Status;
 
@@ -74,6 +74,8 @@ struct Inner {
     versions: BTreeMap<SessionId, String>,
     /// Outlives a session, as a node's connections do.
     route_sources: BTreeMap<NodeId, BTreeSet<IpAddr>>,
+    /// The limited volumes of a session's node, as of its last notice.
+    announced_limits: BTreeMap<SessionId, Vec<(VolumeId, IoLimits)>>,
     last_session: u64,
 }
 
@@ -122,8 +124,25 @@ impl<P: Platform> NodeSessions<P> {
     pub(super) fn receive(&self, session: SessionId, node: &NodeId, report: Report) {
         self.shared.metrics.session_report();
         self.step(Event::ReportReceived { session, node: node.clone(), report });
+        self.announce_limits(session, node);
         self.shared.changed.notify_waiters();
         self.shared.reports.send_modify(|reports| *reports += 1);
+    }
+
+    /// A node that misses the notice finds the change at its next regular comparison with the ledger.
+    fn announce_limits(&self, session: SessionId, node: &NodeId) {
+        let limits = self.shared.replica.read_local(|state| {
+            let limited = state.volumes().attached_to(node).filter(|volume| volume.has_io_limits());
+            Vec::from_iter(limited.map(|volume| (volume.id.clone(), volume.parameters.io_limits.clone())))
+        });
+        let mut inner = self.lock();
+        if inner.announced_limits.get(&session).map_or(limits.is_empty(), |last| *last == limits) {
+            return;
+        }
+        let notice = v1::LeaderOrder { has_new_limits: true, ..v1::LeaderOrder::default() };
+        if inner.outgoing.get_mut(&session).is_some_and(|orders| orders.try_send(Ok(notice)).is_ok()) {
+            inner.announced_limits.insert(session, limits);
+        }
     }
 
     /// The node is not silent, and has until the session's timeout for its next report.
@@ -136,6 +155,7 @@ impl<P: Platform> NodeSessions<P> {
         self.lock().outgoing.remove(&session);
         self.lock().io_wanted.remove(&session);
         self.lock().versions.remove(&session);
+        self.lock().announced_limits.remove(&session);
         self.shared.changed.notify_waiters();
     }
 

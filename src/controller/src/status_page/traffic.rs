@@ -134,6 +134,7 @@ mod tests {
             since_boot_ns: at_seconds * 1_000_000_000,
             read: Some(v1::IoCounters { bytes, ..Default::default() }),
             written: Some(v1::IoCounters::default()),
+            ..Default::default()
         }
     }
 

@@ -4,13 +4,14 @@ use std::fmt::Display;
 
 use proto::csi::v1;
 use state_machine::{
-    AccessMode, AppliancePath, AttachmentMode, ByteSize, FsType, IdError, MAX_VOLUME_ID_BYTES, NodeId,
-    Source, VolumeId, VolumeName, VolumeParameters,
+    AccessMode, AppliancePath, AttachmentMode, ByteSize, FsType, IdError, IoLimitChanges,
+    MAX_VOLUME_ID_BYTES, NodeId, Source, VolumeId, VolumeName, VolumeParameters,
 };
 
 use super::capability::CapabilityError;
 use super::capacity::MinSize;
 use super::field::{check_ignored_value, check_key, id, quoted};
+use super::io_limits::mutable_parameters;
 use super::snapshots::content_source;
 use super::volume_name::volume_name;
 use super::{Access, Capability, ClassDefaults, ClassParameters, RequestError, SizeRange};
@@ -54,7 +55,7 @@ impl CreateVolume {
         parameters.check_nvme_address("parameters", defaults)?;
         parameters.fs_type = one_fs_type(&capabilities, parameters.fs_type)?;
         let source = request.volume_content_source.as_ref().map(content_source).transpose()?;
-        refuse_mutable_parameters(&request.mutable_parameters)?;
+        parameters.io_limits.extend(mutable_parameters(&request.mutable_parameters)?);
         if let Some(requirement) = &request.accessibility_requirements {
             // The Controller service checks whether they match the appliance's topology.
             check_topologies("accessibility_requirements.requisite", &requirement.requisite)?;
@@ -188,9 +189,10 @@ impl ValidateCapabilities {
             Err(CapabilityError::Unsupported(reason)) => Err(reason.to_string()),
             Err(CapabilityError::Malformed(error)) => return Err(error),
         };
-        let parameters = ClassParameters::parse("parameters", &request.parameters)?;
-        let context = VolumeContext::parse("volume_context", &request.volume_context, &volume)?;
-        refuse_mutable_parameters(&request.mutable_parameters)?;
+        let mut parameters = ClassParameters::parse("parameters", &request.parameters)?;
+        let mut context = VolumeContext::parse("volume_context", &request.volume_context, &volume)?;
+        context.parameters.io_limits.clear();
+        parameters.io_limits.extend(mutable_parameters(&request.mutable_parameters)?);
         Ok(Self { volume, capabilities, parameters, context })
     }
 }
@@ -277,6 +279,19 @@ impl ControllerExpand {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ControllerModify {
+    pub volume: VolumeId,
+    pub changes: IoLimitChanges,
+}
+
+impl ControllerModify {
+    pub fn parse(request: &v1::ControllerModifyVolumeRequest) -> Result<Self, RequestError> {
+        let volume = volume_id(&request.volume_id)?;
+        Ok(Self { volume, changes: mutable_parameters(&request.mutable_parameters)? })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ControllerGet {
     pub volume: VolumeId,
 }
@@ -323,17 +338,6 @@ fn one_fs_type(capabilities: &[Capability], class: Option<FsType>) -> Result<Opt
         }
     }
     Ok(agreed)
-}
-
-fn refuse_mutable_parameters(
-    parameters: &std::collections::BTreeMap<String, String>,
-) -> Result<(), RequestError> {
-    if parameters.is_empty() {
-        return Ok(());
-    }
-    let problem =
-        "is not supported: the parameters of a volume cannot be changed; do not use a VolumeAttributesClass";
-    Err(RequestError::invalid("mutable_parameters", problem))
 }
 
 fn check_topologies(field: &str, topologies: &[v1::Topology]) -> Result<(), RequestError> {

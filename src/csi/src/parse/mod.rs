@@ -10,6 +10,7 @@ mod capability;
 mod capacity;
 mod controller;
 mod field;
+mod io_limits;
 mod mount_flag;
 mod node;
 mod node_path;
@@ -25,8 +26,8 @@ pub use block_list::BlockList;
 pub use capability::{Access, Capability};
 pub use capacity::{DEFAULT_VOLUME_BYTES, SizeRange};
 pub use controller::{
-    ControllerExpand, ControllerGet, ControllerPublish, ControllerUnpublish, CreateVolume, DeleteVolume,
-    GetCapacity, ListVolumes, Page, ValidateCapabilities, list_token,
+    ControllerExpand, ControllerGet, ControllerModify, ControllerPublish, ControllerUnpublish, CreateVolume,
+    DeleteVolume, GetCapacity, ListVolumes, Page, ValidateCapabilities, list_token,
 };
 pub(crate) use field::{check_ignored_value, check_key, flag, id, number};
 pub use mount_flag::{MAX_MOUNT_FLAGS, MountFlag};

@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 
 use state_machine::{
-    AppliancePath, FsType, HostAddress, MAX_MIGRATION_TIMEOUT_SECONDS, MIN_MIGRATION_TIMEOUT_SECONDS,
-    MkfsOptions, VolumeParameters,
+    AppliancePath, FsType, HostAddress, IoLimit, IoLimitChanges, MAX_MIGRATION_TIMEOUT_SECONDS,
+    MIN_MIGRATION_TIMEOUT_SECONDS, MkfsOptions, VolumeParameters,
 };
 
 use super::RequestError;
 use super::address::host_address;
 use super::field::{check_key, flag, id, number, quoted};
+use super::io_limits::rate;
 use crate::context::class_parameters;
 use crate::mkfs;
 
@@ -27,6 +28,8 @@ const MAX_PERIOD_SECONDS: u32 = 31_536_000;
 
 /// The names of the parameters. The volume context has them, too, except `fsType`.
 pub(crate) mod keys {
+    use state_machine::IoLimit;
+
     pub(crate) const VOLUME_PATH: &str = "volumePath";
     pub(crate) const NVME_ADDRESS: &str = "nvmeAddress";
     pub(crate) const NVME_PORT: &str = "nvmePort";
@@ -47,7 +50,7 @@ pub(crate) mod keys {
     pub(crate) const POOLS: &str = "pools";
     pub(crate) const POOL_SELECTOR: &str = "poolSelector";
 
-    pub(super) const ALL: [&str; 15] = [
+    pub(crate) const ALL: [&str; 19] = [
         VOLUME_PATH,
         NVME_ADDRESS,
         NVME_PORT,
@@ -63,6 +66,10 @@ pub(crate) mod keys {
         PREALLOCATED,
         TRIM_INTERVAL,
         TRASH,
+        IoLimit::ReadIops.name(),
+        IoLimit::WriteIops.name(),
+        IoLimit::ReadBytes.name(),
+        IoLimit::WriteBytes.name(),
     ];
 }
 
@@ -122,6 +129,8 @@ pub struct ClassParameters {
     pub trim_interval_seconds: Option<u32>,
     /// 0 means that a deleted volume is not kept.
     pub trash_seconds: Option<u32>,
+    /// A volume context has those of the creation, which may have changed since.
+    pub io_limits: IoLimitChanges,
 }
 
 impl ClassParameters {
@@ -193,7 +202,10 @@ impl ClassParameters {
                 self.trim_interval_seconds = Some(number(&field, value, 0, MAX_PERIOD_SECONDS)?)
             }
             keys::TRASH => self.trash_seconds = Some(number(&field, value, 0, MAX_PERIOD_SECONDS)?),
-            _ => return Ok(false),
+            _ => {
+                let Some(limit) = IoLimit::named(key) else { return Ok(false) };
+                self.io_limits.insert(limit, rate(&field, limit, value)?);
+            }
         }
         Ok(true)
     }
@@ -254,6 +266,7 @@ impl ClassParameters {
             trim_interval_seconds: self.trim_interval_seconds.unwrap_or(own.trim_interval_seconds),
             trash_seconds: self.trash_seconds.or(own.trash_seconds),
             is_read_only: own.is_read_only,
+            io_limits: own.io_limits.with(&self.io_limits),
         }
     }
 
@@ -288,7 +301,9 @@ impl ClassParameters {
             (keys::TRIM_INTERVAL, differs(&self.trim_interval_seconds, &volume.trim_interval_seconds)),
             (keys::TRASH, differs_or_lacks(&self.trash_seconds, &volume.trash_seconds)),
         ];
-        rows.into_iter().find_map(|(key, differs)| differs.then_some(key))
+        let limits =
+            self.io_limits.iter().map(|(limit, rate)| (limit.name(), *rate != volume.io_limits.get(*limit)));
+        rows.into_iter().chain(limits).find_map(|(key, differs)| differs.then_some(key))
     }
 
     /// The first difference with both values, for an error message.
@@ -387,6 +402,7 @@ mod tests {
             ("preallocated", "yes"),
             ("trimIntervalSeconds", "-1"),
             ("trimIntervalSeconds", "1d"),
+            ("readIops", "0"),
             ("nvmeport", "4420"),
         ] {
             match parse(&[(key, value)]) {
@@ -414,6 +430,7 @@ mod tests {
             ("sameVmCheck", "false"),
             ("preallocated", "true"),
             ("trimIntervalSeconds", "3600"),
+            ("writeIops", "500"),
         ] {
             let given = parse(&[(key, value)]).unwrap();
             assert_eq!(given.first_difference(&volume), Some(key));

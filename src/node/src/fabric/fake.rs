@@ -201,6 +201,10 @@ impl Fabric for FakeFabric {
         Ok(exports)
     }
 
+    fn cgroups(&self) -> Option<PathBuf> {
+        Some(self.machine.cgroups())
+    }
+
     fn io_counters(&self, devices: &[Device]) -> IoByVolume {
         let counters = |device: &Device| {
             let stat = std::fs::read_to_string(self.machine.stats().join(device.volume.as_str()));

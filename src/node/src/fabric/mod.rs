@@ -210,6 +210,11 @@ pub trait Fabric: Send + Sync + 'static {
     /// The I/O of each device since it was connected. A device whose counters cannot be read is left out.
     fn io_counters(&self, devices: &[Device]) -> IoByVolume;
 
+    /// Where the cgroups are mounted, if the devices can have I/O limits. A loop device cannot: its limits would outlast its volume.
+    fn cgroups(&self) -> Option<PathBuf> {
+        None
+    }
+
     /// Whether [`Connect::key`] can be used. Simulated fabrics ignore it.
     fn can_authenticate(&self) -> bool {
         true

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use proto::node::v1::{AttachmentPhase, Claim, DescribeVolumesReply, VolumeDescription};
-use state_machine::{Generation, VolumeId};
+use state_machine::{Generation, IoLimits, VolumeId};
 
 /// A volume's state in the ledger, for this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +26,8 @@ pub(crate) struct Described {
     pub(crate) claims: BTreeMap<VolumeId, Claim>,
     /// In seconds, of the volumes that are trimmed.
     pub(crate) trim_intervals: BTreeMap<VolumeId, NonZeroU32>,
+    /// Of each volume that is attached to this node.
+    pub(crate) io_limits: BTreeMap<VolumeId, IoLimits>,
 }
 
 impl Described {
@@ -40,6 +42,9 @@ impl Described {
         }
         for (volume, described) in requested.iter().zip(reply.volumes) {
             self.states.insert(volume.clone(), state_of(volume, &described)?);
+            if described.attachment.is_some() {
+                self.io_limits.insert(volume.clone(), IoLimits::from_names(&described.io_limits));
+            }
             self.claims.extend(described.claim.map(|claim| (volume.clone(), claim)));
             let interval = NonZeroU32::new(described.trim_interval_seconds);
             self.trim_intervals.extend(interval.map(|seconds| (volume.clone(), seconds)));

@@ -18,7 +18,7 @@ use proto::node::v1::{
     CheckExportRequest, DescribeVolumesRequest, GetLabelsRequest, PermitConnectRequest, RefreshKeyRequest,
     ReportDisconnectedRequest,
 };
-use state_machine::{ApplianceName, BootId, Generation, HostKey, NodeId, NodeMoment, VolumeId};
+use state_machine::{ApplianceName, BootId, Generation, HostKey, IoLimits, NodeId, NodeMoment, VolumeId};
 use tasks::{sleep_until, timeout};
 use thiserror::Error;
 use tokio::sync::watch;
@@ -74,11 +74,12 @@ pub(crate) enum Permission {
     Refused { reason: String },
 }
 
-/// How the node presents itself to a volume's appliance.
+/// How the node presents itself to a volume's appliance, and how much it may ask of it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Login {
     pub(crate) appliance: ApplianceName,
     pub(crate) key: Option<HostKey>,
+    pub(crate) io_limits: IoLimits,
 }
 
 /// A client of one replica.
@@ -150,6 +151,7 @@ impl Gateway {
             Permission::Granted(Login {
                 appliance: parse_appliance(&answer.appliance)?,
                 key: parse_key(answer.key)?,
+                io_limits: IoLimits::from_names(&answer.io_limits),
             })
         } else {
             Permission::Refused { reason: answer.reason }

@@ -33,7 +33,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tasks::sleep;
+use tasks::timeout;
 use tokio::sync::watch;
 
 use crate::operations::Operations;
@@ -83,17 +83,16 @@ impl Reconciler {
         let work = async {
             self.volumes.gateway.wait_until_registered().await;
             loop {
-                let pause = match self.find(&mut observer).await {
-                    Ok(findings) => {
-                        self.repair_all(findings, &mut reports).await;
-                        self.interval
-                    }
-                    Err(error) => {
-                        reports.check_failed(error.to_string());
-                        self.interval.min(Duration::from_millis(RETRY_MS))
-                    }
+                let needs_retry = self.check(&mut observer, &mut reports).await.unwrap_or_else(|error| {
+                    reports.check_failed(error.to_string());
+                    true
+                });
+                let pause = if needs_retry {
+                    self.interval.min(Duration::from_millis(RETRY_MS))
+                } else {
+                    self.interval
                 };
-                sleep(pause).await;
+                timeout(pause, self.volumes.limits_outdated.notified()).await.ok();
             }
         };
         tokio::select! {
@@ -104,14 +103,15 @@ impl Reconciler {
     }
 
     /// Reads the node before the ledger: a volume that was connected by then had its permission before, so
-    /// the ledger shows it.
-    async fn find(&self, observer: &mut Observer) -> Result<Vec<Finding>, NodeError> {
+    /// the ledger shows it. Returns whether the check should be repeated soon.
+    async fn check(&self, observer: &mut Observer, reports: &mut Reports) -> Result<bool, NodeError> {
         let facts: NodeFacts = observer.observe().await?;
         let asked: Vec<_> = facts.volumes().into_iter().collect();
         let until = tasks::now() + Duration::from_millis(DESCRIBE_LIMIT_MS);
         let ledger = self.volumes.gateway.describe(&asked, until).await?;
         self.trim_intervals.send_replace(ledger.trim_intervals.clone());
-        Ok(plan(&facts, &ledger))
+        self.repair_all(plan(&facts, &ledger), reports).await;
+        self.volumes.correct_limits(&self.operations, &ledger.io_limits).await
     }
 
     async fn repair_all(&self, findings: Vec<Finding>, reports: &mut Reports) {

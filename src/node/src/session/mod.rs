@@ -195,6 +195,7 @@ impl Session {
                         self.observer.volumes.gateway.prefer(leader);
                         self.probes.answer(probe, &session.reports);
                     }
+                    Ok(Some(order)) if order.has_new_limits => self.observer.volumes.limits_outdated.notify_one(),
                     Ok(Some(order)) if order.wants_io => self.send_io(&session).await,
                     Ok(Some(order)) if !order.changing_pair.is_empty() => self.follow(&order.changing_pair),
                     Ok(Some(order)) => {
@@ -271,7 +272,9 @@ impl Session {
         let NodeVolumes { fabric, identity, .. } = &self.observer.volumes;
         let Ok(connections) = fabric.connections().await else { return };
         let counters = volume_io::of_connections(&**fabric, &connections);
-        let io = Some(volume_io::to_message(identity.moment().since_boot_ns, counters));
+        let since_boot_ns = identity.moment().since_boot_ns;
+        let io =
+            Some(volume_io::to_message(since_boot_ns, counters, volume_io::limits(&**fabric, &connections)));
         let node_id = identity.node.to_string();
         let _ =
             session.reports.try_send(NodeReport { node_id, is_receipt: true, io, ..NodeReport::default() });

@@ -56,6 +56,7 @@ struct Spec {
     #[serde(deserialize_with = "list")]
     access_modes: Vec<String>,
     volume_mode: String,
+    volume_attributes_class_name: Option<IgnoredAny>,
     attacher: Option<String>,
     driver: Option<String>,
     node_name: Option<String>,
@@ -133,10 +134,11 @@ impl Kept<'_> {
         if has_long_name {
             return Err(invalid(&format!("its name or volumeHandle has more than {MAX_NAME_BYTES} bytes")));
         }
+        let has_attributes_class = spec.volume_attributes_class_name.is_some();
         let Spec { csi, capacity, access_modes, volume_mode, node_name, source, .. } = spec;
         match (kind, node_name.zip(source)) {
             (Kind::PersistentVolume, _) => {
-                let spec = VolumeSpec { csi, capacity, access_modes, volume_mode };
+                let spec = VolumeSpec { csi, capacity, access_modes, volume_mode, has_attributes_class };
                 self.objects.volumes.push(PersistentVolume { metadata, spec });
             }
             (Kind::VolumeAttachment, Some((node_name, source))) => {

@@ -41,6 +41,7 @@ mod zeroing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -382,6 +383,10 @@ impl Fabric for NvmeFabric {
 
     fn io_counters(&self, devices: &[Device]) -> volume_io::IoByVolume {
         volume_io::from_sysfs(&self.machine.tree.sysfs, devices)
+    }
+
+    fn cgroups(&self) -> Option<PathBuf> {
+        Some(self.machine.tree.sysfs.join("fs/cgroup"))
     }
 
     fn zeroes_incompletely(&self, device: &Device) -> bool {

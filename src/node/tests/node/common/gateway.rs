@@ -270,14 +270,12 @@ impl NodeGateway for ScriptedGateway {
             Some(Answer::Accept) | None => Ok(Response::new(PermitConnectReply {
                 stands: true,
                 reason: String::new(),
-                key: None,
-                appliance: Default::default(),
+                ..PermitConnectReply::default()
             })),
             Some(Answer::Refused(reason)) => Ok(Response::new(PermitConnectReply {
                 stands: false,
                 reason: reason.to_owned(),
-                key: None,
-                appliance: Default::default(),
+                ..PermitConnectReply::default()
             })),
             Some(Answer::OtherBoot(_)) => panic!("this is not an answer to a permit"),
             Some(Answer::Error(code, reason)) => Err(Status::new(code, reason)),
