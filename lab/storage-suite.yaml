@@ -2,6 +2,9 @@
 StorageClass:
   # Not rds-ext4: the suite sets the file system itself.
   FromExistingClassName: rds-vm
+# Create it first: docs/io-limits.md.
+VolumeAttributesClass:
+  FromExistingClassName: rds-slow
 # These two, and the capabilities for copies, do not apply to RouterOS.
 SnapshotClass:
   FromExistingClassName: rds
@@ -42,5 +45,6 @@ DriverInfo:
     # ReadWriteMany is only for a VM that migrates.
     RWX: false
   StressTestOptions: {NumPods: 6, NumRestarts: 3}
+  VolumeModifyStressTestOptions: {NumPods: 3}
   VolumeSnapshotStressTestOptions: {NumPods: 4, NumSnapshots: 5}
   VolumeGroupSnapshotStressTestOptions: {NumPods: 3, NumSnapshots: 3}

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, ZONE};
 use crate::program::{built, run as run_command, tree};
-use crate::{images, linux};
+use crate::{driver, images, linux};
 
 const PAGE: &str = "lab/storage-suite.md";
 const SUITE: &str = "External Storage";
@@ -27,6 +27,10 @@ pub(crate) async fn run(cluster: &mut Cluster, patterns: &[String]) -> Result<()
     let is_late = "storageClasses[2].volumeBindingMode=WaitForFirstConsumer";
     let settings = [&topology, "node.maxVolumes=20", default_is_xfs, is_late];
     linux::install_first(cluster, &settings).context("the installation")?;
+    cluster.apply(&[json!({
+        "apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttributesClass", "metadata": {"name": "rds-slow"},
+        "driverName": driver::NAME, "parameters": {"writeIops": "500", "writeBytesPerSecond": "50Mi"},
+    })])?;
 
     let page = fs::read_to_string(tree().join(PAGE))?;
     let report = cluster.logs().join("suite.json");

@@ -12,7 +12,7 @@ use proto::csi::v1::{
     ListVolumesRequest, ListVolumesResponse, ProbeRequest, ProbeResponse, ValidateVolumeCapabilitiesRequest,
     ValidateVolumeCapabilitiesResponse,
 };
-use proto::csi::v1::{CreateSnapshotRequest, DeleteSnapshotRequest, Snapshot};
+use proto::csi::v1::{ControllerModifyVolumeRequest, CreateSnapshotRequest, DeleteSnapshotRequest, Snapshot};
 use tonic::transport::Channel;
 use tonic::{IntoRequest, Request, Response, Status};
 
@@ -71,6 +71,19 @@ impl Csi {
         request: impl IntoRequest<ControllerExpandVolumeRequest>,
     ) -> Result<ControllerExpandVolumeResponse, Status> {
         self.controller.clone().controller_expand_volume(limited(request)).await.map(Response::into_inner)
+    }
+
+    /// With these parameters of a VolumeAttributesClass.
+    pub async fn modify(&self, volume: &str, class: &[(&str, &str)]) -> Result<(), Status> {
+        let request = ControllerModifyVolumeRequest {
+            volume_id: volume.to_owned(),
+            mutable_parameters: class
+                .iter()
+                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+                .collect(),
+            ..Default::default()
+        };
+        self.controller.clone().controller_modify_volume(limited(request)).await.map(drop)
     }
 
     pub async fn get(

@@ -2,6 +2,8 @@
 //!
 //! It holds the first write whose data begins with the line `hold NAME`, and creates the file `/tmp/held-NAME`. Once that file is
 //! removed, the write lands, and `/tmp/landed-NAME` appears.
+//!
+//! A write that begins with the line `slowish` occupies the whole disk for [`SLOW_WRITE`].
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -16,6 +18,7 @@ use tests::vm::nbd::{self, Cache, Command, Request};
 
 const BLOCK_BYTES: usize = 4096;
 const POLL: Duration = Duration::from_millis(100);
+const SLOW_WRITE: Duration = Duration::from_micros(31_250);
 
 /// Serves the disk until this process is killed.
 pub(crate) fn serve(image: &str) -> io::Result<()> {
@@ -34,6 +37,9 @@ pub(crate) fn serve(image: &str) -> io::Result<()> {
     thread::scope(|scope| {
         loop {
             let request = Request::receive(&mut requests)?;
+            if request.data.starts_with(b"slowish\n") {
+                thread::sleep(SLOW_WRITE);
+            }
             match name_of(&request).filter(|name| held.insert(name.clone())) {
                 Some(name) => drop(scope.spawn(move || {
                     hold(&name, || complete(request))

@@ -73,6 +73,9 @@ impl Sanity {
             fs::write(&class, format!("pools: {pools}\n"))?;
             command.arg("--csi.testvolumeparameters").arg(class);
         }
+        let attributes = self.directory.join("attributes.yaml");
+        fs::write(&attributes, "writeIops: 5k\nreadBytesPerSecond: 100Mi\n")?;
+        command.arg("--csi.testvolumemutableparameters").arg(attributes);
         let child = command
             .args(self.arguments(&report))
             .stdin(Stdio::null())
