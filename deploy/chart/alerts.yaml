@@ -146,6 +146,12 @@ alerts:
     severity: critical
     summary: A certificate in use expires in less than a week
     description: Once it has expired, replicas, nodes and operators refuse connections with it. Check the CronJob rds-csi-certificates or cert-manager, and the log of the process for a new file that it cannot use.
+  - alert: RdsCsiLimitsNotEnforced
+    expr: rds_csi_node_unenforced_limit_volumes > 0
+    for: 10m
+    severity: warning
+    summary: A node does not enforce the I/O limits of its volumes
+    description: The volumes work, but can take the server's disk from others. `rds-csi ctl top` gives the reason.
   - alert: RdsCsiOrphans
     expr: sum by (appliance) (rds_csi_orphans) > 0
     for: 24h

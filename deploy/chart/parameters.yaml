@@ -12,6 +12,14 @@ numbers:
   trimIntervalSeconds: [0, 31536000]
   trashSeconds: [0, 31536000]
 
+# "unlimited", or a whole number with one of the units: the least, the most, and both for people.
+rates:
+  readIops: [10, 10000000, 10 to 10M]
+  writeIops: [10, 10000000, 10 to 10M]
+  readBytesPerSecond: [65536, 107374182400, 64Ki to 100Gi]
+  writeBytesPerSecond: [65536, 107374182400, 64Ki to 100Gi]
+units: {"": 1, k: 1000, M: 1000000, G: 1000000000, Ki: 1024, Mi: 1048576, Gi: 1073741824}
+
 words:
   fsType: [ext4, xfs, ""]
   sameVmCheck: ["true", "false"]

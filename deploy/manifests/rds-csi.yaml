@@ -348,7 +348,7 @@ rules:
     verbs: [patch]
 ---
 # Source: rds-csi/templates/controller/rbac.yaml
-# For the sidecars. The driver has no VolumeAttributesClass.
+# For the sidecars. They leave VolumeAttributesClasses alone in a cluster without that API.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -377,7 +377,7 @@ rules:
     resources: [events]
     verbs: [list, watch, create, update, patch]
   - apiGroups: [storage.k8s.io]
-    resources: [storageclasses, csinodes]
+    resources: [storageclasses, csinodes, volumeattributesclasses]
     verbs: [get, list, watch]
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments]

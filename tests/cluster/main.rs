@@ -30,6 +30,7 @@
 //! - `several`: several appliances
 //! - `snapshots`: snapshots, groups and copies of volumes
 //! - `block_lists`: the allocated and the changed blocks of snapshots
+//! - `io_limits`: limits of a volume's I/O; the cgroups are simulated
 //! - `metrics`: the documented metrics
 //! - `clones`: machines that share a node's name or host NQN
 //! - `sessions`: reports of nodes, volumes in use, and disconnection
@@ -57,6 +58,7 @@ mod hotplug;
 mod image;
 mod input;
 mod installed_package;
+mod io_limits;
 mod kubernetes;
 mod ledger_backups;
 mod linux;

@@ -15,7 +15,7 @@ use crate::chart::{render_values, values_of_chart};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-pub(crate) const PAGES: [&str; 50] = [
+pub(crate) const PAGES: [&str; 51] = [
     "CHANGELOG.md",
     "README.md",
     "SECURITY.md",
@@ -37,6 +37,7 @@ pub(crate) const PAGES: [&str; 50] = [
     "docs/hotplug.md",
     "docs/inspect.md",
     "docs/install.md",
+    "docs/io-limits.md",
     "docs/kubevirt-hotplug.md",
     "docs/kubevirt-migration.md",
     "docs/kubevirt.md",

@@ -28,8 +28,10 @@ const PROVISIONERS_FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 /// Values for each key, separated by `|`.
 const FOR_ALL: &str = "|0|-0|060|+60|60 |1d|99999999999999999999|true|false|True|yes";
 /// The other parameters of a class, a key, and values for it.
-const ROWS: [(Pairs<'_>, &str, &str); 17] = [
+const ROWS: [(Pairs<'_>, &str, &str); 19] = [
     (&[], "pool", "fast"),
+    (&[], "readIops", "unlimited|9|10|5k|5K|1.5k|k|10M|10000001"),
+    (&[], "writeBytesPerSecond", "65535|64Ki|64k|10Mi|10MB|107G|100Gi|107374182401"),
     (&[], "poolselector", "tier=fast"),
     (&[], "preallocate", "true"),
     (&[], "fstype", "xfs"),
@@ -128,7 +130,7 @@ async fn offered(csi: &Csi, pairs: Pairs<'_>, mark: &str) -> Result<BTreeSet<Str
 async fn classes_for_keys(csi: &Csi, rules: &Value) -> Result<Vec<Class>> {
     let known = offered(csi, &[("unknown", "")], "parameters are").await?;
     let mut of_chart: BTreeSet<String> = serde_json::from_value(rules["others"].clone())?;
-    of_chart.extend(keys(&rules["numbers"]).chain(keys(&rules["words"])));
+    of_chart.extend(keys(&rules["numbers"]).chain(keys(&rules["words"])).chain(keys(&rules["rates"])));
     ensure!(known == of_chart, "the driver has {known:?}, and deploy/chart/parameters.yaml {of_chart:?}");
     let mut classes = Vec::new();
     for key in &known {

@@ -33,6 +33,7 @@ pub(crate) fn mistakes(object: &Value) -> Vec<String> {
         ("rbac.authorization.k8s.io/v1", "RoleBinding") => round_trip::<rbac::v1::RoleBinding>,
         ("storage.k8s.io/v1", "CSIDriver") => round_trip::<storage::v1::CSIDriver>,
         ("storage.k8s.io/v1", "StorageClass") => round_trip::<storage::v1::StorageClass>,
+        ("storage.k8s.io/v1", "VolumeAttributesClass") => attributes_class,
         ("admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration") => {
             round_trip::<admissionregistration::v1::MutatingWebhookConfiguration>
         }
@@ -48,6 +49,13 @@ pub(crate) fn mistakes(object: &Value) -> Vec<String> {
         _ => custom::mistakes,
     };
     check(object).into_iter().map(|mistake| format!("{}: {mistake}", name(object))).collect()
+}
+
+/// The types are those of Kubernetes 1.33, which has the same fields under another version.
+fn attributes_class(object: &Value) -> Vec<String> {
+    let mut object = object.clone();
+    object["apiVersion"] = "storage.k8s.io/v1beta1".into();
+    round_trip::<storage::v1beta1::VolumeAttributesClass>(&object)
 }
 
 fn round_trip<T: Serialize + DeserializeOwned>(object: &Value) -> Vec<String> {

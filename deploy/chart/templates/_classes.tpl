@@ -47,6 +47,13 @@ parameters does not stop an upgrade: they cannot be changed, and its old volumes
   {{- if not (and (regexMatch (ternary "^-?[0-9]+$" "^[0-9]+$" (lt $least 0)) .value) (le $least (atoi .value)) (le (atoi .value) $most)) -}}
     is {{ quote .value }}, not a whole number from {{ $least }} to {{ $most }}
   {{- end -}}
+{{- else if hasKey .rules.rates .key -}}
+  {{- $allowed := get .rules.rates .key -}}
+  {{- $digits := regexFind "^[0-9]*" .value -}}
+  {{- $rate := mulf (float64 $digits) (get .rules.units (trimPrefix $digits .value) | float64) -}}
+  {{- if and (ne .value "unlimited") (or (lt $rate (float64 (first $allowed))) (gt $rate (float64 (index $allowed 1)))) -}}
+    is {{ quote .value }}; use unlimited, or {{ last $allowed }} as a whole number, alone or with k, M, G, Ki, Mi or Gi
+  {{- end -}}
 {{- else if $words -}}
   {{- if not (has .value $words) }}is {{ quote .value }}; use "{{ compact $words | join `" or "` }}"{{ end -}}
 {{- else if eq .key "volumePath" -}}
@@ -58,7 +65,7 @@ parameters does not stop an upgrade: they cannot be changed, and its old volumes
     is not a parameter of the provisioner, which has only fstype and the names of Secrets with this prefix
   {{- end -}}
 {{- else if not (has .key .rules.others) -}}
-  is not a parameter; parameters are {{ keys .rules.numbers .rules.words | concat .rules.others | sortAlpha | join ", " }}
+  is not a parameter; parameters are {{ keys .rules.numbers .rules.rates .rules.words | concat .rules.others | sortAlpha | join ", " }}
 {{- end -}}
 {{- end }}
 

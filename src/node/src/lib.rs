@@ -19,6 +19,8 @@ mod gateway;
 mod http;
 mod identity;
 mod in_use;
+mod io_limits;
+mod io_max;
 mod kubelet_files;
 mod labels;
 mod metrics;

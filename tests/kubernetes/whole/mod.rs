@@ -7,6 +7,7 @@
 mod dead_node;
 mod guest;
 mod installation;
+mod limits;
 mod load;
 mod node;
 mod pair;
@@ -26,6 +27,7 @@ const ZONE: &str = "nvme";
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Scenario {
     Volumes,
+    Limits,
     Guest,
     DeadNode,
     Validation,
@@ -34,12 +36,13 @@ pub(crate) enum Scenario {
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Volumes, Self::Guest, Self::DeadNode, Self::Validation, Self::Pair];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Volumes, Self::Limits, Self::Guest, Self::DeadNode, Self::Validation, Self::Pair];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Volumes => "volumes",
+            Self::Limits => "limits",
             Self::Guest => "guest",
             Self::DeadNode => "dead-node",
             Self::Validation => "validation",
@@ -87,6 +90,7 @@ pub(crate) async fn run_all(
         cluster.print(&format!("--- {}", scenario.name()));
         let result = match scenario {
             Scenario::Volumes => volumes::run(cluster, system).await,
+            Scenario::Limits => limits::run(cluster).await,
             Scenario::Guest => guest::run(cluster).await,
             Scenario::DeadNode => dead_node::run(cluster, system).await,
             Scenario::Validation => validation::run(cluster, system).await,

@@ -7,6 +7,7 @@ mod cuts;
 mod dead_nodes;
 mod export;
 mod grow;
+mod io_limits;
 mod keys;
 mod kills;
 mod late_writes;
@@ -92,6 +93,7 @@ const LINUX: &[Case] = &[
     case!("linux_restore_is_written_by_ioctl_long", read_only::written_by_ioctl),
     case!("linux_late_write_of_a_slow_disk_long", late_writes::slow_disk),
     case!("linux_late_write_after_a_lost_link_long", late_writes::lost_link),
+    case!("linux_io_limits_long", io_limits::protect_a_neighbour),
     case!("linux_cut_while_writing", cuts::while_writing),
     case!("linux_silent_node_loses_its_volume_long", cuts::silent_node),
     case!("linux_dead_node_was_frozen_long", dead_nodes::wakes, dead_nodes::Death::Frozen),

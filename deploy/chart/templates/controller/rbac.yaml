@@ -51,7 +51,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ inclu
 subjects:
   - {kind: ServiceAccount, name: {{ include "rds-csi.controller" . }}, namespace: {{ .Release.Namespace }}}
 ---
-# For the sidecars. The driver has no VolumeAttributesClass.
+# For the sidecars. They leave VolumeAttributesClasses alone in a cluster without that API.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -77,7 +77,7 @@ rules:
     resources: [events]
     verbs: [list, watch, create, update, patch]
   - apiGroups: [storage.k8s.io]
-    resources: [storageclasses, csinodes]
+    resources: [storageclasses, csinodes, volumeattributesclasses]
     verbs: [get, list, watch]
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments]
