@@ -114,6 +114,20 @@ pub(super) fn choose(trash: &Value, options: &Options) -> Result<Vec<Wanted>> {
     Ok(all)
 }
 
+/// `late` are the claims whose volumes are on their way into the trash. An entry of such a name may have older data.
+pub(super) fn refuse_namesakes(all: &[Wanted], late: &[String], options: &Options) -> Result<()> {
+    for wanted in all {
+        let (entry, id) = (&wanted.entry, wanted.id());
+        let former = format!("{}/{}", entry.text("/names/namespace"), entry.text("/names/claim"));
+        let is_certain = options.before.is_some() || options.names.iter().any(|name| name == id);
+        ensure!(
+            is_certain || !late.contains(&former),
+            "Kubernetes is still deleting a volume of {former}, and the entry {id} may be an earlier one; repeat the command later, or choose by ID"
+        );
+    }
+    Ok(())
+}
+
 /// Without a name, all of the namespace. An ID wins over a name, which any user can choose.
 fn matching<'a>(trash: &'a Value, name: Option<&str>, options: &Options) -> Result<Vec<&'a Value>> {
     let entries = || trash.list("/entries").iter();
@@ -215,6 +229,21 @@ mod tests {
         ] {
             let error = chosen(&trash(), line).unwrap_err().to_string();
             assert!(error.contains(expected), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn an_earlier_claim_is_not_taken_for_one_that_is_still_being_deleted() {
+        for (name, is_accepted) in
+            [("shop/root", false), ("shop/web", false), ("shop/data", true), ("pvc-2", true)]
+        {
+            let options = Line::parse_from(["undelete", name]).options;
+            let all = choose(&trash(), &options).unwrap();
+            assert_eq!(
+                refuse_namesakes(&all, &["shop/root".to_owned()], &options).is_ok(),
+                is_accepted,
+                "{name}"
+            );
         }
     }
 

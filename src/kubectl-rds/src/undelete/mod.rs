@@ -67,6 +67,7 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let controller = kubectl.controller()?;
     let late = arrivals::await_them(kubectl, options)?;
     let all = choice::choose(&controller.ctl(&["trash", CTL_DEADLINE])?, options)?;
+    choice::refuse_namesakes(&all, &late, options)?;
     let missing_namespaces = check(kubectl, &all, options).context("nothing was changed")?;
     if options.dry_run {
         return all.iter().try_for_each(|wanted| report(wanted, "would come back"));
