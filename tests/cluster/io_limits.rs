@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use lab::dev::requests::unstage;
 use proto::csi::v1::CreateVolumeRequest;
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
@@ -19,6 +20,7 @@ const NODES: [&str; 2] = ["node-a", "node-b"];
 const CONTROLLER: &str = "controller-1";
 /// The kernel's entry for a volume of [`limited`].
 const AS_CREATED: &str = "riops=100 wiops=200 rbps=max wbps=max";
+const UNLIMITED: &str = "riops=max wiops=max rbps=max wbps=max";
 
 fn limited() -> CreateVolumeRequest {
     let mut request = create("limited", MIB);
@@ -100,8 +102,23 @@ async fn both_nodes_of_a_migration_follow_the_ledger() -> Result<()> {
         lab.kill(NODES[0])?;
         modify(lab, &id, &[("writeIops", "unlimited"), ("writeBytesPerSecond", "unlimited")]).await?;
         lab.start_again(NODES[0]).await?;
-        let none = "riops=max wiops=max rbps=max wbps=max";
-        eventually("the limits are gone", async || expect_entry(&files, &id, none)).await
+        eventually("the limits are gone", async || expect_entry(&files, &id, UNLIMITED)).await
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unstage_is_not_limited() -> Result<()> {
+    Lab::run(async |lab| {
+        let files = [create_cgroup(lab, NODES[0])?];
+        let id = ConnectedVolume::requested(lab, &lab.csi(CONTROLLER)?, limited(), NODES[0]).await?.id;
+        let staging = lab.state_directory(NODES[0]).join("kubelet").join(&id);
+        eventually("unstage", async || {
+            lab.csi_node(NODES[0])?.node_unstage_volume(unstage(&id, &staging)).await?;
+            Ok(())
+        })
+        .await?;
+        expect_entry(&files, &id, UNLIMITED)
     })
     .await
 }
@@ -145,9 +162,9 @@ async fn limits_stay_with_their_volume_through_a_rebuild_copies_and_the_trash() 
         let csi = lab.csi(CONTROLLER)?;
         let created = retry("create", || csi.create(limited())).await?.volume.context("no volume")?;
         let (id, objects) = (created.volume_id, lab.directory().join("objects.json").display().to_string());
-// The trash keeps only volumes that were attached.
-retry("publish", || csi.publish(publish(&id, NODES[0]))).await?;
-retry("unpublish", || csi.unpublish(unpublish(&id, NODES[0]))).await?;
+        // The trash keeps only volumes that were attached.
+        retry("publish", || csi.publish(publish(&id, NODES[0]))).await?;
+        retry("unpublish", || csi.unpublish(unpublish(&id, NODES[0]))).await?;
         let list = json!({"items": [{"kind": "PersistentVolume", "metadata": {"name": "limited"}, "spec": {
             "accessModes": ["ReadWriteMany"], "volumeMode": "Block", "capacity": {"storage": "1Mi"},
             "volumeAttributesClassName": "slow",

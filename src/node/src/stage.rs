@@ -12,7 +12,7 @@
 use std::path::Path;
 
 use csi::parse::{Access, MountFlag, NodeStage, NodeUnstage};
-use state_machine::{AccessType, FsType, MkfsOptions, Nqn, VolumeId};
+use state_machine::{AccessType, FsType, IoLimits, MkfsOptions, Nqn, VolumeId};
 use tokio::time::Instant;
 
 use crate::fabric::{Connect, Device, Observed};
@@ -192,6 +192,10 @@ impl NodeVolumes {
             let published = self.published(&staging, device).await?;
             if !published.is_empty() {
                 return Err(NodeError::InUse { volume: volume.clone(), holders: published });
+            }
+            // The unmount writes the page cache back, which could take hours at a low limit.
+            if let Err(error) = self.set_limits(device, IoLimits::default()).await {
+                tracing::warn!(%volume, %error, "cannot lift the I/O limits for the unmount");
             }
         }
         self.steps.take(Step::Unmounted, volume, self.unmount(volume, &staging, device)).await?;
