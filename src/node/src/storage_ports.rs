@@ -1,6 +1,6 @@
 //! Keeps pods away from the pools' ports, and finds the addresses from which this node reaches them.
 //!
-//! The node's own connections are not forwarded, so no rule here applies to them. The table outlives the process.
+//! The node's own connections are not forwarded, so no rule here drops them. The table outlives the process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -122,22 +122,27 @@ fn family(address: IpAddr) -> &'static str {
 }
 
 /// An address to which a server sends data was connected before the rule. It may be a node behind this one, which an upgrade must not
-/// cut off. The way back counts, and only from the server's interface, because a pod can forge packets.
+/// cut off. The way back counts, and only from the server's interface, because a pod can forge packets. Linux before 5.19
+/// checks that interface only before the routing.
 fn rules(targets: &BTreeSet<SocketAddr>, routed_nodes: &[Network]) -> String {
     let mut commands = vec![format!(
         "add table {TABLE}; add chain {TABLE} forward {{ type filter hook forward priority -10; }}; flush chain {TABLE} forward; \
+         add chain {TABLE} replies {{ type filter hook prerouting priority -10; }}; flush chain {TABLE} replies; \
          add set {TABLE} spared_ip {{ type ipv4_addr; size 256; flags dynamic, timeout; timeout 1d; }}; \
          add set {TABLE} spared_ip6 {{ type ipv6_addr; size 256; flags dynamic, timeout; timeout 1d; }}"
     )];
-    let rule = format!("add rule {TABLE} forward");
+    let (rule, reply) = (format!("add rule {TABLE} forward"), format!("add rule {TABLE} replies"));
     for Network(address, bits) in routed_nodes {
         let ip = family(*address);
-        commands.push(format!("{rule} {ip} saddr {address}/{bits} return; {rule} {ip} daddr {address}/{bits} tcp flags & syn == 0 return"));
+        commands.push(format!(
+            "{rule} {ip} saddr {address}/{bits} return; {reply} {ip} daddr {address}/{bits} return"
+        ));
     }
     for target in targets {
         let (ip, address, port) = (family(target.ip()), target.ip(), target.port());
         commands.push(format!(
-            "{rule} {ip} saddr {address} tcp sport {port} tcp flags & psh == psh fib saddr . iif oif exists update @spared_{ip} {{ {ip} daddr }}; \
+            "{reply} {ip} saddr {address} tcp sport {port} tcp flags & psh == psh fib daddr type != local \
+             fib saddr . iif oif exists update @spared_{ip} {{ {ip} daddr }}; \
              {rule} {ip} daddr {address} tcp dport {port} tcp flags & (syn | ack) == syn {ip} saddr != @spared_{ip} counter drop"
         ));
     }

@@ -20,7 +20,8 @@ in_pod() { ip netns exec pod timeout "$1" bash -ec "$2"; }
 in_pod 60 "$connect"
 nft "$RULES"
 in_pod 1 "$connect" && exit 1
-timeout 60 bash -c "$connect"
+timeout 60 bash -ec "$connect; echo >&3; read <&3"
+nft list ruleset | grep elements && exit 1
 in_pod 60 'LC_ALL=C; : </dev/tcp/192.0.2.2/22' 2>&1 | grep refused
 nft "$WITH_ROUTED_NODE"
 in_pod 60 "$connect; echo >&3; read <&3"
