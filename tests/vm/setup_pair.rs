@@ -202,7 +202,7 @@ async fn further_pool_in_use(
 ) -> Result<()> {
     let single = of_further(SETUP);
     // Not the port that the other server would choose.
-    first.sh("mkdir -p /etc/rds-csi/pools; printf 'directory = \"/srv/rds-csi-large\"\\nlisten = \"0.0.0.0:4425\"\\n' >/etc/rds-csi/pools/large.toml").await?;
+    first.sh("mkdir -p /etc/rds-csi/pools; printf 'directory = \"/srv/rds-csi-large\"\\nlisten = \"10.0.0.6:4425\"\\n' >/etc/rds-csi/pools/large.toml").await?;
     let values =
         first.sh(&format!("ip addr add 10.0.0.6/32 dev {INTERFACE}; {single} --address 10.0.0.6")).await?;
     std::fs::write("server.yaml", values)?;
@@ -210,11 +210,17 @@ async fn further_pool_in_use(
     create_volume(cluster, FURTHER_POOL, "in-use").await?;
 
     let shared = format!("{single} --pair-with 10.0.0.3 --floating-address 10.0.0.4");
+    expect_unchanged(first, &shared, 2, &["has to listen on all addresses"]).await?;
+    let listen_on_all = commands("## Add a second server")?
+        .replace("rds-csi-exports", "rds-csi-exports@large")
+        .replace("storage-server.toml", "pools/large.toml")
+        .replace("end-logins", "--pool large end-logins");
+    first.sh(&listen_on_all).await?;
     expect_unchanged(first, &shared, 2, &["each pair needs its own"]).await?;
     let busy =
         format!("exec 3</srv/rds-csi-large; {single} --pair-with 10.0.0.3 --floating-address 10.0.0.6");
     expect_unchanged(first, &busy, 2, &["has to be unmounted, but is in use by"]).await?;
-    let convert = of_further(commands("2. If `listen`")?)
+    let convert = of_further(commands("2. Run the commands of a")?)
         .replace("10.0.0.2", "10.0.0.6")
         .replace("10.0.0.5", "10.0.0.2")
         .replace("pair-4420", "pair-4425");
