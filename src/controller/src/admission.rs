@@ -64,7 +64,7 @@ fn doubt_about(node: &NodeId, known: &Addresses, peers: &BTreeSet<IpAddr>) -> Op
     };
     own.is_disjoint(peers).then(|| {
         format!(
-            "node {node} has a volume attached, but no connection from {own:?}; if it is behind NAT, set `only_nodes = false` on the server"
+            "node {node} has a volume attached, but no connection from {own:?}; it may be down. If it is behind NAT, set `only_nodes = false` on the server"
         )
     })
 }
