@@ -8,6 +8,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
+use rustix::process::nice;
 use serde_json::{Value, json};
 use tests::vm::{Artifacts, DebianMachine, Role};
 
@@ -32,6 +33,8 @@ const CLAIM_SIZE: &str = "128Mi";
 const SERVER: Role = Role::ServerOfPair { disk_mib: 768 };
 /// A switch-over is refused while a server's answer is a second late, as that of an emulated one can be.
 const MAX_REFUSALS: u32 = 5;
+/// Of the servers over the other machines, in steps of `nice`.
+const PRECEDENCE: i32 = 10;
 
 pub(super) async fn run(cluster: &Cluster, system: &mut System) -> Result<()> {
     uninstall(cluster)?;
@@ -78,10 +81,13 @@ fn uninstall(cluster: &Cluster) -> Result<()> {
 /// Leaves both with the program and the controllers' key, and gives the shell root's login on them.
 async fn start_servers(cluster: &Cluster) -> Result<[DebianMachine; 2]> {
     let artifacts = Artifacts::find()?;
+    // QEMU inherits this thread's priority. A starved server completes no login in time, and the controllers' retries keep it starved.
+    nice(-PRECEDENCE)?;
     let (first, second) = tokio::try_join!(
         DebianMachine::start(&artifacts, "server-0", SERVER, network::SERVERS[0]),
         DebianMachine::start(&artifacts, "server-1", SERVER, network::SERVERS[1]),
     )?;
+    nice(PRECEDENCE)?;
     let config = cluster.directory.join("pair_ssh_config");
     let both = [fs::read_to_string(first.ssh_config())?, fs::read_to_string(second.ssh_config())?];
     fs::write(&config, both.concat())?;
