@@ -617,6 +617,46 @@ spec:
               memory: 32Mi
           volumeMounts:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
+        - name: udev-rule
+          image: registry.example/rds-csi:0.4.0
+          imagePullPolicy: IfNotPresent
+          command:
+            - sh
+            - -c
+            - |
+              cd /run/udev/rules.d && printenv RULE >59-rds-csi.new && mv -fT 59-rds-csi.new 59-rds-csi.rules ||
+                echo "cannot write the rule for udev: this node may activate a guest's LVM or md" >&2
+          env:
+            - name: RULE
+              value: |
+                # udev does not look into the volumes of rds-csi and their partitions, so the rules of LVM and md find no ID_FS_TYPE.
+                # The file's name has to sort before 60-persistent-storage.rules. The chart replaces the NQN prefix with appliance.nqnPrefix.
+                # Volumes of a Linux server.
+                SUBSYSTEM=="block", KERNEL=="nvme*", ATTRS{model}=="rds-csi", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1"
+                # Volumes of RouterOS.
+                SUBSYSTEM=="block", KERNEL=="nvme*", ATTRS{subsysnqn}=="nqn.2000-02.com.mikrotik:pvc-*", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1"
+                # kubelet puts a loop device over each block volume. Its path does not name the driver, so the device below it decides.
+                SUBSYSTEM=="block", KERNEL=="loop*", ATTRS{loop/backing_file}=="*/csi/volumeDevices/*", \
+                  PROGRAM="/bin/mountpoint --devno %s{loop/backing_file}", ENV{.RDS_CSI_BELOW}="/sys/dev/block/%c/device"
+                ENV{.RDS_CSI_BELOW}=="?*", \
+                  PROGRAM="/bin/grep -qsx -e 'rds-csi *' -e 'nqn.2000-02.com.mikrotik:pvc-.*' %E{.RDS_CSI_BELOW}/model %E{.RDS_CSI_BELOW}/subsysnqn", \
+                  ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1"
+          securityContext:
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+            seLinuxOptions:
+              type: spc_t
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts:
+            - {name: udev-rules, mountPath: /run/udev/rules.d}
       containers:
         - name: node
           image: registry.example/rds-csi:0.4.0
@@ -745,6 +785,8 @@ spec:
           hostPath: {path: /etc/machine-id, type: File}
         - name: modules
           hostPath: {path: /lib/modules, type: Directory}
+        - name: udev-rules
+          hostPath: {path: /run/udev/rules.d, type: DirectoryOrCreate}
         # Settings, the CA of the controllers' certificates, and the token that identifies this node.
         - name: settings
           projected:

@@ -77,6 +77,14 @@ fn nodes_block_the_port_of_each_pool_unless_that_is_turned_off() {
 }
 
 #[test]
+fn nodes_get_the_rule_for_udev_with_the_nqn_prefix_unless_that_is_turned_off() {
+    let plugin = |flag: &str| pod(&with(&[flag]), "DaemonSet", "rds-csi-node").to_string();
+    let reused = plugin("--set=node.udevRule=null,appliance.nqnPrefix=nqn.2020-01.example");
+    assert!(reused.contains("nqn.2020-01.example:pvc-*") && !reused.contains("mikrotik"), "{reused}");
+    assert!(!plugin("--set=node.udevRule=false").contains("udev"));
+}
+
+#[test]
 fn with_a_topology_of_its_own_nodes_report_their_labels() {
     let objects = with(&[OWN_TOPOLOGY]);
     let node = settings(&objects, "rds-csi-node", "node.toml");

@@ -162,7 +162,8 @@ fn each_distribution_renders_and_says_how_it_was_tested() {
         expect_none(&file, &objects.0.iter().flat_map(mistakes).collect::<Vec<_>>());
         assert!(objects.settings("rds-csi-node", "node.toml").contains(&format!("{kubelet:?}")), "{file}");
         let plugins = objects.find("DaemonSet", "rds-csi-node").expect("the plugins");
-        assert_eq!(!list(plugins, "spec/template/spec/initContainers").is_empty(), loads_modules, "{file}");
+        let first = list(plugins, "spec/template/spec/initContainers");
+        assert_eq!(first.iter().any(|one| one["name"] == "modprobe"), loads_modules, "{file}");
         assert!(egress(&objects).contains(&&json!(port)), "{file}");
     }
 }

@@ -5,6 +5,7 @@
 
 mod setup_encryption;
 mod setup_pair;
+mod setup_udev;
 mod setup_upgrade;
 
 use std::net::Ipv4Addr;
@@ -84,6 +85,8 @@ async fn run() -> Result<()> {
     pass("from a bare system, as in the manual");
     attach_a_volume(&values, 4420).await?;
     pass("a controller's login with the printed host keys");
+    setup_udev::hides_a_guests_disks(&server).await?;
+    pass("the chart's rule hides a guest's LVM and md from udev");
     second_runs(&server, &values).await?;
     pass("a second run, a second key, an upgrade");
     refusals(&server).await?;
@@ -188,7 +191,8 @@ async fn attach_a_volume(values: &str, nvme_port: u16) -> Result<()> {
         is_read_only: false,
         volume: VolumeId::parse("pvc-1")?,
         directory: AppliancePath::parse("/csi")?,
-        size: ByteSize::exactly(1 << 20).context("a size")?,
+        // blkid does not look for LVM or md on a device as small as a floppy disk.
+        size: ByteSize::exactly(8 << 20).context("a size")?,
         nqn: nqn("pvc-1")?,
         nvme_port,
     };

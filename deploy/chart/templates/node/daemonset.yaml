@@ -59,8 +59,11 @@ spec:
       tolerations:
         {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- if .Values.node.modprobe }}
+      {{- /* Reused values of an earlier release lack the key. */}}
+      {{- $hasUdevRule := ne (toJson .Values.node.udevRule) "false" }}
+      {{- if or .Values.node.modprobe $hasUdevRule }}
       initContainers:
+        {{- if .Values.node.modprobe }}
         - name: modprobe
           image: {{ include "rds-csi.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -77,6 +80,10 @@ spec:
             {{- toYaml .Values.certificates.resources | nindent 12 }}
           volumeMounts:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
+        {{- end }}
+        {{- if $hasUdevRule }}
+        {{- include "rds-csi.udevContainer" . | nindent 8 }}
+        {{- end }}
       {{- end }}
       containers:
         {{- include "rds-csi.nodeContainers" . | nindent 8 }}
@@ -96,6 +103,10 @@ spec:
         {{- if .Values.node.modprobe }}
         - name: modules
           hostPath: {path: /lib/modules, type: Directory}
+        {{- end }}
+        {{- if $hasUdevRule }}
+        - name: udev-rules
+          hostPath: {path: /run/udev/rules.d, type: DirectoryOrCreate}
         {{- end }}
         # Settings, the CA of the controllers' certificates, and the token that identifies this node.
         - name: settings

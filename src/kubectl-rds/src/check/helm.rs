@@ -149,7 +149,7 @@ fn values_of(installed: &Settings) -> Value {
         "raftData": {"storageClassName": installed.ledger_class, "hostPath": installed.ledger_host_path},
         "node": {
             "kubeletDirectory": installed.kubelet_directory, "modprobe": installed.modprobe,
-            "modules": installed.modules, "nodeSelector": node_selector,
+            "modules": installed.modules, "nodeSelector": node_selector, "udevRule": installed.udev_rule,
         },
         "hotplug": installed.kubevirt_namespace.as_ref().map_or(json!({"enabled": false}), |name| json!({"kubevirtNamespace": name})),
         "snapshots": {"enabled": installed.snapshots.map_or(json!("auto"), Value::from)},

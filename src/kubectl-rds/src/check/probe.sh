@@ -68,14 +68,18 @@ matching() {
 
 # The rules of udev that activate LVM or md, and the driver's rule that hides its volumes from them.
 udev() {
-    for directory in /etc /lib /usr/lib; do
+    for directory in /etc /run /lib /usr/lib; do
         for file in $(matching "$directory/udev/rules.d/*lvm*.rules") $(matching "$directory/udev/rules.d/*md*.rules"); do
             if grep -qs '^[^#]*LVM2_member' "$ROOT$file"; then echo "udev-activates LVM"; fi
             if grep -qs '^[^#]*linux_raid_member' "$ROOT$file"; then echo "udev-activates md"; fi
         done
-        if grep -qs '^[^#]*UDEV_DISABLE_PERSISTENT' "$(on_node "$directory/udev/rules.d/59-rds-csi.rules")"; then
-            echo "udev-rule $directory"
-        fi
+    done
+    # The first file of a name masks the others.
+    for directory in /etc /run /lib /usr/lib; do
+        file=$(on_node "$directory/udev/rules.d/59-rds-csi.rules")
+        [ -e "$file" ] || continue
+        if grep -qs '^[^#]*UDEV_DISABLE_PERSISTENT' "$file"; then echo "udev-rule $directory"; fi
+        break
     done
 }
 

@@ -53,6 +53,7 @@ pub(super) struct Settings {
     pub(super) topology_keys: Vec<String>,
     pub(super) kubelet_directory: String,
     pub(super) modprobe: bool,
+    pub(super) udev_rule: bool,
     pub(super) modules: Vec<String>,
     /// `None` if the hotplug webhooks are off.
     pub(super) kubevirt_namespace: Option<String>,
@@ -137,6 +138,7 @@ impl Settings {
             topology_keys: texts(plugin.list(REQUIRED_LABELS), "/key"),
             kubelet_directory: named(plugin, "/volumes", "kubelet").text("/hostPath/path").to_owned(),
             modprobe: named(plugin, "/initContainers", "modprobe").is_object(),
+            udev_rule: named(plugin, "/initContainers", "udev-rule").is_object(),
             // Without the init container, no object lists them.
             modules: values["node"]["modules"]
                 .as_array()

@@ -121,10 +121,13 @@ pub(super) fn guest_disks(facts: &Facts, node: &Value) -> Known<Verdict> {
         ok("udev has the rule 59-rds-csi.rules")
     } else if activated.is_empty() {
         ok("not needed: udev has no rules of LVM or md")
+    } else if facts.settings.udev_rule && facts.installation.is_none() {
+        ok("the chart will install the rule 59-rds-csi.rules")
     } else {
         Warning.with(
             format!("udev can activate a guest's {}, which keeps its volume in use", activated.join(" or ")),
-            "Copy deploy/node/59-rds-csi.rules to /etc/udev/rules.d, and run `udevadm control --reload`.",
+            "Use this version's chart with node.udevRule: true. If /run/udev/rules.d/59-rds-csi.rules is still missing, read the \
+             log of the node plugin's container udev-rule.",
         )
     })
 }

@@ -95,9 +95,11 @@ fn it_finds_the_rules_of_lvm_and_md_and_the_one_against_them() {
     let answer = run(&variables);
     assert_eq!(answer.all("udev-activates"), ["LVM", "md"]);
     assert_eq!(answer.first("udev-rule"), None);
-    let rule = include_str!("../../../../../deploy/node/59-rds-csi.rules");
-    write(root, "etc/udev/rules.d/59-rds-csi.rules", rule);
-    assert_eq!(run(&variables).first("udev-rule"), Some("/etc"));
+    let rule = include_str!("../../../../../deploy/chart/59-rds-csi.rules");
+    write(root, "run/udev/rules.d/59-rds-csi.rules", rule);
+    assert_eq!(run(&variables).first("udev-rule"), None, "the empty file in /etc masks it");
+    std::fs::remove_file(root.join("etc/udev/rules.d/59-rds-csi.rules")).unwrap();
+    assert_eq!(run(&variables).first("udev-rule"), Some("/run"));
 }
 
 #[test]

@@ -165,7 +165,11 @@ fn nothing_is_named_on_a_healthy_cluster() {
         |f| _ = install(f),
         |f| host(f, "port-storage 0", REFUSED),
         |f| pod(f, "port-storage 143", REFUSED),
-        |f| host(f, "\nend", "\nudev-activates LVM\nudev-rule /etc\nend"),
+        |f| host(f, "\nend", "\nudev-activates LVM\nend"),
+        |f| {
+            install(f);
+            host(f, "\nend", "\nudev-activates LVM\nudev-rule /run\nend");
+        },
         |f| ledgers_in_class(f, &NODES),
         |f| f.nodes.push(json!({"metadata": {"name": "w", "labels": {"kubernetes.io/os": "windows"}}})),
         |f| f.kubevirt_namespaces = Ok(Vec::new()),
@@ -213,7 +217,8 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| f.settings.modprobe = false, "modules", Failed, "not loaded", "modules-load.d"),
     (|f| f.nodes[1]["status"]["nodeInfo"]["osImage"] = json!("Talos (v1.9)"), "modules", Failed, "Talos", "modprobe: false"),
     (|f| host(f, "machine-id of-b\n", ""), "machine-id", Failed, "missing", "systemd-machine-id-setup"),
-    (|f| host(f, "\nend", "\nudev-activates md\nudev-activates LVM\nend"), "guest-disks", Warning, "LVM or md", "59-rds-csi.rules"),
+    (|f| { install(f); host(f, "\nend", "\nudev-activates md\nudev-activates LVM\nend"); }, "guest-disks", Warning, "LVM or md", "log"),
+    (|f| { f.settings.udev_rule = false; host(f, "\nend", "\nudev-activates md\nend"); }, "guest-disks", Warning, "md", "udevRule"),
     (|f| host(f, "of-b", "of-a"), "machine-id", Warning, "the same", "systemd-machine-id-setup"),
     (|f| host(f, "\nkubelet ", "\nkubelet /k0s\nkubelet "), "kubelet-directory", Failed, "uses /k0s", "kubeletDirectory: /k0s"),
     (|f| host(f, "kubelet /var/lib/kubelet\n", ""), "kubelet-directory", Failed, "does not use", "--root-dir"),
