@@ -67,7 +67,7 @@ fn an_appliance_has_its_own_host_keys_and_may_share_the_private_key() {
 
 #[test]
 fn nodes_block_the_port_of_each_pool_unless_that_is_turned_off() {
-    for (flag, blocks) in [("node.blockPods=null", "true"), ("node.blockPods=false", "false")] {
+    for (flag, blocks) in [("--set=node.blockPods=null", "true"), ("--set=node.blockPods=false", "false")] {
         let objects = with(&[flag]);
         let plugin = pod(&objects, "DaemonSet", "rds-csi-node");
         let variables = plugin["containers"][0]["env"].as_array().expect("variables");
