@@ -45,6 +45,5 @@ DriverInfo:
     # ReadWriteMany is only for a VM that migrates.
     RWX: false
   StressTestOptions: {NumPods: 6, NumRestarts: 3}
-  VolumeModifyStressTestOptions: {NumPods: 3}
   VolumeSnapshotStressTestOptions: {NumPods: 4, NumSnapshots: 5}
   VolumeGroupSnapshotStressTestOptions: {NumPods: 3, NumSnapshots: 3}

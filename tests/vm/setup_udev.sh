@@ -49,8 +49,9 @@ have_types() {
 modprobe --all nvme-tcp loop
 install -D /dev/null $mapped
 connect ''
-# A table with one partition of 8,192 sectors from sector 2,048.
-put 450 '\x8e\0\0\0\0\x08\0\0\0\x20'
+# A table with one partition of 4 MiB at 1 MiB.
+test "$(blockdev --getss "$disk")" = 4096
+put 450 '\x8e\0\0\0\0\x01\0\0\0\x04'
 put 510 '\x55\xaa'
 # LVM's label in the partition.
 put $((2049 * 512)) 'LABELONE\x01\0\0\0\0\0\0\0\x85\xb0\xb0\x3c\x20\0\0\0LVM2 001aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa'
