@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use crate::config::Settings;
 use crate::ssh::Session;
+use crate::ssh::patience::Patience;
 
 /// Maximum number of bytes between the SSH channel and their reader.
 const PIPE_BYTES: usize = 64 << 10;
@@ -47,20 +48,20 @@ pub(super) fn starter(
     on_connect: impl Fn(bool, Duration) + Send + Sync + 'static,
     logins: watch::Sender<()>,
 ) -> impl Fn() -> Starting + Clone + Send + 'static {
-    let limit = settings.connect_timeout;
+    let greeting = Arc::new(Patience::new(settings.connect_timeout));
     // The command is the same on a pair.
     let site = Site::of_login(&settings.user, false);
     let session = Arc::new(Session::new(settings, Arc::new(on_connect)));
     move || {
-        let (command, session, logins, site) =
-            (command.clone(), session.clone(), logins.clone(), site.clone());
+        let (command, session, logins, site, greeting) =
+            (command.clone(), session.clone(), logins.clone(), site.clone(), greeting.clone());
         Box::pin(async move {
             let program = match command.split_first() {
                 Some((program, arguments)) => Program::start_here(program, arguments)?,
                 None => Program::start_by_ssh(&session).await?,
             };
-            let connected = timeout(limit, program.connect(logins, &site)).await;
-            connected.map_err(|_| io::Error::other("the storage server did not start in time"))?
+            let connected = greeting.wait_for(program.connect(logins, &site)).await;
+            connected.ok_or_else(|| io::Error::other("the storage server did not start in time"))?
         })
     }
 }

@@ -9,7 +9,7 @@
 //!
 //! **Not proven on hardware**: the fence (script objects, `:tonum`, the comparison), and growing an exported
 //! disk with `set file-size`. The simulator follows the documentation. On hardware, scripts of two sessions
-//! interleave command by command; docs/status.md says what a deposed leader's script can still do.
+//! interleave command by command, so a deposed leader's script that has passed the fence can still make its change.
 //!
 //! - `script`: builds all commands
 //! - `slots`: the names of disks

@@ -10,6 +10,7 @@
 //! [`CommandError::Lost`].
 
 pub(crate) mod keys;
+pub(crate) mod patience;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -21,10 +22,11 @@ use russh::keys::{HashAlg, PrivateKeyWithHashAlg, PublicKey, PublicKeyOrCertific
 use russh::{Channel, ChannelMsg, Preferred, client};
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, Semaphore};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::{Keys, Settings};
 use keys::signature_algorithms;
+use patience::Patience;
 
 /// Pause after the first failed connection attempt, in ms. It doubles with each further failure.
 const BACKOFF_FIRST_MS: u64 = 100;
@@ -32,6 +34,7 @@ const BACKOFF_FIRST_MS: u64 = 100;
 const BACKOFF_MAX_MS: u64 = 5_000;
 /// Maximum size of a response, in bytes: about 10,000 disks.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
+const CHANNEL_TIMED_OUT: &str = "timed out while opening an SSH session";
 
 /// The raw output of a command.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -60,6 +63,8 @@ pub(crate) struct Session {
     settings: Arc<Settings>,
     permits: Semaphore,
     state: Mutex<ConnectionState>,
+    login: Patience,
+    first_channel: Patience,
     on_connect: Arc<ConnectObserver>,
 }
 
@@ -83,7 +88,8 @@ impl Session {
         let permits = Semaphore::new(settings.max_sessions);
         let state =
             ConnectionState { current: None, keys: settings.keys.clone(), failures: 0, not_before: None };
-        Self { settings, permits, state: Mutex::new(state), on_connect }
+        let [login, first_channel] = [settings.connect_timeout; 2].map(Patience::new);
+        Self { settings, permits, state: Mutex::new(state), login, first_channel, on_connect }
     }
 
     pub(crate) async fn run(&self, script: &str, limit: Duration) -> Result<Answer, CommandError> {
@@ -112,7 +118,8 @@ impl Session {
     pub(crate) async fn start(&self, command: &str) -> Result<Channel<client::Msg>, String> {
         self.state.lock().await.current = None;
         let (connection, _) = self.connection().await?;
-        let channel = connection.open_channel(Instant::now() + self.settings.connect_timeout).await?;
+        let channel = self.first_channel.wait_for(connection.handle.channel_open_session()).await;
+        let channel = channel.ok_or(CHANNEL_TIMED_OUT)?.map_err(|error| error.to_string())?;
         channel.exec(true, command).await.map_err(|error| error.to_string())?;
         Ok(channel)
     }
@@ -130,13 +137,10 @@ impl Session {
         // Set before the attempt, because the caller's deadline may cancel it at any time.
         state.not_before = Some(Instant::now() + backoff(state.failures));
         state.failures = state.failures.saturating_add(1);
-        let deadline = Instant::now() + self.settings.connect_timeout;
         let address = format!("{}:{}", self.settings.address, self.settings.port);
         let begun = Instant::now();
         self.read_keys(&mut state.keys).await;
-        let opened = timeout_at(deadline, self.open(state.keys.clone()))
-            .await
-            .unwrap_or_else(|_| Err("timed out".to_owned()));
+        let opened = self.open(state.keys.clone()).await;
         (self.on_connect)(opened.is_ok(), begun.elapsed());
         match opened {
             Ok(handle) => {
@@ -165,9 +169,15 @@ impl Session {
 
     async fn open(&self, keys: Keys) -> Result<client::Handle<PinnedHost>, String> {
         let settings = &self.settings;
-        let socket = TcpStream::connect((settings.address.as_str(), settings.port))
-            .await
-            .map_err(|e| e.to_string())?;
+        let socket =
+            timeout(settings.connect_timeout, TcpStream::connect((settings.address.as_str(), settings.port)))
+                .await;
+        let socket = socket.map_err(|_| "timed out")?.map_err(|e| e.to_string())?;
+        self.login.wait_for(self.log_in(socket, keys)).await.ok_or("timed out while logging in")?
+    }
+
+    async fn log_in(&self, socket: TcpStream, keys: Keys) -> Result<client::Handle<PinnedHost>, String> {
+        let settings = &self.settings;
         socket.set_nodelay(true).map_err(|e| e.to_string())?;
         let algorithms: Vec<_> = keys.hosts.iter().flat_map(signature_algorithms).collect();
         let ssh = client::Config {
@@ -199,7 +209,7 @@ impl Connection {
     async fn open_channel(&self, deadline: Instant) -> Result<Channel<client::Msg>, String> {
         let opened = timeout_at(deadline, self.handle.channel_open_session()).await;
         opened
-            .map_err(|_| "timed out while opening an SSH session".to_owned())
+            .map_err(|_| CHANNEL_TIMED_OUT.to_owned())
             .and_then(|result| result.map_err(|e| e.to_string()))
             .inspect_err(|_| self.is_suspect.store(true, Ordering::Relaxed))
     }
