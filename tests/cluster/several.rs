@@ -374,7 +374,7 @@ async fn a_pool_has_one_name_and_a_name_has_one_pool() -> Result<()> {
         fs::write(&objects, r#"{"items": []}"#)?;
         let rebuild = ["rebuild", "--from-json", &objects, "--apply", "--appliance", "first"];
         let of_all = ctl(lab, &rebuild[..4]).await?;
-        ensure!(format!("{of_all:?}").contains("--appliance first"), "{of_all:?}");
+        ensure!(format!("{of_all:?}").contains("--pool first"), "{of_all:?}");
         ensure!(
             csi.delete(delete(&kept)).await.is_err(),
             "a rebuild took a pool that has none of the volumes"

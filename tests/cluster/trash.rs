@@ -78,7 +78,7 @@ async fn a_deleted_disk_comes_back_with_its_names_after_the_loss_of_the_ledger()
 
         let id = entry["id"].as_str().context("no ID")?;
         let undeletion = ["undelete-volume", "default", id];
-        expect_refusal(lab, &undeletion, "rebuild --appliance default").await?;
+        expect_refusal(lab, &undeletion, "rebuild --pool default").await?;
         let nothing = tempfile::NamedTempFile::new()?;
         fs::write(&nothing, r#"{"items": []}"#)?;
         let from = format!("--from-json={}", nothing.path().display());

@@ -159,7 +159,7 @@ fn check_volumes(
         ))),
         (None, Some(volume)) if ledger.appliances().nth(1).is_some() => Err(BackendError::foreign(format!(
             "the appliance's pool has no owner, and volumes of another cluster, such as {volume}, so nothing is changed \
-             there; check the appliance's address, or, if that cluster is gone, run `rds-csi ctl rebuild --appliance {appliance}`"
+             there; check the appliance's address, or, if that cluster is gone, run `rds-csi ctl rebuild --pool {appliance}`"
         ))),
         (None, _) => Ok(()),
     }

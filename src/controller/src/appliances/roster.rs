@@ -68,7 +68,7 @@ pub(crate) fn mistakes(
             && own.get(&name).is_some_and(|one| one.pair.is_none())
         {
             format!(
-                "appliances.{name}: is a mirrored pair, but this replica's settings lack `pair`, so I/O would stop at the loss of either server; add it. If it is one server again, run `rds-csi ctl pair forget --appliance {name}`"
+                "appliances.{name}: is a mirrored pair, but this replica's settings lack `pair`, so I/O would stop at the loss of either server; add it. If it is one server again, run `rds-csi ctl pair forget --pool {name}`"
             )
         } else {
             why_unlisted(status, ledger, &name)?

@@ -21,7 +21,7 @@ const MISSES_PRIMARY: &str =
 /// A command of `ctl pair` for this appliance, quoted.
 fn command(appliance: &Appliance, words: &str) -> String {
     let name = &appliance.name;
-    let choice = if name.is_default() { String::new() } else { format!(" --appliance {name}") };
+    let choice = if name.is_default() { String::new() } else { format!(" --pool {name}") };
     format!("`rds-csi ctl pair {words}{choice}`")
 }
 

@@ -148,9 +148,7 @@ pub(crate) async fn forget(
         )));
     }
     if replica.read_local(|ledger| record(ledger, &appliance)).is_none() {
-        return Err(Status::not_found(format!(
-            "--appliance: the ledger has no pair with the name {appliance}"
-        )));
+        return Err(Status::not_found(format!("--pool: the ledger has no pair with the name {appliance}")));
     }
     propose(replica, Command::ForgetPair { appliance }).await
 }

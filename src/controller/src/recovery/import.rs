@@ -196,7 +196,7 @@ impl<P: Platform> Recovery<P> {
                 }
                 warnings.push(format!(
                     "appliances.{name}: an interrupted rebuild has not imported it, and it does not answer; once it does, \
-                     repeat this with `--appliance {name}`"
+                     repeat this with `--pool {name}`"
                 ));
                 appliances.insert(name);
             }
@@ -213,7 +213,7 @@ impl<P: Platform> Recovery<P> {
         if chosen.is_empty() {
             let (name, known) = (truncate(name.to_owned()), self.appliances.names());
             return Err(Status::invalid_argument(format!(
-                "--appliance: there is no {name:?}; the appliances are {known}"
+                "--pool: there is no {name:?}; the appliances are {known}"
             )));
         }
         Ok(chosen)
@@ -440,7 +440,7 @@ fn leave_out_foreign_pools(surveys: &mut Vec<Survey>, request: &Request) -> Vec<
         let name = &appliance.name;
         format!(
             "appliances.{name}: is left alone, as its pool is not this ledger's and has none of the PersistentVolumes; \
-             check its address. To take it over, repeat this with `--appliance {name}`"
+             check its address. To take it over, repeat this with `--pool {name}`"
         )
     };
     surveys.extract_if(.., |survey| survey.may_be_in_other_use(&request.objects)).map(warning).collect()

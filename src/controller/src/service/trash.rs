@@ -151,7 +151,7 @@ impl<P: Platform> ControllerService<P> {
         let cluster = self.replica.status().cluster_id.and_then(|id| ClusterId::parse(&id.to_string()).ok());
         let cluster = cluster.filter(|_| pool.is_some()).ok_or_else(|| {
             Status::failed_precondition(format!(
-                "this ledger does not own the pool; after the loss of a ledger, run `kubectl rds rebuild --appliance {}` first \
+                "this ledger does not own the pool; after the loss of a ledger, run `kubectl rds rebuild --pool {}` first \
                  (docs/recover.md)",
                 appliance.name
             ))
