@@ -25,6 +25,16 @@ pub fn static_rds_csi() -> Result<PathBuf> {
     current(target.join("static-program/debug/rds-csi")).context("run tests/vm/build-static-program")
 }
 
+/// The program in the lab's virtual machines. With `OPTIMIZED_GUESTS` set, it is compiled as for an installation: an emulated
+/// processor is busy with an unoptimized one even while nothing happens.
+pub fn rds_csi_of_guests() -> Result<PathBuf> {
+    if std::env::var_os("OPTIMIZED_GUESTS").is_none() {
+        return rds_csi();
+    }
+    current(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("release/rds-csi"))
+        .context("run cargo build --release --package rds-csi --no-default-features")
+}
+
 pub fn kubectl_rds() -> Result<PathBuf> {
     built("kubectl-rds")
 }

@@ -90,7 +90,7 @@ pub(super) fn write_with(
     files.insert(artifacts.sshd());
     let (login, script) = super::target::LOGIN;
     archive.add(login.trim_start_matches('/'), script.as_bytes());
-    for (name, program) in [("rds-csi", tools::rds_csi()?), ("vm-agent", contents.agent.clone())] {
+    for (name, program) in [("rds-csi", tools::rds_csi_of_guests()?), ("vm-agent", contents.agent.clone())] {
         archive.add(&format!("bin/{name}"), &stripped(&program, &scratch.join(name))?);
         files.extend(libraries(&program)?);
     }
