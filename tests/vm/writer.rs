@@ -13,6 +13,8 @@ const MAX_RECORDS: &str = "12000";
 const RECORDS: u64 = 30;
 /// Time limit for these records, including an outage.
 pub(crate) const PROGRESS_MS: u64 = 120_000;
+/// A look at the log starts a process in the guest. Without a pause, that takes the processor from the machines under test.
+const SLOW_LOOKS: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct Writer {
@@ -20,22 +22,41 @@ pub(crate) struct Writer {
     /// For the agent.
     name: String,
     path: String,
+    between_looks: Duration,
 }
 
 impl Writer {
     /// Returns when the first records are acknowledged.
     pub(crate) async fn start(lab: &VmLab, node: &str, volume: &Volume) -> Result<Self> {
-        Self::start_with(lab, node, volume, &["/bin/vm-agent", "write", &volume.data(), MAX_RECORDS]).await
+        Self::start_with(
+            lab,
+            node,
+            volume,
+            &["/bin/vm-agent", "write", &volume.data(), MAX_RECORDS],
+            Duration::ZERO,
+        )
+        .await
     }
 
     /// At a tenth of the rate, so that the volume lasts for half an hour.
     pub(crate) async fn start_slowly(lab: &VmLab, node: &str, volume: &Volume) -> Result<Self> {
-        Self::start_with(lab, node, volume, &["/bin/vm-agent", "write-slowly", &volume.data()]).await
+        Self::start_with(lab, node, volume, &["/bin/vm-agent", "write-slowly", &volume.data()], SLOW_LOOKS)
+            .await
     }
 
-    async fn start_with(lab: &VmLab, node: &str, volume: &Volume, argv: &[&str]) -> Result<Self> {
-        let writer =
-            Self { guest: lab.guest(node)?, name: format!("writer-{}", volume.id), path: volume.data() };
+    async fn start_with(
+        lab: &VmLab,
+        node: &str,
+        volume: &Volume,
+        argv: &[&str],
+        between_looks: Duration,
+    ) -> Result<Self> {
+        let writer = Self {
+            guest: lab.guest(node)?,
+            name: format!("writer-{}", volume.id),
+            path: volume.data(),
+            between_looks,
+        };
         writer.guest.spawn(&writer.name, argv).await?;
         writer.expect_progress().await?;
         Ok(writer)
@@ -61,6 +82,7 @@ impl Writer {
     pub(crate) async fn expect_progress(&self) -> Result<()> {
         let wanted = self.acknowledged().await? + RECORDS;
         let ended = self.guest.eventually("records are acknowledged", PROGRESS_MS, async || {
+            tokio::time::sleep(self.between_looks).await;
             let (found, ended) = (self.acknowledged().await?, self.guest.ended(&self.name).await?);
             ensure!(found >= wanted || ended.is_some(), "{found} of {wanted}");
             Ok(ended)
