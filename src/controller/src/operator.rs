@@ -282,6 +282,9 @@ impl Operator for OperatorService {
             pair::forget(&self.replica, &self.view.appliances, name).await?;
             return Ok(Response::new(v1::ChangePairReply::default()));
         }
+        if let Some(servers) = self.view.appliances.get(&name).and_then(|it| it.pair.as_ref()) {
+            servers.await_late_answers::<storage::TypeConfig>().await;
+        }
         let epoch = pair::change(&self.replica, &self.view.appliances, &name, asked).await?;
         tracing::warn!(by, appliance = %name, action = asked.action, server = asked.server, "an operator has begun a change of the pair");
         Ok(Response::new(v1::ChangePairReply { epoch }))

@@ -31,6 +31,8 @@ const LEADER_INTERVAL: Duration = Duration::from_millis(300);
 const FOLLOWER_INTERVAL: Duration = Duration::from_secs(1);
 /// A server's last report counts until a request has been open for this long.
 const ANSWER_DUE: Duration = Duration::from_secs(1);
+/// An operator's request waits this much longer.
+const LATE_ANSWER_DUE: Duration = Duration::from_secs(2);
 /// A finding is recorded once it has lasted this long, so that a switch-over leaves none.
 const FINDING_AFTER: Duration = Duration::from_secs(5);
 /// The time for one attempt to reach the pool.
@@ -78,6 +80,16 @@ impl Servers {
             Heard { answer: Err(describe::NO_ANSWER.to_owned()), asking_since: None, maintenance: None };
         let heard = watch::Sender::new([nothing.clone(), nothing]);
         Self { config, logins, heard, known: Mutex::default(), misses_pool: AtomicBool::default() }
+    }
+
+    /// Waits for a server whose answer is late, unless it counts as gone. A busy moment must not get an operator's request refused.
+    pub(crate) async fn await_late_answers<P: Platform>(&self) {
+        let is_settled = |seen: Seen<'_>| seen.report().is_some() || seen.is_gone();
+        let mut answers = self.heard.subscribe();
+        let settled = async {
+            drop(answers.wait_for(|heard| heard.iter().map(Heard::seen::<P>).all(is_settled)).await);
+        };
+        before::<P, _>(P::now() + LATE_ANSWER_DUE, settled).await;
     }
 
     fn unchanged_for<P: Platform>(&self, pair: Option<Pair>, leads: bool) -> Duration {
@@ -371,5 +383,46 @@ impl<'a, P: Platform> Arbiter<'a, P> {
                 Err(Status::invalid_argument(format!("action: {:?} is unknown", asked.action)))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use backend::BackendError;
+    use futures::FutureExt;
+    use state_machine::{HostAddress, Side};
+    use storage::TypeConfig;
+
+    use super::*;
+
+    struct Unasked;
+
+    #[tonic::async_trait]
+    impl PairServer for Unasked {
+        async fn follow(&self, _: Option<&Order>) -> Result<Report, BackendError> {
+            std::future::pending().await
+        }
+    }
+
+    #[tokio::test]
+    async fn an_operator_waits_for_a_late_server_but_not_for_one_that_is_gone() {
+        let servers = ["one", "other"].map(|name| HostAddress::parse(name).unwrap());
+        let servers = Servers::new(
+            PairConfig { servers, automatic_takeover: false },
+            [Arc::new(Unasked), Arc::new(Unasked)],
+        );
+        servers
+            .heard
+            .send_modify(|heard| heard[0].asking_since = Instant::now().checked_sub(Duration::from_secs(3)));
+        let mut waiting = pin!(servers.await_late_answers::<TypeConfig>());
+        assert!(waiting.as_mut().now_or_never().is_none());
+
+        let (note, facts, checks) = Default::default();
+        let report =
+            Report { side: Side::Second, pair_id: 1, note, facts, checks, is_flushed: false, problem: None };
+        servers.heard.send_modify(|heard| heard[1].answer = Ok(report));
+        assert!(waiting.now_or_never().is_some());
     }
 }
