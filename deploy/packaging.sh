@@ -3,6 +3,9 @@
 # removed at the end).
 # shellcheck shell=bash disable=SC2034
 
+# shellcheck source=deploy/engine.sh
+. "$(dirname "${BASH_SOURCE[0]}")/engine.sh"
+
 fail() {
     echo "deploy/${0##*/}: $*" >&2
     exit 1
@@ -39,7 +42,10 @@ check_registry() {
         fail "'$1' is not a registry; use HOST[:PORT][/PATH] with a path in lower case, without https:// and without a tag"
 }
 
-has_docker() { docker buildx version >/dev/null 2>&1; }
+# check_architectures OPTION LIST
+check_architectures() {
+    [[ $2 =~ ^(amd64|arm64|amd64,arm64|arm64,amd64)$ ]] || fail "$1: $2 is not supported; use amd64, arm64 or amd64,arm64"
+}
 
 # Sets `pins` to the output of deploy/pin-images. What is built or packaged afterwards uses these digests.
 pin_images() {
@@ -47,33 +53,11 @@ pin_images() {
     pins=$(deploy/pin-images)
     for pin in $pins; do
         case $pin in
-        rust:* | debian:*) pin_flags+=(--build-context "${pin%@*}=docker-image://$pin") ;;
+        rust:*) pin_flags+=(--build-arg "RUST_PIN=@${pin#*@}") ;;
+        debian:*) pin_flags+=(--build-arg "DEBIAN_PIN=@${pin#*@}") ;;
         busybox:*) pin_flags+=(--build-arg "RDS_CSI_CHECK_IMAGE=$pin") ;;
         esac
     done
-}
-
-# build_image ARCHITECTURES NAME OPTION...: ARCHITECTURES is a list such as amd64,arm64.
-build_image() {
-    docker buildx build --file deploy/Dockerfile --build-arg "VERSION=$version" --platform "linux/${1//,/,linux/}" \
-        --tag "$2" "${@:3}" "${pin_flags[@]}" .
-}
-
-# push_image ARCHITECTURES NAME: sets `pushed` to a sentence for the user. It never overwrites a tag, as nodes would then run
-# different programs under one name. Only a release can have been pushed before.
-push_image() {
-    if docker buildx imagetools inspect "$2" >/dev/null 2>&1; then
-        pushed="Not pushed: $2 exists, and is kept. For other architectures than it has, use another REGISTRY."
-    else
-        build_image "$1" "$2" --push
-        pushed="Pushed: $2 for $1."
-    fi
-}
-
-# export_stage STAGE ARCHITECTURE DIRECTORY: writes the files of a stage of the Dockerfile.
-export_stage() {
-    docker buildx build --file deploy/Dockerfile --build-arg "VERSION=$version" --platform "linux/$2" --target "$1" \
-        --output "type=local,dest=$3" "${pin_flags[@]}" .
 }
 
 # package_chart REPOSITORY DIRECTORY: writes rds-csi-VERSION.tgz, with REPOSITORY, which may be empty, as image.repository. With

@@ -1,5 +1,5 @@
 //! Tests `deploy/build` with a fake `docker` that records its arguments, and with small programs in place of
-//! the compiled ones. Also tests the commands of docs/install.md that use its files.
+//! the compiled ones. Also tests the commands of docs/install.md that use its files. `tests/engines` has the real engines.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -30,8 +30,11 @@ done
 case "$*" in
 *"imagetools inspect"*) grep -qsxF "$image" "$WORK/pushed" ;;
 *--push*) [ ! -e "$WORK/denied" ] && echo "$image" >>"$WORK/pushed" ;;
-*"--target program"*) echo "$mark" | cat /bin/true - >"$to/rds-csi" && echo "static $mark" >"$to/rds-csi-static" ;;
-*"--target plugin"*) echo plugin >"$to/kubectl-rds" ;;
+*"--target programs"*)
+    echo "$mark" | cat /bin/true - >"$to/rds-csi"
+    echo "static $mark" >"$to/rds-csi-static"
+    echo plugin >"$to/kubectl-rds"
+    ;;
 esac
 "#;
 /// What `rds-csi storage-server setup` prints before the keys.
@@ -74,7 +77,7 @@ impl Work {
         let path = format!("{}:{}", self.path("bin").display(), std::env::var("PATH").unwrap_or_default());
         let mut command = Command::new(program);
         command.args(arguments).current_dir(self.0.path()).env("PATH", path).env("WORK", self.0.path());
-        command.output().expect("a program")
+        command.env("ENGINE", "docker").output().expect("a program")
     }
 
     pub(crate) fn build(&self, arguments: &[&str]) -> Output {
@@ -155,6 +158,7 @@ fn a_mistake_or_a_failed_push_writes_nothing() {
         (&["--nodes", "riscv64", REGISTRY], "--nodes: riscv64 is not supported"),
         (&["--server", "x86_64", REGISTRY], "use amd64 or arm64"),
         (&["--programs", "bin", REGISTRY], "has no rds-csi"),
+        (&["--optimize", "--programs", "bin", REGISTRY], "compiles nothing"),
         (&[REGISTRY, "--server"], "--server needs a value"),
         (&["--push", REGISTRY], "--push is not an option"),
     ] {
@@ -164,6 +168,30 @@ fn a_mistake_or_a_failed_push_writes_nothing() {
     fs::write(work.path("denied"), "").expect("a file");
     assert!(!work.build(&[REGISTRY]).status.success());
     assert!(work.read("calls").contains("--push") && work.built().is_empty(), "{:?}", work.built());
+}
+
+#[test]
+fn the_slow_profile_needs_its_option() {
+    for (arguments, profile) in
+        [(&[REGISTRY][..], "PROFILE=release "), (&["--optimize", REGISTRY], "PROFILE=image ")]
+    {
+        let work = Work::new();
+        let output = work.build(arguments);
+        assert!(output.status.success() && stderr(&output).contains("minutes"), "{}", stderr(&output));
+        assert_eq!(work.read("calls").matches(profile).count(), 2, "the image and the programs");
+    }
+}
+
+#[test]
+fn an_unfit_engine_is_refused() {
+    let work = Work::new();
+    for (script, message) in
+        [("false", "docker does not respond"), ("[ $1 = info ]", "--nodes: two architectures need")]
+    {
+        work.define_command("docker", &format!("#!/bin/sh\n{script}\n"));
+        expect_refusal(&work.build(&["--nodes", "amd64,arm64", REGISTRY]), message);
+    }
+    assert!(work.built().is_empty());
 }
 
 /// BuildKit builds the architectures at the same time, and Cargo's lock is outside of the caches.

@@ -30,7 +30,7 @@ fn no_secret_of_the_manual_gets_into_a_commit_or_a_build() {
         }
     }
     assert!(secrets.len() >= 3, "{secrets:?}");
-    for list in [".gitignore", "deploy/Dockerfile.dockerignore"] {
+    for list in [".gitignore", ".dockerignore"] {
         let ignored = fs::read_to_string(root().join(list)).expect(list);
         for secret in &secrets {
             assert!(

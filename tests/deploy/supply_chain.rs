@@ -31,7 +31,7 @@ fn a_pinned_build_names_each_image_of_others_by_digest() {
     assert!(output.status.success(), "{}", stderr(&output));
     let calls = work.read("calls");
     for call in calls.lines().filter(|call| call.contains("deploy/Dockerfile")) {
-        for flag in ["=docker-image://rust:", "=docker-image://debian:", "RDS_CSI_CHECK_IMAGE=busybox:"] {
+        for flag in ["RUST_PIN=", "DEBIAN_PIN=", "RDS_CSI_CHECK_IMAGE=busybox:"] {
             assert!(call.split(' ').any(|word| word.contains(flag) && word.contains("@sha256:")), "{call}");
         }
     }
