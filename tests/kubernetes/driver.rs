@@ -52,7 +52,18 @@ pub(crate) fn chart() -> PathBuf {
     tree().join("deploy/chart")
 }
 
+/// The files of a real run of `deploy/build`, if `tests/kubernetes/run` was given some.
+fn real_build() -> Option<PathBuf> {
+    std::env::var_os("BUILT").filter(|directory| !directory.is_empty()).map(PathBuf::from)
+}
+
 impl Cluster {
+    /// Replaces the shell's `target/install` with the files of [`real_build`], if there are any.
+    pub(crate) fn prefer_real_build(&self) -> Result<()> {
+        let Some(built) = real_build() else { return Ok(()) };
+        run(Command::new("cp").arg("-aT").arg(built).arg(self.directory.join("target/install"))).map(drop)
+    }
+
     /// Creates what an installation with a local class and a Secret of the user's own needs: the ledgers'
     /// volumes, the namespace, and the appliance's Secret.
     pub(crate) fn prepare_installation(&self) -> Result<()> {
@@ -79,16 +90,15 @@ impl Cluster {
     /// Installs the chart's archive with the values in `examples/EXAMPLE`, whose addresses are replaced.
     pub(crate) fn install_example(&self, example: &str, settings: &[&str]) -> Result<()> {
         run(Command::new(tools::helm()?).arg("package").arg(chart()).current_dir(&self.directory))?;
+        let archive = self.directory.join(concat!("rds-csi-", env!("CARGO_PKG_VERSION"), ".tgz"));
+        if let Some(built) = real_build() {
+            fs::copy(built.join("rds-csi.tgz"), &archive)?;
+        }
         let mut helm = self.helm("install")?;
         helm.arg("--values").arg(tree().join(format!("examples/{example}/values.yaml")));
         // The ledgers are on the volumes of `create_ledgers`, where a released chart finds them too.
         helm.arg("--set-json=raftData.nodes=[]");
-        self.apply_chart(
-            helm,
-            &self.directory.join(concat!("rds-csi-", env!("CARGO_PKG_VERSION"), ".tgz")),
-            "appliance",
-            settings,
-        )
+        self.apply_chart(helm, &archive, "appliance", settings)
     }
 
     fn apply_chart(&self, mut helm: Command, chart: &Path, section: &str, settings: &[&str]) -> Result<()> {

@@ -94,6 +94,7 @@ fn build(cluster: &Cluster) -> Result<()> {
     let mut build = Command::new(tree().join("deploy/build"));
     build.arg("--programs").arg(programs).arg("--output").arg(cluster.directory.join("target/install"));
     run_command(build.arg("localhost").env("DPKG_DEB_COMPRESSOR_TYPE", "none"))?;
+    cluster.prefer_real_build()?;
     // The only flag beyond the page's: the kernel has no NVMe/TCP.
     let (helm, renderer) = (tools::helm()?, tree().join("tests/kubernetes/use-loop-devices"));
     let script = format!(r#"exec '{}' "$@" --post-renderer '{}'"#, helm.display(), renderer.display());
