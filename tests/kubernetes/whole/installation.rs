@@ -1,5 +1,5 @@
 //! The five commands of docs/install.md, as printed, from a bare server to a pod that has written to its volume. They leave the
-//! storage port closed to pods and to other hosts.
+//! storage port closed to pods and to other hosts. docs/tutorial.md has the same commands, and ends with a bare server again.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tests::tools;
 
-use super::{System, ZONE};
+use super::{System, ZONE, leftovers};
 use crate::check::ANY_DISK;
 use crate::cluster::{self, Cluster, WAIT};
 use crate::program::{run as run_command, tree};
@@ -21,10 +21,18 @@ const FROM_POD: &str =
     "kubectl exec example -- sh -c 'timeout 5 telnet 10.0.0.2 4420 </dev/null >/dev/null 2>&1; echo $?'";
 const FROM_HOST: &str = "timeout 5 bash -c ': </dev/tcp/10.0.0.2/4420' && echo 0 || echo $?";
 const OPEN: &[&str] = &["0"];
-const CLOSED: &[&str] = &["124", "143"];
+pub(super) const CLOSED: &[&str] = &["124", "143"];
+
+pub(super) async fn tutorial(cluster: &Cluster, system: &System) -> Result<()> {
+    cluster.run_page("docs/tutorial.md")?;
+    for machine in &cluster.machines {
+        let left = run_command(machine.enter().args(["ls", "-A", "/var/lib/rds-csi"]))?;
+        ensure!(left.is_empty(), "{} still has {left}", machine.name);
+    }
+    leftovers::expect_none(cluster, &system.server).await
+}
 
 pub(super) async fn five_commands(cluster: &Cluster, system: &System) -> Result<()> {
-    prepare_workstation(cluster, system)?;
     let commands = cluster.run_page("docs/install.md")?;
     ensure!(commands == 5, "the page has {commands} commands");
     cluster.kubectl(&["wait", "--for=condition=Ready", "pod/example", WAIT])?;
@@ -83,8 +91,8 @@ async fn port_is_closed(cluster: &Cluster, system: &System) -> Result<()> {
     Ok(())
 }
 
-/// Gives the shell what the page's section "Build" leaves, and root's login on the server.
-fn prepare_workstation(cluster: &Cluster, system: &System) -> Result<()> {
+/// Gives the shell what the page's section "Build" leaves.
+pub(super) fn build(cluster: &Cluster) -> Result<()> {
     let programs = cluster.directory.join("programs");
     fs::create_dir_all(&programs)?;
     symlink(tools::rds_csi_of_image()?, programs.join("rds-csi"))?;
@@ -93,18 +101,30 @@ fn prepare_workstation(cluster: &Cluster, system: &System) -> Result<()> {
     let mut build = Command::new(tree().join("deploy/build"));
     build.arg("--programs").arg(programs).arg("--output").arg(cluster.directory.join("target/install"));
     run_command(build.arg("localhost").env("HELM", tools::helm()?).env("DPKG_DEB_COMPRESSOR_TYPE", "none"))?;
+    Ok(())
+}
 
+/// Gives the shell the build, and root's login on the server and on the controllers' nodes, which have no sshd.
+pub(super) fn prepare_workstation(cluster: &Cluster, system: &System) -> Result<()> {
+    build(cluster)?;
+    let logins = cluster.machines.iter().map(|machine| {
+        format!(r#"[ "$1" != root@{} ] || exec {:?} sh -c "$2""#, machine.name, machine.enter())
+    });
+    let logins = Vec::from_iter(logins).join("; ");
     for name in ["ssh", "scp"] {
         cluster.define_command(
             name,
-            &format!(r#"exec /usr/bin/{name} -F '{}' "$@""#, system.server.ssh_config().display()),
+            &format!(r#"{logins}; exec /usr/bin/{name} -F '{}' "$@""#, system.server.ssh_config().display()),
         )?;
     }
     // The only value beyond the page's: the kernel of the controllers' nodes has no NVMe/TCP.
     let topology = json!({cluster::ZONE.0: ZONE});
     cluster.define_command(
         "helm",
-        &format!(r#"exec '{}' "$@" --set-json 'topology={topology}'"#, tools::helm()?.display()),
+        &format!(
+            r#"[ "$1" = uninstall ] || set -- "$@" --set-json 'topology={topology}'; exec '{}' "$@""#,
+            tools::helm()?.display()
+        ),
     )
 }
 

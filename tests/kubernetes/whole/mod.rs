@@ -7,10 +7,12 @@
 mod dead_node;
 mod guest;
 mod installation;
+mod leftovers;
 mod limits;
 mod load;
 mod node;
 mod pair;
+pub(crate) mod trial;
 mod validation;
 mod volumes;
 
@@ -24,8 +26,10 @@ use crate::{images, network};
 /// The zone of the nodes that have NVMe/TCP.
 const ZONE: &str = "nvme";
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scenario {
+    /// Before the installation of the others, because it has its own. It also runs if none is selected.
+    Tutorial,
     Volumes,
     Limits,
     Guest,
@@ -36,11 +40,19 @@ pub(crate) enum Scenario {
 }
 
 impl Scenario {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Volumes, Self::Limits, Self::Guest, Self::DeadNode, Self::Validation, Self::Pair];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Tutorial,
+        Self::Volumes,
+        Self::Limits,
+        Self::Guest,
+        Self::DeadNode,
+        Self::Validation,
+        Self::Pair,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
+            Self::Tutorial => "tutorial",
             Self::Volumes => "volumes",
             Self::Limits => "limits",
             Self::Guest => "guest",
@@ -80,15 +92,22 @@ pub(crate) async fn run_all(
     system: &mut System,
     scenarios: &[Scenario],
 ) -> Result<()> {
+    installation::prepare_workstation(cluster, system)?;
+    let others = scenarios.strip_prefix(&[Scenario::Tutorial]).unwrap_or(scenarios);
+    if others.is_empty() || others != scenarios {
+        installation::tutorial(cluster, system).await.context("the tutorial")?;
+    }
+    if others.is_empty() {
+        return Ok(());
+    }
     let mut kubevirt = KubeVirt::start(cluster).await.context("cannot start KubeVirt")?;
     cluster.start_snapshot_controller("snapshot-controller", &[])?;
     installation::five_commands(cluster, system).await.context("the installation")?;
-    if !scenarios.is_empty() {
-        installation::secure(cluster, system).await.context("the steps after the installation")?;
-    }
-    for scenario in scenarios {
+    installation::secure(cluster, system).await.context("the steps after the installation")?;
+    for scenario in others {
         cluster.print(&format!("--- {}", scenario.name()));
         let result = match scenario {
+            Scenario::Tutorial => continue,
             Scenario::Volumes => volumes::run(cluster, system).await,
             Scenario::Limits => limits::run(cluster).await,
             Scenario::Guest => guest::run(cluster).await,
