@@ -5,9 +5,11 @@
 //! - `vm-agent write PATH COUNT` and `vm-agent check PATH COUNT` write and check records in the guest.
 //! - `vm-agent disk IMAGE KIND` simulates a disk for power cuts, and `vm-agent holding-disk IMAGE` one that holds writes back.
 //! - `vm-agent nvme-zero DEVICE MIB` writes by NVMe's ioctl.
+//! - `vm-agent hog` takes all of the guest's memory.
 //! - `vm-agent ask ADDRESS PROGRAM ARGUMENT...`, on the host, runs a program in the guest with this agent
 //!   address.
 
+mod hog;
 mod holding_disk;
 mod passthrough;
 mod processes;
@@ -37,12 +39,13 @@ fn main() -> ExitCode {
         ["count", path] => records::count(Path::new(path)),
         ["check", path, count] => with_count(count, |count| records::check(Path::new(path), count)),
         ["disk", image, kind] => tests::vm::volatile_disk::serve(image, kind),
+        ["hog"] => hog::run(),
         ["holding-disk", image] => holding_disk::serve(image),
         ["nvme-zero", device, mib] => with_count(mib, |mib| passthrough::zero(device, mib)),
         ["ask", address, argv @ ..] => return ask(address, argv),
         _ => Err(io::Error::other(
             "usage: vm-agent [write|check PATH COUNT | write-slowly PATH | write-in-turn PATH... | count PATH | \
-             disk IMAGE KIND | holding-disk IMAGE | nvme-zero DEVICE MIB | ask ADDRESS PROGRAM ...]",
+             disk IMAGE KIND | holding-disk IMAGE | nvme-zero DEVICE MIB | hog | ask ADDRESS PROGRAM ...]",
         )),
     };
     exit_code(outcome.map(|()| 0))

@@ -2,6 +2,8 @@
 //! and machines or programs that stopped unexpectedly. They are stored when they are found, because a
 //! machine's logs are lost with its power.
 
+use super::protocol::HOG;
+
 /// Messages of a broken kernel or program.
 const SIGNS: &[&str] = &[
     "Kernel panic",
@@ -33,7 +35,8 @@ impl Alarms {
         // "DEBUG:" is not the kernel's "BUG:".
         let is_alarm =
             |line: &&str| line.split("DEBUG:").any(|part| SIGNS.iter().any(|sign| part.contains(sign)));
-        for line in text.lines().filter(is_alarm) {
+        let is_expected = |line: &str| line.contains("Killed process") && line.contains(HOG);
+        for line in text.lines().filter(is_alarm).filter(|line| !is_expected(line)) {
             self.raise(format!("{source}: {}", line.trim()));
         }
     }
@@ -68,6 +71,7 @@ mod tests {
                     init: the agent ended\n";
         let mut alarms = Alarms::default();
         alarms.scan("target", "ssh_packet_send_debug: send DEBUG: Broken pipe");
+        alarms.scan("target", "Out of memory: Killed process 8 (memory-hog)");
         alarms.scan("node-a", text);
         alarms.scan("node-a", text);
         assert_eq!(alarms.found().len(), text.lines().count() - 1, "{:?}", alarms.found());

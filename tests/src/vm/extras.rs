@@ -1,4 +1,4 @@
-//! A read-only disk with what only single cases need: QEMU and its guest, and the modules and tool for another pool. In the
+//! A read-only disk with what only single cases need: QEMU and its guest, and the modules and tool for another pool or a bond. In the
 //! initial RAM disk, they would slow down every boot.
 
 use std::fs;
@@ -17,7 +17,7 @@ pub const EXTRAS: &str = "/extras";
 /// Size of the disk. The file is sparse.
 const DISK_SIZE: &str = "256M";
 /// Modules for the server's kernel.
-const MODULES: [&str; 2] = ["nbd", "btrfs"];
+const MODULES: [&str; 5] = ["nbd", "btrfs", "bonding", "bridge", "veth"];
 const FIRMWARE_SOURCE: &str = include_str!("../../vm/firmware.s");
 
 pub(super) fn disk_path(directory: &Path) -> PathBuf {

@@ -279,6 +279,27 @@ impl VmLab {
         cut_power(node.with_context(|| format!("there is no node {name}"))?, &mut self.alarms).await
     }
 
+    /// Runs a node's plugin on the target, with the node's identity and address, until [`Self::move_node_back`].
+    pub async fn move_node_to_target(&mut self, name: &str) -> Result<()> {
+        let on_target = Guest::new(name, self.target.guest.agent());
+        let vm = self.node_mut(name)?;
+        vm.guest.kill(NODE_PLUGIN).await?;
+        vm.guest.sh("ip link set eth1 down").await?;
+        (vm.guest, vm.csi) = (on_target, None);
+        self.prepare_node(name).await?;
+        self.start_node(name, &NodeOptions::default()).await
+    }
+
+    /// Takes the node's earlier [`Self::guest`]. Reboots both machines, so it also works if the target hangs.
+    pub async fn move_node_back(&mut self, own_machine: Guest) -> Result<()> {
+        let name = own_machine.name().to_owned();
+        let vm = self.node_mut(&name)?;
+        (vm.guest, vm.csi) = (own_machine, None);
+        self.power_off_node(&name).await?;
+        self.restart_target().await?;
+        self.boot_node(&name).await
+    }
+
     /// Stops or continues a node's whole machine.
     pub fn set_frozen(&self, name: &str, is_frozen: bool) -> Result<()> {
         self.node(name)?.machine.set_frozen(is_frozen)

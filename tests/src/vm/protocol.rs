@@ -11,6 +11,9 @@ pub const AGENT_PORT: u16 = 5000;
 /// Directory with the output of background programs: `NAME.log`.
 pub const LOG_DIRECTORY: &str = "/log";
 
+/// Process name of `vm-agent hog`, which the kernel is expected to kill.
+pub const HOG: &str = "memory-hog";
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {

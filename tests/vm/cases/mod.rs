@@ -2,6 +2,7 @@
 
 mod allocation;
 mod backups;
+mod bond;
 mod copies;
 mod cuts;
 mod dead_nodes;
@@ -13,6 +14,7 @@ mod kills;
 mod late_writes;
 mod leftovers;
 mod life_cycle;
+mod memory_pressure;
 mod migration;
 mod outage;
 mod pair;
@@ -86,6 +88,8 @@ const LINUX: &[Case] = &[
     case!("linux_kernel_without_authentication_long", keys::kernel_without),
     case!("linux_rwx_block_on_two_nodes", life_cycle::shared_block),
     case!("linux_grow_online", grow::online),
+    case!("linux_bond_loses_each_link_long", bond::loses_each_link),
+    case!("linux_memory_pressure_on_one_machine_long", memory_pressure::server_is_a_node),
     case!("linux_snapshot_of_a_file_system_in_use", copies::file_systems),
     case!("linux_snapshot_of_a_group_long", copies::group),
     case!("linux_backup_reads_file_systems_long", backups::file_systems),
