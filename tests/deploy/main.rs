@@ -12,6 +12,7 @@
 //! - `platforms`: CDI, Argo CD, wrapper charts and distributions
 //! - `build`: the script `deploy/build`, and the five commands of the installation
 //! - `supply_chain`: what a release is made of
+//! - `trial`: the guards of `deploy/trial`
 //! - `verdict`: the records of `tests/long`, which a release needs
 //! - `versions`: each build has a version of its own
 //! - `strict`: each object fits its type in the Kubernetes API, without unknown fields; `custom` does this
@@ -53,6 +54,7 @@ mod scripts;
 mod settings;
 mod strict;
 mod supply_chain;
+mod trial;
 mod verdict;
 mod versions;
 

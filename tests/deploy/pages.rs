@@ -15,7 +15,7 @@ use crate::chart::{render_values, values_of_chart};
 use crate::strict::mistakes;
 use crate::{expect_none, root};
 
-pub(crate) const PAGES: [&str; 51] = [
+pub(crate) const PAGES: [&str; 52] = [
     "CHANGELOG.md",
     "README.md",
     "SECURITY.md",
@@ -62,6 +62,7 @@ pub(crate) const PAGES: [&str; 51] = [
     "docs/status.md",
     "docs/storage-class.md",
     "docs/trash.md",
+    "docs/trial.md",
     "docs/troubleshooting.md",
     "docs/tutorial.md",
     "docs/upgrade.md",

@@ -246,6 +246,13 @@ async fn run() -> Result<Vec<&'static str>> {
             finish(&cluster, &arguments, result).await?;
             Ok(scenarios.into_iter().map(Scenario::name).collect())
         }
+        Setup::Whole if arguments.words == ["trial"] => {
+            let cluster = start().await?;
+            let mut machine = whole::trial::start(&cluster).await.context("cannot start the machine")?;
+            let result = within_limit(whole::trial::run(&cluster, &mut machine)).await;
+            finish(&cluster, &arguments, result).await?;
+            Ok(vec!["trial"])
+        }
         Setup::Whole => {
             let scenarios = arguments.select(&whole::Scenario::ALL, whole::Scenario::name)?;
             let mut cluster = start().await?;

@@ -101,6 +101,7 @@ pub(super) fn build(cluster: &Cluster) -> Result<()> {
     let mut build = Command::new(tree().join("deploy/build"));
     build.arg("--programs").arg(programs).arg("--output").arg(cluster.directory.join("target/install"));
     run_command(build.arg("localhost").env("HELM", tools::helm()?).env("DPKG_DEB_COMPRESSOR_TYPE", "none"))?;
+    cluster.prefer_real_build()?;
     Ok(())
 }
 
