@@ -1,6 +1,7 @@
 //! The driver in the cluster: installed by Helm, operated with `rds-csi ctl`, disrupted by signals.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -58,10 +59,23 @@ fn real_build() -> Option<PathBuf> {
 }
 
 impl Cluster {
-    /// Replaces the shell's `target/install` with the files of [`real_build`], if there are any.
-    pub(crate) fn prefer_real_build(&self) -> Result<()> {
-        let Some(built) = real_build() else { return Ok(()) };
-        run(Command::new("cp").arg("-aT").arg(built).arg(self.directory.join("target/install"))).map(drop)
+    /// Gives the shell what `deploy/build` leaves: the files of [`real_build`], or else those of the debug programs.
+    pub(crate) fn provide_build(&self, needs_static: bool) -> Result<()> {
+        let output = self.directory.join("target/install");
+        if let Some(built) = real_build() {
+            fs::create_dir_all(&output)?;
+            return run(Command::new("cp").arg("-aT").arg(built).arg(output)).map(drop);
+        }
+        let programs = self.directory.join("programs");
+        fs::create_dir_all(&programs)?;
+        symlink(tools::rds_csi_of_image()?, programs.join("rds-csi"))?;
+        symlink(tools::kubectl_rds()?, programs.join("kubectl-rds"))?;
+        if needs_static {
+            symlink(tools::static_rds_csi()?, programs.join("rds-csi-static"))?;
+        }
+        let mut build = Command::new(tree().join("deploy/build"));
+        build.arg("--programs").arg(programs).arg("--output").arg(output);
+        run(build.arg("localhost").env("DPKG_DEB_COMPRESSOR_TYPE", "none")).map(drop)
     }
 
     /// Creates what an installation with a local class and a Secret of the user's own needs: the ledgers'
@@ -235,8 +249,10 @@ impl Cluster {
     /// The state of the cluster after a failure: objects, events and the ends of the driver's logs.
     pub(crate) fn report(&self) -> String {
         let text = |result: Result<String>| result.unwrap_or_else(|error| format!("{error:#}"));
-        let log = |pod| {
-            text(self.in_release(&[
+        let log = |namespace: &str, pod: &str| {
+            text(self.kubectl(&[
+                "--namespace",
+                namespace,
                 "logs",
                 pod,
                 "--all-containers",
@@ -249,7 +265,10 @@ impl Cluster {
             text(self.kubectl(&["get", "pods,pvc,volumeattachments", "--all-namespaces", "--output=wide"])),
             text(self.kubectl(&["get", "events", "--all-namespaces", "--field-selector=type!=Normal"])),
         ];
-        parts.extend(text(self.in_release(&["get", "pods", "--output=name"])).lines().map(log));
+        for namespace in [RELEASE, "rds-csi-trial"] {
+            let pods = text(self.kubectl(&["--namespace", namespace, "get", "pods", "--output=name"]));
+            parts.extend(pods.lines().map(|pod| log(namespace, pod)));
+        }
         parts.join("\n")
     }
 }

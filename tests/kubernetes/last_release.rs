@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -14,7 +13,7 @@ use tests::tools;
 use crate::cluster::{Cluster, NODES};
 use crate::disruption::{CLAIM, pod};
 use crate::images::{self, CURRENT, DRIVER};
-use crate::program::{run as run_command, tree};
+use crate::program::tree;
 use crate::upgrade::released_chart;
 use crate::{driver, linux, objects};
 
@@ -87,14 +86,7 @@ fn install_release(cluster: &mut Cluster) -> Result<()> {
 
 /// Gives the shell what `deploy/build` leaves. The nodes have its image already.
 fn build(cluster: &Cluster) -> Result<()> {
-    let programs = cluster.directory.join("programs");
-    fs::create_dir_all(&programs)?;
-    symlink(tools::rds_csi_of_image()?, programs.join("rds-csi"))?;
-    symlink(tools::kubectl_rds()?, programs.join("kubectl-rds"))?;
-    let mut build = Command::new(tree().join("deploy/build"));
-    build.arg("--programs").arg(programs).arg("--output").arg(cluster.directory.join("target/install"));
-    run_command(build.arg("localhost").env("DPKG_DEB_COMPRESSOR_TYPE", "none"))?;
-    cluster.prefer_real_build()?;
+    cluster.provide_build(false)?;
     // The only flag beyond the page's: the kernel has no NVMe/TCP.
     let (helm, renderer) = (tools::helm()?, tree().join("tests/kubernetes/use-loop-devices"));
     let script = format!(r#"exec '{}' "$@" --post-renderer '{}'"#, helm.display(), renderer.display());

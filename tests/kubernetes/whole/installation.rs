@@ -1,10 +1,6 @@
 //! The five commands of docs/install.md, as printed, from a bare server to a pod that has written to its volume. They leave the
 //! storage port closed to pods and to other hosts. docs/tutorial.md has the same commands, and ends with a bare server again.
 
-use std::fs;
-use std::os::unix::fs::symlink;
-use std::process::Command;
-
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tests::tools;
@@ -12,7 +8,7 @@ use tests::tools;
 use super::{System, ZONE, leftovers};
 use crate::check::ANY_DISK;
 use crate::cluster::{self, Cluster, WAIT};
-use crate::program::{run as run_command, tree};
+use crate::program::run as run_command;
 
 const SETTINGS: &str = "/etc/rds-csi/storage-server.toml";
 const PODS_TABLE: &str = "table inet rds_csi_pods";
@@ -91,23 +87,9 @@ async fn port_is_closed(cluster: &Cluster, system: &System) -> Result<()> {
     Ok(())
 }
 
-/// Gives the shell what the page's section "Build" leaves.
-pub(super) fn build(cluster: &Cluster) -> Result<()> {
-    let programs = cluster.directory.join("programs");
-    fs::create_dir_all(&programs)?;
-    symlink(tools::rds_csi_of_image()?, programs.join("rds-csi"))?;
-    symlink(tools::static_rds_csi()?, programs.join("rds-csi-static"))?;
-    symlink(tools::kubectl_rds()?, programs.join("kubectl-rds"))?;
-    let mut build = Command::new(tree().join("deploy/build"));
-    build.arg("--programs").arg(programs).arg("--output").arg(cluster.directory.join("target/install"));
-    run_command(build.arg("localhost").env("HELM", tools::helm()?).env("DPKG_DEB_COMPRESSOR_TYPE", "none"))?;
-    cluster.prefer_real_build()?;
-    Ok(())
-}
-
 /// Gives the shell the build, and root's login on the server and on the controllers' nodes, which have no sshd.
 pub(super) fn prepare_workstation(cluster: &Cluster, system: &System) -> Result<()> {
-    build(cluster)?;
+    cluster.provide_build(true)?;
     let logins = cluster.machines.iter().map(|machine| {
         format!(r#"[ "$1" != root@{} ] || exec {:?} sh -c "$2""#, machine.name, machine.enter())
     });

@@ -29,7 +29,7 @@ const IMAGES: [&str; 6] = [
 pub(crate) async fn start(cluster: &Cluster) -> Result<DebianMachine> {
     // A new cluster has none, and so needs one sidecar less.
     cluster.kubectl(&["delete", "--filename", &built("snapshot-crds.yaml")?.to_string_lossy()])?;
-    installation::build(cluster)?;
+    cluster.provide_build(true)?;
     let mut archives = IMAGES.map(|name| cluster.directory.join(format!("images/{name}.tar"))).to_vec();
     archives.push(images::of_driver(images::CURRENT)?);
     let machine =
