@@ -102,13 +102,16 @@ save_image() {
     esac
 }
 
-# is_pushed NAME
+# is_pushed NAME: registries report a missing image in many ways, so only the known temporary errors end the script.
 is_pushed() {
+    local temporary='timeout|timed out|deadline exceeded|connection reset|EOF|too ?many ?requests|no space left|50[0-4] [a-z]+'
     if [ "$engine" = buildx ]; then
         docker buildx imagetools inspect "$1"
     else
         "$client" pull --platform linux/amd64 "$1" || "$client" pull --platform linux/arm64 "$1"
-    fi >/dev/null 2>&1
+    fi >/dev/null 2>"$work/lookup" && return
+    ! grep -iwE "$temporary" "$work/lookup" >&2 || fail "cannot tell whether $1 exists, so it was not pushed; try again"
+    return 1
 }
 
 # push_image ARCHITECTURES NAME: sets `pushed` to a sentence for the user. It never overwrites a tag, as nodes would then run

@@ -28,7 +28,7 @@ for word; do
     esac
 done
 case "$*" in
-*"imagetools inspect"*) grep -qsxF "$image" "$WORK/pushed" ;;
+*"imagetools inspect"*) ! grep -s . "$WORK/outage" >&2 && grep -qsxF "$image" "$WORK/pushed" ;;
 *--push*) [ ! -e "$WORK/denied" ] && echo "$image" >>"$WORK/pushed" ;;
 *"--target programs"*)
     echo "$mark" | cat /bin/true - >"$to/rds-csi"

@@ -22,14 +22,15 @@ fn a_builder_that_cannot_write_the_image_ends_a_release_before_anything_is_compi
 
 #[test]
 fn no_secret_of_the_manual_gets_into_a_commit_or_a_build() {
-    let mut secrets = Vec::new();
+    // That of docs/encryption.md comes from standard input.
+    let mut secrets = vec!["*.key".to_owned()];
     for command in PAGES.into_iter().flat_map(|page| Page::read(page).script) {
         for flag in ["--secret-file ", "--set-file ", "--from-file="] {
             let values = command.split(flag).skip(1).filter_map(|rest| rest.split(' ').next());
             secrets.extend(values.filter_map(|value| value.rsplit(['=', '/']).next()).map(str::to_owned));
         }
     }
-    assert!(secrets.len() >= 3, "{secrets:?}");
+    assert!(secrets.len() >= 4, "{secrets:?}");
     for list in [".gitignore", ".dockerignore"] {
         let ignored = fs::read_to_string(root().join(list)).expect(list);
         for secret in &secrets {

@@ -43,6 +43,7 @@ fn only_shipped_code_changes_its_id() {
         ("mv src/a/src/{lib,main}.rs", true),
         ("touch deploy/chart/templates/new.yaml", true),
         ("echo >>Cargo.lock", true),
+        ("echo src >>.dockerignore", true),
         ("chmod -x deploy/image-root", true),
     ] {
         let before = shell(&work, "deploy/shipped-code");
