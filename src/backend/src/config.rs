@@ -76,7 +76,7 @@ pub struct ApplianceConfig {
     /// RouterOS: the maximum number of concurrent commands.
     #[serde(default = "defaults::max_sessions")]
     pub max_sessions: usize,
-    /// Timeout for connecting, and for logging in, in ms. A login that has timed out gets up to four times as long.
+    /// Timeout for connecting, and for logging in, in ms. Linux: after a timeout, a login gets up to four times as long.
     #[serde(default = "defaults::connect_timeout_ms")]
     pub connect_timeout_ms: u64,
     /// Timeout for a command that reads, in ms.

@@ -31,7 +31,7 @@ const WRITERS: [Writer<'static>; 2] =
 const CLAIM_SIZE: &str = "128Mi";
 /// The pool can promise all four claims, so it need not empty its trash.
 const SERVER: Role = Role::ServerOfPair { disk_mib: 768 };
-/// A switch-over is refused while a server's answer is a second late, as that of an emulated one can be.
+/// A switch-over is refused while a server's answer is seconds late, as that of an emulated one can be.
 const MAX_REFUSALS: u32 = 5;
 /// Of the servers over the other machines, in steps of `nice`.
 const PRECEDENCE: i32 = 10;

@@ -22,12 +22,19 @@ impl Patience {
         Self { first_limit, factor: AtomicU32::new(1) }
     }
 
-    /// `None` after a timeout, which doubles the next limit.
-    pub(crate) async fn wait_for<T>(&self, step: impl Future<Output = T>) -> Option<T> {
+    /// `None` after a timeout, which doubles the next limit. An error leaves the limit: a busy sshd also drops connections.
+    pub(crate) async fn wait_for<T, E>(
+        &self,
+        step: impl Future<Output = Result<T, E>>,
+    ) -> Option<Result<T, E>> {
         let factor = self.factor.load(Ordering::Relaxed);
         let result = timeout(self.first_limit * factor, step).await.ok();
-        self.factor
-            .store(if result.is_some() { 1 } else { LARGEST_FACTOR.min(2 * factor) }, Ordering::Relaxed);
+        let next = match result {
+            Some(Ok(_)) => 1,
+            Some(Err(_)) => factor,
+            None => LARGEST_FACTOR.min(2 * factor),
+        };
+        self.factor.store(next, Ordering::Relaxed);
         result
     }
 }
@@ -43,7 +50,12 @@ mod tests {
         let patience = Patience::new(Duration::from_secs(10));
         for (needed_s, waited_s) in [(30, 10), (30, 20), (30, 30), (99, 10), (99, 20), (99, 40), (99, 40)] {
             let begun = Instant::now();
-            let has_ended = patience.wait_for(sleep(Duration::from_secs(needed_s))).await.is_some();
+            let login = async {
+                sleep(Duration::from_secs(needed_s)).await;
+                Ok::<(), ()>(())
+            };
+            let has_ended = patience.wait_for(login).await.is_some();
+            patience.wait_for(async { Err::<(), _>("dropped") }).await;
             assert_eq!((has_ended, begun.elapsed().as_secs()), (needed_s == waited_s, waited_s));
         }
     }
