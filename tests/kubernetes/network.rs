@@ -53,6 +53,8 @@ pub(crate) fn namespace(name: &str) -> String {
 }
 
 pub(crate) fn create_bridge() -> Result<()> {
+    // The first node routes for the others, also before the bridge plugin turns this on for its first pod.
+    std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
     ip(&["link", "set", "lo", "up"])?;
     ip(&["link", "add", BRIDGE, "type", "bridge"])?;
     ip(&["address", "add", &format!("{GATEWAY}/{PREFIX}"), "dev", BRIDGE])?;
