@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use lab::dev::requests::{delete, unpublish};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use serde_json::{Value, json};
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl, ctl_eventually_ok, ctl_ok};
@@ -17,6 +18,16 @@ use crate::linux::cluster;
 use crate::sessions::wait_for_metric;
 
 const VOLUME: &str = "pvc-00000000-0000-4000-8000-000000000001";
+
+/// A nearly full file system has no trash, so the pool is not on this machine's disk.
+async fn run_with_room(test: impl AsyncFnOnce(&mut Lab) -> Result<()>) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    mount("tmpfs", directory.path(), "tmpfs", MountFlags::empty(), c"size=1g")
+        .context("this test needs root")?;
+    let result = Lab::run_on(cluster().directory(directory.path()), test).await;
+    unmount(directory.path(), UnmountFlags::DETACH)?;
+    result
+}
 
 fn file_of(lab: &Lab, volume: &str) -> PathBuf {
     lab.server_config().directory.join(format!("own/{volume}.img"))
@@ -61,7 +72,7 @@ async fn a_deleted_disk_comes_back_with_its_names_after_the_loss_of_the_ledger()
         &["root"],
     )))
     .await?;
-    Lab::run_on(cluster(), async |lab| {
+    run_with_room(async |lab| {
         watch_simulated(lab, &server, "").await?;
         use_and_delete(lab, "7200").await?;
         wait_for_metric(lab, &lab.leader_name().await?, "rds_csi_trash_volumes 1").await?;
@@ -106,7 +117,7 @@ async fn a_deleted_disk_comes_back_with_its_names_after_the_loss_of_the_ledger()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_entry_expires_or_is_purged_by_its_whole_id() -> Result<()> {
-    Lab::run_on(cluster(), async |lab| {
+    run_with_room(async |lab| {
         for seconds in ["7200", "1", "0"] {
             use_and_delete(lab, seconds).await?;
         }
