@@ -45,7 +45,7 @@ const TABLE: &[Row] = &[
     // It runs on operators' machines, against any version of the driver.
     row("kubectl-rds", &["text"]),
     row("bounded-http", &[]),
-    row("replica", &["backoff", "state-machine", "storage", "proto", "tls"]),
+    row("replica", &["backoff", "state-machine", "storage", "proto", "text", "tls"]),
     row("appliance", &["state-machine", "text", "proto"]),
     // The tests run the common suite for backends against the simulated appliance and the storage server.
     row_with_tests(
@@ -79,7 +79,7 @@ const TABLE: &[Row] = &[
         ],
         &["storage-server"],
     ),
-    row("node", &["backoff", "csi", "proto", "state-machine", "tasks", "tls", "bounded-http"]),
+    row("node", &["backoff", "csi", "proto", "state-machine", "tasks", "text", "tls", "bounded-http"]),
     // `ctl` is a client of the controllers, and needs the server name from `replica`. `certificates` stores
     // Secrets through `observer`.
     row(

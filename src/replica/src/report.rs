@@ -113,7 +113,9 @@ pub(crate) async fn identify<P: Platform>(
     let mut client = client::<P>(host, &peer.name, &peer.address)?;
     let asked = P::timeout(timeout, client.identify(request)).await;
     let reply = asked.map_err(|_| format!("{} does not answer", peer.name))?;
-    let reply = reply.map_err(|status| format!("{} does not answer ({})", peer.name, status.message()))?;
+    let reply = reply.map_err(|status| {
+        format!("{} does not answer ({})", peer.name, text::with_causes(status.message().to_owned(), &status))
+    })?;
     let report = Report::from_message(reply.into_inner())?;
     if report.name != peer.name {
         let (address, found) = (&peer.address, &report.name);

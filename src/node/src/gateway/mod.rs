@@ -336,7 +336,9 @@ fn classify<T>(answer: Result<Response<T>, Status>) -> Verdict<T> {
         | Code::Internal
         | Code::Unavailable
         | Code::DataLoss
-        | Code::Unauthenticated) => Verdict::AskAnother(format!("{code:?}: {reason}")),
+        | Code::Unauthenticated) => {
+            Verdict::AskAnother(text::with_causes(format!("{code:?}: {reason}"), &status))
+        }
     }
 }
 
@@ -355,4 +357,20 @@ fn with_limit<T>(message: T, limit: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(limit);
     request
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, Error)]
+    #[error("transport error")]
+    struct Transport(#[source] std::io::Error);
+
+    #[test]
+    fn a_failed_connection_names_its_cause() {
+        let status = Status::from_error(Box::new(Transport(std::io::Error::other("no such name"))));
+        let Verdict::AskAnother(reason) = classify::<()>(Err(status)) else { panic!("it was decided") };
+        assert_eq!(reason, "Unknown: transport error: no such name");
+    }
 }
