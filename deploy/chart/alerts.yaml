@@ -29,19 +29,19 @@ alerts:
     expr: rds_csi_rds_connection_state == 0 and on (instance) rds_csi_raft{fact="leader"} == 1
     for: 2m
     severity: critical
-    summary: The leader cannot reach the appliance over SSH, or its disk has failed
-    description: Volumes cannot be created, expanded or newly attached; volumes in use are affected only if the disk is the cause, which `kubectl rds status` says. Check the appliance, its management address, and the user's key and the host key in the Secret.
+    summary: The leader cannot reach the pool's server over SSH, or its disk has failed
+    description: Volumes cannot be created, expanded or newly attached; volumes in use are affected only if the disk is the cause, which `kubectl rds status` says. Check the server, its management address, and the user's key and the host key in the Secret.
   - alert: RdsCsiApplianceProblem
     expr: sum by (appliance, kind) (rds_csi_appliance_findings{severity="error"}) > 0
     for: 2m
     severity: critical
-    summary: The appliance differs from the ledger or the settings, or fails one of its own checks
+    summary: The pool differs from the ledger or the settings, or fails one of its own checks
     description: Volumes may be unusable, or their I/O may wait. `rds-csi ctl status` shows each problem with its remedy.
   - alert: RdsCsiApplianceWarning
     expr: sum by (appliance, kind) (rds_csi_appliance_findings{severity="warning",kind!="vm"}) > 0
     for: 1h
     severity: info
-    summary: The appliance works with a risk
+    summary: The pool works with a risk
     description: "`rds-csi ctl status` shows each warning with its remedy."
   - alert: RdsCsiSnapshotWouldBeRefused
     expr: sum by (appliance) (rds_csi_appliance_findings{kind="vm"}) > 0
@@ -156,7 +156,7 @@ alerts:
     expr: sum by (appliance) (rds_csi_orphans) > 0
     for: 24h
     severity: info
-    summary: Orphaned volumes on the appliance
+    summary: Orphaned volumes in the pool
     description: "They take up space. `rds-csi ctl orphans` lists them, and why each one is kept or may be deleted. They are deleted only with orphans.enabled: true and orphans.dryRun: false."
   - alert: RdsCsiHotplugHoldLong
     expr: max(rds_csi_hotplug_longest_hold_seconds) > 0.5 * {{ .Values.hotplug.maxHoldSeconds }}

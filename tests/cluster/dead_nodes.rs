@@ -169,7 +169,7 @@ async fn beside_routeros_only_the_pods_on_a_linux_server_are_recovered() -> Resu
         fs::remove_dir(&peer)?;
         scene.kubelets.set_running(A, false);
         scene.lab.suspend(A)?;
-        scene.event("kept", "PodNotRecovered", "appliance default").await?;
+        scene.event("kept", "PodNotRecovered", "pool default").await?;
         scene.counts_one("recovered").await?;
         ensure!(["cut", "kept"].map(|pod| scene.kubelets.has_pod(pod)) == [false, true]);
         scene.lab.resume(A)

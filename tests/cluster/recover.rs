@@ -309,7 +309,7 @@ async fn volumes_of_the_go_driver_are_imported_only_if_appliance_and_kubernetes_
             (id(3), "refused", "size in bytes"),
             (id(4), "refused", "its file"),
             (id(5), "refused", "no PersistentVolume"),
-            (id(6), "refused", "the appliance does not have it"),
+            (id(6), "refused", "the pool does not have it"),
             (id(7), "refused", "node-z has it and has not registered"),
             (own.volume_id.clone(), "known", ""),
         ];

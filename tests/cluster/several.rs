@@ -350,9 +350,9 @@ async fn a_pool_has_one_name_and_a_name_has_one_pool() -> Result<()> {
         let empty_pool = fs::read_to_string(&second)?;
         fs::copy(&first, &second)?;
         roll_out(lab, &replicas, put("second", &settings)).await?;
-        expect_in_status(lab, "is already the appliance first").await?;
+        expect_in_status(lab, "already has the name first").await?;
         let refused = csi.create(in_pools("twice", "second")).await;
-        expect_refused(refused, Code::Unavailable, &["appliances.second", "is already the appliance first"])?;
+        expect_refused(refused, Code::Unavailable, &["appliances.second", "already has the name first"])?;
         ensure!(pool_of(&created(&csi, in_pools("twice", "first,second")).await?) == "first");
 
         fs::write(&first, empty_pool)?;

@@ -139,10 +139,10 @@ fn a_mistake_is_refused_with_its_field() {
         ("appliances.large.sshUser=rds-csi", "is the same pool as appliances.fast"),
         ("appliances.large.managementIP=192.0.2.10", "is the same pool as appliance;"),
         ("appliances.large.nvmePort=4420", "appliances.large.storageIP: 192.0.2.30 with nvmePort 4420"),
-        ("storageClasses[1].parameters.pools=slow", "named: pools: there is no appliance \"slow\""),
+        ("storageClasses[1].parameters.pools=slow", "named: pools: there is no pool \"slow\""),
         ("storageClasses[1].parameters.poolSelector=site=a", "named: pools and poolSelector are both set"),
-        ("storageClasses[2].parameters.poolSelector=site=b", "selected: poolSelector: no appliance has"),
-        ("storageClasses[2].parameters.nvmeAddress=a", "selected: nvmeAddress: applies to one appliance"),
+        ("storageClasses[2].parameters.poolSelector=site=b", "selected: poolSelector: no pool has"),
+        ("storageClasses[2].parameters.nvmeAddress=a", "selected: nvmeAddress: applies to one pool"),
     ] {
         let flag = format!("--set={value}");
         expect_refusal(&template_flags(SET, &[flag.as_str()]), message);
@@ -161,7 +161,7 @@ fn an_upgrade_cannot_remove_an_appliance_with_volumes() {
         [config_map.clone(), volume]
     };
     let (on_default, on_fast) = (cluster(json!({})), cluster(json!({"pool": "fast"})));
-    expect_refusal(&template_in(&on_default, SET, &[NO_DEFAULT]), "the appliance default is missing");
+    expect_refusal(&template_in(&on_default, SET, &[NO_DEFAULT]), "the pool default is missing");
     objects_of(&template_in(&on_fast, SET, &[NO_DEFAULT]));
     expect_refusal(&template_in(&on_fast, "minimal", &[]), "such as the PersistentVolume pvc-1");
 }

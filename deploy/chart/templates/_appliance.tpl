@@ -97,14 +97,14 @@
 
 {{- define "rds-csi.checkAppliances" -}}
 {{- $all := include "rds-csi.appliances" . | fromJsonArray -}}
-{{- if gt (len $all) 64 }}{{ fail (printf "appliances: there are %d appliances in all, but at most 64 are supported" (len $all)) }}{{ end -}}
+{{- if gt (len $all) 64 }}{{ fail (printf "appliances: there are %d pools in all, but at most 64 are supported" (len $all)) }}{{ end -}}
 {{- range $index, $appliance := $all -}}
   {{- $management := include "rds-csi.sectionOf" (list $ . "managementIP") -}}
   {{- $storage := include "rds-csi.sectionOf" (list $ . "storageIP") -}}
   {{- $path := include "rds-csi.sectionOf" (list $ . "basePath") -}}
   {{- $allowed := include "rds-csi.sectionOf" (list $ . "allowedStorageIPs") -}}
-  {{- if not .managementIP }}{{ fail (print $management ".managementIP is required: the address of the appliance for SSH. " .section ".address sets it and storageIP at once; for a Linux server, it is in the values that `rds-csi storage-server setup` prints") }}{{ end -}}
-  {{- if not .storageIP }}{{ fail (print $storage ".storageIP is required: the address of the appliance for NVMe/TCP. " .section ".address sets it and managementIP at once") }}{{ end -}}
+  {{- if not .managementIP }}{{ fail (print $management ".managementIP is required: the address of the server for SSH. " .section ".address sets it and storageIP at once; for a Linux server, it is in the values that `rds-csi storage-server setup` prints") }}{{ end -}}
+  {{- if not .storageIP }}{{ fail (print $storage ".storageIP is required: the address of the server for NVMe/TCP. " .section ".address sets it and managementIP at once") }}{{ end -}}
   {{- if not .basePath }}{{ fail (print $path ".basePath is required on RouterOS: its directory for volume files, for example /storage-pool/kubernetes. For a Linux server, set " .section ".kind=linux instead") }}{{ end -}}
   {{- with include "rds-csi.pathMistake" .basePath }}{{ fail (print $path ".basePath: " .) }}{{ end -}}
   {{- include "rds-csi.checkAddress" (dict "name" (print .section ".address") "address" .address "port" (print .section ".sshPort or " .section ".nvmePort")) -}}
@@ -122,7 +122,7 @@
     {{- if and (or .pair.servers $appliance.pair.servers) (eq .sshPort $appliance.sshPort) (eq .sshUser $appliance.sshUser) -}}
       {{- range $appliance.sshAddresses -}}
         {{- if has (lower .) (join " " $other.sshAddresses | lower | splitList " ") -}}
-          {{- fail (printf "%s: %s with sshUser %s is the same pool as %s; a pair is one appliance, with both servers in pair.servers" $appliance.section . $appliance.sshUser $other.section) -}}
+          {{- fail (printf "%s: %s with sshUser %s is the same pool as %s; a pair is one pool, with both servers in pair.servers" $appliance.section . $appliance.sshUser $other.section) -}}
         {{- end -}}
       {{- end -}}
     {{- end -}}
@@ -168,7 +168,7 @@
     {{- $pool := dig "spec" "csi" "volumeAttributes" "pool" "default" . -}}
     {{- if and (eq (dig "spec" "csi" "driver" "" .) $driver) (has $pool $removed) -}}
       {{- $section := eq $pool "default" | ternary "appliance" (print "appliances." $pool) -}}
-      {{- fail (printf "%s: the appliance %s is missing from the values, but still has volumes, such as the PersistentVolume %s; keep it with %s.closed: true until they are moved or deleted (docs/pools.md)" $section $pool .metadata.name $section) -}}
+      {{- fail (printf "%s: the pool %s is missing from the values, but still has volumes, such as the PersistentVolume %s; keep it with %s.closed: true until they are moved or deleted (docs/pools.md)" $section $pool .metadata.name $section) -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}
@@ -225,7 +225,7 @@
 {{- range $index, $line := regexSplit `\r\n?|\n` .text -1 -}}
   {{- $words := regexReplaceAll `[\s\pZ\x{feff}]+` $line " " | trim -}}
   {{- if not (regexMatch (printf `^($|#|([^@ ]\S* )?(%s|%s|%s)( |$))` $ed25519 $rsa $ecdsa) $words) -}}
-    {{- fail (printf "%s: line %d is not a whole host key (ed25519, ECDSA, or RSA of at least 2048 bits); give the appliance's own keys, as `rds-csi storage-server setup` or ssh-keyscan prints them" $.field (add1 $index)) -}}
+    {{- fail (printf "%s: line %d is not a whole host key (ed25519, ECDSA, or RSA of at least 2048 bits); give the server's own keys, as `rds-csi storage-server setup` or ssh-keyscan prints them" $.field (add1 $index)) -}}
   {{- end -}}
 {{- end -}}
 {{- end }}
@@ -241,11 +241,11 @@
     {{- if not (regexMatch "-----BEGIN [A-Z ]*PRIVATE KEY" $text) }}{{ fail (print .field " is not a private key; use --set-file, not --set, with the file whose name does not end in .pub") }}{{ end -}}
     {{- if not (regexMatch "-----END [A-Z ]*PRIVATE KEY" $text) }}{{ fail (print .field " is cut off: its END line is missing; give the whole file with --set-file") }}{{ end -}}
   {{- else if $text -}}
-    {{- if contains "PRIVATE KEY" $text }}{{ fail (print .field " has a private key; give the appliance's public host keys, as ssh-keyscan prints them") }}{{ end -}}
+    {{- if contains "PRIVATE KEY" $text }}{{ fail (print .field " has a private key; give the server's public host keys, as ssh-keyscan prints them") }}{{ end -}}
     {{- if not (regexMatch "\\sAAAA" $text) }}{{ fail (print .field " has no key; give lines such as `ssh-ed25519 AAAA...`, or a file of them with --set-file") }}{{ end -}}
     {{- include "rds-csi.checkHostKeys" (dict "field" .field "text" $text) -}}
   {{- else if not .secret -}}
-    {{- fail (printf "%s is required: the appliance's host keys, as ssh-keyscan prints them; or name a Secret with rds-host-key and rds-private-key in %s.secretName" .field $appliance.section) -}}
+    {{- fail (printf "%s is required: the server's host keys, as ssh-keyscan prints them; or name a Secret with rds-host-key and rds-private-key in %s.secretName" .field $appliance.section) -}}
   {{- /* An upgrade that forgets --set-file would take the key away from the running controllers. */ -}}
   {{- else if and (get $installed .entry) (not (dig "data" .file "" (lookup "v1" "Secret" $.Release.Namespace .secret))) -}}
     {{- fail (printf "%s was set before and is missing now; set it again, upgrade with --reset-then-reuse-values, or first create the Secret %s with %s" .field .secret .file) -}}

@@ -140,7 +140,7 @@ The arguments are the appliances and the class. */}}
   {{- if $selector }}{{ $found = append $found "pools and poolSelector are both set; remove one of them" }}{{ end -}}
   {{- $pools = regexSplit "\\s*,\\s*" (trim $parameters.pools) -1 | uniq -}}
   {{- range $pools -}}
-    {{- if not (has . $names) }}{{ $found = append $found (printf "pools: there is no appliance %q; use any of %s" . (join ", " $names)) }}{{ end -}}
+    {{- if not (has . $names) }}{{ $found = append $found (printf "pools: there is no pool %q; use any of %s" . (join ", " $names)) }}{{ end -}}
   {{- end -}}
 {{- else if $selector -}}
   {{- $pools = $names -}}
@@ -148,16 +148,16 @@ The arguments are the appliances and the class. */}}
   {{- range splitList "," $selector -}}
     {{- $term := regexSplit "\\s*=\\s*" (trim .) -1 -}}
     {{- if or (ne (len $term) 2) (has "" $term) }}{{ $found = append $found (printf "poolSelector: %q is not LABEL=VALUE; write for example tier=fast,site=a" .) }}{{ end -}}
-    {{- if hasKey $wanted (first $term) }}{{ $found = append $found (printf "poolSelector: has %s twice, but an appliance has one value for it; remove one" (first $term)) }}{{ end -}}
+    {{- if hasKey $wanted (first $term) }}{{ $found = append $found (printf "poolSelector: has %s twice, but a pool has one value for it; remove one" (first $term)) }}{{ end -}}
     {{- $_ := set $wanted (first $term) true -}}
     {{- range $all -}}
       {{- if ne (get .labels (first $term)) (last $term) }}{{ $pools = without $pools .name }}{{ end -}}
     {{- end -}}
   {{- end -}}
-  {{- if not (or $pools $found) }}{{ $found = append $found (printf "poolSelector: no appliance has the labels %s; correct the selector, or the labels of an appliance" $selector) }}{{ end -}}
+  {{- if not (or $pools $found) }}{{ $found = append $found (printf "poolSelector: no pool has the labels %s; correct the selector, or the labels of a pool" $selector) }}{{ end -}}
 {{- end -}}
 {{- range list "nvmeAddress" "nvmePort" -}}
-  {{- if and (hasKey $parameters .) (gt (len $pools) 1) }}{{ $found = append $found (printf "%s: applies to one appliance, but the class may use %s; remove it, or name one appliance in pools" . (join ", " $pools)) }}{{ end -}}
+  {{- if and (hasKey $parameters .) (gt (len $pools) 1) }}{{ $found = append $found (printf "%s: applies to one pool, but the class may use %s; remove it, or name only one in pools" . (join ", " $pools)) }}{{ end -}}
 {{- end -}}
 {{ toJson (dict "pools" $pools "mistakes" $found) }}
 {{- end }}

@@ -184,7 +184,7 @@ true
 {{- /* The provisioner would find no node in a class's allowedTopologies. */ -}}
 {{- $reported := fromJsonArray . -}}
 {{- range $key, $_ := $.Values.topology -}}
-{{- if not (has $key $reported) }}{{ fail (printf "topology: no appliance has the label %s, as each has its own topology; remove the label here" $key) }}{{ end -}}
+{{- if not (has $key $reported) }}{{ fail (printf "topology: no pool has the label %s, as each has its own topology; remove the label here" $key) }}{{ end -}}
 {{- end -}}
 {{- end -}}
 {{- include "rds-csi.checkClasses" . -}}

@@ -6,7 +6,7 @@ use thiserror::Error;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BackendError {
     /// `detail` has the figures and the remedy, as far as the appliance gives them.
-    #[error("the appliance has not enough space: {detail}")]
+    #[error("the pool has not enough space: {detail}")]
     Full { detail: String },
     /// The appliance is unreachable, or its response is lost or cannot be parsed. Whether the operation took
     /// effect is unknown.
@@ -14,7 +14,7 @@ pub enum BackendError {
     Unavailable { reason: String },
     /// A later leader has taken over. This client can no longer make changes.
     #[error(
-        "the appliance has accepted term {highest}, which is later than this replica's term; if this lasts, it belongs \
+        "the pool has accepted term {highest}, which is later than this replica's term; if this lasts, it belongs \
          to another cluster: see `rds-csi ctl rebuild`"
     )]
     StaleTerm { highest: u64 },
@@ -22,7 +22,7 @@ pub enum BackendError {
     #[error("{reason}")]
     Foreign { reason: String },
     /// The disk is in use on the appliance. A retry may succeed.
-    #[error("the appliance reports that the disk is in use: {message}")]
+    #[error("the server reports that the disk is in use: {message}")]
     Busy { message: String },
     /// The appliance has begun the change, and goes on by itself. A repetition reports the progress, or succeeds.
     #[error("{progress}")]
@@ -31,7 +31,7 @@ pub enum BackendError {
     #[error("{reason}")]
     Conflict { reason: String },
     /// The appliance rejected the request, or the request is invalid and was not sent.
-    #[error("the appliance rejected the request: {message}")]
+    #[error("the server rejected the request: {message}")]
     Rejected { message: String },
 }
 

@@ -129,7 +129,7 @@ impl FenceIssuer {
 }
 
 fn no_term_error() -> BackendError {
-    BackendError::rejected("no term has begun on this appliance")
+    BackendError::rejected("no term has begun in this pool")
 }
 
 #[cfg(test)]

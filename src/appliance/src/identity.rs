@@ -47,8 +47,8 @@ impl PoolIdentity {
             && self.pool.as_ref() != Some(known)
         {
             return Err(BackendError::foreign(format!(
-                "the ledger's volumes are in pool {known}, but the appliance has {found}, so nothing is changed there; keep \
-                 the claims, mount the right disk, and check the appliance's address. To continue with this pool, run \
+                "the ledger's volumes are in pool {known}, but the server has {found}, so nothing is changed there; keep \
+                 the claims, mount the right disk, and check the server's address. To continue with this pool, run \
                  `rds-csi ctl rebuild`"
             )));
         }
@@ -56,7 +56,7 @@ impl PoolIdentity {
             (Some(owner), cluster) if Some(owner) != cluster && !planted::is(planted::Bug::OwnerIgnored) => {
                 let asker = cluster.map_or("this cluster".to_owned(), |id| format!("this cluster, {id}"));
                 Err(BackendError::foreign(format!(
-                    "{found} belongs to cluster {owner}, not to {asker}, so nothing is changed there; check the appliance's \
+                    "{found} belongs to cluster {owner}, not to {asker}, so nothing is changed there; check the server's \
                      address, or, if that cluster is gone, take the pool over with `rds-csi ctl restore` or `rds-csi ctl rebuild`"
                 )))
             }

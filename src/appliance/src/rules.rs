@@ -66,11 +66,11 @@ fn too_little(needed_bytes: u64, free_bytes: u64) -> BackendError {
 fn check_disk(spec: &DiskSpec, found: &Presence) -> Result<u64, BackendError> {
     let reason = match found {
         Presence::Absent => format!(
-            "the appliance has neither a disk nor a file for {}: restore it from a backup, or delete the claim",
+            "the pool has neither a disk nor a file for {}: restore it from a backup, or delete the claim",
             spec.volume
         ),
         Presence::FileOnly => format!(
-            "the appliance has no disk for {}. Its file, with the data, still exists: {}. Keep the claim: deleting it \
+            "the pool has no disk for {}. Its file, with the data, still exists: {}. Keep the claim: deleting it \
              removes the file",
             spec.volume,
             spec.file_path()
@@ -111,6 +111,6 @@ pub fn check_undo(
 
 pub fn not_undone(volume: &VolumeId, why: &str) -> BackendError {
     BackendError::conflict(format!(
-        "the creation of {volume} has failed, but what the appliance has of it may hold data, and is kept: {why}"
+        "the creation of {volume} has failed, but what the pool has of it may hold data, and is kept: {why}"
     ))
 }

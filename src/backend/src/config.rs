@@ -258,8 +258,7 @@ impl KeySource {
             }
         }
         if keys.is_empty() && errors.is_empty() {
-            errors
-                .push("host_keys: the appliance's host key is required, as ssh-keyscan prints it".to_owned());
+            errors.push("host_keys: the server's host key is required, as ssh-keyscan prints it".to_owned());
         }
         keys
     }

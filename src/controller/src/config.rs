@@ -550,13 +550,10 @@ mod tests {
         let too_many =
             String::from_iter((0..64).map(|at| named(&format!("n{at}"), &format!("address = 'a{at}'"), "")));
         for (tables, expected) in [
-            (
-                server("a", "one") + &server("b", "one"),
-                "appliances.b.login: leads to the pool of the appliance a",
-            ),
+            (server("a", "one") + &server("b", "one"), "appliances.b.login: leads to the same pool as a"),
             (
                 named("a", "address = '127.0.0.1', port = 0, user = 'other'", ""),
-                "appliances.a.login: leads to the pool of the appliance default",
+                "appliances.a.login: leads to the same pool as default",
             ),
             (named("a", "address = 'a', fence_name = 'other'", ""), "appliances.a.login.fence_name: differs"),
             (
@@ -572,7 +569,9 @@ mod tests {
             assert!(mistakes.contains(expected), "{expected}: {mistakes}");
         }
         let two_pools = config(&(server("a", "one") + &server("b", "two")), "peers = []");
-        assert!(!ControllerConfig::parse(&two_pools).unwrap_err().join("").contains("leads to the pool"));
+        assert!(
+            !ControllerConfig::parse(&two_pools).unwrap_err().join("").contains("leads to the same pool")
+        );
     }
 
     #[test]

@@ -89,7 +89,7 @@ impl<P: Platform> Gateway<P> {
         });
         if let Some(other) = other {
             let problem = format!(
-                "two nodes, {node} and {other}, have the same host NQN {host_nqn}: the appliance cannot tell \
+                "two nodes, {node} and {other}, have the same host NQN {host_nqn}: the server cannot tell \
                  them apart; give each its own machine ID, or its own `host_nqn`"
             );
             self.report_duplicate(node, boot, address, &problem);
@@ -248,8 +248,7 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         }
         if stands && let Some(name) = self.server_of(&volume) {
             if !name.is_default() && !message.knows_appliances {
-                let reason =
-                    format!("this node plugin is too old for volumes on the appliance {name}; upgrade it");
+                let reason = format!("this node plugin is too old for volumes in pool {name}; upgrade it");
                 return Ok(Response::new(v1::PermitConnectReply { reason, ..Default::default() }));
             }
             let host = self.host(&node, &message.boot_id, &name, deadline).await?;

@@ -137,7 +137,7 @@ impl Operator for OperatorService {
         let _upload = self.recovery.begin_upload(deadline).await?;
         let reply = self.recovery.import(request.into_inner(), &who.to_string(), deadline).await?;
         if reply.applied {
-            tracing::warn!(by = %who, rows = reply.rows.len(), "imported volumes from the appliance");
+            tracing::warn!(by = %who, rows = reply.rows.len(), "imported volumes from the pool");
         }
         Ok(Response::new(reply))
     }

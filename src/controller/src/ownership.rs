@@ -149,17 +149,17 @@ fn check_volumes(
     }
     match (expected, in_pool.first()) {
         (Some(volume), _) => Err(BackendError::foreign(format!(
-            "the appliance's pool has no owner and none of the volumes of this cluster, {cluster}, such as {volume}, so nothing \
+            "the pool has no owner and none of the volumes of this cluster, {cluster}, such as {volume}, so nothing \
              is changed there; keep the claims, and mount the right disk. To continue with this pool, run `rds-csi ctl rebuild`"
         ))),
         (None, Some(volume)) if ledger.last_record() == 0 => Err(BackendError::foreign(format!(
-            "the appliance's pool has volumes of another cluster, such as {volume}, and this cluster, {cluster}, never had one, \
-             so nothing is changed there; check the appliance's address, or, if that cluster is gone, take the pool over with \
+            "the pool has volumes of another cluster, such as {volume}, and this cluster, {cluster}, never had one, \
+             so nothing is changed there; check the server's address, or, if that cluster is gone, take the pool over with \
              `rds-csi ctl restore` or `rds-csi ctl rebuild`"
         ))),
         (None, Some(volume)) if ledger.appliances().nth(1).is_some() => Err(BackendError::foreign(format!(
-            "the appliance's pool has no owner, and volumes of another cluster, such as {volume}, so nothing is changed \
-             there; check the appliance's address, or, if that cluster is gone, run `rds-csi ctl rebuild --pool {appliance}`"
+            "the pool has no owner, and volumes of another cluster, such as {volume}, so nothing is changed \
+             there; check the server's address, or, if that cluster is gone, run `rds-csi ctl rebuild --pool {appliance}`"
         ))),
         (None, _) => Ok(()),
     }

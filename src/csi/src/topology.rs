@@ -88,7 +88,7 @@ impl Topology {
         Err(RequestError::WrongTopology {
             field: "accessibility_requirements.requisite".to_owned(),
             problem: format!(
-                "the appliance is in {}, which is in none of the required topologies",
+                "the pool is in {}, which is in none of the required topologies",
                 own.collect::<Vec<_>>().join(",")
             ),
         })
@@ -240,6 +240,6 @@ mod tests {
         let refused = own.check(Some(&requirement(&["z2", "z3"], &["z1"]))).unwrap_err();
         let status = tonic::Status::from(refused);
         assert_eq!(status.code(), tonic::Code::ResourceExhausted);
-        assert!(status.message().contains("the appliance is in topology.kubernetes.io/zone=z1"), "{status}");
+        assert!(status.message().contains("the pool is in topology.kubernetes.io/zone=z1"), "{status}");
     }
 }

@@ -35,7 +35,7 @@ impl VolumeHealth {
         }
         if let Some(state) = &self.connection_lost {
             problems.push(format!(
-                "the connection to the appliance is {state}, and I/O waits or fails: check the appliance \
+                "the connection to the server is {state}, and I/O waits or fails: check the server \
                  and the network to it"
             ));
         }
@@ -74,7 +74,7 @@ mod tests {
             (VolumeHealth { device_gone: true, ..healthy.clone() }, &["no longer exists", "delete the pods"]),
             (
                 VolumeHealth { connection_lost: text("connecting"), ..healthy.clone() },
-                &["is connecting", "check the appliance"],
+                &["is connecting", "check the server"],
             ),
             (
                 VolumeHealth { stopped: text("shutdown"), ..healthy.clone() },

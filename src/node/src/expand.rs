@@ -35,7 +35,7 @@ impl NodeVolumes {
         if size_bytes < size_before_bytes {
             let reason = format!(
                 "its device has shrunk from {size_before_bytes} to {size_bytes} bytes, and the data beyond \
-                 that is lost: make a backup, and check the volume on the appliance; its file system is not \
+                 that is lost: make a backup, and check the volume on the server; its file system is not \
                  changed"
             );
             return Err(NodeError::blocked(volume, reason));

@@ -36,7 +36,7 @@ impl NodeVolumes {
                 let refreshed = self
                     .refresh_keys()
                     .await
-                    .inspect_err(|error| tracing::warn!(%error, "cannot refresh the key for the appliance"));
+                    .inspect_err(|error| tracing::warn!(%error, "cannot refresh the key for the server"));
                 sleep(if refreshed.is_ok() { key_interval } else { POLL }).await;
             }
         };
@@ -77,7 +77,7 @@ impl NodeVolumes {
     async fn end_if_cut(&self, connection: &ExportConnection, until: Instant) -> Result<(), NodeError> {
         let ExportConnection { volume, generation, .. } = connection;
         if self.gateway.is_cut(volume, *generation, until).await? {
-            tracing::warn!(%volume, %generation, "the appliance cut this attachment; ending its connection, and its I/O fails");
+            tracing::warn!(%volume, %generation, "the server cut this attachment; ending its connection, and its I/O fails");
             self.fabric.disconnect_export(connection).await?;
         }
         Ok(())

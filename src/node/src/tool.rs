@@ -29,7 +29,7 @@ pub enum ToolError {
     #[error("cannot start {tool}: {source}; install it in the node plugin's image")]
     Start { tool: &'static str, source: io::Error },
     /// It was killed after the time limit, and has ended. What it did until then is unknown.
-    #[error("{tool} was stopped after {limit_ms} ms; is the appliance reachable?")]
+    #[error("{tool} was stopped after {limit_ms} ms; is the server reachable?")]
     TimedOut { tool: &'static str, limit_ms: u128 },
     /// It was killed after the time limit, and still runs: it may still change the device.
     #[error(

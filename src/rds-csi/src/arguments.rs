@@ -36,7 +36,7 @@ const EXAMPLES: &str = if cfg!(feature = "development") {
 /// In Kubernetes, run `rds-csi controller` (three replicas) and `rds-csi node` (on each node).
 #[cfg_attr(
     feature = "development",
-    doc = "On a laptop, `rds-csi dev` runs a complete cluster with a simulated appliance, without root."
+    doc = "On a laptop, `rds-csi dev` runs a complete cluster with a simulated server, without root."
 )]
 ///
 /// Exit status: 0 success, 1 failed or refused, 2 invalid flags or settings, 3 no replica answered or no
@@ -58,7 +58,7 @@ pub struct Arguments {
 pub enum Program {
     /// Run a controller replica: the CSI Controller service and the replicated ledger
     ///
-    /// Three replicas form a Raft cluster, and only the leader writes to the appliance. SIGTERM transfers
+    /// Three replicas form a Raft cluster, and only the leader writes to the pools. SIGTERM transfers
     /// leadership and then stops the replica; a second signal stops it at once.
     Controller(ControllerArguments),
     /// Run the node plugin: the CSI Node service
@@ -66,7 +66,7 @@ pub enum Program {
     /// It connects and mounts the volumes that are attached to this node, and asks a controller for
     /// permission before each new connection.
     Node(NodeArguments),
-    /// Use this Linux machine as the storage appliance
+    /// Use this Linux machine as a storage server
     ///
     /// Volumes are files in a directory on XFS, exported by the kernel's NVMe/TCP target. There is no daemon: the
     /// controllers start `serve` through SSH. Begin with `setup`.
@@ -77,9 +77,9 @@ pub enum Program {
     /// restarts.
     #[cfg(feature = "development")]
     Simulator(SimulatorArguments),
-    /// Run a complete cluster on this machine: simulated appliance, controllers and nodes
+    /// Run a complete cluster on this machine: simulated server, controllers and nodes
     ///
-    /// Real processes, real sockets, mutual TLS and a ledger on disk. The appliance is simulated, and so are
+    /// Real processes, real sockets, mutual TLS and a ledger on disk. The server is simulated, and so are
     /// connections and mounts, except with `--fabric loop`, which needs root. All processes are stopped at
     /// the end.
     #[cfg(feature = "development")]

@@ -166,7 +166,7 @@ mod tests {
     fn a_volume_follows_the_rules_of_its_own_appliance() {
         let (mut ledger, second) = (Ledger::of_new_version(), ApplianceName::parse("second").unwrap());
         ledger.register("a", "boot-1", 0);
-        assert!(adopt_on(&mut ledger, &second).refusal().to_string().contains("unknown appliance"));
+        assert!(adopt_on(&mut ledger, &second).refusal().to_string().contains("unknown pool"));
 
         ledger.state.appliances.update(&second, |appliance| appliance.has_cuts = true);
         adopt_on(&mut ledger, &second).into_result().unwrap();

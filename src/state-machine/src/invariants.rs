@@ -38,7 +38,7 @@ impl State {
             );
         }
         let misplaced = self.snapshots().values().filter(|snapshot| !self.has_appliance(&snapshot.appliance));
-        found.extend(misplaced.map(|snapshot| format!("snapshot {}: on an unknown appliance", snapshot.id)));
+        found.extend(misplaced.map(|snapshot| format!("snapshot {}: in an unknown pool", snapshot.id)));
         let mut pools = BTreeSet::new();
         let twice =
             self.appliances().filter_map(|(_, one)| one.pool.as_ref()).filter(|id| !pools.insert(*id));
@@ -68,7 +68,7 @@ impl State {
         let all_shared = attachments
             .values()
             .all(|a| !a.mode.access_mode.is_single_node() && a.mode.access_type == AccessType::Block);
-        require(self.appliances.get(&volume.appliance).is_some(), "on an unknown appliance");
+        require(self.appliances.get(&volume.appliance).is_some(), "in an unknown pool");
         require(attachments.len() <= 2, "more than two nodes");
         require(attachments.len() <= 1 || all_shared, "two nodes without RWX block");
         require(attachments.len() == 2 || volume.migration.is_none(), "a migration without two nodes");

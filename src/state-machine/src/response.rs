@@ -140,12 +140,12 @@ pub enum Refusal {
     )]
     OnOtherMachine { volume: VolumeId, node: NodeId },
     #[error(
-        "the ledger has volume {volume} on another kind of appliance; correct appliance.kind, or install the driver with \
+        "the ledger has volume {volume} on another kind of server; correct appliance.kind, or install the driver with \
          an empty ledger"
     )]
     OtherAppliance { volume: VolumeId },
     #[error(
-        "this appliance cannot cut off a single node; power the node off, and confirm that with --node-is-off"
+        "this pool's server cannot cut off a single node; power the node off, and confirm that with --node-is-off"
     )]
     CannotCut,
     #[error("snapshot {snapshot} does not exist")]
@@ -184,11 +184,11 @@ pub enum Refusal {
     )]
     PodsKeepReturning { node: NodeId },
     #[error(
-        "pool {pool} is already the appliance {known}, so nothing is changed there under another name; correct the address \
-         or the user of this appliance, or remove it from the settings"
+        "pool {pool} already has the name {known}, so nothing is changed there under another name; correct the address \
+         or the user of this pool, or remove it from the settings"
     )]
     PoolHasName { pool: PoolId, known: ApplianceName },
-    #[error("the appliance {appliance} still has volumes or snapshots")]
+    #[error("pool {appliance} still has volumes or snapshots")]
     ApplianceInUse { appliance: ApplianceName },
     #[error(
         "{of} is in the pool {appliance}, and a copy stays in the pool of its source; use a StorageClass that includes this \
@@ -200,10 +200,10 @@ pub enum Refusal {
          (docs/pools.md), or take a snapshot of each while nothing writes to them"
     )]
     GroupAcrossPools { one: ApplianceName, other: ApplianceName },
-    #[error("the pair of the appliance {appliance} has changed its state meanwhile; see `ctl pair`")]
+    #[error("the pair of pool {appliance} has changed its state meanwhile; see `ctl pair`")]
     PairChanged { appliance: ApplianceName },
     #[error(
-        "the ledger is being rebuilt from the appliances {}; if that was interrupted, run `rds-csi ctl rebuild --apply` again to \
+        "the ledger is being rebuilt from the pools {}; if that was interrupted, run `rds-csi ctl rebuild --apply` again to \
          complete it",
         Vec::from_iter(appliances.iter().map(ApplianceName::as_str)).join(", ")
     )]

@@ -76,7 +76,7 @@ impl Answer {
         match (PoolId::parse(pool), ClusterId::parse(owner)) {
             (Ok(pool), Ok(owner)) => Ok(PoolIdentity { pool: Some(pool), owner: Some(owner) }),
             _ => Err(BackendError::foreign(format!(
-                "the script that names the appliance's owner was changed to {:?}; remove it (its name is the fence's, with \
+                "the script that names the pool's owner was changed to {:?}; remove it (its name is the fence's, with \
                  -owner), and run `rds-csi ctl rebuild`",
                 one_line(source)
             ))),
@@ -101,7 +101,7 @@ impl Answer {
         if text.contains(FILE_WITHOUT_DISK) {
             BackendError::conflict(FILE_WITHOUT_DISK)
         } else if text.contains(OTHER_OWNER) {
-            BackendError::foreign("the appliance was replaced, or another cluster has taken it over")
+            BackendError::foreign("the pool was replaced, or another cluster has taken it over")
         } else if text.contains("not enough space") {
             BackendError::full(FULL_REMEDY)
         } else if text.contains("disk is in use") || text.contains("disk is busy") {

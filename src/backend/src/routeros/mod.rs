@@ -352,9 +352,7 @@ impl RouterOs {
                 Ok(turn) => return Ok(turn),
                 Err(_) if self.changes.answered.load(Ordering::Relaxed) != answered => {}
                 Err(_) => {
-                    return Err(BackendError::unavailable(
-                        "the appliance does not respond to earlier changes",
-                    ));
+                    return Err(BackendError::unavailable("the server does not respond to earlier changes"));
                 }
             }
         }
@@ -430,7 +428,7 @@ impl Fencing for RouterOs {
             attempt += 1;
         };
         self.fence.begin(term, stored)?;
-        tracing::info!(term, "the appliance accepted the new term");
+        tracing::info!(term, "the pool accepted the new term");
         Ok(())
     }
 

@@ -53,13 +53,13 @@ pub(super) fn file_in_use_message(volume: &VolumeId, path: &str, slot: &str) -> 
 pub(super) fn missing_disk_message(volume: &VolumeId, path: &str, presence: &Presence) -> String {
     if matches!(presence, Presence::FileOnly) {
         format!(
-            "the appliance has no disk for {volume}. Its file, with the data, still exists: {path}. Keep the \
+            "the pool has no disk for {volume}. Its file, with the data, still exists: {path}. Keep the \
              claim: deleting it removes the file. Back up the file, then add a disk for it in slot {}",
             short_slot(volume)
         )
     } else {
         format!(
-            "the appliance has no disk for {volume}, and its file {path} is missing too: restore the file \
+            "the pool has no disk for {volume}, and its file {path} is missing too: restore the file \
              from a backup or delete the claim"
         )
     }

@@ -17,7 +17,7 @@ pub(crate) fn host_key(line: &str) -> Result<Option<PublicKey>, String> {
         [] => return Ok(None),
         [first, ..] if first.starts_with('#') => return Ok(None),
         [first, ..] if first.starts_with('@') => {
-            return Err(format!("{first} is not supported: give the appliance's own key"));
+            return Err(format!("{first} is not supported: give the server's own key"));
         }
         [key_type, key, ..] if is_key_type(key_type) => [key_type, key],
         [_, key_type, key, ..] if is_key_type(key_type) => [key_type, key],
@@ -72,7 +72,7 @@ pub(crate) fn private_key(path: &Path) -> Result<PrivateKey, String> {
     if key.algorithm().is_rsa() {
         return Err(
             "RSA keys are not supported: create a key with `ssh-keygen -t ed25519 -N '' -f rds-csi`, \
-                    and import rds-csi.pub on the appliance"
+                    and import rds-csi.pub on the server"
                 .to_owned(),
         );
     }

@@ -144,14 +144,14 @@ impl Session {
         (self.on_connect)(opened.is_ok(), begun.elapsed());
         match opened {
             Ok(handle) => {
-                tracing::info!(address, "connected to the appliance");
+                tracing::info!(address, "connected to the server");
                 let connection = Arc::new(Connection { handle, is_suspect: AtomicBool::new(false) });
                 state.current = Some(connection.clone());
                 (state.failures, state.not_before) = (0, None);
                 Ok((connection, true))
             }
             Err(reason) => {
-                tracing::warn!(address, reason, failures = state.failures, "cannot connect to the appliance");
+                tracing::warn!(address, reason, failures = state.failures, "cannot connect to the server");
                 Err(format!("cannot connect to {address}: {reason}"))
             }
         }
@@ -196,7 +196,7 @@ impl Session {
         if outcome.success() {
             Ok(handle)
         } else {
-            Err(format!("the appliance rejected the SSH key of user {}", settings.user))
+            Err(format!("the server rejected the SSH key of user {}", settings.user))
         }
     }
 }
@@ -245,7 +245,7 @@ async fn collect(mut channel: Channel<client::Msg>, script: &str) -> Result<Answ
         } else if let ChannelMsg::ExitStatus { exit_status } = message {
             answer.exit_status = Some(exit_status);
         } else if matches!(message, ChannelMsg::Failure) {
-            return Err("the appliance refused to run the command".to_owned());
+            return Err("the server refused to run the command".to_owned());
         } else if matches!(message, ChannelMsg::Eof | ChannelMsg::Close) {
             has_ended = true;
         }
@@ -277,7 +277,7 @@ struct PinnedHost {
 #[derive(Debug, thiserror::Error)]
 enum SshError {
     #[error(
-        "the appliance presented the host key {presented}, expected {expected}. If its key has changed, put \
+        "the server presented the host key {presented}, expected {expected}. If its key has changed, put \
          the new one into the Secret; it is read for the next connection"
     )]
     HostKey { presented: String, expected: String },

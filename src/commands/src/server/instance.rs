@@ -24,8 +24,7 @@ pub(super) fn parse_name(text: &str) -> Result<ApplianceName, String> {
     let name = ApplianceName::parse(text).map_err(|error| error.to_string())?;
     if name.is_default() {
         return Err(
-            "this name stands for the cluster's first appliance; leave the flag out, or choose another"
-                .to_owned(),
+            "this name stands for the cluster's first pool; leave the flag out, or choose another".to_owned()
         );
     }
     Ok(name)

@@ -32,7 +32,7 @@ pub(crate) fn why_unlisted(status: &ReplicaStatus, ledger: &State, name: &Applia
     let lacking = status.members.iter().find(|member| !ledger.is_listed_by(&member.name, name))?;
     Some(format!(
         "appliances.{name}: is not in the settings of replica {}, so it gets no new volumes; start all replicas with the same \
-         appliances and this version of the driver",
+         pools and this version of the driver",
         lacking.name
     ))
 }
@@ -136,12 +136,12 @@ async fn settle<P: Platform>(replica: &Replica<P>, status: &ReplicaStatus, appli
             && !listing.is_empty()
             && let Err(error) = replica.hand_over(ANSWER_TIMEOUT).await
         {
-            tracing::warn!(error, "cannot leave the leadership to a replica that has all appliances");
+            tracing::warn!(error, "cannot leave the leadership to a replica that has all pools");
         }
     } else if listing.is_empty() {
         let forget = Command::ForgetAppliance { appliance: appliance.clone() };
         if replica.propose_as_leader(status.term, forget).await.is_ok_and(|it| it.into_result().is_ok()) {
-            tracing::info!(%appliance, "removed an empty appliance from the ledger");
+            tracing::info!(%appliance, "removed an empty pool from the ledger");
         }
     }
 }

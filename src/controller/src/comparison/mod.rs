@@ -113,7 +113,7 @@ async fn repair_all(
         }
         match make(runner, &after, inventory, &repair).await {
             Ok(command) => {
-                tracing::warn!(%repair, "repaired a difference between the ledger and the appliance");
+                tracing::warn!(%repair, "repaired a difference between the ledger and the pool");
                 commands.extend(command);
             }
             Err(failure @ (BackendError::Foreign { .. } | BackendError::StaleTerm { .. })) => {

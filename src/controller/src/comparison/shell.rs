@@ -125,7 +125,7 @@ impl<P: Platform> Shell<P> {
                 {
                     continue;
                 }
-                tracing::warn!(%appliance, finding = finding.message, "found a problem on the appliance");
+                tracing::warn!(%appliance, finding = finding.message, "found a problem in the pool");
             }
             if self.replica.propose_as_leader(term.number, command).await.is_err() {
                 return RETRY;

@@ -134,20 +134,20 @@ impl ControllerConfig {
             {
                 if one.has_login_of(known) {
                     found.push(format!(
-                        "appliances.{name}.login: leads to the pool of the appliance {other}; a pool has one name, and a \
+                        "appliances.{name}.login: leads to the same pool as {other}; a pool has one name, and a \
                          second pool on a Linux server has its own user"
                     ));
                 }
                 let are_routeros = [one, known].iter().all(|it| it.login.kind == ApplianceKind::RouterOs);
                 if are_routeros && one.login.fence_name != known.login.fence_name {
                     found.push(format!(
-"appliances.{name}.login.fence_name: differs from that of the appliance {other}, so two addresses of one \
+"appliances.{name}.login.fence_name: differs from that of pool {other}, so two addresses of one \
                          RouterOS would pass for two pools; use the same"
 ));
                 }
                 if one.volumes.nqn_prefix != known.volumes.nqn_prefix {
                     found.push(format!(
-                        "appliances.{name}.volumes.nqn_prefix: differs from that of the appliance {other}; nodes know one prefix"
+                        "appliances.{name}.volumes.nqn_prefix: differs from that of pool {other}; nodes know one prefix"
                     ));
                     break;
                 }
@@ -171,9 +171,7 @@ impl ControllerConfig {
         ];
         let stray = parts.into_iter().filter(|(_, is_empty)| !is_needed && !is_empty);
         found.extend(stray.map(|(name, _)| {
-            format!(
-                "{name}: applies only to [appliance], which is not there; set it for each of the appliances"
-            )
+            format!("{name}: applies only to [appliance], which is not there; set it for each of the pools")
         }));
         found
     }

@@ -81,7 +81,7 @@ fn describe(ledger: &State, workload: &Workload, refusal: &Refusal) -> String {
         workload.volumes.iter().filter(|id| !ledger.is_freed_by_cuts(id)).find_map(|id| ledger.volume(id));
     match shared.filter(|_| *refusal == Refusal::CannotCut) {
         Some(volume) => {
-            format!("volume {} is on the appliance {}, and {refusal}", volume.id, volume.appliance)
+            format!("volume {} is in pool {}, and {refusal}", volume.id, volume.appliance)
         }
         None => refusal.to_string(),
     }

@@ -18,9 +18,8 @@ pub(super) fn next_after(step: &Step, action: &Action, outcome: Outcome) -> Next
         (_, Action::Step, Outcome::Failed(error)) => return failed(step, problem_of(&error)),
         (_, Action::UndoCreate { .. }, Outcome::Failed(error)) => return Next::Retry(problem_of(&error)),
         (_, _, Outcome::SlotTaken(what)) => {
-            let message = format!(
-                "the appliance has {what}, which is not in the ledger; if it is unused, remove it there"
-            );
+            let message =
+                format!("the pool has {what}, which is not in the ledger; if it is unused, remove it there");
             abandon(step, problem(ProblemKind::Conflict, &message))
         }
         (_, _, Outcome::Found(bytes)) => adopt(step, bytes),

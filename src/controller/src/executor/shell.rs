@@ -145,10 +145,10 @@ impl<P: Platform> Performer<P> {
                 metrics.reached(!matches!(result, Err(BackendError::Unavailable { .. })));
                 match &result {
                     Ok(()) => {
-                        tracing::info!(term, appliance = %name, "leading; wrote the term to the appliance")
+                        tracing::info!(term, appliance = %name, "leading; wrote the term to the pool")
                     }
                     Err(error) => {
-                        tracing::warn!(term, appliance = %name, %error, "leading, but cannot write the term to the appliance")
+                        tracing::warn!(term, appliance = %name, %error, "leading, but cannot write the term to the pool")
                     }
                 }
                 let result = result.map_err(|error| self.led.appliance.named(error));
@@ -200,7 +200,7 @@ fn log_outcome(term: u64, step: &Step, action: &Action, outcome: &Outcome) {
     };
     match outcome {
         Outcome::Done | Outcome::Taken(_) => {
-            tracing::info!(volume, snapshot, generation, term, appliance, doing, "appliance step completed")
+            tracing::info!(volume, snapshot, generation, term, appliance, doing, "pool step completed")
         }
         Outcome::Found(bytes) => {
             let exists = bytes.is_some();
@@ -211,19 +211,11 @@ fn log_outcome(term: u64, step: &Step, action: &Action, outcome: &Outcome) {
                 appliance,
                 doing,
                 exists,
-                "adopted what the appliance has"
+                "adopted what the pool has"
             );
         }
         Outcome::Failed(BackendError::Unfinished { progress }) => {
-            tracing::info!(
-                volume,
-                generation,
-                term,
-                appliance,
-                doing,
-                progress,
-                "appliance step in progress"
-            );
+            tracing::info!(volume, generation, term, appliance, doing, progress, "pool step in progress");
         }
         Outcome::SlotTaken(_) | Outcome::Failed(_) => {
             tracing::warn!(
@@ -234,7 +226,7 @@ fn log_outcome(term: u64, step: &Step, action: &Action, outcome: &Outcome) {
                 appliance,
                 doing,
                 ?outcome,
-                "appliance step failed"
+                "pool step failed"
             );
         }
     }

@@ -45,13 +45,13 @@ impl Families {
             reached: GaugeVec::new(
                 Opts::new(
                     "rds_csi_rds_connection_state",
-                    "1 if the appliance responded to the last command and its pool works, else 0.",
+                    "1 if the server responded to the last command and its pool works, else 0.",
                 ),
                 &labels(&["address"]),
             )?,
             connects: counters(
                 "rds_csi_rds_reconnect_total",
-                "Attempts to connect to the appliance over SSH, including the first one.",
+                "Attempts to connect to the server over SSH, including the first one.",
                 &labels(&["status"]),
             )?,
             connect_seconds: Histogram::with_opts(
@@ -80,22 +80,22 @@ impl Families {
             )?,
             findings: gauges(
                 "rds_csi_appliance_findings",
-                "Problems on the appliance that the leader cannot repair; on the leader only.",
+                "Problems in the pool that the leader cannot repair; on the leader only.",
                 &["kind", "severity"],
             )?,
             ledger_backups: counters(
                 "rds_csi_ledger_backups_total",
-                "Attempts of this leader to store a backup of the ledger on the appliance.",
+                "Attempts of this leader to store a backup of the ledger in the pool.",
                 &labels(&["status"]),
             )?,
             orphans: gauges(
                 "rds_csi_orphans",
-                "Orphaned volumes, files and snapshots on the appliance at the last check; on the leader only.",
+                "Orphaned volumes, files and snapshots in the pool at the last check; on the leader only.",
                 &["verdict"],
             )?,
             orphans_cleaned: IntCounter::new(
                 "rds_csi_orphans_cleaned_total",
-                "Orphaned volumes and files on the appliance that this leader removed.",
+                "Orphaned volumes and files in the pool that this leader removed.",
             )?,
         })
     }

@@ -90,7 +90,7 @@ impl Order<'_> {
         } else {
             return Err(Status::failed_precondition(format!(
                 "two machines were registered as node {node}, and either may be connected to volume \
-                 {volume}: make sure that both are off, or disconnected from the appliance, then confirm it \
+                 {volume}: make sure that both are off, or disconnected from the server, then confirm it \
                  with --node-is-off --every-machine"
             )));
         };
@@ -101,13 +101,13 @@ impl Order<'_> {
         let Self { volume, node, .. } = self;
         if state.is_freed_by_cuts(volume) {
             return format!(
-                "add --cut to have the appliance cut node {node} off from volume {volume}. Whatever still uses the volume \
+                "add --cut to have the server cut node {node} off from volume {volume}. Whatever still uses the volume \
                  there gets I/O errors"
             );
         }
         format!(
             "volume {volume} can be force-detached from node {node} only if the node is off: powered off, or \
-             disconnected from the appliance. Check that, then confirm it with --node-is-off. If the node is \
+             disconnected from the server. Check that, then confirm it with --node-is-off. If the node is \
              still running, two nodes write to the volume and destroy its data"
         )
     }

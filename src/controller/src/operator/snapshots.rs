@@ -27,7 +27,7 @@ pub(crate) fn list(snapshots: &[Snapshot], stored: &Answers<StoredSnapshot>) -> 
             phase: phase.name().to_owned(),
             problem: match snapshot.problem.as_ref().filter(|_| phase != SnapshotPhase::Ready) {
                 Some(problem) => problem.message.clone(),
-                None if is_missing => "the appliance does not have it".to_owned(),
+                None if is_missing => "the pool does not have it".to_owned(),
                 None if found.is_some_and(|found| found.is_given_up) => {
                     "given up for lack of space".to_owned()
                 }

@@ -216,9 +216,7 @@ impl<L: Lookup> Reconciler<L> {
     ) -> Verdict {
         // Two names may lead to one pool, and then this is the volume itself.
         if let Some(other) = references.elsewhere {
-            return Verdict::Kept {
-                why: format!("the ledger has a volume of this name on the appliance {other}"),
-            };
+            return Verdict::Kept { why: format!("the ledger has a volume of this name in pool {other}") };
         }
         let is_exclusive = self.is_exclusive(object);
         let may_be_removable = references.created_here || is_exclusive;

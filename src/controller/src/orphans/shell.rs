@@ -81,8 +81,7 @@ async fn ask(requests: Option<Requests>) -> Answer {
 /// A list has to reach the caller in time. So once there is one, the other appliances get only half of the time.
 async fn gather(requests: Vec<impl Future<Output = Answer>>, deadline: tokio::time::Instant) -> Vec<Answer> {
     let half_time = deadline - deadline.saturating_duration_since(tokio::time::Instant::now()) / 2;
-    let mut answers =
-        vec![Err("timeout while listing the orphans on the appliance".to_owned()); requests.len()];
+    let mut answers = vec![Err("timeout while listing the orphans in the pool".to_owned()); requests.len()];
     let numbered =
         requests.into_iter().enumerate().map(|(at, request)| request.map(move |answer| (at, answer)));
     let (mut pending, mut until) = (FuturesUnordered::from_iter(numbered), deadline);
@@ -198,7 +197,7 @@ impl<P: Platform> Passes<P> {
         match removal {
             Removal::Removed => {
                 self.metrics.orphan_cleaned();
-                tracing::warn!(%volume, file, because, "orphan removed from the appliance");
+                tracing::warn!(%volume, file, because, "orphan removed from the pool");
             }
             Removal::DryRun => tracing::info!(%volume, file, because, "orphan would be removed (dry run)"),
             Removal::Failed(BackendError::Conflict { reason }) => {

@@ -174,7 +174,7 @@ pub(crate) async fn change<P: Platform>(
 ) -> Result<u64, Status> {
     let arbiter = appliances.get(name).and_then(|appliance| Arbiter::of(replica, appliance));
     arbiter
-        .ok_or_else(|| Status::not_found(format!("appliance: {name} is no mirrored pair")))?
+        .ok_or_else(|| Status::not_found(format!("--pool: {name} is no mirrored pair")))?
         .begin(asked)
         .await
 }

@@ -78,7 +78,7 @@ impl<P: Platform> Recovery<P> {
         let chosen = self.chosen(&appliance)?;
         let objects = Objects::parse(&collect(&mut parts, data, |part| part.data).await?, csi::DRIVER_NAME)
             .map_err(|why| Status::invalid_argument(format!("the Kubernetes objects: {why}")))?;
-        let from = truncate(format!("the appliance and Kubernetes, requested by {operator}"));
+        let from = truncate(format!("the pool and Kubernetes, requested by {operator}"));
         let request = Request { apply, rebuild, drop_deleted, objects, from, deadline };
         let state = if apply && rebuild {
             self.state_for_takeover(deadline).await?
@@ -213,7 +213,7 @@ impl<P: Platform> Recovery<P> {
         if chosen.is_empty() {
             let (name, known) = (truncate(name.to_owned()), self.appliances.names());
             return Err(Status::invalid_argument(format!(
-                "--pool: there is no {name:?}; the appliances are {known}"
+                "--pool: there is no {name:?}; the pools are {known}"
             )));
         }
         Ok(chosen)
@@ -343,7 +343,7 @@ impl<P: Platform> Recovery<P> {
             None if state.epoch() == 0 => own,
             None => return Ok(()),
         };
-        tracing::warn!(above, "raising the epoch to take over the appliance from a lost cluster");
+        tracing::warn!(above, "raising the epoch to take over the pool from a lost cluster");
         self.raise_epoch(above, deadline).await
     }
 
@@ -454,13 +454,13 @@ fn warnings(foreign: Option<u64>, rebuild: bool) -> Vec<String> {
     let warning = match (foreign, rebuild) {
         (None, _) => return Vec::new(),
         (Some(term), true) => format!(
-            "the appliance is controlled by another cluster (term {term}): with --apply, this cluster takes \
+            "the pool is controlled by another cluster (term {term}): with --apply, this cluster takes \
              over, and the other one can no longer change anything there"
         ),
         (Some(term), false) => format!(
-            "the appliance is controlled by another cluster (term {term}), so this one cannot change \
+            "the pool is controlled by another cluster (term {term}), so this one cannot change \
              anything there. If the other cluster was lost, use `ctl rebuild`; otherwise, check the \
-             appliance's address in the settings"
+             server's address in the settings"
         ),
     };
     vec![warning]

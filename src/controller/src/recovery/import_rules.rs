@@ -78,7 +78,7 @@ pub(super) fn evaluate(facts: &Facts<'_>) -> Vec<Row> {
         size_bytes: disk.size_bytes,
         ..Row::refused(
             disk.volume.as_str(),
-            "the appliance has it, but no PersistentVolume refers to it".to_owned(),
+            "the pool has it, but no PersistentVolume refers to it".to_owned(),
         )
     }));
     rows.sort_by(|one, other| one.id.cmp(&other.id));
@@ -120,8 +120,7 @@ impl Facts<'_> {
         };
         let mut row = Row { reasons: Vec::new(), ..Row::refused(id.as_str(), String::new()) };
         let Some(disk) = disks.get(&id) else {
-            row.reasons
-                .push("a PersistentVolume refers to it, but the appliance does not have it".to_owned());
+            row.reasons.push("a PersistentVolume refers to it, but the pool does not have it".to_owned());
             return row;
         };
         row.size_bytes = disk.size_bytes;
@@ -209,9 +208,8 @@ impl Facts<'_> {
     ) {
         let mut require_equal = |what: &str, appliance: &str, kubernetes: &str| {
             if appliance != kubernetes {
-                row.reasons.push(format!(
-                    "its {what}: the appliance has {appliance}, the PersistentVolume {kubernetes}"
-                ));
+                row.reasons
+                    .push(format!("its {what}: the pool has {appliance}, the PersistentVolume {kubernetes}"));
             }
         };
         require_equal("file", &disk.file_path, &file_path(&parameters.volume_path, id));
@@ -234,7 +232,7 @@ impl Facts<'_> {
         }
         // A server that waits for its leader offers no export yet.
         if !disk.exported && self.exports.is_none() {
-            row.reasons.push("the appliance does not export it".to_owned());
+            row.reasons.push("the server does not export it".to_owned());
         }
         if self.objects.volumes_with(id.as_str()).len() > 1 {
             row.reasons.push("several PersistentVolumes refer to it".to_owned());
@@ -389,9 +387,9 @@ fn compare_with_ledger(known: &Volume, size: ByteSize, parameters: &VolumeParame
 
     let mut differences = fixed_differences(&known.parameters, parameters);
     if size != known.size && larger.is_none() {
-        let remedy = if size > known.size { "; raise the claim to the appliance's size" } else { "" };
+        let remedy = if size > known.size { "; raise the claim to the size in the pool" } else { "" };
         differences
-            .push(format!("its size in bytes: the ledger has {}, the appliance {size}{remedy}", known.size));
+            .push(format!("its size in bytes: the ledger has {}, the pool {size}{remedy}", known.size));
     }
     let is_same = differences.is_empty();
     row.reasons.extend(differences);

@@ -171,7 +171,7 @@ fn a_difference_is_refused_with_the_reason() {
         (World::with(|w| w.disks[0].nqn = None), "its NQN"),
         (World::with(|w| w.disks[0].nvme_port = None), "its NVMe port"),
         (World::with(|w| w.disks[0].exported = false), "does not export"),
-        (World::with(|w| w.disks.clear()), "the appliance does not have it"),
+        (World::with(|w| w.disks.clear()), "the pool does not have it"),
         (World::with(|w| w.objects.clear()), "no PersistentVolume refers to it"),
         (set("/spec/capacity/storage", json!("2Gi")), "size in bytes"),
         (set("/spec/accessModes", json!(["ReadOnlyMany", "ReadWriteOnce"])), "ReadOnlyMany"),
@@ -323,8 +323,8 @@ fn a_volume_in_the_ledger_takes_a_larger_size_on_which_both_sides_agree() {
     };
     let rows = [
         (sized(2 * GIB, "2Gi"), update(Some(2 * GIB), None), "changes from 1073741824 to 2147483648"),
-        (sized(2 * GIB, "1Gi"), Verdict::Refused, "the appliance 2147483648; raise the claim"),
-        (sized(GIB / 2, "512Mi"), Verdict::Refused, "the ledger has 1073741824, the appliance 536870912"),
+        (sized(2 * GIB, "1Gi"), Verdict::Refused, "the pool 2147483648; raise the claim"),
+        (sized(GIB / 2, "512Mi"), Verdict::Refused, "the ledger has 1073741824, the pool 536870912"),
         (sized(GIB, "2Gi"), Verdict::Known, "the PersistentVolume 2147483648"),
     ];
     for (world, expected, words) in rows {

@@ -149,16 +149,14 @@ impl<P: Platform> Recovery<P> {
     /// Raises the ledger's epoch above all terms and generations that the lost cluster may have used.
     async fn raise_epoch(&self, above: u64, deadline: Instant) -> Result<(), Status> {
         let epoch = u32::try_from(above.saturating_add(EPOCH_MARGIN)).map_err(|_| {
-            Status::failed_precondition("the term on the appliance is too high: no epoch is left above it")
+            Status::failed_precondition("the term in the pool is too high: no epoch is left above it")
         })?;
         self.propose(Command::RaiseEpoch { epoch }, deadline).await
     }
 }
 
 fn unreached(on: &Appliance, error: &BackendError) -> Status {
-    Status::unavailable(
-        on.about(format!("the appliance is unreachable: {error}; try again when it responds")),
-    )
+    Status::unavailable(on.about(format!("the pool is unreachable: {error}; try again when it responds")))
 }
 
 /// Joins the parts of a file, up to [`MAX_FILE_BYTES`].

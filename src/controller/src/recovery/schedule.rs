@@ -44,7 +44,7 @@ impl<P: Platform> Duty<Led> for RegularBackups<P> {
             };
             appliance.metrics.ledger_backup(problem.is_none());
             if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
-                tracing::warn!(appliance = %appliance.name, problem, "cannot store a backup of the ledger on the appliance");
+                tracing::warn!(appliance = %appliance.name, problem, "cannot store a backup of the ledger in the pool");
             }
             last_problem = problem;
         }

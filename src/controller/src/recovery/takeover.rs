@@ -37,8 +37,8 @@ impl<P: Platform> Recovery<P> {
         let found = self.identity(on).await?.and_then(|identity| identity.pool);
         match backup.zip(found) {
             Some((of_backup, found)) if *of_backup != found => Err(Status::failed_precondition(on.about(format!(
-                "the backup's volumes are in pool {of_backup}, but the appliance has pool {found}; mount the right disk, and \
-                 check the appliance's address. To continue with this pool, use `rds-csi ctl rebuild`"
+                "the backup's volumes are in pool {of_backup}, but the server has pool {found}; mount the right disk, and \
+                 check the server's address. To continue with this pool, use `rds-csi ctl rebuild`"
 )))),
             Some(_) | None => Ok(()),
         }

@@ -108,7 +108,7 @@ impl<P: Platform> ControllerService<P> {
                 }
                 None => {
                     return Err(Status::aborted(format!(
-                        "the appliance has not confirmed the export of volume {id} yet; try again"
+                        "the server has not confirmed the export of volume {id} yet; try again"
                     ))
                     .into());
                 }
@@ -391,7 +391,7 @@ pub(crate) fn unconfirmed_cut(state: &State, id: &VolumeId, node: &NodeId) -> Op
     let attachment = state.volume(id)?.attachments.get(node).filter(|_| state.is_being_cut(id, node))?;
     let why = attachment.problem.as_ref().map_or("no response yet", |problem| &problem.message);
     Some(format!(
-        "the appliance has not confirmed that node {node} is cut off from volume {id} ({why}); without that proof the \
+        "the server has not confirmed that node {node} is cut off from volume {id} ({why}); without that proof the \
          volume stays attached, and the cut is retried"
     ))
 }
@@ -419,7 +419,7 @@ pub(crate) async fn await_recorded_grant<P: Platform>(
         None => "no response yet".to_owned(),
     };
     Err(Status::unavailable(format!(
-        "the appliance has not confirmed the export of volume {id} ({why}); try again"
+        "the server has not confirmed the export of volume {id} ({why}); try again"
     )))
 }
 

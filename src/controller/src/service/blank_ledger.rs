@@ -28,7 +28,7 @@ impl<P: Platform> ControllerService<P> {
                 before::<P, _>(deadline, has(appliance.backend(), &subject)).await.unwrap_or_else(late);
             if found.map_err(|error| appliance.status_of(error))? {
                 return Err(Status::unavailable(appliance.about(format!(
-                    "the appliance has {subject}, but the ledger is empty; import it with `rds-csi ctl restore`, `rebuild` or \
+                    "the pool has {subject}, but the ledger is empty; import it with `rds-csi ctl restore`, `rebuild` or \
                      `adopt` (docs/recover.md)"
                 ))));
             }

@@ -123,7 +123,7 @@ impl<P: Platform> Listing<P> {
             return Err(Status::not_found("a snapshot was deleted and taken again during this request"));
         }
         page.ok_or_else(|| {
-            Status::unavailable("the appliance has not answered in time; resume at the last offset")
+            Status::unavailable("the server has not answered in time; resume at the last offset")
         })?
         .map_err(|error| appliance.status_of(error))
     }

@@ -242,13 +242,11 @@ fn check_abilities(appliance: &Appliance, wanted: &parse::CreateVolume) -> Resul
     }
     if wanted.parameters.trash_seconds > Some(0) && backend.trash.is_none() {
         return Err(Status::invalid_argument(
-            "parameters[trashSeconds]: needs a Linux server as the appliance; RouterOS deletes at once",
+            "parameters[trashSeconds]: needs a Linux server; RouterOS deletes at once",
         ));
     }
     if wanted.parameters.is_preallocated && !backend.is_thin {
-        return Err(Status::invalid_argument(
-            "parameters[preallocated]: needs a Linux server as the appliance",
-        ));
+        return Err(Status::invalid_argument("parameters[preallocated]: needs a Linux server"));
     }
     Ok(())
 }

@@ -137,7 +137,7 @@ impl<P: Platform> ControllerService<P> {
             before::<P, _>(deadline, appliance.backend().volumes.capacity(&wanted.volume_path)).await
         };
         let capacity = answer
-            .ok_or_else(|| Status::unavailable("the appliance did not respond in time; try again"))?
+            .ok_or_else(|| Status::unavailable("the server did not respond in time; try again"))?
             .map_err(|error| appliance.status_of(error))?;
         // Less the volumes that are on their way to the pool.
         let room = self.room_bytes(appliance, wanted.is_preallocated).filter(|_| is_monitored);

@@ -27,7 +27,7 @@ use crate::appliances::Appliance;
 use crate::platform::{Platform, before};
 
 pub(super) const CANNOT_COPY: &str =
-    "RouterOS cannot copy a volume's data; snapshots and clones need a Linux server as the appliance";
+    "RouterOS cannot copy a volume's data; snapshots and clones need a Linux server";
 
 impl<P: Platform> ControllerService<P> {
     /// Whether one of the appliances can.

@@ -286,7 +286,7 @@ fn as_existing(wanted: &parse::CreateVolume, volume: &Volume) -> Result<VolumePa
 /// The error if the appliance has no pool for the directory that the StorageClass or the settings name.
 fn without_pool(message: &str, is_of_class: bool) -> Status {
     let problem =
-        format!("{message}; the path must begin with the mount point of a pool or disk of the appliance");
+        format!("{message}; the path must begin with the mount point of a pool or disk of the server");
     if is_of_class {
         return Status::invalid_argument(format!("parameters[volumePath]: {problem}"));
     }

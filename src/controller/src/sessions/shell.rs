@@ -397,7 +397,7 @@ impl<P: Platform> NodeSessions<P> {
                 }
                 Some(Ok(_)) if is_cut => {
                     metrics.session_cut("unanswered");
-                    tracing::warn!(cut = what, term, "node does not answer; cutting it off at the appliance");
+                    tracing::warn!(cut = what, term, "node does not answer; cutting it off at the server");
                 }
                 Some(Ok(_)) => {
                     metrics.session_cut("proven");

@@ -349,7 +349,7 @@ fn parse_key(text: Option<String>) -> Result<Option<HostKey>, GatewayError> {
 
 fn parse_appliance(name: &str) -> Result<ApplianceName, GatewayError> {
     let name = (!name.is_empty()).then(|| ApplianceName::parse(name)).transpose();
-    let invalid = |error| GatewayError::NoAnswer { last: format!("invalid answer: the appliance {error}") };
+    let invalid = |error| GatewayError::NoAnswer { last: format!("invalid answer: the pool's name {error}") };
     Ok(name.map_err(invalid)?.unwrap_or_default())
 }
 

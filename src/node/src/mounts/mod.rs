@@ -181,7 +181,7 @@ pub enum MountError {
         error_output: String,
     },
     /// The file system did not respond in time, as happens when its device is lost.
-    #[error("{} did not answer within {limit_ms} ms; check that the appliance is reachable", path.display())]
+    #[error("{} did not answer within {limit_ms} ms; check that the server is reachable", path.display())]
     TimedOut { path: PathBuf, limit_ms: u64 },
 }
 

@@ -120,7 +120,7 @@ impl fmt::Display for Finding {
                 uses.join(", ")
             ),
             Self::WithoutDevice { volume, state } => {
-                write!(f, "the connection of {volume} is {state}, without a device; check the appliance")
+                write!(f, "the connection of {volume} is {state}, without a device; check the server")
             }
             Self::StaleStagingMount { volume, path, elsewhere } if elsewhere.is_empty() => {
                 write!(f, "{volume} is staged at {}, but its device is gone", shown(path))

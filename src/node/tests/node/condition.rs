@@ -58,7 +58,7 @@ async fn a_lost_connection_is_reported_for_file_systems_and_block_volumes() {
         let connection = fixture.node.directory.join("machine/connected").join(VOLUME);
         let text = std::fs::read_to_string(&connection).unwrap();
         std::fs::write(&connection, format!("lost = \"connecting\"\n{text}")).unwrap();
-        assert!(abnormal(&mut fixture, &["is connecting", "check the appliance"]).await > 0);
+        assert!(abnormal(&mut fixture, &["is connecting", "check the server"]).await > 0);
         // The connection is removed.
         std::fs::remove_file(&connection).unwrap();
         assert_eq!(abnormal(&mut fixture, &["no longer exists"]).await, 1);

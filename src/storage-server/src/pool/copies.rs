@@ -373,7 +373,7 @@ impl Pool {
             Some(record) if record.is_of(spec) => return self.records.sync_snapshots().map_err(as_final),
             Some(_) => {
                 return Err(PoolError::Conflict(format!(
-                    "the appliance has a snapshot {} of other volumes",
+                    "the pool has a snapshot {} of other volumes",
                     spec.id
                 ))
                 .into());

@@ -156,7 +156,7 @@ fn disk(record: &Record, volume: VolumeId) -> Result<Disk, ParseError> {
 
 fn mount_hazard(file_path: &str) -> String {
     format!(
-        "the appliance may mount the file system in it while a node uses it: run \
+        "the server may mount the file system in it while a node uses it: run \
          /disk set [find file-path=\"{file_path}\"] mount-filesystem=no"
     )
 }

@@ -15,7 +15,7 @@ pub(super) use json::lists;
 
 /// Why a response cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("cannot parse the appliance's response: {0}")]
+#[error("cannot parse the server's response: {0}")]
 pub(crate) struct ParseError(pub(super) String);
 
 impl ParseError {

@@ -70,7 +70,7 @@ pub(super) struct SetupArguments {
     /// This machine's address for the cluster [default: the one that this SSH connection came in on]
     #[arg(long, value_parser = values::parse_address)]
     address: Option<HostAddress>,
-    /// Print the values of a further appliance with this name [default: that of --pool, or else the first appliance]
+    /// Print the values of a further pool with this name [default: that of --pool, or else the first pool]
     #[arg(long, value_parser = instance::parse_name)]
     name: Option<ApplianceName>,
     #[command(flatten)]

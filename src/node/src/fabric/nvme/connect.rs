@@ -51,7 +51,7 @@ impl NvmeFabric {
         // An existing connection is used even if the appliance's host name cannot be resolved.
         let (addresses, mut failure) = match resolve(connect).await {
             Ok(addresses) => {
-                (addresses, unreachable(volume, "the appliance's host name has no address".to_owned()))
+                (addresses, unreachable(volume, "the server's host name has no address".to_owned()))
             }
             Err(unresolved) => (Vec::new(), unresolved),
         };
@@ -179,10 +179,7 @@ impl NvmeFabric {
                 Ok((Observed::WithoutDevice(state), _)) => {
                     let limit_ms = self.timeouts.device.as_millis();
                     let what = format!("its connection is {state}, but has no device after {limit_ms} ms");
-                    unreachable(
-                        volume,
-                        format!("{what}; check that the volume's disk exists on the appliance"),
-                    )
+                    unreachable(volume, format!("{what}; check that the volume's disk exists on the server"))
                 }
                 // Can be temporary, while the connection is being set up.
                 Err(error) => Self::unknown(volume)(error),
@@ -236,19 +233,17 @@ async fn resolve(connect: &Connect) -> Result<Vec<IpAddr>, FabricError> {
 /// Adds the likely cause to an error of a connect.
 fn explain(error: &io::Error) -> String {
     let meaning = match Errno::from_io_error(error) {
-        Some(Errno::IO) => "the appliance refused or closed the connection; see the kernel log",
+        Some(Errno::IO) => "the server refused or closed the connection; see the kernel log",
         Some(Errno::INVAL) => {
             "the kernel rejected the options; see its log, and check that the host ID is unique"
         }
-        Some(Errno::NOKEY | Errno::KEYREJECTED) => {
-            "the appliance expects another key for this node's host NQN"
-        }
+        Some(Errno::NOKEY | Errno::KEYREJECTED) => "the server expects another key for this node's host NQN",
         Some(Errno::ALREADY) => "the kernel already has this connection",
         Some(Errno::CONNREFUSED) => {
-            "nothing listens on this port; the appliance may be starting, or it exports no volume"
+            "nothing listens on this port; the server may be starting, or it exports no volume"
         }
         Some(Errno::TIMEDOUT | Errno::HOSTUNREACH | Errno::NETUNREACH) => {
-            "check that the appliance is up and that this node can reach its storage address (appliance.storageIP, \
+            "check that the server is up and that this node can reach its storage address (appliance.storageIP, \
              or nvmeAddress of the StorageClass)"
         }
         _ => return error.to_string(),

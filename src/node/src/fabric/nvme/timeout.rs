@@ -57,7 +57,7 @@ impl Machine {
                 Ok(true) => {}
                 Ok(false) => {
                     return Err(io::Error::other(
-                        "the appliance has not completed all of its commands; check the appliance's disks",
+                        "the server has not completed all of its commands; check the server's disks",
                     ));
                 }
                 Err(errno) if is_gone(errno) => {}

@@ -67,7 +67,7 @@ async fn a_failed_connect_leaves_no_connection() {
         (Errno::IO, "refused or closed the connection"),
         (Errno::CONNREFUSED, "no connection to 10.0.0.1:4420: Connection refused"),
         (Errno::CONNREFUSED, "nothing listens on this port"),
-        (Errno::HOSTUNREACH, "check that the appliance is up"),
+        (Errno::HOSTUNREACH, "check that the server is up"),
         (Errno::INVAL, "host ID"),
         (Errno::ALREADY, "already"),
     ];
