@@ -39,7 +39,7 @@ impl ApplianceKind {
     }
 }
 
-/// The connection to the appliance, over SSH.
+/// The connection to the server, over SSH.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ApplianceConfig {
@@ -49,10 +49,10 @@ pub struct ApplianceConfig {
     /// Linux, for development: a program and its arguments, which are started here in place of an SSH login.
     #[serde(default)]
     pub command: Vec<String>,
-    /// The appliance's management address.
+    /// The server's management address.
     #[schemars(with = "String")]
     pub address: HostAddress,
-    /// The appliance's SSH port.
+    /// The server's SSH port.
     #[serde(default = "defaults::port")]
     pub port: u16,
     /// The user for the SSH login. On RouterOS it needs the policies ssh, read, write, policy and test.
@@ -61,7 +61,7 @@ pub struct ApplianceConfig {
     /// The file with the user's private key in OpenSSH format. Key files are read again for each new
     /// connection.
     pub private_key_file: PathBuf,
-    /// The appliance's host keys, as `ssh-keyscan` prints them. A key that is neither here nor in
+    /// The server's host keys, as `ssh-keyscan` prints them. A key that is neither here nor in
     /// `host_key_file` is rejected.
     #[serde(default)]
     pub host_keys: Vec<String>,
@@ -69,7 +69,7 @@ pub struct ApplianceConfig {
     /// appliance.
     #[serde(default)]
     pub host_key_file: Option<PathBuf>,
-    /// RouterOS: the name of the script object on the appliance that stores the fence number. Each installation of the
+    /// RouterOS: the name of the script object on the server that stores the fence number. Each installation of the
     /// driver needs its own.
     #[serde(default = "defaults::fence_name")]
     pub fence_name: String,
@@ -88,7 +88,7 @@ pub struct ApplianceConfig {
     /// Timeout for a whole operation including its retries, in ms.
     #[serde(default = "defaults::operation_timeout_ms")]
     pub operation_timeout_ms: u64,
-    /// RouterOS: minimum pause between two disk changes, in ms; 0 disables it. Appliances have crashed after many
+    /// RouterOS: minimum pause between two disk changes, in ms; 0 disables it. Servers have crashed after many
     /// changes in a row. The pause delays each creation or deletion of a volume while others are queued.
     #[serde(default = "defaults::change_pause_ms")]
     pub change_pause_ms: u64,
@@ -205,7 +205,7 @@ pub(crate) struct Settings {
 #[derive(Clone)]
 pub(crate) struct Keys {
     pub(crate) private: Arc<PrivateKey>,
-    /// The appliance's host keys.
+    /// The server's host keys.
     pub(crate) hosts: Arc<[PublicKey]>,
 }
 

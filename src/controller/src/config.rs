@@ -59,18 +59,18 @@ pub struct ControllerConfig {
     pub metrics_address: SocketAddr,
     /// Loopback address of the read-only status page. Without it, the page is off.
     pub status_page_address: Option<SocketAddr>,
-    /// The login of the appliance `default`. Required unless there is an `[appliances.NAME]`.
+    /// The login of the pool `default`. Required unless there is an `[appliances.NAME]`.
     pub appliance: Option<ApplianceConfig>,
-    /// Defaults of the appliance `default` for parameters that a StorageClass does not set. Required with `[appliance]`.
+    /// Defaults of the pool `default` for parameters that a StorageClass does not set. Required with `[appliance]`.
     pub volumes: Option<VolumeDefaults>,
-    /// Further appliances, by name. Chart: `appliances`.
+    /// Further pools, by name. Chart: `appliances`.
     #[serde(default)]
     #[schemars(with = "BTreeMap<String, NamedAppliance>")]
     pub appliances: BTreeMap<ApplianceName, NamedAppliance>,
     /// Raft's timers.
     #[serde(default)]
     pub timing: RaftTiming,
-    /// Topology segments of the nodes that can reach the appliance `default`. Empty: all nodes can.
+    /// Topology segments of the nodes that can reach the pool `default`. Empty: all nodes can.
     #[serde(default)]
     pub topology: BTreeMap<String, String>,
     /// Require proof of disconnection before an attachment is removed. `false` trusts Kubernetes.
@@ -100,10 +100,10 @@ pub struct ControllerConfig {
     /// Timeout of a CSI call whose caller sets no deadline, in seconds.
     #[serde(default = "default_call_timeout_seconds")]
     pub call_timeout_seconds: u32,
-    /// Orphaned volumes on the appliance.
+    /// Orphaned volumes in the pools.
     #[serde(default)]
     pub orphans: OrphansConfig,
-    /// The ledger's own backups on the appliance.
+    /// The ledger's own backups in the pools.
     #[serde(default)]
     pub ledger_backups: LedgerBackupsConfig,
     /// Limits for callers that are not authenticated yet.
@@ -111,7 +111,7 @@ pub struct ControllerConfig {
     pub limits: LimitsConfig,
 }
 
-/// Orphans are volumes and files on the appliance that are in neither the ledger nor a PersistentVolume. They
+/// Orphans are volumes and files in a pool that are in neither the ledger nor a PersistentVolume. They
 /// are always reported. They are removed only if this ledger recorded their creation or they are in an
 /// exclusive directory, and only while Kubernetes is watched.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -125,7 +125,7 @@ pub struct OrphansConfig {
     pub interval_seconds: u32,
     /// How long the leader must have found an orphan in every check before it is removed, in seconds.
     pub grace_seconds: u32,
-    /// Directories on the appliance `default` that only this installation uses.
+    /// Directories in the pool `default` that only this installation uses.
     #[schemars(with = "Vec<String>")]
     pub exclusive_volume_paths: Vec<AppliancePath>,
     /// Most orphans that are removed after one check.
@@ -257,7 +257,7 @@ pub struct Tls {
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeDefaults {
-    /// `nvmeAddress`: the appliance's storage address.
+    /// `nvmeAddress`: the server's storage address.
     #[schemars(with = "String")]
     pub nvme_address: HostAddress,
     /// `nvmePort`.
@@ -269,7 +269,7 @@ pub struct VolumeDefaults {
     #[serde(default)]
     #[schemars(with = "Vec<String>")]
     pub allowed_nvme_addresses: Vec<HostAddress>,
-    /// `volumePath`: the directory of backing files on the appliance.
+    /// `volumePath`: the directory of backing files on the server.
     #[schemars(with = "String")]
     pub volume_path: AppliancePath,
     /// Prefix of NQNs. The NQN of a volume is the prefix, a colon and the volume's ID.

@@ -66,10 +66,10 @@ pub struct NodeConfig {
     /// is no restriction.
     #[serde(default)]
     pub topology: BTreeMap<String, String>,
-    /// In place of `topology`, if appliances have different ones: the keys of the node's labels in Kubernetes that are its topology.
+    /// In place of `topology`, if pools have different ones: the keys of the node's labels in Kubernetes that are its topology.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub topology_keys: Vec<String>,
-    /// An appliance has snapshots. Only for the plugin's capabilities, which CSI requires to equal those of the controllers.
+    /// A pool has snapshots. Only for the plugin's capabilities, which CSI requires to equal those of the controllers.
     #[serde(default)]
     pub snapshots: bool,
     /// Let the leader have the processes of pods ended that it has recovered from this node. Without it, a node that was found
@@ -138,9 +138,9 @@ pub enum FabricConfig {
         /// Directory of the simulated machine. It is created if it does not exist.
         directory: PathBuf,
     },
-    /// Loop devices on the backing files of the simulated appliance.
+    /// Loop devices on the backing files of the simulated server.
     Loop {
-        /// Root directory of the simulated appliance.
+        /// Root directory of the simulated server.
         backing_directory: PathBuf,
         /// No other node of this machine has that directory at the same path. Only then does the node report and repair its
         /// connections.
@@ -149,7 +149,7 @@ pub enum FabricConfig {
     },
     /// NVMe/TCP.
     Nvme {
-        /// Prefix of all volume NQNs on the appliance, as in the controllers' `volumes.nqn_prefix`. It may end with the
+        /// Prefix of all volume NQNs on the servers, as in the controllers' `volumes.nqn_prefix`. It may end with the
         /// colon that precedes the volume ID.
         #[serde(default = "default_nqn_prefix")]
         nqn_prefix: String,

@@ -1,4 +1,4 @@
-//! `[appliances.NAME]`, and the short form of the appliance `default`: `[appliance]`, `[volumes]` and `[topology]`.
+//! `[appliances.NAME]`, and the short form of the pool `default`: `[appliance]`, `[volumes]` and `[topology]`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ pub struct NamedAppliance {
     /// The same settings as in `[appliance]`.
     #[schemars(with = "BTreeMap<String, String>")]
     pub login: ApplianceConfig,
-    /// The same settings as in `[volumes]`. All appliances need the same `nqn_prefix`.
+    /// The same settings as in `[volumes]`. All pools need the same `nqn_prefix`.
     #[schemars(with = "BTreeMap<String, String>")]
     pub volumes: VolumeDefaults,
     /// Topology segments of the nodes that can reach it. Empty: all nodes can.

@@ -1,4 +1,4 @@
-//! `[ledger_backups]`: the ledger's own backups on the appliance.
+//! `[ledger_backups]`: the ledger's own backups in the pools.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
