@@ -4,11 +4,12 @@ use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
 use lab::dev::{Appliance, Cluster};
-use tests::ctl::ctl_ok;
 use tests::tools;
 use tests::vm::{Artifacts, DebianMachine, Port, Role};
 
-use crate::setup_pair::{CACHES_OFF, FIRST_POOL, apply_values, create_volume, expect_whole, of_further};
+use crate::setup_pair::{
+    CACHES_OFF, FIRST_POOL, apply_values, create_volume, expect_whole, of_further, switch_over,
+};
 use crate::{PORT, SETUP, attach_a_volume, controller, expect, expect_unchanged, here};
 
 const SECOND: Port = Port { address: Ipv4Addr::new(10, 0, 0, 3), ..PORT };
@@ -194,9 +195,7 @@ pub(crate) async fn of_pair(pass: impl Fn(&str)) -> Result<()> {
 
     let close = "systemctl stop rds-csi-pair; until cryptsetup close rds_csi_luks; do sleep 1; done";
     second.sh(&format!("{close}; blkdiscard -f /dev/vdb; udevadm trigger --settle /dev/vdb; {join}")).await?;
-    expect_whole(&cluster, FIRST_POOL, "10.0.0.2").await?;
-    ctl_ok(&cluster, &["pair", "switch-over"]).await?;
-    expect_whole(&cluster, FIRST_POOL, "10.0.0.3").await?;
+    switch_over(&cluster, FIRST_POOL, "10.0.0.2").await?;
     second.sh("ls /srv/rds-csi/volumes/*.img").await?;
     pass("a replaced disk, and a switch-over");
 

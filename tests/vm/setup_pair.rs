@@ -25,6 +25,10 @@ pub(crate) const CACHES_OFF: &str = r#"echo 'ACTION=="add", KERNEL=="vd[bc]", AT
 pub(crate) const PATIENCE_MS: u64 = 600_000;
 /// A run of `ctl` takes time that the emulated machines need.
 const POLL: Duration = Duration::from_secs(2);
+/// For a change of the primary on emulated machines.
+const DEADLINE: &str = "--deadline=300";
+/// A switch-over is refused while a server's answer is seconds late, as that of an emulated one can be.
+const MAX_REFUSALS: u32 = 5;
 /// The names of the appliances.
 pub(crate) const FIRST_POOL: &str = "pair";
 pub(crate) const FURTHER_POOL: &str = "large";
@@ -95,8 +99,7 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     pass("the printed values, and the first copy");
 
     first.sh(&upgrade("rds-csi-pair")).await?;
-    expect_whole(&cluster, FIRST_POOL, "10.0.0.2").await?;
-    ctl_ok(&cluster, &["pair", "switch-over"]).await?;
+    switch_over(&cluster, FIRST_POOL, "10.0.0.2").await?;
     first.reboot().await?;
     expect_whole(&cluster, FIRST_POOL, "10.0.0.3").await?;
     second.reboot().await?;
@@ -107,8 +110,7 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
 
     first.sh("systemctl stop rds-csi-pair; blkdiscard -f /dev/vdb; udevadm settle; systemctl start rds-csi-pair").await?;
     here(&first, commands("## Replace a disk")?)?;
-    expect_whole(&cluster, FIRST_POOL, "10.0.0.3").await?;
-    ctl_ok(&cluster, &["pair", "switch-over"]).await?;
+    switch_over(&cluster, FIRST_POOL, "10.0.0.3").await?;
     first.sh("ls /srv/rds-csi/volumes/*.img; rds-csi storage-server verify").await?;
     pass("a replaced disk that is smaller than the other one");
 
@@ -180,7 +182,8 @@ async fn repair_and_revival(first: &DebianMachine, second: &DebianMachine, clust
     here(first, &format!("{wrong_disk}grep '/dev/vdb has a copy' said"))?;
     here(first, commands("## Replace a disk")?)?;
     shows("has lost its disk").await?;
-    ctl_ok(cluster, &["pair", "take-over", "--to", "10.0.0.2", "--lose-acknowledged-writes"]).await?;
+    ctl_ok(cluster, &["pair", "take-over", "--to", "10.0.0.2", "--lose-acknowledged-writes", DEADLINE])
+        .await?;
     expect_whole(cluster, FIRST_POOL, "10.0.0.2").await?;
     first.sh("ls /srv/rds-csi/volumes/*.img").await.map(drop)
 }
@@ -216,6 +219,7 @@ async fn further_pool_in_use(
         .replace("storage-server.toml", "pools/large.toml")
         .replace("end-logins", "--pool large end-logins");
     first.sh(&listen_on_all).await?;
+    first.sh("grep -xF 0.0.0.0 /sys/kernel/config/nvmet/ports/4425/addr_traddr").await?;
     expect_unchanged(first, &shared, 2, &["each pair needs its own"]).await?;
     let busy =
         format!("exec 3</srv/rds-csi-large; {single} --pair-with 10.0.0.3 --floating-address 10.0.0.6");
@@ -226,8 +230,7 @@ async fn further_pool_in_use(
         .replace("pair-4420", "pair-4425");
     here(first, &convert)?;
     apply_values(cluster, FURTHER_POOL, true).await?;
-    expect_whole(cluster, FURTHER_POOL, "10.0.0.2").await?;
-    ctl_ok(cluster, &["pair", "switch-over", "--appliance", FURTHER_POOL]).await?;
+    switch_over(cluster, FURTHER_POOL, "10.0.0.2").await?;
     second.sh(&format!("ls /srv/rds-csi-large/volumes/*.img; {}", upgrade("rds-csi-pair@large"))).await?;
     expect_whole(cluster, FURTHER_POOL, "10.0.0.3").await?;
     create_volume(cluster, FURTHER_POOL, "mirrored").await?;
@@ -269,6 +272,31 @@ pub(crate) async fn expect_whole(cluster: &Cluster, pool: &str, primary: &str) -
         Ok(())
     })
     .await
+}
+
+/// Begins once the pair is whole with this primary and has no problem, and ends when it is whole with the other one.
+pub(crate) async fn switch_over(cluster: &Cluster, pool: &str, primary: &str) -> Result<()> {
+    let mut refusals = 0;
+    loop {
+        expect_whole(cluster, pool, primary).await?;
+        eventually_within(PATIENCE_MS, "the standby is ready", async || {
+            tokio::time::sleep(POLL).await;
+            let shown = ctl_ok(cluster, &["pair", "--pool", pool, "--output=json"]).await?;
+            let pairs: Value = serde_json::from_str(&shown)?;
+            ensure!(pairs[pool]["problem"] == "", "{shown}");
+            Ok(())
+        })
+        .await?;
+        match ctl_ok(cluster, &["pair", "switch-over", "--pool", pool, DEADLINE]).await {
+            Ok(_) => break,
+            Err(error) if refusals < MAX_REFUSALS && error.to_string().contains("nothing was changed") => {
+                refusals += 1;
+                println!("{error:#}");
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    expect_whole(cluster, pool, if primary == "10.0.0.2" { "10.0.0.3" } else { "10.0.0.2" }).await
 }
 
 pub(crate) fn csi(cluster: &Cluster) -> Result<Csi> {
