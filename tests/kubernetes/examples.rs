@@ -79,7 +79,9 @@ fn run_ctl_commands(cluster: &Cluster) -> Result<()> {
     for page in fs::read_dir(tree().join("docs"))? {
         let text = fs::read_to_string(page?.path()).unwrap_or_default();
         let found = text.split(CTL).skip(1).filter_map(|rest| rest.split(['`', '\n', '#']).next());
-        commands.extend(found.map(|words| words.trim().replace("VOLUME", &volume).replace("ID", &volume)));
+        commands.extend(found.map(|words| {
+            words.trim().replace("VOLUME", &volume).replace("ID", &volume).replace("CLAIM", "example")
+        }));
     }
     // The page about the Go driver has another namespace.
     commands.retain(|words| !words.starts_with("--driver-namespace"));
