@@ -68,8 +68,8 @@ pub enum Program {
     Node(NodeArguments),
     /// Use this Linux machine as a storage server
     ///
-    /// Volumes are files in a directory on XFS, exported by the kernel's NVMe/TCP target. There is no daemon: the
-    /// controllers start `serve` through SSH. Begin with `setup`.
+    /// Volumes are files in a directory on XFS, exported by the kernel's NVMe/TCP target. The controllers
+    /// reach the pool's service through SSH. Begin with `setup`.
     StorageServer(ServerArguments),
     /// Run a simulated MikroTik ROSE Data Server (RouterOS over SSH) for tests and development
     ///
