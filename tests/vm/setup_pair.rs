@@ -217,7 +217,7 @@ async fn further_pool_in_use(
     let listen_on_all = commands("## Add a second server")?
         .replace("rds-csi-exports", "rds-csi-exports@large")
         .replace("storage-server.toml", "pools/large.toml")
-        .replace("end-logins", "--pool large end-logins");
+        .replace("rds-csi-pool", "rds-csi-pool@large");
     first.sh(&listen_on_all).await?;
     first.sh("grep -xF 0.0.0.0 /sys/kernel/config/nvmet/ports/4425/addr_traddr").await?;
     expect_unchanged(first, &shared, 2, &["each pair needs its own"]).await?;
