@@ -12,7 +12,7 @@ alerts:
     for: 10m
     severity: warning
     summary: A controller replica is not responding
-    description: The ledger tolerates fewer failures than it should. Check the controller pods. A replica whose disk is lost can be replaced with `rds-csi ctl replicas replace`.
+    description: The ledger tolerates fewer failures than it should. Check the controller pods. A replica that starts with an empty disk joins again by itself; for a lost node, see docs/recover.md.
   - alert: RdsCsiReplicaLagging
     expr: max(rds_csi_raft{fact="applied_index"}) - min(rds_csi_raft{fact="applied_index"}) > 1000
     for: 5m
