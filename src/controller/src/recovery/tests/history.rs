@@ -97,7 +97,7 @@ impl History {
         let (mut cluster, mut kubernetes) = (Cluster::first(machine).await, Kubernetes::default());
         cluster.states = vec![cluster.ledger.clone()];
         for number in 0..requests {
-            cluster.apply(request(&cluster.ledger, random));
+            cluster.apply(request(&cluster, random));
             cluster.finish().await;
             kubernetes = Kubernetes::after(&cluster.ledger);
             // Each pod writes, so that no volume that was made again has the content of the earlier one.
@@ -106,22 +106,25 @@ impl History {
                 file.write_all_at(format!("after request {number}").as_bytes(), 0).unwrap();
             }
         }
-        let backups = cluster
-            .states
-            .iter()
-            .map(|state| String::from_utf8(backup::encode(state, "lost".to_owned()).unwrap()).unwrap());
-        Self { backups: backups.collect(), kubernetes }
+        Self { backups: cluster.states.iter().map(backup_of).collect(), kubernetes }
     }
 }
 
-fn request(ledger: &State, random: &mut TestRng) -> Command {
+pub(super) fn backup_of(ledger: &State) -> String {
+    String::from_utf8(backup::encode(ledger, "lost".to_owned()).unwrap()).unwrap()
+}
+
+fn request(Cluster { ledger, states, .. }: &Cluster, random: &mut TestRng) -> Command {
     let mut below = |limit: u32| random.next_u32() % limit;
     let name = |number: u32| VolumeName::parse(&format!("pvc-00000000-0000-4000-8000-{number:012}")).unwrap();
     let (own, other) = (name(below(NAMES)), name(below(NAMES)));
     let (id, snapshot) = (VolumeId::for_name(&own), SnapshotId::for_name(&other));
     let Some(volume) = ledger.volume(&id) else {
         let parameters = VolumeParameters { is_preallocated: below(2) == 0, ..parameters() };
-        let (required, appliance) = (ByteSize::exactly(SIZE_STEP_BYTES).unwrap(), ApplianceName::default());
+        // A name has its claim's UID, so Kubernetes never uses it again for a smaller volume. That case has its own test.
+        let earlier = states.iter().rev().find_map(|state| state.volume(&id));
+        let required = earlier.map_or(ByteSize::exactly(SIZE_STEP_BYTES).unwrap(), |volume| volume.size);
+        let appliance = ApplianceName::default();
         let sources = [Source::Snapshot(snapshot), Source::Volume(VolumeId::for_name(&other))];
         let source = sources.into_iter().find(|source| ledger.appliance_of(source).is_some());
         return Command::CreateVolume {

@@ -9,9 +9,10 @@ mod history;
 mod machine;
 
 use std::collections::BTreeSet;
+use std::fs;
 
 use proptest::test_runner::{RngAlgorithm, TestRng};
-use state_machine::VolumePhase;
+use state_machine::{ApplianceName, ByteSize, Command, VolumeId, VolumeName, VolumePhase};
 
 use cluster::Cluster;
 use history::History;
@@ -29,10 +30,13 @@ async fn restore_each_backup(seed: u8, requests: usize) {
             machine.roll_back_to(condition);
             let mut cluster = Cluster::restored(&machine, backup).await;
             let is_intact = |after: &str| {
-                assert!(
-                    machine.files() == files,
-                    "{case}: a file was removed, added or changed by the {after}"
+                let found = machine.files();
+                assert_eq!(
+                    Vec::from_iter(found.keys()),
+                    Vec::from_iter(files.keys()),
+                    "{case}: the files after the {after}"
                 );
+                assert!(found == files, "{case}: a file was changed by the {after}");
                 assert_eq!(machine.exports(), exports, "{case}: the exports after the {after}");
             };
             is_intact("restore");
@@ -62,6 +66,40 @@ async fn restore_each_backup(seed: u8, requests: usize) {
 #[ignore = "needs root for XFS on a loop device: tests/all runs it"]
 async fn no_backup_makes_a_restore_remove_a_file_or_cut_an_attachment() {
     restore_each_backup(1, 18).await;
+}
+
+/// The comparison cannot tell such a file from one in a pool that was restored from before an expansion.
+#[tokio::test]
+#[ignore = "needs root for XFS on a loop device: tests/all runs it"]
+async fn a_restore_only_appends_zeros_to_a_smaller_volume_that_has_taken_a_name_of_the_backup() {
+    const BYTES: usize = 64 << 10;
+    let machine = Machine::new();
+    let mut lost = Cluster::first(&machine).await;
+    let name = VolumeName::parse("reused").unwrap();
+    let id = VolumeId::for_name(&name);
+    let create = |bytes: usize| Command::CreateVolume {
+        id: id.clone(),
+        name: name.clone(),
+        required: ByteSize::exactly(bytes as u64).unwrap(),
+        limit_bytes: None,
+        parameters: cluster::parameters(),
+        source: None,
+        appliance: ApplianceName::default(),
+    };
+    let mut backups = Vec::new();
+    for command in
+        [create(2 * BYTES), Command::DeleteVolume { volume: id.clone(), claim: None }, create(BYTES)]
+    {
+        lost.apply(command).into_result().unwrap();
+        lost.finish().await;
+        backups.push(history::backup_of(&lost.ledger));
+    }
+    let file = machine.path(&format!("csi/{id}.img"));
+    fs::write(&file, [1; BYTES]).unwrap();
+
+    Cluster::restored(&machine, &backups[0]).await;
+
+    assert!(fs::read(file).unwrap() == [[1; BYTES], [0; BYTES]].concat());
 }
 
 mod long_run {
