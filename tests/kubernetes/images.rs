@@ -122,7 +122,8 @@ pub(crate) fn install_busybox(directory: &Path) -> Result<()> {
     let root = directory.join("root");
     fs::create_dir_all(root.join("bin"))?;
     fs::create_dir_all(root.join("tmp"))?;
-    fs::copy("/bin/busybox", root.join("bin/busybox")).context("cannot copy busybox")?;
+    // In its own process. A child of another thread would inherit the open file, which then cannot be executed.
+    run(Command::new("cp").arg("/bin/busybox").arg(root.join("bin")))?;
     // The links are relative to the image's root.
     run(Command::new("chroot").arg(&root).args(["/bin/busybox", "--install", "-s", "/bin"])).map(drop)
 }
