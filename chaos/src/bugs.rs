@@ -1,5 +1,5 @@
 //! `chaos bugs`: shows that the suite finds bugs. It plants each known bug, one at a time, and searches until
-//! an invariant is violated: first in the simulator, then, if that finds nothing, with real processes.
+//! an invariant is violated: in the simulator, and with real processes.
 //!
 //! Both run as child processes of this program. The simulator gets the bug with `--bug`, the driver's
 //! processes through their environment.
@@ -22,8 +22,8 @@ use tokio::sync::mpsc;
 
 /// Extra time for the simulator: it finishes its current seed and checks it.
 const SIM_GRACE: Duration = Duration::from_secs(60);
-/// How much longer the simulator searches for a bug that real processes cannot show.
-const SIMULATOR_ONLY_FACTOR: u64 = 10;
+/// Time limit for each seed of the last search, which only ends a simulator that hangs.
+const SEED_LIMIT_S: u64 = 10;
 /// Extra time for a run with real processes. Each phase of a run has its own limit, and few runs need them
 /// all.
 const PROCESSES_GRACE: Duration = Duration::from_secs(420);
@@ -39,6 +39,8 @@ const BUG_VARIABLE: &str = "RDS_CSI_PLANTED_BUG";
 const DIRECTORY_VARIABLE: &str = "TMPDIR";
 /// Prefix of a line that reports a violation; case is ignored.
 const VIOLATION: &str = "violation: ";
+/// No finding: each run that breaks off reports this, whatever the cause.
+const UNFINISHED: &str = "I9: the run has no final read";
 /// Prefix of a line that reports the effort.
 const FOUND: &str = "found: ";
 /// Prefix of a line that has the command to repeat a seed.
@@ -49,10 +51,10 @@ pub struct Arguments {
     /// Search for this bug only; can be repeated
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
-    /// Number of seeds that the simulator tries for each bug
+    /// Number of seeds that the simulator tries before a bug counts as not found
     #[arg(long, default_value_t = 2_000)]
     seeds: u64,
-    /// Time limit of the simulator for each bug, in seconds, and ten times that if only it can find the bug; 0 skips it
+    /// How long the simulator searches before real processes do, in seconds; 0 leaves the simulator out
     #[arg(long, default_value_t = 60)]
     sim_seconds: u64,
     /// Duration of each run with real processes if the simulator did not find the bug, in seconds; 0 skips
@@ -161,6 +163,7 @@ impl ChildOutput {
         let is_violation = |head: &str| head.eq_ignore_ascii_case(VIOLATION);
         if let Some((_, violation)) =
             line.split_at_checked(VIOLATION.len()).filter(|(head, _)| is_violation(head))
+            && violation != UNFINISHED
         {
             let (invariant, what) = violation.split_once(": ").unwrap_or((violation, ""));
             self.violation.get_or_insert_with(|| (invariant.to_owned(), what.to_owned()));
@@ -229,35 +232,55 @@ fn chosen(names: &[String]) -> Result<Vec<Bug>> {
     names.iter().map(named).collect()
 }
 
-/// Searches for the bug with the simulator, then with real processes. A search that fails without a violation
-/// adds a message.
-async fn find(bug: Bug, arguments: &Arguments, messages: &mut Vec<String>) -> Result<Option<Finding>> {
-    let begun = Instant::now();
-    let (mut sim_seconds, mut run_seconds) = (arguments.sim_seconds, arguments.run_seconds);
-    if faults(bug).is_empty() {
-        (sim_seconds, run_seconds) = (sim_seconds.saturating_mul(SIMULATOR_ONLY_FACTOR), 0);
-    }
-    let (seeds, minutes) = (arguments.seeds.to_string(), sim_seconds.div_ceil(60).to_string());
-    let seconds = run_seconds.to_string();
-    let appliance = if OF_PAIR.contains(&bug) {
+/// One child's search for a bug.
+#[derive(Debug)]
+struct Search {
+    by: Finder,
+    round: u32,
+    arguments: Vec<String>,
+    limit: Duration,
+}
+
+fn appliance(bug: Bug) -> &'static str {
+    if OF_PAIR.contains(&bug) {
         "pair"
     } else if OF_LINUX.contains(&bug) {
         "linux"
     } else {
         "routeros"
+    }
+}
+
+/// The searches in their order. The last one counts seeds and not time, so that a slow machine misses no bug.
+fn searches(bug: Bug, arguments: &Arguments) -> Vec<Search> {
+    let &Arguments { seeds, sim_seconds, run_seconds, rounds, .. } = arguments;
+    let words = |line: &str| Vec::from_iter(line.split(' ').map(str::to_owned));
+    let sim = format!("sim --appliance {} --bug {} --seeds {seeds}", appliance(bug), bug.name());
+    let simulation = |line: &str, seconds: u64| {
+        let limit = Duration::from_secs(seconds).saturating_add(SIM_GRACE);
+        (sim_seconds > 0).then(|| Search { by: Finder::Simulator, round: 1, arguments: words(line), limit })
     };
-    let sim =
-        ["sim", "--appliance", appliance, "--bug", bug.name(), "--seeds", &seeds, "--minutes", &minutes];
-    // The bug may prevent the number of leader kills that a run normally requires.
-    let mut run = vec!["run", "--seconds", &seconds, "--min-kills", "0", "--patience", PATIENCE_SECONDS];
-    run.extend(faults(bug).iter().flat_map(|name| ["--fault", *name]));
-    let rounds = if run_seconds > 0 { arguments.rounds } else { 0 };
-    let sim_limit = Duration::from_secs(sim_seconds) + SIM_GRACE;
-    let run_limit = Duration::from_secs(run_seconds) + PROCESSES_GRACE;
-    let by_sim = (sim_seconds > 0).then_some((Finder::Simulator, 1, &sim[..], None, sim_limit));
-    let by_run = (1..=rounds).map(|round| (Finder::Processes, round, &run[..], Some(bug), run_limit));
-    for (by, round, child_arguments, planted, limit) in by_sim.into_iter().chain(by_run) {
-        let output = run_child(child_arguments, planted, limit).await?;
+    let mut searches = Vec::new();
+    if run_seconds > 0 && !faults(bug).is_empty() {
+        searches.extend(simulation(&format!("{sim} --minutes {}", sim_seconds.div_ceil(60)), sim_seconds));
+        // The bug may prevent the number of leader kills that a run normally requires.
+        let mut run =
+            words(&format!("run --seconds {run_seconds} --min-kills 0 --patience {PATIENCE_SECONDS}"));
+        run.extend(faults(bug).iter().flat_map(|name| ["--fault", *name]).map(str::to_owned));
+        let limit = Duration::from_secs(run_seconds) + PROCESSES_GRACE;
+        let by_processes = |round| Search { by: Finder::Processes, round, arguments: run.clone(), limit };
+        searches.extend((1..=rounds).map(by_processes));
+    }
+    searches.extend(simulation(&sim, seeds.saturating_mul(SEED_LIMIT_S)));
+    searches
+}
+
+/// Runs the searches until one finds the bug. A search that fails without a violation adds a message.
+async fn find(bug: Bug, arguments: &Arguments, messages: &mut Vec<String>) -> Result<Option<Finding>> {
+    let (begun, run_seconds) = (Instant::now(), arguments.run_seconds);
+    for Search { by, round, arguments, limit } in searches(bug, arguments) {
+        let planted = (by == Finder::Processes).then_some(bug);
+        let output = run_child(&Vec::from_iter(arguments.iter().map(String::as_str)), planted, limit).await?;
         if let Some(repetition) = &output.repetition
             && !run_child(&Vec::from_iter(repetition.split(' ')), None, SIM_GRACE).await?.succeeded
         {
@@ -340,6 +363,8 @@ async fn read(from: impl AsyncRead + Unpin, to: mpsc::Sender<String>) -> Result<
 
 #[cfg(test)]
 mod tests {
+    use invariants::history::History;
+
     use super::*;
     use crate::processes;
 
@@ -360,6 +385,24 @@ mod tests {
         assert_eq!(output.after.as_deref(), Some("after 12 seeds"));
         assert_eq!(output.repetition.as_deref(), Some("sim --first 7"));
         assert_eq!(output.last, "violation: I1: three nodes");
+    }
+
+    #[test]
+    fn the_last_search_for_each_bug_tries_all_seeds() {
+        let arguments =
+            Arguments { only: Vec::new(), seeds: 77, sim_seconds: 60, run_seconds: 60, rounds: 3 };
+        for bug in BUGS {
+            let last = searches(*bug, &arguments).pop().unwrap().arguments.join(" ");
+            assert!(last.contains("--seeds 77") && !last.contains("--minutes"), "{last}");
+        }
+    }
+
+    #[test]
+    fn a_run_that_breaks_off_is_no_finding() {
+        let mut output = ChildOutput::default();
+        let violations = invariants::judge(&History::default()).violations;
+        output.add_line(&format!("VIOLATION: {}", violations[0]));
+        assert_eq!(output.violation, None);
     }
 
     #[test]
