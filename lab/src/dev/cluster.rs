@@ -626,9 +626,11 @@ async fn stop_group(mut group: Vec<Process>) -> Vec<(String, anyhow::Result<Exit
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dev::tests::TURN;
 
     #[test]
     fn a_directory_is_locked_against_a_second_cluster() {
+        let _turn = TURN.blocking_lock();
         let directory = tempfile::tempdir().unwrap();
         let first = lock(directory.path()).unwrap();
         let error = lock(directory.path()).unwrap_err().to_string();

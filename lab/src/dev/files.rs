@@ -417,6 +417,7 @@ mod tests {
 
     use super::super::layout::LayoutOptions;
     use super::*;
+    use crate::dev::tests::TURN;
     use commands::services::{ReplicaArguments, controller_config, node_config};
 
     fn read(layout: &Layout, name: &str) -> String {
@@ -425,6 +426,7 @@ mod tests {
 
     #[test]
     fn every_program_accepts_its_file() {
+        let _turn = TURN.blocking_lock();
         for fabric in [Fabric::Fake, Fabric::Loop] {
             let directory = tempfile::tempdir().unwrap();
             let options = LayoutOptions { fabric: Some(fabric), ..LayoutOptions::default() };
@@ -465,6 +467,7 @@ mod tests {
 
     #[test]
     fn every_program_reads_its_file_in_each_encoding() {
+        let _turn = TURN.blocking_lock();
         let directory = tempfile::tempdir().unwrap();
         let layout = Layout::open_or_create(directory.path(), &LayoutOptions::default()).unwrap();
         write_all(&layout, Settings::default(), Path::new("rds-csi")).unwrap();
@@ -497,6 +500,7 @@ mod tests {
 
     #[test]
     fn keys_survive_a_second_start() {
+        let _turn = TURN.blocking_lock();
         let directory = tempfile::tempdir().unwrap();
         let layout = Layout::open_or_create(directory.path(), &LayoutOptions::default()).unwrap();
         write_all(&layout, Settings::default(), Path::new("rds-csi")).unwrap();

@@ -325,9 +325,11 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
+    use crate::dev::tests::TURN;
 
     #[test]
     fn an_existing_layout_is_reused_with_its_ports() {
+        let _turn = TURN.blocking_lock();
         let directory = tempfile::tempdir().unwrap();
         let first = Layout::open_or_create(directory.path(), &LayoutOptions::default()).unwrap();
         assert_eq!((first.controllers.len(), first.nodes.len()), (3, 2));
@@ -340,6 +342,7 @@ mod tests {
 
     #[test]
     fn a_port_that_another_program_uses_is_replaced() {
+        let _turn = TURN.blocking_lock();
         let directory = tempfile::tempdir().unwrap();
         let mut first = Layout::open_or_create(directory.path(), &LayoutOptions::default()).unwrap();
         first.reserved = Arc::default();
@@ -351,6 +354,7 @@ mod tests {
 
     #[test]
     fn an_existing_layout_refuses_other_options() {
+        let _turn = TURN.blocking_lock();
         let directory = tempfile::tempdir().unwrap();
         Layout::open_or_create(directory.path(), &LayoutOptions::default()).unwrap();
         let options = LayoutOptions { nodes: Some(3), ..LayoutOptions::default() };

@@ -216,6 +216,10 @@ mod tests {
 
     use super::*;
 
+    /// Held by each test that starts a process, or takes a port or a file's lock. Until its `exec`, a child has
+    /// a copy of every descriptor, so a port or a lock that another test has released is still taken.
+    pub(super) static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
     #[derive(Debug, Parser)]
     struct CommandLine {
         #[command(flatten)]

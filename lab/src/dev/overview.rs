@@ -52,7 +52,7 @@ fn rows(cluster: &Cluster) -> Vec<[String; 5]> {
     let layout = cluster.layout();
     let socket = |name: &str| layout.csi_socket(name).display().to_string();
     let simulator = [
-        "simulated appliance".to_owned(),
+        "simulated pool".to_owned(),
         cluster.simulator().to_owned(),
         format!("ssh {}", layout.simulator_address()),
         String::new(),
@@ -79,6 +79,6 @@ fn rows(cluster: &Cluster) -> Vec<[String; 5]> {
     let simulator = (layout.appliance == Appliance::RouterOs).then_some(simulator);
     let services = cluster.services().into_iter();
     let services =
-        services.map(|name| ["appliance".to_owned(), name, String::new(), String::new(), String::new()]);
+        services.map(|name| ["pool".to_owned(), name, String::new(), String::new(), String::new()]);
     simulator.into_iter().chain(services).chain(controllers).chain(nodes).collect()
 }

@@ -49,9 +49,11 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::dev::tests::TURN;
 
     #[test]
     fn a_port_is_reserved_once_and_in_range() {
+        let _turn = TURN.blocking_lock();
         let reserved: Vec<Reserved> = (0..50).map(|_| reserve_any().unwrap()).collect();
         let distinct: BTreeSet<u16> = reserved.iter().map(|one| one.port).collect();
         assert_eq!(distinct.len(), 50);
@@ -65,6 +67,7 @@ mod tests {
 
     #[test]
     fn a_port_with_a_listener_is_not_free() {
+        let _turn = TURN.blocking_lock();
         let port = reserve_any().unwrap().port;
         let listener = TcpListener::bind(address(port)).unwrap();
         assert!(reserve(port).is_err());

@@ -163,6 +163,7 @@ fn tail(path: &Path) -> io::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dev::tests::TURN;
 
     const LIMIT: Duration = Duration::from_secs(10);
 
@@ -173,6 +174,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_run_appends_its_output_to_the_log() {
+        let _turn = TURN.lock().await;
         let directory = tempfile::tempdir().unwrap();
         let mut process = shell(directory.path(), "echo out; echo err >&2; exit 3");
         for _ in 0..2 {
@@ -186,6 +188,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_dropped_process_is_killed_even_if_it_is_suspended() {
+        let _turn = TURN.lock().await;
         let directory = tempfile::tempdir().unwrap();
         let mut process = shell(directory.path(), "exec sleep 1000");
         process.start().unwrap();
@@ -197,6 +200,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_child_can_detect_that_its_standard_input_closed() {
+        let _turn = TURN.lock().await;
         let directory = tempfile::tempdir().unwrap();
         let mut process = shell(directory.path(), "cat; exit 7");
         process.start().unwrap();
