@@ -100,6 +100,8 @@ publish_images() {
 use_engine() {
     export ENGINE=docker
     rm -f "$work/bin/docker" "$DOCKER_CONFIG"/cli-plugins/*
+    # The shell remembers where it found the previous client.
+    hash -r
     case $1 in
     podman)
         export ENGINE=podman CONTAINERS_CONF=$work/containers.conf CONTAINERS_STORAGE_CONF=$work/storage.conf
