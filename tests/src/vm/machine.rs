@@ -194,7 +194,8 @@ impl Machine {
         self.settings.kernel = kernel;
     }
 
-    /// Stops or continues the whole machine.
+    /// Stops or continues the whole machine. Its clock goes on, so after 20 s its kernel may report a stall, which is
+    /// an alarm.
     pub(super) fn set_frozen(&self, is_frozen: bool) -> Result<()> {
         let child = self.child.as_ref().context("the machine is off")?;
         Ok(kill_process(Pid::from_child(child), if is_frozen { Signal::STOP } else { Signal::CONT })?)

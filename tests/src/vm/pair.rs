@@ -206,7 +206,8 @@ impl ServerPair {
         set_appliances(lab, &toml::Table::from_iter([(PAIR.to_owned(), settings.into())])).await
     }
 
-    async fn boot_machine(&mut self, lab: &mut VmLab, index: usize) -> Result<()> {
+    /// Without the member.
+    pub async fn boot_machine(&mut self, lab: &mut VmLab, index: usize) -> Result<()> {
         let switch_cache = cache_switch(self.servers[index].boots_with_cache);
         let (runs_release, sectors) =
             (self.servers[index].runs_release, self.servers[index].partition_bytes / 512);

@@ -256,9 +256,10 @@ async fn deaths_during_a_resynchronization(pair: &mut Mirrored<'_>) -> Result<()
     let write =
         format!("xfs_io -fd -c 'pwrite -q -b 1m 0 {WRITTEN_BYTES}' -c fsync {POOL}/filler; rm {POOL}/filler");
     pair.servers.guest(primary).sh(&write).await?;
+    pair.servers.boot_machine(pair.lab, standby).await?;
     // Each write of a node would flush the standby's disk.
     pair.set_nodes_frozen(true)?;
-    pair.servers.boot(pair.lab, standby).await?;
+    pair.servers.start_member(standby).await?;
     let is_copying = |below_bytes| {
         move |now: &Pair| {
             now.servers[primary].link == "copying" && now.servers[primary].differing_bytes < below_bytes
