@@ -21,7 +21,7 @@ use crate::common::refused;
 use crate::common::requests::{
     VOLUME, block, expand, file_system, publish, stage, stats, unpublish, unstage,
 };
-use crate::loop_device::{Machine, loop_devices};
+use crate::loop_device::{Machine, loop_devices, once_free};
 
 const PODS: [&str; 2] = ["6f1c1a52-6d0e-4f6b-9a43-0d6f5f2a9f01", "6f1c1a52-6d0e-4f6b-9a43-0d6f5f2a9f02"];
 /// Relative to kubelet's directory.
@@ -138,7 +138,8 @@ impl Kubelet {
     async fn unpublish(&mut self, target: &Path) {
         // The second call is the retry after a lost answer.
         for _ in 0..2 {
-            self.machine.node.client.node_unpublish_volume(unpublish(target)).await.unwrap();
+            let client = &mut self.machine.node.client;
+            once_free(async || client.node_unpublish_volume(unpublish(target)).await).await.unwrap();
         }
     }
 

@@ -93,7 +93,7 @@ impl Machine {
     }
 
     pub(crate) async fn unstage(&mut self) -> Result<(), Status> {
-        self.node.client.node_unstage_volume(unstage(&self.staging)).await.map(drop)
+        once_free(async || self.node.client.node_unstage_volume(unstage(&self.staging)).await).await
     }
 
     pub(crate) async fn publish(
@@ -105,17 +105,8 @@ impl Machine {
         self.node.client.node_publish_volume(request).await.map(drop)
     }
 
-    /// Retries while the target is busy, as kubelet does: a process that another test has just forked has
-    /// this test's files open until it runs its own program.
     pub(crate) async fn unpublish(&mut self) -> Result<(), Status> {
-        let mut answer = Ok(());
-        wait_for("the target to be free", async || {
-            let request = unpublish(&self.target);
-            answer = self.node.client.node_unpublish_volume(request).await.map(drop);
-            !answer.as_ref().is_err_and(|status| status.message().contains("target is busy"))
-        })
-        .await;
-        answer
+        once_free(async || self.node.client.node_unpublish_volume(unpublish(&self.target)).await).await
     }
 
     /// The volume's size in its statistics, in bytes.
@@ -124,6 +115,18 @@ impl Machine {
             self.node.client.node_get_volume_stats(stats(&self.target)).await.unwrap().into_inner().usage;
         u64::try_from(usage.iter().find(|usage| usage.unit() == Unit::Bytes).unwrap().total).unwrap()
     }
+}
+
+/// Repeats the call while its mount is busy, as kubelet does: a process that another test has just forked has
+/// this test's files open until it runs its own program.
+pub(crate) async fn once_free<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> Result<(), Status> {
+    let mut answer = Ok(());
+    wait_for("the mount to be free", async || {
+        answer = call().await.map(drop);
+        !answer.as_ref().is_err_and(|status| status.message().contains("target is busy"))
+    })
+    .await;
+    answer
 }
 
 fn is_root() -> bool {
@@ -334,7 +337,8 @@ async fn a_file_system_in_use_stays_staged() {
     let mut machine = Machine::start().await;
     machine.stage(&writer("ext4")).await.unwrap();
     let open = File::create(machine.staging.join("open")).unwrap();
-    refused(machine.unstage().await, Code::FailedPrecondition, &["stays mounted", "busy"]);
+    let answer = machine.node.client.node_unstage_volume(unstage(&machine.staging)).await;
+    refused(answer, Code::FailedPrecondition, &["stays mounted", "busy"]);
     drop(open);
 
     // A second mount, which kubelet does not know.

@@ -45,6 +45,14 @@ fn open_with_hanging_volume(machine: &Machine) -> (Arc<Pool>, PathBuf) {
     (Arc::new(pool), path)
 }
 
+/// A process that another test has just forked keeps a change's place in the line for the pool's lock, until it
+/// runs its own program.
+fn await_empty_line(machine: &Machine) {
+    let line = File::open(machine.root.path().join(".rds-csi/hosts")).unwrap();
+    line.lock().unwrap();
+    line.unlock().unwrap();
+}
+
 fn await_fence(machine: &Machine, number: FenceNumber) {
     while read(&machine.root.path().join(".rds-csi/fence")).trim() != format!("{:020}", number.raw()) {
         thread::yield_now();
@@ -57,6 +65,7 @@ fn cuts_and_attachments_pass_a_deletion_but_not_one_of_their_volume_and_a_new_te
     let (pool, path) = open_with_hanging_volume(&machine);
     let deletion = start(&pool, |pool| pool.change(number(1, 1), &removal("pvc-2")));
     let hang = await_reader(&path);
+    await_empty_line(&machine);
     for change in [cut("pvc-1", "a", 1), attach("pvc-1", "b", 2)] {
         finish(&start(&pool, move |pool| make(pool, &change))).unwrap();
     }
@@ -94,6 +103,7 @@ fn an_operator_gets_the_lock_before_the_next_change_of_a_busy_service() {
     let (pool, path) = open_with_hanging_volume(&machine);
     let deletion = start(&pool, |pool| pool.change(number(1, 1), &removal("pvc-2")));
     let hang = await_reader(&path);
+    await_empty_line(&machine);
     let operator = start(&Arc::new(machine.open()), |pool| {
         pool.cut_by_operator(&spec("pvc-1", MIB).volume, &host("a").node)
     });

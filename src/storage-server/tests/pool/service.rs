@@ -53,5 +53,11 @@ async fn a_login_learns_why_there_is_no_pool_and_a_second_service_takes_over_fro
     let _second = start(&machine);
     first.abort();
     first.await.unwrap_err();
-    assert_eq!(client(&machine).list().await.unwrap().len(), 1);
+    // A process that another test has just forked has the first one's listener until it runs its own program. A
+    // connection to that listener is then reset.
+    let volumes = match client(&machine).list().await {
+        Err(error) if error.to_string().contains("reset by peer") => client(&machine).list().await,
+        answer => answer,
+    };
+    assert_eq!(volumes.unwrap().len(), 1);
 }
