@@ -7,7 +7,7 @@
 # 3. make the image and the chart public after the first push.
 #
 # For each release, a person has to:
-# 1. follow "Release" in CONTRIBUTING.md: this workflow runs no tests, and needs the records of tests/long in the tagged commit;
+# 1. follow "Release" in CONTRIBUTING.md: this workflow runs only `tests/long policy`, and needs the other parts' records in the tagged commit;
 # 2. sign SHA256SUMS, add the signature to the draft, and publish it. The workflow has no signing key.
 name: release
 
@@ -34,6 +34,12 @@ jobs:
         run: |
           sudo apt-get update
           sudo apt-get install -y binutils-aarch64-linux-gnu
+      # This verdict fails unless today's advisories were checked. The new record would make the checkout dirty.
+      - name: Check the dependencies
+        run: |
+          tests/long policy
+          tests/long --verdict
+          git clean --force tests/results
       - name: Log in
         env:
           NAME: ${{ vars.REGISTRY_USER }}
@@ -43,6 +49,7 @@ jobs:
           docker login "${REGISTRY%%/*}" --username "$NAME" --password-stdin <<<"$TOKEN"
           helm registry login "${REGISTRY%%/*}" --username "$NAME" --password-stdin <<<"$TOKEN"
       - run: deploy/release --push "$REGISTRY"
+        env: {ACCEPT_PARTIAL: policy}
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}
