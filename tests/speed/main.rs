@@ -17,6 +17,7 @@ use std::{env, fs};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use commands::server::XFS_FEATURES;
+use futures::future::try_join_all;
 use tests::vm::nbd::Cache;
 use tests::vm::{Artifacts, Contents, Kernel, cipher, run_isolated};
 use tokio::time::timeout;
@@ -81,9 +82,9 @@ async fn main() -> Result<()> {
             "6.18" => Kernel::Parallel,
             _ => Kernel::Newest,
         };
-        for disk in &options.disks {
-            measure_in_guest(kernel, *disk).await?;
-        }
+        // A machine's clock counts its instructions, so its neighbours change no figure.
+        let machines = options.disks.iter().map(|disk| measure_in_guest(kernel, *disk));
+        try_join_all(machines).await?;
     }
     Ok(())
 }
@@ -107,7 +108,8 @@ async fn measure_in_guest(kernel: Kernel, disk: Cache) -> Result<()> {
         more_programs: &Artifacts::find()?.drbd_tools()?,
         more_files: &[(ORDER, &order)],
     };
-    let console = timeout(MACHINE_LIMIT, run_isolated("speed", kernel, &contents))
+    let name = format!("speed-{}", disk.name());
+    let console = timeout(MACHINE_LIMIT, run_isolated(&name, kernel, &contents))
         .await
         .context("the machine hangs")??;
     let results = Vec::from_iter(console.lines().filter_map(|line| line.strip_prefix(RESULT)));
