@@ -91,6 +91,7 @@ mod tests {
     use super::*;
     use std::path::PathBuf;
     use std::process::Command;
+    use std::time::{Duration, Instant};
 
     #[test]
     fn loop_status_has_the_size_of_the_kernel_struct() {
@@ -141,6 +142,14 @@ mod tests {
         let refusal = kernel.claim(&lower.0).unwrap_err();
         assert_eq!(Errno::from_io_error(&refusal), Some(Errno::BUSY), "{refusal}");
         drop(claim);
-        kernel.claim(&lower.0).unwrap();
+        // A process that another test has just forked has the claim until it runs its own program.
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while let Err(error) = kernel.claim(&lower.0) {
+            assert!(
+                Errno::from_io_error(&error) == Some(Errno::BUSY) && Instant::now() < deadline,
+                "{error}"
+            );
+            std::thread::yield_now();
+        }
     }
 }
