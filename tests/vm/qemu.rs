@@ -7,7 +7,8 @@ use tests::vm::{EXTRAS, Guest, VmLab, firmware};
 use crate::volume::Volume;
 use crate::writer::PROGRESS_MS;
 
-const MIGRATION_PORT: u16 = 49_152;
+/// Below the ports that Linux gives to outgoing connections, such as those of NVMe/TCP.
+const MIGRATION_PORT: u16 = 4_444;
 /// Memory of the guest that is not zero, in bytes. It is much more than the buffers of a connection that nobody reads.
 const FILLED_BYTES: u32 = 3 << 20;
 
