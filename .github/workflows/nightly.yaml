@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [policy, doc, alerts, programs, properties, scenarios, vm, setup, speed, kernel, kernel-io, mirror, upkeep, page, seeds, bugs, soak, fuzz, kubernetes, whole, guests, suite, recovery, backups, pools, packages, engines, oldest]
+        part: [policy, doc, alerts, programs, properties, scenarios, vm, setup, speed, kernel, kernel-io, mirror, faults, upkeep, page, seeds, bugs, soak, fuzz, kubernetes, whole, guests, suite, recovery, backups, pools, packages, engines, oldest]
     uses: ./.github/workflows/on-debian.yaml
     with:
       command: tests/long ${{ matrix.part }}
