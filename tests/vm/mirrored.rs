@@ -132,7 +132,7 @@ impl<'a> Mirrored<'a> {
         listed.into_inner().appliances.pop().and_then(|appliance| appliance.pair).context("there is no pair")
     }
 
-    /// A state that has both servers' reports. It lacks the report of a busy server that was late in the leader's last round.
+    /// A state that has both servers' reports. `state` lacks the report of a server that was late in the leader's last round.
     pub(crate) async fn reported_state(&mut self) -> Result<Pair> {
         self.until("both servers answer", |now| now.servers.iter().all(|it| !it.link.is_empty())).await
     }
