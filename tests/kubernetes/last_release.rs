@@ -17,9 +17,9 @@ use crate::program::tree;
 use crate::upgrade::released_chart;
 use crate::{driver, linux, objects};
 
-const COMMIT: &str = "3d33e8b";
+const COMMIT: &str = "61e204e";
 /// What the chart of that commit names.
-const TAG: &str = "0.2.0";
+const TAG: &str = "0.4.0";
 const SERVER_PROGRAM: &str = "server-program";
 const WRITER: &str = "writer";
 /// Appends the numbers from 1 on, each durably. Any error ends the pod.
@@ -41,6 +41,8 @@ pub(crate) async fn run(cluster: &mut Cluster) -> Result<()> {
     build(cluster)?;
     fs::remove_file(cluster.directory.join(SERVER_PROGRAM))?;
     symlink(tools::rds_csi()?, cluster.directory.join(SERVER_PROGRAM))?;
+    // An installation restarts the pool's service, which ends the logins.
+    cluster.shell("kill $(cat service.pid)")?;
     cluster.section("docs/upgrade.md", "Step by step", &[])?.run_rest()?;
 
     let new_pods = pods_with(cluster, CURRENT)?;
@@ -76,9 +78,9 @@ fn install_release(cluster: &mut Cluster) -> Result<()> {
     cluster.shell("rm -rf volumes/.rds-csi nvmet nvmet.state")?;
     let program = cluster.directory.join(SERVER_PROGRAM);
     symlink(tools::released(COMMIT)?, &program)?;
-    cluster.services.push(linux::Server::first(cluster).start_sshd(cluster, &program, "serve")?);
+    linux::Server::first(cluster).start(cluster, &program)?;
     cluster.import(&[images::of_driver(TAG)?])?;
-    // The manual of that release has users pin the image, and the upgrade keeps their values.
+    // Users may have pinned the image, and the upgrade keeps their values.
     let (port, tag) = (format!("appliance.sshPort={}", linux::SSH_PORT), format!("image.tag={TAG}"));
     let settings = ["appliance.kind=linux", "appliance.sshUser=root", &port, &tag];
     cluster.helm_apply("install", &released_chart(cluster, COMMIT)?, &settings)

@@ -1,6 +1,7 @@
 //! `rds-csi storage-server setup` on Debian with systemd, over SSH: `tests/long setup` runs it. It needs root, for a network
 //! namespace in which the machine has the manual's address. `tests/cluster/setup.rs` has the refusals that need no machine.
-//! With the argument `pair`, it sets up two such machines as a mirrored pair instead, and with `upgrade` it upgrades two.
+//! With the argument `pair`, it sets up two such machines as a mirrored pair instead, and with `upgrade` it upgrades two from the
+//! last release. `upgrade-0.3.0` starts from that release instead.
 //! `encryption`, `encryption-tpm` and `encryption-pair` select the parts about encrypted pools.
 
 mod setup_encryption;
@@ -68,7 +69,10 @@ async fn run() -> Result<()> {
         return setup_pair::run(pass).await;
     }
     if std::env::args().any(|argument| argument == "upgrade") {
-        return setup_upgrade::run(pass).await;
+        return setup_upgrade::run(setup_upgrade::LAST_RELEASE, pass).await;
+    }
+    if std::env::args().any(|argument| argument == "upgrade-0.3.0") {
+        return setup_upgrade::run(setup_upgrade::RELEASE_WITH_SUDO, pass).await;
     }
     if std::env::args().any(|argument| argument == "encryption") {
         return setup_encryption::run(pass).await;

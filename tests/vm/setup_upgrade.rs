@@ -1,4 +1,4 @@
-//! The upgrade of servers of 0.3.0 with systemd, while a node writes. The first machine has a single pool, and shares a further one
+//! The upgrade of a release's servers with systemd, while a node writes. The first machine has a single pool, and shares a further one
 //! with the second machine as a pair. The second machine's kernel is also the node.
 
 use std::path::Path;
@@ -16,7 +16,9 @@ use crate::setup_pair::{
 };
 use crate::{SERVICE_IS_CURRENT, SETUP, expect, here};
 
-const RELEASE: &str = "3d33e8b";
+pub(crate) const LAST_RELEASE: &str = "61e204e";
+/// 0.3.0, whose logins and units an upgrade has to convert.
+pub(crate) const RELEASE_WITH_SUDO: &str = "3d33e8b";
 /// Each pool with its address and its port. Its index is that of its NVMe controller on the node.
 const POOLS: [(&str, &str, u16); 2] = [(FIRST_POOL, "10.0.0.2", 4420), (FURTHER_POOL, "10.0.0.4", 4421)];
 
@@ -46,18 +48,20 @@ const WRITERS_GO_ON: &str = r#"for index in 0 1; do
         done
     done"#;
 
-/// No login uses sudo or serves a pool by itself, and no unit of the release is left.
+/// No login uses sudo or serves a pool by itself, and no unit of 0.3.0 is left.
 const IS_CONVERTED: &str = r#"test -z "$(find /etc/sudoers.d -name 'rds-csi*')"
     test -z "$(getent passwd | grep ^rds-csi | grep -v ':/usr/lib/rds-csi/serve$')"
     test -z "$(pgrep -af '^rds-csi storage-server serve|^/usr/bin/rds-csi storage-server guard-space')"
     test -z "$(pgrep -u root -af '^rds-csi storage-server login')"
-    grep -q 'sudo -n' /var/lib/rds-csi/pools/large/.ssh/authorized_keys
     cmp /usr/bin/rds-csi /proc/$(systemctl show --value -p MainPID rds-csi-pair@large)/exe
     test $(systemctl show --value -p ActiveState rds-csi-pool@large) = inactive"#;
 
-pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
+/// The logins work with the forced command that 0.3.0 has written.
+const KEEPS_OLD_COMMAND: &str = "grep -q 'sudo -n' /var/lib/rds-csi/pools/large/.ssh/authorized_keys";
+
+pub(crate) async fn run(commit: &str, pass: impl Fn(&str)) -> Result<()> {
     let mut strip = Command::new("strip");
-    ensure!(strip.args(["--strip-all", "-o", "released"]).arg(tools::released(RELEASE)?).status()?.success());
+    ensure!(strip.args(["--strip-all", "-o", "released"]).arg(tools::released(commit)?).status()?.success());
     let (first, second) = start_machines(Path::new("released")).await?;
     let mut cluster = Cluster::builder().appliance(Appliance::Linux).controllers(1).nodes(1).start().await?;
     for server in [&first, &second] {
@@ -69,7 +73,7 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
     apply_values(&mut cluster, FURTHER_POOL, true).await?;
     expect_whole(&cluster, FURTHER_POOL, "10.0.0.2").await?;
     start_writers(&cluster, &first, &second).await?;
-    pass("a single server and a pair of 0.3.0, and a node that writes to both");
+    pass(&format!("a single server and a pair of {commit}, and a node that writes to both"));
 
     let program = tools::static_rds_csi()?;
     here(&first, &format!("for n in 2 3; do scp '{}' root@10.0.0.$n:rds-csi; done", program.display()))?;
@@ -78,6 +82,9 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
         expect(server, &setup, 0, &["write /usr/bin/rds-csi", "can run"]).await?;
         expect_whole(&cluster, FURTHER_POOL, "10.0.0.2").await?;
         server.sh(IS_CONVERTED).await?;
+        if commit == RELEASE_WITH_SUDO {
+            server.sh(KEEPS_OLD_COMMAND).await?;
+        }
         second.sh(WRITERS_GO_ON).await?;
     }
     first.sh(SERVICE_IS_CURRENT).await?;
