@@ -3,16 +3,19 @@
 #
 # It writes the records of tests/vm-agent/records.rs to a virtio disk (legacy interface), one at a time, and reads the previous one
 # back. It accepts a write cache and never flushes, so each write has to be durable when it completes. On the debug port it prints
-# the number of each completed write in hexadecimal, or "error" once.
+# the number of each completed write in hexadecimal. If it cannot go on, it prints "error: " and the cause, and stops. A request has
+# no time limit, as the tests stall the disk on purpose.
 
         .code16
         .text
 
         .set DEBUG_PORT, 0xe9
         .set DISK_CONFIG, 0x80000000 | 4 << 11  # PCI slot 4
+        .set DISK_ID, 0x10011af4                # a virtio disk that has the legacy interface
         .set DISK, 0xc000                       # the ports that the disk gets, and its registers
         .set FEATURES, DISK + 4
         .set QUEUE_PAGE, DISK + 8
+        .set QUEUE_SIZE, DISK + 12
         .set NOTIFY, DISK + 16
         .set DEVICE_STATUS, DISK + 18
         .set FEATURE_FLUSH, 1 << 9
@@ -21,20 +24,32 @@
         .set NEXT, 1                            # flags of a descriptor
         .set DEVICE_WRITES, 2
 
-        # Memory, which is zero at the start. The queue has 4 entries, and each request uses the descriptors 0 to 2.
-        .set DESCRIPTORS, 0x1000
-        .set AVAILABLE_INDEX, DESCRIPTORS + 4 * 16 + 2
-        .set USED_INDEX, 0x2002
+        # Memory, which is zero at the start. Each request uses the descriptors 0 to 2.
+        .set AVAILABLE_RING, 0x1000             # these two words hold the rings' addresses
+        .set USED_RING, 0x1002
+        .set INDEX, 2                           # its offset in a ring
         .set HEADER, 0x3000
         .set RESULT, 0x3010
         .set BLOCK, 0x4000
         .set BLOCK_BYTES, 4096
         .set STACK, 0x8000
+        .set DESCRIPTORS, 0x8000                # the queue, which has the rest of the segment
+        .set MIN_ENTRIES, 3
+        .set MAX_ENTRIES, 1024
+        .set PAGE_BYTES, 4096
 
         .macro send port, value, register=%al
         mov $\port, %dx
         mov $\value, \register
         out \register, %dx
+        .endm
+
+        # Reports the cause and stops, unless the flags meet the condition of a jump.
+        .macro require condition, cause
+        j\condition .Lmet\@
+        call fail
+        .asciz "error: \cause\n"
+.Lmet\@:
         .endm
 
 start:  mov $STACK, %sp
@@ -50,12 +65,34 @@ start:  mov $STACK, %sp
         send 0x40, 0
         send 0x40, 0
 
+        send 0xcf8, DISK_CONFIG, %eax
+        mov $0xcfc, %dx
+        in %dx, %eax
+        cmp $DISK_ID, %eax
+        require e, "PCI slot 4 has no legacy virtio disk"
         send 0xcf8, (DISK_CONFIG + 0x10), %eax
         send 0xcfc, DISK, %eax
         send 0xcf8, (DISK_CONFIG + 4), %eax
         send 0xcfc, 5, %ax                      # enables its ports and its access to memory
         send DEVICE_STATUS, 3
         send FEATURES, FEATURE_FLUSH, %eax
+
+        # The device decides the queue's size, and with it where the rings are. QEMU 10.0.13 ignores `queue-size` here.
+        mov $QUEUE_SIZE, %dx
+        in %dx, %ax
+        cmp $MIN_ENTRIES, %ax
+        require ae, "the queue is too small"
+        cmp $MAX_ENTRIES, %ax
+        require be, "the queue is too large"
+        imul $16, %ax, %si
+        add $DESCRIPTORS, %si
+        mov %si, AVAILABLE_RING
+        # That ring has 6 bytes, and 2 for each entry. The used ring begins on the next page.
+        shl %ax
+        add %ax, %si
+        add $6 + PAGE_BYTES - 1, %si
+        and $-PAGE_BYTES, %si
+        mov %si, USED_RING
         send QUEUE_PAGE, (DESCRIPTORS >> 12), %eax
         send DEVICE_STATUS, 7
 
@@ -91,7 +128,7 @@ record: imul $BLOCK_BYTES, %ebp, %eax
         call request
         imul $BLOCK_BYTES, %ebx, %eax
         cmp %eax, BLOCK
-        jne fail
+        require e, "a block has other data than was written"
 2:      inc %ebp
         jmp record
 
@@ -100,14 +137,16 @@ request:
         imul $BLOCK_BYTES / 512, %ebx, %eax
         mov %eax, HEADER + 8
         movb $0xff, RESULT
-        incw AVAILABLE_INDEX
+        mov AVAILABLE_RING, %si
+        mov USED_RING, %di
+        incw INDEX(%si)
         send NOTIFY, 0, %ax
 1:      hlt
-        mov USED_INDEX, %ax
-        cmp AVAILABLE_INDEX, %ax
+        mov INDEX(%di), %ax
+        cmp INDEX(%si), %ax
         jne 1b
         cmpb $0, RESULT
-        jne fail
+        require e, "a request failed"
         ret
 
 # Prints %bp as a line of 4 digits.
@@ -121,11 +160,15 @@ report: mov $4, %cx
         send DEBUG_PORT, 10
         ret
 
-fail:   .irp letter, 'e', 'r', 'r', 'o', 'r', 10
-        send DEBUG_PORT, \letter
-        .endr
-1:      hlt
+# Prints the text that follows the call, and stops.
+fail:   pop %si
+1:      lodsb %cs:(%si)
+        test %al, %al
+        jz 2f
+        out %al, $DEBUG_PORT
         jmp 1b
+2:      hlt
+        jmp 2b
 
 tick:   iret
 
