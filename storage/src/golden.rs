@@ -140,6 +140,7 @@ fn attach(node: &NodeId) -> Command {
             vm: Some("default/vm".to_owned()),
             one_publish_per_vm: true,
             least_timeout_seconds: Some(240),
+            migrating: None,
         },
         None,
     )

@@ -11,8 +11,9 @@ use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder};
 use state_machine::{
     AccessMode, AccessType, AppliancePath, AttachmentMode, BootId, ByteSize, Command, Entry, FsType,
     Generation, HostAddress, LedgerTime, MAX_MKFS_OPTIONS_BYTES, MAX_NODE_ID_BYTES, MAX_NQN_BYTES,
-    MAX_PATH_BYTES, MAX_TEXT_CHARS, MAX_VOLUME_ID_BYTES, MigrationId, MkfsOptions, NodeId, NodeMoment, Nqn,
-    Observed, OffProof, Problem, ProblemKind, ReapDecision, VolumeId, VolumeName, VolumeParameters,
+    MAX_PATH_BYTES, MAX_TEXT_CHARS, MAX_VOLUME_ID_BYTES, MigratingVm, MigrationId, MkfsOptions, NodeId,
+    NodeMoment, Nqn, Observed, OffProof, Problem, ProblemKind, ReapDecision, VolumeId, VolumeName,
+    VolumeParameters,
 };
 use storage::check_entry_size;
 use tempfile::tempdir;
@@ -103,7 +104,15 @@ fn longest_commands() -> Vec<Command> {
     let (id, of) = (volume.clone(), || volume.clone());
     // Characters with the longest encoding, one more than allowed.
     let long = || Some("𝄞".repeat(MAX_TEXT_CHARS + 1));
-    let observed = Observed { other_users: long(), vm: long(), ..Observed::default() };
+    let label = || "n".repeat(63);
+    let vm = MigratingVm {
+        namespace: label(),
+        vmi_uid: label(),
+        migration_uid: label(),
+        arrival_uid: Some(label()),
+    };
+    let observed =
+        Observed { other_users: long(), vm: long(), migrating: Some(Box::new(vm)), ..Observed::default() };
     vec![
         Command::CreateVolume {
             id,

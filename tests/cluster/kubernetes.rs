@@ -312,6 +312,43 @@ async fn a_publish_waits_for_its_pod_to_appear() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_next_leader_takes_the_outcome_of_a_migration_from_kubevirt() -> Result<()> {
+    Lab::run(async |lab| {
+        let server = SimulatedApiServer::start([]).await?;
+        watch_simulated(lab, &server, "").await?;
+        let csi = lab.csi(&lab.follower_name().await?)?;
+        // The side that leaves suggests the opposite.
+        let rows = [
+            ("back", TARGET, "Succeeded", "MigrationCompleted", "success"),
+            ("cut", SOURCE, "Failed", "MigrationFailed", "failed"),
+        ];
+        for (name, leaves, ..) in rows {
+            let id = volume(&csi, &server, name, &[]).await?;
+            server.put(migrating_vm(name, SOURCE, TARGET, &[name]));
+            retry("publish to the source", || csi.publish(publish(&id, SOURCE))).await?;
+            wait_for_admission(&csi, &id).await?;
+            retry("unpublish", || csi.unpublish(unpublish(&id, leaves))).await?;
+        }
+        kill_leader(lab).await?;
+        for (name, _, phase, event, result) in rows {
+            server.put([migration(name, phase)]);
+            eventually("the outcome is reported", async || {
+                let mut posted = reasons(&server, name);
+                posted.retain(|reason| reason.starts_with("Migration"));
+                ensure!(posted == [event, "MigrationStarted"], "{posted:?}");
+                let text = lab.metrics(&lab.leader_name().await?).await?;
+                let line = format!("rds_csi_migration_migrations_total{{result=\"{result}\"}} 1");
+                ensure!(text.lines().any(|found| found == line), "{line} is not in\n{text}");
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_event_is_posted_once_across_changes_of_leader() -> Result<()> {
     Lab::run_on(Cluster::builder().nodes(3), async |lab| {
         let server = SimulatedApiServer::start([]).await?;
@@ -343,6 +380,7 @@ async fn each_event_is_posted_once_across_changes_of_leader() -> Result<()> {
         });
         let third = third.await?;
         ensure!(third.code() == Code::FailedPrecondition, "{third}");
+        server.put([migration("posted-vm", "Succeeded")]);
         retry("unpublish from the source", || csi.unpublish(unpublish(&id, SOURCE))).await?;
         kill_leader(lab).await?;
 

@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use observer::recovery::Choice;
-use observer::{Answer, Health, Index, Kind, MigrationSeen};
+use observer::{Answer, AwaitedResult, Health, Index, Kind, MigrationSeen};
 use serde_json::{Value, json};
-use state_machine::{NodeId, PodRef, VolumeId, Workload};
+use state_machine::{NodeId, PodRef, VmResult, VolumeId, Workload};
 
 use super::runtime::{SimInstant, now_micros, random};
 
@@ -43,7 +43,6 @@ enum Phase {
 #[derive(Debug, Clone)]
 struct Migration {
     uid: u64,
-    created_us: u64,
     phase: Phase,
 }
 
@@ -69,7 +68,6 @@ impl Pod {
 #[derive(Debug, Clone)]
 struct Vm {
     number: VmNumber,
-    created_us: u64,
     /// The VM's node, once it runs.
     runs_on: Option<NodeId>,
     pods: Vec<Pod>,
@@ -205,8 +203,7 @@ impl Kubernetes {
         let mut inner = self.inner();
         let number = VmNumber(inner.uid());
         let pods = vec![Pod { uid: inner.uid(), node: node.clone(), migration: None }];
-        let created_us = now_micros();
-        inner.record(volume, Some(Vm { number, created_us, runs_on: None, pods, migrations: Vec::new() }));
+        inner.record(volume, Some(Vm { number, runs_on: None, pods, migrations: Vec::new() }));
     }
 
     /// The VM that uses the volume.
@@ -237,7 +234,7 @@ impl Kubernetes {
     /// Creates a migration object without a target pod.
     pub fn request_migration(&self, volume: &VolumeId) {
         let mut inner = self.inner();
-        let migration = Migration { uid: inner.uid(), created_us: now_micros(), phase: Phase::Pending };
+        let migration = Migration { uid: inner.uid(), phase: Phase::Pending };
         inner.change(volume, |vm| vm.migrations.push(migration));
     }
 
@@ -373,12 +370,15 @@ impl Kubernetes {
         // A new index, as the age of the facts counts.
         self.inner().index(host, volume).migration(volume, &migration.source, &migration.target, newer_than)
     }
-}
 
-/// Formats a simulated time as the API does.
-fn moment(micros: u64) -> String {
-    let seconds = micros / 1_000_000;
-    format!("2026-01-01T{:02}:{:02}:{:02}Z", seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60)
+    pub(crate) fn vm_result(
+        &self,
+        host: usize,
+        awaited: &AwaitedResult,
+        newer_than: Instant,
+    ) -> Answer<VmResult> {
+        self.inner().index(host, &awaited.volume).vm_result(awaited, newer_than)
+    }
 }
 
 fn persistent_volume(volume: &VolumeId) -> Value {
@@ -435,7 +435,6 @@ fn instance(volume: &VolumeId, vm: &Vm) -> Value {
             "namespace": NAMESPACE,
             "name": volume,
             "uid": format!("vmi-{}", vm.number.0),
-            "creationTimestamp": moment(vm.created_us),
         },
         "spec": { "volumes": [{ "name": "disk", "persistentVolumeClaim": { "claimName": volume } }] },
         "status": {
@@ -458,7 +457,6 @@ fn migration(volume: &VolumeId, migration: &Migration) -> Value {
             "namespace": NAMESPACE,
             "name": format!("migration-{}", migration.uid),
             "uid": format!("migration-{}", migration.uid),
-            "creationTimestamp": moment(migration.created_us),
         },
         "spec": { "vmiName": volume },
         "status": { "phase": phase },

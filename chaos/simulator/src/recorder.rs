@@ -348,7 +348,7 @@ fn volume_facts(
     if let Some(then) = migration_before {
         let was_active = then.phase == MigrationPhase::Active;
         let is_active = same.is_some_and(|now| now.phase == MigrationPhase::Active);
-        let reaped = ended.is_some_and(|(outcome, _)| outcome == MigrationOutcome::Timeout);
+        let reaped = ended.is_some_and(|(_, is_reaped)| is_reaped);
         if was_active && !is_active && (same.is_some() || reaped) {
             add(LedgerFact::MigrationOverdue { migration: then.id.0 });
         }
@@ -384,9 +384,10 @@ fn volume_facts(
     }
 }
 
-fn end_of(state: &State, id: MigrationId) -> Option<(MigrationOutcome, MigrationId)> {
+/// The outcome, and whether the migration was reaped.
+fn end_of(state: &State, id: MigrationId) -> Option<(MigrationOutcome, bool)> {
     let ended = state.ended_migrations().iter().rev().find(|ended| ended.id == id)?;
-    Some((ended.outcome, ended.id))
+    Some((ended.outcome, ended.is_reaped || ended.outcome == MigrationOutcome::Timeout))
 }
 
 /// The side of the migration that the leader has just begun to reap.

@@ -7,8 +7,10 @@ use std::time::Instant;
 
 use controller::platform::Observe;
 use invariants::history::Installed;
-use observer::{Answer, ClaimRef, Index, Kind as ObjectKind, MigrationSeen, NodeSeen, UnknownReason};
-use state_machine::{Migration, NodeId, VolumeId};
+use observer::{
+    Answer, AwaitedResult, ClaimRef, Index, Kind as ObjectKind, MigrationSeen, NodeSeen, UnknownReason,
+};
+use state_machine::{Migration, NodeId, VmResult, VolumeId};
 
 use super::faults::{Kind, WatchFault};
 use super::hosts::host_name;
@@ -87,6 +89,10 @@ impl Observe for SimObserver {
             return Answer::Unknown(UnknownReason::Unclear("this seed leaves it to the nodes".to_owned()));
         }
         self.world.kubernetes.migration(self.host, volume, migration, newer_than)
+    }
+
+    fn vm_result(&self, awaited: &AwaitedResult, newer_than: Instant) -> Answer<VmResult> {
+        self.world.kubernetes.vm_result(self.host, awaited, newer_than)
     }
 
     /// A simulated watch that works always counts as just listed.

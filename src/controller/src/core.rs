@@ -25,6 +25,7 @@ use crate::evidence::LeaderEvidence;
 use crate::export_check::ExportCheck;
 use crate::leading::{Panicked, Runner};
 use crate::metrics::Metrics;
+use crate::migration_results::MigrationResults;
 use crate::node_callers::NodeCallers;
 use crate::node_gateway::Gateway;
 use crate::orphans::{LeaderLookup, Orphans, Search};
@@ -161,6 +162,8 @@ impl<P: Platform> Core<P> {
             supervisor: runner.supervisor(),
         };
         runner.in_each_term("reaper", reaper);
+        let results = MigrationResults { replica: replica.clone(), observer: observer.clone() };
+        runner.in_each_term("results of migrations", results);
         let recoveries = Recoveries {
             replica: replica.clone(),
             events: events.clone(),

@@ -147,6 +147,7 @@ impl<P: Platform> EventPoster<P> {
             | Fact::Detached { .. }
             | Fact::MigrationStarted { .. }
             | Fact::MigrationOverdue { .. }
+            | Fact::MigrationJudged { .. }
             | Fact::Imported { .. }
             | Fact::BootReturned { .. } => {}
         }
@@ -210,11 +211,13 @@ fn event_of(fact: &Fact) -> Option<(EventReason, String)> {
                  one side is proven stale"
             ),
         ),
-        Fact::MigrationEnded { id, outcome, decided_by, evidence, .. } => {
+        Fact::MigrationEnded { id, outcome, decided_by, evidence, .. }
+        | Fact::MigrationJudged { id, outcome, decided_by, evidence } => {
             let (reason, how) = match outcome {
                 MigrationOutcome::Success => (EventReason::MigrationCompleted, "completed"),
-                MigrationOutcome::Failed => (EventReason::MigrationFailed, "cancelled"),
+                MigrationOutcome::Failed => (EventReason::MigrationFailed, "failed or cancelled"),
                 MigrationOutcome::Timeout => (EventReason::MigrationFailed, "timeout, reaped"),
+                MigrationOutcome::Unknown => return None,
             };
             (reason, format!("migration {id}: {how}, decided by {decided_by}: {evidence}"))
         }
@@ -287,6 +290,7 @@ mod tests {
             (detached(DetachCause::Unpublished), Some("VolumeDetached")),
             (detached(DetachCause::Forced), Some("StaleAttachmentCleared")),
             (Fact::MigrationOverdue { id: MigrationId(7) }, Some("MigrationOverdue")),
+            (ended(MigrationOutcome::Unknown), None),
             (ended(MigrationOutcome::Success), Some("MigrationCompleted")),
             (ended(MigrationOutcome::Failed), Some("MigrationFailed")),
             (ended(MigrationOutcome::Timeout), Some("MigrationFailed")),

@@ -103,7 +103,8 @@ fn kubevirt_of(answer: Answer<MigrationSeen>, source: &NodeId) -> KubeVirt {
         }
         Answer::Known(MigrationSeen::Ended { completed, lost, .. }) => {
             let lost = if lost == *source { Side::Source } else { Side::Target };
-            let how = if completed { "completed" } else { "failed" };
+            // Not a result: the VM may have returned, or have been restarted.
+            let how = if completed { "VM on target" } else { "VM on source" };
             KubeVirt::Ended { lost, how: how.to_owned() }
         }
     }

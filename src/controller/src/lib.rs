@@ -22,6 +22,7 @@ mod http;
 mod kubernetes;
 mod leading;
 mod metrics;
+mod migration_results;
 mod node_callers;
 mod node_gateway;
 mod node_keys;

@@ -241,6 +241,9 @@ fn describe(fact: &Fact) -> (&'static str, Option<&NodeId>, Option<MigrationId>,
             let detail = format!("{}, decided by {decided_by}: {evidence}", outcome.name());
             ("MigrationEnded", None, Some(*id), detail)
         }
+        Fact::MigrationJudged { id, outcome, evidence, .. } => {
+            ("MigrationJudged", None, Some(*id), format!("{}: {evidence}", outcome.name()))
+        }
         Fact::Imported { from } => ("TakenIn", None, None, from.clone()),
         Fact::BootReturned { node, reassigned } => {
             let detail = if *reassigned {

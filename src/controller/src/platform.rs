@@ -10,8 +10,8 @@
 use std::ops::Deref;
 use std::time::{Duration, Instant};
 
-use observer::{Answer, ClaimRef, Index, MigrationSeen, NodeSeen, Observer};
-use state_machine::{Migration, NodeId, VolumeId};
+use observer::{Answer, AwaitedResult, ClaimRef, Index, MigrationSeen, NodeSeen, Observer};
+use state_machine::{Migration, NodeId, VmResult, VolumeId};
 use storage::TypeConfig;
 use uuid::Uuid;
 
@@ -77,6 +77,9 @@ pub trait Observe: Clone + Send + Sync + 'static {
         newer_than: Instant,
     ) -> Answer<MigrationSeen>;
 
+    /// As [`Index::vm_result`].
+    fn vm_result(&self, awaited: &AwaitedResult, newer_than: Instant) -> Answer<VmResult>;
+
     /// As [`Observer::refresh`].
     fn refresh(&self);
 }
@@ -123,6 +126,10 @@ impl Observe for Observer {
         newer_than: Instant,
     ) -> Answer<MigrationSeen> {
         self.index().migration(volume, &migration.source, &migration.target, newer_than)
+    }
+
+    fn vm_result(&self, awaited: &AwaitedResult, newer_than: Instant) -> Answer<VmResult> {
+        self.index().vm_result(awaited, newer_than)
     }
 
     fn refresh(&self) {

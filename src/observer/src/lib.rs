@@ -27,8 +27,8 @@ pub use client::{ConnectError, connect, connect_anonymously};
 pub use events::{Event, EventOutcome, EventReason, Events, Subject};
 pub use facts::{Answer, ClaimRef, Kind, NodeSeen, UnknownReason};
 pub use index::{
-    DEFAULT_COMPLETION_SECONDS_PER_GIB, Health, Index, MAX_FACTS_OF_A_KIND, MigrationSeen, Names, PodSeen,
-    UNLIMITED_COMPLETION_SECONDS, Users, VmSeen,
+    AwaitedResult, DEFAULT_COMPLETION_SECONDS_PER_GIB, Health, Index, MAX_FACTS_OF_A_KIND, MigrationSeen,
+    Names, PodSeen, UNLIMITED_COMPLETION_SECONDS, Users, VmSeen,
 };
 pub use kube::Client;
 pub use labels::node_labels;

@@ -23,7 +23,7 @@ enum Subject {
     Ledger,
     /// A piece of a backup. A restore proposes many at once, so they do not delay each other.
     Piece(Box<Subject>),
-    /// Ticks and findings delay no other command.
+    /// Ticks, findings and results of migrations delay no other command.
     Time,
 }
 
@@ -111,7 +111,7 @@ impl RecentProposals {
 
 fn subject(command: &Command) -> Subject {
     match command {
-        Command::Tick | Command::SetFinding { .. } => Subject::Time,
+        Command::Tick | Command::SetFinding { .. } | Command::JudgeMigration { .. } => Subject::Time,
         Command::Restore { piece, volumes: None, .. } => {
             let volume = piece.volumes().keys().next().cloned().map(Subject::Volume);
             let snapshot = piece.snapshots().keys().next().cloned().map(Subject::Snapshot);

@@ -12,7 +12,7 @@ use crate::format::has_released_layout;
 use crate::ids::{BootId, ByteSize, HostAddress, NodeId, Nqn, VolumeId, VolumeName};
 use crate::io_limits::IoLimitChanges;
 use crate::is_default;
-use crate::migration::{MigrationId, ReapDecision};
+use crate::migration::{MigrationId, ReapDecision, VmResult};
 use crate::observed::{Observed, OffProof};
 use crate::pair::PairChange;
 use crate::pool::{Finding, PoolId, Topic};
@@ -21,7 +21,7 @@ use crate::state::State;
 use crate::trash::FormerClaim;
 use crate::version::{
     IMPORT_VERSION, IO_LIMITS_VERSION, NAMED_ONLY_VERSION, NAMED_VERSION, POOL_VERSION, TRASH_VERSION,
-    VERSION_6,
+    VERSION_6, VM_RESULT_VERSION,
 };
 use crate::volume::{Generation, LedgerTime, NodeMoment, Problem, Volume, VolumeParameters};
 
@@ -260,6 +260,8 @@ pub enum Command {
     ForgetSnapshot { id: SnapshotId, generation: Generation },
     /// Sets or removes I/O limits of a volume, which may be in use.
     ChangeIoLimits { volume: VolumeId, changes: IoLimitChanges },
+    /// Records KubeVirt's result of a running or ended migration, unless it has one. It changes no attachment.
+    JudgeMigration { volume: VolumeId, migration: MigrationId, result: VmResult },
 }
 
 impl Command {
@@ -282,6 +284,12 @@ impl Command {
     /// The cluster version from which on the command may be proposed.
     pub fn since_version(&self) -> u32 {
         match self {
+            Self::JudgeMigration { .. } => VM_RESULT_VERSION,
+            Self::Publish { observed, .. } if observed.migrating.is_some() => VM_RESULT_VERSION,
+            Self::AdoptVolume { volume, .. } if volume.has_vm_result_fields() => VM_RESULT_VERSION,
+            Self::Restore { piece, .. } if piece.volumes.values().any(Volume::has_vm_result_fields) => {
+                VM_RESULT_VERSION
+            }
             // No release has a command for these combinations.
             Self::Publish { exported: Some(_), is_returning: true, .. }
             | Self::Unpublish { require_proof: false, only_if_disconnected: true, .. } => NAMED_ONLY_VERSION,

@@ -124,6 +124,13 @@ pub enum Fact {
         /// Whether the volume was attached to another node meanwhile, so that two machines may write to it.
         reassigned: bool,
     },
+    /// KubeVirt's result of a migration that had ended with an unknown outcome.
+    MigrationJudged {
+        id: MigrationId,
+        outcome: MigrationOutcome,
+        decided_by: String,
+        evidence: String,
+    },
 }
 
 impl State {

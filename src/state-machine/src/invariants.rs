@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::access::AccessType;
 use crate::history::HISTORY_KEPT;
-use crate::migration::MigrationPhase;
+use crate::migration::{MigrationOutcome, MigrationPhase};
 use crate::state::State;
 use crate::volume::{AttachmentPhase, LedgerTime, Volume, VolumePhase};
 
@@ -31,6 +31,11 @@ impl State {
                 "the deadlines are {:?}, those of the active migrations {timed:?}",
                 self.deadlines
             ));
+        }
+        for ended in &self.ended_migrations {
+            if ended.awaited.is_some() && ended.outcome != MigrationOutcome::Unknown {
+                found.push(format!("migration {} has an outcome, and awaits another", ended.id));
+            }
         }
         for (copy, source) in self.pending_copies().filter(|_| !self.is_restoring()) {
             found.extend(
@@ -105,6 +110,7 @@ impl State {
                 "a migration between other nodes",
             );
             require(migration.source != migration.target, "a migration to itself");
+            require(migration.vm.is_some() || migration.result.is_none(), "a result without a VM");
             require(
                 migration.phase == MigrationPhase::Active || migration.deadline <= self.clock,
                 "overdue before its deadline",

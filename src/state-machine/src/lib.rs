@@ -55,7 +55,8 @@ pub use ids::{
 pub use io_limits::{IoLimit, IoLimitChanges, IoLimits};
 pub use migration::{
     DEFAULT_MIGRATION_TIMEOUT_SECONDS, ENDED_MIGRATIONS_KEPT, EndedMigration, MAX_MIGRATION_TIMEOUT_SECONDS,
-    MIN_MIGRATION_TIMEOUT_SECONDS, Migration, MigrationId, MigrationOutcome, MigrationPhase, ReapDecision,
+    MIN_MIGRATION_TIMEOUT_SECONDS, MigratingVm, Migration, MigrationId, MigrationOutcome, MigrationPhase,
+    ReapDecision, VmResult,
 };
 pub use mkfs::{MAX_MKFS_OPTIONS_BYTES, MAX_MKFS_WORDS, MkfsOptions};
 pub use observed::{MAX_TEXT_CHARS, Observed, OffProof, VmiObservation, truncate};
@@ -73,7 +74,7 @@ pub use state::{FAILURES_KEPT, Failure, Node, OperationStatus, State};
 pub use trash::{FormerClaim, TrashLabel};
 pub use version::{
     AWAITED_GRANT_VERSION, CLUSTER_VERSION, FIRST_VERSION, IMPORT_VERSION, NAMED_VERSION, POOL_VERSION,
-    TRASH_VERSION, UnsupportedVersion, check_version,
+    TRASH_VERSION, UnsupportedVersion, VM_RESULT_VERSION, check_version,
 };
 pub use volume::{
     Attachment, AttachmentPhase, Connection, DEFAULT_CTRL_LOSS_TMO_SECONDS, DEFAULT_FAST_IO_FAIL_TMO_SECONDS,

@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{NodeId, VolumeId};
+use crate::is_default;
 use crate::volume::LedgerTime;
 
 /// Ended migrations that are kept.
@@ -15,6 +16,8 @@ pub const DEFAULT_MIGRATION_TIMEOUT_SECONDS: u32 = 300;
 pub const MIN_MIGRATION_TIMEOUT_SECONDS: u32 = 30;
 /// The largest `migrationTimeoutSeconds`: a day.
 pub const MAX_MIGRATION_TIMEOUT_SECONDS: u32 = 86_400;
+/// The longest name of a namespace. A UID is shorter.
+const MAX_NAME_BYTES: usize = 63;
 
 /// A number that is never used twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -36,6 +39,42 @@ pub struct Migration {
     pub started_at: LedgerTime,
     pub deadline: LedgerTime,
     pub phase: MigrationPhase,
+    /// `None` if KubeVirt has not proven the migration: then the side that is detached decides the outcome.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub vm: Option<Box<MigratingVm>>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub result: Option<VmResult>,
+}
+
+/// The objects of KubeVirt for which a second node was admitted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MigratingVm {
+    pub namespace: String,
+    pub vmi_uid: String,
+    pub migration_uid: String,
+    /// The migration that had brought the VMI to the source, if the VMI still reported it. Only its UID tells it from a
+    /// later return to the source.
+    pub arrival_uid: Option<String>,
+}
+
+impl MigratingVm {
+    pub(crate) fn is_bounded(&self) -> bool {
+        let names = [&self.namespace, &self.vmi_uid, &self.migration_uid];
+        names.into_iter().chain(&self.arrival_uid).all(|name| name.len() <= MAX_NAME_BYTES)
+    }
+}
+
+/// What has become of a [`MigratingVm`], according to KubeVirt. Each result is final.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VmResult {
+    /// It has reached the target, wherever it is now.
+    Migrated,
+    Failed,
+    /// It has ended before it reached the target.
+    Stopped,
+    /// The objects that could tell are gone.
+    Unknown,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,12 +108,14 @@ pub struct ReapDecision {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MigrationOutcome {
-    /// The source was detached.
+    /// The VM has reached the target. Without a VM: the source was detached.
     Success,
-    /// The target was detached.
+    /// The VM has not reached the target. Without a VM: the target was detached.
     Failed,
-    /// The reaper detached a stale side.
+    /// The reaper detached a stale side, and the VM is not known to have reached the target.
     Timeout,
+    /// KubeVirt has not reported a result. Such a migration is not counted.
+    Unknown,
 }
 
 impl MigrationOutcome {
@@ -84,6 +125,7 @@ impl MigrationOutcome {
             Self::Success => "success",
             Self::Failed => "failed",
             Self::Timeout => "timeout",
+            Self::Unknown => "unknown",
         }
     }
 }
@@ -101,4 +143,10 @@ pub struct EndedMigration {
     pub outcome: MigrationOutcome,
     pub decided_by: String,
     pub evidence: String,
+    /// The VM whose result is still to come.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub awaited: Option<Box<MigratingVm>>,
+    /// Only set with a VM, whose result can replace the outcome `Timeout`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_reaped: bool,
 }

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::is_default;
+use crate::migration::MigratingVm;
+
 /// Longest free text in the ledger, in characters.
 pub const MAX_TEXT_CHARS: usize = 256;
 
@@ -38,12 +41,20 @@ pub struct Observed {
     pub one_publish_per_vm: bool,
     /// The minimum timeout of the migration: KubeVirt's own limit for the VM.
     pub least_timeout_seconds: Option<u32>,
+    /// The proof of [`VmiObservation::Migrating`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub migrating: Option<Box<MigratingVm>>,
 }
 
 impl Observed {
-    /// Truncates the texts.
+    /// Truncates the texts, and drops names that Kubernetes cannot have given.
     pub fn bounded(self) -> Self {
-        Self { other_users: self.other_users.map(truncate), vm: self.vm.map(truncate), ..self }
+        Self {
+            other_users: self.other_users.map(truncate),
+            vm: self.vm.map(truncate),
+            migrating: self.migrating.filter(|vm| vm.is_bounded()),
+            ..self
+        }
     }
 }
 

@@ -265,11 +265,18 @@ impl State {
 
     /// The number of migrations that ever ended with this outcome.
     pub fn migrations_ended(&self, outcome: MigrationOutcome) -> u64 {
-        self.migrations_ended[outcome as usize]
+        self.migrations_ended.get(outcome as usize).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn count_outcome(&mut self, outcome: MigrationOutcome) {
+        // `Unknown` has no counter: it may still change, and a counter cannot fall.
+        if let Some(count) = self.migrations_ended.get_mut(outcome as usize) {
+            *count += 1;
+        }
     }
 
     pub(crate) fn record_ended(&mut self, migration: EndedMigration) {
-        self.migrations_ended[migration.outcome as usize] += 1;
+        self.count_outcome(migration.outcome);
         self.ended_migrations.push_back(migration);
         while self.ended_migrations.len() > ENDED_MIGRATIONS_KEPT {
             self.ended_migrations.pop_front();

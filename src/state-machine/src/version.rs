@@ -6,17 +6,21 @@
 //! | 2 | 0.1.0 | restore, raised epochs, imported volumes |
 //! | 6 | 0.2.0 | stricter admission of a second node, memory of replaced boots, creations that a later request corrects, short slots, cuts, snapshots and clones, publishes and unpublishes that need the quorum only once |
 //! | 7 | 0.3.0 | named fields, several appliances, mirrored pairs, the pool's ID, findings, deletion of a group's members, more ways out of a pending operation, preallocated and trimmed volumes, the recovery of dead nodes, read-only restores, expendable snapshots |
-//! | 8 | | a ledger that waits for the end of its import, operations out of a backup that only adopt, corrections of a restored ledger, publishes that are answered before their grant is recorded, named fields in every command and response, copies of a volume that grows, names and times for the trash, I/O limits |
+//! | 8 | 0.4.0 | a ledger that waits for the end of its import, operations out of a backup that only adopt, corrections of a restored ledger, publishes that are answered before their grant is recorded, named fields in every command and response, copies of a volume that grows, names and times for the trash, I/O limits |
+//! | 9 | | KubeVirt's result as the outcome of a migration |
 
 use thiserror::Error;
 
 use crate::state::State;
 
 /// The newest cluster version that this program knows.
-pub const CLUSTER_VERSION: u32 = 8;
+pub const CLUSTER_VERSION: u32 = 9;
 
 /// The cluster version of a ledger whose replicas have not all reported theirs yet.
 pub const FIRST_VERSION: u32 = 1;
+
+/// From this cluster version on, KubeVirt's result decides the outcome of a migration.
+pub const VM_RESULT_VERSION: u32 = 9;
 
 /// From this cluster version on, a restore or a rebuild suspends the ledger before it takes a pool.
 pub const IMPORT_VERSION: u32 = 8;
@@ -53,7 +57,7 @@ pub struct UnsupportedVersion(pub u32);
 impl UnsupportedVersion {
     /// The start of the message, by which it is recognised in an error of serde.
     pub const PREFIX: &str = "unsupported cluster version";
-    const REMEDY: &str = "this program reads the data of 0.1.0 to 0.3.0 and its own. Start the program that wrote this \
+    const REMEDY: &str = "this program reads the data of 0.1.0 to 0.4.0 and its own. Start the program that wrote this \
                           data; if that is a development build, take a backup with it and restore that into a new cluster";
 }
 

@@ -10,8 +10,8 @@ use state_machine::{
     CLUSTER_VERSION, Command, Connection, CutReason, Entry, Fact, FsType, Generation, HostAddress, InLayout,
     Layout, LedgerTime, MigrationId, MigrationPhase, NodeId, NodeMoment, Nqn, Observed, OffProof, Problem,
     ProblemKind, ReapDecision, Refusal, Response, Snapshot, SnapshotId, SnapshotPhase, SnapshotStep,
-    SnapshotStepKind, Source, State, Step, Subject, VmiObservation, VolumeId, VolumeName, VolumeParameters,
-    plan,
+    SnapshotStepKind, Source, State, Step, Subject, VM_RESULT_VERSION, VmResult, VmiObservation, VolumeId,
+    VolumeName, VolumeParameters, plan,
 };
 
 const VOLUMES: [&str; 2] =
@@ -21,6 +21,10 @@ const NODES: [&str; 4] = ["a", "b", "c", "d"];
 /// A command in which generations, migrations and times are relative to what the ledger has.
 #[derive(Debug, Clone)]
 enum Draft {
+    Judge {
+        pick: usize,
+        result: VmResult,
+    },
     Create {
         volume: usize,
         gibibytes: u64,
@@ -124,6 +128,8 @@ fn drafts() -> impl Strategy<Value = Draft> {
         1 => (node, prop::option::of(volume), 0..4_u64)
             .prop_map(|(node, volume, back)| Draft::NodeOff { node, volume, back }),
         7 => (0..VOLUMES.len(), 0..9_usize).prop_map(|(volume, what)| Draft::Copy { volume, what }),
+        1 => (0..4_usize, prop::sample::select(vec![VmResult::Migrated, VmResult::Failed, VmResult::Unknown]))
+            .prop_map(|(pick, result)| Draft::Judge { pick, result }),
         2 => Just(Draft::Tick),
         1 => prop::sample::select(vec![1, 2, 6, 6, CLUSTER_VERSION]).prop_map(|version| Draft::Version { version }),
     ]
@@ -218,7 +224,14 @@ fn resolve(draft: Draft, state: &State, moment_ns: u64) -> Command {
         Draft::Publish { volume: v, node: n, mode: m, seen } => {
             let exported = state.grantable_at_once(&volume(v)).map(|volume| volume.generation);
             let exported = [None, exported, exported.and(Some(newest))][(m + seen) % 3];
-            Command::publish(volume(v), node(n), mode(m), observed(seen), exported)
+            let migrating =
+                (seen % 2 == 1 && state.cluster_version() >= VM_RESULT_VERSION).then(Box::default);
+            Command::publish(volume(v), node(n), mode(m), Observed { migrating, ..observed(seen) }, exported)
+        }
+        Draft::Judge { .. } if state.cluster_version() < VM_RESULT_VERSION => Command::Tick,
+        Draft::Judge { pick, result } => {
+            let migration = MigrationId((state.ended_migrations().len() + pick / 2) as u64);
+            Command::JudgeMigration { volume: volume(pick % 2), migration, result }
         }
         Draft::Unpublish { volume: v, node: Some(0), require_proof: true }
             if state.cluster_version() >= 6 =>

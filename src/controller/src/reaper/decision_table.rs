@@ -139,6 +139,8 @@ fn facts(letters: &str) -> Facts {
             started_at: LedgerTime(0),
             deadline: LedgerTime(300_000),
             phase,
+            vm: None,
+            result: None,
         },
         kubevirt: match kubevirt {
             '?' => KubeVirt::Unknown { why: "no Kubernetes".to_owned() },

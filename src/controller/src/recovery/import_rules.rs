@@ -306,6 +306,10 @@ impl Facts<'_> {
                 ));
             }
         }
+        // Generations have the true order. The timestamps are only a guess, for attachments of another driver.
+        if holders.iter().all(|holder| holder.generation != Generation::default()) {
+            holders.sort_by_key(|holder| holder.generation);
+        }
         holders
     }
 
@@ -344,6 +348,8 @@ impl Facts<'_> {
                 started_at: now,
                 deadline: now,
                 phase: MigrationPhase::Active,
+                vm: None,
+                result: None,
             })),
             _ => None,
         };

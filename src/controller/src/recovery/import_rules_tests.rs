@@ -207,6 +207,15 @@ fn two_persistent_volumes_of_one_handle_are_both_refused() {
 }
 
 #[test]
+fn the_source_of_an_imported_migration_has_the_lower_generation() {
+    let world = World::with(|world| {
+        world.objects[0]["spec"]["accessModes"] = json!(["ReadWriteMany"]);
+        world.objects.extend([attachment("a", 1, "71"), attachment("b", 2, "70")]);
+    });
+    assert_eq!(world.adopted().migration.unwrap().source, node("b"));
+}
+
+#[test]
 fn attached_and_connected_nodes_are_holders_and_their_number_is_limited() {
     let held = |names: &[(&'static str, u32)], connected: &[&'static str], mode: &str| {
         World::with(|world| {

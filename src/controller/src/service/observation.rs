@@ -3,7 +3,7 @@
 //! It is part of the command, so the ledger's decision does not depend on which replica applies it.
 
 use observer::{Answer, PodSeen, Users};
-use state_machine::{NodeId, Observed, SecondNode, State, VolumeId};
+use state_machine::{NodeId, Observed, SecondNode, State, VM_RESULT_VERSION, VolumeId};
 
 use super::ControllerService;
 use crate::platform::{Observe, Platform};
@@ -17,6 +17,7 @@ impl<P: Platform> ControllerService<P> {
         node: &NodeId,
         holder: Option<&NodeId>,
     ) -> (Observed, SecondNode) {
+        let records_vm = self.replica.read_local(State::cluster_version) >= VM_RESULT_VERSION;
         let index = self.observer.index_of(volume);
         let second = index.second_node(volume, holder, node);
         let checks_vm =
@@ -32,7 +33,12 @@ impl<P: Platform> ControllerService<P> {
             Answer::Known(Users::OneVm { .. }) | Answer::Absent | Answer::Unknown(_) => (None, second),
         };
         let least_timeout_seconds = index.completion_timeout_seconds(volume).known();
+        let migrating = match (holder, &second) {
+            (Some(source), SecondNode::Migrates) if records_vm => index.migrating_vm(volume, source, node),
+            _ => None,
+        };
         let observed = Observed {
+            migrating: migrating.map(Box::new),
             vmi: second.observation(),
             other_users,
             vm: index.vm_on(volume, holder, node).known().map(|vm| format!("{}/{}", vm.namespace, vm.name)),

@@ -150,8 +150,6 @@ pub(crate) struct VmiFact {
     pub(crate) memory_bytes: Option<u64>,
     /// The size of the volumes that a migration copies to other claims.
     pub(crate) migrated_bytes: u64,
-    /// Seconds since 1970 by the API server's clock.
-    pub(crate) created_at_s: i64,
     pub(crate) migration: Option<MigrationFact>,
     pub(crate) deleting: bool,
     /// `spec.volumes` and `spec.utilityVolumes`, by name.
@@ -181,6 +179,7 @@ pub(crate) struct MigrationFact {
     pub(crate) uid: String,
     pub(crate) source: Option<NodeId>,
     pub(crate) target: Option<NodeId>,
+    pub(crate) source_pod: Option<String>,
     /// Also set for a failed migration.
     pub(crate) completed: bool,
     pub(crate) failed: bool,
@@ -210,8 +209,6 @@ pub(crate) struct VmimFact {
     pub(crate) is_pending: bool,
     /// The target node, once the object has it.
     pub(crate) target: Option<NodeId>,
-    /// Seconds since 1970 by the API server's clock. Only used to find a VMI's latest migration.
-    pub(crate) created_at_s: i64,
 }
 
 impl Fact for VmimFact {

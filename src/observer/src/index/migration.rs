@@ -5,6 +5,8 @@
 //! hand-off. So a migration between two nodes is running while an unfinished VMIM of the VMI has its target
 //! on one of them. It has ended only if both objects agree on the result, matched by UID. A VMIM that is
 //! still queued does not count.
+//!
+//! No timestamp relates or orders these objects: the API server's clock may have been wrong.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -13,9 +15,7 @@ use state_machine::{NodeId, VolumeId};
 
 use super::table::in_namespace;
 use super::{Index, Users};
-use crate::facts::{
-    Answer, Key, MigrationFact, MigrationPhase, PodFact, UnknownReason, VmiFact, VmiPhase, VmimFact,
-};
+use crate::facts::{Answer, Key, MigrationPhase, PodFact, UnknownReason, VmiFact, VmiPhase, VmimFact};
 
 /// KubeVirt's default for `completionTimeoutPerGiB` since v1.4.0, in seconds.
 pub const DEFAULT_COMPLETION_SECONDS_PER_GIB: u64 = 150;
@@ -52,7 +52,7 @@ impl VmSeen {
 pub enum MigrationSeen {
     /// The VMI has an unfinished migration to one of the two nodes.
     Running {
-        /// The latest unfinished migration.
+        /// Of several, one that has left the queue.
         uid: String,
     },
     /// There is no such migration, and the VM runs on one of the two nodes.
@@ -103,7 +103,7 @@ impl Index {
         Answer::of(self.find_completion_timeout(volume))
     }
 
-    fn find_vmi_on(
+    pub(super) fn find_vmi_on(
         &self,
         volume: &VolumeId,
         holder: Option<&NodeId>,
@@ -154,7 +154,7 @@ impl Index {
             && let Ok(vmims) = self.vmims.current()
             && let Some(vmim) = migrations_of(vmi, vmims)
                 .filter(|vmim| vmim.phase == MigrationPhase::Unfinished && is_between(vmi, vmim))
-                .max_by_key(|vmim| vmim.created_at_s)
+                .min_by_key(|vmim| vmim.is_pending)
         {
             return Ok(Some(MigrationSeen::Running { uid: vmim.uid.clone() }));
         }
@@ -166,9 +166,7 @@ impl Index {
         let Some(vmi) = self.find_vmi(volume, None)? else { return Ok(None) };
         let vmims = self.vmims.newer_than(newer_than)?;
         self.vmims.current_in(&vmi.namespace)?;
-        let counts = |vmim: &&VmimFact| vmim.phase != MigrationPhase::Unfinished || is_between(vmi, vmim);
-        let latest = migrations_of(vmi, vmims).filter(counts).max_by_key(|vmim| vmim.created_at_s);
-        check_agreement(vmi, latest)?;
+        self.check_agreement(vmi, vmims, [source, target])?;
         let node = match (&vmi.node, vmi.phase) {
             (Some(node), VmiPhase::Running) => node,
             (_, VmiPhase::Starting | VmiPhase::Final) | (None, VmiPhase::Running) => {
@@ -202,11 +200,66 @@ impl Index {
         Ok(Some(MigrationSeen::Ended { completed, lost: lost.clone(), uid }))
     }
 
+    /// Fails unless the VMI reports the results of its migration objects between these nodes. They have separate
+    /// watches, and one may be behind the other.
+    fn check_agreement(
+        &self,
+        vmi: &VmiFact,
+        vmims: &BTreeMap<Key, VmimFact>,
+        nodes: [&NodeId; 2],
+    ) -> Result<(), UnknownReason> {
+        let unclear =
+            |what| Err(UnknownReason::Unclear(format!("VMI {}/{} {what}", vmi.namespace, vmi.name)));
+        if let Some(state) = vmi.migration.as_ref().filter(|state| !state.has_ended()) {
+            return unclear(format!("reports that migration {} has not ended", state.uid));
+        }
+        for vmim in migrations_of(vmi, vmims) {
+            let state = vmi.migration.as_ref().filter(|state| state.uid == vmim.uid);
+            let agrees = match (vmim.phase, state) {
+                (MigrationPhase::Succeeded, Some(state)) => state.succeeded(),
+                (MigrationPhase::Succeeded, None) => !self.may_be_ahead(vmi, vmim, nodes)?,
+                (MigrationPhase::Failed, Some(state)) => {
+                    !state.succeeded() || state.source.as_ref().is_some_and(|node| !nodes.contains(&node))
+                }
+                // A migration that failed before the hand-off never appears in the VMI.
+                (MigrationPhase::Failed, None) => true,
+                (MigrationPhase::Unfinished, _) => !self.may_end_on(vmi, vmim, nodes),
+            };
+            if !agrees {
+                return unclear(format!("does not report the result of migration {} yet", vmim.uid));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a successful migration may be later than the one that the VMI reports: its target pod runs on the other
+    /// one of the nodes, and is not the pod that the VM has left.
+    fn may_be_ahead(
+        &self,
+        vmi: &VmiFact,
+        vmim: &VmimFact,
+        nodes: [&NodeId; 2],
+    ) -> Result<bool, UnknownReason> {
+        let left = vmi.migration.as_ref().and_then(|state| state.source_pod.as_ref());
+        Ok(in_namespace(self.pods.current()?, &vmi.namespace).any(|pod| {
+            let is_target =
+                pod.migration.as_ref() == Some(&vmim.uid) && pod.vmi_uid.as_ref() == Some(&vmi.uid);
+            let is_elsewhere =
+                pod.node != vmi.node && pod.node.as_ref().is_some_and(|node| nodes.contains(&node));
+            is_target && is_elsewhere && !pod.phase.has_ended() && left != Some(&pod.name)
+        }))
+    }
+
     /// Whether the target of an unfinished migration is, or may be, one of these nodes.
     fn may_end_on(&self, vmi: &VmiFact, vmim: &VmimFact, nodes: [&NodeId; 2]) -> bool {
         let Ok(pods) = self.pods.current_in(&vmi.namespace) else { return true };
         let is_target_pod = |pod: &&PodFact| pod.migration.as_ref() == Some(&vmim.uid);
         let target_pods: Vec<_> = in_namespace(pods, &vmi.namespace).filter(is_target_pod).collect();
+        let owners: Vec<_> = target_pods.iter().filter_map(|pod| pod.vmi_uid.as_ref()).collect();
+        if !owners.is_empty() && !owners.contains(&&vmi.uid) {
+            // It was started for a deleted VMI with the same name.
+            return false;
+        }
         let state = vmi.migration.as_ref().filter(|state| state.uid == vmim.uid);
         let reported = state.and_then(|state| state.target.as_ref()).or(vmim.target.as_ref());
         if target_pods.is_empty() && reported.is_none() {
@@ -261,38 +314,6 @@ impl Index {
     }
 }
 
-/// Fails unless the VMI and its latest migration object report the same result. They have separate watches,
-/// and one may be behind the other.
-fn check_agreement(vmi: &VmiFact, latest: Option<&VmimFact>) -> Result<(), UnknownReason> {
-    let name = || format!("VMI {}/{}", vmi.namespace, vmi.name);
-    if let Some(state) = &vmi.migration
-        && !state.has_ended()
-    {
-        return Err(UnknownReason::Unclear(format!(
-            "{} reports that migration {} has not ended",
-            name(),
-            state.uid
-        )));
-    }
-    let Some(latest) = latest else { return Ok(()) };
-    let state = vmi.migration.as_ref().filter(|state| state.uid == latest.uid);
-    let agrees = match latest.phase {
-        MigrationPhase::Succeeded => state.is_some_and(MigrationFact::succeeded),
-        // A migration that failed before the hand-off never appears in the VMI.
-        MigrationPhase::Failed => state.is_none_or(|state| !state.succeeded()),
-        MigrationPhase::Unfinished => false,
-    };
-    if agrees {
-        Ok(())
-    } else {
-        Err(UnknownReason::Unclear(format!(
-            "{} does not report the result of migration {} yet",
-            name(),
-            latest.uid
-        )))
-    }
-}
-
 /// The VMIs in `namespace` that use `claim`. Those that have ended count only if all have.
 fn vmis_using<'a>(namespace: &str, claim: &str, vmis: &'a BTreeMap<Key, VmiFact>) -> Vec<&'a VmiFact> {
     let uses_claim = |vmi: &&VmiFact| vmi.claims.iter().any(|used| used == claim);
@@ -303,11 +324,10 @@ fn vmis_using<'a>(namespace: &str, claim: &str, vmis: &'a BTreeMap<Key, VmiFact>
     using
 }
 
-/// The VMI's migrations, without those of a deleted VMI that had the same name.
+/// The migrations that name the VMI. Only their target pods tell whether they were started for an earlier VMI.
 pub(super) fn migrations_of<'a>(
     vmi: &'a VmiFact,
     vmims: &'a BTreeMap<Key, VmimFact>,
 ) -> impl Iterator<Item = &'a VmimFact> {
-    in_namespace(vmims, &vmi.namespace)
-        .filter(|vmim| vmim.vmi == vmi.name && vmim.created_at_s >= vmi.created_at_s)
+    in_namespace(vmims, &vmi.namespace).filter(|vmim| vmim.vmi == vmi.name)
 }

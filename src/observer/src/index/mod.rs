@@ -6,6 +6,7 @@ mod migration;
 mod names;
 mod second_node;
 mod table;
+mod vm_result;
 
 pub use answers::{PodSeen, Users};
 pub use migration::{
@@ -15,6 +16,7 @@ pub use names::Names;
 use table::AnyTable;
 pub(crate) use table::{Change, Table};
 pub use table::{Health, MAX_FACTS_OF_A_KIND};
+pub use vm_result::AwaitedResult;
 
 use crate::facts::{
     ClaimFact, Kind, NamespaceFact, NodeFact, PodFact, SettingsFact, VmiFact, VmimFact, VolumeFact,

@@ -51,22 +51,33 @@ impl Index {
             Err(UnknownReason::NotInstalled(_)) => return Ok(VmView::NoKubeVirt),
             Err(why) => return Err(why),
         };
-        let unfinished: Vec<_> = migrations_of(vmi, self.vmims.current_in(&vmi.namespace)?)
-            .filter(|vmim| vmim.phase == MigrationPhase::Unfinished)
-            .collect();
-        let is_target = |pod: &&PodFact| {
-            let migration = pod.migration.as_ref();
-            !pod.phase.has_ended()
-                && migration.is_some_and(|uid| unfinished.iter().any(|vmim| vmim.uid == *uid))
-        };
+        let mut migrations = migrations_of(vmi, self.vmims.current_in(&vmi.namespace)?);
         Ok(VmView::One(VmFacts {
             runs_on: vmi.node.clone().filter(|_| vmi.phase == VmiPhase::Running),
-            targets: in_namespace(self.pods.current_in(&vmi.namespace)?, &vmi.namespace)
-                .filter(is_target)
-                .filter_map(|pod| pod.node.clone())
-                .collect(),
-            has_unfinished_migration: !unfinished.is_empty(),
+            targets: self.target_pods(vmi)?.iter().filter_map(|pod| pod.node.clone()).collect(),
+            has_unfinished_migration: migrations.any(|vmim| vmim.phase == MigrationPhase::Unfinished),
         }))
+    }
+
+    /// The pods that have not ended, and have the UIDs of both the VMI and one of its unfinished migrations.
+    pub(super) fn target_pods(&self, vmi: &VmiFact) -> Result<Vec<&PodFact>, UnknownReason> {
+        let unfinished: Vec<_> = migrations_of(vmi, self.vmims.current_in(&vmi.namespace)?)
+            .filter(|vmim| vmim.phase == MigrationPhase::Unfinished)
+            .map(|vmim| &vmim.uid)
+            .collect();
+        let pods = self.pods.current_in(&vmi.namespace)?;
+        let launchers: Vec<_> = in_namespace(pods, &vmi.namespace)
+            .filter(|pod| pod.vmi_uid.as_ref() == Some(&vmi.uid))
+            .map(|pod| &pod.uid)
+            .collect();
+        let is_target = |pod: &&PodFact| {
+            let owner = pod.hotplug.as_ref().and_then(|hotplug| hotplug.owner.as_ref());
+            let launcher = owner.map_or(&pod.uid, |(_, uid)| uid);
+            !pod.phase.has_ended()
+                && launchers.contains(&launcher)
+                && pod.migration.as_ref().is_some_and(|uid| unfinished.contains(&uid))
+        };
+        Ok(in_namespace(pods, &vmi.namespace).filter(is_target).collect())
     }
 
     /// The VMI that uses the volume. Unlike for [`Index::find_vmi`], a cluster without KubeVirt is an error.

@@ -48,10 +48,6 @@ pub(super) fn owner(metadata: &ObjectMeta) -> PodOwner {
     }
 }
 
-fn created_at_s(metadata: &ObjectMeta) -> i64 {
-    metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second())
-}
-
 /// `spec` of a VMI.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -241,6 +237,7 @@ struct MigrationState {
     #[serde(default)]
     migration_uid: String,
     source_node: Option<String>,
+    source_pod: Option<String>,
     target_node: Option<String>,
     #[serde(default)]
     completed: bool,
@@ -275,6 +272,7 @@ impl MigrationState {
             uid: self.migration_uid,
             source: node_id(self.source_node.as_deref()),
             target: node_id(self.target_node.as_deref()),
+            source_pod: self.source_pod,
             completed: self.completed,
             failed: self.failed,
             completion_seconds_per_gib: settings.completion_seconds_per_gib(),
@@ -324,7 +322,6 @@ impl Watched for VmiFact {
 
     fn read(object: Self::Object, _: &str) -> Option<Self> {
         let (namespace, name) = names(&object.metadata)?;
-        let created_at_s = created_at_s(&object.metadata);
         let status = object.status.unwrap_or_default();
         let memory_bytes = object.spec.domain.memory_bytes();
         let migrated_bytes =
@@ -352,7 +349,6 @@ impl Watched for VmiFact {
             claims,
             memory_bytes,
             migrated_bytes,
-            created_at_s,
             migration: status.migration_state.map(MigrationState::fact),
             deleting: object.metadata.deletion_timestamp.is_some(),
             spec_volumes,
@@ -397,7 +393,6 @@ impl Watched for VmimFact {
 
     fn read(object: Self::Object, _: &str) -> Option<Self> {
         let (namespace, name) = names(&object.metadata)?;
-        let created_at_s = created_at_s(&object.metadata);
         let phase = match object.status.as_ref().map(|status| status.phase.as_str()) {
             Some("Succeeded") => MigrationPhase::Succeeded,
             Some("Failed") => MigrationPhase::Failed,
@@ -409,7 +404,7 @@ impl Watched for VmimFact {
         let (uid, vmi) = (object.metadata.uid?, object.spec.vmi_name);
         let state = object.status.and_then(|status| status.migration_state);
         let target = node_id(state.and_then(|state| state.target_node).as_deref());
-        Some(Self { namespace, name, uid, vmi, phase, is_pending, target, created_at_s })
+        Some(Self { namespace, name, uid, vmi, phase, is_pending, target })
     }
 
     fn table(index: &mut Index) -> &mut Table<Self> {

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use observer::{Answer, Health, Index, Kind, MigrationSeen, UnknownReason, Users};
+use observer::{Answer, AwaitedResult, Health, Index, Kind, MigrationSeen, UnknownReason, Users};
 use serde_json::{Value, json};
-use state_machine::SecondNode;
+use state_machine::{SecondNode, VmResult};
 
 use crate::cluster::{Cluster, FIRST, SECOND, node, second_node, volume};
 
@@ -167,10 +167,7 @@ fn a_migration_has_ended_if_both_objects_agree() {
         ),
         (
             "the VM was restarted on the target",
-            succeeded
-                .clone()
-                .set(VMI, "web", "/metadata/creationTimestamp", json!("2026-11-20T10:00:00Z"))
-                .runs_on(b),
+            succeeded.clone().set(VMI, "web", "/metadata/uid", json!("restarted")).runs_on(b),
             Expect::Completed(None),
         ),
         ("no VM", failed.clone().without(VMI, "web"), Expect::Absent),
@@ -252,11 +249,83 @@ fn a_vm_migrates_to_a_node_with_a_target_pod_of_an_unfinished_migration() {
         ),
         (
             "the migration of a deleted VMI with the same name",
-            base.clone().set(VMI, "web", "/metadata/creationTimestamp", json!("2026-11-20T10:00:00Z")),
+            base.clone().set(VMI, "web", "/metadata/uid", json!("restarted")),
         ),
     ];
     for (name, cluster) in rows {
         assert_eq!(judged(&cluster), SecondNode::DoesNotMigrate, "{name}");
+    }
+}
+
+#[test]
+fn no_timestamp_relates_or_orders_migrations() {
+    let ahead = |kind, name| {
+        Cluster::recorded().set(kind, name, "/metadata/creationTimestamp", json!("2036-01-01T00:00:00Z"))
+    };
+    let early_vm = ahead(VMI, "web");
+    assert_eq!(second_node(&early_vm.index(Instant::now())), SecondNode::Migrates);
+    check("the VMI is from the future", &early_vm, &Expect::Running(SECOND));
+    let moved = ahead(VMIM, "web-migration-1")
+        .phase("web-migration-1", "Succeeded")
+        .phase("web-migration-2", "Succeeded")
+        .state(SECOND, "worker-a", "worker-b", "completed")
+        .runs_on("worker-b");
+    check("the previous migration is from the future", &moved, &Expect::Completed(Some(SECOND)));
+}
+
+#[test]
+fn a_leftover_target_pod_does_not_hide_where_the_vm_runs() {
+    let restarted = Cluster::recorded().set(VMI, "web", "/metadata/uid", json!("restarted"));
+    check("of a deleted VMI", &restarted, &Expect::Failed(None));
+    let back = Cluster::recorded().phase("web-migration-2", "Succeeded").state(
+        "back",
+        "worker-b",
+        "worker-a",
+        "completed",
+    );
+    check("the VM may be in it", &back, &Expect::Unclear("does not report the result"));
+    let left = back.set(VMI, "web", "/status/migrationState/sourcePod", json!(TARGET_POD));
+    check("the VM has left it", &left, &Expect::Failed(None));
+}
+
+#[test]
+fn the_result_of_a_migration_is_whether_its_vmi_has_reached_the_target() {
+    use VmResult::{Failed, Migrated, Stopped, Unknown};
+    let (a, b, listed) = ("worker-a", "worker-b", Instant::now());
+    let running = || Cluster::recorded().state("arrival", b, a, "completed");
+    let failed = || running().phase("web-migration-2", "Failed");
+    let succeeded = || running().phase("web-migration-2", "Succeeded");
+    let deleted = || running().without(VMIM, "web-migration-2");
+    let dead = |cluster: Cluster| cluster.set(VMI, "web", "/status/phase", json!("Failed"));
+    let restarted = |cluster: Cluster| cluster.set(VMI, "web", "/metadata/uid", json!("new")).runs_on(b);
+    // The result; whether it is final while both nodes have the volume; whether it needs a new listing.
+    let rows = [
+        ("running", running(), None, false, true),
+        ("not finalized", running().state(SECOND, a, b, "running").runs_on(b), None, false, true),
+        ("succeeded", succeeded(), Some(Migrated), true, false),
+        ("stopped afterwards", succeeded().without(VMI, "web"), Some(Migrated), true, false),
+        ("died afterwards", dead(deleted().state(SECOND, a, b, "completed")), Some(Migrated), true, false),
+        ("there and back", deleted().state("back", b, a, "completed"), Some(Migrated), true, true),
+        ("being repeated", failed().state("again", a, b, "running"), None, false, true),
+        ("repeated", failed().state("again", a, b, "completed"), Some(Migrated), true, true),
+        ("failed", failed().state(SECOND, a, b, "failed"), Some(Failed), false, true),
+        ("failed at the very end", failed().state(SECOND, a, b, "completed"), Some(Failed), false, true),
+        ("cancelled before the hand-off", deleted(), Some(Failed), false, true),
+        ("died", dead(running().state(SECOND, a, b, "running")), Some(Stopped), true, false),
+        ("restarted on the target", restarted(failed()), Some(Failed), false, true),
+        ("all is deleted", restarted(deleted()), Some(Unknown), false, true),
+    ];
+    let vm = running().index(listed).migrating_vm(&volume(), &node(a), &node(b)).unwrap();
+    let awaited = |has_ended| AwaitedResult { volume: volume(), vm: vm.clone(), target: node(b), has_ended };
+    for (name, cluster, result, is_early, needs_listing) in rows {
+        let mut index = cluster.index(listed);
+        assert_eq!(index.vm_result(&awaited(true), listed).known(), result, "{name}");
+        let early = index.vm_result(&awaited(false), listed).known();
+        assert_eq!(early, if is_early { result } else { None }, "{name}");
+        let stale = index.vm_result(&awaited(true), listed + Duration::from_secs(1));
+        assert_eq!(matches!(stale, Answer::Unknown(UnknownReason::TooOld(_))), needs_listing, "{name}");
+        index.set_health(Kind::Vmim, Health::NotListed);
+        assert_eq!(index.vm_result(&awaited(true), listed).known(), None, "{name}");
     }
 }
 

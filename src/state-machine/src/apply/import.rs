@@ -109,7 +109,7 @@ impl State {
         sides.sort();
         let seconds = volume.parameters.migration_timeout_seconds;
         if let ([(_, source), (_, target)], None) = (&sides[..], &volume.migration) {
-            next.start_migration(id, source.clone(), target.clone(), seconds);
+            next.start_migration(id, source.clone(), target.clone(), seconds, None);
         }
         later.keys().for_each(|node| next.cut_if_recovered(id, node));
         if let Some(reason) = next.volume(id).and_then(|volume| next.violations_of(volume).into_iter().next())

@@ -7,6 +7,7 @@ mod import;
 mod migration;
 mod node;
 mod off;
+mod outcome;
 mod planted_bugs;
 mod pool;
 mod publish;
@@ -89,6 +90,10 @@ impl State {
                 self.report_disconnected(&volume, &node, moment)
             }
             Command::Reap { volume, migration, decision } => self.reap(&volume, migration, decision),
+            Command::JudgeMigration { volume, migration, result } => {
+                self.judge_migration(&volume, migration, result);
+                Ok(Response::Done)
+            }
             Command::NodeIsOff { node, volume, up_to, message_count, proof } => {
                 self.node_is_off(&node, volume.as_ref(), up_to, message_count, proof)
             }

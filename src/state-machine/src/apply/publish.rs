@@ -3,7 +3,7 @@
 use crate::access::{AccessType, AttachmentMode};
 use crate::history::{Detachment, Fact, MOVED_TO};
 use crate::ids::{NodeId, VolumeId};
-use crate::migration::{MAX_MIGRATION_TIMEOUT_SECONDS, Migration, MigrationId, MigrationPhase};
+use crate::migration::{MAX_MIGRATION_TIMEOUT_SECONDS, MigratingVm, Migration, MigrationId, MigrationPhase};
 use crate::observed::{Observed, VmiObservation};
 use crate::response::{Refusal, Response};
 use crate::state::State;
@@ -157,13 +157,23 @@ impl State {
                 let class_seconds = volume.parameters.migration_timeout_seconds;
                 let least_seconds = observed.least_timeout_seconds.unwrap_or(0);
                 let timeout_seconds = class_seconds.max(least_seconds).min(MAX_MIGRATION_TIMEOUT_SECONDS);
-                self.start_migration(id, source, node.clone(), timeout_seconds);
+                self.start_migration(id, source, node.clone(), timeout_seconds, observed.migrating);
             }
         }
         Response::Attached { generation }
     }
 
-    pub(super) fn start_migration(&mut self, on: &VolumeId, source: NodeId, target: NodeId, seconds: u32) {
+    pub(super) fn start_migration(
+        &mut self,
+        on: &VolumeId,
+        source: NodeId,
+        target: NodeId,
+        seconds: u32,
+        vm: Option<Box<MigratingVm>>,
+    ) {
+        if let Some(vm) = &vm {
+            self.judge_by_next(on, &source, vm);
+        }
         let Some(volume) = self.volumes.get_mut(on) else { return };
         self.last_migration = MigrationId(self.last_migration.0 + 1);
         let (id, started_at) = (self.last_migration, self.clock);
@@ -172,7 +182,8 @@ impl State {
         let started =
             Fact::MigrationStarted { id, source: source.clone(), target: target.clone(), timeout_seconds };
         let phase = MigrationPhase::Active;
-        volume.migration = Some(Box::new(Migration { id, source, target, started_at, deadline, phase }));
+        volume.migration =
+            Some(Box::new(Migration { id, source, target, started_at, deadline, phase, vm, result: None }));
         self.deadlines.insert((deadline, on.clone()));
         self.record(on, started);
     }

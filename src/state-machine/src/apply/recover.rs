@@ -128,7 +128,7 @@ impl State {
         self.volumes.insert(id.clone(), volume);
         self.record(&id, Fact::Imported { from: truncate(from) });
         if let Some(running) = migration {
-            self.start_migration(&id, running.source, running.target, seconds);
+            self.start_migration(&id, running.source, running.target, seconds, running.vm);
         }
         Ok(Response::Exists { size })
     }
@@ -330,6 +330,8 @@ mod tests {
             started_at: LedgerTime(0),
             deadline: LedgerTime(0),
             phase: MigrationPhase::Active,
+            vm: None,
+            result: None,
         };
         Volume {
             attachments: holders.iter().map(attachment).collect(),

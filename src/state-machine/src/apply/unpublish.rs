@@ -3,8 +3,7 @@
 use crate::command::Command;
 use crate::history::{BY_UNPUBLISH, DetachCause, Detachment, Fact};
 use crate::ids::{NodeId, VolumeId};
-use crate::migration::{EndedMigration, Migration, MigrationOutcome, MigrationPhase};
-use crate::observed::truncate;
+use crate::migration::Migration;
 use crate::response::{Refusal, Response};
 use crate::state::State;
 use crate::volume::{AttachmentPhase, Connection};
@@ -113,41 +112,7 @@ impl State {
             // The export has to be confirmed again.
             spared.for_each(|(_, attachment)| attachment.phase = AttachmentPhase::Granting);
         }
-        let (outcome, decided_by, evidence) = match migration.phase {
-            MigrationPhase::Reaping(decision) if decision.stale == *node => {
-                (MigrationOutcome::Timeout, decision.decided_by, decision.evidence)
-            }
-            MigrationPhase::Active | MigrationPhase::Overdue | MigrationPhase::Reaping(_) => {
-                let (outcome, side) = if migration.source == *node {
-                    (MigrationOutcome::Success, "source")
-                } else {
-                    (MigrationOutcome::Failed, "target")
-                };
-                (outcome, by, truncate(format!("{side} {node} left: {evidence}")))
-            }
-        };
-        self.record(
-            id,
-            Fact::MigrationEnded {
-                id: migration.id,
-                outcome,
-                decided_by: decided_by.clone(),
-                evidence: evidence.clone(),
-                started_at: migration.started_at,
-            },
-        );
-        self.record_ended(EndedMigration {
-            id: migration.id,
-            volume: id.clone(),
-            source: migration.source,
-            target: migration.target,
-            started_at: migration.started_at,
-            deadline: migration.deadline,
-            ended_at: self.clock,
-            outcome,
-            decided_by,
-            evidence,
-        });
+        self.end_migration(id, *migration, node, by, &evidence);
     }
 }
 
@@ -155,7 +120,7 @@ impl State {
 mod tests {
     use super::*;
 
-    use crate::migration::ENDED_MIGRATIONS_KEPT;
+    use crate::migration::{ENDED_MIGRATIONS_KEPT, MigrationOutcome};
     use crate::testing::*;
 
     fn last_outcome(ledger: &Ledger) -> Option<MigrationOutcome> {

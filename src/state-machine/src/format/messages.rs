@@ -266,7 +266,7 @@ frozen! {
         vm: Option<String>,
         one_publish_per_vm: bool,
         least_timeout_seconds: Option<u32>,
-    };
+    } added { migrating };
 
     enum VmiObservation {
         NotJudged,

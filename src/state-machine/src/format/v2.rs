@@ -156,7 +156,7 @@ frozen! {
         started_at: LedgerTime,
         deadline: LedgerTime,
         phase: MigrationPhase,
-    };
+    } added { vm, result };
 
     enum MigrationPhase { Active, Overdue, Reaping(decision: ReapDecision) };
 
@@ -175,7 +175,7 @@ frozen! {
         outcome: MigrationOutcome,
         decided_by: String,
         evidence: String,
-    };
+    } added { awaited, is_reaped };
 
     struct Record { number: u64, at: LedgerTime, fact: Fact };
 
