@@ -9,7 +9,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   podSelector:
@@ -60,7 +60,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   maxUnavailable: 1
@@ -81,7 +81,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 ---
 # Source: rds-csi/templates/controller/rbac.yaml
@@ -93,7 +93,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 ---
 # Source: rds-csi/templates/node/serviceaccount.yaml
@@ -106,7 +106,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 automountServiceAccountToken: false
 ---
@@ -119,7 +119,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 data:
   # Shared by all replicas; each gets its name from its pod.
@@ -198,7 +198,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 data:
   # Shared by all nodes; each plugin gets its node's name from its pod.
@@ -228,7 +228,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 data:
   profiles: |
@@ -267,7 +267,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
   annotations:
     cdi.kubevirt.io/clone-strategy: copy
@@ -288,7 +288,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
   annotations:
     cdi.kubevirt.io/clone-strategy: copy
@@ -308,7 +308,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 rules:
   - apiGroups: [admissionregistration.k8s.io]
@@ -325,7 +325,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 rules:
   - apiGroups: [""]
@@ -356,7 +356,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 rules:
   # The provisioner creates and deletes them; the attacher patches finalizers, and the resizer sizes.
@@ -394,7 +394,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: rds-csi-certificates}
 subjects:
@@ -408,7 +408,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: rds-csi-controller}
 subjects:
@@ -422,7 +422,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: rds-csi-controller-sidecars}
 subjects:
@@ -438,7 +438,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 rules:
   - apiGroups: [""]
@@ -463,7 +463,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 rules:
   - apiGroups: [coordination.k8s.io]
@@ -479,7 +479,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: rds-csi-certificates}
 subjects:
@@ -494,7 +494,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: rds-csi-controller-sidecars}
 subjects:
@@ -510,7 +510,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
     app.kubernetes.io/component: controller
 spec:
@@ -534,7 +534,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   selector:
@@ -554,7 +554,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
     app.kubernetes.io/component: node
 spec:
@@ -572,12 +572,12 @@ spec:
       labels:
         app.kubernetes.io/name: rds-csi
         app.kubernetes.io/instance: rds-csi
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: kustomize
         app.kubernetes.io/component: node
       annotations:
         kubectl.kubernetes.io/default-container: node
-        rds.csi.srvlab.io/settings: cea47a283f01f3f4aef259f2da508a41bc4e700c41c5f17feb57345420d007e4
+        rds.csi.srvlab.io/settings: 29cc3921f00175ff9db9f2bac582bb435a52c281d92a50b48539b16830bb026c
     spec:
       serviceAccountName: rds-csi-node
       automountServiceAccountToken: false
@@ -597,7 +597,7 @@ spec:
         - operator: Exists
       initContainers:
         - name: modprobe
-          image: registry.example/rds-csi:0.4.0
+          image: registry.example/rds-csi:0.5.0
           imagePullPolicy: IfNotPresent
           command: [modprobe, --all, nvme-tcp, ext4, xfs]
           securityContext:
@@ -618,7 +618,7 @@ spec:
           volumeMounts:
             - {name: modules, mountPath: /lib/modules, readOnly: true}
         - name: udev-rule
-          image: registry.example/rds-csi:0.4.0
+          image: registry.example/rds-csi:0.5.0
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -659,7 +659,7 @@ spec:
             - {name: udev-rules, mountPath: /run/udev/rules.d}
       containers:
         - name: node
-          image: registry.example/rds-csi:0.4.0
+          image: registry.example/rds-csi:0.5.0
           imagePullPolicy: IfNotPresent
           args:
             - node
@@ -813,7 +813,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
     app.kubernetes.io/component: controller
 spec:
@@ -838,12 +838,12 @@ spec:
       labels:
         app.kubernetes.io/name: rds-csi
         app.kubernetes.io/instance: rds-csi
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: kustomize
         app.kubernetes.io/component: controller
       annotations:
         kubectl.kubernetes.io/default-container: controller
-        rds.csi.srvlab.io/settings: 25de0ea83c1b56da1bb27a0ecf12123458d647db1897a83b076568bfef2095b2
+        rds.csi.srvlab.io/settings: bc7b67b4826b3c76ba4c12840c93b2d617ddb38da3f53a674bcea7594c7fd33f
     spec:
       serviceAccountName: rds-csi-controller
       enableServiceLinks: false
@@ -873,7 +873,7 @@ spec:
                   app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: registry.example/rds-csi:0.4.0
+          image: registry.example/rds-csi:0.5.0
           imagePullPolicy: IfNotPresent
           args:
             - controller
@@ -1128,7 +1128,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
   annotations:
     argocd.argoproj.io/hook: Sync
@@ -1142,7 +1142,7 @@ spec:
       labels:
         app.kubernetes.io/name: rds-csi
         app.kubernetes.io/instance: rds-csi
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: kustomize
         app.kubernetes.io/component: certificates
     spec:
@@ -1163,7 +1163,7 @@ spec:
           operator: Exists
       containers:
         - name: certificates
-          image: registry.example/rds-csi:0.4.0
+          image: registry.example/rds-csi:0.5.0
           imagePullPolicy: IfNotPresent
           args:
             - certificates
@@ -1198,7 +1198,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   schedule: "17 3 * * *"
@@ -1216,7 +1216,7 @@ spec:
           labels:
             app.kubernetes.io/name: rds-csi
             app.kubernetes.io/instance: rds-csi
-            app.kubernetes.io/version: "0.4.0"
+            app.kubernetes.io/version: "0.5.0"
             app.kubernetes.io/managed-by: kustomize
             app.kubernetes.io/component: certificates
         spec:
@@ -1237,7 +1237,7 @@ spec:
               operator: Exists
           containers:
             - name: certificates
-              image: registry.example/rds-csi:0.4.0
+              image: registry.example/rds-csi:0.5.0
               imagePullPolicy: IfNotPresent
               args:
                 - certificates
@@ -1270,7 +1270,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   attachRequired: true
@@ -1291,7 +1291,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 webhooks:
   - name: create.hotplug.rds.csi.srvlab.io
@@ -1323,7 +1323,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   failurePolicy: Fail
@@ -1357,7 +1357,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 spec:
   policyName: rds-csi-controller-holds
@@ -1373,7 +1373,7 @@ metadata:
   labels:
     app.kubernetes.io/name: rds-csi
     app.kubernetes.io/instance: rds-csi
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: kustomize
 webhooks:
   - name: delete.hotplug.rds.csi.srvlab.io

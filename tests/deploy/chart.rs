@@ -199,12 +199,14 @@ fn the_values_of_the_previous_release_are_accepted() {
 
 /// Else `helm upgrade` leaves the old pods running.
 #[test]
-fn an_upgrade_from_the_last_release_changes_the_image_of_each_pod() {
-    let objects = objects_of(&template_reusing("3d33e8b", &[]));
-    for (kind, name) in [("StatefulSet", "rds-csi-controller"), ("DaemonSet", "rds-csi-node")] {
-        let containers = list(objects.find(kind, name).expect(name), "spec/template/spec/containers");
-        let image = text(&containers[0], "image");
-        assert!(image.ends_with(concat!("rds-csi:", env!("CARGO_PKG_VERSION"))), "{image}");
+fn an_upgrade_from_a_release_changes_the_image_of_each_pod() {
+    for release in ["3d33e8b", "61e204e"] {
+        let objects = objects_of(&template_reusing(release, &[]));
+        for (kind, name) in [("StatefulSet", "rds-csi-controller"), ("DaemonSet", "rds-csi-node")] {
+            let containers = list(objects.find(kind, name).expect(name), "spec/template/spec/containers");
+            let image = text(&containers[0], "image");
+            assert!(image.ends_with(concat!("rds-csi:", env!("CARGO_PKG_VERSION"))), "{image}");
+        }
     }
 }
 

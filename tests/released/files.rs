@@ -12,8 +12,16 @@ use tempfile::TempDir;
 use tests::Lab;
 use tests::ctl::ctl_ok;
 
-/// Fields that depend on the time of the request, on the node's boot or on this machine's disk.
-const PASSING: [&str; 4] = ["ledger_time_ms", "by_leader", "connection", "writable_bytes"];
+/// Fields that depend on the time of the request, on the program, on the node's boot or on this machine's disk.
+const PASSING: [&str; 7] = [
+    "ledger_time_ms",
+    "by_leader",
+    "connection",
+    "writable_bytes",
+    "available_preallocated_bytes",
+    "left_ms",
+    "version",
+];
 
 /// The two read-only restores of 0.3.0, which it has wrongly counted as assigned space.
 const READ_ONLY_BYTES: u64 = (8 + 4) << 20;
@@ -59,6 +67,12 @@ pub(crate) fn unpack(recorded: &str) -> Result<TempDir> {
 /// Removes the replicas' data from an unpacked cluster. The appliances keep theirs.
 pub(crate) fn lose_ledger(directory: &Path) -> Result<()> {
     Ok((0..3).try_for_each(|number| fs::remove_dir_all(directory.join(format!("controller-{number}"))))?)
+}
+
+pub(crate) fn count_attachments(recorded: &str) -> Result<usize> {
+    let list: Value = serde_json::from_slice(&fs::read(path(&format!("{recorded}.volumes.json")))?)?;
+    let volumes = list["volumes"].as_array().into_iter().flatten();
+    Ok(volumes.filter_map(|volume| volume["attachments"].as_array()).map(Vec::len).sum())
 }
 
 /// Fails unless the ledger has the recorded volumes, attachments and migrations.

@@ -10,6 +10,7 @@ use tests::{Lab, server, tools};
 
 use crate::files::{self, expect_output, expect_recorded, lose_ledger, unpack};
 use crate::pool::{cluster, expect_content, expect_owned, start_server};
+use crate::releases::V0_2;
 
 const RECORDED: &str = "fe73838/linux";
 const EXPORTS: usize = 5;
@@ -21,7 +22,7 @@ async fn the_ledger_and_the_pool_open_whole_and_get_their_ids() -> Result<()> {
         start_server(&tools::rds_csi()?, &lab.config_path(STORAGE_SERVER), &[])?;
         ensure!(server::offered(lab)?.len() == EXPORTS);
         expect_recorded(lab, RECORDED).await?;
-        expect_owned(lab).await?;
+        expect_owned(lab, V0_2).await?;
         expect_output(lab, RECORDED, "snapshots").await?;
         expect_content(lab, RECORDED)?;
         ensure!(lab.ledger().await?.iter().all(|volume| volume.appliance == "default"));
@@ -59,7 +60,7 @@ async fn a_new_ledger_gets_the_pool_only_by_a_restore() -> Result<()> {
             &["restore", files::path("fe73838/ledger.backup").to_str().context("not UTF-8")?],
         )
         .await?;
-        expect_owned(lab).await?;
+        expect_owned(lab, V0_2).await?;
         for list in ["volumes", "snapshots"] {
             expect_output(lab, RECORDED, list).await?;
         }

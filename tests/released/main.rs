@@ -19,21 +19,28 @@
 //! `*.content.txt`, with each file's SHA-256 too. Of `status`, `nodes` and `orphans` only the names of the fields count. Its servers
 //! are as on a new machine, and the keys of its hosts were made for the recording.
 //!
+//! `61e204e` (0.4.0) has the same two clusters, with I/O limits, a snapshot that the pool gave up, and a trash (`*.trash.json`). Its
+//! entries expire in January 2028; after that, a server keeps them for ten minutes from its start. It also has what the release
+//! offered: `*help.txt`, `*.proto`, `metrics.md` and `storage-class.md`.
+//!
 //! `prepare` builds the released programs. The modules:
 //! - `files`: unpacks and compares the files
 //! - `formats`: a format rises only with the version
+//! - `interfaces`: released commands, protocols, metrics and class parameters are kept
 //! - `linux`: the data of 0.2.0 opens
 //! - `long_run`: the programs of 0.1.0 are replaced under load
 //! - `opens`: the data of 0.1.0 opens
 //! - `pool`: starts and compares a recorded Linux server
-//! - `pools`: the data of 0.3.0 opens
+//! - `pools`: the data of 0.3.0 and later releases opens
 //! - `releases`: the releases with their formats
 //! - `rolling`: the programs of later releases are replaced under load
 //! - `settings`: released settings and chart values are accepted
+//! - `trash`: the deleted volumes of 0.4.0 come back
 //! - `upgrade`: the steps of these replacements
 
 mod files;
 mod formats;
+mod interfaces;
 mod linux;
 mod long_run;
 mod opens;
@@ -42,4 +49,5 @@ mod pools;
 mod releases;
 mod rolling;
 mod settings;
+mod trash;
 mod upgrade;

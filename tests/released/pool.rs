@@ -11,6 +11,7 @@ use tests::requests::eventually;
 use tests::{Lab, server};
 
 use crate::files;
+use crate::releases::Release;
 
 pub(crate) fn cluster(directory: &Path) -> ClusterBuilder {
     Cluster::builder().appliance(Appliance::Linux).directory(directory)
@@ -56,8 +57,8 @@ pub(crate) fn expect_content(lab: &Lab, recorded: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the pool and the ledger name each other, and the leader finds nothing wrong.
-pub(crate) async fn expect_owned(lab: &Lab) -> Result<()> {
+/// Waits until the pool and the ledger name each other, and the leader finds nothing wrong but the release's lost snapshot.
+pub(crate) async fn expect_owned(lab: &Lab, release: Release) -> Result<()> {
     eventually("the pool and the ledger have their IDs", async || {
         let status = lab.status(&lab.leader_name().await?).await?;
         let identity = server::client(lab)?.identity().await?.unwrap_or_default();
@@ -65,10 +66,15 @@ pub(crate) async fn expect_owned(lab: &Lab) -> Result<()> {
             identity.owner.map(String::from) == Some(status.cluster_id.clone()),
             "the pool has another owner"
         );
-        ensure!(
-            identity.pool.map(String::from) == status.pool_id && status.findings.is_empty(),
-            "{status:?}"
-        );
+        ensure!(identity.pool.map(String::from) == status.pool_id, "{status:?}");
+        let Some(lost) = release.lost_snapshot else {
+            ensure!(status.findings.is_empty(), "{status:?}");
+            return Ok(());
+        };
+        let subject = format!("snapshot {lost}");
+        ensure!(status.findings.iter().any(|finding| finding.subject == subject), "{status:?}");
+        // For a day after the loss, the server warns of it too.
+        ensure!(status.findings.iter().all(|finding| finding.message.contains(lost)), "{status:?}");
         Ok(())
     })
     .await

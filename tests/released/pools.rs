@@ -1,4 +1,4 @@
-//! The data of 0.3.0: with one Linux server, and later with the second appliance `fast`.
+//! The data of 0.3.0 and later releases: with one Linux server, and later with the second appliance `fast`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,18 +6,19 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use lab::dev::{ClusterBuilder, STORAGE_SERVER, Server};
 use serde_json::Value;
+use state_machine::POOL_VERSION;
 use tests::connected::ConnectedVolume;
 use tests::ctl::{ctl_eventually_ok, ctl_ok};
 use tests::requests::{MIB, create, delete, eventually, retry, unpublish};
 use tests::{Lab, server, tools};
 
-use crate::files::{self, expect_fields, expect_output, lose_ledger, unpack};
+use crate::files::{self, count_attachments, expect_fields, expect_output, lose_ledger, unpack};
 use crate::pool::{cluster, expect_content, expect_owned, restore_exports, start_server};
+use crate::releases::{RELEASES, Release};
 
-const ONE: &str = "3d33e8b/linux";
-const TWO: &str = "3d33e8b/pools";
-/// Those of the default appliance. `fast` has one more.
-const EXPORTS: usize = 6;
+fn releases() -> impl Iterator<Item = Release> {
+    RELEASES.into_iter().filter(|release| release.formats.cluster >= POOL_VERSION)
+}
 
 /// The cluster with the appliance `fast` as it was recorded, and the settings of that server.
 fn with_fast(directory: &Path) -> Result<(ClusterBuilder, PathBuf)> {
@@ -50,17 +51,23 @@ fn with_fast(directory: &Path) -> Result<(ClusterBuilder, PathBuf)> {
     Ok((cluster(directory).server(Server { settings, ..Server::named("fast") }), directory.join("fast.toml")))
 }
 
-async fn expect_exports(lab: &Lab, recorded: &str) -> Result<()> {
+async fn expect_exports(lab: &Lab, recorded: &str, on_fast: usize) -> Result<()> {
+    let on_default = count_attachments(recorded)? - on_fast;
     eventually("each attachment has its export", async || {
         let fast = fs::read_dir(lab.directory().join("server-fast/ports/4421/subsystems"));
         let found = (server::offered(lab)?.len(), fast.map_or(0, Iterator::count));
-        ensure!(found == (EXPORTS, usize::from(recorded == TWO)), "{found:?}");
+        ensure!(found == (on_default, on_fast), "{found:?}");
         Ok(())
     })
     .await
 }
 
-async fn expect_lists(lab: &Lab, recorded: &str, lists: &[&str]) -> Result<()> {
+/// Compares these lists, and the trash if the release has one.
+async fn expect_lists(lab: &Lab, release: Release, recorded: &str, lists: &[&str]) -> Result<()> {
+    let mut lists = lists.to_vec();
+    if !release.is_before_0_4() {
+        lists.push("trash");
+    }
     for list in lists {
         // What an appliance does not report in time is left out of a list.
         eventually("the list is the recorded one", async || expect_output(lab, recorded, list).await).await?;
@@ -68,9 +75,15 @@ async fn expect_lists(lab: &Lab, recorded: &str, lists: &[&str]) -> Result<()> {
     Ok(())
 }
 
-async fn restore(lab: &Lab, backup: &str) -> Result<()> {
-    ctl_eventually_ok(lab, &["restore", files::path(backup).to_str().context("not UTF-8")?]).await?;
-    expect_owned(lab).await
+/// The flags with which the release's server is started before a restore of the ledger.
+fn flags_without_ledger(release: Release) -> &'static [&'static str] {
+    if release.is_before_0_4() { &["--unconfirmed"] } else { &[] }
+}
+
+async fn restore(lab: &Lab, release: Release, name: &str) -> Result<()> {
+    let backup = files::path(&format!("{}/{name}", release.commit));
+    ctl_eventually_ok(lab, &["restore", backup.to_str().context("not UTF-8")?]).await?;
+    expect_owned(lab, release).await
 }
 
 async fn expect_new_volume_on(lab: &Lab, appliance: &str) -> Result<()> {
@@ -81,77 +94,104 @@ async fn expect_new_volume_on(lab: &Lab, appliance: &str) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_pool_opens_whole_and_can_be_emptied() -> Result<()> {
-    let directory = unpack(ONE)?;
-    Lab::run_on(cluster(directory.path()), async |lab| {
-        restore_exports(lab, &tools::rds_csi()?, EXPORTS).await?;
-        expect_owned(lab).await?;
-        expect_lists(lab, ONE, &["volumes", "snapshots", "migrations", "appliances"]).await?;
-        for list in ["status", "nodes", "orphans"] {
-            eventually("the list has its fields", async || expect_fields(lab, ONE, list).await).await?;
-        }
-        expect_content(lab, ONE)?;
-        let csi = lab.csi("controller-0")?;
-        let listed: Value = serde_json::from_str(&ctl_ok(lab, &["snapshots", "-o", "json"]).await?)?;
-        for snapshot in listed["snapshots"].as_array().context("no list")? {
-            let id = snapshot["id"].as_str().context("no ID")?;
-            retry("delete a snapshot", || csi.delete_snapshot(id)).await?;
-        }
-        for volume in lab.ledger().await? {
-            retry("unpublish", || csi.unpublish(unpublish(&volume.id, ""))).await?;
-            retry("delete", || csi.delete(delete(&volume.id))).await?;
-        }
-        server::expect_empty(lab, lab::dev::Appliance::Linux).await
-    })
-    .await
+    for release in releases() {
+        let recorded = format!("{}/linux", release.commit);
+        let directory = unpack(&recorded)?;
+        Lab::run_on(cluster(directory.path()), async |lab| {
+            restore_exports(lab, &tools::rds_csi()?, count_attachments(&recorded)?).await?;
+            expect_owned(lab, release).await?;
+            expect_lists(lab, release, &recorded, &["volumes", "snapshots", "migrations", "appliances"])
+                .await?;
+            for list in ["status", "nodes", "orphans"] {
+                eventually("the list has its fields", async || expect_fields(lab, &recorded, list).await)
+                    .await?;
+            }
+            expect_content(lab, &recorded)?;
+            let csi = lab.csi("controller-0")?;
+            let listed: Value = serde_json::from_str(&ctl_ok(lab, &["snapshots", "-o", "json"]).await?)?;
+            for snapshot in listed["snapshots"].as_array().context("no list")? {
+                let id = snapshot["id"].as_str().context("no ID")?;
+                retry("delete a snapshot", || csi.delete_snapshot(id)).await?;
+            }
+            for volume in lab.ledger().await? {
+                retry("unpublish", || csi.unpublish(unpublish(&volume.id, ""))).await?;
+                retry("delete", || csi.delete(delete(&volume.id))).await?;
+            }
+            server::expect_empty(lab, lab::dev::Appliance::Linux).await
+        })
+        .await
+        .context(release.version)?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_pools_open_whole() -> Result<()> {
-    let directory = unpack(TWO)?;
-    let (builder, fast) = with_fast(directory.path())?;
-    Lab::run_on(builder, async |lab| {
-        for settings in [lab.config_path(STORAGE_SERVER), fast] {
-            start_server(&tools::rds_csi()?, &settings, &[])?;
-        }
-        expect_exports(lab, TWO).await?;
-        expect_owned(lab).await?;
-        expect_lists(lab, TWO, &["volumes", "snapshots", "migrations", "appliances"]).await?;
-        expect_new_volume_on(lab, "fast").await?;
-        expect_content(lab, TWO)
-    })
-    .await
+    for release in releases() {
+        let recorded = format!("{}/pools", release.commit);
+        let directory = unpack(&recorded)?;
+        let (builder, fast) = with_fast(directory.path())?;
+        Lab::run_on(builder, async |lab| {
+            for settings in [lab.config_path(STORAGE_SERVER), fast] {
+                start_server(&tools::rds_csi()?, &settings, &[])?;
+            }
+            expect_exports(lab, &recorded, 1).await?;
+            expect_owned(lab, release).await?;
+            expect_lists(lab, release, &recorded, &["volumes", "snapshots", "migrations", "appliances"])
+                .await?;
+            expect_new_volume_on(lab, "fast").await?;
+            expect_content(lab, &recorded)
+        })
+        .await
+        .context(release.version)?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_backup_of_one_pool_is_restored() -> Result<()> {
-    let directory = unpack(ONE)?;
-    lose_ledger(directory.path())?;
-    Lab::run_on(cluster(directory.path()), async |lab| {
-        start_server(&tools::rds_csi()?, &lab.config_path(STORAGE_SERVER), &["--unconfirmed"])?;
-        restore(lab, "3d33e8b/ledger.backup").await?;
-        // A backup has no ended migration.
-        expect_lists(lab, ONE, &["volumes", "snapshots"]).await?;
-        expect_exports(lab, ONE).await?;
-        expect_new_volume_on(lab, "default").await?;
-        expect_content(lab, ONE)
-    })
-    .await
+    for release in releases() {
+        let recorded = format!("{}/linux", release.commit);
+        let directory = unpack(&recorded)?;
+        lose_ledger(directory.path())?;
+        Lab::run_on(cluster(directory.path()), async |lab| {
+            start_server(
+                &tools::rds_csi()?,
+                &lab.config_path(STORAGE_SERVER),
+                flags_without_ledger(release),
+            )?;
+            restore(lab, release, "ledger.backup").await?;
+            // A backup has no ended migration.
+            expect_lists(lab, release, &recorded, &["volumes", "snapshots"]).await?;
+            expect_exports(lab, &recorded, 0).await?;
+            expect_new_volume_on(lab, "default").await?;
+            expect_content(lab, &recorded)
+        })
+        .await
+        .context(release.version)?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_backup_of_two_pools_is_restored() -> Result<()> {
-    let directory = unpack(TWO)?;
-    lose_ledger(directory.path())?;
-    let (builder, fast) = with_fast(directory.path())?;
-    Lab::run_on(builder, async |lab| {
-        for settings in [lab.config_path(STORAGE_SERVER), fast] {
-            start_server(&tools::rds_csi()?, &settings, &["--unconfirmed"])?;
-        }
-        restore(lab, "3d33e8b/pools.ledger.backup").await?;
-        expect_lists(lab, TWO, &["volumes", "snapshots", "appliances"]).await?;
-        expect_exports(lab, TWO).await?;
-        expect_new_volume_on(lab, "fast").await?;
-        expect_content(lab, TWO)
-    })
-    .await
+    for release in releases() {
+        let recorded = format!("{}/pools", release.commit);
+        let directory = unpack(&recorded)?;
+        lose_ledger(directory.path())?;
+        let (builder, fast) = with_fast(directory.path())?;
+        Lab::run_on(builder, async |lab| {
+            for settings in [lab.config_path(STORAGE_SERVER), fast] {
+                start_server(&tools::rds_csi()?, &settings, flags_without_ledger(release))?;
+            }
+            restore(lab, release, "pools.ledger.backup").await?;
+            expect_lists(lab, release, &recorded, &["volumes", "snapshots", "appliances"]).await?;
+            expect_exports(lab, &recorded, 1).await?;
+            expect_new_volume_on(lab, "fast").await?;
+            expect_content(lab, &recorded)
+        })
+        .await
+        .context(release.version)?;
+    }
+    Ok(())
 }

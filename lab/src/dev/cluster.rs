@@ -192,6 +192,7 @@ impl ClusterBuilder {
 
     /// Starts controllers and nodes with the program of another release, and with the settings files that it
     /// wrote. The simulated appliance is always that of this release, because it represents hardware.
+    /// A pool gets its service only with [`Self::server_program`], as releases before 0.4.0 have none.
     pub fn released(mut self, program: impl Into<PathBuf>) -> Self {
         self.released = Some(program.into());
         self.settings.keep_existing = true;
@@ -240,6 +241,7 @@ impl ClusterBuilder {
         // The lock comes first, because the next steps overwrite the files of a running cluster.
         let lock = lock(&directory)?;
         let layout = Layout::open_or_create(&directory, &self.layout)?;
+        let has_services = self.released.is_none() || self.server_program.is_some();
         let server_program = self.server_program.unwrap_or_else(|| binary.clone());
         files::write_all(&layout, self.settings.clone(), &server_program)?;
         let log_filter = self.log_filter.unwrap_or_else(|| "info".to_owned());
@@ -266,8 +268,7 @@ impl ClusterBuilder {
             })
             .collect();
         let mut cluster = Cluster { processes, layout, services, _lock: lock, _temporary: temporary };
-        // The settings of a release name that release's `serve`.
-        if self.released.is_none() {
+        if has_services {
             let is_linux =
                 cluster.layout.appliance == Appliance::Linux && self.settings.external_appliance.is_none();
             let default = is_linux.then(|| STORAGE_SERVER.to_owned());
