@@ -310,23 +310,27 @@ impl Backup {
         pieces.map(move |text| Ok(restore(piece(&text?, self.is_named)?, None))).chain([Ok(end)])
     }
 
-    /// Restores the backup into a temporary ledger, to check it before the real one is changed.
-    pub(super) fn rehearse(&self) -> Result<State, String> {
+    /// Restores the backup into a temporary ledger, to check it before the real one is changed. Also returns the cluster
+    /// version that the backup needs.
+    pub(super) fn rehearse(&self) -> Result<(State, u32), String> {
         let mut state = State::default();
         let at = state.clock();
         state.apply(Entry {
             at,
             command: Command::SetClusterVersion { version: state_machine::CLUSTER_VERSION },
         });
+        let mut needed = 0;
         for command in self.commands() {
-            if let state_machine::Response::Refused(refusal) = state.apply(Entry { at, command: command? }) {
+            let command = command?;
+            needed = needed.max(command.since_version());
+            if let state_machine::Response::Refused(refusal) = state.apply(Entry { at, command }) {
                 return Err(refusal.to_string());
             }
             check_count(object_count(&state))?;
         }
         match state.violations().first() {
             Some(broken) => Err(format!("the ledger in it is inconsistent: {broken}")),
-            None => Ok(state),
+            None => Ok((state, needed)),
         }
     }
 }
@@ -375,7 +379,7 @@ mod tests {
             (backup.header.pieces, backup.header.volumes, backup.header.ledger_time_ms),
             (2, 0, 7_000)
         );
-        let restored = backup.rehearse().unwrap();
+        let restored = backup.rehearse().unwrap().0;
         assert!(restored.nodes().keys().eq(ledger().nodes().keys()) && restored.clock() == ledger().clock());
     }
 
@@ -404,7 +408,7 @@ mod tests {
 
         let text = encode(&state, String::new()).unwrap();
         assert!(text.starts_with(FORMAT_WITH_NAMES), "{text}");
-        let restored = decode(text.as_bytes()).unwrap().rehearse().unwrap();
+        let restored = decode(text.as_bytes()).unwrap().rehearse().unwrap().0;
         let mut attachments = restored.volumes()[&id].attachments.clone();
         for unfinished in attachments.values_mut() {
             assert_eq!(unfinished.problem.take().unwrap().kind, state_machine::ProblemKind::Restoring);
@@ -460,7 +464,7 @@ mod tests {
         assert!(file.len() < text.len() / 5, "{} of {} bytes", file.len(), text.len());
         let backup = decode(&file).unwrap();
         assert_eq!(backup.sha256, decode(&text).unwrap().sha256, "either file continues a restore");
-        assert!(backup.rehearse().unwrap().nodes().keys().eq(state.nodes().keys()));
+        assert!(backup.rehearse().unwrap().0.nodes().keys().eq(state.nodes().keys()));
 
         assert!(decode(&file[..file.len() - 1]).unwrap_err().contains("truncated"));
         let mut damaged = file.clone();
@@ -479,7 +483,7 @@ mod tests {
     #[test]
     fn an_empty_ledger_has_a_backup() {
         let text = encode(&State::default(), String::new()).unwrap();
-        assert_eq!(decode(text.as_bytes()).unwrap().rehearse().unwrap().volumes().len(), 0);
+        assert_eq!(decode(text.as_bytes()).unwrap().rehearse().unwrap().0.volumes().len(), 0);
     }
 
     #[test]

@@ -56,7 +56,7 @@ const EPOCH_MARGIN: u64 = 1 << 16;
 
 /// For tests/fuzz: parses a backup, and restores it into a temporary ledger.
 pub fn rehearse_backup(file: &[u8]) -> Result<state_machine::State, String> {
-    backup::decode(file.to_vec())?.rehearse()
+    backup::decode(file.to_vec())?.rehearse().map(|(state, _)| state)
 }
 
 pub(crate) type BackupStream = BoxStream<'static, Result<FilePart, Status>>;

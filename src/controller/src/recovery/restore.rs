@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use proto::operator::v1::{RestorePart, RestoreReply};
-use state_machine::{ApplianceName, Command, SnapshotStepKind, State, Step, StepKind, plan};
+use state_machine::{ApplianceName, Command, FIRST_VERSION, SnapshotStepKind, State, Step, StepKind, plan};
 use tonic::Status;
 
 use super::backup::{Backup, Header, decode};
@@ -26,6 +26,7 @@ struct Rehearsed {
     backup: Backup,
     content: RestoreReply,
     epoch: u64,
+    needed_version: u32,
     used: Vec<ApplianceName>,
 }
 
@@ -44,11 +45,13 @@ impl<P: Platform> Recovery<P> {
             .ok_or_else(|| Status::invalid_argument("the request has no backup"))?;
         let apply = first.apply;
         let file = collect(&mut parts, first.data, |part| part.data).await?;
-        let Rehearsed { backup, content, epoch, used } =
+        let Rehearsed { backup, content, epoch, needed_version, used } =
             self.in_turn(|| rehearse(file)).await.map_err(invalid)?;
         let present =
             if apply { self.state_for_takeover(deadline).await? } else { self.state(deadline).await? };
-        let allowed = match refuse_if_in_use(&present) {
+        let allowed = match refuse_if_in_use(&present)
+            .and_then(|()| check_version(needed_version, present.cluster_version()))
+        {
             Ok(()) => self.check_pools(&backup.header, &used).await,
             refused => refused,
         };
@@ -122,10 +125,27 @@ fn invalid(why: String) -> Status {
 
 fn rehearse(file: Vec<u8>) -> Result<Rehearsed, String> {
     let backup = decode(file)?;
-    let restored = backup.rehearse()?;
+    let (restored, needed_version) = backup.rehearse()?;
     let used =
         restored.appliances().map(|(name, _)| name.clone()).filter(|name| restored.is_in_use(name)).collect();
-    Ok(Rehearsed { content: content(&backup, &restored), epoch: restored.epoch(), used, backup })
+    Ok(Rehearsed {
+        content: content(&backup, &restored),
+        epoch: restored.epoch(),
+        needed_version,
+        used,
+        backup,
+    })
+}
+
+/// The version cannot rise during a restore, so a piece that needs a higher one would leave the restore unfinished for good.
+fn check_version(needed: u32, current: u32) -> Result<(), Status> {
+    // Only a dry run gets here before a new cluster has its version.
+    if needed <= current || current == FIRST_VERSION {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "the backup needs cluster version {needed}, and this cluster has {current}; upgrade all controllers, and try again"
+    )))
 }
 
 /// Groups the commands that may be applied in any order. Nodes, volumes, snapshots and the end have to follow each other.
@@ -183,6 +203,14 @@ mod tests {
     use super::*;
     use crate::recovery::backup::encode;
 
+    fn parameters() -> VolumeParameters {
+        VolumeParameters::with_defaults(
+            AppliancePath::parse("/pool").unwrap(),
+            HostAddress::parse("192.0.2.1").unwrap(),
+            4420,
+        )
+    }
+
     #[test]
     fn a_batch_has_pieces_of_one_kind_and_their_order_does_not_matter() {
         let mut lost = State::default();
@@ -191,15 +219,10 @@ mod tests {
         let (node, boot) = (NodeId::parse("a").unwrap(), BootId::parse("boot").unwrap());
         let host_nqn = Nqn::parse("nqn.2014-08.a").unwrap();
         commit(Command::RegisterNode { node, boot, replaces: None, host_nqn, max_volumes: 0 });
-        let parameters = VolumeParameters::with_defaults(
-            AppliancePath::parse("/pool").unwrap(),
-            HostAddress::parse("192.0.2.1").unwrap(),
-            4420,
-        );
         for number in 0..=MAX_CONCURRENT {
             let (name, size) =
                 (VolumeName::parse(&format!("v{number}")).unwrap(), ByteSize::at_least(1).unwrap());
-            let volume = Volume::new(VolumeId::for_name(&name), name, size, parameters.clone());
+            let volume = Volume::new(VolumeId::for_name(&name), name, size, parameters());
             commit(Command::AdoptVolume { volume: Box::new(volume), from: String::new() });
         }
         let backup = decode(encode(&lost, String::new()).unwrap()).unwrap();
@@ -211,6 +234,24 @@ mod tests {
         for command in [Command::SetClusterVersion { version: CLUSTER_VERSION }].into_iter().chain(reversed) {
             restored.apply(Entry { at: LedgerTime(0), command }).into_result().unwrap();
         }
-        assert_eq!(restored, backup.rehearse().unwrap());
+        assert_eq!(restored, backup.rehearse().unwrap().0);
+    }
+
+    #[test]
+    fn a_backup_is_refused_by_a_cluster_whose_version_is_too_low_for_a_piece() {
+        let name = VolumeName::parse("v").unwrap();
+        let parameters = VolumeParameters { trash_seconds: Some(60), ..parameters() };
+        let volume = Volume::new(VolumeId::for_name(&name), name, ByteSize::at_least(1).unwrap(), parameters);
+        let adoption = Command::AdoptVolume { volume: Box::new(volume), from: String::new() };
+        let version = adoption.since_version();
+        let mut lost = State::default();
+        for command in [Command::SetClusterVersion { version: CLUSTER_VERSION }, adoption] {
+            lost.apply(Entry { at: LedgerTime(0), command }).into_result().unwrap();
+        }
+        let needed = rehearse(encode(&lost, String::new()).unwrap()).unwrap().needed_version;
+        check_version(needed, version).unwrap();
+        assert!(
+            check_version(needed, version - 1).unwrap_err().message().contains("upgrade all controllers")
+        );
     }
 }

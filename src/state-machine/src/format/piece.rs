@@ -18,7 +18,7 @@ impl State {
         self.cluster_version = if has_copies { COPY_PIECE_VERSION } else { 1 };
         match Released::freeze(&self).map(Released::thaw) {
             Some(released) if ledger_version < NAMED_VERSION || released.restores_like(&self) => released,
-            // No later version has added anything to a piece.
+            // Later versions have the same layout, with more fields.
             Some(_) | None => Self { cluster_version: ledger_version.min(NAMED_VERSION), ..self },
         }
     }
