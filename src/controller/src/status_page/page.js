@@ -79,7 +79,8 @@ function renderLists(status) {
     "VM": vms,
     "Nodes": (migration) => `${migration.source_node_id} to ${migration.target_node_id}`,
     "State": (migration) => migration.outcome || migration.phase,
-    "Decided by": ({ outcome, decided_by, evidence }) => (decided_by && outcome !== "success" ? `${decided_by}: ${evidence}` : ""),
+    "Decided by": ({ outcome, decided_by, evidence }) =>
+      (decided_by && (outcome !== "success" || decided_by.startsWith("the reaper")) ? `${decided_by}: ${evidence}` : ""),
   });
   list("snapshots", "Snapshots", status.snapshots, status.snapshot_count, {
     "Of claim": (snapshot) => [claim(snapshot.names, snapshot.volume_id), element("small", snapshot.id)],

@@ -59,11 +59,21 @@ impl Index {
             return Ok(Some(VmResult::Migrated));
         }
         let vmi = in_namespace(vmis, &vm.namespace).find(|vmi| vmi.uid == vm.vmi_uid);
-        let state = vmi.and_then(|vmi| vmi.migration.as_ref());
+        let Some(vmi) = vmi else {
+            if phase.is_none() && !has_ended {
+                return Ok(None);
+            }
+            check_age()?;
+            // Without its VMI, a migration cannot succeed any more, and KubeVirt soon deletes it.
+            return Ok(Some(if phase.is_some() { VmResult::Failed } else { VmResult::Unknown }));
+        };
+        let state = vmi.migration.as_ref().filter(|state| vm.arrival_uid.as_ref() != Some(&state.uid));
         let mut is_running = phase == Some(MigrationPhase::Unfinished);
-        if let Some(state) = state.filter(|state| vm.arrival_uid.as_ref() != Some(&state.uid)) {
-            let may_arrive =
-                state.target.as_ref() == Some(target) && phase_of(&state.uid) != Some(MigrationPhase::Failed);
+        if let Some(state) = state {
+            // KubeVirt also fails a migration whose attachment pod ends after the VM has arrived.
+            let may_arrive = state.target.as_ref() == Some(target)
+                && (phase_of(&state.uid) != Some(MigrationPhase::Failed)
+                    || vmi.node.as_ref() == Some(target));
             // A later migration from the target proves that the VM was there.
             if (may_arrive && state.succeeded()) || state.source.as_ref() == Some(target) {
                 if state.uid != vm.migration_uid {
@@ -73,21 +83,15 @@ impl Index {
             }
             is_running |= may_arrive && !state.has_ended();
         }
-        if vmi.is_some_and(|vmi| vmi.phase == VmiPhase::Final) {
+        if vmi.phase == VmiPhase::Final {
             return Ok(Some(VmResult::Stopped));
         }
-        if !has_ended {
+        if !has_ended || is_running {
             return Ok(None);
         }
         check_age()?;
-        Ok(match vmi {
-            Some(_) if is_running => None,
-            Some(_) => Some(VmResult::Failed),
-            None => match phase {
-                // Without its VMI, a migration cannot succeed any more.
-                Some(_) => Some(VmResult::Failed),
-                None => Some(VmResult::Unknown),
-            },
-        })
+        // A restored ledger can ask long after the VM has moved on.
+        let is_forgotten = phase.is_none() && state.is_some_and(|state| state.uid != vm.migration_uid);
+        Ok(Some(if is_forgotten { VmResult::Unknown } else { VmResult::Failed }))
     }
 }

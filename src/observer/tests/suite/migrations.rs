@@ -300,19 +300,27 @@ fn the_result_of_a_migration_is_whether_its_vmi_has_reached_the_target() {
     let restarted = |cluster: Cluster| cluster.set(VMI, "web", "/metadata/uid", json!("new")).runs_on(b);
     // The result; whether it is final while both nodes have the volume; whether it needs a new listing.
     let rows = [
-        ("running", running(), None, false, true),
-        ("not finalized", running().state(SECOND, a, b, "running").runs_on(b), None, false, true),
+        ("running", running(), None, false, false),
+        ("not finalized", running().state(SECOND, a, b, "running").runs_on(b), None, false, false),
         ("succeeded", succeeded(), Some(Migrated), true, false),
         ("stopped afterwards", succeeded().without(VMI, "web"), Some(Migrated), true, false),
         ("died afterwards", dead(deleted().state(SECOND, a, b, "completed")), Some(Migrated), true, false),
         ("there and back", deleted().state("back", b, a, "completed"), Some(Migrated), true, true),
-        ("being repeated", failed().state("again", a, b, "running"), None, false, true),
+        ("being repeated", failed().state("again", a, b, "running"), None, false, false),
         ("repeated", failed().state("again", a, b, "completed"), Some(Migrated), true, true),
         ("failed", failed().state(SECOND, a, b, "failed"), Some(Failed), false, true),
         ("failed at the very end", failed().state(SECOND, a, b, "completed"), Some(Failed), false, true),
+        (
+            "failed on the target",
+            failed().state(SECOND, a, b, "completed").runs_on(b),
+            Some(Migrated),
+            true,
+            false,
+        ),
+        ("long ago", deleted().state("later", "worker-c", a, "completed"), Some(Unknown), false, true),
         ("cancelled before the hand-off", deleted(), Some(Failed), false, true),
         ("died", dead(running().state(SECOND, a, b, "running")), Some(Stopped), true, false),
-        ("restarted on the target", restarted(failed()), Some(Failed), false, true),
+        ("restarted on the target", restarted(failed()), Some(Failed), true, true),
         ("all is deleted", restarted(deleted()), Some(Unknown), false, true),
     ];
     let vm = running().index(listed).migrating_vm(&volume(), &node(a), &node(b)).unwrap();
