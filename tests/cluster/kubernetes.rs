@@ -132,6 +132,8 @@ async fn a_second_node_needs_a_migrating_vm() -> Result<()> {
             server.put(waiting);
             let refused = wait_for_refusal(&csi, &long, Code::FailedPrecondition).await?;
             ensure!(refused.message().contains("does not migrate"), "{refused}");
+            // The first start after CDI's import gets the same refusal.
+            ensure!(!refused.message().contains("restarted"), "{refused}");
         }
         csi.publish(publish(&large, TARGET)).await.context("the VM migrates")?;
         server.put([target_of_migration(long_target, "long-vm")]);

@@ -87,10 +87,11 @@ pub enum Refusal {
     /// `mode` is the one of the two modes that allows a single node only.
     #[error("volume {volume} is attached to node {node} as {mode}; detach it there first")]
     AttachedElsewhere { volume: VolumeId, node: NodeId, mode: String },
-    /// Also if the proposer does not know whether the VM migrates.
+    /// Also if the proposer does not know whether the VM migrates. It is usual for a moment after CDI's import, and when a
+    /// hotplugged disk goes to another VM.
     #[error(
-        "volume {volume} is still attached to node {node}, and its VM does not migrate from there to the new node: it was \
-         restarted elsewhere; node {node} must disconnect or be proven to be off first"
+        "volume {volume} is still attached to node {node}, and its VM does not migrate from there to the new node; the \
+         volume is free once its pod there has ended and node {node} has disconnected, or that node is proven to be off"
     )]
     NotMigrating { volume: VolumeId, node: NodeId },
     #[error(
