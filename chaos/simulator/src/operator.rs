@@ -19,7 +19,7 @@ use crate::situations::Situation;
 use crate::world::{REPLICAS, RunPhase, World, in_process, lock, spawn_world};
 
 /// That of the last release.
-const RELEASED_CLUSTER_VERSION: u32 = 7;
+const RELEASED_CLUSTER_VERSION: u32 = 8;
 /// The appliance that is added, closed and removed.
 pub(crate) const CHANGING_APPLIANCE: &str = "large";
 const COMMAND_LIMIT: Duration = Duration::from_secs(30);

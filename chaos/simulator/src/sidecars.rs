@@ -62,7 +62,7 @@ impl Claim {
         {
             parameters.push(("preallocated", "true"));
         }
-        if has_only_linux && !world.features.has(Feature::MixedVersions) && draw % 3 == 0 {
+        if has_only_linux && draw % 3 == 0 {
             parameters.push(("trashSeconds", "60"));
         }
         parameters.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
