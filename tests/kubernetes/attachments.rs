@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, WAIT, path};
 use crate::driver;
 
-const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
+pub(crate) const ATTACHMENTS: &str = "/apis/storage.k8s.io/v1/volumeattachments";
 
 impl Cluster {
     /// Creates a claim, and returns the name of its PersistentVolume, which is also the volume's ID.
@@ -19,6 +19,11 @@ impl Cluster {
             Ok(found["spec"]["volumeName"].as_str().context("no volume")?.to_owned())
         })
         .await
+    }
+
+    /// The ID of a bound claim's volume.
+    pub(crate) fn volume_of(&self, claim: &str) -> Result<String> {
+        self.in_namespace(&["get", "pvc", claim, "--output=jsonpath={.spec.volumeName}"])
     }
 
     /// Waits until all claims are bound.

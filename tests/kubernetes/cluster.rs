@@ -26,8 +26,10 @@ use crate::program::{Program, built, run, tree};
 pub(crate) const NAMESPACE: &str = "vms";
 /// The nodes. Each also runs a controller replica.
 pub(crate) const NODES: [&str; 3] = ["node-a", "node-b", "node-c"];
-/// Two more nodes, with kernels of their own. Only [`whole`](crate::whole) starts them.
+/// Two more nodes, with kernels of their own. Only [`System`](crate::whole::System) starts them.
 pub(crate) const VIRTUAL_NODES: [&str; 2] = ["node-d", "node-e"];
+/// A third one, which joins only for the scenarios that need it.
+pub(crate) const SPARE_NODE: &str = "node-f";
 /// The label of all nodes that a topology refers to, with its value.
 pub(crate) const ZONE: (&str, &str) = ("topology.kubernetes.io/zone", "a");
 pub(crate) const SSH_PORT: u16 = 2222;
@@ -54,6 +56,8 @@ pub(crate) struct Cluster {
     /// Further programs that have to run until the end.
     pub(crate) services: Vec<Program>,
     pub(crate) directory: PathBuf,
+    /// After a failed attempt of [`Self::eventually`], where the attempts would take the processor from guests.
+    pub(crate) retry_pause: Duration,
     started: Instant,
 }
 
@@ -83,8 +87,16 @@ impl Cluster {
         }
         let images = images.await?.context("cannot create the images")?;
         let api = control_plane.api.clone();
-        let cluster =
-            Self { api, control_plane, machines, simulator: None, services: Vec::new(), directory, started };
+        let cluster = Self {
+            api,
+            control_plane,
+            machines,
+            simulator: None,
+            services: Vec::new(),
+            directory,
+            retry_pause: Duration::ZERO,
+            started,
+        };
         cluster.import(&images)?;
         cluster.kubectl(&["wait", "--for=condition=Ready", "node", "--all", "--timeout=60s"])?;
         cluster.kubectl(&["label", "node", "--all", &format!("{}={}", ZONE.0, ZONE.1)])?;
@@ -191,8 +203,19 @@ impl Cluster {
     }
 
     /// Retries `check` until it succeeds.
-    pub(crate) async fn eventually<T>(&self, what: &str, check: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-        eventually_within(RETRY_MS, what, check).await
+    pub(crate) async fn eventually<T>(
+        &self,
+        what: &str,
+        mut check: impl AsyncFnMut() -> Result<T>,
+    ) -> Result<T> {
+        eventually_within(RETRY_MS, what, async || {
+            let result = check().await;
+            if result.is_err() {
+                tokio::time::sleep(self.retry_pause).await;
+            }
+            result
+        })
+        .await
     }
 
     /// The same for a check that keeps an emulated node busy, which therefore gets a pause before each attempt.

@@ -11,7 +11,7 @@ use tests::requests::eventually_within;
 
 use crate::api::{Api, write_kubeconfig};
 use crate::authority::Authority;
-use crate::cluster::{NODES, VIRTUAL_NODES};
+use crate::cluster::{NODES, SPARE_NODE, VIRTUAL_NODES};
 use crate::network::{GATEWAY, SERVICES};
 use crate::program::{Program, built};
 
@@ -44,7 +44,11 @@ impl ControlPlane {
         let mut users = vec![(ADMINISTRATOR.to_owned(), "system:masters", admin.clone())];
         users.extend([MANAGER, SCHEDULER, PROXY].map(|user| (user.to_owned(), "", token())));
         users.extend(
-            NODES.iter().chain(&VIRTUAL_NODES).map(|node| (node_user(node), "system:nodes", token())),
+            NODES
+                .iter()
+                .chain(&VIRTUAL_NODES)
+                .chain(&[SPARE_NODE])
+                .map(|node| (node_user(node), "system:nodes", token())),
         );
         let tokens = directory.join("tokens.csv");
         let line =

@@ -218,11 +218,13 @@ impl Cluster {
     }
 
     pub(crate) async fn node_plugin(&self, node: &str) -> Result<Container<'_>> {
+        self.container(&self.plugin_pod(node)?, "node").await
+    }
+
+    pub(crate) fn plugin_pod(&self, node: &str) -> Result<String> {
         let on_node = format!("--field-selector=spec.nodeName={node}");
         let name = "--output=jsonpath={.items[*].metadata.name}";
-        let pod =
-            self.in_release(&["get", "pods", name, "--selector=app.kubernetes.io/component=node", &on_node])?;
-        self.container(&pod, "node").await
+        self.in_release(&["get", "pods", name, "--selector=app.kubernetes.io/component=node", &on_node])
     }
 
     /// Finds the leader, so that it can be killed without delay.

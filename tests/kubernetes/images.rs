@@ -54,20 +54,22 @@ pub(crate) fn of_driver(tag: &str) -> Result<PathBuf> {
     built(&format!("images/{tag}.tar"))
 }
 
-/// The archives for a node that runs no controller, after [`create`]. Its virt-launcher also has QEMU and `vm-agent`.
+/// The archives for a node that runs no controller, after [`create`].
 pub(crate) fn for_virtual_nodes(directory: &Path) -> Result<Vec<PathBuf>> {
+    let others = ["busybox", "csi-node-driver-registrar", "livenessprobe"];
+    let others = others.map(|name| directory.join(format!("{name}.tar")));
+    Ok(others.into_iter().chain([of_driver(CURRENT)?]).collect())
+}
+
+/// The image [`LAUNCHER`] with QEMU and `vm-agent`.
+pub(crate) fn launcher_with_qemu(directory: &Path) -> Result<PathBuf> {
     let with_qemu = directory.join("qemu");
     let root = with_qemu.join("root");
     copy_qemu_with(&Artifacts::find()?, &tools::vm_agent()?, &root.join(EXTRAS.trim_start_matches('/')))?;
     // For the loader.
     symlink(EXTRAS, root.join("lib64"))?;
     let environment = json!([format!("PATH=/bin:{EXTRAS}"), format!("LD_LIBRARY_PATH={EXTRAS}")]);
-    let mut archives = vec![launcher(&with_qemu, environment)?, of_driver(CURRENT)?];
-    archives.extend(
-        ["busybox", "csi-node-driver-registrar", "livenessprobe"]
-            .map(|name| directory.join(format!("{name}.tar"))),
-    );
-    Ok(archives)
+    launcher(&with_qemu, environment)
 }
 
 /// The image [`FIO`], with this machine's fio.

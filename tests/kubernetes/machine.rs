@@ -156,12 +156,6 @@ impl Machine {
         self.containerd(&["images", "import", &image.display().to_string()]).map(drop)
     }
 
-    /// Imports an image, and also names it by its digest in `repository`, as a pull from a registry does.
-    pub(crate) fn import_with_digest(&self, image: &Path, repository: &str) -> Result<()> {
-        let image = image.display().to_string();
-        self.containerd(&["images", "import", "--digests", "--base-name", repository, &image]).map(drop)
-    }
-
     /// Runs a command of containerd's client for the processes of a container: kill, pause or resume.
     pub(crate) fn signal_container(&self, arguments: &[&str]) -> Result<()> {
         self.containerd(&[&["task"], arguments].concat()).map(drop)

@@ -151,7 +151,7 @@ enum Setup {
     Plain,
     /// [`whole`]: a real server and real NVMe/TCP.
     Whole,
-    /// [`guests`]: all of KubeVirt, and CDI.
+    /// [`guests`]: the same, with all of KubeVirt, and CDI.
     Guests,
     /// [`suite`]: Kubernetes' own tests.
     Suite,
@@ -257,7 +257,7 @@ async fn run() -> Result<Vec<&'static str>> {
             let scenarios = arguments.select(&whole::Scenario::ALL, whole::Scenario::name)?;
             let mut cluster = start().await?;
             let mut system =
-                whole::System::start(&cluster).await.context("cannot start the virtual machines")?;
+                whole::System::emulated(&cluster).await.context("cannot start the virtual machines")?;
             let result = within_limit(whole::run_all(&mut cluster, &mut system, &scenarios)).await;
             finish(&cluster, &arguments, result).await?;
             Ok(scenarios.into_iter().map(whole::Scenario::name).collect())
@@ -265,7 +265,8 @@ async fn run() -> Result<Vec<&'static str>> {
         Setup::Guests => {
             let scenarios = arguments.select(&guests::Scenario::ALL, guests::Scenario::name)?;
             let mut cluster = start().await?;
-            let result = within_limit(guests::run_all(&mut cluster, &scenarios)).await;
+            let mut site = guests::Site::start(&mut cluster).await.context("cannot start the machines")?;
+            let result = within_limit(guests::run_all(&mut cluster, &mut site, &scenarios)).await;
             finish(&cluster, &arguments, result).await?;
             Ok(scenarios.into_iter().map(guests::Scenario::name).collect())
         }

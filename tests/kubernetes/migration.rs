@@ -16,7 +16,7 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
     let volume = cluster.claim(&objects::disk(DISK)).await?;
     let source = kubevirt::start_vm(cluster, VM, DISK).await?;
     let other = NODES.into_iter().find(|node| *node != source).context("no other node")?;
-    let message = refuse_pod(cluster, &volume, other, &["migrat"]).await?;
+    let message = refuse_pod(cluster, VM, DISK, other, &["migrat"]).await?;
     cluster.print(&format!("a pod on {other} without a migration is refused: {message}"));
 
     let leader = cluster.leader().await?;
@@ -29,9 +29,10 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
          killed as the leader",
         elapsed_since(begun)
     ));
-    expect_on_two(cluster, &volume, [&source, &target])?;
+    let attached = holders(cluster, &volume)?;
+    ensure!(attached.len() == 2 && attached.contains(&source) && attached.contains(&target), "{attached:?}");
     let third = NODES.into_iter().find(|node| *node != source && *node != target).context("no third node")?;
-    let message = refuse_pod(cluster, &volume, third, &[&source, &target]).await?;
+    let message = refuse_pod(cluster, VM, DISK, third, &[&source, &target]).await?;
     cluster.print(&format!("a pod on {third} is refused: {message}"));
 
     let pod = kubevirt::launcher(cluster, VM, &source).await?;
@@ -56,9 +57,16 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
 }
 
 /// Creates another pod of the VM, which virt-controller does not know, on this node, and returns why it does not get the disk.
-async fn refuse_pod(cluster: &Cluster, volume: &str, node: &str, words: &[&str]) -> Result<String> {
-    let mut pod = objects::pod("intruder", node, &[(DISK, "/dev/disk")]);
-    pod["metadata"]["annotations"] = json!({"kubevirt.io/domain": VM});
+pub(crate) async fn refuse_pod(
+    cluster: &Cluster,
+    vm: &str,
+    claim: &str,
+    node: &str,
+    words: &[&str],
+) -> Result<String> {
+    let volume = &cluster.volume_of(claim)?;
+    let mut pod = objects::pod("intruder", node, &[(claim, "/dev/disk")]);
+    pod["metadata"]["annotations"] = json!({"kubevirt.io/domain": vm});
     cluster.apply(&[pod])?;
     let message = cluster.refused(volume, node, words).await?;
     cluster.in_namespace(&["delete", "pod", "intruder", "--timeout=60s"])?;
@@ -66,12 +74,11 @@ async fn refuse_pod(cluster: &Cluster, volume: &str, node: &str, words: &[&str])
     Ok(message)
 }
 
-fn expect_on_two(cluster: &Cluster, volume: &str, nodes: [&str; 2]) -> Result<()> {
+/// The nodes that have the volume in the ledger.
+pub(crate) fn holders(cluster: &Cluster, volume: &str) -> Result<Vec<String>> {
     let found = cluster.ctl(&["volumes"], None)?;
     let volumes = found["volumes"].as_array().context("no volumes")?;
     let one = volumes.iter().find(|one| one["id"] == volume).context("not in the ledger")?;
     let attachments = one["attachments"].as_array().context("no attachments")?;
-    let attached: Vec<_> = attachments.iter().filter_map(|one| one["node_id"].as_str()).collect();
-    ensure!(attached.len() == 2 && nodes.iter().all(|node| attached.contains(node)), "{one}");
-    Ok(())
+    Ok(attachments.iter().filter_map(|one| one["node_id"].as_str().map(str::to_owned)).collect())
 }

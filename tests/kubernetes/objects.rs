@@ -3,7 +3,13 @@
 use serde_json::{Value, json};
 
 use crate::cluster::NAMESPACE;
+use crate::driver;
 use crate::images::BUSYBOX;
+
+pub(crate) fn class(name: &str, parameters: &Value) -> Value {
+    json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": name},
+           "provisioner": driver::NAME, "parameters": parameters})
+}
 
 /// A claim of 1 GiB.
 pub(crate) fn claim(name: &str, class: &str, access_mode: &str, volume_mode: &str) -> Value {

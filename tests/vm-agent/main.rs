@@ -35,6 +35,7 @@ fn main() -> ExitCode {
         [] => serve(),
         ["write", path, count] => with_count(count, |count| records::write(&[path], count, records::PAUSE)),
         ["write-slowly", path] => records::write(&[path], u64::MAX, 10 * records::PAUSE),
+        ["write-rarely", path] => records::write(&[path], u64::MAX, 40 * records::PAUSE),
         ["write-in-turn", paths @ ..] => records::write(paths, u64::MAX, std::time::Duration::ZERO),
         ["count", path] => records::count(Path::new(path)),
         ["check", path, count] => with_count(count, |count| records::check(Path::new(path), count)),
@@ -44,7 +45,7 @@ fn main() -> ExitCode {
         ["nvme-zero", device, mib] => with_count(mib, |mib| passthrough::zero(device, mib)),
         ["ask", address, argv @ ..] => return ask(address, argv),
         _ => Err(io::Error::other(
-            "usage: vm-agent [write|check PATH COUNT | write-slowly PATH | write-in-turn PATH... | count PATH | \
+            "usage: vm-agent [write|check PATH COUNT | write-slowly|write-rarely PATH | write-in-turn PATH... | count PATH | \
              disk IMAGE KIND | holding-disk IMAGE | nvme-zero DEVICE MIB | hog | ask ADDRESS PROGRAM ...]",
         )),
     };

@@ -17,8 +17,14 @@ const NOTABLE: Duration = Duration::from_millis(500);
 
 /// The content of a record: every 8 bytes are unique to the record and their offset.
 fn record(number: u64) -> Vec<u8> {
-    let words = (0..RECORD_BYTES as u64 / 8).map(|word| number.wrapping_mul(RECORD_BYTES as u64) + word);
-    words.flat_map(u64::to_le_bytes).collect()
+    // The agent is not optimized, and iterators over bytes would keep an emulated guest busy.
+    let mut words = [[0; 8]; RECORD_BYTES / 8];
+    let mut value = number.wrapping_mul(RECORD_BYTES as u64);
+    for word in &mut words {
+        *word = value.to_le_bytes();
+        value += 1;
+    }
+    words.as_flattened().to_vec()
 }
 
 fn offset(number: u64) -> u64 {
@@ -52,7 +58,8 @@ pub(crate) fn check(path: &Path, count: u64) -> io::Result<()> {
     let file = File::open(path)?;
     let mut found = vec![0; RECORD_BYTES];
     for number in 0..count {
-        file.read_exact_at(&mut found, offset(number))?;
+        let read = file.read_exact_at(&mut found, offset(number));
+        read.map_err(|error| io::Error::other(format!("record {number} of {count} is missing: {error}")))?;
         if found != record(number) {
             return Err(io::Error::other(format!("record {number} of {count} has changed")));
         }

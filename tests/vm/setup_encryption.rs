@@ -25,7 +25,7 @@ fn setup(how: &str) -> String {
 }
 
 async fn start(name: &str, port: Port) -> Result<DebianMachine> {
-    DebianMachine::start(&Artifacts::find()?, name, Role::ServerOfPair { disk_mib: 352 }, port).await
+    DebianMachine::start(&Artifacts::find()?, name, Role::ServerWith { disk_mib: 352 }, port).await
 }
 
 async fn start_server(name: &str, port: Port) -> Result<DebianMachine> {

@@ -44,10 +44,9 @@ pub(crate) fn commands(heading: &str) -> Result<&'static str> {
 /// Boots two bare machines, and copies `program` and the controllers' key to them.
 pub(crate) async fn start_machines(program: &Path) -> Result<(DebianMachine, DebianMachine)> {
     let artifacts = Artifacts::find()?;
-    let first =
-        DebianMachine::start(&artifacts, "pair-0", Role::ServerOfPair { disk_mib: 320 }, PORT).await?;
+    let first = DebianMachine::start(&artifacts, "pair-0", Role::ServerWith { disk_mib: 320 }, PORT).await?;
     let second =
-        DebianMachine::start(&artifacts, "pair-1", Role::ServerOfPair { disk_mib: 336 }, SECOND).await?;
+        DebianMachine::start(&artifacts, "pair-1", Role::ServerWith { disk_mib: 336 }, SECOND).await?;
     // One set of options has to reach both.
     let both = [first.ssh_config(), second.ssh_config()].map(std::fs::read_to_string);
     std::fs::write(first.ssh_config(), both.into_iter().collect::<Result<String, _>>()?)?;

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
 use super::installation::disk_source;
-use crate::cluster::{Cluster, NAMESPACE, NODES, WAIT, elapsed_since, path};
+use crate::cluster::{Cluster, NAMESPACE, VIRTUAL_NODES, WAIT, elapsed_since, path};
 use crate::objects;
 use crate::program::{built, run as run_command};
 
@@ -64,7 +64,7 @@ pub(crate) async fn run(cluster: &Cluster) -> Result<()> {
         let how = &claim(cluster, name).await?["metadata"]["annotations"]["cdi.kubevirt.io/cloneType"];
         ensure!(how == "csi-clone", "{name} was not cloned on the server, but by {how}");
     }
-    expect_image(cluster, NODES[0], &[&clones[..], &[GOLDEN]].concat()).await
+    expect_image(cluster, VIRTUAL_NODES[0], &[&clones[..], &[GOLDEN]].concat()).await
 }
 
 async fn claim(cluster: &Cluster, name: &str) -> Result<Value> {

@@ -38,7 +38,7 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
         cluster.print(&format!("{pod} has its {count} lines"));
     }
     vm.write(&[ROOT]).await?;
-    vm.migrate(async || Ok(())).await?;
+    vm.migrate().await?;
     vm.verify(&[ROOT]).await?;
     cluster.in_namespace(&["delete", "statefulset", SET, WAIT]).map(drop)
 }

@@ -1,31 +1,166 @@
-//! A guest boots from an imported disk and writes. It migrates twice, the second time while the driver's leader is killed.
+//! The main job: a writing guest migrates back and forth, and each time the driver's leader is killed.
+//!
+//! It also prints the driver's share of a migration's time, which is no condition of the test.
+
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::vm::{ROOT, VM, Vm};
+use super::calls::{self, Attachments, Step};
+use super::leader::Replicas;
+use super::site::other_than;
+use super::vm::{ROOT, Vm};
 use crate::cluster::Cluster;
 
-pub(super) async fn run(cluster: &Cluster) -> Result<()> {
-    let vm = Vm::create(cluster).await?;
-    vm.write(&[ROOT]).await?;
-    vm.verify(&[ROOT]).await?;
-    vm.migrate(async || Ok(())).await?;
-    vm.verify(&[ROOT]).await?;
-    cluster.events(VM, &["MigrationStarted", "MigrationCompleted"]).await?;
+const UNDISTURBED: usize = 2;
+const WITH_KILLS: usize = 10;
+/// A migration is repeated if the kill came after its moment had passed.
+const MAX_REPEATS: usize = 10;
 
-    vm.migrate(async || {
-        let leader = cluster.leader().await?;
-        cluster
-            .eventually("the disk is attached to two nodes", async || {
-                let attached =
-                    cluster.kubectl(&["get", "volumeattachments", "--output=jsonpath={..attached}"])?;
-                ensure!(attached == "true true", "{attached}");
-                Ok(())
-            })
-            .await?;
-        cluster.print(&format!("{} is killed as the leader", leader.kill()?));
-        Ok(())
+/// When the leader is killed.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Moment {
+    /// Kubernetes has asked for the second attachment, and has no answer yet.
+    BeforeSecondAttachment,
+    /// QEMU copies the guest.
+    WithBothAttachments,
+    DuringDetachment,
+}
+
+const MOMENTS: [Moment; 3] =
+    [Moment::BeforeSecondAttachment, Moment::WithBothAttachments, Moment::DuringDetachment];
+
+struct Times {
+    /// From the creation of the migration to its success.
+    migration: Duration,
+    /// The part of that in which the target waited for the driver.
+    arrival: Duration,
+    /// The driver's calls for the source, for which the guest does not wait.
+    departure: Duration,
+}
+
+pub(super) async fn run(cluster: &Cluster) -> Result<()> {
+    let vm = Vm::writing(cluster).await?;
+    let before = outcomes(cluster).await?;
+    let mut undisturbed = Vec::new();
+    for _ in 0..UNDISTURBED {
+        undisturbed.extend(migrate(&vm, None).await?);
+    }
+    let mut with_kills = Vec::new();
+    let mut repeats = 0;
+    while with_kills.len() < WITH_KILLS {
+        match migrate(&vm, Some(MOMENTS[with_kills.len() % MOMENTS.len()])).await? {
+            Some(times) => with_kills.push(times),
+            None => repeats += 1,
+        }
+        ensure!(repeats <= MAX_REPEATS, "the kills keep missing their moment");
+    }
+    vm.verify(&[ROOT]).await?;
+    cluster.print(&format!("without a kill: {}", summary(&undisturbed)));
+    cluster.print(&format!("with a killed leader: {}", summary(&with_kills)));
+    expect_only_successes(&vm, before, u64::try_from(UNDISTURBED + WITH_KILLS + repeats)?).await
+}
+
+/// Returns no times if the kill was too late.
+async fn migrate(vm: &Vm<'_>, kill: Option<Moment>) -> Result<Option<Times>> {
+    let cluster = vm.cluster;
+    let replicas = Replicas::ready(cluster).await?;
+    let source = &vm.node().await?;
+    let target = other_than(source);
+    let attachments = Attachments::watch(cluster, cluster.volume_of(&vm.claim().await?)?, source).await?;
+    let time_of = async |node: &str, step: Step| attachments.time_of(node, step).await;
+
+    let begun = Instant::now();
+    let migration = vm.start_migration().await?;
+    let disturb = async {
+        let Some(moment) = kill else { return Ok(true) };
+        let (node, next_step) = match moment {
+            Moment::BeforeSecondAttachment => {
+                time_of(target, Step::Attaching).await?;
+                (target, Step::Attached)
+            }
+            Moment::WithBothAttachments => {
+                migration.reaches(&["Running", "Succeeded"]).await?;
+                (source.as_str(), Step::Detaching)
+            }
+            Moment::DuringDetachment => {
+                time_of(source, Step::Detaching).await?;
+                (source.as_str(), Step::Detached)
+            }
+        };
+        let leader = replicas.kill_leader().await?;
+        let killed = Instant::now();
+        cluster.print(&format!("{moment:?}: {leader} is killed as the leader"));
+        anyhow::Ok(killed < time_of(node, next_step).await?)
+    };
+    let succeed = async { migration.reaches(&["Succeeded"]).await.map(|()| begun.elapsed()) };
+    let (was_in_time, duration) = tokio::try_join!(disturb, succeed)?;
+    vm.progress(&[ROOT]).await?;
+    vm.has_left(source, begun).await?;
+    vm.expect_never_paused()?;
+
+    let attach = time_of(target, Step::Attached).await? - time_of(target, Step::Attaching).await?;
+    let stage = calls::on_node(cluster, target, ["NodeStageVolume", "NodePublishVolume"], begun)?;
+    let unstage = calls::on_node(cluster, source, ["NodeUnpublishVolume", "NodeUnstageVolume"], begun)?;
+    let detach = time_of(source, Step::Detached).await? - time_of(source, Step::Detaching).await?;
+    cluster.print(&format!(
+        "the migration took {duration:.1?}, with {attach:.2?} to attach and {stage:.2?} to stage; \
+         then {unstage:.2?} to unstage and {detach:.2?} to detach"
+    ));
+    if !was_in_time {
+        cluster.print("the kill was too late, so this migration does not count");
+        return Ok(None);
+    }
+    Ok(Some(Times { migration: duration, arrival: attach + stage, departure: unstage + detach }))
+}
+
+fn summary(all: &[Times]) -> String {
+    let mean = |part: fn(&Times) -> Duration| {
+        all.iter().map(part).sum::<Duration>().as_secs_f64() / all.len() as f64
+    };
+    let migration = mean(|times| times.migration);
+    let worst = all.iter().map(|times| times.arrival.div_duration_f64(times.migration)).fold(0.0, f64::max);
+    format!(
+        "{} migrations took {migration:.1} s on average; the driver's calls were {:.1} % of that, and {:.1} % at most; \
+         its calls for the source then took {:.2} s",
+        all.len(),
+        100.0 * mean(|times| times.arrival) / migration,
+        100.0 * worst,
+        mean(|times| times.departure),
+    )
+}
+
+/// How many migrations the driver counts with each result.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Outcomes {
+    pub(super) success: u64,
+    pub(super) failed: u64,
+    pub(super) timeout: u64,
+}
+
+pub(super) async fn outcomes(cluster: &Cluster) -> Result<Outcomes> {
+    let replicas = Replicas::ready(cluster).await?;
+    let count = async |result: &str| {
+        replicas.metric(&format!(r#"rds_csi_migration_migrations_total{{result="{result}"}}"#)).await
+    };
+    Ok(Outcomes {
+        success: count("success").await?,
+        failed: count("failed").await?,
+        timeout: count("timeout").await?,
     })
-    .await?;
-    vm.verify(&[ROOT]).await
+}
+
+async fn expect_only_successes(vm: &Vm<'_>, before: Outcomes, migrations: u64) -> Result<()> {
+    let cluster = vm.cluster;
+    let expected = Outcomes { success: before.success + migrations, ..before };
+    let agrees = async || {
+        let found = outcomes(cluster).await?;
+        ensure!(found == expected, "the driver counts {found:?}, and KubeVirt {expected:?}");
+        Ok(())
+    };
+    cluster.eventually("the driver has each result", agrees).await?;
+    cluster.events(&vm.claim().await?, &["MigrationStarted", "MigrationCompleted"]).await?;
+    let failures = cluster.in_namespace(&["get", "events", "--field-selector=reason=MigrationFailed"])?;
+    ensure!(failures.is_empty(), "{failures}");
+    Ok(())
 }

@@ -9,8 +9,7 @@ use crate::cluster::{Cluster, NAMESPACE, WAIT};
 const API: &str = "snapshot.kubevirt.io/v1beta1";
 
 pub(super) async fn run(cluster: &Cluster) -> Result<()> {
-    let vm = Vm::create(cluster).await?;
-    vm.write(&[ROOT]).await?;
+    let vm = Vm::writing(cluster).await?;
     let before = vm.progress(&[ROOT]).await?;
     // Not synced: it reaches the snapshot because KubeVirt freezes the guest's file system.
     vm.sh("echo before >/moment").await?;
@@ -36,5 +35,6 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     vm.start().await?;
     let moment = vm.sh("cat /moment").await?;
     ensure!(moment == "before", "the restored guest has `{moment}`");
-    vm.check(&[ROOT], &before).await
+    vm.check(&[ROOT], &before).await?;
+    vm.write(&[ROOT]).await
 }

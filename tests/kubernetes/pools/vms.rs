@@ -6,16 +6,17 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::servers::{NODE_IN_ZONE_B, Values, expect_in};
-use crate::cluster::{Cluster, NAMESPACE, WAIT, elapsed_since};
+use crate::cluster::{Cluster, NAMESPACE, NODES, WAIT, elapsed_since};
 use crate::guests::data_volumes::{self, GOLDEN, data_volume};
 use crate::guests::installation::{self, disk_source};
-use crate::guests::vm::{ROOT, VM, Vm};
+use crate::guests::vm::{Changes, ROOT, VM, Vm};
 use crate::objects;
 
 const SIZE: &str = "1Gi";
 
 pub(super) async fn run(cluster: &mut Cluster, values: &Values) -> Result<()> {
-    installation::run(cluster).await?;
+    cluster.import(&[installation::begin(cluster)?])?;
+    installation::complete(cluster, &NODES)?;
     // The chart now finds KubeVirt and CDI.
     values.apply(cluster)?;
     clone_across_pools(cluster).await?;
@@ -45,7 +46,7 @@ async fn move_disk(cluster: &Cluster) -> Result<()> {
         &[("   kubectl", &in_namespace), (" --watch", "")],
     )?;
     steps.run_next()?;
-    let vm = Vm::with_size(cluster, Some(SIZE)).await?;
+    let vm = Vm::create_as(cluster, VM, Changes { size: Some(SIZE), ..Changes::default() }).await?;
     vm.write(&[ROOT]).await?;
     vm.verify(&[ROOT]).await?;
 
@@ -78,6 +79,6 @@ async fn move_disk(cluster: &Cluster) -> Result<()> {
         Ok(())
     };
     cluster.eventually("the old disk is deleted", is_alone).await?;
-    vm.migrate(async || Ok(())).await?;
+    vm.migrate().await?;
     vm.verify(&[ROOT]).await
 }

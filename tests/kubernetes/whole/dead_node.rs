@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, VIRTUAL_NODES, elapsed_since};
 use crate::objects;
 
 const PLACES: [Place; 1] = [("data", "/data")];
-const TAINT: &str = "node.kubernetes.io/out-of-service";
+pub(crate) const TAINT: &str = "node.kubernetes.io/out-of-service";
 
 pub(super) async fn run(cluster: &Cluster, system: &mut System) -> Result<()> {
     let [dead, alive] = VIRTUAL_NODES;

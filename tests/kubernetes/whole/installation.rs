@@ -28,7 +28,7 @@ pub(super) async fn tutorial(cluster: &Cluster, system: &System) -> Result<()> {
     leftovers::expect_none(cluster, &system.server).await
 }
 
-pub(super) async fn five_commands(cluster: &Cluster, system: &System) -> Result<()> {
+pub(crate) async fn five_commands(cluster: &Cluster, system: &System) -> Result<()> {
     let commands = cluster.run_page("docs/install.md")?;
     ensure!(commands == 5, "the page has {commands} commands");
     cluster.kubectl(&["wait", "--for=condition=Ready", "pod/example", WAIT])?;
@@ -88,7 +88,7 @@ async fn port_is_closed(cluster: &Cluster, system: &System) -> Result<()> {
 }
 
 /// Gives the shell the build, and root's login on the server and on the controllers' nodes, which have no sshd.
-pub(super) fn prepare_workstation(cluster: &Cluster, system: &System) -> Result<()> {
+pub(crate) fn prepare_workstation(cluster: &Cluster, system: &System) -> Result<()> {
     cluster.provide_build(true)?;
     let logins = cluster.machines.iter().map(|machine| {
         format!(r#"[ "$1" != root@{} ] || exec {:?} sh -c "$2""#, machine.name, machine.enter())

@@ -4,27 +4,29 @@
 //! kernel and systemd. Pods on these nodes use their volumes over real NVMe/TCP, with authentication required. Only KubeVirt's
 //! virt-handler and virt-launcher are simulated: the test starts and migrates QEMU in the launcher's pods.
 
-mod dead_node;
+pub(crate) mod dead_node;
 mod guest;
-mod installation;
+pub(crate) mod installation;
 mod leftovers;
 mod limits;
 mod load;
-mod node;
+pub(crate) mod node;
 mod pair;
 pub(crate) mod trial;
 mod validation;
 mod volumes;
 
+use std::path::PathBuf;
+
 use anyhow::{Context, Result};
 use tests::vm::{Artifacts, DebianMachine, Role};
 
-use crate::cluster::{Cluster, NODES, VIRTUAL_NODES, WAIT};
+use crate::cluster::{Cluster, VIRTUAL_NODES, WAIT};
 use crate::kubevirt::KubeVirt;
 use crate::{images, network};
 
 /// The zone of the nodes that have NVMe/TCP.
-const ZONE: &str = "nvme";
+pub(crate) const ZONE: &str = "nvme";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scenario {
@@ -63,24 +65,33 @@ impl Scenario {
     }
 }
 
-/// The emulated machines.
+/// The machines with kernels of their own.
 pub(crate) struct System {
-    server: DebianMachine,
+    pub(crate) server: DebianMachine,
     /// Those of [`VIRTUAL_NODES`].
-    nodes: [DebianMachine; 2],
+    pub(crate) nodes: [DebianMachine; 2],
     /// Those of [`Scenario::Pair`], once that has begun.
     pair: Option<[DebianMachine; 2]>,
 }
 
 impl System {
-    pub(crate) async fn start(cluster: &Cluster) -> Result<Self> {
+    pub(crate) async fn emulated(cluster: &Cluster) -> Result<Self> {
+        let launcher = images::launcher_with_qemu(&cluster.directory.join("images"))?;
+        Self::start(cluster, Role::Server, Role::Node, &[launcher]).await
+    }
+
+    /// The nodes get these images, beside those of the driver.
+    pub(crate) async fn start(
+        cluster: &Cluster,
+        server: Role,
+        nodes: Role,
+        images: &[PathBuf],
+    ) -> Result<Self> {
         let artifacts = Artifacts::find()?;
-        let images = images::for_virtual_nodes(&cluster.directory.join("images"))?;
-        let number = u8::try_from(NODES.len())?;
         let (server, first, second) = tokio::try_join!(
-            DebianMachine::start(&artifacts, "server", Role::Server, network::create_server_port()?),
-            node::join(cluster, &artifacts, VIRTUAL_NODES[0], number, &images),
-            node::join(cluster, &artifacts, VIRTUAL_NODES[1], number + 1, &images),
+            DebianMachine::start(&artifacts, "server", server, network::create_server_port()?),
+            node::join(cluster, VIRTUAL_NODES[0], nodes, images),
+            node::join(cluster, VIRTUAL_NODES[1], nodes, images),
         )?;
         cluster.print("the server and 2 more nodes are ready");
         Ok(Self { server, nodes: [first, second], pair: None })

@@ -1,4 +1,4 @@
-//! A node in an emulated machine: Debian's containerd, and kubelet as a unit of systemd.
+//! A node with a kernel of its own: Debian's containerd, and kubelet as a unit of systemd.
 //!
 //! It has no kube-proxy. Its packets to Services go to the first node, whose kube-proxy translates them.
 
@@ -10,10 +10,10 @@ use serde_json::json;
 use tests::vm::{Artifacts, DebianMachine, Role};
 
 use super::ZONE;
-use crate::cluster::{self, Cluster};
+use crate::cluster::{self, Cluster, NODES, SPARE_NODE, VIRTUAL_NODES};
 use crate::control_plane::node_user;
 use crate::program::built;
-use crate::{network, node_settings};
+use crate::{images, network, node_settings};
 
 const NETWORKS: &str = "/etc/cni/net.d";
 /// runc runs from a new copy of itself each time, which QEMU has to translate again.
@@ -21,20 +21,28 @@ const CRUN: &str = r#"[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.r
 runtime_type = "io.containerd.runc.v2"
 options = { BinaryName = "/usr/bin/crun" }
 "#;
+const RUNC_WITH_SYSTEMD: &str = r#"[plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
+runtime_type = "io.containerd.runc.v2"
+options = { SystemdCgroup = true }
+"#;
+/// kubelet exits without the processor's frequency, which User-Mode Linux does not report.
+const ADD_FREQUENCY: &str = "grep -q MHz /proc/cpuinfo || { (grep . /proc/cpuinfo; echo cpu MHz : 2000.000; echo) >/run/cpuinfo; \
+                             mount --bind /run/cpuinfo /proc/cpuinfo; }";
 /// Each switch between processes empties QEMU's caches.
 const FEWER_SWITCHES: &str =
     "cd /sys/kernel/debug/sched; echo NO_WAKEUP_PREEMPTION >features; echo 30000000 >base_slice_ns";
 
-/// Boots a machine, and waits until it is a ready node with these images.
-pub(super) async fn join(
+/// Boots a machine, and waits until it is a ready node with the driver's images and these.
+pub(crate) async fn join(
     cluster: &Cluster,
-    artifacts: &Artifacts,
     name: &str,
-    number: u8,
+    role: Role,
     images: &[PathBuf],
 ) -> Result<DebianMachine> {
+    let position = NODES.into_iter().chain(VIRTUAL_NODES).chain([SPARE_NODE]).position(|node| node == name);
+    let number = u8::try_from(position.with_context(|| format!("no node {name}"))?)?;
     let port = network::port(number);
-    let machine = DebianMachine::start(artifacts, name, Role::Node, port).await?;
+    let machine = DebianMachine::start(&Artifacts::find()?, name, role, port).await?;
     cluster.print(&format!("{name} has booted"));
     network::add_route_to_pods(number)?;
 
@@ -45,9 +53,17 @@ pub(super) async fn join(
     kubelet["nodeStatusReportFrequency"] = json!("10s");
     // How soon kubelet sees that a volume has to be expanded.
     kubelet["syncFrequency"] = json!("20s");
+    let (runtime, preparation) = if role == Role::UserModeNode {
+        kubelet["cgroupDriver"] = json!("systemd");
+        // KubeVirt gives some containers 1.5 % of a processor, which here is too little for them to start.
+        kubelet["cpuCFSQuota"] = json!(false);
+        (RUNC_WITH_SYSTEMD, ADD_FREQUENCY)
+    } else {
+        (CRUN, FEWER_SWITCHES)
+    };
     let unit = format!(
         "[Unit]\nAfter=containerd.service\n[Install]\nWantedBy=multi-user.target\n[Service]\nRestart=always\n\
-         ExecStartPre=-sh -ec '{FEWER_SWITCHES}'\n\
+         ExecStartPre=-sh -ec '{preparation}'\n\
          ExecStart=/usr/local/bin/kubelet --config=/etc/kubelet.json --kubeconfig=/etc/kubelet.conf --node-ip={} \
          --node-labels={}={ZONE} --housekeeping-interval=60s",
         port.address,
@@ -57,7 +73,7 @@ pub(super) async fn join(
         (format!("{NETWORKS}/pods.conflist"), node_settings::network(number).to_string()),
         (
             "/etc/containerd/config.toml".into(),
-            node_settings::containerd(Path::new("/var/lib/containerd"), Path::new(NETWORKS)) + CRUN,
+            node_settings::containerd(Path::new("/var/lib/containerd"), Path::new(NETWORKS)) + runtime,
         ),
         ("/etc/kubelet.json".into(), kubelet.to_string()),
         ("/etc/kubelet.conf".into(), fs::read_to_string(control_plane.kubeconfig(&node_user(name)))?),
@@ -76,7 +92,7 @@ pub(super) async fn join(
     );
     machine.sh(&script).await?;
     machine.feed("install /dev/stdin /usr/local/bin/kubelet", &built("kubelet")?).await?;
-    for image in images {
+    for image in images::for_virtual_nodes(&cluster.directory.join("images"))?.iter().chain(images) {
         machine.feed("ctr --namespace k8s.io images import -", image).await?;
     }
     cluster.print(&format!("{name} has kubelet and its images"));
@@ -87,7 +103,7 @@ pub(super) async fn join(
     Ok(machine)
 }
 
-pub(super) async fn wait_until_ready(cluster: &Cluster, name: &str) -> Result<()> {
+pub(crate) async fn wait_until_ready(cluster: &Cluster, name: &str) -> Result<()> {
     let wait = ["wait", "--for=condition=Ready", "node", name, "--timeout=0"];
     cluster.eventually(&format!("{name} is ready"), async || cluster.kubectl(&wait).map(drop)).await
 }

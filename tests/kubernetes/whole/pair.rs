@@ -8,7 +8,6 @@ use std::fs;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::nice;
 use serde_json::{Value, json};
 use tests::vm::{Artifacts, DebianMachine, Role};
 
@@ -30,11 +29,9 @@ const WRITERS: [Writer<'static>; 2] =
 /// At ten records a second, a writer needs more than 40 minutes to fill it.
 const CLAIM_SIZE: &str = "128Mi";
 /// The pool can promise all four claims, so it need not empty its trash.
-const SERVER: Role = Role::ServerOfPair { disk_mib: 768 };
+const SERVER: Role = Role::ServerWith { disk_mib: 768 };
 /// A switch-over is refused while a server's answer is seconds late, as that of an emulated one can be.
 const MAX_REFUSALS: u32 = 5;
-/// Of the servers over the other machines, in steps of `nice`.
-const PRECEDENCE: i32 = 10;
 
 pub(super) async fn run(cluster: &Cluster, system: &mut System) -> Result<()> {
     uninstall(cluster)?;
@@ -81,13 +78,10 @@ fn uninstall(cluster: &Cluster) -> Result<()> {
 /// Leaves both with the program and the controllers' key, and gives the shell root's login on them.
 async fn start_servers(cluster: &Cluster) -> Result<[DebianMachine; 2]> {
     let artifacts = Artifacts::find()?;
-    // QEMU inherits this thread's priority. A starved server completes no login in time, and the controllers' retries keep it starved.
-    nice(-PRECEDENCE)?;
     let (first, second) = tokio::try_join!(
         DebianMachine::start(&artifacts, "server-0", SERVER, network::SERVERS[0]),
         DebianMachine::start(&artifacts, "server-1", SERVER, network::SERVERS[1]),
     )?;
-    nice(PRECEDENCE)?;
     let config = cluster.directory.join("pair_ssh_config");
     let both = [fs::read_to_string(first.ssh_config())?, fs::read_to_string(second.ssh_config())?];
     fs::write(&config, both.concat())?;

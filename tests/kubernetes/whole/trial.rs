@@ -8,32 +8,23 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use tests::tools;
-use tests::vm::{Artifacts, DebianMachine};
+use tests::vm::{DebianMachine, Role};
 
 use super::{installation, leftovers, node};
 use crate::cluster::{Cluster, NODES, VIRTUAL_NODES, WAIT};
+use crate::network;
 use crate::program::{built, tree};
-use crate::{images, network};
 
 const NODE: &str = VIRTUAL_NODES[0];
-const IMAGES: [&str; 6] = [
-    "busybox",
-    "csi-node-driver-registrar",
-    "livenessprobe",
-    "csi-provisioner",
-    "csi-attacher",
-    "csi-resizer",
-];
+const SIDECARS: [&str; 3] = ["csi-provisioner", "csi-attacher", "csi-resizer"];
 
 /// A node with kubectl, Helm, and the build.
 pub(crate) async fn start(cluster: &Cluster) -> Result<DebianMachine> {
     // A new cluster has none, and so needs one sidecar less.
     cluster.kubectl(&["delete", "--filename", &built("snapshot-crds.yaml")?.to_string_lossy()])?;
     cluster.provide_build(true)?;
-    let mut archives = IMAGES.map(|name| cluster.directory.join(format!("images/{name}.tar"))).to_vec();
-    archives.push(images::of_driver(images::CURRENT)?);
-    let machine =
-        node::join(cluster, &Artifacts::find()?, NODE, u8::try_from(NODES.len())?, &archives).await?;
+    let archives = SIDECARS.map(|name| cluster.directory.join(format!("images/{name}.tar")));
+    let machine = node::join(cluster, NODE, Role::Node, &archives).await?;
     let mut files = vec![
         ("/usr/local/bin/kubectl", built("kubectl")?),
         ("/usr/local/bin/helm", tools::helm()?),

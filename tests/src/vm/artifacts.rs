@@ -26,6 +26,8 @@ pub enum Kernel {
     Parallel,
     /// The newest one in the next release's backports. Only `tests/vm/prepare newest` downloads it.
     Newest,
+    /// User-Mode Linux, which needs no QEMU. Only `tests/vm/prepare user-mode` compiles it.
+    UserMode,
 }
 
 impl Kernel {
@@ -42,6 +44,7 @@ impl Kernel {
             Self::New => "kernel-new",
             Self::Parallel => "kernel-parallel",
             Self::Newest => "kernel-newest",
+            Self::UserMode => "user-mode",
         }
     }
 }
@@ -138,10 +141,12 @@ impl Artifacts {
     }
 
     pub fn kernel(&self, kernel: Kernel) -> Result<PathBuf> {
-        if kernel == Kernel::Newest {
-            return only_entry(&self.modules(kernel)?, "vmlinuz");
+        let directory = self.directory.join(kernel.name());
+        match kernel {
+            Kernel::Old | Kernel::New | Kernel::Parallel => only_entry(&directory.join("boot"), "vmlinuz-"),
+            Kernel::Newest => only_entry(&self.modules(kernel)?, "vmlinuz"),
+            Kernel::UserMode => only_entry(&directory, "linux"),
         }
-        only_entry(&self.directory.join(kernel.name()).join("boot"), "vmlinuz-")
     }
 
     pub fn modules(&self, kernel: Kernel) -> Result<PathBuf> {

@@ -20,6 +20,8 @@ use super::machine::{Link, Machine, MachineSettings, initrd_path};
 use super::modules;
 
 const DISK_BYTES: u64 = 8 << 30;
+/// The system's disk of a node that has the images of KubeVirt.
+const LARGE_SYSTEM_DISK: &str = "12G";
 
 /// Time limit of a boot and of a script, which only ends one that hangs.
 const LIMIT: Duration = Duration::from_secs(1_200);
@@ -30,10 +32,13 @@ const POLL: Duration = Duration::from_secs(2);
 pub enum Role {
     /// It lacks xfsprogs, nftables and sudo, which `apt-get` finds on its own disk.
     Server,
-    /// The same with disks of this size, as a mirror copies all of one.
-    ServerOfPair { disk_mib: u64 },
+    /// The same with disks of this size, and with precedence over the other machines. A starved server completes no login in time,
+    /// and the controllers' retries keep it starved.
+    ServerWith { disk_mib: u64 },
     /// It has containerd, crun and the CNI plugins.
     Node,
+    /// The same on User-Mode Linux, with room for VMs. It can read the host's files, below `/host`.
+    UserModeNode,
 }
 
 /// Where a machine is connected.
@@ -50,6 +55,7 @@ pub struct Port {
 #[derive(Debug)]
 pub struct DebianMachine {
     machine: Machine,
+    role: Role,
     address: Ipv4Addr,
     directory: LabDirectory,
 }
@@ -59,21 +65,25 @@ impl DebianMachine {
     pub async fn start(artifacts: &Artifacts, name: &str, role: Role, port: Port) -> Result<Self> {
         let directory = LabDirectory::claim(artifacts.lab(name))?;
         let path = directory.path();
-        let (image, memory_mib) = match role {
-            Role::Server | Role::ServerOfPair { .. } => (artifacts.debian("server")?, 768),
-            Role::Node => (artifacts.debian("node")?, 2_048),
+        let (image, kernel, memory_mib) = match role {
+            Role::Server | Role::ServerWith { .. } => (artifacts.debian("server")?, Kernel::New, 768),
+            Role::Node => (artifacts.debian("node")?, Kernel::New, 2_048),
+            Role::UserModeNode => (artifacts.debian("node")?, Kernel::UserMode, 4_096),
         };
         let disks = vec![path.join("system.img"), path.join("empty.img"), path.join("further.img")];
         succeed(Command::new("cp").arg("--sparse=always").arg(image).arg(&disks[0])).await?;
-        let disk_bytes = if let Role::ServerOfPair { disk_mib } = role { disk_mib << 20 } else { DISK_BYTES };
+        if role == Role::UserModeNode {
+            succeed(Command::new("resize2fs").arg(&disks[0]).arg(LARGE_SYSTEM_DISK)).await?;
+        }
+        let disk_bytes = if let Role::ServerWith { disk_mib } = role { disk_mib << 20 } else { DISK_BYTES };
         disks[1..].iter().try_for_each(|disk| File::create(disk)?.set_len(disk_bytes))?;
         succeed(Command::new("ip").args(["tuntap", "add", name, "mode", "tap"])).await?;
         succeed(Command::new("ip").args(["link", "set", name, "master", port.bridge, "up"])).await?;
-        write_initrd(artifacts, path, port, &generate_client_key(&path.join("root-key"))?)?;
+        write_initrd(artifacts, kernel, path, port, &generate_client_key(&path.join("root-key"))?)?;
         fs::write(path.join("ssh_config"), ssh_config(path))?;
         let settings = MachineSettings {
             name: "debian".to_owned(),
-            kernel: Kernel::New,
+            kernel,
             forwards: Vec::new(),
             link: Link::Tap(name.to_owned()),
             memory_mib,
@@ -85,7 +95,10 @@ impl DebianMachine {
             directory: path.to_owned(),
         };
         let mut debian =
-            Self { machine: Machine::new(artifacts, settings), address: port.address, directory };
+            Self { machine: Machine::new(artifacts, settings), role, address: port.address, directory };
+        if matches!(role, Role::ServerWith { .. }) {
+            debian.machine.give_precedence();
+        }
         debian.boot().await?;
         Ok(debian)
     }
@@ -117,6 +130,9 @@ impl DebianMachine {
 
     /// The same with a file as the script's standard input.
     pub async fn feed(&self, script: &str, input: &Path) -> Result<String> {
+        if self.role == Role::UserModeNode {
+            return self.sh(&format!("exec <'/host{}'; {script}", input.canonicalize()?.display())).await;
+        }
         let file = File::open(input).with_context(|| format!("cannot open {}", input.display()))?;
         printed(script, &self.ssh(script, file.into()).await?)
     }
@@ -170,8 +186,7 @@ fn printed(script: &str, Output { status, stdout, stderr }: &Output) -> Result<S
 }
 
 async fn succeed(command: &mut Command) -> Result<()> {
-    ensure!(command.status().await?.success(), "failed: {command:?}");
-    Ok(())
+    printed(&format!("{command:?}"), &command.output().await?).map(drop)
 }
 
 fn ssh_config(directory: &Path) -> String {
@@ -183,22 +198,38 @@ fn ssh_config(directory: &Path) -> String {
 }
 
 /// The initial RAM disk configures the network and root's key, and starts systemd.
-fn write_initrd(artifacts: &Artifacts, directory: &Path, port: Port, root_key: &str) -> Result<()> {
+fn write_initrd(
+    artifacts: &Artifacts,
+    kernel: Kernel,
+    directory: &Path,
+    port: Port,
+    root_key: &str,
+) -> Result<()> {
     let Port { address, gateway, .. } = port;
-    let wanted = ["virtio_pci", "virtio_blk", "virtio_net", "ext4"];
     let mut archive = Archive::default();
-    let mut init = "#!/bin/busybox sh\nset -e\n/bin/busybox --install -s /bin\n".to_owned();
-    for module in modules::in_order(&artifacts.modules(Kernel::New)?, &wanted, directory)? {
-        archive.add(&format!("{}.ko", module.name), &module.content);
-        init += &format!("insmod /{}.ko\n", module.name);
+    let mut init = "#!/bin/busybox sh\nset -e\n/bin/busybox --install -s /bin
+        mkdir -p /dev /system; mount -t devtmpfs dev /dev\n"
+        .to_owned();
+    if kernel == Kernel::UserMode {
+        archive.add("modules.tar", &fs::read(artifacts.kernel(kernel)?.with_file_name("modules.tar"))?);
+        init += "mount -t ext4 /dev/ubda /system; sed -i s/vda/ubda/ /system/etc/fstab
+            tar -xf /modules.tar -C /system/usr/lib
+            mkdir -p /system/host; mount -r -t hostfs none /system/host
+            ip link set vec0 name eth1\n";
+    } else {
+        let wanted = ["virtio_pci", "virtio_blk", "virtio_net", "ext4"];
+        for module in modules::in_order(&artifacts.modules(kernel)?, &wanted, directory)? {
+            archive.add(&format!("{}.ko", module.name), &module.content);
+            init += &format!("insmod /{}.ko\n", module.name);
+        }
+        init += "mount -t ext4 /dev/vda /system\n";
     }
     init += &format!(
-        "mkdir -p /dev /system; mount -t devtmpfs dev /dev; mount -t ext4 /dev/vda /system
-        ip addr add {address}/24 dev eth1; ip link set eth1 up; ip route add default via {gateway}
+        "ip addr add {address}/24 dev eth1; ip link set eth1 up; ip route add default via {gateway}
         mkdir -p /system/root/.ssh; echo '{root_key}' >/system/root/.ssh/authorized_keys
         exec switch_root /system /sbin/init\n"
     );
     archive.add("init", init.as_bytes());
     archive.add("bin/busybox", &fs::read(artifacts.busybox())?);
-    Ok(fs::write(initrd_path(directory, Kernel::New), archive.finish())?)
+    Ok(fs::write(initrd_path(directory, kernel), archive.finish())?)
 }

@@ -1,4 +1,4 @@
-//! A virtual machine: a QEMU process with software emulation.
+//! A virtual machine: a QEMU process with software emulation, or [User-Mode Linux](user_mode).
 //!
 //! `eth0` is a user-mode network to the host, which has the address 10.0.2.2 and forwards some ports to the
 //! guest. `eth1` is a network with the other machines ([`Link`]). [`start`](Machine::start)
@@ -18,6 +18,7 @@ use tokio::time::sleep;
 
 use super::artifacts::{Artifacts, Kernel};
 use super::clock::COUNTER_KHZ;
+use super::user_mode;
 
 /// Interval of checks whether a machine is on.
 const POLL_MS: u64 = 100;
@@ -76,12 +77,13 @@ pub(super) struct Machine {
     artifacts: Artifacts,
     settings: MachineSettings,
     child: Option<Child>,
+    has_precedence: bool,
 }
 
 impl Machine {
     /// A machine that is switched off.
     pub(super) fn new(artifacts: &Artifacts, settings: MachineSettings) -> Self {
-        Self { artifacts: artifacts.clone(), settings, child: None }
+        Self { artifacts: artifacts.clone(), settings, child: None, has_precedence: false }
     }
 
     /// The output on the serial console, from all boots.
@@ -90,7 +92,7 @@ impl Machine {
         String::from_utf8_lossy(&bytes).replace('\r', "")
     }
 
-    /// QEMU's own output.
+    /// QEMU's own output, or the console of User-Mode Linux.
     pub(super) fn qemu_log(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.qemu_log_path()).unwrap_or_default()).into_owned()
     }
@@ -111,11 +113,18 @@ impl Machine {
         let log = OpenOptions::new().create(true).append(true).open(self.qemu_log_path());
         let log = log.context("cannot open QEMU's log")?;
         let [first, rest @ ..] = WITH_PARENT;
-        let child = Command::new(first)
-            .args(rest)
-            .arg(self.artifacts.qemu())
-            .args(self.arguments()?)
-            .env("LD_LIBRARY_PATH", self.artifacts.libraries())
+        let mut command = Command::new(first);
+        command.args(rest);
+        if self.has_precedence {
+            command.args(["nice", "--adjustment=-10"]);
+        }
+        if self.settings.kernel == Kernel::UserMode {
+            user_mode::append_to(&mut command, &self.artifacts, &self.settings)?;
+        } else {
+            command.arg(self.artifacts.qemu()).args(self.arguments()?);
+            command.env("LD_LIBRARY_PATH", self.artifacts.libraries());
+        }
+        let child = command
             .stdin(Stdio::null())
             .stdout(log.try_clone().context("cannot open QEMU's log")?)
             .stderr(log)
@@ -187,6 +196,11 @@ impl Machine {
         }
         arguments.extend(settings.more_arguments.iter().cloned());
         Ok(arguments)
+    }
+
+    /// From the next start on, the machine gets the processor before the others.
+    pub(super) fn give_precedence(&mut self) {
+        self.has_precedence = true;
     }
 
     /// From the next start on.

@@ -12,6 +12,7 @@
 //! - [`firmware`]: the guest that migrates, and its QEMU
 //! - `directory`: the lab's directory, used by one lab at a time
 //! - `machine`, `clock`: QEMU
+//! - `user_mode`: User-Mode Linux in place of QEMU
 //! - `machines`: creates the machines of a lab
 //! - `target`: the two kinds of appliance
 //! - `second_server`, `pair`: more Linux servers, for single cases
@@ -43,6 +44,7 @@ mod pair;
 pub mod protocol;
 mod second_server;
 mod target;
+mod user_mode;
 pub mod volatile_disk;
 
 pub use artifacts::{Artifacts, Kernel};
