@@ -50,7 +50,7 @@ impl<P: Platform> Recovery<P> {
         let present =
             if apply { self.state_for_takeover(deadline).await? } else { self.state(deadline).await? };
         let allowed = match refuse_if_in_use(&present)
-            .and_then(|()| check_version(needed_version, present.cluster_version()))
+            .and_then(|()| refuse_if_too_old(needed_version, present.cluster_version()))
         {
             Ok(()) => self.check_pools(&backup.header, &used).await,
             refused => refused,
@@ -138,7 +138,7 @@ fn rehearse(file: Vec<u8>) -> Result<Rehearsed, String> {
 }
 
 /// The version cannot rise during a restore, so a piece that needs a higher one would leave the restore unfinished for good.
-fn check_version(needed: u32, current: u32) -> Result<(), Status> {
+fn refuse_if_too_old(needed: u32, current: u32) -> Result<(), Status> {
     // Only a dry run gets here before a new cluster has its version.
     if needed <= current || current == FIRST_VERSION {
         return Ok(());
@@ -249,9 +249,9 @@ mod tests {
             lost.apply(Entry { at: LedgerTime(0), command }).into_result().unwrap();
         }
         let needed = rehearse(encode(&lost, String::new()).unwrap()).unwrap().needed_version;
-        check_version(needed, version).unwrap();
+        refuse_if_too_old(needed, version).unwrap();
         assert!(
-            check_version(needed, version - 1).unwrap_err().message().contains("upgrade all controllers")
+            refuse_if_too_old(needed, version - 1).unwrap_err().message().contains("upgrade all controllers")
         );
     }
 }
