@@ -14,37 +14,45 @@ use crate::platform::{Observe, Platform};
 use crate::reaper::{Evidence, KubeVirt, NodeStatus, Side};
 use crate::sessions::{NodeSessions, Observation};
 
-/// The maximum age of Kubernetes objects that count as evidence. After that they are listed again.
+/// The maximum age of Kubernetes objects that count as evidence.
 const MAX_KUBERNETES_AGE: Duration = Duration::from_secs(60);
+/// The next listing has to be complete before the last one is too old: any gap in the evidence restarts the reaper's wait.
+const LISTING_INTERVAL: Duration = Duration::from_secs(30);
 /// A migration that has not been looked up for this long is removed from the map.
 const MIGRATION_EXPIRY: Duration = Duration::from_secs(600);
 
 pub(crate) struct LeaderEvidence<P: Platform> {
     sessions: NodeSessions<P>,
     observer: P::Observer,
-    /// For each overdue migration: Kubernetes objects count as evidence if they were listed after this time.
-    listed_since: Mutex<BTreeMap<MigrationId, Instant>>,
+    listings: Mutex<Listings>,
+}
+
+/// When listings of Kubernetes objects were requested for each overdue migration.
+#[derive(Default)]
+struct Listings(BTreeMap<MigrationId, Requested>);
+
+struct Requested {
+    first: Instant,
+    last: Instant,
+}
+
+impl Listings {
+    /// Objects that were listed after the returned time are recent enough. Calls `refresh` if a new listing is due.
+    fn recent_since(&mut self, migration: MigrationId, now: Instant, refresh: impl FnOnce()) -> Instant {
+        let known = self.0.get(&migration);
+        let first = known.map_or(now, |requested| requested.first);
+        if known.is_none_or(|requested| now.duration_since(requested.last) >= LISTING_INTERVAL) {
+            self.0.retain(|_, requested| now.duration_since(requested.last) < MIGRATION_EXPIRY);
+            self.0.insert(migration, Requested { first, last: now });
+            refresh();
+        }
+        now - now.duration_since(first).min(MAX_KUBERNETES_AGE)
+    }
 }
 
 impl<P: Platform> LeaderEvidence<P> {
     pub(crate) fn new(sessions: NodeSessions<P>, observer: P::Observer) -> Self {
-        Self { sessions, observer, listed_since: Mutex::default() }
-    }
-
-    /// Objects that were listed after the returned time are recent enough. Starts a new list for the first
-    /// lookup of a migration, and after [`MAX_KUBERNETES_AGE`].
-    fn listed_since(&self, migration: MigrationId) -> Instant {
-        let mut listed = self.listed_since.lock();
-        let now = P::now();
-        if let Some(since) =
-            listed.get(&migration).filter(|since| now.duration_since(**since) < MAX_KUBERNETES_AGE)
-        {
-            return *since;
-        }
-        listed.retain(|_, since| now.duration_since(*since) < MIGRATION_EXPIRY);
-        listed.insert(migration, now);
-        self.observer.refresh();
-        now
+        Self { sessions, observer, listings: Mutex::default() }
     }
 }
 
@@ -63,7 +71,8 @@ impl<P: Platform> Evidence for LeaderEvidence<P> {
     }
 
     fn kubevirt(&self, volume: &VolumeId, migration: &Migration) -> KubeVirt {
-        let newer_than = self.listed_since(migration.id);
+        let newer_than =
+            self.listings.lock().recent_since(migration.id, P::now(), || self.observer.refresh());
         kubevirt_of(self.observer.migration(volume, migration, newer_than), &migration.source)
     }
 
@@ -113,6 +122,29 @@ fn kubevirt_of(answer: Answer<MigrationSeen>, source: &NodeId) -> KubeVirt {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_evidence_has_no_gap_while_listings_succeed_and_expires_when_they_fail() {
+        const LISTING_TAKES: Duration = Duration::from_secs(10);
+        const FAILS_FROM: u64 = 900;
+        let before_deadline = Instant::now();
+        let mut listings = Listings::default();
+        let mut listed = before_deadline;
+        let mut running: Option<Instant> = None;
+        for second in 1..1_000 {
+            let now = before_deadline + Duration::from_secs(second);
+            if second < FAILS_FROM {
+                listed = running.take_if(|begun| now >= *begun + LISTING_TAKES).unwrap_or(listed);
+            }
+            let counts = listed >= listings.recent_since(MigrationId(1), now, || running = Some(now));
+            if listed == before_deadline || now - listed > MAX_KUBERNETES_AGE {
+                assert!(!counts, "an old listing counts at {second} s");
+            }
+            if (LISTING_TAKES.as_secs() + 1..FAILS_FROM).contains(&second) {
+                assert!(counts, "the reaper's wait restarts at {second} s");
+            }
+        }
+    }
 
     #[test]
     fn the_reaper_waits_for_an_unread_vm() {
