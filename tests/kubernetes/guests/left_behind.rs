@@ -1,9 +1,11 @@
 //! The kubelet of a migration's target stops, so the disk stays attached to two nodes. A third node is refused. The migration is
-//! cancelled and the leader is killed. Kubernetes cannot detach the target, and the next leader reaps it.
+//! cancelled while Kubernetes' controller manager is frozen, so nothing detaches the target. The driver's leader is killed, and the
+//! next one reaps the target.
 
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
 use serde_json::json;
 
 use super::calls::{Attachments, Step};
@@ -39,6 +41,10 @@ pub(super) async fn run(cluster: &Cluster, site: &mut Site) -> Result<()> {
     let refusal = refuse_pod(cluster, VM, VM, SPARE_NODE, &[source, target]).await?;
     cluster.print(&format!("a pod on {SPARE_NODE} is refused: {refusal}"));
 
+    let manager =
+        cluster.control_plane.programs.iter().find(|program| program.name == "kube-controller-manager");
+    let manager = manager.context("no controller manager")?;
+    manager.signal(Signal::STOP)?;
     migration.cancel().await?;
     let replicas = Replicas::ready(cluster).await?;
     ensure!(holders(cluster, &volume)?.len() == 2, "the target was detached under the first leader");
@@ -55,6 +61,7 @@ pub(super) async fn run(cluster: &Cluster, site: &mut Site) -> Result<()> {
     ensure!(found == Outcomes { timeout: before.timeout + 1, ..before }, "{found:?} after {before:?}");
     cluster.print(&format!("the next leader has reaped {target} after {}", elapsed_since(begun)));
 
+    manager.signal(Signal::CONT)?;
     site.node(target)?.sh("systemctl start kubelet").await?;
     wait_until_ready(cluster, target).await?;
     cluster.detached(&volume, target).await?;
