@@ -14,9 +14,9 @@ use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 use state_machine::{
     AccessMode, AccessType, AppliancePath, AttachmentMode, BootId, ByteSize, Command, CutReason, Entry,
-    FsType, Generation, HostAddress, InLayout, LedgerTime, MigrationId, MkfsOptions, NodeId, NodeMoment, Nqn,
-    Observed, OffProof, Problem, ProblemKind, ReapDecision, Response, SnapshotContent, SnapshotId, Source,
-    State, VmiObservation, VolumeId, VolumeName, VolumeParameters,
+    FsType, Generation, HostAddress, InLayout, LedgerTime, MigratingVm, MigrationId, MkfsOptions, NodeId,
+    NodeMoment, Nqn, Observed, OffProof, Problem, ProblemKind, ReapDecision, Response, SnapshotContent,
+    SnapshotId, Source, State, VmResult, VmiObservation, VolumeId, VolumeName, VolumeParameters,
 };
 
 use crate::format::{MAX_ENTRY_BYTES, decode, encode};
@@ -416,6 +416,43 @@ fn commands_of_cluster_version_8() {
         "ed4f9f862ebf9c69e81398fba826686c930bd9b710cd86086551ba25d0f55aa5",
         "8b785a850954e885ee48f490d382e2f1b5cc367a5f9d44315b74fd91af1a6ca7",
     );
+}
+
+/// Leaves a reaped migration that awaits its result, one that was judged after its end, and a running one with a result.
+#[test]
+fn results_of_migrations_of_cluster_version_9() {
+    let target = NodeId::parse("n2").unwrap();
+    let migrate = |vmi: &str| {
+        let mut command = attach(&target);
+        let Command::Publish { observed, .. } = &mut command else { panic!("{command:?}") };
+        observed.migrating = Some(Box::new(MigratingVm {
+            namespace: "default".to_owned(),
+            vmi_uid: vmi.to_owned(),
+            migration_uid: "m".to_owned(),
+            arrival_uid: Some("a".to_owned()),
+        }));
+        command
+    };
+    let leave = || Command::unpublish(volume(), Some(target.clone()), false);
+    let judge = |id, result| Command::JudgeMigration { volume: volume(), migration: MigrationId(id), result };
+    let decision =
+        ReapDecision { stale: target.clone(), decided_by: "x".to_owned(), evidence: "y".to_owned() };
+
+    let mut commands = vec![Command::SetClusterVersion { version: 9 }];
+    commands.extend(ledger_commands().into_iter().take_while(|one| !matches!(one, Command::Publish { .. })));
+    commands.extend([attach(&node()), migrate("first")]);
+    commands.extend(vec![Command::Tick; 6]);
+    commands.extend([Command::Reap { volume: volume(), migration: MigrationId(1), decision }, leave()]);
+    commands.extend([migrate("second"), leave(), judge(2, VmResult::Stopped), migrate("third")]);
+    commands.extend([VmResult::Migrated, VmResult::Failed, VmResult::Unknown].map(|result| judge(3, result)));
+    let state = assert_hashes(
+        commands,
+        "e8180d0aafa7617e10cb2816625b041ae4471aed863d571224d18e32240ea403",
+        "0ab0d698e940879c5b7fa16122293fcfc6ca131675e66bb75ee5219b571f8511",
+    );
+    let ended = state.ended_migrations().iter().map(|ended| (ended.is_reaped, ended.awaited.is_some()));
+    assert_eq!(Vec::from_iter(ended), [(true, true), (false, false)]);
+    assert_eq!(state.volume(&volume()).unwrap().migration.as_ref().unwrap().result, Some(VmResult::Migrated));
 }
 
 /// Checks the hashes of the encoded log and of the state that it gives, and returns that state.
