@@ -19,10 +19,9 @@ const NOTABLE: Duration = Duration::from_millis(500);
 fn record(number: u64) -> Vec<u8> {
     // The agent is not optimized, and iterators over bytes would keep an emulated guest busy.
     let mut words = [[0; 8]; RECORD_BYTES / 8];
-    let mut value = number.wrapping_mul(RECORD_BYTES as u64);
-    for word in &mut words {
+    let first = number.wrapping_mul(RECORD_BYTES as u64);
+    for (word, value) in words.iter_mut().zip(first..) {
         *word = value.to_le_bytes();
-        value += 1;
     }
     words.as_flattened().to_vec()
 }
