@@ -11,13 +11,11 @@ use state_machine::{Migration, MigrationId, NodeId, State, VolumeId};
 use tokio::sync::watch;
 
 use crate::platform::{Observe, Platform};
-use crate::reaper::{Evidence, KubeVirt, NodeStatus, Side};
+use crate::reaper::{Evidence, KubeVirt, Listed, NodeStatus, Side};
 use crate::sessions::{NodeSessions, Observation};
 
-/// The maximum age of Kubernetes objects that count as evidence.
+/// The maximum age of the listing that confirms a reaping, and the time between two listings while migrations are overdue.
 const MAX_KUBERNETES_AGE: Duration = Duration::from_secs(60);
-/// The next listing has to be complete before the last one is too old: any gap in the evidence restarts the reaper's wait.
-const LISTING_INTERVAL: Duration = Duration::from_secs(30);
 /// A migration that has not been looked up for this long is removed from the map.
 const MIGRATION_EXPIRY: Duration = Duration::from_secs(600);
 
@@ -27,26 +25,39 @@ pub(crate) struct LeaderEvidence<P: Platform> {
     listings: Mutex<Listings>,
 }
 
-/// When listings of Kubernetes objects were requested for each overdue migration.
+/// Schedules the listings of KubeVirt's objects. All overdue migrations share them, because a listing interrupts the watch.
 #[derive(Default)]
-struct Listings(BTreeMap<MigrationId, Requested>);
+struct Listings {
+    requested: Option<Instant>,
+    lookups: BTreeMap<MigrationId, Lookups>,
+}
 
-struct Requested {
+struct Lookups {
     first: Instant,
     last: Instant,
 }
 
 impl Listings {
-    /// Objects that were listed after the returned time are recent enough. Calls `refresh` if a new listing is due.
-    fn recent_since(&mut self, migration: MigrationId, now: Instant, refresh: impl FnOnce()) -> Instant {
-        let known = self.0.get(&migration);
-        let first = known.map_or(now, |requested| requested.first);
-        if known.is_none_or(|requested| now.duration_since(requested.last) >= LISTING_INTERVAL) {
-            self.0.retain(|_, requested| now.duration_since(requested.last) < MIGRATION_EXPIRY);
-            self.0.insert(migration, Requested { first, last: now });
+    /// The earliest start of a listing that counts. Calls `refresh` if a new listing is due.
+    fn oldest(
+        &mut self,
+        migration: MigrationId,
+        listed: Listed,
+        now: Instant,
+        refresh: impl FnOnce(),
+    ) -> Instant {
+        let known = self.lookups.get(&migration).map(|lookups| lookups.first);
+        let first = known.unwrap_or(now);
+        self.lookups.insert(migration, Lookups { first, last: now });
+        if known.is_none() || self.requested.is_none_or(|at| now.duration_since(at) >= MAX_KUBERNETES_AGE) {
+            self.lookups.retain(|_, lookups| now.duration_since(lookups.last) < MIGRATION_EXPIRY);
+            self.requested = Some(now);
             refresh();
         }
-        now - now.duration_since(first).min(MAX_KUBERNETES_AGE)
+        match listed {
+            Listed::AfterDeadline => first,
+            Listed::Recently => now - now.duration_since(first).min(MAX_KUBERNETES_AGE),
+        }
     }
 }
 
@@ -70,9 +81,9 @@ impl<P: Platform> Evidence for LeaderEvidence<P> {
         Some(self.sessions.now().saturating_sub(since))
     }
 
-    fn kubevirt(&self, volume: &VolumeId, migration: &Migration) -> KubeVirt {
+    fn kubevirt(&self, volume: &VolumeId, migration: &Migration, listed: Listed) -> KubeVirt {
         let newer_than =
-            self.listings.lock().recent_since(migration.id, P::now(), || self.observer.refresh());
+            self.listings.lock().oldest(migration.id, listed, P::now(), || self.observer.refresh());
         kubevirt_of(self.observer.migration(volume, migration, newer_than), &migration.source)
     }
 
@@ -124,26 +135,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_evidence_has_no_gap_while_listings_succeed_and_expires_when_they_fail() {
-        const LISTING_TAKES: Duration = Duration::from_secs(10);
+    fn slow_listings_leave_no_gap_in_the_wait_and_only_a_recent_one_confirms() {
         const FAILS_FROM: u64 = 900;
-        let before_deadline = Instant::now();
-        let mut listings = Listings::default();
-        let mut listed = before_deadline;
-        let mut running: Option<Instant> = None;
-        for second in 1..1_000 {
-            let now = before_deadline + Duration::from_secs(second);
-            if second < FAILS_FROM {
-                listed = running.take_if(|begun| now >= *begun + LISTING_TAKES).unwrap_or(listed);
-            }
-            let counts = listed >= listings.recent_since(MigrationId(1), now, || running = Some(now));
-            if listed == before_deadline || now - listed > MAX_KUBERNETES_AGE {
-                assert!(!counts, "an old listing counts at {second} s");
-            }
-            if (LISTING_TAKES.as_secs() + 1..FAILS_FROM).contains(&second) {
-                assert!(counts, "the reaper's wait restarts at {second} s");
+        for takes in [1, 10, 35, 55] {
+            let before_deadline = Instant::now();
+            let mut listings = Listings::default();
+            let mut listed = before_deadline;
+            let mut running: Option<Instant> = None;
+            let mut confirmed = 0;
+            for second in 1..1_000 {
+                let now = before_deadline + Duration::from_secs(second);
+                if second < FAILS_FROM {
+                    listed = running.take_if(|begun| (now - *begun).as_secs() >= takes).unwrap_or(listed);
+                }
+                let mut counts =
+                    |how| listed >= listings.oldest(MigrationId(1), how, now, || running = Some(now));
+                assert_eq!(counts(Listed::AfterDeadline), second > takes, "at {second} s");
+                if counts(Listed::Recently) {
+                    assert!(second > takes && now - listed <= MAX_KUBERNETES_AGE, "too old at {second} s");
+                    confirmed = second;
+                }
+                assert!(second >= FAILS_FROM || second - confirmed <= takes, "no confirmation at {second} s");
             }
         }
+    }
+
+    #[test]
+    fn overdue_migrations_share_their_listings() {
+        let (begun, mut listings, mut requests) = (Instant::now(), Listings::default(), 0);
+        for second in 1..=630 {
+            let now = begun + Duration::from_secs(second);
+            for id in 0..second.min(30) {
+                listings.oldest(MigrationId(id), Listed::AfterDeadline, now, || requests += 1);
+            }
+        }
+        assert_eq!(requests, 30 + 10, "one after each deadline, and then one each minute");
     }
 
     #[test]

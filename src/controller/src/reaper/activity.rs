@@ -8,7 +8,7 @@ use state_machine::{AttachmentPhase, Migration, NodeId, State, VolumeId};
 
 use super::View;
 use super::decide::{Facts, SideFacts, Verdict};
-use super::evidence::{Evidence, NodeStatus};
+use super::evidence::{Evidence, Listed, NodeStatus};
 use super::off::NodeFacts;
 use crate::sessions::{ConnectionState, SESSION_TIMEOUT};
 
@@ -141,10 +141,15 @@ impl<'a> NodeActivity<'a> {
         };
         Facts {
             migration: migration.clone(),
-            kubevirt: self.evidence.kubevirt(volume, migration),
+            kubevirt: self.evidence.kubevirt(volume, migration, Listed::AfterDeadline),
             source: side(&migration.source),
             target: side(&migration.target),
         }
+    }
+
+    /// Whether a recent listing of KubeVirt's objects agrees with the facts.
+    pub(super) fn is_confirmed(&self, volume: &VolumeId, facts: &Facts) -> bool {
+        self.evidence.kubevirt(volume, &facts.migration, Listed::Recently) == facts.kubevirt
     }
 
     /// Unknown, unless the node's last report answers `order`.

@@ -22,6 +22,15 @@ pub(crate) enum NodeStatus {
     Missing,
 }
 
+/// When KubeVirt's objects must have been listed. A watch alone can fall behind unnoticed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Listed {
+    /// Enough to count the time for which a side is stale. It has no gaps between two listings.
+    AfterDeadline,
+    /// Needed to reap the side.
+    Recently,
+}
+
 /// The source of evidence. All methods answer at once from memory, while the ledger's lock is held. Outdated
 /// or lost information is unknown, never absent, and nothing is carried over from an earlier leader.
 pub(crate) trait Evidence: Send + Sync + 'static {
@@ -37,7 +46,7 @@ pub(crate) trait Evidence: Send + Sync + 'static {
 
     /// The state of this migration in KubeVirt. Unknown while a watch is lost, except that an ended migration
     /// stays ended.
-    fn kubevirt(&self, volume: &VolumeId, migration: &Migration) -> KubeVirt;
+    fn kubevirt(&self, volume: &VolumeId, migration: &Migration, listed: Listed) -> KubeVirt;
 
     fn standing(&self, node: &NodeId) -> NodeStatus;
 

@@ -32,7 +32,7 @@ use state_machine::{
 use activity::{MessageCounts, NodeActivity};
 pub(crate) use decide::{KubeVirt, Side};
 use decide::{Verdict, decide};
-pub(crate) use evidence::{Evidence, NodeStatus};
+pub(crate) use evidence::{Evidence, Listed, NodeStatus};
 use off::OffVerdict;
 use overdue::{OverdueMigration, ReportState};
 pub(crate) use shell::Shell;
@@ -286,6 +286,13 @@ impl Reaper {
                         decision.stale,
                         self.reap_after.as_secs(),
                         decision.evidence
+                    );
+                    overdue.report_state.report(self.term, about, why, false)
+                }
+                Verdict::Reap { decision, .. } if !activity.is_confirmed(volume, &facts) => {
+                    let why = format!(
+                        "node {} will be detached once the API server has listed KubeVirt's objects again: {}",
+                        decision.stale, decision.evidence
                     );
                     overdue.report_state.report(self.term, about, why, false)
                 }

@@ -12,7 +12,7 @@ use state_machine::{
 use tokio::sync::watch;
 
 use super::decide::KubeVirt;
-use super::evidence::{Evidence, NodeStatus};
+use super::evidence::{Evidence, Listed, NodeStatus};
 use crate::sessions::{ConnectionState, Observation, SESSION_TIMEOUT, Usage};
 
 /// How long a side has to be stale before it is reaped.
@@ -169,6 +169,7 @@ pub(super) struct FakeEvidence {
     pub(super) connections: BTreeMap<(VolumeId, NodeId), Observation>,
     pub(super) reported_at: BTreeMap<NodeId, Duration>,
     pub(super) kubevirt: BTreeMap<VolumeId, KubeVirt>,
+    pub(super) is_listing_old: bool,
     pub(super) standing: BTreeMap<NodeId, NodeStatus>,
     /// The number of the last request for reports.
     pub(super) last_order: AtomicU64,
@@ -207,7 +208,10 @@ impl Evidence for FakeEvidence {
         Some(self.now.saturating_sub(self.listening_since))
     }
 
-    fn kubevirt(&self, volume: &VolumeId, _migration: &Migration) -> KubeVirt {
+    fn kubevirt(&self, volume: &VolumeId, _migration: &Migration, listed: Listed) -> KubeVirt {
+        if self.is_listing_old && listed == Listed::Recently {
+            return KubeVirt::Awaited { why: "too old".to_owned() };
+        }
         let unknown = || KubeVirt::Unknown { why: "no Kubernetes".to_owned() };
         self.kubevirt.get(volume).cloned().unwrap_or_else(unknown)
     }

@@ -40,3 +40,18 @@ fn the_stale_time_restarts_after_any_interruption() {
     story.pass_reporting(3, &in_use(), &IDLE);
     assert_eq!(story.reaped(), ["b"]);
 }
+
+#[test]
+fn an_old_listing_delays_the_reaping_and_does_not_restart_the_stale_time() {
+    let mut story = Story::overdue();
+    story
+        .evidence
+        .kubevirt
+        .insert(volume(0), KubeVirt::Ended { lost: Side::Target, how: "failed".to_owned() });
+    story.evidence.is_listing_old = true;
+    story.pass_reporting(3 * REAP_AFTER.as_secs(), &in_use(), &IDLE);
+    assert_eq!(story.accepted, []);
+    story.evidence.is_listing_old = false;
+    story.pass_reporting(2, &in_use(), &IDLE);
+    assert_eq!(story.reaped(), ["b"]);
+}
