@@ -48,9 +48,9 @@ pub enum EventReason {
     MigrationStarted,
     /// A migration exceeded its timeout.
     MigrationOverdue,
-    /// The source node was detached.
+    /// A migration's outcome is `success`.
     MigrationCompleted,
-    /// The target node was detached, or either node was force-detached.
+    /// A migration's outcome is `failed` or `timeout`.
     MigrationFailed,
     /// A publish was refused because the volume is attached elsewhere.
     AttachmentConflict,

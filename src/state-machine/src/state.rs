@@ -277,9 +277,11 @@ impl State {
 
     pub(crate) fn record_ended(&mut self, migration: EndedMigration) {
         self.count_outcome(migration.outcome);
-        self.ended_migrations.push_back(migration);
-        while self.ended_migrations.len() > ENDED_MIGRATIONS_KEPT {
-            self.ended_migrations.pop_front();
+        while self.ended_migrations.len() >= ENDED_MIGRATIONS_KEPT {
+            // One that awaits its result has no count and no event yet.
+            let judged = self.ended_migrations.iter().position(|ended| ended.awaited.is_none());
+            self.ended_migrations.remove(judged.unwrap_or(0));
         }
+        self.ended_migrations.push_back(migration);
     }
 }

@@ -90,8 +90,9 @@ impl Index {
             return Ok(None);
         }
         check_age()?;
-        // A restored ledger can ask long after the VM has moved on.
-        let is_forgotten = phase.is_none() && state.is_some_and(|state| state.uid != vm.migration_uid);
+        // The VM may have moved on without this volume. A failed attempt that the VMI still reports has moved nothing.
+        let is_forgotten =
+            phase.is_none() && state.is_some_and(|state| state.uid != vm.migration_uid && state.succeeded());
         Ok(Some(if is_forgotten { VmResult::Unknown } else { VmResult::Failed }))
     }
 }

@@ -208,6 +208,32 @@ mod tests {
     }
 
     #[test]
+    fn an_awaited_outcome_outlasts_later_migrations() {
+        let mut ledger = migrating();
+        ledger.unpublish("b");
+        for _ in 0..ENDED_MIGRATIONS_KEPT {
+            ledger.grant("c", BLOCK_RWX);
+            ledger.unpublish("c");
+        }
+        ledger.apply(judge(VmResult::Migrated));
+        assert_eq!(ledger.state.ended_migrations().len(), ENDED_MIGRATIONS_KEPT);
+        assert_eq!(ledger.state.migrations_ended(Success), 1);
+    }
+
+    #[test]
+    fn a_restored_migration_takes_no_later_result() {
+        let mut ledger = Ledger::of_new_version();
+        let restore =
+            |piece, volumes| Command::Restore { backup: "b".to_owned(), piece: Box::new(piece), volumes };
+        for piece in migrating().state.pieces(|_| true) {
+            ledger.apply(restore(piece, None));
+        }
+        assert_eq!(ledger.apply(restore(State::default(), Some(1))), Response::Done);
+        ledger.apply(judge(VmResult::Migrated));
+        assert_eq!(ledger.volume().migration.as_ref().unwrap().result, Some(VmResult::Unknown));
+    }
+
+    #[test]
     fn an_outcome_by_kubevirt_needs_version_9_also_in_a_backup() {
         let publish = Command::publish(volume(V), node("b"), BLOCK_RWX, seen("vmi", "m1", "m0"), None);
         assert_eq!((publish.since_version(), judge(VmResult::Failed).since_version()), (9, 9));

@@ -3,7 +3,7 @@
 
 use crate::history::Fact;
 use crate::ids::VolumeId;
-use crate::migration::MigrationPhase;
+use crate::migration::{MigrationPhase, VmResult};
 use crate::observed::truncate;
 use crate::response::{Refusal, Response};
 use crate::state::{Node, RestoreProgress, State};
@@ -84,6 +84,10 @@ impl State {
                 kind: ProblemKind::Restoring,
                 message: "the backup caught this publish; it goes on when Kubernetes repeats it".to_owned(),
             });
+        }
+        if let Some(running) = volume.migration.as_mut().filter(|running| running.vm.is_some()) {
+            // KubeVirt's objects may show any later migration by now.
+            running.result.get_or_insert(VmResult::Unknown);
         }
         let active = volume.migration.as_deref().filter(|running| running.phase == MigrationPhase::Active);
         self.deadlines.extend(active.map(|running| (running.deadline, id.clone())));
