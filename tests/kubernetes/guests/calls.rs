@@ -91,19 +91,34 @@ fn step_of(line: &str, volume: &str) -> Option<(String, Step)> {
 pub(super) fn on_node(cluster: &Cluster, node: &str, methods: [&str; 2], since: Instant) -> Result<Duration> {
     let pod = cluster.plugin_pod(node)?;
     let log = cluster.in_release(&["logs", &pod, &format!("--since={}s", since.elapsed().as_secs() + 1)])?;
-    let lines: Vec<Value> = log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-    let end_of =
-        |call: &Value| anyhow::Ok(call["timestamp"].as_str().context("no time")?.parse::<Timestamp>()?);
     let mut sum = Duration::ZERO;
     for method in methods {
-        let path = format!("/csi.v1.Node/{method}");
-        let calls = Vec::from_iter(lines.iter().filter(|line| line["method"] == path));
+        let calls = calls_in(&log, &format!("/csi.v1.Node/{method}"));
         let success = calls.iter().find(|call| call["code"] == "Ok");
         let success = success.with_context(|| format!("{pod} logs no success of {method}"))?;
         let first_ms = calls[0]["duration_ms"].as_f64().context("no duration")?;
-        let retries = end_of(success)?.duration_since(end_of(calls[0])?);
+        let retries = end_of(success)?.duration_since(end_of(&calls[0])?);
         ensure!(!retries.is_negative(), "the clock of {node} went back");
         sum += Duration::from_secs_f64(first_ms / 1_000.0) + retries.unsigned_abs();
     }
     Ok(sum)
+}
+
+/// Whether a controller has answered a call with success after this time. The controllers have the test's clock.
+pub(super) fn has_succeeded_since(cluster: &Cluster, method: &str, since: Timestamp) -> Result<bool> {
+    let pods = "--selector=app.kubernetes.io/component=controller";
+    // The killed one may have no log at this moment.
+    let log =
+        cluster.in_release(&["logs", pods, "--container=controller", "--tail=200", "--ignore-errors"])?;
+    let calls = calls_in(&log, &format!("/csi.v1.Controller/{method}"));
+    Ok(calls.iter().any(|call| call["code"] == "Ok" && end_of(call).is_ok_and(|end| end > since)))
+}
+
+fn calls_in(log: &str, path: &str) -> Vec<Value> {
+    let lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    lines.filter(|line| line["method"] == path).collect()
+}
+
+fn end_of(call: &Value) -> Result<Timestamp> {
+    Ok(call["timestamp"].as_str().context("no time")?.parse()?)
 }

@@ -1,10 +1,10 @@
-//! Shows that the checks of the other scenarios can fail: the server loses acknowledged writes, and then an I/O error pauses the
-//! guest. The VM is of no use afterwards.
+//! Shows that the checks of the other scenarios can fail: a write hangs, the server loses acknowledged writes, and an I/O error
+//! pauses the guest. The VM is of no use afterwards.
 
 use anyhow::{Result, bail, ensure};
 
 use super::site::Site;
-use super::vm::{ROOT, Vm};
+use super::vm::{ROOT, STALL, Vm};
 use crate::cluster::Cluster;
 
 const OLD_COPY: &str = "/srv/rds-csi/old-copy";
@@ -12,6 +12,14 @@ const OLD_COPY: &str = "/srv/rds-csi/old-copy";
 pub(super) async fn run(cluster: &Cluster, site: &mut Site) -> Result<()> {
     let vm = Vm::writing(cluster).await?;
     let server = &site.system.server;
+    let seconds = STALL.as_secs() + 5;
+    server
+        .sh(&format!("fsfreeze --freeze /srv/rds-csi; sleep {seconds}; fsfreeze --unfreeze /srv/rds-csi"))
+        .await?;
+    vm.progress(&[ROOT]).await?;
+    let complaint = expect_failure(vm.expect_no_stall().await, "a write hung")?;
+    cluster.print(&format!("a stall is noticed: {complaint}"));
+
     let file = format!("/srv/rds-csi/volumes/{}.img", cluster.volume_of(&vm.claim().await?)?);
     server.sh(&format!("cp --reflink {file} {OLD_COPY}")).await?;
     let acknowledged = vm.progress(&[ROOT]).await?;

@@ -155,5 +155,6 @@ async fn unplug(vm: &Vm<'_>, disks: &[&str]) -> Result<()> {
 
 async fn delete(vm: &Vm<'_>, disks: &[&str]) -> Result<()> {
     vm.cluster.in_namespace(&[&["delete", "dv", WAIT], disks].concat())?;
+    vm.expect_no_stall().await?;
     vm.verify(&[ROOT]).await
 }

@@ -1,6 +1,6 @@
 //! The kubelet of a migration's target stops, so the disk stays attached to two nodes. A third node is refused. The migration is
 //! cancelled while Kubernetes' controller manager is frozen, so nothing detaches the target. The driver's leader is killed, and the
-//! next one reaps the target.
+//! next one reaps the target, which was exported but has never connected.
 
 use std::time::Instant;
 
@@ -47,7 +47,9 @@ pub(super) async fn run(cluster: &Cluster, site: &mut Site) -> Result<()> {
     manager.signal(Signal::STOP)?;
     migration.cancel().await?;
     let replicas = Replicas::ready(cluster).await?;
-    ensure!(holders(cluster, &volume)?.len() == 2, "the target was detached under the first leader");
+    let latest = || anyhow::Ok(cluster.ctl(&["migrations"], None)?["migrations"][0].take());
+    let undecided = latest()?;
+    ensure!(undecided["phase"] == "Active" || undecided["phase"] == "Overdue", "too early: {undecided}");
     cluster.print(&format!("{} is killed as the leader", replicas.kill_leader().await?));
     let begun = Instant::now();
     let is_reaped = async || {
@@ -56,6 +58,8 @@ pub(super) async fn run(cluster: &Cluster, site: &mut Site) -> Result<()> {
         Ok(())
     };
     cluster.eventually_slowly("only the source has the disk", is_reaped).await?;
+    let reaped = latest()?;
+    ensure!(reaped["decided_by"].as_str().is_some_and(|by| by.ends_with("in KubeVirt")), "{reaped}");
     cluster.events(VM, &["MigrationOverdue", "MigrationFailed"]).await?;
     let found = outcomes(cluster).await?;
     ensure!(found == Outcomes { timeout: before.timeout + 1, ..before }, "{found:?} after {before:?}");

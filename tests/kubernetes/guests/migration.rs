@@ -4,13 +4,14 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use jiff::Timestamp;
 
 use super::calls::{self, Attachments, Step};
 use super::leader::Replicas;
 use super::site::other_than;
 use super::vm::{ROOT, Vm};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, path};
 
 const UNDISTURBED: usize = 2;
 const WITH_KILLS: usize = 10;
@@ -22,7 +23,7 @@ const MAX_REPEATS: usize = 10;
 enum Moment {
     /// Kubernetes has asked for the second attachment, and has no answer yet.
     BeforeSecondAttachment,
-    /// QEMU copies the guest.
+    /// KubeVirt reports that the guest is being copied.
     WithBothAttachments,
     DuringDetachment,
 }
@@ -30,7 +31,9 @@ enum Moment {
 const MOMENTS: [Moment; 3] =
     [Moment::BeforeSecondAttachment, Moment::WithBothAttachments, Moment::DuringDetachment];
 
+#[derive(Clone, Copy)]
 struct Times {
+    kill: Option<Moment>,
     /// From the creation of the migration to its success.
     migration: Duration,
     /// The part of that in which the target waited for the driver.
@@ -56,8 +59,13 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
         ensure!(repeats <= MAX_REPEATS, "the kills keep missing their moment");
     }
     vm.verify(&[ROOT]).await?;
+    vm.expect_no_stall().await?;
     cluster.print(&format!("without a kill: {}", summary(&undisturbed)));
     cluster.print(&format!("with a killed leader: {}", summary(&with_kills)));
+    for moment in MOMENTS {
+        let some = Vec::from_iter(with_kills.iter().copied().filter(|times| times.kill == Some(moment)));
+        cluster.print(&format!("of those, {moment:?}: {}", summary(&some)));
+    }
     expect_only_successes(&vm, before, u64::try_from(UNDISTURBED + WITH_KILLS + repeats)?).await
 }
 
@@ -74,29 +82,25 @@ async fn migrate(vm: &Vm<'_>, kill: Option<Moment>) -> Result<Option<Times>> {
     let migration = vm.start_migration().await?;
     let disturb = async {
         let Some(moment) = kill else { return Ok(true) };
-        let (node, next_step) = match moment {
-            Moment::BeforeSecondAttachment => {
-                time_of(target, Step::Attaching).await?;
-                (target, Step::Attached)
-            }
-            Moment::WithBothAttachments => {
-                migration.reaches(&["Running", "Succeeded"]).await?;
-                (source.as_str(), Step::Detaching)
-            }
-            Moment::DuringDetachment => {
-                time_of(source, Step::Detaching).await?;
-                (source.as_str(), Step::Detached)
-            }
-        };
+        match moment {
+            Moment::BeforeSecondAttachment => time_of(target, Step::Attaching).await.map(drop)?,
+            Moment::WithBothAttachments => migration.reaches(&["Running", "Succeeded"]).await?,
+            Moment::DuringDetachment => time_of(source, Step::Detaching).await.map(drop)?,
+        }
         let leader = replicas.kill_leader().await?;
-        let killed = Instant::now();
+        let killed = Timestamp::now();
         cluster.print(&format!("{moment:?}: {leader} is killed as the leader"));
-        anyhow::Ok(killed < time_of(node, next_step).await?)
+        let (node, step, method) = match moment {
+            Moment::BeforeSecondAttachment => (target, Step::Attached, "ControllerPublishVolume"),
+            Moment::WithBothAttachments => return migration.is_running().await,
+            Moment::DuringDetachment => (source.as_str(), Step::Detached, "ControllerUnpublishVolume"),
+        };
+        time_of(node, step).await?;
+        calls::has_succeeded_since(cluster, method, killed)
     };
     let succeed = async { migration.reaches(&["Succeeded"]).await.map(|()| begun.elapsed()) };
     let (was_in_time, duration) = tokio::try_join!(disturb, succeed)?;
-    vm.progress(&[ROOT]).await?;
-    vm.has_left(source, begun).await?;
+    tokio::try_join!(vm.has_left(source, begun), vm.progress(&[ROOT]))?;
     vm.expect_never_paused()?;
 
     let attach = time_of(target, Step::Attached).await? - time_of(target, Step::Attaching).await?;
@@ -111,7 +115,7 @@ async fn migrate(vm: &Vm<'_>, kill: Option<Moment>) -> Result<Option<Times>> {
         cluster.print("the kill was too late, so this migration does not count");
         return Ok(None);
     }
-    Ok(Some(Times { migration: duration, arrival: attach + stage, departure: unstage + detach }))
+    Ok(Some(Times { kill, migration: duration, arrival: attach + stage, departure: unstage + detach }))
 }
 
 fn summary(all: &[Times]) -> String {
@@ -159,8 +163,17 @@ async fn expect_only_successes(vm: &Vm<'_>, before: Outcomes, migrations: u64) -
         Ok(())
     };
     cluster.eventually("the driver has each result", agrees).await?;
-    cluster.events(&vm.claim().await?, &["MigrationStarted", "MigrationCompleted"]).await?;
-    let failures = cluster.in_namespace(&["get", "events", "--field-selector=reason=MigrationFailed"])?;
-    ensure!(failures.is_empty(), "{failures}");
-    Ok(())
+    let claim = cluster.api.get(&format!("{}/{}", path("persistentvolumeclaims"), vm.claim().await?)).await?;
+    let uid = claim["metadata"]["uid"].as_str().context("a claim without a UID")?;
+    let selected = format!("{}?fieldSelector=involvedObject.uid={uid}", path("events"));
+    let has_events = async || {
+        for (reason, count) in
+            [("MigrationStarted", migrations), ("MigrationCompleted", migrations), ("MigrationFailed", 0)]
+        {
+            let events = cluster.api.list(&format!("{selected},reason={reason}")).await?;
+            ensure!(events.len() as u64 == count, "{} times {reason}, not {count}", events.len());
+        }
+        Ok(())
+    };
+    cluster.eventually("each migration has its events, once", has_events).await
 }

@@ -23,6 +23,8 @@ pub(crate) const ROOT: &str = "root";
 const MEMORY: &str = "256Mi";
 /// Time limit of one attempt to reach a guest that may not have a network yet.
 const GREETING: Duration = Duration::from_secs(5);
+/// After this time, Linux aborts a request to a SCSI disk.
+pub(super) const STALL: Duration = Duration::from_secs(30);
 
 /// How a VM differs from the example.
 #[derive(Default)]
@@ -174,6 +176,16 @@ impl<'a> Vm<'a> {
         Ok(())
     }
 
+    /// QEMU does not pause a guest whose write merely hangs. This looks at all writes since the writers' start.
+    pub(super) async fn expect_no_stall(&self) -> Result<()> {
+        let waits = self.sh("cat /run/*.log | grep ^waited | cut -d ' ' -f 3").await?;
+        let waits = waits.lines().map(str::parse).collect::<Result<Vec<u64>, _>>()?;
+        let Some(longest) = waits.into_iter().max().map(Duration::from_millis) else { return Ok(()) };
+        ensure!(longest < STALL, "a write hung for {longest:.1?}");
+        self.cluster.print(&format!("the guest's longest write took {longest:.1?}"));
+        Ok(())
+    }
+
     /// Calls an action of the VM, as `virtctl` does. Repeats it after a conflict with another one.
     pub(crate) async fn request(&self, action: &str, body: &Value) -> Result<()> {
         let path = format!(
@@ -243,6 +255,10 @@ impl Migration<'_> {
         let status = self.cluster.eventually(&format!("the migration is {phases:?}"), settled).await?;
         ensure!(status["phase"] != "Failed", "{status}");
         Ok(())
+    }
+
+    pub(super) async fn is_running(&self) -> Result<bool> {
+        Ok(self.cluster.api.get(&self.path).await?["status"]["phase"] == "Running")
     }
 
     pub(super) async fn cancel(self) -> Result<()> {
