@@ -100,7 +100,8 @@ async fn migrate(vm: &Vm<'_>, kill: Option<Moment>) -> Result<Option<Times>> {
     };
     let succeed = async { migration.reaches(&["Succeeded"]).await.map(|()| begun.elapsed()) };
     let (was_in_time, duration) = tokio::try_join!(disturb, succeed)?;
-    tokio::try_join!(vm.has_left(source, begun), vm.progress(&[ROOT]))?;
+    let ((), records) = tokio::try_join!(vm.has_left(source, begun), vm.acknowledged(&[ROOT]))?;
+    cluster.print(&format!("the guest has written {} records", records.iter().sum::<u64>()));
     vm.expect_never_paused()?;
 
     let attach = time_of(target, Step::Attached).await? - time_of(target, Step::Attaching).await?;

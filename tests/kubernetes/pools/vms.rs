@@ -1,6 +1,6 @@
 //! CDI clones a golden image into other pools, and KubeVirt moves the disk of a writing guest to another server.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -15,6 +15,7 @@ use crate::objects;
 const SIZE: &str = "1Gi";
 
 pub(super) async fn run(cluster: &mut Cluster, values: &Values) -> Result<()> {
+    cluster.retry_pause = Duration::from_secs(1);
     cluster.import(&[installation::begin(cluster)?])?;
     installation::complete(cluster, &NODES)?;
     // The chart now finds KubeVirt and CDI.
