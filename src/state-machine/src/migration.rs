@@ -112,7 +112,7 @@ pub enum MigrationOutcome {
     Success,
     /// The VM has not reached the target. Without a VM: the target was detached.
     Failed,
-    /// The reaper detached a stale side, and the VM is not known to have reached the target.
+    /// The reaper detached a stale side, and the VM, if there is one, has not reached the target.
     Timeout,
     /// KubeVirt has not reported a result. Such a migration is not counted.
     Unknown,

@@ -90,9 +90,11 @@ impl Index {
             return Ok(None);
         }
         check_age()?;
-        // The VM may have moved on without this volume. A failed attempt that the VMI still reports has moved nothing.
-        let is_forgotten =
-            phase.is_none() && state.is_some_and(|state| state.uid != vm.migration_uid && state.succeeded());
+        // The VM may have moved on without this volume. An earlier, failed attempt at the same target is no sign of that.
+        let is_forgotten = phase.is_none()
+            && state.is_some_and(|state| {
+                state.uid != vm.migration_uid && (state.succeeded() || state.target.as_ref() != Some(target))
+            });
         Ok(Some(if is_forgotten { VmResult::Unknown } else { VmResult::Failed }))
     }
 }

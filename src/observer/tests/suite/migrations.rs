@@ -320,6 +320,7 @@ fn the_result_of_a_migration_is_whether_its_vmi_has_reached_the_target() {
         ("long ago", deleted().state("later", "worker-c", a, "completed"), Some(Unknown), false, true),
         ("cancelled before the hand-off", deleted(), Some(Failed), false, true),
         ("a cancelled retry", deleted().state("earlier", a, b, "failed"), Some(Failed), false, true),
+        ("moved on", deleted().state("later", "worker-c", a, "failed"), Some(Unknown), false, true),
         ("died", dead(running().state(SECOND, a, b, "running")), Some(Stopped), true, false),
         ("restarted on the target", restarted(failed()), Some(Failed), true, true),
         ("all is deleted", restarted(deleted()), Some(Unknown), false, true),

@@ -95,7 +95,7 @@ impl EndedMigration {
             VmResult::Stopped => (MigrationOutcome::Failed, "the VM stopped during the migration"),
             VmResult::Unknown => (MigrationOutcome::Unknown, "KubeVirt has no result"),
         };
-        let is_timeout = self.is_reaped && result != VmResult::Migrated;
+        let is_timeout = self.is_reaped && outcome == MigrationOutcome::Failed;
         self.outcome = if is_timeout { MigrationOutcome::Timeout } else { outcome };
         self.evidence = truncate(format!("{text}; {}", self.evidence));
         self.awaited = None;
@@ -171,7 +171,7 @@ mod tests {
             (VmResult::Migrated, Success, Success),
             (VmResult::Failed, Failed, Timeout),
             (VmResult::Stopped, Failed, Timeout),
-            (VmResult::Unknown, Unknown, Timeout),
+            (VmResult::Unknown, Unknown, Unknown),
         ];
         for (result, unpublished, reaped) in rows {
             for (side, is_reaped) in [("a", false), ("b", false), ("a", true), ("b", true)] {
