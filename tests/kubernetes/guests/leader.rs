@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::cluster::{Cluster, NODES};
-use crate::driver::RELEASE;
+use crate::driver::{NAME, RELEASE};
 
 const METRICS_PORT: u16 = 9809;
 const LEADS: &str = r#"rds_csi_raft{fact="leader"} 1"#;
@@ -43,6 +43,14 @@ impl<'a> Replicas<'a> {
         let (leader, _) = self.leader().await?;
         kill_process(leader.process, Signal::KILL)?;
         Ok(&leader.pod)
+    }
+
+    /// The pod whose attacher leads. If its controller is killed, the attacher's next call costs an election.
+    pub(super) async fn with_leading_attacher(&self) -> Result<String> {
+        let name = format!("external-attacher-leader-{}", NAME.replace('.', "-"));
+        let path = format!("/apis/coordination.k8s.io/v1/namespaces/{RELEASE}/leases/{name}");
+        let lease = self.cluster.api.get(&path).await?;
+        Ok(lease["spec"]["holderIdentity"].as_str().unwrap_or_default().to_owned())
     }
 
     /// The value of one of the leader's series.

@@ -73,6 +73,7 @@ pub(super) async fn run(cluster: &Cluster) -> Result<()> {
 async fn migrate(vm: &Vm<'_>, kill: Option<Moment>) -> Result<Option<Times>> {
     let cluster = vm.cluster;
     let replicas = Replicas::ready(cluster).await?;
+    let attacher = replicas.with_leading_attacher().await?;
     let source = &vm.node().await?;
     let target = other_than(source);
     let attachments = Attachments::watch(cluster, cluster.volume_of(&vm.claim().await?)?, source).await?;
@@ -89,7 +90,9 @@ async fn migrate(vm: &Vm<'_>, kill: Option<Moment>) -> Result<Option<Times>> {
         }
         let leader = replicas.kill_leader().await?;
         let killed = Timestamp::now();
-        cluster.print(&format!("{moment:?}: {leader} is killed as the leader"));
+        cluster.print(&format!(
+            "{moment:?}: {leader} is killed as the leader; the attacher of {attacher} leads"
+        ));
         let (node, step, method) = match moment {
             Moment::BeforeSecondAttachment => (target, Step::Attached, "ControllerPublishVolume"),
             Moment::WithBothAttachments => return migration.is_running().await,

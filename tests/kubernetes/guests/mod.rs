@@ -9,6 +9,7 @@ mod checks;
 pub(crate) mod data_volumes;
 mod deleted_namespace;
 mod growth;
+mod handler;
 mod hotplug;
 pub(crate) mod installation;
 mod leader;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tests::vm::Guest;
 use tests::vm::protocol::AGENT_PORT;
 
+use super::handler;
 use super::installation::disk_source;
 use crate::cluster::{COMMAND_S, Cluster, NAMESPACE, WAIT, elapsed_since, path};
 use crate::kubevirt::{collection, launcher, vmi_of};
@@ -225,7 +226,7 @@ impl<'a> Vm<'a> {
         ensure!(target != source, "the VM is still on {source}");
         self.cluster
             .print(&format!("the VM has moved from {source} to {target} in {}", elapsed_since(begun)));
-        Ok(())
+        handler::forget(self.cluster, self.name, source).await
     }
 
     pub(super) async fn start_migration(&self) -> Result<Migration<'a>> {
