@@ -549,3 +549,27 @@ fn uninstall_erases_only_the_named_disk_of_its_pool() -> Result<()> {
     let listed = format!("echo $DISK /srv/rds-csi xfs >/etc/fstab; {erase}; blkid -p $DISK");
     machine.expect(&listed, 0, &["destroy the pool on", "TYPE=\"xfs\""]).map(drop)
 }
+
+/// A pool on the disk, in the usual place, with a simulated target.
+const POOL: &str = r#"
+    server() { "$0" storage-server "$@"; }
+    settings=/etc/rds-csi/storage-server.toml; echo 'simulated_nvmet = "/run/target"' >$settings
+    mkfs.xfs -q -L rds-csi $DISK; mount --mkdir $DISK /srv/rds-csi; server init
+"#;
+
+#[test]
+fn invalid_settings_prevent_neither_the_guards_nor_a_stop() -> Result<()> {
+    let machine = Machine::new()?;
+    let broken = format!("{POOL} server restore; cp $settings valid; echo 'listen = [' >>$settings");
+    let guarded = "timeout 60 sh -c 'until [ -e /srv/rds-csi/.rds-csi/probe ]; do sleep .1; done' | server run --exit-with-parent || true
+        test -e /srv/rds-csi/.rds-csi/probe";
+    machine.expect(&format!("{broken}; {guarded}"), 0, &["using the last valid settings"])?;
+    let stopped = format!("{broken}; server stop || exit 9; test ! -e /run/target/ports/4420");
+    machine.expect(&format!("{stopped}; server restore"), 2, &["line 2"])?;
+    machine.expect(
+        &format!("{stopped}; cp valid $settings; server check"),
+        1,
+        &["are stopped", "not running"],
+    )?;
+    Ok(())
+}

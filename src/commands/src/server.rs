@@ -1,6 +1,7 @@
 //! `rds-csi storage-server`: the commands on a Linux machine that stores the volumes.
 
 mod instance;
+mod last_valid;
 mod logins;
 mod service;
 mod setup;
@@ -142,7 +143,7 @@ pub async fn run(arguments: ServerArguments) -> Result<(), Failure> {
         Command::Activate => Ok(setup::activate()?),
         Command::Login => service::login(&instance, &path).await,
         Command::Configured(action) => {
-            let config = read(&instance, &path).map_err(Failure::Usage)?;
+            let config = action.settings(&instance, &path).map_err(Failure::Usage)?;
             Ok(action.run(&instance, config, path).await?)
         }
     }
@@ -175,6 +176,23 @@ fn parse(text: &str) -> Result<ServerConfig, Vec<String>> {
 }
 
 impl Action {
+    /// Invalid settings do not stop an action that guards or ends exports.
+    fn settings(&self, instance: &Instance, path: &Path) -> Result<ServerConfig, Vec<String>> {
+        let mistakes = match read(instance, path) {
+            Err(mistakes) if path == instance.settings() => mistakes,
+            result => return result,
+        };
+        let Some(last) = last_valid::read(instance) else { return Err(mistakes) };
+        let ends_exports = matches!(self, Self::Stop | Self::Cut { .. } | Self::CutAll { .. });
+        let guards_exports =
+            matches!(self, Self::Run { .. } | Self::Pair) && storage_server::is_serving(&last);
+        if !ends_exports && !guards_exports {
+            return Err(mistakes);
+        }
+        eprintln!("warning: {}; using the last valid settings", mistakes.join("; "));
+        Ok(last)
+    }
+
     async fn run(self, instance: &Instance, config: ServerConfig, path: PathBuf) -> anyhow::Result<()> {
         ensure!(
             config.simulated_nvmet.is_some() || rustix::process::geteuid().is_root(),
@@ -182,13 +200,18 @@ impl Action {
         );
         // crypttab knows only the pools of set-up.
         let is_usual = path == instance.settings();
-        let needs_pool =
-            !matches!(self, Self::Unlock { .. } | Self::Run { .. } | Self::Pair | Self::EndLogins);
+        let needs_pool = !matches!(
+            self,
+            Self::Unlock { .. } | Self::Run { .. } | Self::Pair | Self::EndLogins | Self::Stop
+        );
         if is_usual
             && needs_pool
             && let Some(why) = locked::why_unusable(instance, &config)
         {
             bail!(why);
+        }
+        if is_usual && matches!(self, Self::Run { .. } | Self::Pair | Self::Restore { .. }) {
+            last_valid::keep(instance, &config);
         }
         match self {
             Self::Unlock { encryption_key } => {
@@ -202,7 +225,10 @@ impl Action {
             Self::Check { authorized_keys } => {
                 let keys = authorized_keys.unwrap_or_else(|| instance.authorized_keys());
                 let mut findings = storage_server::check(&config, &keys);
-                findings.extend(locked::finding(instance).filter(|_| is_usual));
+                if let Some(door) = service::usual_door(instance, &path) {
+                    findings.push(storage_server::service_finding(&config, &door));
+                    findings.extend(locked::finding(instance));
+                }
                 report(findings, print)
             }
             Self::Grow { dry_run } => print(&(storage_server::grow(&config, dry_run)?.join("\n") + "\n")),
@@ -248,7 +274,7 @@ impl Action {
                 bail!("this pool is mirrored; use `ctl pair switch-over`, and {stop} on the standby")
             }
             Self::Restore { unconfirmed } => restore(&config.site(), &Pool::open(config)?, unconfirmed),
-            Self::Stop => Ok(Pool::open(config)?.stop()?),
+            Self::Stop => Ok(storage_server::stop(&config)?),
             Self::EndLogins => {
                 print(&format!("ended {} logins\n", logins::end(instance, config.pair.is_some())?))
             }

@@ -9,12 +9,15 @@ use std::io;
 use std::net::TcpListener;
 use std::path::Path;
 
+use appliance::Remedy;
+
 use crate::config::ServerConfig;
 use crate::durable::at;
 use crate::file_system::{self, FileSystem, has_own_disk};
 use crate::firewall;
 use crate::login;
 use crate::nvmet::Nvmet;
+use crate::owner::Door;
 use crate::pair;
 use crate::platform::Platform;
 use crate::pool::Pool;
@@ -101,6 +104,9 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
     }
     if let Ok(pool) = Pool::open(config.clone()) {
         outcomes.push(("identity", pool::identity(&pool)));
+        if pool.is_stopped() {
+            outcomes.push(("stopped", failed(pool.why_stopped())));
+        }
         outcomes.extend(pool::all(&pool));
         if has_own_disk(config) && config.pair.is_none() {
             outcomes.push(("disk size", pool::disk_size(config)));
@@ -112,6 +118,19 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
     }
     outcomes.push(("SSH key", ssh_keys(authorized_keys).map_err(at(authorized_keys))));
     findings(outcomes)
+}
+
+/// Whether the service behind this door does the pool's background work.
+pub fn service_finding(config: &ServerConfig, door: &Door) -> Finding {
+    let (verdict, detail) = if !door.is_answered() {
+        let start = config.command(Remedy::StartService);
+        (Verdict::Warning, format!("not running, so the pool's space may be unguarded; run {start}"))
+    } else if let Ok(why) = std::fs::read_to_string(door.late_work_file()) {
+        (Verdict::Failed, why)
+    } else {
+        (Verdict::Ok, "running, and no background work is late".to_owned())
+    };
+    Finding { subject: "service", verdict, detail }
 }
 
 /// The findings that are not `Ok` and that the cluster shows. It compares volumes and exports with its ledger instead.
@@ -135,6 +154,11 @@ pub(crate) fn indexed_findings(pool: &Pool) -> Vec<Finding> {
     let mut outcomes =
         vec![("settings", settings), ("authentication", machine::authentication(config, &pool.nvmet))];
     outcomes.extend(pool.admission.warning(|| pool.clock.now()).map(|why| ("admission", warning(why))));
+    outcomes.extend(pool.late_work(pool.clock.now()).map(|why| ("service", failed(why))));
+    // With attached volumes, the leader's comparison reports the missing exports.
+    if pool.is_stopped() && pool.index().exported().is_empty() {
+        outcomes.push(("stopped", failed(pool.why_stopped())));
+    }
     let has_own_disk = has_own_disk(config);
     if has_own_disk {
         outcomes.push(("file system", file_system::inspect(config).and_then(machine::file_system)));

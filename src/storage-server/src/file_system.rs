@@ -115,6 +115,11 @@ pub fn is_mount_point(path: &Path) -> bool {
         .is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
+/// XFS then fails even a look at its root, which needs no disk.
+pub(crate) fn is_shut_down(directory: &Path) -> bool {
+    rustix::fs::stat(directory).is_err_and(|error| error == rustix::io::Errno::IO)
+}
+
 /// The disk of a developer's machine is not the simulated server's.
 pub(crate) fn has_own_disk(config: &ServerConfig) -> bool {
     config.simulated_nvmet.is_none() || is_mount_point(&config.directory)

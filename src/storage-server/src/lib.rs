@@ -12,6 +12,7 @@
 //! - `witness`: what the machine remembers outside the pool, to notice an older copy
 //! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored or a group is copied
 //! - `file_system`, `settings`: what the pool is on; the settings file, which may change at any time
+//! - `stopping`: the end of all exports, which needs no pool
 //! - `growth`: the room of an enlarged disk
 //! - `peers`, `admission`: who is connected to the target; who may connect
 //! - `pair`: this machine as one of two that mirror the pool
@@ -45,12 +46,13 @@ mod reflink;
 mod relay;
 mod service;
 mod settings;
+mod stopping;
 mod store;
 mod tool;
 mod witness;
 mod workers;
 
-pub use check::{Finding, Verdict, check, standing_findings};
+pub use check::{Finding, Verdict, check, service_finding, standing_findings};
 pub use config::ServerConfig;
 pub use error::PoolError;
 pub use file_system::{XFS_OPTION_WITH_CACHE, has_volatile_cache, is_mount_point};
@@ -62,6 +64,7 @@ pub use pool::{Change, Changed, Guard, Pool, PreparedCopy, Purpose, Restored};
 pub use relay::{connect, relay};
 pub use service::{serve, service};
 pub use settings::ReadSettings;
+pub use stopping::{is_serving, stop};
 
 /// The name under which the first pool's encrypted disk is unlocked, and the start of that name for a further pool.
 pub const LUKS_MAPPING: &str = "rds_csi_luks";

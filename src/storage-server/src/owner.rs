@@ -26,6 +26,7 @@ use crate::pair;
 use crate::pool::Pool;
 use crate::service::serve;
 use crate::settings::ReadSettings;
+use crate::stopping;
 use crate::tool::tool;
 
 /// Between two attempts to open the pool, or to get the socket from another process.
@@ -49,6 +50,16 @@ impl Door {
         let directory = File::open(directory)?;
         let path = Path::new(&by_descriptor(&directory)).join(name);
         Ok((directory, path))
+    }
+
+    pub(crate) fn is_answered(&self) -> bool {
+        self.short_path()
+            .is_ok_and(|(_directory, path)| std::os::unix::net::UnixStream::connect(path).is_ok())
+    }
+
+    /// While background work is late, the service keeps the finding in this file, for `check`.
+    pub(crate) fn late_work_file(&self) -> PathBuf {
+        self.socket.with_extension("late")
     }
 
     /// Waits until no other process has the socket. The file is the lock.
@@ -109,7 +120,7 @@ impl Owner {
     pub async fn run(self: Arc<Self>) -> io::Result<()> {
         let (listener, _lock) = self.door.take().await.map_err(at(&self.door.socket))?;
         tracing::info!(socket = %self.door.socket.display(), "listening for logins");
-        tokio::join!(self.clone().keep_open(), self.accept(listener));
+        tokio::join!(self.clone().keep_open(), self.clone().supervise(), self.accept(listener));
         Ok(())
     }
 
@@ -128,6 +139,38 @@ impl Owner {
             has_failed = failure.is_some();
             sleep(RETRY).await;
         }
+    }
+
+    /// Works also while the pool cannot be opened.
+    async fn supervise(self: Arc<Self>) {
+        let mut has_failed = false;
+        loop {
+            let owner = self.clone();
+            let failure = spawn_blocking(move || owner.supervise_once()).await.ok().and_then(Result::err);
+            if !has_failed && let Some(error) = &failure {
+                tracing::error!(%error, "cannot supervise the pool; retrying");
+            }
+            has_failed = failure.is_some();
+            sleep(RETRY).await;
+        }
+    }
+
+    fn supervise_once(&self) -> Result<()> {
+        // A pair's member closes the port itself.
+        if self.config.pair.is_none() {
+            stopping::withdraw_if_shut_down(&self.config)?;
+        }
+        let pool = self.state.lock().open.clone();
+        let late = pool.and_then(|pool| pool.late_work(Instant::now()));
+        let file = self.door.late_work_file();
+        if late == fs::read_to_string(&file).ok() {
+            return Ok(());
+        }
+        let stored = match late {
+            Some(why) => fs::write(&file, why),
+            None => fs::remove_file(&file),
+        };
+        Ok(stored.map_err(at(&file))?)
     }
 
     async fn accept(self: Arc<Self>, listener: UnixListener) {

@@ -100,7 +100,7 @@ impl fmt::Display for Unapplied {
         match self {
             Self::Invalid(mistakes) => write!(
                 formatter,
-                "{mistakes}; the last valid settings stay in effect, but the next start of the service fails: correct the file"
+                "{mistakes}; the last valid settings stay in effect, but a reboot or a restart of the exports would fail: correct the file"
             ),
             Self::Fixed(names, restart) => write!(
                 formatter,

@@ -163,8 +163,8 @@ impl Witness {
         Some((SnapshotId::parse(&self.disk.read_text(&path).ok()?).ok()?, age))
     }
 
-    /// Whether an operator has stopped the exports, who may be about to unmount the pool.
-    pub(crate) fn is_stopped(&self) -> bool {
+    /// The mark can be a leftover, so only [`Pool::is_stopped`](crate::Pool::is_stopped) says whether the pool is stopped.
+    pub(crate) fn has_stop_mark(&self) -> bool {
         self.disk.exists(&self.path("stopped"))
     }
 

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, join, stdin, stdout};
 
 use super::instance::Instance;
 use super::setup::locked;
-use super::{SAMPLE, parse, read};
+use super::{SAMPLE, last_valid, parse, read};
 use crate::failure::Failure;
 use crate::output::print;
 use crate::{open_files, settings};
@@ -24,7 +24,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const UNLOCK_POLL: Duration = Duration::from_millis(500);
 
 /// `None` unless the settings are in their usual place. The login's user may be unable to read them.
-fn usual_door(instance: &Instance, path: &Path) -> Option<Door> {
+pub(super) fn usual_door(instance: &Instance, path: &Path) -> Option<Door> {
     (path == instance.settings()).then(|| Door { socket: instance.socket(), user: Some(instance.user()) })
 }
 
@@ -33,14 +33,22 @@ fn door(instance: &Instance, config: &ServerConfig, path: &Path) -> Door {
 }
 
 /// Most programs empty a file before they write it. The defaults must not apply in between: they require no authentication.
-fn reader(first: &ServerConfig, path: PathBuf) -> ReadSettings {
+fn reader(instance: &Instance, first: &ServerConfig, path: PathBuf) -> ReadSettings {
+    let instance = instance.clone();
     let last = Mutex::new(first.clone());
+    let ServerConfig { directory, listen, .. } = first.clone();
     Arc::new(move || {
         let unless_empty = |text: &str| (!text.is_empty()).then(|| parse(text)).transpose();
         let found = settings::read::<ServerConfig, _>(&path, SAMPLE, unless_empty)?;
         let mut last = last.lock();
         if let Some(found) = found {
-            *last = ServerConfig { name: last.name.clone(), ..found };
+            let found = ServerConfig { name: last.name.clone(), ..found };
+            // The exports keep the place that they had at the start.
+            let has_moved = found.directory != directory || found.listen != listen;
+            if found != *last && !has_moved && path == instance.settings() {
+                last_valid::keep(&instance, &found);
+            }
+            *last = found;
         }
         Ok(last.clone())
     })
@@ -55,7 +63,7 @@ fn raise_limit() {
 
 pub(super) fn owner(instance: &Instance, config: ServerConfig, path: PathBuf) -> Arc<Owner> {
     raise_limit();
-    let (door, read) = (door(instance, &config, &path), reader(&config, path));
+    let (door, read) = (door(instance, &config, &path), reader(instance, &config, path));
     Owner::new(config, read, door)
 }
 
@@ -95,7 +103,7 @@ pub(super) async fn serve(instance: &Instance, config: ServerConfig, path: PathB
     if let Ok(service) = storage_server::connect(&door(instance, &config, &path), Duration::ZERO).await {
         return Ok(storage_server::relay(service, join(stdin(), stdout())).await?);
     }
-    let (read, mut start) = (reader(&config, path), Vec::new());
+    let (read, mut start) = (reader(instance, &config, path), Vec::new());
     let greet = || print(&format!("{GREETING}\n"));
     if config.pair.is_some() {
         greet()?;

@@ -1,4 +1,4 @@
-//! The steps with which a server of a pair ends all exports of its pool. None of them reads the pool.
+//! The steps with which a server ends all exports of its pool. None of them reads the pool.
 
 use std::collections::BTreeSet;
 
@@ -6,12 +6,17 @@ use super::{NAMESPACE, Nvmet, Subsystem};
 use crate::error::Result;
 
 impl Nvmet {
-    /// Takes this pool's subsystems off its port, and returns them.
-    pub(crate) fn disconnect_all(&self) -> Result<Vec<Subsystem>> {
+    pub(crate) fn subsystems_of_pool(&self) -> Result<Vec<Subsystem>> {
         let mut own = self.own_subsystems(|_| true)?;
         own.retain(|subsystem| {
             subsystem.file.starts_with(&self.directory) || self.is_offered(&subsystem.nqn)
         });
+        Ok(own)
+    }
+
+    /// Takes this pool's subsystems off its port, and returns them.
+    pub(crate) fn disconnect_all(&self) -> Result<Vec<Subsystem>> {
+        let own = self.subsystems_of_pool()?;
         own.iter().try_for_each(|subsystem| self.configfs.unlink(&self.link(&subsystem.nqn)))?;
         Ok(own)
     }

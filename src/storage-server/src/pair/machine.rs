@@ -18,6 +18,7 @@ use super::reading::{Progress, Proof};
 use super::writing::{Waits, WriteClock};
 use super::{cache, maintenance, mount, refuse_stuck, requests};
 use crate::durable::{self, at, if_there};
+use crate::file_system::is_shut_down;
 use crate::firewall;
 use crate::owner::Owner;
 
@@ -211,7 +212,7 @@ impl ThisMachine {
 
     fn writing(&mut self, facts: &Facts) -> Writing {
         let Parts { owner, config, files, .. } = &*self.parts;
-        if files.is_marked(Mark::Exporting) && self.job.is_none() && mount::is_shut_down(&config.directory) {
+        if files.is_marked(Mark::Exporting) && self.job.is_none() && is_shut_down(&config.directory) {
             return Writing::ShutDown;
         }
         // A takeover would mount a pool that is half repaired.

@@ -28,11 +28,6 @@ pub(super) fn mount(device: &str, directory: &Path, has_cache: bool) -> io::Resu
         .map_err(|error| io::Error::other(format!("cannot mount {device}: {error}; see the kernel's log")))
 }
 
-/// XFS then fails even a look at its root, which needs no disk.
-pub(super) fn is_shut_down(directory: &Path) -> bool {
-    rustix::fs::stat(directory).is_err_and(|error| error == Errno::IO)
-}
-
 pub(super) fn unmount(directory: &Path, files: &PairFiles) -> io::Result<()> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {

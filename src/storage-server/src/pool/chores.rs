@@ -75,7 +75,7 @@ impl Pool {
     /// Returns what is left of the chore.
     fn do_piece(&self, volume: &VolumeId, chore: Chore) -> Result<Option<Chore>> {
         // An open file would keep the operator from unmounting the pool.
-        if self.witness.is_stopped() {
+        if self.is_stopped() {
             return Ok(None);
         }
         caller::check()?;

@@ -57,7 +57,7 @@ impl Pool {
     pub fn tend_trash(&self) -> Result<Duration> {
         let entries = self.index().trash();
         // The operator may have unmounted the pool.
-        if entries.is_empty() || self.witness.is_stopped() {
+        if entries.is_empty() || self.is_stopped() {
             return Ok(MAX_PAUSE);
         }
         // Otherwise the oldest entry may be unknown.

@@ -8,13 +8,13 @@ use appliance::{BackendError, DiskSpec, ExportSpec, ExportStatus, Remedy};
 use state_machine::{Generation, NodeId, Nqn, Refusal, VolumeId};
 
 use super::Pool;
-use super::identity::warn_of;
 use super::index::Key;
 use super::turns::Scope;
 use super::volumes::lacks_record;
 use crate::error::{PoolError, Result};
 use crate::nvmet::Subsystem;
 use crate::records::{Damaged, ExportRecord, VolumeRecord};
+use crate::stopping;
 
 /// The result of [`Pool::restore`].
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -65,7 +65,9 @@ impl Pool {
 
     fn restore_if(&self, may_serve: impl FnOnce() -> Result<bool>) -> Result<Restored> {
         let _turn = self.turn(Scope::EVERYTHING)?;
-        warn_of(self.witness.set_stopped(false));
+        if let Err(error) = self.witness.set_stopped(false) {
+            tracing::warn!(%error, "cannot write to state_directory");
+        }
         if may_serve()? {
             return self.restore_exports();
         }
@@ -102,21 +104,21 @@ impl Pool {
         })?
     }
 
-    /// Removes all exports from the kernel, so that the pool can be unmounted. Nodes wait for [`Pool::restore`].
+    /// [`stop`](crate::stop) for a pool that is open.
     pub fn stop(&self) -> Result<()> {
         let turn = self.turn(Scope::EVERYTHING)?;
-        warn_of(self.witness.set_stopped(true));
-        let subsystems = self.unrecorded(&[], |_| true)?;
-        let exports = self.records.all_exports()?;
-        self.nvmet.with_hosts_timing_out(|| {
-            // Released before the wait for the hosts.
-            let _turn = turn;
-            self.nvmet.with_port_blocked(|| {
-                subsystems.iter().try_for_each(|subsystem| self.nvmet.withdraw(&subsystem.nqn))?;
-                exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
-                self.nvmet.remove_port()
-            })?
-        })?
+        stopping::mark_and_withdraw(&self.witness, &self.nvmet, turn)
+    }
+
+    /// Whether an operator has stopped the exports, who may be about to unmount the pool. A stopped pool makes no export and
+    /// does no background work. A pool that has its port is never stopped, so each export is guarded.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.witness.has_stop_mark() && !self.nvmet.has_port()
+    }
+
+    pub(crate) fn why_stopped(&self) -> String {
+        let restart = self.config.command(Remedy::RestartExports);
+        format!("the pool's exports are stopped, so no volume can be attached; run {restart} on the server")
     }
 
     pub fn exports(&self, volume: Option<&VolumeId>) -> Result<Vec<ExportStatus>, BackendError> {
@@ -275,6 +277,9 @@ impl Pool {
                 "the server has not restored its exports yet; if it has booted, run {} there",
                 self.config.command(Remedy::RestartExports)
             )));
+        }
+        if self.is_stopped() {
+            return Err(PoolError::Failed(self.why_stopped()));
         }
         self.nvmet.make_port()
     }

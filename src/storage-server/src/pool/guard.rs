@@ -114,7 +114,7 @@ impl Pool {
         now: impl Fn() -> Instant,
     ) -> Result<(Vec<SnapshotId>, Duration)> {
         // The operator may have unmounted the pool.
-        if self.witness.is_stopped() {
+        if self.is_stopped() {
             return Ok((Vec::new(), MAX_PAUSE));
         }
         let (is_complete, has_expendables) = {

@@ -22,7 +22,7 @@ impl Pool {
     /// Writes once, which may never return. So it needs a thread of its own, and one is enough.
     pub fn probe_disk(&self, now: Instant) {
         // An open file would keep the operator from unmounting the pool.
-        if self.witness.is_stopped() {
+        if self.is_stopped() {
             *self.health.lock() = Health::default();
             return;
         }

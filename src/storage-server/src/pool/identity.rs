@@ -84,7 +84,7 @@ impl Pool {
                 other.volume, other.node
             )));
         }
-        if !self.is_current()? && !self.witness.is_stopped() {
+        if !self.is_current()? && !self.is_stopped() {
             for problem in self.restore_exports()?.problems {
                 tracing::warn!(problem, "an export is missing");
             }

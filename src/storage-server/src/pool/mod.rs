@@ -3,7 +3,7 @@
 //! - `turns`, `changes`, `identity`: who may change what, and in which order
 //! - `index`, `patrol`, `space`, `inventory`: what the pool has, and how that is kept up to date
 //! - `volumes`, `copies`, `exports`, `keys`, `strays`, `second_key`: the changes themselves
-//! - `background`, `health`, `chores`, `preallocation`, `thinning`: what the server does on its own
+//! - `background`, `rounds`, `health`, `chores`, `preallocation`, `thinning`: what the server does on its own
 //! - `guard`, `victims`, `expendable`, `restores`: what is given up when space runs short
 //! - `trash`, `trashed`, `emptying`: deleted volumes
 
@@ -25,6 +25,7 @@ mod ledger_backups;
 mod patrol;
 mod preallocation;
 mod restores;
+mod rounds;
 mod second_key;
 mod space;
 mod strays;
@@ -67,6 +68,7 @@ use health::Health;
 use index::Index;
 use patrol::Patrol;
 use restores::Measurements;
+use rounds::Rounds;
 pub(crate) use space::size;
 use turns::{Scope, Turns};
 
@@ -83,6 +85,7 @@ pub struct Pool {
     patrol: Mutex<Patrol>,
     is_patrolled: AtomicBool,
     health: Mutex<Health>,
+    rounds: Rounds,
     pub(crate) workers: Workers,
     pub(crate) admission: Admission,
     pub(crate) closed: CancellationToken,
@@ -142,6 +145,7 @@ impl Pool {
             patrol: Mutex::default(),
             is_patrolled: AtomicBool::default(),
             health: Mutex::default(),
+            rounds: Rounds::default(),
             workers: Workers::default(),
             admission: Admission::default(),
             closed: CancellationToken::new(),

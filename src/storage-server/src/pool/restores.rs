@@ -94,7 +94,7 @@ impl Pool {
     /// Looks at the file system once, and revokes a restore if that is needed. Returns the pause until the next look.
     pub(super) fn guard_restores(&self, reviews: &mut Reviews, now: Instant) -> Result<Duration> {
         // The operator may have unmounted the pool.
-        if self.witness.is_stopped() || !self.index().has_restores() {
+        if self.is_stopped() || !self.index().has_restores() {
             return Ok(MAX_PAUSE);
         }
         let is_due = |last: &mut Option<Instant>, interval| {
@@ -129,7 +129,7 @@ impl Pool {
             return Ok(None);
         }
         let _turn = self.turn(Scope::DATA.and(Scope::EXPORTS))?;
-        if self.witness.is_stopped() || !self.space()?.is_overdrawn_by_restores() {
+        if self.is_stopped() || !self.space()?.is_overdrawn_by_restores() {
             return Ok(None);
         }
         restores.sort_by_key(|(_, measured)| Reverse(measured.own_bytes));

@@ -24,6 +24,7 @@ mod second_key;
 mod service;
 mod space;
 mod speed;
+mod stopping;
 mod target;
 mod trash;
 
@@ -306,10 +307,10 @@ fn a_copy_of_a_pool_on_the_same_machine_leaves_the_exports_of_the_original_alone
     let listen = ([0, 0, 0, 0], 4421).into();
     let copy =
         Pool::open(ServerConfig { directory: to.to_owned(), listen, ..machine.config.clone() }).unwrap();
-    for answer in [format!("{:?}", copy.restore()), format!("{:?}", copy.stop())] {
-        assert!(answer.contains("another pool exports"), "{answer}");
-        assert!(original.exports(None).unwrap().iter().map(|export| export.is_offered).eq([true]));
-    }
+    let answer = format!("{:?}", copy.restore());
+    assert!(answer.contains("another pool exports"), "{answer}");
+    copy.stop().unwrap();
+    assert!(original.exports(None).unwrap().iter().map(|export| export.is_offered).eq([true]));
 }
 
 #[test]
