@@ -546,7 +546,9 @@ fn uninstall_erases_only_the_named_disk_of_its_pool() -> Result<()> {
     ensure!(!said.contains("destroy") && !said.contains("storage-server.toml"), "{said}");
     let erase = format!("{script} --not-in-use --erase-disk $DISK");
     machine.expect(&erase, 2, &["--erase-disk", "is not the disk", "nothing was changed"])?;
-    let listed = format!("echo $DISK /srv/rds-csi xfs >/etc/fstab; {erase}; blkid -p $DISK");
+    let listed = format!("echo $DISK /srv/rds-csi xfs >/etc/fstab; {erase}");
+    machine.expect(&listed, 2, &["cannot be read, and may have data"])?;
+    let listed = format!("{listed} --with-data $(blkid -p -s UUID -o value $DISK); blkid -p $DISK");
     machine.expect(&listed, 0, &["destroy the pool on", "TYPE=\"xfs\""]).map(drop)
 }
 
@@ -571,5 +573,70 @@ fn invalid_settings_prevent_neither_the_guards_nor_a_stop() -> Result<()> {
         1,
         &["are stopped", "not running"],
     )?;
+    Ok(())
+}
+
+/// For a real `uninstall`. With these stand-ins, it removes neither this machine's program nor its rules.
+const ERASABLE: &str = r#"
+    echo '#!/bin/sh' | tee bin/nft >bin/dpkg-query; chmod +x bin/*
+    printf '#!/bin/sh\n[ $1 != cat ]' >bin/systemctl
+    uuid=$(blkid -p -s UUID -o value $DISK); echo UUID=$uuid /srv/rds-csi xfs >/etc/fstab
+    erase() { server uninstall --erase-disk $DISK "$@"; }
+    is_erased() { test -z "$(wipefs $DISK; cat /etc/fstab)" && test ! -e /etc/rds-csi; }
+"#;
+
+#[test]
+fn a_pool_with_data_is_erased_only_with_its_uuid() -> Result<()> {
+    let machine = Machine::new()?;
+    // Even a volume that has lost its record.
+    let with_data = format!("{POOL}{ERASABLE} echo data >/srv/rds-csi/pvc-1.img");
+    machine.expect(&format!("{with_data}; erase --not-in-use"), 2, &["volumes: 1", "nothing was changed"])?;
+    machine.expect(&format!("{with_data}; erase --with-data 1234"), 2, &["the right server"])?;
+    machine.expect(&format!("{with_data}; erase --with-data $uuid; is_erased"), 0, &[]).map(drop)
+}
+
+#[test]
+fn the_holder_of_a_disk_is_named_before_the_first_change() -> Result<()> {
+    let machine = Machine::new()?;
+    for (holder, words) in [
+        ("mount --bind /srv/rds-csi /mnt; echo >ready", "also mounted at /mnt"),
+        ("unshare --mount sh -c 'echo >ready; cat'", "in the namespace of"),
+    ] {
+        // The holder ends with the output of `erase`.
+        let script =
+            format!("{POOL}{ERASABLE} rm -f ready; mkfifo ready; (cat ready >&2; erase) | ({holder})");
+        machine.expect(&script, 0, &[words, "nothing was changed"])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn an_interrupted_erasure_is_completed_by_the_same_command() -> Result<()> {
+    let machine = Machine::new()?;
+    for tool in ["wipefs", "blkdiscard"] {
+        let script = format!(
+            r"{POOL}{ERASABLE} printf '#!/bin/sh\nkill -9 $PPID' >bin/{tool}; chmod +x bin/{tool}
+            erase || echo interrupted; rm bin/{tool}; erase; is_erased"
+        );
+        machine.expect(&script, 0, &["interrupted"])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_primary_of_a_pair_is_never_taken_for_unused() -> Result<()> {
+    let machine = Machine::new()?;
+    for (primary, status, words) in
+        [("second", 2, "is the primary of its pair"), ("first", 0, "the pool stays")]
+    {
+        let record =
+            serde_json::from_value(primary.into()).map(|side| backend::pair::Note::of_founder(1, side))?;
+        let script = format!(
+            r#"{JOINED}; mkdir -p /var/lib/rds-csi-server/pair-4420; echo '{}' >/var/lib/rds-csi-server/pair-4420/note.json
+            "$0" storage-server uninstall --dry-run --not-in-use"#,
+            serde_json::to_string(&record)?
+        );
+        machine.expect(&script, status, &[words])?;
+    }
     Ok(())
 }

@@ -15,7 +15,7 @@ const KUBECTL: &str = r#"#!/bin/sh
 shift 2
 case "$1 $2" in
 "get pods") printf "$RUNNING" ;;
-"get statefulset") case "$*" in *image}*) echo registry.example/rds-csi:1 ;; *) echo '[{"name":"registry"}]' ;; esac ;;
+"get statefulset") case "$*" in *uid}*) echo 1234 ;; *image}*) echo registry.example/rds-csi:1 ;; *) echo '[{"name":"registry"}]' ;; esac ;;
 "get persistentvolumeclaims")
     for claim in raft-rds-csi-controller-0 raft-rds-csi-controller-1 raft-other-controller-0 data; do
         echo "persistentvolumeclaim/$claim"
@@ -32,7 +32,7 @@ fn run(action: &str, running: &str) -> (Output, Vec<Value>) {
     fs::set_permissions(&kubectl, Permissions::from_mode(0o755)).expect("a program");
     let path = format!("{}:{}", directory.path().display(), std::env::var("PATH").unwrap_or_default());
     let mut command = Command::new(root().join("deploy/ledger-disks"));
-    command.arg(action).env("PATH", path).env("RUNNING", running).env("CREATED", &created);
+    command.args(action.split(' ')).env("PATH", path).env("RUNNING", running).env("CREATED", &created);
     let output = command.output().expect("deploy/ledger-disks");
     let text = fs::read_to_string(&created).unwrap_or_default();
     let pods: Vec<Value> = serde_saphyr::from_multiple(&text).expect("YAML");
@@ -41,7 +41,7 @@ fn run(action: &str, running: &str) -> (Output, Vec<Value>) {
 
 #[test]
 fn a_pod_empties_each_disk_of_the_release() {
-    let (output, pods) = run("empty", "");
+    let (output, pods) = run("empty 1234", "");
     assert!(output.status.success(), "{output:?}");
     let claim = |pod: &Value| text(pod, "spec/volumes/0/persistentVolumeClaim/claimName").to_owned();
     let claims: Vec<_> = pods.iter().map(claim).collect();
@@ -55,8 +55,13 @@ fn a_pod_empties_each_disk_of_the_release() {
 }
 
 #[test]
-fn running_controllers_and_unknown_actions_are_refused() {
-    for (action, running, code) in [("empty", "pod/rds-csi-controller-0", 1), ("clean", "", 2)] {
+fn running_controllers_a_wrong_key_and_unknown_actions_are_refused() {
+    for (action, running, code) in [
+        ("empty 1234", "pod/rds-csi-controller-0", 1),
+        ("empty", "", 1),
+        ("empty 5678", "", 1),
+        ("clean", "", 2),
+    ] {
         let (output, pods) = run(action, running);
         assert_eq!((output.status.code(), pods.len()), (Some(code), 0), "{action}: {output:?}");
         assert!(!output.stderr.is_empty(), "{action}");

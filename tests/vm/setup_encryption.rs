@@ -118,7 +118,8 @@ pub(crate) async fn run(pass: impl Fn(&str)) -> Result<()> {
 
     server
         .sh(&format!(
-            "{UNINSTALL} --pool large --erase-disk /dev/vdc; {UNINSTALL}; {UNINSTALL} --erase-disk /dev/vdb"
+            "{UNINSTALL} --pool large --erase-disk /dev/vdc --with-data $(cryptsetup luksUUID /dev/vdc)
+            {UNINSTALL}; {UNINSTALL} --erase-disk /dev/vdb --with-data $(cryptsetup luksUUID /dev/vdb)"
         ))
         .await?;
     let left = server
@@ -203,7 +204,9 @@ pub(crate) async fn of_pair(pass: impl Fn(&str)) -> Result<()> {
     second
         .sh(&format!("{UNINSTALL}; grep rds_csi_luks /etc/crypttab; ls /var/lib/rds-csi-server/pair-4420"))
         .await?;
-    first.sh(&format!("{UNINSTALL} --not-in-use --erase-disk /dev/vdb; test ! -e /etc/rds-csi")).await?;
+    let erase = format!("{UNINSTALL} --not-in-use --erase-disk /dev/vdb");
+    expect(&first, &erase, 2, &["may have data"]).await?;
+    first.sh(&format!("{erase} --with-data $(cryptsetup luksUUID /dev/vdb); test ! -e /etc/rds-csi")).await?;
     pass("uninstall on both servers");
     Ok(())
 }

@@ -49,6 +49,13 @@ impl Pool {
         Ok(inventory)
     }
 
+    /// The numbers of volumes, snapshots and entries of the trash. Those with a damaged or missing record count too.
+    pub fn count_content(&self) -> Result<[usize; 3]> {
+        self.update_index()?;
+        let index = self.index();
+        Ok([index.volumes().len(), index.snapshots().len(), index.trash().len()])
+    }
+
     fn add_indexed(&self, inventory: &mut Inventory) {
         let volumes = self.index().volumes();
         for (volume, entry) in volumes {

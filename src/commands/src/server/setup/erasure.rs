@@ -1,15 +1,17 @@
 //! `uninstall --erase-disk`: destroys a pool on a disk that set-up has formatted.
+//!
+//! A mark beside the settings names the disk from the first change on, so that a second run can complete an interrupted one.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use storage_server::{ServerConfig, is_mount_point};
+use anyhow::{Result, bail, ensure};
+use storage_server::{Pool, ServerConfig, is_mount_point};
 use uuid::Uuid;
 
 use super::disk::{Disk, LABEL, LABEL_AFTER_MOVE};
 use super::system::{self, tool};
-use super::{crypttab, encryption, fstab, luks, pair_disk, pool};
+use super::{crypttab, encryption, fstab, luks, mount_users, pair_disk, pool, say};
 use crate::server::instance::Instance;
 
 /// The kernel and udev release a disk a moment after its last use.
@@ -19,6 +21,15 @@ const RELEASE_POLL: Duration = Duration::from_secs(1);
 pub(super) struct Erasure {
     pub(super) disk: Disk,
     header: Option<Uuid>,
+    /// That of the LUKS header or the file system. `None` if an earlier run has removed it from the disk.
+    uuid: Option<String>,
+    /// An earlier run has passed all checks, and has stopped the pool.
+    pub(super) is_resumed: bool,
+}
+
+/// It has the disk's UUID and path. Set-up removes it, as the pool may then get new data.
+pub(super) fn mark(instance: &Instance) -> PathBuf {
+    instance.settings().with_extension("erasing")
 }
 
 impl Erasure {
@@ -34,10 +45,16 @@ impl Erasure {
                     .iter()
                     .any(|entry| entry.target == config.directory && disk.is_named(&entry.source))
         };
-        ensure!(
-            is_of_pool,
-            "is not the disk that setup has formatted for this pool; `lsblk --fs` lists the disks"
-        );
+        let mark = String::from_utf8_lossy(&system::read(mark(instance))?.unwrap_or_default()).into_owned();
+        let marked = mark.split_once(' ');
+        if !is_of_pool {
+            let is_wiped = marked.is_some_and(|(uuid, path)| disk.is_at(path) && !is_on_any_disk(uuid));
+            ensure!(
+                is_wiped && !is_mount_point(&config.directory),
+                "is not the disk that setup has formatted for this pool; `lsblk --fs` lists the disks"
+            );
+            return Ok(Self { disk, header, uuid: None, is_resumed: true });
+        }
         // The pool must not lose its key and settings over a clone, or over a disk that it has left.
         let unlocked = header.and_then(luks::open_as).map(|name| format!("/dev/mapper/{name}"));
         let used = match &config.pair {
@@ -50,11 +67,75 @@ impl Erasure {
         for device in unlocked.into_iter().chain(used) {
             ensure!(disk.carries(Path::new(&device))?, "the pool is on {device}, which is not on this disk");
         }
-        Ok(Self { disk, header })
+        let uuid = match (header, &config.pair) {
+            (Some(header), _) => header.to_string(),
+            (None, Some(pair)) => pair.file_system.clone(),
+            (None, None) => disk.tag("UUID")?,
+        };
+        let is_resumed = marked.is_some_and(|(marked, _)| marked == uuid);
+        Ok(Self { disk, header, uuid: Some(uuid), is_resumed })
+    }
+
+    /// The second key. Disks have the same names on many servers, so the first key fits the wrong machine too.
+    pub(super) fn refuse_data(&self, config: &ServerConfig, confirmed: Option<&str>) -> Result<()> {
+        let Some(uuid) = &self.uuid else { return Ok(()) };
+        if let Some(confirmed) = confirmed {
+            ensure!(
+                confirmed.eq_ignore_ascii_case(uuid),
+                "--with-data: this is not the UUID of {}; is this the right server?",
+                self.disk
+            );
+            return Ok(());
+        }
+        let content = match Pool::open(config.clone()).and_then(|pool| pool.count_content()) {
+            Ok([0, 0, 0]) => return Ok(()),
+            Ok([volumes, snapshots, deleted]) => {
+                format!("has data (volumes: {volumes}, snapshots: {snapshots}, in the trash: {deleted})")
+            }
+            Err(_) if self.is_resumed => return Ok(()),
+            Err(_) => "cannot be read, and may have data".to_owned(),
+        };
+        let machine = tool("uname", &["--nodename"]).run()?;
+        bail!(
+            "--erase-disk: the pool on {machine} {content}; to destroy all of it for good, add --with-data {uuid}"
+        )
+    }
+
+    pub(super) fn refuse_holders(&self, config: &ServerConfig) -> Result<()> {
+        if self.uuid.is_none() {
+            return Ok(());
+        }
+        mount_users::refuse(&config.directory)?;
+        // With the devices of LUKS and DRBD on it.
+        let devices =
+            tool("lsblk", &["--noheadings", "--raw", "--output=MAJ:MIN"]).with(&self.disk.path).run()?;
+        mount_users::refuse_other_mounts(&Vec::from_iter(devices.split_whitespace()), &config.directory)
     }
 
     pub(super) fn apply(&self, instance: &Instance, config: &ServerConfig) -> Result<()> {
-        let (directory, disk) = (&config.directory, &self.disk.path);
+        let disk = &self.disk;
+        match &self.uuid {
+            Some(uuid) => {
+                system::write(&mark(instance), format!("{uuid} {}", disk.path.display()).as_bytes(), 0o600)?;
+                self.wipe(instance, &config.directory)?;
+            }
+            // Nothing on the disk proves any more that it was the pool's.
+            None => say(&format!(
+                "an earlier run has destroyed the pool; `blkdiscard {disk}` would discard its blocks"
+            )),
+        }
+        if fstab::read()?.iter().any(|entry| entry.target == config.directory) {
+            fstab::remove(&config.directory)?;
+        }
+        if let Some(uuid) = self.header {
+            system::remove(&luks::key_file(uuid))?;
+            crypttab::set(&instance.mapping(), None)?;
+        }
+        Ok(())
+    }
+
+    fn wipe(&self, instance: &Instance, directory: &Path) -> Result<()> {
+        let disk = &self.disk.path;
         if is_mount_point(directory) {
             patiently(|| tool("umount", &[]).with(directory).run())?;
         }
@@ -69,17 +150,14 @@ impl Erasure {
         }
         // It refuses a disk that is in use.
         patiently(|| tool("wipefs", &["--all"]).with(disk).run())?;
-        if fstab::read()?.iter().any(|entry| entry.target == config.directory) {
-            fstab::remove(directory)?;
-        }
-        if let Some(uuid) = self.header {
-            system::remove(&luks::key_file(uuid))?;
-            crypttab::set(&instance.mapping(), None)?;
-        }
         // Not every disk can discard, and writing zeros could take hours.
         tool("blkdiscard", &[]).with(disk).succeeds();
         Ok(())
     }
+}
+
+fn is_on_any_disk(uuid: &str) -> bool {
+    tool("blkid", &["--cache-file=/dev/null", &format!("--match-token=UUID={uuid}")]).succeeds()
 }
 
 fn patiently<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {

@@ -127,6 +127,7 @@ impl SetupArguments {
             say("dry run: nothing was changed");
             return Ok(print(&values.to_string())?);
         }
+        system::remove(&erasure::mark(instance))?;
         if !plan.opening.is_empty() {
             carry_out(&plan.opening, &config).await?;
             (plan, config, values) = self.examine(instance, &inputs).await.map_err(Failure::Usage)?;

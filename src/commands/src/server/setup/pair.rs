@@ -249,7 +249,7 @@ impl PairArguments {
         plan.steps.splice(at..at, checks);
         if is_pool {
             // Now, and again after the hours that the reading may take.
-            mount_users::refuse(&here.config.directory)?;
+            mount_users::refuse(&here.config.directory).context("--pair-with")?;
             plan.steps.extend([PairStep::Read(disk.clone()), PairStep::RefuseUsers].map(Step::Pair));
         }
         let pool_bytes = if formatted.is_some() { MIN_BYTES } else { pair::file_system_bytes(&disk.path)? };

@@ -7,21 +7,25 @@ use std::{fmt, fs};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Args;
+use storage_server::pair::PairFiles;
 use storage_server::{Pool, ServerConfig};
 
-use super::erasure::Erasure;
+use super::erasure::{self, Erasure};
 use super::software::{self, PROGRAM};
 use super::system::{self, tool};
 use super::{locked, login, luks, pair, say};
 use crate::failure::Failure;
 use crate::server::instance::{Instance, POOLS_DIRECTORY};
-use crate::server::{self, logins};
+use crate::server::{self, last_valid, logins};
 
 #[derive(Debug, Args)]
 pub(in crate::server) struct UninstallArguments {
-    /// Also destroy the pool with all its volumes, and remove its settings and key. Name the disk that setup got
+    /// Also destroy the pool, and remove its settings and key. Name the disk that setup got
     #[arg(long, value_name = "DEVICE")]
     erase_disk: Option<PathBuf>,
+    /// Erase the disk although the pool has volumes, snapshots or trash, or cannot be read. The refusal names the UUID
+    #[arg(long, value_name = "UUID", requires = "erase_disk")]
+    with_data: Option<String>,
     /// Confirms that no node needs this server, if the pool cannot be read: it is locked or not mounted, or this is a standby
     #[arg(long)]
     not_in_use: bool,
@@ -30,10 +34,10 @@ pub(in crate::server) struct UninstallArguments {
     dry_run: bool,
 }
 
-enum Removal {
+enum Removal<'a> {
     Units,
     User(String),
-    Pool(Erasure),
+    Pool(&'a Erasure),
     /// A file, or a directory with its content.
     Path(PathBuf),
     IfEmpty(PathBuf),
@@ -46,9 +50,12 @@ impl UninstallArguments {
         };
         let config = read_settings(instance, settings).map_err(refuse)?;
         let _lock = (!self.dry_run).then(super::lock).transpose().map_err(refuse)?;
-        let removals = self.examine(instance, &config).map_err(refuse)?;
+        let erasure = self.examine_disk(instance, &config).map_err(refuse)?;
+        let check = || self.check(instance, &config, erasure.as_ref());
+        check().map_err(refuse)?;
+        let removals = Self::plan(instance, &config, erasure.as_ref());
         if !self.dry_run {
-            self.end_attaching(instance, &config).map_err(refuse)?;
+            Self::end_changes(instance, check).map_err(refuse)?;
         }
         for removal in &removals {
             say(&removal.to_string());
@@ -75,8 +82,26 @@ impl UninstallArguments {
         Ok(())
     }
 
-    fn examine(&self, instance: &Instance, config: &ServerConfig) -> Result<Vec<Removal>> {
-        self.refuse_attachments(instance, config)?;
+    fn examine_disk(&self, instance: &Instance, config: &ServerConfig) -> Result<Option<Erasure>> {
+        let Some(disk) = &self.erase_disk else { return Ok(None) };
+        Erasure::examine(disk, instance, config)
+            .map(Some)
+            .with_context(|| format!("--erase-disk {}", disk.display()))
+    }
+
+    fn check(&self, instance: &Instance, config: &ServerConfig, erasure: Option<&Erasure>) -> Result<()> {
+        let is_unused = self.not_in_use || erasure.is_some_and(|erasure| erasure.is_resumed);
+        Self::refuse_attachments(instance, config, is_unused)?;
+        let Some(erasure) = erasure else { return Ok(()) };
+        erasure.refuse_holders(config)?;
+        erasure.refuse_data(config, self.with_data.as_deref())
+    }
+
+    fn plan<'a>(
+        instance: &Instance,
+        config: &ServerConfig,
+        erasure: Option<&'a Erasure>,
+    ) -> Vec<Removal<'a>> {
         let mut removals = vec![Removal::Units];
         removals.extend(login::shell_of(instance).map(|_| Removal::User(instance.user())));
         let home = PathBuf::from(instance.home());
@@ -87,6 +112,8 @@ impl UninstallArguments {
             instance.old_sudoers(),
             instance.socket(),
             instance.socket().with_extension("lock"),
+            instance.socket().with_extension("late"),
+            last_valid::path(instance),
             exports.join("pool.conf"),
             exports.join("encryption.conf"),
             service.join("paths.conf"),
@@ -97,15 +124,13 @@ impl UninstallArguments {
             paths.push(pair::UDEV_RULE.0.into());
             directories.push("/run/rds-csi-pool".into());
         }
-        if let Some(disk) = &self.erase_disk {
-            let erasure = Erasure::examine(disk, instance, config);
-            removals
-                .push(Removal::Pool(erasure.with_context(|| format!("--erase-disk {}", disk.display()))?));
+        if let Some(erasure) = erasure {
+            removals.push(Removal::Pool(erasure));
             let (state, port) = (config.state_directory(), config.listen.port());
             paths.extend(
                 ["last-cut", "given-up", "stopped", "pair"].map(|name| state.join(format!("{name}-{port}"))),
             );
-            paths.extend([PathBuf::from(format!("/run/rds-csi/pair-{port}")), instance.settings()]);
+            paths.push(format!("/run/rds-csi/pair-{port}").into());
             directories.extend([luks::KEYS, POOLS_DIRECTORY, "/etc/rds-csi"].map(PathBuf::from));
             directories.push(config.directory.clone());
             directories.extend(is_last.then_some(state));
@@ -114,20 +139,24 @@ impl UninstallArguments {
             paths.extend(software::installed_paths());
             directories.push("/usr/lib/rds-csi".into());
         }
+        if erasure.is_some() {
+            // Last, as a second run needs them.
+            paths.extend([instance.settings(), erasure::mark(instance)]);
+        }
         // Also those that are missing now: the stop of the exports writes a file.
         removals.extend(paths.into_iter().map(Removal::Path));
         removals.extend(directories.into_iter().filter(|path| path.exists()).map(Removal::IfEmpty));
-        Ok(removals)
+        removals
     }
 
-    /// A node may have attached since the examination. A single server's service stops without ending an export.
-    fn end_attaching(&self, instance: &Instance, config: &ServerConfig) -> Result<()> {
+    /// A volume may have been created or attached since the first check. A single server's service stops without ending an export.
+    fn end_changes(instance: &Instance, check: impl Fn() -> Result<()>) -> Result<()> {
         let unit = instance.pool_unit();
         let was_active = tool("systemctl", &["is-active", &unit]).succeeds();
         if was_active {
             tool("systemctl", &["stop", &unit]).run()?;
         }
-        let verdict = self.refuse_attachments(instance, config);
+        let verdict = check();
         if verdict.is_err() && was_active {
             tool("systemctl", &["start", &unit]).run()?;
         }
@@ -135,7 +164,7 @@ impl UninstallArguments {
     }
 
     /// The records count too: a node waits for an export that is stopped.
-    fn refuse_attachments(&self, instance: &Instance, config: &ServerConfig) -> Result<()> {
+    fn refuse_attachments(instance: &Instance, config: &ServerConfig, is_unused: bool) -> Result<()> {
         let count_records = || -> Result<usize> { Ok(Pool::open(config.clone())?.exports(None)?.len()) };
         let recorded = count_records();
         let count = offered(config).max(recorded.as_ref().map_or(0, |count| *count));
@@ -145,13 +174,30 @@ impl UninstallArguments {
         );
         if let Err(error) = recorded {
             let why = locked::why_locked(instance).unwrap_or_else(|| format!("{error:#}"));
+            refuse_primary(instance, config)?;
             ensure!(
-                self.not_in_use,
+                is_unused,
                 "cannot tell whether nodes are attached: {why}. If no node needs this server, add --not-in-use"
             );
         }
         Ok(())
     }
+}
+
+/// Nodes wait for a primary that is locked, in maintenance or without a leader, and its copy may be the only current one.
+fn refuse_primary(instance: &Instance, config: &ServerConfig) -> Result<()> {
+    let Some(pair) = &config.pair else { return Ok(()) };
+    let unit = instance.pair_unit();
+    if !tool("systemctl", &["is-enabled", &unit]).succeeds() {
+        return Ok(());
+    }
+    let record = PairFiles::of(config).note()?.and_then(|note| note.pair);
+    ensure!(
+        record.is_none_or(|record| record.primary != pair.side),
+        "this server is the primary of its pair, so nodes may be waiting for it; make it serve, or switch over. If \
+         `kubectl rds pair` shows another primary, or the cluster is gone, first run `systemctl disable --now {unit}`"
+    );
+    Ok(())
 }
 
 fn read_settings(instance: &Instance, path: &Path) -> Result<ServerConfig> {
@@ -206,7 +252,7 @@ fn stop_units(instance: &Instance, config: &ServerConfig) -> Result<()> {
     Ok(())
 }
 
-impl Removal {
+impl Removal<'_> {
     fn apply(&self, instance: &Instance, config: &ServerConfig) -> Result<()> {
         match self {
             Self::Units => stop_units(instance, config),
@@ -224,7 +270,7 @@ impl Removal {
     }
 }
 
-impl fmt::Display for Removal {
+impl fmt::Display for Removal<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Units => {
