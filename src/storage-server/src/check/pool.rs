@@ -155,6 +155,7 @@ fn records(pool: &Pool, repaired: &[PathBuf]) -> Outcome {
     }
     let snapshots = pool.index().snapshots();
     problems.extend(snapshots.iter().filter_map(|(_, entry)| entry.damage.clone()));
+    problems.extend(pool.damage_in_trash());
     let repaired = Vec::from_iter(repaired.iter().map(|path| path.display().to_string()));
     let note = list(&repaired)
         .map(|names| format!("; these were lost and written again, so check the disk: {names}"));

@@ -148,6 +148,7 @@ impl Pool {
             (Some(Place::Trash(_)), true) => {
                 return Err(BackendError::conflict(format!("{id} is still in the trash")));
             }
+            (Some(Place::Unknown(error)), true) => return Err(BackendError::unavailable(error)),
             (Some(Place::Volume(_)), false) => {
                 return Err(BackendError::conflict(format!("{id} was undeleted meanwhile")));
             }

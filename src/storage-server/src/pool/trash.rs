@@ -22,8 +22,18 @@ impl Pool {
     /// One entry, or all.
     pub fn trash(&self, only: Option<&VolumeId>) -> Result<Vec<TrashEntry>, BackendError> {
         self.update_index()?;
+        let asked = only.and_then(|id| self.index().trashed(id));
+        if let Some(error) = asked.as_ref().and_then(|entry| entry.damage()) {
+            return Err(BackendError::unavailable(error));
+        }
         let entries = self.index().trash().into_iter().filter(|(id, _)| only.is_none_or(|only| only == id));
         Ok(entries.filter_map(|(id, entry)| entry.describe(id, &*self.clock)).collect())
+    }
+
+    /// The errors of the entries that cannot be read.
+    pub(crate) fn damage_in_trash(&self) -> Vec<String> {
+        let entries = self.index().trash();
+        entries.iter().filter_map(|(_, entry)| entry.damage()).map(str::to_owned).collect()
     }
 
     /// Moves the image of a volume without exports into the trash, unless it is not to be kept. The caller removes what is left.
@@ -124,6 +134,7 @@ impl Pool {
                 )));
             }
             Some((Place::Volume(_), _)) => {}
+            Some((Place::Unknown(error), _)) => return Err(BackendError::unavailable(error)),
             Some((Place::Nowhere, _)) | None => return Err(gone(id).into()),
         }
         let image = self.store.find(&file)?.ok_or_else(|| gone(id))?;
@@ -149,17 +160,26 @@ impl Pool {
         )))
     }
 
+    fn find_place(&self, id: &VolumeId, record: Option<&TrashRecord>) -> Result<Place> {
+        let image = |path: &Path| self.store.find(path).map(|found| found.filter(|found| found.is_image));
+        if let Some(image) = image(&self.records.trash_file(id))? {
+            return Ok(Place::Trash(image));
+        }
+        let Some(record) = record else { return Ok(Place::Nowhere) };
+        Ok(image(&self.store.device_path(&record.directory, id))?.map_or(Place::Nowhere, Place::Volume))
+    }
+
     /// Fails only if the process is the cause.
     pub(super) fn read_trashed(&self, id: &VolumeId) -> Result<Option<Trashed>> {
-        let image = |path: &Path| self.store.find(path).ok().flatten().filter(|found| found.is_image);
-        let kept = image(&self.records.trash_file(id));
         let record = self.records.trashed(id)?;
-        let place = match (kept, &record) {
-            (Some(image), _) => Place::Trash(image),
-            (None, Some(record)) => {
-                image(&self.store.device_path(&record.directory, id)).map_or(Place::Nowhere, Place::Volume)
+        let place = match self.find_place(id, record.as_ref()) {
+            Ok(Place::Nowhere) if record.is_none() => return Ok(None),
+            Ok(place) => place,
+            Err(error) if error.is_of_process() => return Err(error),
+            // One damaged file must not keep the rest of the pool from being read.
+            Err(error) => {
+                Place::Unknown(format!("cannot read {id} in the trash: {error}; see the kernel's log"))
             }
-            (None, None) => return Ok(None),
         };
         let known = self.index().trashed(id).map(|known| known.first_seen);
         Ok(Some(Trashed { record, place, first_seen: known.unwrap_or_else(|| Sighting::now(&*self.clock)) }))

@@ -22,13 +22,15 @@ pub(super) struct Trashed {
 }
 
 /// Where an entry's image is.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) enum Place {
     Trash(Stored),
     /// It was undeleted.
     Volume(Stored),
     /// It is about to arrive, or a change was interrupted.
     Nowhere,
+    /// The file system fails to tell, with this error.
+    Unknown(String),
 }
 
 /// One moment on both clocks.
@@ -48,6 +50,10 @@ impl Trashed {
     /// The image, while it is in the trash.
     pub(super) fn kept(&self) -> Option<Stored> {
         if let Place::Trash(image) = self.place { Some(image) } else { None }
+    }
+
+    pub(super) fn damage(&self) -> Option<&str> {
+        if let Place::Unknown(error) = &self.place { Some(error) } else { None }
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -73,14 +79,18 @@ impl Trashed {
     }
 
     pub(super) fn describe(&self, id: VolumeId, clock: &(dyn Clock + 'static)) -> Option<TrashEntry> {
-        let (Place::Trash(image) | Place::Volume(image)) = self.place else { return None };
+        let (size_bytes, data_bytes) = match self.place {
+            Place::Trash(image) | Place::Volume(image) => (image.size_bytes, image.data_bytes()),
+            Place::Unknown(_) => (0, 0),
+            Place::Nowhere => return None,
+        };
         let (former, label) =
             self.record.clone().map(|record| ((record.volume, record.directory), record.label)).unzip();
         Some(TrashEntry {
             id,
             former,
-            size_bytes: image.size_bytes,
-            data_bytes: image.data_bytes(),
+            size_bytes,
+            data_bytes,
             deleted_at_ms: self.deleted_at().as_millis() as u64,
             left: self.left(Sighting::now(clock)),
             label: label.unwrap_or_default(),

@@ -242,3 +242,23 @@ fn only_the_owner_of_the_pool_undeletes_and_purges() {
         assert!(matches!(result, Err(BackendError::Foreign { .. })), "{result:?}");
     }
 }
+
+#[test]
+#[ignore = "needs root or file system tools: tests/all runs it"]
+fn an_entry_with_a_damaged_inode_is_reported_and_stays() {
+    let OnDisk { machine, .. } = &OnDisk::new("xfs");
+    fill_trash(machine, &machine.open(), &["pvc-1", "pvc-2"], 1);
+    let damaged = entry(&machine.open(), "pvc-1");
+    let script = format!(
+        r#"inode=$(stat -c %i pool/.rds-csi/trash/{}.img)
+        xfs_freeze -f pool; cp pool.disk next; xfs_freeze -u pool; umount --lazy pool
+        xfs_repair -L next; xfs_db -x -c "inode $inode" -c 'write -c core.uid 1' next; mount -o loop,nouuid next pool"#,
+        damaged.id
+    );
+    shell(machine.root.path(), &script);
+    let pool = machine.open();
+    assert_eq!(labels(&pool), ["pvc-1", "pvc-2"]);
+    let error = undelete(&pool, &damaged).unwrap_err().to_string();
+    assert!(error.contains("cannot read"), "{error}");
+    assert_found(machine, "records", Verdict::Failed, damaged.id.as_str());
+}
