@@ -26,12 +26,17 @@ pub(crate) struct ImageLocks {
 impl ImageLocks {
     /// For a piece of a copy or a preallocation, until the file is unlocked or closed.
     pub(crate) fn lock(&self, image: &File) -> io::Result<()> {
-        let (inode, mut wanted) = (image.metadata()?.ino(), self.wanted.lock());
-        if let Some(until) = wanted.get(&inode).copied() {
+        let inode = image.metadata()?.ino();
+        loop {
+            image.lock()?;
+            // Only now: a change may have been refused while this piece waited behind those of other copies.
+            let mut wanted = self.wanted.lock();
+            let Some(until) = wanted.get(&inode).copied().filter(|until| *until > Instant::now()) else {
+                return Ok(());
+            };
+            image.unlock()?;
             self.taken.wait_while_until(&mut wanted, |wanted| wanted.contains_key(&inode), until);
         }
-        drop(wanted);
-        image.lock()
     }
 
     /// Keeps copies, of any process, from locking an image until the result is dropped. Fails if one has it locked.
@@ -82,16 +87,26 @@ mod tests {
 
     use super::*;
 
+    fn is_awaited(image: &File) -> bool {
+        let inode = format!(":{} ", image.metadata().unwrap().ino());
+        let locks = std::fs::read_to_string("/proc/locks").unwrap();
+        locks.lines().any(|line| line.contains("->") && line.contains(&inode))
+    }
+
     #[test]
-    fn the_next_piece_waits_for_a_change_that_was_refused() {
-        let (image, locks) = (tempfile::NamedTempFile::new().unwrap(), ImageLocks::default());
+    fn a_piece_that_is_already_in_line_waits_for_a_change_that_was_refused() {
+        let image = tempfile::NamedTempFile::new().unwrap();
+        let locks = ImageLocks::default();
         locks.lock(image.as_file()).unwrap();
-        locks.hold_off_copies(image.path()).unwrap_err();
-        // However slow this machine is.
-        locks.wanted.lock().values_mut().for_each(|until| *until += Duration::from_secs(3_600));
-        image.as_file().unlock().unwrap();
         thread::scope(|scope| {
-            let piece = scope.spawn(|| locks.lock(image.as_file()).unwrap());
+            let piece = scope.spawn(|| locks.lock(&image.reopen().unwrap()).unwrap());
+            while !is_awaited(image.as_file()) {
+                thread::yield_now();
+            }
+            locks.hold_off_copies(image.path()).unwrap_err();
+            // However slow this machine is.
+            locks.wanted.lock().values_mut().for_each(|until| *until += Duration::from_secs(3_600));
+            image.as_file().unlock().unwrap();
             while !locks.taken.notify_one() {
                 assert!(!piece.is_finished(), "the piece has not waited");
                 thread::yield_now();
