@@ -56,6 +56,7 @@ pub(super) fn starter(
         let (command, session, logins, site, greeting) =
             (command.clone(), session.clone(), logins.clone(), site.clone(), greeting.clone());
         Box::pin(async move {
+            greeting.pause().await;
             let program = match command.split_first() {
                 Some((program, arguments)) => Program::start_here(program, arguments)?,
                 None => Program::start_by_ssh(&session).await?,

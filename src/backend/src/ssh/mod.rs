@@ -134,6 +134,8 @@ impl Session {
         if let Some(not_before) = state.not_before {
             tokio::time::sleep_until(not_before).await;
         }
+        self.login.pause().await;
+        self.first_channel.pause().await;
         // Set before the attempt, because the caller's deadline may cancel it at any time.
         state.not_before = Some(Instant::now() + backoff(state.failures));
         state.failures = state.failures.saturating_add(1);
