@@ -330,6 +330,15 @@ fn a_pool_in_use_grows_to_its_enlarged_disk() -> Result<()> {
 }
 
 #[test]
+fn growth_by_a_large_factor_gets_a_warning_first() -> Result<()> {
+    let script = format!(
+        "{FAST} pool $DISK xfs; truncate -s 100G disk; losetup --set-capacity $DISK
+        server check | grep -q '^warning *disk size.*1280 allocation groups'; server grow --dry-run"
+    );
+    Machine::new()?.expect(&script, 0, &["1280 allocation groups"]).map(drop)
+}
+
+#[test]
 fn a_pool_on_a_partition_grows_after_the_named_command() -> Result<()> {
     let script = format!(
         r#"{FAST} addpart $DISK 1 2048 634880; pool ${{DISK}}p1 xfs; server grow; enlarge

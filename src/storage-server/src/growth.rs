@@ -24,11 +24,15 @@ use device::Device;
 const MIN_ROOM_BYTES: u64 = 32 << 20;
 /// XFS writes the headers of each new allocation group, beside the guests' I/O.
 const GROWTH_LIMIT: Duration = Duration::from_secs(600);
+/// Several hundred times what `mkfs.xfs` makes.
+const MANY_GROUPS: u64 = 1_000;
 
 /// What the file system has of one device. Only btrfs can have several.
 struct Part {
     device: Device,
     used_bytes: u64,
+    /// The size of an allocation group of XFS, which never changes.
+    group_bytes: Option<u64>,
     /// The call that makes it use the whole device.
     program: &'static str,
     arguments: Vec<String>,
@@ -52,13 +56,15 @@ impl Part {
     fn of_xfs(mount: &str) -> io::Result<Self> {
         let geometry = tool("xfs_growfs", &["-n", mount])?;
         let data = geometry.lines().find(|line| line.contains("imaxpct=")).unwrap_or_default();
-        let number = |name: &str| {
-            let found = data.split([' ', ',']).find_map(|word| word.strip_prefix(name)?.parse::<u64>().ok());
+        let number = |text: &str, name: &str| {
+            let found = text.split([' ', ',']).find_map(|word| word.strip_prefix(name)?.parse::<u64>().ok());
             found.ok_or_else(|| io::Error::other(format!("`xfs_growfs -n {mount}` shows no size")))
         };
+        let block_bytes = number(data, "bsize=")?;
         Ok(Self {
             device: Device::numbered(fs::metadata(mount)?.dev())?,
-            used_bytes: number("blocks=")?.saturating_mul(number("bsize=")?),
+            used_bytes: number(data, "blocks=")?.saturating_mul(block_bytes),
+            group_bytes: Some(number(&geometry, "agsize=")?.saturating_mul(block_bytes)),
             program: "xfs_growfs",
             arguments: ["-d", mount].map(str::to_owned).into(),
         })
@@ -73,6 +79,7 @@ impl Part {
                 parts.push(Self {
                     device: Device::numbered(fs::metadata(path).map_err(at(Path::new(path)))?.rdev())?,
                     used_bytes: bytes.parse().map_err(io::Error::other)?,
+                    group_bytes: None,
                     program: "btrfs",
                     arguments: ["filesystem", "resize", &format!("{id}:max"), mount]
                         .map(str::to_owned)
@@ -88,6 +95,17 @@ impl Part {
 
     fn has_room(&self) -> bool {
         self.device.size_bytes.saturating_sub(self.used_bytes) >= MIN_ROOM_BYTES
+    }
+
+    fn excess_of_groups(&self) -> Option<String> {
+        let groups = self.device.size_bytes.checked_div(self.group_bytes?)?;
+        (groups > MANY_GROUPS).then(|| {
+            format!(
+                "on all of {}, XFS has {groups} allocation groups and the log of a small disk, which can make mounts and \
+                 writes slow, and cannot be undone; a new pool suits a disk of this size better",
+                self.device
+            )
+        })
     }
 
     fn command(&self) -> String {
@@ -148,6 +166,7 @@ pub fn grow(config: &ServerConfig, is_dry_run: bool) -> io::Result<Vec<String>> 
             format!("the file system on {} has grown from {before} to {after}", part.device)
         });
     }
+    lines.extend(parts.iter().filter_map(Part::excess_of_groups).map(|why| format!("warning: {why}")));
     lines.extend(unpartitioned.into_iter().chain(limit(config, &parts)));
     lines.extend(is_dry_run.then(|| "dry run: nothing was changed".to_owned()));
     Ok(lines)
@@ -160,7 +179,7 @@ fn limit(config: &ServerConfig, parts: &[Part]) -> Option<String> {
     Some(format!("capacity_bytes limits the pool to {limit}; for more, raise or remove that setting"))
 }
 
-/// Whether the disk has room that the pool does not use, and the figures with the remedy.
+/// Whether the disk has room that the pool does not use or is not made for, and the figures with the remedy.
 pub(crate) fn unused_room(config: &ServerConfig) -> io::Result<(bool, String)> {
     let parts = Part::all(config)?;
     let grow = config.command(Remedy::Grow);
@@ -168,7 +187,8 @@ pub(crate) fn unused_room(config: &ServerConfig) -> io::Result<(bool, String)> {
         let on_device = || format!("{}; run {grow}, which calls {}", part.describe(), part.command());
         part.unpartitioned(config).or_else(|| part.has_room().then(on_device))
     };
-    let advice = Vec::from_iter(parts.iter().filter_map(advise));
+    let advice =
+        Vec::from_iter(parts.iter().flat_map(|part| [advise(part), part.excess_of_groups()]).flatten());
     let has_room = !advice.is_empty();
     let mut lines = if has_room { advice } else { parts.iter().map(Part::describe).collect() };
     lines.extend(limit(config, &parts));
