@@ -34,7 +34,7 @@ pub use kube::Client;
 pub use labels::node_labels;
 pub use objects::{RECOVERY_TAINT, RecordedError};
 pub use quantity::bytes as quantity_bytes;
-pub use secrets::{Secrets, StoredSecret, WriteError, trust_webhooks};
+pub use secrets::{Secrets, StoredSecret, WriteError, date_of_api_server, trust_webhooks};
 pub use snapshots::snapshot_handles;
 pub use tokens::{
     MAX_CACHED_TOKENS, MAX_REVIEWS_AT_ONCE, MAX_TOKEN_BYTES, PodIdentity, TOKEN_CACHED, TokenAnswer,

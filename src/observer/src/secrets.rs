@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::time::Duration;
 
+use axum::http::{Request, Uri, header};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::admissionregistration::v1::{
     MutatingWebhookConfiguration, ValidatingWebhookConfiguration, WebhookClientConfig,
@@ -104,6 +105,14 @@ impl Secrets {
     fn describe(&self, name: &str) -> String {
         format!("Secret {}/{name}", self.namespace)
     }
+}
+
+/// The header `Date` of an answer. A refusal has one too, so this needs no permission.
+pub async fn date_of_api_server(client: &Client) -> Result<Option<String>, WriteError> {
+    let mut question = Request::new(kube::client::Body::empty());
+    *question.uri_mut() = Uri::from_static("/version");
+    let answer = request("read", "the API server's time".to_owned(), client.send(question)).await?;
+    Ok(answer.headers().get(header::DATE).and_then(|date| date.to_str().ok()).map(str::to_owned))
 }
 
 /// Sets the certificate authorities in `ca_pem` as `caBundle` of all webhooks in the configurations with this

@@ -111,7 +111,8 @@ impl Authority {
         ensure!(certificate.is_ca(), "tls.crt is not the certificate of an authority");
         let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         ensure!(name == Some(AUTHORITY_NAME), "tls.crt has the name {name:?} instead of {AUTHORITY_NAME:?}");
-        let created_at = created_at(&certificate);
+        // The age of an authority from the future is unknown, so a replacement takes it for old.
+        let created_at = if is_from_future(&certificate, now) { 0 } else { created_at(&certificate) };
         let (authority, status) = match (renewal_reason(&certificate, now), replacement) {
             (_, Some(Replacement { not_before, keep_old })) if created_at < seconds(not_before) => {
                 let mut new = Self::create(now)?;
@@ -135,8 +136,8 @@ impl Authority {
                     created_at.saturating_add(seconds_of(replacement.keep_old)) <= seconds(now)
                 });
                 let bundle = match completed {
-                    Some(Replacement { not_before, .. }) => trusted(&stored.certificates, now, |other| {
-                        self::created_at(other) >= seconds(not_before) && !is_cross_certificate(other)
+                    Some(_) => trusted(&stored.certificates, now, |other| {
+                        is_key_of(&key, other) && !is_cross_certificate(other)
                     }),
                     None => stored.certificates.clone(),
                 };
@@ -241,9 +242,21 @@ fn renewal_reason(certificate: &X509Certificate<'_>, now: SystemTime) -> Option<
     let (begin, end) =
         (certificate.validity().not_before.timestamp(), certificate.validity().not_after.timestamp());
     let left = end - seconds(now);
-    let lifetime = end - begin;
-    (left < lifetime / RENEWAL_FRACTION)
-        .then(|| format!("the certificate was due to expire in {} days", left / seconds_of(DAY)))
+    let days = left.abs() / seconds_of(DAY);
+    if is_from_future(certificate, now) {
+        Some("the certificate was not valid yet".to_owned())
+    } else if left < 0 {
+        Some(format!("the certificate had expired {days} days ago"))
+    } else if left < (end - begin) / RENEWAL_FRACTION {
+        Some(format!("the certificate was due to expire in {days} days"))
+    } else {
+        None
+    }
+}
+
+/// Whether it was made under a clock that was ahead.
+fn is_from_future(certificate: &X509Certificate<'_>, now: SystemTime) -> bool {
+    certificate.validity().not_before.timestamp() > seconds(now)
 }
 
 fn seconds(time: SystemTime) -> i64 {
@@ -384,6 +397,24 @@ mod tests {
             renewed.key != issued.key
                 && is_accepted(&renewed.certificates, authority.bundle(), now + 600 * DAY)
         );
+    }
+
+    #[test]
+    fn certificates_from_the_future_are_replaced() {
+        let now = SystemTime::now();
+        let request = controllers(&["rds-csi"]);
+        let ahead = Authority::create(now + 30 * DAY).unwrap();
+        let (early, _) = ahead.keep_or_issue(&request, None, now + 30 * DAY).unwrap();
+        let (authority, status) = Authority::open(&ahead.secret(), None, now).unwrap();
+        assert_eq!(status, Status::Invalid("the certificate was not valid yet".to_owned()));
+        let (issued, _) = authority.keep_or_issue(&request, Some(&early), now).unwrap();
+        assert!(is_accepted(&issued.certificates, &issued.authorities, now));
+
+        // Nor does a wrong date protect a stolen key.
+        let replacement = Some(Replacement { not_before: now, keep_old: DAY });
+        let (new, _) = Authority::open(&ahead.secret(), replacement, now).unwrap();
+        let (new, _) = Authority::open(&new.secret(), replacement, now + 31 * DAY).unwrap();
+        assert!(!is_accepted(&early.certificates, new.bundle(), now + 31 * DAY));
     }
 
     #[test]

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
 use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
 use observer::{Secrets, StoredSecret, WriteError};
 use rustls::pki_types::DnsName;
 use tokio::time::Instant;
@@ -135,7 +136,13 @@ pub async fn run(arguments: &CertificatesArguments) -> Result<(), Failure> {
     };
     let client = client.context("cannot connect to the Kubernetes API")?;
     let secrets = Secrets::new(client.clone(), &arguments.namespace);
-    let (now, replacement) = (SystemTime::now(), arguments.replacement());
+    let date = observer::date_of_api_server(&client).await.context("cannot check this machine's clock")?;
+    let now = agreed_time(SystemTime::now(), date.as_deref());
+    let replacement = arguments.replacement();
+    if replacement.is_some_and(|replacement| replacement.not_before > now) {
+        let mistake = "--authority-not-before: by the API server's clock, the time is in the future";
+        return Err(Failure::Usage(vec![mistake.to_owned()]));
+    }
 
     let authority = update(&secrets, &arguments.ca_secret, |stored| {
         let (authority, status) = match stored {
@@ -183,6 +190,21 @@ pub async fn run(arguments: &CertificatesArguments) -> Result<(), Failure> {
         trust(&client, name, authority.bundle(), end).await?;
     }
     Ok(())
+}
+
+/// The job may run on any node. If that node's clock is wrong, the API server's `Date` decides.
+fn agreed_time(own: SystemTime, date: Option<&str>) -> SystemTime {
+    const TOLERANCE: Duration = Duration::from_secs(60);
+    let Some(Ok(date)) = date.map(|date| DateTimeParser::new().parse_timestamp(date)) else { return own };
+    let difference = own.duration_since(date.into()).unwrap_or_else(|behind| behind.duration());
+    if difference <= TOLERANCE {
+        return own;
+    }
+    eprintln!(
+        "warning: this machine's clock is {} s off the API server's; using {date}",
+        difference.as_secs()
+    );
+    date.into()
 }
 
 /// Makes the API server trust the webhooks of this name. An installation may create the validating and the
@@ -243,4 +265,18 @@ async fn update<T>(
     bail!(
         "Secret {name} was changed by another client during each of {WRITE_ATTEMPTS} attempts; run this again"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_api_server_overrules_a_wrong_clock() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        for (own, agreed) in [(0, 86_400), (86_410, 86_410), (900_000, 86_400)] {
+            assert_eq!(agreed_time(at(own), Some("Fri, 02 Jan 1970 00:00:00 GMT")), at(agreed));
+            assert_eq!(agreed_time(at(own), None), at(own));
+        }
+    }
 }
