@@ -102,16 +102,24 @@ save_image() {
     esac
 }
 
-# is_pushed NAME: registries report a missing image in many ways, so only the known temporary errors end the script.
+# finds COMMAND... NAME: whether the command finds the image. An error that does not say "no such image" ends the script.
+finds() {
+    local absent=': not found$|manifest[ _]unknown|name[ _]unknown|(artifact|repository) [^ ]+ not found'
+    "$@" >/dev/null 2>"$work/lookup" && return
+    # The tag has only other architectures.
+    grep -qiE 'no matching manifest|no match for platform|no image found in' "$work/lookup" && return
+    if grep -qiE "$absent" "$work/lookup" || [ "${NEW_IMAGE-}" = "${!#}" ]; then return 1; fi
+    cat "$work/lookup" >&2
+    fail "cannot tell whether ${!#} exists, so it was not pushed; try again. Some registries deny access to a repository" \
+        "that is not there yet: if you know that the tag is new, set NEW_IMAGE=${!#}"
+}
+
 is_pushed() {
-    local temporary='timeout|timed out|deadline exceeded|connection reset|EOF|too ?many ?requests|no space left|50[0-4] [a-z]+'
     if [ "$engine" = buildx ]; then
-        docker buildx imagetools inspect "$1"
+        finds docker buildx imagetools inspect "$1"
     else
-        "$client" pull --platform linux/amd64 "$1" || "$client" pull --platform linux/arm64 "$1"
-    fi >/dev/null 2>"$work/lookup" && return
-    ! grep -iwE "$temporary" "$work/lookup" >&2 || fail "cannot tell whether $1 exists, so it was not pushed; try again"
-    return 1
+        finds "$client" pull --platform linux/amd64 "$1" || finds "$client" pull --platform linux/arm64 "$1"
+    fi
 }
 
 # push_image ARCHITECTURES NAME: sets `pushed` to a sentence for the user. It never overwrites a tag, as nodes would then run

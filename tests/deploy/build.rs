@@ -28,7 +28,10 @@ for word; do
     esac
 done
 case "$*" in
-*"imagetools inspect"*) ! grep -s . "$WORK/outage" >&2 && grep -qsxF "$image" "$WORK/pushed" ;;
+*"imagetools inspect"*)
+    if grep -s . "$WORK/outage" >&2; then exit 1; fi
+    grep -qsxF "$image" "$WORK/pushed" || { echo "ERROR: $image: not found" >&2 && exit 1; }
+    ;;
 *--push*) [ ! -e "$WORK/denied" ] && echo "$image" >>"$WORK/pushed" ;;
 *"--target programs"*)
     echo "$mark" | cat /bin/true - >"$to/rds-csi"
