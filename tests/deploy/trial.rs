@@ -41,7 +41,9 @@ fn the_removal_touches_only_the_trial() {
         "running; echo 192.0.2.1:4421,192.0.2.7:4420 /k >api/daemonset; refuses 'other pools' down",
         "running; echo $driver pvc-2 Bound team/example >>api/pv; refuses team/example down",
         "running; export LATE_VOLUME=\"$driver pvc-2 Bound team/late\"; fails deploy/trial down; never erase-disk
-            rm api/csidriver; refuses --machine-only down",
+            unset LATE_VOLUME; rm api/csidriver; refuses 'first delete these claims' down
+            echo $driver pvc-3 Released a/b >api/pv; refuses 'are not the trial' down
+            echo $driver pvc-2 Released team/late >api/pv; deploy/trial down; is_bare; grep 'patch.*pvc-2' calls",
         "running; echo contents >api/crd; echo nightly >api/contents; refuses nightly down",
         "running; rm api/pv; echo other default/example >api/pvc; deploy/trial down; never 'delete.*example'",
         "running; echo data >api/pod; deploy/trial down; never 'delete pod'",

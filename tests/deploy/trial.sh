@@ -15,7 +15,7 @@ echo "$call" >>calls
 case $call in
 id*) echo 0 ;;
 'kubectl get'*) [ ! -e "api/${2%/*}" ] || cat "api/${2%/*}" ;;
-'kubectl delete pv '*pvc-1) sed -i /pvc-1/d api/pv ;;
+'kubectl delete pv '*pvc-?) sed -i "/${call##* }/d" api/pv ;;
 'helm uninstall'*) [ -z "$LATE_VOLUME" ] || echo "$LATE_VOLUME" >>api/pv ;;
 wipefs*) echo "$SIGNATURE" ;;
 losetup*--associated*) echo /dev/trial-loop ;;
