@@ -230,6 +230,12 @@ impl Facts<'_> {
         } else {
             require_equal("size in bytes", &disk.size_bytes.to_string(), &bytes);
         }
+        if quantity_bytes(capacity).is_some_and(|bytes| bytes > disk.size_bytes) {
+            row.reasons.push(format!(
+                "the file is truncated, or older than an expansion: restore it from a backup, or accept it as it is by \
+                 growing it to {bytes} bytes, on a Linux server with `truncate --size {bytes} FILE`"
+            ));
+        }
         // A server that waits for its leader offers no export yet.
         if !disk.exported && self.exports.is_none() {
             row.reasons.push("the server does not export it".to_owned());

@@ -333,6 +333,7 @@ fn a_volume_in_the_ledger_takes_a_larger_size_on_which_both_sides_agree() {
     let rows = [
         (sized(2 * GIB, "2Gi"), update(Some(2 * GIB), None), "changes from 1073741824 to 2147483648"),
         (sized(2 * GIB, "1Gi"), Verdict::Refused, "the pool 2147483648; raise the claim"),
+        (sized(GIB / 2, "1Gi"), Verdict::Refused, "`truncate --size 1073741824 FILE`"),
         (sized(GIB / 2, "512Mi"), Verdict::Refused, "the ledger has 1073741824, the pool 536870912"),
         (sized(GIB, "2Gi"), Verdict::Known, "the PersistentVolume 2147483648"),
     ];
