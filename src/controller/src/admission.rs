@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use replica::Replica;
-use state_machine::NodeId;
+use state_machine::{NodeId, VolumeId};
 
 use crate::leading::{Duty, Led};
 use crate::platform::Platform;
-use crate::sessions::NodeSessions;
+use crate::sessions::{NodeSessions, Paths};
 
 /// How soon a new address is passed on.
 const POLL: Duration = Duration::from_secs(2);
@@ -44,9 +44,16 @@ impl<P: Platform> Duty<Led> for Admission<P> {
             let peers: BTreeSet<IpAddr> =
                 peers.keys().filter_map(|peer| peer.as_str().parse().ok()).collect();
             let doubt = self.replica.read_local(|ledger| {
-                let is_attached =
-                    |node: &&NodeId| ledger.volumes().attached_to(node).any(|one| one.appliance == *pool);
-                ledger.nodes().keys().filter(is_attached).find_map(|node| doubt_about(node, &known, &peers))
+                ledger.nodes().keys().find_map(|node| {
+                    let paths = self.sessions.paths_of(node);
+                    let mut attached =
+                        ledger.volumes().attached_to(node).filter(|one| one.appliance == *pool);
+                    attached.find_map(|volume| {
+                        let is_usual = volume.parameters.nvme_address == led.appliance.defaults.nvme_address;
+                        doubt_about(node, &known, &peers)
+                            .or_else(|| doubt_about_path(node, &volume.id, is_usual, &paths))
+                    })
+                })
             });
             let addresses = BTreeSet::from_iter(known.values().flatten().copied());
             if let Err(error) = server.admit_nodes(addresses, doubt).await {
@@ -69,9 +76,39 @@ fn doubt_about(node: &NodeId, known: &Addresses, peers: &BTreeSet<IpAddr>) -> Op
     })
 }
 
+/// A node knows its route only to the pool's usual address. Its source for another address shows only in a live connection.
+fn doubt_about_path(
+    node: &NodeId,
+    volume: &VolumeId,
+    has_usual_address: bool,
+    paths: &Paths,
+) -> Option<String> {
+    if paths.lost.contains(volume) {
+        return Some(format!("node {node} has lost its connection to {volume}"));
+    }
+    if has_usual_address || paths.live.contains(volume) {
+        return None;
+    }
+    Some(format!(
+        "{volume} has another address than its pool, and node {node} has not reported a connection to it; start or upgrade its plugin"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_attachment_of_a_connected_node_can_be_in_doubt() {
+        let node = NodeId::parse("a").unwrap();
+        let [live, lost, unstaged] = ["live", "lost", "unstaged"].map(|id| VolumeId::parse(id).unwrap());
+        let paths = Paths { live: [live.clone()].into(), lost: [lost.clone()].into(), ..Paths::default() };
+        for (volume, doubts) in [(live, [false, false]), (lost, [true, true]), (unstaged, [false, true])] {
+            let found =
+                [true, false].map(|is_usual| doubt_about_path(&node, &volume, is_usual, &paths).is_some());
+            assert_eq!(found, doubts, "{volume}");
+        }
+    }
 
     #[test]
     fn an_attached_node_is_in_doubt_unless_it_is_connected_from_a_reported_address() {

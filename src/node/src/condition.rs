@@ -9,6 +9,7 @@ pub(crate) struct VolumeHealth {
     pub(crate) device_gone: bool,
     /// The state of the connection, if I/O does not go through.
     pub(crate) connection_lost: Option<String>,
+    pub(crate) is_stalled: bool,
     /// Why the file system has stopped, if it has.
     pub(crate) stopped: Option<String>,
     /// Errors that the file system has logged since its last check.
@@ -38,6 +39,11 @@ impl VolumeHealth {
                 "the connection to the server is {state}, and I/O waits or fails: check the server \
                  and the network to it"
             ));
+        } else if self.is_stalled {
+            problems.push(
+                "I/O has made no progress for a minute: check the server's disks, and the network to it"
+                    .to_owned(),
+            );
         }
         if let Some(why) = &self.stopped {
             problems.push(format!(
@@ -70,7 +76,8 @@ mod tests {
     fn each_problem_is_reported_with_what_to_do() {
         let text = |text: &str| Some(text.to_owned());
         let healthy = VolumeHealth::default();
-        let rows: [(VolumeHealth, &[&str]); 6] = [
+        let rows: [(VolumeHealth, &[&str]); 7] = [
+            (VolumeHealth { is_stalled: true, ..healthy.clone() }, &["no progress", "check the server"]),
             (VolumeHealth { device_gone: true, ..healthy.clone() }, &["no longer exists", "delete the pods"]),
             (
                 VolumeHealth { connection_lost: text("connecting"), ..healthy.clone() },

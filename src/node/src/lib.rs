@@ -31,6 +31,7 @@ mod own_thread;
 mod ownership;
 mod plugin;
 mod pod_processes;
+mod progress;
 mod publish;
 mod reconcile;
 mod required_tools;

@@ -81,6 +81,7 @@ impl Plugin {
             gateway: gateway.clone(),
             steps: Steps::new(metrics.clone(), settings.die_after_step),
             metrics,
+            progress: Arc::default(),
             key_locks: Arc::default(),
             limits_outdated: Arc::default(),
         };

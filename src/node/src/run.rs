@@ -96,9 +96,15 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
     let http = TcpListener::bind(address).await.map_err(|source| RunError::Listen { address, source })?;
     let socket = Socket::bind(&settings.socket).await?;
 
-    let (NodeVolumes { metrics, fabric, gateway, .. }, operations) =
+    let (NodeVolumes { metrics, fabric, gateway, progress, identity, .. }, operations) =
         (service.volumes.clone(), service.operations.clone());
-    let observable = Observable { metrics, fabric, gateway: gateway.clone(), tls, claims: Arc::default() };
+    let watched = async {
+        if has_own_connections {
+            ending.run_until_cancelled(progress.watch(&*fabric, &identity.node)).await;
+        }
+    };
+    let observable =
+        Observable { metrics, fabric: fabric.clone(), gateway: gateway.clone(), tls, claims: Arc::default() };
     let guarded = async {
         if is_nvme {
             let report = |sources: Vec<String>| *gateway.route_sources.lock() = sources;
@@ -110,7 +116,7 @@ async fn run_plugin(config: NodeConfig, stop: CancellationToken) -> Result<(), R
         server.node(service).serve(socket, ending.clone()).await
     };
     let observed = bounded_http::serve(http, routes(observable), HTTP_CONNECTIONS, ending.clone());
-    let (served, (), (), ()) = tokio::join!(served, observed, guarded, tasks);
+    let (served, ..) = tokio::join!(served, observed, guarded, watched, tasks);
     operations.drain(settings.drain_limit).await;
     Ok(served?)
 }

@@ -44,7 +44,8 @@ pub(crate) enum AtPath {
 
 impl NodeVolumes {
     pub(crate) async fn stats(&self, request: NodeStats) -> Result<VolumeStats, NodeError> {
-        let mut health = VolumeHealth::default();
+        let mut health =
+            VolumeHealth { is_stalled: self.progress.is_stalled(&request.volume), ..VolumeHealth::default() };
         let usage = match self.at_path(&request.volume, &request.volume_path).await? {
             AtPath::LostDevice => {
                 health.device_gone = true;

@@ -27,12 +27,14 @@ const CLAIMS_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct VolumeIo {
     pub(crate) read: IoCounters,
     pub(crate) written: IoCounters,
+    pub(crate) in_flight: u64,
 }
 
 pub type IoByVolume = BTreeMap<VolumeId, VolumeIo>;
 
 impl VolumeIo {
-    /// Parses a block device's `stat`: operations, merges, sectors and milliseconds, first of reads, then of writes.
+    /// Parses a block device's `stat`: operations, merges, sectors and milliseconds, first of reads, then of writes; then
+    /// the open requests.
     pub(crate) fn parse(stat: &str) -> Option<Self> {
         let mut numbers = stat.split_whitespace().map(|word| word.parse::<u64>().ok());
         let mut direction = || {
@@ -40,7 +42,9 @@ impl VolumeIo {
             let (sectors, duration_ms) = (numbers.next()??, numbers.next()??);
             Some(IoCounters { operations, bytes: sectors.saturating_mul(SECTOR_BYTES), duration_ms })
         };
-        Some(Self { read: direction()?, written: direction()? })
+        let read = direction()?;
+        let written = direction()?;
+        Some(Self { read, written, in_flight: numbers.next().flatten().unwrap_or(0) })
     }
 
     fn plus(self, other: Self) -> Self {
@@ -49,7 +53,11 @@ impl VolumeIo {
             bytes: one.bytes.saturating_add(other.bytes),
             duration_ms: one.duration_ms.saturating_add(other.duration_ms),
         };
-        Self { read: sum(self.read, other.read), written: sum(self.written, other.written) }
+        Self {
+            read: sum(self.read, other.read),
+            written: sum(self.written, other.written),
+            in_flight: self.in_flight.saturating_add(other.in_flight),
+        }
     }
 }
 
@@ -163,7 +171,7 @@ mod tests {
     fn a_stat_file_is_parsed_or_left_out() {
         let read = IoCounters { operations: 12, bytes: 96 * 512, duration_ms: 7 };
         let written = IoCounters { operations: 30, bytes: 480 * 512, duration_ms: 55 };
-        assert_eq!(VolumeIo::parse(STAT), Some(VolumeIo { read, written }));
+        assert_eq!(VolumeIo::parse(STAT), Some(VolumeIo { read, written, in_flight: 0 }));
         for wrong in ["", "1 2 3 4 5 6 7", "1 2 3 4 5 6 7 x"] {
             assert_eq!(VolumeIo::parse(wrong), None, "{wrong:?}");
         }

@@ -19,6 +19,7 @@ use crate::kubelet_files::KubeletFiles;
 use crate::metrics::Metrics;
 use crate::mounts::{MountEntry, MountError, Mounts};
 use crate::outcome::NodeError;
+use crate::progress::Progress;
 use crate::steps::{Step, Steps};
 
 #[derive(Clone)]
@@ -30,6 +31,7 @@ pub(crate) struct NodeVolumes {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) metrics: Metrics,
     pub(crate) steps: Steps,
+    pub(crate) progress: Arc<Progress>,
     /// Starts the next comparison with the ledger at once.
     pub(crate) limits_outdated: Arc<Notify>,
     /// See [`Self::key_lock`].

@@ -1,9 +1,11 @@
 //! The server's disk holds one write, and the node then writes that block again. The disk is simulated
 //! (`tests/vm-agent/holding_disk.rs`); NVMe/TCP and XFS are real. Both nodes, and so both kernels, do this at once.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use tests::ctl::ctl_ok;
+use tests::requests::eventually_within;
 use tests::vm::{Guest, NODES, NodeOptions, VmLab};
 use tokio::time::sleep;
 
@@ -157,5 +159,61 @@ pub(super) async fn lost_link(lab: &mut VmLab) -> Result<()> {
     }
     expect_newer(lab, blocks).await?;
     server.sh("echo 120 >/proc/sys/kernel/hung_task_timeout_secs").await?;
+    disk.remove().await
+}
+
+/// Drops all packets, for good, of each connection to the server that carries a block with the text `lose`.
+const LOSE_QUEUES: &str = "nft 'add table ip lossy; add set ip lossy queues { type ipv4_addr . inet_service; flags dynamic; }
+    add chain ip lossy in { type filter hook input priority -10; }; add chain ip lossy out { type filter hook output priority -10; }
+    add rule ip lossy in tcp dport 4420 @ih,576,32 0x6c6f7365 add @queues { ip saddr . tcp sport }
+    add rule ip lossy in ip saddr . tcp sport @queues drop; add rule ip lossy out ip daddr . tcp dport @queues drop'";
+
+/// Commands time out while keep-alives are answered: on one volume of each node the disk holds a write, and on another the
+/// packets of the I/O queue are lost. The second heals by itself, and the first gets no late write.
+pub(super) async fn lost_queue(lab: &mut VmLab) -> Result<()> {
+    let disk = PoolDisk::insert_holding(lab).await?;
+    let server = lab.target();
+    let held = Block::on_each_node(lab, "held").await?;
+    let lost = Block::on_each_node(lab, "lost").await?;
+    let machines = Vec::from_iter(held.iter().map(|block| block.guest.clone()).chain([server.clone()]));
+    for machine in &machines {
+        machine.sh("echo 0 >/proc/sys/kernel/hung_task_timeout_secs; dmesg -c >/dev/null").await?;
+    }
+    server.sh(LOSE_QUEUES).await?;
+    let begun = Instant::now();
+    for (held, lost) in held.iter().zip(&lost) {
+        held.write_twice().await?;
+        let script = format!("{PUT}; put lose; put {NEWER}");
+        lost.guest.spawn(&lost.volume.id, &["sh", "-euc", &script, &lost.volume.data()]).await?;
+    }
+    eventually_within(PROGRESS_MS, "the status names the stalls", async || {
+        sleep(Duration::from_secs(2)).await;
+        let status = ctl_ok(lab.cluster(), &["status"]).await?;
+        let names_all = held.iter().chain(&lost).all(|block| status.contains(&block.volume.id));
+        ensure!(status.contains("io_stalled") && names_all, "{status}");
+        Ok(())
+    })
+    .await?;
+    // The next connections may carry the block.
+    server
+        .sh("nft 'flush chain ip lossy in; add rule ip lossy in ip saddr . tcp sport @queues drop'")
+        .await?;
+    for block in &lost {
+        let has_ended = async || block.guest.ended(&block.volume.id).await?.context("it still writes");
+        block.guest.eventually("the writes end", PROGRESS_MS, has_ended).await?;
+        block.expect_written().await?;
+        println!("vm: {} wrote again {:.0?} after it lost a queue", block.node, begun.elapsed());
+    }
+    for block in &held {
+        wait_for(&block.guest, "grep -x connecting /sys/class/nvme/*/state").await?;
+    }
+    expect_newer(lab, held).await?;
+    server.sh("nft delete table ip lossy").await?;
+    for block in lost {
+        ensure!(block.finish(lab).await? == NEWER, "a write is missing");
+    }
+    for machine in &machines {
+        machine.sh("echo 120 >/proc/sys/kernel/hung_task_timeout_secs").await?;
+    }
     disk.remove().await
 }

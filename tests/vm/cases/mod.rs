@@ -97,6 +97,7 @@ const LINUX: &[Case] = &[
     case!("linux_restore_is_written_by_ioctl_long", read_only::written_by_ioctl),
     case!("linux_late_write_of_a_slow_disk_long", late_writes::slow_disk),
     case!("linux_late_write_after_a_lost_link_long", late_writes::lost_link),
+    case!("linux_late_write_and_a_lost_queue_long", late_writes::lost_queue),
     case!("linux_io_limits_long", io_limits::protect_a_neighbour),
     case!("linux_cut_while_writing", cuts::while_writing),
     case!("linux_silent_node_loses_its_volume_long", cuts::silent_node),

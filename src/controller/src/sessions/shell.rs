@@ -13,6 +13,7 @@ use state_machine::{ApplianceName, BootId, Command, IoLimits, NodeId, Response, 
 use tokio::sync::{Notify, Semaphore, watch};
 use tonic::Status;
 
+use super::Paths;
 use super::answers::{Answers, MAX_ADDRESSES};
 use super::connection::Observation;
 use super::core::{Effect, Event, Note, Refused, SessionId, Sessions};
@@ -74,6 +75,8 @@ struct Inner {
     versions: BTreeMap<SessionId, String>,
     /// Outlives a session, as a node's connections do.
     route_sources: BTreeMap<NodeId, BTreeSet<IpAddr>>,
+    /// As last reported.
+    paths: BTreeMap<NodeId, Arc<Paths>>,
     /// The limited volumes of a session's node, as of its last notice.
     announced_limits: BTreeMap<SessionId, Vec<(VolumeId, IoLimits)>>,
     last_session: u64,
@@ -217,10 +220,25 @@ impl<P: Platform> NodeSessions<P> {
             answers.add(message);
         }
         if !message.route_sources.is_empty() {
-            let sources =
-                message.route_sources.iter().take(MAX_ADDRESSES).filter_map(|text| text.parse().ok());
+            let in_use = message.paths.iter().flat_map(|paths| &paths.sources);
+            let sources = message
+                .route_sources
+                .iter()
+                .chain(in_use)
+                .take(MAX_ADDRESSES)
+                .filter_map(|text| text.parse().ok());
             self.lock().route_sources.insert(node.clone(), sources.collect());
         }
+        if !message.is_receipt {
+            let paths = message.paths.as_ref().map(Paths::from).unwrap_or_default();
+            self.lock().paths.insert(node.clone(), Arc::new(paths));
+        }
+    }
+
+    /// Empty for a node without a session, and for a plugin before 0.5.0.
+    pub(crate) fn paths_of(&self, node: &NodeId) -> Arc<Paths> {
+        let inner = self.lock();
+        inner.core.session_of(node).and(inner.paths.get(node)).cloned().unwrap_or_default()
     }
 
     /// The addresses from which each node would connect to the pools, as last reported.

@@ -153,6 +153,7 @@ impl Fixture {
             cleaned_up: None,
             storage_addresses: Vec::new(),
             route_sources: Vec::new(),
+            paths: None,
             node_id: name.to_owned(),
             boot_id: BOOT.to_owned(),
             host_nqn: format!("nqn.2014-08.{name}"),

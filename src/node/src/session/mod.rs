@@ -258,6 +258,7 @@ impl Session {
             boot_id: identity.boot.to_string(),
             host_nqn: String::new(),
             route_sources: self.observer.volumes.gateway.route_sources.lock().clone(),
+            paths: Some(self.observer.volumes.progress.to_message()),
             since_boot_ns,
             echo,
             unchanged,

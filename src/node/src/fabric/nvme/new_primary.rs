@@ -13,11 +13,11 @@ use std::os::fd::OwnedFd;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use proto::BARRIER_IDS;
 use rustix::io::Errno;
 use state_machine::ApplianceName;
 
 use super::queues::write;
+use super::timeout::has_barrier;
 use super::tree::{NvmeController, Tree, read_attribute};
 use super::{Machine, NvmeFabric};
 use crate::own_thread;
@@ -58,10 +58,10 @@ impl Machine {
     /// If the plugin is killed meanwhile, the connection keeps the short delay.
     fn follow(&self, controller: &NvmeController, until: Instant) -> rustix::io::Result<()> {
         let directory = Tree::open_controller(&self.tree.directory_of(controller), controller)?;
-        let has_barrier =
-            read_attribute(&directory, "cntlid")?.parse().is_ok_and(|id| BARRIER_IDS.contains(&id));
         let (loss, failure) = (seconds(&directory, LOSS_LIMIT)?, seconds(&directory, FAILURE_LIMIT)?);
-        if !has_barrier || loss.into_iter().chain(failure).any(|limit| limit < SHORTEST_LIMIT_SECONDS) {
+        if !has_barrier(&directory)
+            || loss.into_iter().chain(failure).any(|limit| limit < SHORTEST_LIMIT_SECONDS)
+        {
             return Ok(());
         }
         let delay = seconds(&directory, DELAY)?.ok_or(Errno::INVAL)?;

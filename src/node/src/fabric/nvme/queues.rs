@@ -1,4 +1,4 @@
-//! The settings of a volume's block queues: [no timeout](super::timeout), no needless flushes, and at most [`MAX_TRANSFER_KB`] in
+//! The settings of a volume's block queues: [their timeout](super::timeout), no needless flushes, and at most [`MAX_TRANSFER_KB`] in
 //! one command.
 //!
 //! Linux' target always announces a volatile cache. If the export says that it has none ([`DURABLE_FIRMWARE`]), the
@@ -25,7 +25,7 @@ use rustix::io::Errno;
 use state_machine::VolumeId;
 use tokio::time::{Instant, sleep};
 
-use super::timeout::remove_timeout;
+use super::timeout::set_timeout;
 use super::tree::{NvmeController, Tree, is_device, is_path, read_attribute};
 use super::{Machine, NvmeFabric, POLL_MS};
 use crate::own_thread;
@@ -145,7 +145,7 @@ fn tune_below(
 /// Returns whether a setting of the device was changed.
 fn tune(directory: &OwnedFd, device: &str, is_durable: bool) -> rustix::io::Result<bool> {
     // First, as the other changes wait for commands in flight. A device above paths has no timeout.
-    let had_timeout = remove_timeout(directory, device)
+    let had_other_timeout = set_timeout(directory, device)
         .or_else(|errno| if is_gone(errno) { Ok(false) } else { Err(errno) })?;
     let [limit, cache] = ["max_sectors_kb", "write_cache"].map(|name| format!("{device}/queue/{name}"));
     let is_too_high =
@@ -157,7 +157,7 @@ fn tune(directory: &OwnedFd, device: &str, is_durable: bool) -> rustix::io::Resu
     if flushes_needlessly {
         write(directory, &cache, NO_CACHE)?;
     }
-    Ok(had_timeout || is_too_high || flushes_needlessly)
+    Ok(had_other_timeout || is_too_high || flushes_needlessly)
 }
 
 pub(super) fn write(directory: &OwnedFd, attribute: &str, value: &str) -> rustix::io::Result<()> {

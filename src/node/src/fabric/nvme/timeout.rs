@@ -1,8 +1,9 @@
 //! The timeout of a volume's commands.
 //!
 //! By default the kernel gives up a command after 30 s, reconnects, and sends it again. The appliance's disk may still hold the
-//! first copy, which then lands on top of later writes. So commands get no timeout, and keep-alives alone decide whether a
-//! connection is lost. With multipath, the timeout is that of the hidden path: the device above it has none.
+//! first copy, which then lands on top of later writes. So commands get no timeout, unless the export's reconnect barrier makes a
+//! repetition safe. There they get a long one: keep-alives use only the admin queue, and do not notice that the TCP connection of
+//! an I/O queue is lost. With multipath, the timeout is that of the hidden path: the device above it has none.
 //!
 //! An NVMe controller that is being deleted sends no keep-alives and ignores a closed connection, so only their timeout ends its
 //! commands. A command keeps the timeout with which it began. So a live one is deleted only while it has no command in flight,
@@ -12,6 +13,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use proto::BARRIER_IDS;
 use rustix::io::Errno;
 
 use super::queues::write;
@@ -22,20 +24,28 @@ use crate::sysfs::{at, is_gone, names_in};
 
 /// 23 days. The kernel has no value for "never", and mishandles those above 2^31.
 const NO_TIMEOUT_MS: u64 = 2_000_000_000;
+/// With the reconnect, I/O goes on after about two minutes.
+const BARRIER_TIMEOUT_MS: u64 = 100_000;
 const DEFAULT_TIMEOUT_MS: u64 = 30_000;
 /// For a change of the timeout: some kernels first wait for all commands in flight.
 const LIMIT: Duration = Duration::from_secs(5);
 
-/// Returns whether the device had a timeout.
-pub(super) fn remove_timeout(directory: &OwnedFd, device: &str) -> rustix::io::Result<bool> {
+/// Whether the NVMe controller with this directory is connected to an export that has the reconnect barrier.
+pub(super) fn has_barrier(directory: &OwnedFd) -> bool {
+    read_attribute(directory, "cntlid").is_ok_and(|id| id.parse().is_ok_and(|id| BARRIER_IDS.contains(&id)))
+}
+
+/// Returns whether the device had another timeout.
+pub(super) fn set_timeout(directory: &OwnedFd, device: &str) -> rustix::io::Result<bool> {
     let attribute = format!("{device}/queue/io_timeout");
     let found_ms = read_attribute(directory, &attribute)?.parse::<u64>().map_err(|_| Errno::INVAL)?;
+    let wanted_ms = if has_barrier(directory) { BARRIER_TIMEOUT_MS } else { NO_TIMEOUT_MS };
     // The kernel rounds to its ticks.
-    let has_timeout = found_ms < NO_TIMEOUT_MS / 2;
-    if has_timeout {
-        write(directory, &attribute, &NO_TIMEOUT_MS.to_string())?;
+    let differs = found_ms.abs_diff(wanted_ms) > wanted_ms / 100;
+    if differs {
+        write(directory, &attribute, &wanted_ms.to_string())?;
     }
-    Ok(has_timeout)
+    Ok(differs)
 }
 
 impl NvmeFabric {

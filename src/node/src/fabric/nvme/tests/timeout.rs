@@ -85,3 +85,14 @@ async fn an_idle_connection_gets_its_timeout_back_before_it_is_deleted() {
     fixture.fabric.disconnect(&volume()).await.unwrap_err();
     assert_eq!(fixture.timeout_ms(PATH), DEFAULT_TIMEOUT_MS.trim());
 }
+
+#[tokio::test]
+async fn a_connection_has_a_timeout_only_while_its_export_has_the_barrier() {
+    let fixture = Fixture::new();
+    fixture.add_multipath_connection();
+    for (id, timeout_ms) in [("16383", NONE), ("16384", "100000"), ("unreadable", NONE)] {
+        fixture.machine.write("sys/class/nvme/nvme3/cntlid", id);
+        fixture.fabric.restore_queue_settings().await;
+        assert_eq!(fixture.timeout_ms(PATH), timeout_ms, "{id}");
+    }
+}
