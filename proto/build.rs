@@ -65,6 +65,7 @@ fn compile(files: &[&str], default_stubs: bool, codec: &str) -> Result<(), Box<d
         .btree_map(".")
         // `ctl -o json` prints the operator protocol's messages with these field names.
         .message_attribute(".rdscsi.operator.v1", "#[derive(::serde::Serialize)]")
+        .message_attribute(".rdscsi.operator.v1.Problem", "#[derive(::serde::Deserialize)] #[serde(default)]")
         .field_attribute(".rdscsi.operator.v1.Attachment.export", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Appliance.pair", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Pair.verification", ONLY_IF_SET)

@@ -55,7 +55,7 @@ alerts:
     severity: critical
     summary: Less than 10 % of the Linux server's pool is unwritten
     description: Volumes are sparse files, and writes to them fail once the file system is full. Enlarge the disk and run `rds-csi storage-server grow`, or delete volumes or other files; `rds-csi storage-server check` on the server shows the space.
-  # Only the leader has a pair's series. `last_over_time` bridges a change of the leader, which would end an alert and restart `for`.
+  # Only the leader has the series of pairs and problems. `last_over_time` bridges a change of the leader, which would end an alert and restart `for`.
   - alert: RdsCsiPairNotServed
     expr: last_over_time((sum by (appliance) (rds_csi_pair_server{state="serving"}))[2m:10s]) == 0
     for: 1m
@@ -74,6 +74,30 @@ alerts:
     severity: warning
     summary: A server of a mirrored pair does not answer the leader
     description: I/O would stop if the other server failed. Check the machine, its sshd and its unit rds-csi-pair; `rds-csi ctl pair` has the error.
+  - alert: RdsCsiPoolFull
+    expr: last_over_time((sum by (subject) (rds_csi_problems{code="pool_full"}))[30s:10s]) > 0
+    for: 2m
+    severity: warning
+    summary: A pool is full, with at most 5 % left for new volumes
+    description: New claims, expansions and snapshots are refused, or soon will be. The label `subject` names the pool. Add space, or delete volumes or snapshots.
+  - alert: RdsCsiNodeSilent
+    expr: last_over_time((sum by (subject) (rds_csi_problems{code="node_silent"}))[30s:10s]) > 0
+    for: 2m
+    severity: critical
+    summary: A node has volumes, but its plugin does not report
+    description: The node or its plugin is down. The label `subject` names the node. Unless the recovery of dead nodes is on, its VMs do not start elsewhere by themselves.
+  - alert: RdsCsiIoStalled
+    expr: last_over_time((sum by (subject) (rds_csi_problems{code="io_stalled"}))[30s:10s]) > 0
+    for: 0m
+    severity: critical
+    summary: I/O to a volume has made no progress for a minute
+    description: Its VM or pod hangs. The label `subject` names the node, and `kubectl rds status` the claims. Check the server, its disks and the network.
+  - alert: RdsCsiVolumeWaits
+    expr: last_over_time((sum by (subject) (rds_csi_problems{code="volume_waits"}))[30s:10s]) > 0
+    for: 1h
+    severity: warning
+    summary: A change of a volume has waited for an hour
+    description: A volume is not created, expanded, attached, detached or deleted. `kubectl rds status` names the claims and the cause.
   - alert: RdsCsiMigrationOverdue
     expr: sum(rds_csi_migration_overdue_migrations) > 0
     for: 5m

@@ -5,6 +5,7 @@
 
 mod channel;
 pub mod codec;
+pub mod problem;
 pub mod version;
 
 pub use channel::Channel;

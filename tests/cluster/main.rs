@@ -27,6 +27,7 @@
 //! - `detach`: an operator force-detaches a volume
 //! - `linux`: a Linux server as the appliance
 //! - `pool`: the identity of the pool, and its comparison with the ledger
+//! - `problems`, `prometheus`: the list of problems in `status`, the metrics and a real Prometheus
 //! - `several`: several appliances
 //! - `snapshots`: snapshots, groups and copies of volumes
 //! - `block_lists`: the allocated and the changed blocks of snapshots
@@ -72,7 +73,9 @@ mod package;
 mod pair;
 mod placement;
 mod pool;
+mod problems;
 mod program;
+mod prometheus;
 mod quorum;
 mod recover;
 mod replicas;

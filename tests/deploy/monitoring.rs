@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use proto::problem::Code;
 use serde_json::Value;
 
 use crate::chart::{objects_of, render, template_flags};
@@ -100,4 +101,19 @@ fn dashboards_use_existing_metrics() {
 fn an_unknown_metric_is_detected() {
     let query = "rate(rds_csi_raft[1m]) + rds_csi_operation_duration_seconds_bucket + rds_csi_typo_total";
     assert_eq!(undocumented(query), ["rds_csi_typo_total"]);
+}
+
+#[test]
+fn each_problem_is_documented_with_its_severity_and_an_alert() {
+    let manual = fs::read_to_string(root().join("docs/inspect.md")).expect("docs/inspect.md");
+    let alerts = alerts();
+    for code in Code::ALL {
+        let start = format!("| `{}` | {} |", code.name(), code.severity());
+        let row = manual.lines().find(|line| line.starts_with(&start)).unwrap_or_default();
+        let is_linked = |alert: &Value| row.contains(&format!("#{})", text(alert, "alert").to_lowercase()));
+        assert!(alerts.iter().any(is_linked), "{start}");
+    }
+    for (_, rest) in alerts.iter().filter_map(|alert| text(alert, "expr").split_once("code=")) {
+        assert!(Code::ALL.iter().any(|code| rest.starts_with(&format!("{:?}", code.name()))), "{rest}");
+    }
 }

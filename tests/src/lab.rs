@@ -126,10 +126,13 @@ impl Lab {
 
     /// A page at the metrics address of the process.
     pub async fn page(&self, name: &str, path: &str) -> Result<String> {
+        Ok(http::get(&self.metrics_address(name)?, path).await?.text())
+    }
+
+    pub fn metrics_address(&self, name: &str) -> Result<String> {
         let settings: toml::Table = fs::read_to_string(self.config_path(name))?.parse()?;
-        let address =
-            settings.get("metrics_address").and_then(toml::Value::as_str).context("no metrics_address")?;
-        Ok(http::get(address, path).await?.text())
+        let address = settings.get("metrics_address").and_then(toml::Value::as_str);
+        address.map(str::to_owned).context("no metrics_address")
     }
 
     /// Waits until all volumes are complete, and the ledger and the appliance agree.

@@ -43,7 +43,7 @@ const TABLE: &[Row] = &[
     row("tasks", &[]),
     row("backoff", &["tasks"]),
     // It runs on operators' machines, against any version of the driver.
-    row("kubectl-rds", &["text"]),
+    row("kubectl-rds", &["proto", "text"]),
     row("bounded-http", &[]),
     row("replica", &["backoff", "state-machine", "storage", "proto", "text", "tls"]),
     row("appliance", &["state-machine", "text", "proto"]),

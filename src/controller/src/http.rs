@@ -18,9 +18,11 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::appliances::{Appliances, forecast, roster};
+use crate::health;
 use crate::metrics::{Gauges, Metrics};
 use crate::operator::not_ready_reason;
 use crate::operator_messages::IMPORT;
+use crate::view::View;
 
 #[derive(Clone)]
 pub(crate) struct Http {
@@ -28,6 +30,7 @@ pub(crate) struct Http {
     pub(crate) metrics: Metrics,
     pub(crate) data_dir: PathBuf,
     pub(crate) appliances: Appliances,
+    pub(crate) view: View,
     /// `None`: the hotplug webhook is off.
     pub(crate) webhook: Option<Webhook>,
 }
@@ -75,6 +78,7 @@ async fn metrics(State(http): State<Http>) -> Response {
         snapshots: snapshots.values().map(|snapshot| snapshot.content.sizes.len()).sum(),
         // A leader without a quorum may already be replaced. Then both would export the ledger's gauges.
         is_leader: status.leads(),
+        problems: health::problems(&http.view, &[]),
         term: status.term,
         last_log_index: status.last_log_index.unwrap_or(0),
         applied_index: status.applied_index.unwrap_or(0),

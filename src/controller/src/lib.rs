@@ -17,6 +17,7 @@ mod evidence;
 mod executor;
 mod export_check;
 mod hand_over;
+mod health;
 mod hotplug;
 mod http;
 mod kubernetes;

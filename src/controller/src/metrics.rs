@@ -15,6 +15,7 @@ use prometheus::{
     Encoder, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
     Registry, TextEncoder,
 };
+use proto::operator::v1::Problem;
 use state_machine::{ApplianceName, HostAddress, MigrationOutcome};
 
 pub(crate) use appliance::ApplianceMetrics;
@@ -44,6 +45,7 @@ pub(crate) struct Metrics {
     appliances: Arc<Families>,
     storage: IntGauge,
     ledger: IntGaugeVec,
+    problems: IntGaugeVec,
     active_migrations: IntGauge,
     overdue_migrations: IntGauge,
     migrations: IntCounterVec,
@@ -76,6 +78,7 @@ pub(crate) struct Gauges {
     pub(crate) overdue_migrations: usize,
     /// The appliance, the kind and the severity of each finding.
     pub(crate) findings: Vec<(ApplianceName, [&'static str; 2])>,
+    pub(crate) problems: Vec<Problem>,
     /// Attachment pods whose deletion is denied.
     pub(crate) hotplug_held: usize,
     /// The age of the oldest of these holds.
@@ -113,6 +116,10 @@ impl Metrics {
                 "Disk space used by Raft's log, vote and snapshots on this replica.",
             )?,
             ledger: gauges("rds_csi_ledger_entries", "Entries in the ledger; on the leader only.", "kind")?,
+            problems: IntGaugeVec::new(
+                Opts::new("rds_csi_problems", "The problems that `ctl status` shows; on the leader only."),
+                &["code", "severity", "subject"],
+            )?,
             active_migrations: IntGauge::new(
                 "rds_csi_migration_active_migrations",
                 "Migrations that have not ended; on the leader only.",
@@ -192,6 +199,7 @@ impl Metrics {
         self.registry.register(Box::new(self.attachment_seconds.clone()))?;
 
         self.registry.register(Box::new(self.storage.clone()))?;
+        self.registry.register(Box::new(self.problems.clone()))?;
         self.registry.register(Box::new(self.ledger.clone()))?;
         self.registry.register(Box::new(self.active_migrations.clone()))?;
         self.registry.register(Box::new(self.overdue_migrations.clone()))?;
@@ -303,12 +311,16 @@ impl Metrics {
         }
         self.storage.set(i64::try_from(now.storage_bytes).unwrap_or(i64::MAX));
         self.ledger.reset();
+        self.problems.reset();
         self.appliances.findings.reset();
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         if now.is_leader {
             self.ledger.with_label_values(&["volumes"]).set(gauge(now.volumes));
             self.ledger.with_label_values(&["snapshots"]).set(gauge(now.snapshots));
             self.ledger.with_label_values(&["attachments"]).set(gauge(now.attachments));
+            for Problem { code, severity, subject, .. } in &now.problems {
+                self.problems.with_label_values(&[code, severity, subject]).inc();
+            }
             for (name, labels) in &now.findings {
                 self.appliances.findings.with_label_values(&self.appliances.labels(name, labels)).inc();
             }

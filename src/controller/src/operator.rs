@@ -18,7 +18,9 @@ use state_machine::{ApplianceName, IdError, LedgerTime, NodeId, State, VolumeId}
 use storage::TypeConfig;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::config::RecoveryMode;
 use crate::dead_nodes::DeadNodes;
+use crate::health;
 use crate::operator_messages::{add_exports, all_migrations, findings, history, usage_text, volume_message};
 use crate::orphans::Orphans;
 use crate::pair;
@@ -270,6 +272,22 @@ impl Operator for OperatorService {
             self.view.appliances(&self.replica.read_local(State::clone)).await
         };
         Ok(Response::new(v1::ListAppliancesReply { appliances, by_leader: self.view.has_sessions() }))
+    }
+
+    async fn get_health(&self, _: Request<v1::GetHealthRequest>) -> Result<Response<v1::Health>, Status> {
+        let appliances = self.view.appliances(&self.replica.read_local(State::clone)).await;
+        let recovery = match self.view.recovery {
+            None => "off",
+            Some(RecoveryMode::Report) => "report",
+            Some(RecoveryMode::Manual) => "manual",
+            Some(RecoveryMode::Automatic) => "automatic",
+        };
+        Ok(Response::new(v1::Health {
+            problems: health::problems(&self.view, &appliances),
+            by_leader: self.view.has_sessions(),
+            appliances,
+            recovery: recovery.to_owned(),
+        }))
     }
 
     async fn change_pair(

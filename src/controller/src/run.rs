@@ -131,6 +131,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         sessions: core.leader.sessions.clone(),
         appliances: appliances.clone(),
         dead_nodes: core.dead_nodes.as_ref().map(|on| on.board.clone()),
+        recovery: config.recovery.map(|recovery| recovery.mode),
     };
     let mut runner = core.runner();
     for appliance in appliances.iter() {
@@ -154,8 +155,9 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         data_dir: config.data_dir.clone(),
         appliances: appliances.clone(),
         webhook,
+        view,
     };
-    tasks.serve_http(&config, http, view, http_listener, &mut runner).await?;
+    tasks.serve_http(&config, http, http_listener, &mut runner).await?;
 
     tasks.running.spawn(runner.run(stop.clone()).err_into());
     let service = core.service;
@@ -192,14 +194,13 @@ impl Tasks {
         &mut self,
         config: &ControllerConfig,
         http: Http,
-        view: View,
         listener: TcpListener,
         runner: &mut Runner<TypeConfig>,
     ) -> Result<(), RunError> {
         let connections = count(config.limits.http_connections);
         if let Some(address) = config.status_page_address {
             let listener = TcpListener::bind(address).await.map_err(RunError::StatusPage)?;
-            let page = Arc::new(status_page::Page::new(http.replica.clone(), view));
+            let page = Arc::new(status_page::Page::new(http.replica.clone(), http.view.clone()));
             let router = status_page::router(page.clone());
             self.run(|stop| bounded_http::serve(listener, router, connections, stop));
             runner.always("traffic", async move { page.record_traffic().await });

@@ -16,7 +16,9 @@ use storage::TypeConfig;
 
 use crate::appliance::{self, OPTIONAL_READ_TIMEOUT};
 use crate::appliances::{Appliance, Appliances, roster};
+use crate::config::RecoveryMode;
 use crate::dead_nodes::Board;
+use crate::health::is_full;
 use crate::pair::Arbiter;
 use crate::platform::before;
 use crate::sessions::{NodeSessions, SESSION_TIMEOUT};
@@ -31,6 +33,8 @@ pub(crate) struct View {
     pub(crate) sessions: NodeSessions<TypeConfig>,
     pub(crate) appliances: Appliances,
     pub(crate) dead_nodes: Option<Board>,
+    /// `None` if the recovery of dead nodes is off.
+    pub(crate) recovery: Option<RecoveryMode>,
 }
 
 /// The lists of those appliances that have answered.
@@ -270,6 +274,7 @@ async fn describe(appliance: &Appliance, replica: &Replica, ledger: &State) -> v
             available_bytes: Some(available(false)),
             available_preallocated_bytes: is_thin.then(|| available(true)),
             disabled_by: disabled_by.unwrap_or_default(),
+            is_full: is_full(left.free_bytes, left.total_bytes),
             trash_volumes: capacity.trash.map(|trash| trash.volumes),
             trash_bytes: capacity.trash.map(|trash| trash.bytes),
         }

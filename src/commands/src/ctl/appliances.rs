@@ -44,6 +44,7 @@ pub(super) fn render(appliances: &[Appliance]) -> String {
             (None, _) => "NO ANSWER",
             (Some(_), true) => "closed",
             (Some(space), false) if !space.disabled_by.is_empty() => "DISABLED",
+            (Some(space), false) if space.is_full => "FULL",
             (Some(_), false) => "open",
         };
         table.row([

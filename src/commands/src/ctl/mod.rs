@@ -172,6 +172,11 @@ pub async fn run(arguments: CtlArguments) -> Result<(), Failure> {
         (Action::View(view), true) => {
             return watch::repeat(output, async || view.run(&access, deadline, output).await).await;
         }
+        (Action::View(View::Status { check: true }), false) => {
+            let report = status::fetch_with_appliance(&access, deadline).await?;
+            crate::output::print(&text::printable(&format_as(output, &report, render::status)?))?;
+            return report.verdict.check();
+        }
         (Action::Pair(pair), true) => {
             return watch::repeat(output, async || pair.run(&access, deadline, output).await).await;
         }

@@ -9,7 +9,7 @@ use proto::operator::v1::{
 
 use super::appliances::{self, is_named};
 use super::select::Selection;
-use super::status::Report;
+use super::status::{Report, Verdict};
 use super::{select, versions};
 use crate::table::Table;
 use text::units;
@@ -32,7 +32,7 @@ fn name_of(replicas: &[ReplicaStatus], id: u64) -> String {
 }
 
 pub(super) fn status(report: &Report) -> String {
-    let Report { reply, answers, appliances, incomplete_upgrade } = report;
+    let Report { reply, answers, appliances, incomplete_upgrade, recovery, .. } = report;
     let has_names = appliances.iter().any(|one| is_named(&one.name));
     let leader = match reply.leader_id {
         Some(id) => name_of(&reply.replicas, id),
@@ -81,6 +81,13 @@ pub(super) fn status(report: &Report) -> String {
     if !incomplete_upgrade.is_empty() {
         facts.row(["upgrade".to_owned(), format!("INCOMPLETE: {incomplete_upgrade}")]);
     }
+    match recovery.as_str() {
+        "" => {}
+        "off" => facts.row(
+            ["node recovery", "off: a dead node's VMs wait for you; see recovery.enabled"].map(str::to_owned),
+        ),
+        mode => facts.row(["node recovery", mode].map(str::to_owned)),
+    }
     facts.row(["volumes".to_owned(), reply.volumes.to_string()]);
     facts.row(["attachments".to_owned(), reply.attachments.to_string()]);
     facts.row(["active migrations".to_owned(), reply.active_migrations.to_string()]);
@@ -91,7 +98,34 @@ pub(super) fn status(report: &Report) -> String {
     let errors: String = errors.collect();
     let end = if errors.is_empty() { "" } else { "\n" };
     let pools = if has_names { appliances::render(appliances) + "\n" } else { String::new() };
-    format!("{}\n{pools}{}{errors}{end}{}", facts.render(), status_table(report), findings(&reply.findings))
+    format!("{}\n{}\n{pools}{}{errors}{end}", verdict(report), facts.render(), status_table(report))
+}
+
+/// One line, and then the problems.
+fn verdict(Report { verdict, problems, reply, .. }: &Report) -> String {
+    let errors = problems.iter().filter(|problem| problem.is_error()).count();
+    let warnings = problems.len() - errors;
+    let first = match verdict {
+        Verdict::Ok => "OK: no problem is known".to_owned(),
+        Verdict::Warning => format!("WARNING: volumes work, with a risk (warnings: {warnings})"),
+        Verdict::Error => format!("ERROR: something does not work (errors: {errors}, warnings: {warnings})"),
+        Verdict::Unknown => {
+            "UNKNOWN: only a leader of 0.5.0 or later knows all problems, and none has answered".to_owned()
+        }
+    };
+    if problems.is_empty() && *verdict == Verdict::Unknown {
+        return format!("{first}\n{}", findings(&reply.findings));
+    }
+    let mut table = Table::without_headers();
+    for problem in problems.iter().take(FINDINGS_SHOWN) {
+        table.row([problem.severity.clone(), problem.code.clone(), problem.line()]);
+    }
+    format!("{first}\n{}{}", table.render(), not_shown(problems.len()))
+}
+
+fn not_shown(count: usize) -> String {
+    let more = count.saturating_sub(FINDINGS_SHOWN);
+    if more > 0 { format!("and {more} more; `-o json` has all\n") } else { String::new() }
 }
 
 fn health(
@@ -102,7 +136,7 @@ fn health(
     match (space, findings.len()) {
         (None, _) => format!("{kind} at {address} does NOT answer: {problem}"),
         (Some(_), 0) => format!("{kind} at {address} answers"),
-        (Some(_), count) => format!("{kind} at {address} answers; problems: {count}, see below"),
+        (Some(_), count) => format!("{kind} at {address} answers; problems: {count}, see above"),
     }
 }
 
@@ -142,9 +176,7 @@ fn findings(findings: &[Finding]) -> String {
         table.row([finding.severity.clone(), finding.subject.clone(), finding.message.clone()]);
     }
     let table = table.with_appliances(findings.iter().take(FINDINGS_SHOWN).map(|finding| &finding.appliance));
-    let more = findings.len().saturating_sub(FINDINGS_SHOWN);
-    let rest = if more > 0 { format!("and {more} more; `-o json` has all\n") } else { String::new() };
-    format!("\n{}{rest}", table.render())
+    format!("\n{}{}", table.render(), not_shown(findings.len()))
 }
 
 fn short(hash: &str) -> String {

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use proto::operator::v1::{Appliance, ListAppliancesRequest, StatusReply, StatusRequest};
+use proto::operator::v1::{
+    Appliance, GetHealthRequest, Health, ListAppliancesRequest, Problem, StatusReply, StatusRequest,
+};
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::access::Access;
 use super::{call, versions};
@@ -18,6 +20,10 @@ const STRAGGLERS_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// The leader's reply if there is one, otherwise any, and a summary of each replica's reply.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Report {
+    pub(super) verdict: Verdict,
+    pub(super) problems: Vec<Problem>,
+    /// The mode of the recovery of dead nodes; empty if it is unknown.
+    pub(super) recovery: String,
     #[serde(flatten)]
     pub(super) reply: StatusReply,
     /// One for each endpoint, in the same order.
@@ -27,6 +33,36 @@ pub(super) struct Report {
     pub(super) appliances: Vec<Appliance>,
     /// What is left of an upgrade; otherwise empty.
     pub(super) incomplete_upgrade: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Verdict {
+    Ok,
+    Warning,
+    Error,
+    #[default]
+    Unknown,
+}
+
+impl Verdict {
+    fn of(health: &Health) -> Self {
+        match &health.problems[..] {
+            problems if problems.iter().any(Problem::is_error) => Self::Error,
+            _ if !health.by_leader => Self::Unknown,
+            [] => Self::Ok,
+            _ => Self::Warning,
+        }
+    }
+
+    /// For `--check`.
+    pub(super) fn check(self) -> Result<(), Failure> {
+        match self {
+            Self::Ok | Self::Warning => Ok(()),
+            Self::Error => Err(anyhow::anyhow!("the cluster has errors").into()),
+            Self::Unknown => Err(Failure::Unavailable("the cluster's health is unknown".to_owned())),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -50,12 +86,26 @@ pub(super) async fn fetch_with_appliance(access: &Access, deadline: Duration) ->
         report.answers.iter().position(|answer| answer.replica_id == Some(report.reply.responder_id));
     if let Some((_, channel)) = responder.and_then(|index| access.channels().nth(index)) {
         let mut client = call::client(channel, deadline);
-        let reply = timeout_at(end, client.list_appliances(ListAppliancesRequest::default())).await;
-        report.appliances =
-            reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().appliances).unwrap_or_default();
+        if let Ok(Ok(health)) = timeout_at(end, health(&mut client)).await {
+            report.verdict = Verdict::of(&health);
+            report.problems = health.problems;
+            report.appliances = health.appliances;
+            report.recovery = health.recovery;
+        }
     }
     report.incomplete_upgrade = versions::incomplete_upgrade(&report);
     Ok(report)
+}
+
+/// From a replica before 0.5.0, it has only the appliances.
+async fn health(client: &mut call::Client) -> Result<Health, Status> {
+    match client.get_health(GetHealthRequest {}).await {
+        Err(status) if status.code() == Code::Unimplemented => {
+            let reply = client.list_appliances(ListAppliancesRequest::default()).await?;
+            Ok(Health { appliances: reply.into_inner().appliances, ..Health::default() })
+        }
+        answer => answer.map(tonic::Response::into_inner),
+    }
 }
 
 pub(super) async fn fetch(access: &Access, deadline: Duration) -> Result<Report, Failure> {

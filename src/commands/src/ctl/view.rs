@@ -19,8 +19,12 @@ use crate::failure::Failure;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum View {
-    /// Show the pools with their space and problems, and the replicas with their lag and state hashes
-    Status,
+    /// Show a verdict and all problems, the pools with their space, and the replicas with their lag and state hashes
+    Status {
+        /// Exit with 1 if there is an error, and with 3 if the health is unknown. Warnings alone give 0
+        #[arg(long)]
+        check: bool,
+    },
     /// List the pools with their labels, space and number of volumes
     #[command(alias = "appliances")]
     Pools,
@@ -68,7 +72,7 @@ impl View {
         output: OutputFormat,
     ) -> Result<String, Failure> {
         match self {
-            Self::Status => {
+            Self::Status { .. } => {
                 format_as(output, &status::fetch_with_appliance(access, deadline).await?, render::status)
             }
             Self::Pools => {

@@ -7,18 +7,17 @@ use std::time::{Duration, Instant};
 
 use backend::{ExportStatus, StoredSnapshot};
 use proto::operator::v1;
-use replica::{Replica, ReplicaStatus};
+use replica::Replica;
 use serde_json::{Value, json};
 use state_machine::{State, Volume, VolumeId};
 use tokio::sync::Mutex;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::health::Health;
-use super::pools::{Pool, cause_of};
-use super::problems::Problems;
 use super::traffic::{self, Busiest, Traffic};
+use crate::health::{self, cause_of};
 use crate::operator::{members, snapshots};
-use crate::operator_messages::{all_migrations, findings, volume_message};
+use crate::operator_messages::{all_migrations, volume_message};
 use crate::view::{Answers, Named, View, add_written, names_of};
 
 /// The most entries of each list.
@@ -76,11 +75,9 @@ impl Page {
         let mut nodes = self.view.nodes(&ledger, &measured.exports);
         let mut replicas = members(&status);
         replicas.sort_by(|one, other| one.name.cmp(&other.name));
-        let found = findings(&self.view.appliances, &status, &ledger);
-        let pools = self.view.appliances.iter().zip(&measured.appliances);
-        let pools = Vec::from_iter(pools.map(|(own, one)| Pool::new(own, one, &found, &status, &ledger)));
-        let problems = self.problems(&status, &ledger, &pools, &found, &nodes);
-        let health = Health::new(&status, &pools, &replicas, &nodes);
+        let pools = health::pools(&self.view, &status, &ledger, &measured.appliances);
+        let problems = health::problems(&self.view, &measured.appliances);
+        let health = Health::new(&status, &pools, &measured.appliances, &replicas, &nodes);
         let io = self.view.has_sessions().then(|| self.busiest());
         nodes.retain(|node| node.id.contains(search));
         nodes.sort_by_key(|node| node.session == "connected");
@@ -89,7 +86,7 @@ impl Page {
             "version": proto::version::own(),
             "term": status.term,
             "leads": status.leader == Some(status.id),
-            "problems": problems,
+            "problems": Vec::from_iter(problems.iter().map(v1::Problem::line)),
             "health": health,
             "io": io,
             "appliances": measured.appliances,
@@ -158,27 +155,6 @@ impl Page {
         let mut busiest = self.traffic.lock().busiest();
         self.view.add_names(&mut busiest.volumes);
         busiest
-    }
-
-    fn problems(
-        &self,
-        status: &ReplicaStatus,
-        ledger: &State,
-        pools: &[Pool<'_>],
-        found: &[v1::Finding],
-        nodes: &[v1::Node],
-    ) -> Vec<String> {
-        let mut problems = Problems::default();
-        problems.add_controllers(status);
-        problems.add_outages(pools);
-        problems.add_nodes(nodes);
-        problems.add_findings(found);
-        let index = self.view.observer.index();
-        for volume in ledger.volumes().unsettled() {
-            let claim = index.claim(&volume.id).known().map(|claim| claim.to_string());
-            problems.add_volume(volume, claim.as_deref().unwrap_or(volume.id.as_str()));
-        }
-        problems.into_lines()
     }
 }
 

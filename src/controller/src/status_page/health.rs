@@ -4,8 +4,7 @@ use proto::operator::v1;
 use replica::ReplicaStatus;
 use serde::Serialize;
 
-use super::pools::{Pool, is_error};
-use super::problems::is_lost;
+use crate::health::{Pool, is_error};
 use crate::operator::not_ready_reason;
 
 const MAX_MEMBERS: usize = 200;
@@ -45,12 +44,15 @@ pub(super) struct Health {
 impl Health {
     pub(super) fn new(
         status: &ReplicaStatus,
-        pools: &[Pool<'_>],
+        pools: &[Pool],
+        measured: &[v1::Appliance],
         replicas: &[v1::ReplicaStatus],
         nodes: &[v1::Node],
     ) -> Self {
         Self {
-            pools: group(pools.iter().map(|pool| of_pool(pool, status.quorum_ok)).collect()),
+            pools: group(
+                pools.iter().zip(measured).map(|(pool, one)| of_pool(pool, one, status.quorum_ok)).collect(),
+            ),
             controllers: group(replicas.iter().map(|replica| of_controller(replica, status)).collect()),
             nodes: group(nodes.iter().map(of_node).collect()),
         }
@@ -65,12 +67,14 @@ fn group(mut members: Vec<Member>) -> Group {
     Group { count, good_count, members }
 }
 
-fn of_pool(pool: &Pool<'_>, has_quorum: bool) -> Member {
-    let v1::Appliance { name, space, pair, closed, .. } = pool.measured;
+fn of_pool(pool: &Pool, measured: &v1::Appliance, has_quorum: bool) -> Member {
+    let v1::Appliance { name, space, pair, closed, .. } = measured;
     let (level, state) = if pool.outage.is_some() {
         (Level::Bad, "unavailable")
-    } else if pool.findings.iter().copied().any(is_error) {
+    } else if pool.findings.iter().any(is_error) {
         (Level::Bad, "has errors")
+    } else if pool.last_bytes.is_some() {
+        (Level::Bad, "full")
     } else if !has_quorum {
         // Only a leader updates the findings.
         (Level::Unknown, "not checked")
@@ -105,7 +109,7 @@ fn of_controller(replica: &v1::ReplicaStatus, status: &ReplicaStatus) -> Member 
 fn of_node(node: &v1::Node) -> Member {
     let (level, state) = match node.session.as_str() {
         _ if !node.problem.is_empty() => (Level::Bad, "duplicate name"),
-        _ if is_lost(node) => (Level::Bad, "does not report"),
+        _ if node.is_lost() => (Level::Bad, "does not report"),
         _ if !node.recovery.is_empty() => (Level::Bad, "has a problem"),
         "connected" => (Level::Good, "connected"),
         "none" | "silent" => (Level::Warning, "offline, no volumes"),

@@ -4,8 +4,6 @@
 
 mod document;
 mod health;
-mod pools;
-mod problems;
 mod traffic;
 
 use std::net::IpAddr;

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use proto::operator::v1::Problem;
+use proto::problem::Code;
 use serde_json::Value;
 use text::units;
 
@@ -50,6 +52,7 @@ impl Facts {
         found.extend(self.ledger_nodes.iter().map(|node| self.of_recovery(node)));
         found
             .extend(self.volume.list("/attachments").iter().map(|attachment| self.of_attachment(attachment)));
+        found.extend(self.problems.iter().map(|problem| self.of_problem(problem)));
         found.extend([self.of_sharing(), self.of_migration()]);
         // These are consequences if there is another finding about the volume.
         if found.iter().skip(1).all(Option::is_none) {
@@ -59,6 +62,22 @@ impl Facts {
         found.push(self.of_pair().filter(|_| is_served));
         found.extend(self.appliance_findings.iter().map(|warning| self.of_next_snapshot(warning)));
         found.into_iter().flatten().collect()
+    }
+
+    /// For the problems that no other rule explains.
+    fn of_problem(&self, problem: &Problem) -> Option<Finding> {
+        let section = if problem.is(Code::IoStalled) && problem.volume_ids.contains(&self.id) {
+            "rdscsiiostalled"
+        } else if problem.is(Code::PoolFull) && self.appliance().is_none() && self.may_be_on(&problem.subject)
+        {
+            "a-pool-is-full"
+        } else {
+            return None;
+        };
+        finding(
+            format!("The leader reports: {}", problem.cause),
+            format!("See docs/troubleshooting.md#{section}."),
+        )
     }
 
     fn of_next_snapshot(&self, warning: &Value) -> Option<Finding> {
@@ -268,6 +287,17 @@ impl Facts {
             reported(&format!("The attachment to {node} stays {phase}"), attachment.text("/problem"))
         {
             Some(problem)
+        } else if !is_ready && is_silent && !attachment["export"].is_null() {
+            // Only a server that can cut a node off has an export for each attachment.
+            finding(
+                format!("Node {node} is not Ready, and keeps the volume until its pods are deleted."),
+                format!(
+                    "If the node does not recover, run `kubectl taint node {node} \
+                     node.kubernetes.io/out-of-service=nodeshutdown:NoExecute`. The server cuts the node off, so this volume is \
+                     safe even if the node still runs. If the node has volumes on RouterOS or of other drivers, power it off \
+                     first. Remove the taint once the node is repaired."
+                ),
+            )
         } else if !is_ready && is_silent {
             finding(
                 format!("Node {node} is not Ready. It may still write, so it keeps the volume."),

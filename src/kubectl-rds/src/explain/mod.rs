@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use clap::Subcommand;
 use jiff::Timestamp;
+use proto::operator::v1::Problem;
 use serde_json::Value;
 
 use crate::json::Fields;
@@ -61,6 +62,8 @@ struct Facts {
     appliance_findings: Vec<Value>,
     /// From `ctl status`. Empty if they are unknown.
     appliances: Vec<Value>,
+    /// From `ctl status`. Controllers before 0.5.0 have none.
+    problems: Vec<Problem>,
     /// From `ctl nodes`.
     ledger_nodes: Vec<Value>,
     /// From `ctl orphans`.
@@ -195,6 +198,7 @@ impl Facts {
         let status = controller.ctl(&["status"])?;
         self.appliances = status.list("/appliances").to_vec();
         ensure!(!status["leader_id"].is_null(), "{}", status.text("/trouble"));
+        self.problems = serde_json::from_value(status.list("/problems").into())?;
         self.appliance_findings = status.list("/findings").to_vec();
         match controller.ctl(&["volume", "--history", "--", &self.id]) {
             Ok(volume) => self.volume = volume,

@@ -176,3 +176,21 @@ fn a_snapshot_that_would_be_refused_is_shown_for_its_own_vm_only() {
         assert_eq!([text.contains("no-room"), !text.contains("Healthy")], [is_shown; 2], "{text}");
     }
 }
+
+#[test]
+fn a_node_that_the_server_can_cut_off_is_no_second_writer() {
+    let mut facts = attached("Unknown", "unknown: no session");
+    facts.volume["attachments"][0]["export"] = "authenticated".into();
+    let text = text(&facts);
+    assert!(text.contains("kubectl taint") && !text.contains("destroys"), "{text}");
+}
+
+#[test]
+fn only_the_volume_whose_io_has_stalled_is_not_healthy() {
+    for (stalled, is_healthy) in [("pvc-1", false), ("pvc-2", true)] {
+        let problems =
+            serde_json::from_value(json!([{"code": "io_stalled", "volume_ids": [stalled]}])).unwrap();
+        let facts = Facts { id: "pvc-1".to_owned(), problems, ..attached("True", "in use: qemu") };
+        assert_eq!(text(&facts).contains("Healthy"), is_healthy);
+    }
+}

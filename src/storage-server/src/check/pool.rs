@@ -103,13 +103,17 @@ fn space(pool: &Pool, has_own_disk: bool) -> Outcome {
     let capacity = space.capacity();
     let [total, writable, free] =
         [capacity.total_bytes, capacity.writable_bytes, capacity.free_bytes].map(size);
-    let detail = format!("{writable} of {total} are unwritten; new volumes can get {free}");
+    let detail =
+        format!("new volumes can get {free} of {total}, and the file system has {writable} unwritten");
     if let Some(doubt) = doubt_about_capacity(&pool.config)? {
         Ok(doubt)
     } else if capacity.free_bytes <= space.limit_bytes() / 100 * NEARLY_FULL_PERCENT {
-        warning(format!("{detail}: {}", space.why_short()))
+        warning(format!("nearly full: {detail}; {}", space.why_short()))
     } else if has_own_disk && capacity.is_nearly_full() {
-        warning(format!("{detail}; delete volumes or snapshots, or {}", pool.config.how_to_enlarge()))
+        warning(format!(
+            "nearly full: {detail}; delete volumes or snapshots, or {}",
+            pool.config.how_to_enlarge()
+        ))
     } else {
         ok(detail)
     }

@@ -139,6 +139,15 @@ pub(super) fn driver_status(installation: &Installation) -> Vec<(Option<&str>, K
     all
 }
 
+/// `None` if the controllers do not say, as before 0.5.0.
+pub(super) fn recovery(installation: &Installation) -> Option<Verdict> {
+    match installation.status.as_ref().ok()?.text("/recovery") {
+        "" => None,
+        "off" => Some(ok("off, so a dead node's VMs wait for you; recovery.enabled=true turns it on")),
+        mode => Some(ok(format!("on, in the mode {mode}"))),
+    }
+}
+
 fn appliance_status(installation: &Installation, findings: &[Value], name: &str) -> Vec<Verdict> {
     let of_finding = |finding: &Value| {
         let status = if finding["severity"] == "warning" { Warning } else { Failed };

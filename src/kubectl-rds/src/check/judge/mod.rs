@@ -101,6 +101,9 @@ pub(super) fn all(facts: &Facts) -> Report {
         for (appliance, verdict) in cluster::driver_status(installation) {
             add("driver-status", appliance, None, verdict);
         }
+        if let Some(verdict) = cluster::recovery(installation) {
+            add("node-recovery", None, None, Ok(verdict));
+        }
     }
     report
 }

@@ -10,35 +10,41 @@ use crate::view::outage_of;
 /// The last words that the comparison, the client, a failed login and the server put before an error.
 const LAYER_ENDS: &[&str] = &[
     "the leader cannot compare the ledger with the appliance: ",
-    UNAVAILABLE,
+    "the appliance is unavailable: ",
     "Its output: rds-csi: ",
     "the server cannot write to its pool: ",
 ];
-pub(super) const UNAVAILABLE: &str = "the appliance is unavailable: ";
 
-pub(super) struct Pool<'a> {
-    pub(super) measured: &'a v1::Appliance,
-    pub(super) findings: Vec<&'a v1::Finding>,
-    pub(super) outage: Option<Outage>,
+/// A pool that can promise no more than this share of its space is full.
+const FULL_PERCENT: u64 = 5;
+
+pub(crate) struct Pool {
+    pub(crate) name: String,
+    pub(crate) findings: Vec<v1::Finding>,
+    pub(crate) outage: Option<Outage>,
+    /// What new volumes can still get, if the pool is open and full.
+    pub(crate) last_bytes: Option<u64>,
 }
 
-pub(super) struct Outage {
+pub(crate) struct Outage {
     pub(super) cause: String,
     /// The controller that cannot use the pool.
     pub(super) seen_by: String,
 }
 
-impl<'a> Pool<'a> {
+impl Pool {
     pub(super) fn new(
         own: &Appliance,
-        measured: &'a v1::Appliance,
-        findings: &'a [v1::Finding],
+        measured: Option<&v1::Appliance>,
+        findings: &[v1::Finding],
         status: &ReplicaStatus,
         ledger: &State,
     ) -> Self {
-        let findings = Vec::from_iter(findings.iter().filter(|found| found.appliance == measured.name));
+        let name = own.name.to_string();
+        let findings = Vec::from_iter(findings.iter().filter(|found| found.appliance == name).cloned());
         let of_leader = outage_of(own, ledger).map(|error| (error, "the leader"));
-        let of_replica = measured.space.is_none().then(|| (measured.problem.clone(), status.name.as_str()));
+        let failed = measured.filter(|measured| measured.space.is_none());
+        let of_replica = failed.map(|measured| (measured.problem.clone(), status.name.as_str()));
         let of_executor = (status.leader == Some(status.id) && own.metrics.is_unreached())
             .then(|| (format!("the server does not answer{}", own.note()), "the leader"));
         // The pair's finding says why the floating address does not answer.
@@ -47,15 +53,22 @@ impl<'a> Pool<'a> {
             cause: cause_of(of_pair.map_or(error.as_str(), |found| found.message.as_str())).to_owned(),
             seen_by: seen_by.to_owned(),
         });
-        Self { measured, findings, outage }
+        let capacity = own.capacity(ledger).or(own.monitor.capacity());
+        let full =
+            capacity.filter(|found| !own.settings.closed && is_full(found.free_bytes, found.total_bytes));
+        Self { name, findings, outage, last_bytes: full.map(|found| found.free_bytes) }
     }
 }
 
-pub(super) fn is_error(finding: &v1::Finding) -> bool {
+pub(crate) fn is_full(free_bytes: u64, total_bytes: u64) -> bool {
+    free_bytes <= total_bytes / 100 * FULL_PERCENT
+}
+
+pub(crate) fn is_error(finding: &v1::Finding) -> bool {
     finding.severity == Severity::Error.name()
 }
 
 /// An appliance's error without what the layers between have put before it.
-pub(super) fn cause_of(error: &str) -> &str {
+pub(crate) fn cause_of(error: &str) -> &str {
     LAYER_ENDS.iter().fold(error, |rest, end| rest.split_once(end).map_or(rest, |(_, inner)| inner))
 }
