@@ -26,7 +26,7 @@ const FLUSH_MS: u64 = 30;
 /// The start of the standing problem of disks with a cache.
 pub(crate) const CACHE_PROBLEM: &str = "the pool's disk has a volatile write cache";
 /// And of the one that lasts until the next verification.
-pub(crate) const DIFFERED: &str = "the copies differed in the last verification";
+const DIFFERED: &str = "the copies differed in the last verification";
 
 pub(crate) fn is_alone(pair: &Pair) -> bool {
     pair.phase == "alone" && pair.servers.iter().any(|server| server.is_serving)
@@ -245,6 +245,12 @@ impl<'a> Mirrored<'a> {
         let (argv, limit) = (["rds-csi", "storage-server", "verify"], Duration::from_millis(STATE_MS));
         let output = self.servers.guest(primary).try_run(&argv, "", limit).await?;
         Ok(output.stdout + &output.stderr)
+    }
+
+    /// What `storage-server repair` prints on the primary.
+    pub(crate) async fn repair(&mut self, kept_role: &str) -> Result<String> {
+        let (primary, _) = self.roles().await?;
+        self.servers.guest(primary).sh(&format!("rds-csi storage-server repair --keep {kept_role}")).await
     }
 
     pub(crate) async fn expect_equal_copies(&mut self) -> Result<()> {

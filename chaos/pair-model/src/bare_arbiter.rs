@@ -55,7 +55,8 @@ impl BareArbiter {
         let mut input = Input { record: self.pair, ..Input::default() };
         if self.now.is_multiple_of(CALL_INTERVAL) {
             let advice = Situation { pair: self.pair, ..situation }.advice();
-            let order = self.pair.map(|pair| Order { cluster: cluster.clone(), pair, advice });
+            let order =
+                self.pair.map(|pair| Order { cluster: cluster.clone(), pair, advice, letter: Vec::new() });
             input.calls.extend([0, 1].map(|server| (2 * self.now + server, server, order.clone())));
         }
         input

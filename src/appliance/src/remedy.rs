@@ -21,6 +21,7 @@ pub enum Remedy<'a> {
     Cut(&'a VolumeId, Option<&'a NodeId>),
     EndLogins,
     EndMaintenance,
+    ListDifferences,
     StartService,
     ServiceLog,
     StopService,
@@ -60,6 +61,7 @@ impl Site {
             }
             Remedy::EndLogins => own("end-logins"),
             Remedy::EndMaintenance => own("maintenance end"),
+            Remedy::ListDifferences => own("repair"),
             Remedy::StartService => format!("`systemctl start {}`", self.service_unit()),
             Remedy::ServiceLog => format!("`journalctl -u {}`", self.service_unit()),
             Remedy::StopService => format!("`systemctl stop {}`", self.service_unit()),

@@ -3,6 +3,7 @@
 mod instance;
 mod last_valid;
 mod logins;
+mod repair;
 mod service;
 mod setup;
 
@@ -92,8 +93,10 @@ enum Action {
     Serve,
     /// Own the pool as one server of a mirrored pair, and follow the ledger; the unit rds-csi-pair runs this
     Pair,
-    /// Compare the two copies of a mirrored pool while they serve; blocks that differ are then copied from the primary
+    /// Compare the two copies of a mirrored pool while they serve, and save both versions of each block that differs
     Verify,
+    /// On the primary of a pair: list the blocks in which the copies differ, or with --keep, give both copies one version
+    Repair(repair::RepairArguments),
     /// On the primary of a pair: unmount the pool for a repair while it stays mirrored, or serve it again
     Maintenance {
         #[command(subcommand)]
@@ -250,14 +253,12 @@ impl Action {
             }
             Self::Verify => {
                 eprintln!("comparing the copies; this reads both disks completely");
-                let differing_bytes = storage_server::pair::verify(&config)?;
-                ensure!(
-                    differing_bytes == 0,
-                    "the copies differ in {}; the standby now gets the primary's version. Check both disks",
-                    text::units::size(differing_bytes)
-                );
-                print("the copies are equal\n")
+                match storage_server::pair::verify(&config)? {
+                    None => print("the copies are equal\n"),
+                    Some(differences) => bail!(differences),
+                }
             }
+            Self::Repair(repair) => repair.run(&config),
             Self::Maintenance { step: MaintenanceStep::Begin } => {
                 let (device, end) =
                     (maintenance::begin(&config)?, config.site().command(Remedy::EndMaintenance));

@@ -2,7 +2,7 @@
 //! and only a flush writes it back.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -106,6 +106,7 @@ struct Faults {
     is_broken: AtomicBool,
     fails_next_flush: AtomicBool,
     flush_ms: AtomicU64,
+    read_kib_per_second: AtomicU64,
     holds_flushes: AtomicBool,
     /// A flush waits for the end of `holds_flushes`.
     is_holding: AtomicBool,
@@ -176,6 +177,17 @@ impl HostDisk {
         self.faults.fails_next_flush.store(true, Relaxed);
     }
 
+    /// The disk does one thing at a time, so writes wait for a slow read. 0 means no limit.
+    pub fn limit_reads(&self, kib_per_second: u64) {
+        self.faults.read_kib_per_second.store(kib_per_second, Relaxed);
+    }
+
+    /// The offset of the first block that begins with these bytes.
+    pub fn find_block(&self, start: &[u8]) -> io::Result<u64> {
+        let index = fs::read(&self.image)?.chunks(BLOCK_BYTES).position(|block| block.starts_with(start));
+        Ok((index.ok_or(io::ErrorKind::NotFound)? * BLOCK_BYTES) as u64)
+    }
+
     pub fn set_flush_ms(&self, flush_ms: u64) {
         self.faults.flush_ms.store(flush_ms, Relaxed);
     }
@@ -235,6 +247,12 @@ fn serve_qemu(image: &Path, mut socket: UnixStream, faults: &Faults) -> io::Resu
         }
         if request.command == Command::Flush {
             faults.await_flush()?;
+        }
+        let kib = request.data.len() as u64 / 1024;
+        if request.command == Command::Read
+            && let Some(ms) = (kib * 1_000).checked_div(faults.read_kib_per_second.load(Relaxed))
+        {
+            thread::sleep(Duration::from_millis(ms));
         }
         disk.answer(&mut socket, request)?;
     }

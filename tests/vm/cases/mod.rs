@@ -25,6 +25,7 @@ mod pair_mistakes;
 mod pair_pauses;
 mod pair_recovery;
 mod pair_stalls;
+mod pair_verification;
 mod power_cuts;
 mod read_only;
 mod refusals;
@@ -114,6 +115,7 @@ const LINUX: &[Case] = &[
     case!("linux_pair_stalls_long", pair_stalls::end_in_a_takeover),
     case!("linux_pair_small_faults_long", pair_disks::small_faults_stay_small),
     case!("linux_pair_maintenance_long", pair_maintenance::keeps_the_copies_equal),
+    case!("linux_pair_verification_long", pair_verification::harms_nothing),
     case!("linux_deposed_leader_long", cuts::deposed_leader),
     case!("linux_unflushed_write_survives", server::unflushed_write),
     case!("linux_guest_migrates_there_and_back", migration::there_and_back),

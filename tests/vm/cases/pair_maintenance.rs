@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use tests::ctl::ctl_ok;
 use tests::vm::{MEMBER, Origin, POOL, ServerPair, VmLab};
 
-use crate::mirrored::{Choices, DIFFERED, Mirrored};
+use crate::mirrored::{Choices, Mirrored};
 
 const SERVER: &str = "rds-csi storage-server";
 
@@ -50,11 +50,11 @@ async fn scheduled_verification(pair: &mut Mirrored<'_>) -> Result<()> {
     ensure!(pair.reported_state().await?.verification.is_none(), "a new pair was verified");
     pair.servers.disk(standby).damage_block_before(ServerPair::POOL_BYTES)?;
     pair.servers.guest(primary).sh(&format!("touch -t 202001010000 {}", ServerPair::kept("secret"))).await?;
-    pair.until("the difference is found", |now| now.problem.contains(DIFFERED)).await?;
-    pair.expect_healed("a scheduled verification").await?;
+    pair.until("the difference is found", |now| now.verification.is_some()).await?;
     let status = ctl_ok(pair.lab.cluster(), &["status"]).await?;
     ensure!(status.contains("ago: the copies differed in 4 KiB"), "{status}");
-    Ok(())
+    pair.repair("primary").await?;
+    pair.expect_healed("a scheduled verification").await
 }
 
 async fn unable_standby(pair: &mut Mirrored<'_>) -> Result<()> {

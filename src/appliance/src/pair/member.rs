@@ -22,6 +22,8 @@ pub struct Order {
     pub cluster: ClusterId,
     pub pair: Pair,
     pub advice: Advice,
+    /// The other server's [`Checks::letter`]; empty while that server does not answer.
+    pub letter: Vec<u8>,
 }
 
 /// What the leader passes from one server to the other. No acknowledged write depends on it, so the ledger does not have it.
@@ -206,7 +208,7 @@ impl Member {
     fn accept(
         &mut self,
         machine: &mut impl Machine,
-        Order { cluster, pair, advice }: &Order,
+        Order { cluster, pair, advice, .. }: &Order,
     ) -> io::Result<()> {
         let is_of_another = self.note.cluster.as_ref().is_some_and(|known| known != cluster);
         let is_late = pair.epoch < self.note.fence || pair.epoch == self.note.fence && is_of_another;
@@ -293,7 +295,7 @@ impl Member {
             Primary(InMaintenance, _) if is_idle && facts.maintenance == Maintenance::Asked => Do(Unexport),
             Primary(Unexported, _) if !facts.is_busy => Do(Export),
             Primary(Closed, _) => Do(Open),
-            // DRBD copies what a verification has found only at the next connection.
+            // DRBD copies what its own verification has found only at the next connection.
             Primary(InMaintenance | Serving, pair) if is_alone(&pair) && differs => Do(Disconnect),
             Primary(Failed | Unpromoted | Suspended | SteppingDown, _) => Wait,
             Primary(InMaintenance | Barred | Unexported | Serving, _) => Wait,

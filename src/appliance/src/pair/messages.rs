@@ -77,15 +77,18 @@ pub fn of_order(order: Option<&Order>) -> v1::FollowRequest {
     v1::FollowRequest {
         keeps_failed_copy,
         wants_reading,
+        letter: order.map(|order| order.letter.clone()).unwrap_or_default(),
         cluster_id: order.map(|order| order.cluster.to_string()).unwrap_or_default(),
         record: order.map(|order| of_pair(order.pair)),
     }
 }
 
 pub fn order(message: v1::FollowRequest) -> Result<Option<Order>, String> {
-    let v1::FollowRequest { cluster_id, record, keeps_failed_copy, wants_reading } = message;
+    let v1::FollowRequest { cluster_id, record, keeps_failed_copy, wants_reading, letter } = message;
     let advice = Advice { keeps_failed_copy, wants_reading };
-    record.map(|record| Ok(Order { cluster: cluster(&cluster_id)?, pair: pair(record)?, advice })).transpose()
+    record
+        .map(|record| Ok(Order { cluster: cluster(&cluster_id)?, pair: pair(record)?, advice, letter }))
+        .transpose()
 }
 
 pub fn of_report(
@@ -126,6 +129,8 @@ pub fn of_report(
         obstacle: checks.obstacle,
         misses_primary: checks.misses_primary,
         unreadable_at: checks.unreadable_at,
+        verification_problem: checks.verification_problem,
+        letter: checks.letter,
         verified_ms_ago: checks.verification.map(|it| it.age_ms),
         verified_differing_bytes: checks.verification.map_or(0, |it| it.differing_bytes),
     }
@@ -168,6 +173,8 @@ pub fn report(message: v1::PairReport) -> Result<Report, String> {
         obstacle: message.obstacle,
         misses_primary: message.misses_primary,
         unreadable_at: message.unreadable_at,
+        verification_problem: message.verification_problem,
+        letter: message.letter,
         verification: message.verified_ms_ago.map(|age_ms| Verification { age_ms, differing_bytes }),
     };
     let v1::PairReport { side, pair_id, is_flushed, problem, .. } = message;

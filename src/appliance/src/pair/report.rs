@@ -104,7 +104,7 @@ pub struct Facts {
     pub peer_disk: Disk,
     /// DRBD holds back all I/O.
     pub is_suspended: bool,
-    /// What a resynchronization has left to copy, or a verification has found to differ.
+    /// What a resynchronization has left to copy, or DRBD's own verification, which 0.4.0 runs, has found to differ.
     pub differing_bytes: u64,
     /// The pool is mounted, and its exports are restored.
     pub is_exporting: bool,
@@ -159,6 +159,10 @@ pub struct Checks {
     /// The byte of its disk at which this primary's reading has stopped.
     pub unreadable_at: Option<u64>,
     pub verification: Option<Verification>,
+    /// The differences that wait for an operator's choice, or why the copies cannot be verified.
+    pub verification_problem: Option<String>,
+    /// For the other server's verification. The leader passes it on unread.
+    pub letter: Vec<u8>,
 }
 
 /// A complete comparison of the copies.

@@ -201,7 +201,9 @@ fn actions(state: Report, order: Option<Pair>) -> Vec<Action> {
     let (mut member, mut machine) = start(state);
     member.follow(
         &mut machine,
-        order.map(|pair| Order { cluster: cluster(), pair, advice: Advice::default() }).as_ref(),
+        order
+            .map(|pair| Order { cluster: cluster(), pair, advice: Advice::default(), letter: Vec::new() })
+            .as_ref(),
     );
     machine.actions
 }
@@ -362,7 +364,7 @@ fn a_primary_notes_its_failed_disk_before_it_leaves() {
 fn messages_keep_each_value_and_refuse_unknown_ones() {
     for pair in [mirrored(), after(forced(Second), &[AdmitStandby])] {
         let advice = Advice { keeps_failed_copy: pair.admits_standby, wants_reading: !pair.admits_standby };
-        let order = Order { cluster: cluster(), pair, advice };
+        let order = Order { cluster: cluster(), pair, advice, letter: vec![1] };
         assert_eq!(messages::order(messages::of_order(Some(&order))), Ok(Some(order)));
         let report = report(First, pair, |it| {
             (it.note.unflushed_in, it.note.is_ahead, it.facts.differing_bytes) = (Some(BOOT), true, 4096);
@@ -370,6 +372,8 @@ fn messages_keep_each_value_and_refuse_unknown_ones() {
             (it.facts.writing, it.facts.maintenance) = (Writing::ShutDown, Maintenance::Reached);
             (it.facts.is_bypassing, it.checks.unreadable_at) = (true, Some(8192));
             it.checks.verification = Some(Verification { age_ms: 1, differing_bytes: 2 });
+            it.checks.verification_problem = Some("they differ".to_owned());
+            it.checks.letter = vec![1];
         });
         let mut message = messages::of_report(report.clone());
         assert_eq!(messages::report(message.clone()), Ok(report));

@@ -44,10 +44,13 @@ pub(super) fn pair(
     let servers = vec![server(0), server(1)];
     let verifications = heard.iter().filter_map(|it| it.answer.as_ref().ok()?.checks.verification);
     let verification = verifications.min_by_key(|it| it.age_ms);
+    let has_differed = verification.is_some_and(|it| it.differing_bytes > 0);
+    let open_problem =
+        heard.iter().find_map(|it| it.answer.as_ref().ok()?.checks.verification_problem.clone());
     let standing = [
         unreadable(config, heard),
         caches(config, heard),
-        verification.filter(|it| it.differing_bytes > 0).map(|_| DIFFERED.to_owned()),
+        open_problem.or_else(|| has_differed.then(|| DIFFERED.to_owned())),
     ];
     let finding = standing.into_iter().flatten().fold(finding(appliance, situation, &servers), with_standing);
     let shown = v1::Pair {

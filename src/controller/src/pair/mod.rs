@@ -232,10 +232,12 @@ impl<'a, P: Platform> Arbiter<'a, P> {
         loop {
             let (leads, record) = (self.leads(), self.record());
             let order = |situation: &Situation<'_>, _: &[Heard; 2]| {
+                let other = situation.servers[1 - index].report();
                 Some(Order {
                     cluster: situation.cluster.clone(),
                     pair: situation.pair?,
                     advice: situation.advice(),
+                    letter: other.map(|report| report.checks.letter.clone()).unwrap_or_default(),
                 })
             };
             let order = self.with_situation(order).flatten().filter(|_| leads);

@@ -34,7 +34,7 @@ pub struct PairConfig {
     /// The highest speed of a resynchronization or a verification, in MiB/s.
     #[serde(default = "PairConfig::default_resync")]
     pub resync_mib_per_second: u32,
-    /// The primary verifies the copies when it has not done so for this many days. 0 turns that off.
+    /// The primary verifies the copies when neither server has done so for this many days. 0 turns that off.
     #[serde(default = "PairConfig::default_verify")]
     pub verify_every_days: u16,
 }

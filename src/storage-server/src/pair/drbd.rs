@@ -54,6 +54,7 @@ pub const LINK_OPTIONS: [&str; 8] = [
     // Pages. A resynchronization asks for at most half of them every 100 ms.
     "--max-buffers=40960",
     "--cram-hmac-alg=sha256",
+    // A server of 0.4.0 verifies with it, and DRBD refuses a peer that has none.
     "--verify-alg=crc32c",
 ];
 
@@ -261,18 +262,13 @@ impl Drbd {
         setup(&["invalidate-remote", &self.minor])
     }
 
-    pub(super) fn start_verification(&self) -> io::Result<()> {
-        self.refuse_stuck_request()?;
-        setup(&["verify", &self.minor, "--start=0"])
-    }
-
     /// Makes both servers use what both disks have. The standby then gets a copy of the new part.
     pub(super) fn resize(&self) -> io::Result<()> {
         self.refuse_stuck_request()?;
         setup(&["resize", &self.minor])
     }
 
-    /// For the commands that hold back all I/O until no request is open.
+    /// For a command that holds back all I/O until no request is open.
     fn refuse_stuck_request(&self) -> io::Result<()> {
         let begun = Instant::now();
         while begun.elapsed() < REQUESTS_TIMEOUT {

@@ -46,7 +46,7 @@ pub use metadata::{bytes_before_metadata, check_directory_for_metadata};
 pub use reading::check_readable;
 pub(crate) use requests::refuse_stuck;
 pub use service::{relay, run};
-pub use verify::verify;
+pub use verify::{Repaired, list_differences, repair, verify};
 
 pub(crate) fn not_primary() -> PoolError {
     PoolError::Failed(

@@ -22,6 +22,7 @@ use super::cache::CACHE_REMEDY;
 use super::drbd::check_kernel;
 use super::files::{NOTE, PairFiles};
 use super::machine::ThisMachine;
+use super::verify::Mailbox;
 use super::watch::Watch;
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there};
@@ -73,6 +74,7 @@ pub async fn run(owner: Arc<Owner>, stop: CancellationToken) -> io::Result<()> {
 fn work(mut member: Member, mut machine: ThisMachine, messages: &Receiver<Message>) -> io::Result<()> {
     let (mut problem, mut pause, mut had_cache) = (None, Duration::ZERO, false);
     let mut watch = Watch::new(machine.parts.clone());
+    let mut mailbox = Mailbox::new(machine.parts.pair.clone(), machine.parts.files.clone());
     loop {
         let (order, reply) = match receive(messages, pause, || machine.has_running_job()) {
             // Its sender has given up while an action took long, and has sent a newer one.
@@ -105,7 +107,11 @@ fn work(mut member: Member, mut machine: ThisMachine, messages: &Receiver<Messag
         }
         let unreadable_at = machine.prove_readable(&report.facts, member.needs_reading(&report.facts));
         let checks = Checks { unreadable_at, ..watch.look(&report) };
+        if let Some(Err(error)) = order.map(|order| mailbox.receive(&order.letter)) {
+            tracing::debug!(%error, "cannot take the other server's letter");
+        }
         if let Some(reply) = reply {
+            let checks = Checks { letter: mailbox.letter(), ..checks };
             let _ = reply.send(Report { checks, ..report });
         }
     }

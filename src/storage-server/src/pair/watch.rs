@@ -1,9 +1,10 @@
 //! The checks and chores that run beside the member.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-use appliance::pair::{Checks, Disk, Report, Verification};
+use appliance::pair::{Checks, Disk, Report};
 
 use super::address::FloatingAddress;
 use super::background::Repeated;
@@ -15,6 +16,8 @@ const ADDRESS_PAUSE: Duration = Duration::from_secs(2);
 /// So many requests in a row have to go unanswered.
 const MISSES: u32 = 2;
 const CHORES_PAUSE: Duration = Duration::from_secs(5);
+/// Before a verification is resumed.
+const VERIFICATION_PAUSE: Duration = Duration::from_secs(60);
 /// How soon the link's rule is back after a flush.
 const LINK_PAUSE: Duration = Duration::from_secs(60);
 
@@ -24,10 +27,11 @@ pub(super) struct Watch {
     misses: u32,
     examining: Repeated<Option<String>>,
     obstacle: Option<String>,
-    /// Yields the last verification, and whether the next one is due.
-    remembering: Repeated<(Option<Verification>, bool)>,
-    verified: (Option<Verification>, bool),
-    verifying: Repeated<u64>,
+    remembering: Repeated<verify::Known>,
+    verified: verify::Known,
+    verifying: Repeated<()>,
+    /// Why the last scheduled verification has failed, unless it was only interrupted.
+    verification_failure: Option<String>,
     fitting: Repeated<()>,
     has_failed_to_fit: bool,
     closing_link: Repeated<()>,
@@ -42,8 +46,9 @@ impl Watch {
             examining: Repeated::with_pause(CHORES_PAUSE),
             obstacle: None,
             remembering: Repeated::with_pause(CHORES_PAUSE),
-            verified: (None, false),
-            verifying: Repeated::with_pause(verify::DAY),
+            verified: verify::Known::default(),
+            verification_failure: None,
+            verifying: Repeated::with_pause(VERIFICATION_PAUSE),
             fitting: Repeated::with_pause(CHORES_PAUSE),
             has_failed_to_fit: false,
             closing_link: Repeated::with_pause(LINK_PAUSE),
@@ -54,11 +59,18 @@ impl Watch {
     pub(super) fn look(&mut self, report: &Report) -> Checks {
         self.fit_metadata(report);
         self.close_link();
+        self.verify(report);
         Checks {
             obstacle: self.obstacle(report),
             misses_primary: self.misses_primary(report),
             unreadable_at: None,
-            verification: self.verification(report),
+            verification: self.verified.last,
+            verification_problem: self
+                .verified
+                .differences
+                .clone()
+                .or_else(|| self.verification_failure.clone()),
+            letter: Vec::new(),
         }
     }
 
@@ -94,27 +106,35 @@ impl Watch {
         self.obstacle.clone()
     }
 
-    /// Also begins the next one. One that has failed is repeated after a day. A disk with a cache could get a stuck flush by it.
-    fn verification(&mut self, Report { facts, note, .. }: &Report) -> Option<Verification> {
+    /// Begins or resumes a verification that is due.
+    fn verify(&mut self, Report { facts, note, .. }: &Report) {
         let parts = self.parts.clone();
-        let remember = move || Ok((verify::last(&parts.files), verify::is_due(&parts.pair, &parts.files)));
-        self.verified = self.remembering.poll(true, remember).and_then(Result::ok).unwrap_or(self.verified);
-        let ((last, is_due), parts) = (self.verified, self.parts.clone());
+        if let Some(Ok(known)) = self.remembering.poll(true, move || verify::known(&parts.config)) {
+            self.verified = known;
+        }
         let is_whole = facts.is_serving()
             && facts.is_mirroring()
             && note.pair.is_some_and(|pair| pair.standby.is_some());
-        match self
-            .verifying
-            .poll(is_due && is_whole && !facts.has_cache, move || verify::verify(&parts.config))
-        {
-            Some(Ok(0)) => tracing::info!("verified the copies, which are equal"),
-            Some(Ok(differing_bytes)) => {
-                tracing::error!(differing_bytes, "verified the copies, which differ")
+        let parts = self.parts.clone();
+        let verify = move || {
+            // An operator's command may have completed it since the last look.
+            if verify::known(&parts.config)?.is_due {
+                match verify::verify(&parts.config)? {
+                    None => tracing::info!("verified the copies, which are equal"),
+                    Some(differences) => tracing::error!(differences, "verified the copies, which differ"),
+                }
             }
-            Some(Err(error)) => tracing::warn!(%error, "cannot verify the copies"),
-            None => {}
+            Ok(())
+        };
+        if let Some(Err(error)) = self.verifying.poll(self.verified.is_due && is_whole, verify) {
+            tracing::warn!(%error, "cannot verify the copies; retrying");
+            let is_interrupted = error.kind() == ErrorKind::Interrupted;
+            self.verification_failure =
+                (!is_interrupted).then(|| format!("the copies cannot be verified: {error}"));
         }
-        last
+        if !self.verified.is_due {
+            self.verification_failure = None;
+        }
     }
 
     fn fit_metadata(&mut self, report: &Report) {

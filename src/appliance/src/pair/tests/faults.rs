@@ -107,7 +107,13 @@ fn a_failed_copy_is_kept_until_the_other_one_has_proven_readable() {
         let (mut member, mut machine) = start(standby);
         let mut follow = |reports: &[Report]| {
             let advice = ask(pair, reports, |it| it.advice());
-            (member.follow(&mut machine, Some(&Order { cluster: cluster(), pair, advice })), advice)
+            (
+                member.follow(
+                    &mut machine,
+                    Some(&Order { cluster: cluster(), pair, advice, letter: Vec::new() }),
+                ),
+                advice,
+            )
         };
         let (standby, _) = follow(&[]);
         assert!(follow(&[primary, standby]).1.wants_reading);

@@ -1,0 +1,150 @@
+//! Finds the blocks that differ between two copies while both are written to. There is no IO here.
+//!
+//! Nothing is locked, so a block also differs if a write comes between the two reads. That difference changes or ends. A block
+//! counts only if each copy keeps its own content for longer than a pair lets a write stay open.
+
+use std::io;
+use std::ops::Range;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+pub(super) const BLOCK: u64 = 4096;
+/// The unit of the first comparison.
+pub(super) const CHUNK: u64 = 1 << 20;
+/// The most sums of one question.
+pub(super) const MAX_SUMS: usize = 4096;
+const CONFIRMATIONS: u32 = 10;
+const CONFIRMATION_PAUSE: Duration = Duration::from_secs(2);
+
+/// A checksum; `None` if the disk cannot read the data.
+pub(super) type Sum = Option<u32>;
+
+pub(super) trait Copies {
+    /// The sums of the first and the second side, for each of [`units`].
+    fn sums(&mut self, ranges: &[Range<u64>], unit_bytes: u64) -> io::Result<Vec<[Sum; 2]>>;
+
+    fn wait(&mut self, time: Duration);
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Difference {
+    pub(super) bytes: Range<u64>,
+    pub(super) sums: [Sum; 2],
+}
+
+pub(super) fn units(ranges: &[Range<u64>], unit_bytes: u64) -> impl Iterator<Item = Range<u64>> {
+    ranges.iter().flat_map(move |range| {
+        let starts = range.clone().step_by(unit_bytes as usize);
+        starts.map(move |start| start..range.end.min(start.saturating_add(unit_bytes)))
+    })
+}
+
+/// The first `limit` blocks of the window that differ, or that a disk cannot read.
+pub(super) fn differences(
+    copies: &mut impl Copies,
+    window: Range<u64>,
+    limit: usize,
+) -> io::Result<Vec<Difference>> {
+    let chunks = places(&unequal(copies, &[window], CHUNK)?);
+    let mut found = Vec::new();
+    let mut suspects = Vec::new();
+    for batch in chunks.chunks(MAX_SUMS / (CHUNK / BLOCK) as usize) {
+        for block in unequal(copies, batch, BLOCK)? {
+            // Each attempt to read a bad sector can hold its disk up for seconds.
+            if block.sums.contains(&None) { found.push(block) } else { suspects.push(block) }
+        }
+        if suspects.len() >= limit {
+            found.extend(confirmed(copies, std::mem::take(&mut suspects))?);
+        }
+        if found.len() >= limit {
+            break;
+        }
+    }
+    found.extend(confirmed(copies, suspects)?);
+    found.sort_by_key(|block| block.bytes.start);
+    found.truncate(limit);
+    Ok(found)
+}
+
+/// Those of the blocks that still have the same two sums.
+pub(super) fn unchanged(copies: &mut impl Copies, blocks: &[Difference]) -> io::Result<Vec<Difference>> {
+    let mut kept = Vec::new();
+    for batch in blocks.chunks(MAX_SUMS) {
+        let sums = copies.sums(&places(batch), BLOCK)?;
+        kept.extend(
+            batch.iter().zip(sums).filter(|(block, now)| block.sums == *now).map(|(block, _)| block.clone()),
+        );
+    }
+    Ok(kept)
+}
+
+pub(super) fn places(blocks: &[Difference]) -> Vec<Range<u64>> {
+    blocks.iter().map(|block| block.bytes.clone()).collect()
+}
+
+fn unequal(copies: &mut impl Copies, ranges: &[Range<u64>], unit_bytes: u64) -> io::Result<Vec<Difference>> {
+    let all = units(ranges, unit_bytes).zip(copies.sums(ranges, unit_bytes)?);
+    let unequal = all.filter(|(_, [first, second])| first != second || first.is_none());
+    Ok(unequal.map(|(bytes, sums)| Difference { bytes, sums }).collect())
+}
+
+fn confirmed(copies: &mut impl Copies, suspects: Vec<Difference>) -> io::Result<Vec<Difference>> {
+    let mut suspects = unchanged(copies, &suspects)?;
+    for _ in 0..CONFIRMATIONS {
+        if suspects.is_empty() {
+            break;
+        }
+        copies.wait(CONFIRMATION_PAUSE);
+        suspects = unchanged(copies, &suspects)?;
+    }
+    Ok(suspects)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Gives a block's two contents by its number and the time in seconds.
+    struct Model(fn(u64, u32) -> [Sum; 2], u32);
+
+    impl Copies for Model {
+        fn sums(&mut self, ranges: &[Range<u64>], unit_bytes: u64) -> io::Result<Vec<[Sum; 2]>> {
+            let sum = |unit: &Range<u64>, side: usize| -> Sum {
+                unit.clone().step_by(BLOCK as usize).map(|at| self.0(at / BLOCK, self.1)[side]).sum()
+            };
+            let sums = Vec::from_iter(units(ranges, unit_bytes).map(|unit| [sum(&unit, 0), sum(&unit, 1)]));
+            assert!(sums.len() <= MAX_SUMS);
+            Ok(sums)
+        }
+
+        fn wait(&mut self, time: Duration) {
+            self.1 += time.as_secs() as u32;
+        }
+    }
+
+    fn found(limit: usize, content: fn(u64, u32) -> [Sum; 2]) -> Vec<u64> {
+        let blocks = differences(&mut Model(content, 0), 0..40 * CHUNK + BLOCK, limit).unwrap();
+        blocks.iter().map(|block| block.bytes.start / BLOCK).collect()
+    }
+
+    #[test]
+    fn damage_and_bad_sectors_are_found_among_writes() {
+        let content = |block, seconds| match block {
+            7 | 10_240 => [Some(1), Some(2)],
+            9_000 => [Some(1), None],
+            10_000 => [None, None],
+            // A write that reaches one disk very late.
+            8 if seconds < 15 => [Some(1), Some(2)],
+            // Written between each two reads.
+            10..9_000 => [Some(seconds), Some(seconds + 1)],
+            _ => [Some(1), Some(1)],
+        };
+        assert_eq!(found(5, content), [7, 9_000, 10_000, 10_240]);
+    }
+
+    #[test]
+    fn the_search_ends_at_its_limit() {
+        assert_eq!(found(3, |_, _| [Some(1), Some(2)]), [0, 1, 2]);
+    }
+}

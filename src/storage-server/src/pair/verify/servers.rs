@@ -1,0 +1,104 @@
+//! The two copies, as one of their servers reaches them.
+
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use state_machine::Side;
+
+use super::compare::{BLOCK, Copies, Sum};
+use super::mail::{self, Answer, Question};
+use super::reader::Reader;
+use crate::config::ServerConfig;
+use crate::pair::PairConfig;
+use crate::pair::drbd::Drbd;
+use crate::pair::files::{Mark, PairFiles};
+
+const POLL: Duration = Duration::from_millis(100);
+/// Longer than an election and a new login.
+const MAX_SILENCE: Duration = Duration::from_secs(30);
+
+pub(super) struct Servers {
+    drbd: Drbd,
+    files: PairFiles,
+    pair: PairConfig,
+    /// Whether this server had the pool at the start.
+    pub(super) has_pool: bool,
+}
+
+/// The error of work that can simply be resumed.
+pub(super) fn interrupted(why: impl ToString) -> io::Error {
+    io::Error::new(ErrorKind::Interrupted, why.to_string())
+}
+
+pub(super) fn no_answer() -> io::Error {
+    interrupted(
+        "the other server does not answer through the controllers; all of them have to run 0.5.0 or later",
+    )
+}
+
+impl Servers {
+    pub(super) fn new(config: &ServerConfig) -> io::Result<Self> {
+        let pair = config.require_pair()?;
+        let files = PairFiles::of(config);
+        let has_pool = files.is_marked(Mark::Exporting);
+        Ok(Self { drbd: Drbd::of(config)?, files, pair: pair.clone(), has_pool })
+    }
+
+    /// Fails once the copies need not be equal, or the pool is being unmounted.
+    pub(super) fn check(&self) -> io::Result<()> {
+        if self.has_pool && !self.files.is_marked(Mark::Exporting) {
+            return Err(interrupted("this server has stopped serving the pool"));
+        }
+        self.drbd.require_mirror().map(drop).map_err(interrupted)
+    }
+
+    /// The content of the blocks on the first and the second side. That of an unreadable block is empty.
+    pub(super) fn contents(&self, blocks: &[Range<u64>]) -> io::Result<Vec<[Vec<u8>; 2]>> {
+        let [first, second] = self.ask(blocks, BLOCK, true)?;
+        let decode = |text: &String| BASE64_STANDARD.decode(text).map_err(io::Error::other);
+        first
+            .data
+            .iter()
+            .zip(&second.data)
+            .map(|(first, second)| Ok([decode(first)?, decode(second)?]))
+            .collect()
+    }
+
+    /// Both servers read at the same time.
+    fn ask(&self, ranges: &[Range<u64>], unit_bytes: u64, wants_data: bool) -> io::Result<[Answer; 2]> {
+        let question = Question { id: rand::random(), ranges: ranges.to_vec(), unit_bytes, wants_data };
+        let _sent = question.send(&self.files)?;
+        let begun = Instant::now();
+        let own = Reader::new(&self.pair).answer(&question, || self.check())?;
+        let other = loop {
+            self.check()?;
+            if let Some(answer) = question.answer(&self.files) {
+                break answer;
+            }
+            if mail::silence(&self.files).min(begun.elapsed()) > MAX_SILENCE {
+                return Err(no_answer());
+            }
+            sleep(POLL);
+        };
+        if other.error.is_some() || other.sums.len() != own.sums.len() || other.data.len() != own.data.len() {
+            let why = other.error.as_deref().unwrap_or("its answer is incomplete");
+            return Err(io::Error::other(format!("the other server cannot read its copy: {why}")));
+        }
+        Ok(if self.pair.side == Side::First { [own, other] } else { [other, own] })
+    }
+}
+
+impl Copies for Servers {
+    fn sums(&mut self, ranges: &[Range<u64>], unit_bytes: u64) -> io::Result<Vec<[Sum; 2]>> {
+        let [first, second] = self.ask(ranges, unit_bytes, false)?;
+        Ok(first.sums.into_iter().zip(second.sums).map(Into::into).collect())
+    }
+
+    fn wait(&mut self, time: Duration) {
+        sleep(time);
+    }
+}
