@@ -132,11 +132,6 @@ impl<'a> Mirrored<'a> {
         listed.into_inner().appliances.pop().and_then(|appliance| appliance.pair).context("there is no pair")
     }
 
-    /// A state that has both servers' reports. `state` lacks the report of a server that was late in the leader's last round.
-    pub(crate) async fn reported_state(&mut self) -> Result<Pair> {
-        self.until("both servers answer", |now| now.servers.iter().all(|it| !it.link.is_empty())).await
-    }
-
     pub(crate) async fn until(&mut self, what: &str, holds: impl Fn(&Pair) -> bool) -> Result<Pair> {
         eventually_within(STATE_MS, what, async || {
             let pair = self.state().await?;

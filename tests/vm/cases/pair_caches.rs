@@ -53,7 +53,7 @@ async fn upgrade(pair: &mut Mirrored<'_>) -> Result<()> {
     power_cut_during_a_flush(pair).await?;
     pair.servers.upgrade(primary).await?;
     pair.expect_healed("an upgrade of the primary").await?;
-    ensure!(pair.reported_state().await?.problem.starts_with(&problem), "the problem has ended");
+    ensure!(pair.state().await?.problem.starts_with(&problem), "the problem has ended");
     Ok(())
 }
 
@@ -98,7 +98,7 @@ async fn stop_during_a_flush(pair: &mut Mirrored<'_>, idle: &Volume) -> Result<(
     for _ in 0..3 {
         writer.expect_progress().await.context("another volume is frozen")?;
     }
-    let now = pair.reported_state().await?;
+    let now = pair.state().await?;
     ensure!(now.problem.contains("reset the server") && now.servers[primary].link == "off", "{now:?}");
     writer.stop().await?;
 

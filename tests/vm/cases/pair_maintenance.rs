@@ -47,7 +47,7 @@ async fn repair(pair: &mut Mirrored<'_>) -> Result<()> {
 
 async fn scheduled_verification(pair: &mut Mirrored<'_>) -> Result<()> {
     let (primary, standby) = pair.roles().await?;
-    ensure!(pair.reported_state().await?.verification.is_none(), "a new pair was verified");
+    ensure!(pair.state().await?.verification.is_none(), "a new pair was verified");
     pair.servers.disk(standby).damage_block_before(ServerPair::POOL_BYTES)?;
     pair.servers.guest(primary).sh(&format!("touch -t 202001010000 {}", ServerPair::kept("secret"))).await?;
     pair.until("the difference is found", |now| now.verification.is_some()).await?;

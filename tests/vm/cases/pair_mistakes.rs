@@ -46,7 +46,7 @@ async fn wrong_secret(pair: &mut Mirrored<'_>) -> Result<()> {
     let standby = change_standby(pair, &format!("sed -i s/0/1/g {secret}")).await?;
     until_logged(pair, standby, "Authentication of peer failed").await?;
     pair.expect_progress().await?;
-    let now = pair.reported_state().await?;
+    let now = pair.state().await?;
     ensure!(now.current_copies == 1, "{now:?}");
     change_standby(pair, &format!("sed -i s/1/0/g {secret}")).await?;
     pair.expect_healed("a wrong secret of the link").await

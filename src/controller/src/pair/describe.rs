@@ -6,7 +6,7 @@ use backend::pair::{
 };
 use backend::{PairConfig, Remedy};
 use proto::operator::v1;
-use state_machine::{Finding, Pair, PairPhase, Severity, Side};
+use state_machine::{ApplianceName, Finding, Pair, PairPhase, Severity, Side};
 
 use super::Heard;
 use crate::appliances::Appliance;
@@ -15,12 +15,13 @@ pub(super) const NO_ANSWER: &str = "no answer";
 const CURRENT: &str = "current";
 const FORCE: &str = "take-over --to SERVER --lose-acknowledged-writes";
 const DIFFERED: &str = "the copies differed in the last verification; check both disks, and verify again (docs/pair.md, Verify the copies)";
+/// A missing report is no reason to advise force. The manual says what to make sure of first.
+const IF_LOST: &str = "for a server that is lost for good, see docs/pair.md";
 const MISSES_PRIMARY: &str =
     "it gets no answer from the floating address; check the storage network of both servers";
 
 /// A command of `ctl pair` for this appliance, quoted.
-fn command(appliance: &Appliance, words: &str) -> String {
-    let name = &appliance.name;
+fn command(name: &ApplianceName, words: &str) -> String {
     let choice = if name.is_default() { String::new() } else { format!(" --pool {name}") };
     format!("`rds-csi ctl pair {words}{choice}`")
 }
@@ -37,6 +38,11 @@ pub(super) fn pair(
     situation: &Situation<'_>,
     heard: &[Heard; 2],
 ) -> (v1::Pair, Option<Finding>) {
+    // A busy server's answer can be late. No decision rests on its last report then, but that is still the best description.
+    let situation = &Situation {
+        servers: [0, 1].map(|index| unless_gone(situation.servers[index], &heard[index])),
+        ..*situation
+    };
     let server = |index: usize| v1::PairServer {
         address: config.servers[index].to_string(),
         ..server(situation, index, &heard[index])
@@ -64,6 +70,13 @@ pub(super) fn pair(
             .map(|it| v1::PairVerification { age_ms: it.age_ms, differing_bytes: it.differing_bytes }),
     };
     (shown, finding)
+}
+
+fn unless_gone<'a>(seen: Seen<'a>, heard: &'a Heard) -> Seen<'a> {
+    match &heard.answer {
+        Ok(last) if !seen.is_gone() => Seen::Answer(last),
+        Ok(_) | Err(_) => seen,
+    }
 }
 
 fn server(situation: &Situation<'_>, index: usize, heard: &Heard) -> v1::PairServer {
@@ -193,7 +206,7 @@ fn finding(appliance: &Appliance, situation: &Situation<'_>, servers: &[v1::Pair
         );
     }
     if !primary.is_serving {
-        return found(Severity::Error, not_served(appliance, situation, &pair, [primary, standby]));
+        return found(Severity::Error, not_served(&appliance.name, situation, &pair, [primary, standby]));
     }
     if facts.has_stuck_request == Some(true) {
         return found(Severity::Error, format!("on the primary {at}, {STUCK_REQUEST}"));
@@ -209,7 +222,7 @@ fn finding(appliance: &Appliance, situation: &Situation<'_>, servers: &[v1::Pair
         None => "does not answer".to_owned(),
         Some((true, _)) => format!(
             "may have writes that the primary lost with its disk, and keeps them until {} chooses a copy",
-            command(appliance, FORCE)
+            command(&appliance.name, FORCE)
         ),
         Some(_) if standby.copy == CURRENT => return None,
         Some(_) if !standby.problem.is_empty() => format!("fails: {}", standby.problem),
@@ -231,36 +244,49 @@ fn finding(appliance: &Appliance, situation: &Situation<'_>, servers: &[v1::Pair
 }
 
 fn not_served(
-    appliance: &Appliance,
+    name: &ApplianceName,
     situation: &Situation<'_>,
     pair: &Pair,
     [primary, standby]: [&v1::PairServer; 2],
 ) -> String {
-    let (at, other, force) = (&primary.address, &standby.address, command(appliance, FORCE));
+    let at = &primary.address;
+    let other = &standby.address;
+    let promotable = situation.promotable(pair);
     let why = match primary.copy.as_str() {
+        // Without a current standby, the primary may have the ledger's permission to serve alone.
+        _ if primary.link.is_empty()
+            && let Err(refused) = promotable =>
+        {
+            return format!(
+                "it is unknown whether I/O goes on, because the primary {at} does not answer; {refused}. Bring the primary back; {IF_LOST}"
+            );
+        }
         _ if primary.link.is_empty() => "does not answer".to_owned(),
         _ if !primary.problem.is_empty() => format!("fails: {}", primary.problem),
         CURRENT if standby.link.is_empty() && pair.phase != PairPhase::Alone => {
             return format!(
                 "I/O waits, because the primary {at} has rebooted, and only the standby {other} can tell whether it lacks writes; \
-                 bring that server back. If it is lost for good, run {force} with the primary"
+                 bring that server back; {IF_LOST}"
             );
         }
         CURRENT => return format!("the primary {at} does not serve the pool yet"),
         _ => "has lost its disk, or acknowledged writes".to_owned(),
     };
-    let remedy = match situation.promotable(pair).map(|report| &report.checks.obstacle) {
+    let remedy = match promotable.map(|report| &report.checks.obstacle) {
         Ok(Some(obstacle)) => format!("the standby {other} is current, but could not serve: {obstacle}"),
         Ok(None) | Err(Refused::Changing) => {
-            format!("the standby {other} is current: run {}", command(appliance, "take-over"))
+            format!("the standby {other} is current: run {}", command(name, "take-over"))
         }
-        Err(refused) => format!("{refused}. Bring the primary back; the last resort is {force}"),
+        Err(Refused::StandbySilent) => format!("the standby {other} does not answer; bring it back"),
+        Err(refused) => {
+            format!("{refused}. Bring the primary back; the last resort is {}", command(name, FORCE))
+        }
     };
     format!("I/O waits, because the primary {at} {why}; {remedy}")
 }
 
 fn without_record(appliance: &Appliance, situation: &Situation<'_>) -> String {
-    let adopt = command(appliance, "adopt");
+    let adopt = command(&appliance.name, "adopt");
     if situation.are_strangers() {
         Refused::Strangers.to_string()
     } else if let Some(cluster) = situation.other_cluster() {
@@ -272,13 +298,10 @@ fn without_record(appliance: &Appliance, situation: &Situation<'_>) -> String {
     } else if situation.servers.into_iter().all(|seen| Seen::report(seen).is_some()) {
         format!(
             "the ledger is learning which server is the primary. If this lasts, each has writes that the other lacks: choose one with {}",
-            command(appliance, FORCE)
+            command(&appliance.name, FORCE)
         )
     } else {
-        format!(
-            "both servers have to answer before the ledger can know which copy is current; the last resort is {}",
-            command(appliance, FORCE)
-        )
+        format!("both servers have to answer before the ledger can know which copy is current; {IF_LOST}")
     }
 }
 
@@ -286,7 +309,7 @@ pub(super) fn without_arbiter(appliance: &Appliance) -> Finding {
     let message = format!(
         "the ledger has a mirrored pair, but the settings have no `pair.servers`, so I/O would stop at the loss of either \
          server; set that value. If the pool is on one server again, run {}",
-        command(appliance, "forget")
+        command(&appliance.name, "forget")
     );
     Finding { severity: Severity::Warning, message }
 }
@@ -295,8 +318,44 @@ pub(super) fn refusal(appliance: &Appliance, request: Request, why: Refused) -> 
     match (request, why) {
         (Request::TakeOver, Refused::Stale | Refused::Rebooted | Refused::NotAdopted) => format!(
             "{why}. Bring the primary back. If it is lost for good, power it off and run {}",
-            command(appliance, FORCE)
+            command(&appliance.name, FORCE)
         ),
         _ => format!("{why}; nothing was changed"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use state_machine::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn a_silent_primary_that_may_serve_alone_is_unknown_and_no_reason_for_force() {
+        let pair = Pair::founded_by(1, Side::First);
+        let situation = Situation {
+            cluster: &ClusterId::parse("one").unwrap(),
+            pair: Some(pair),
+            servers: [Seen::SilentFor(Duration::from_secs(60)); 2],
+            owns_pool: true,
+            takes_over_automatically: false,
+            unchanged_for: Duration::ZERO,
+            misses_pool: false,
+        };
+        let text = not_served(&ApplianceName::default(), &situation, &pair, [&v1::PairServer::default(); 2]);
+        assert!(text.contains("unknown") && !text.contains("I/O waits") && !text.contains(FORCE), "{text}");
+    }
+
+    #[test]
+    fn a_late_server_is_described_by_its_last_report() {
+        let (note, facts, checks) = Default::default();
+        let report =
+            Report { side: Side::First, pair_id: 1, note, facts, checks, is_flushed: false, problem: None };
+        let heard = Heard { answer: Ok(report), asking_since: None, maintenance: None };
+        let has_report =
+            |seconds| unless_gone(Seen::SilentFor(Duration::from_secs(seconds)), &heard).report().is_some();
+        assert_eq!([2, 3].map(has_report), [true, false]);
     }
 }
