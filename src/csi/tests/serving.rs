@@ -120,11 +120,14 @@ async fn a_request_that_is_too_large_is_refused() {
 async fn the_server_waits_for_running_requests() {
     let controller = SlowController::default();
     let (started, finish) = (controller.started.clone(), controller.finish.clone());
-    let running = start(CsiServer::new().controller(controller)).await;
+    let mut running = start(CsiServer::new().controller(controller)).await;
     let mut client = ControllerClient::new(connect(running.path.as_path()).await);
     let call = tokio::spawn(async move { client.delete_volume(v1::DeleteVolumeRequest::default()).await });
     in_time(started.notified()).await;
     running.stop.cancel();
+    // The server runs on this thread, so it has seen the stop before any timer fires.
+    let early = tokio::time::timeout(Duration::from_millis(1), &mut running.serving).await;
+    assert!(early.is_err(), "the server has not waited");
     finish.notify_one();
     in_time(call).await.unwrap().unwrap();
     in_time(running.serving).await.unwrap().unwrap();

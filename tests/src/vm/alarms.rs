@@ -8,6 +8,7 @@ use super::protocol::HOG;
 const SIGNS: &[&str] = &[
     "Kernel panic",
     "BUG:",
+    "UBSAN:",
     "Oops",
     "WARNING: CPU",
     // The same warning in Linux 7.3.

@@ -4,9 +4,10 @@
 
 mod components;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::panic::catch_unwind;
-use std::sync::LazyLock;
+use std::panic::{catch_unwind, resume_unwind, set_hook, take_hook};
+use std::sync::{LazyLock, Once};
 
 use simulator::{ApplianceKind, Flaw, Seed, SeedResult, check, listed_seeds, run_seed, run_seed_with};
 
@@ -39,12 +40,24 @@ fn violations(result: &SeedResult) -> Vec<String> {
     violations.into_iter().map(|found| format!("{seed:?}: {}: {}", found.invariant, found.what)).collect()
 }
 
-/// Whether any of the seeds up to `last` detects the flaw. openraft may detect it first, and panic.
+/// Whether any of the seeds up to `last` detects the flaw. An assertion of openraft may do so first; any other panic is a failure.
 fn is_detected(flaw: Flaw, last: u64) -> bool {
-    let detects = |seed: u64| {
-        catch_unwind(|| !check(&run_seed_with(routeros(seed), flaw)).0.is_empty()).unwrap_or(true)
-    };
-    (1..=last).any(detects)
+    thread_local!(static HAS_RAFT_PANICKED: Cell<bool> = const { Cell::new(false) });
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let print = take_hook();
+        set_hook(Box::new(move |panic| {
+            if panic.location().is_some_and(|at| at.file().contains("/openraft-")) {
+                HAS_RAFT_PANICKED.set(true);
+            }
+            print(panic);
+        }));
+    });
+    (1..=last).any(|seed| match catch_unwind(|| check(&run_seed_with(routeros(seed), flaw)).0) {
+        Ok(violations) => !violations.is_empty(),
+        Err(_) if HAS_RAFT_PANICKED.take() => true,
+        Err(panic) => resume_unwind(panic),
+    })
 }
 
 fn assert_same(one: &SeedResult, other: &SeedResult) {
