@@ -649,3 +649,19 @@ fn the_primary_of_a_pair_is_never_taken_for_unused() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn the_key_of_one_server_does_not_erase_the_other_one() -> Result<()> {
+    let machine = Machine::new()?;
+    let uuid = "11111111-1111-1111-1111-111111111111";
+    for (side, status, words) in
+        [("", 2, "the right server"), ("-first", 2, "the right server"), ("-second", 0, "destroy")]
+    {
+        let script = format!(
+            r#"{JOINED}; mkfs.xfs -qf -m uuid={uuid} $DISK
+            "$0" storage-server uninstall --dry-run --not-in-use --erase-disk $DISK --with-data {uuid}{side}"#
+        );
+        machine.expect(&script, status, &[words])?;
+    }
+    Ok(())
+}

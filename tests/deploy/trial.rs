@@ -49,7 +49,8 @@ fn the_removal_touches_only_the_trial() {
         "running; echo data >api/pod; deploy/trial down; never 'delete pod'",
         "running; echo real >formatted; fails deploy/trial down; never 'storage-server uninstall'",
         "running; touch root/etc/rds-csi/pools/real.toml; deploy/trial down; ls root/etc/rds-csi/pools/real.toml",
-        "running --disk spare; echo renamed >formatted; deploy/trial down; grep 'erase-disk renamed' calls",
+        "running --disk spare; echo renamed >formatted; deploy/trial down; grep 'erase-disk renamed --with-data 1' calls",
+        "running; FLAGS= deploy/trial down; is_bare; never with-data",
         "running; : >calls; deploy/trial down --machine-only; never 'kubectl|helm|nft'; is_bare",
     ]);
 }

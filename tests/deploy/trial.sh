@@ -19,6 +19,8 @@ id*) echo 0 ;;
 'helm uninstall'*) [ -z "$LATE_VOLUME" ] || echo "$LATE_VOLUME" >>api/pv ;;
 wipefs*) echo "$SIGNATURE" ;;
 losetup*--associated*) echo /dev/trial-loop ;;
+*--help*) echo "${FLAGS---with-data}" ;;
+findmnt*) echo UUID=1 ;;
 findfs*) cat formatted ;;
 *' setup '*) echo "$4" >formatted ;;
 *--erase-disk*) rm formatted root/etc/rds-csi/pools/trial.toml ;;

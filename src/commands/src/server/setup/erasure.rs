@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::disk::{Disk, LABEL, LABEL_AFTER_MOVE};
 use super::system::{self, tool};
-use super::{crypttab, encryption, fstab, luks, mount_users, pair_disk, pool, say};
+use super::{crypttab, encryption, fstab, login, luks, mount_users, pair_disk, pool, say};
 use crate::server::instance::Instance;
 
 /// The kernel and udev release a disk a moment after its last use.
@@ -72,17 +72,24 @@ impl Erasure {
             (None, Some(pair)) => pair.file_system.clone(),
             (None, None) => disk.tag("UUID")?,
         };
-        let is_resumed = marked.is_some_and(|(marked, _)| marked == uuid);
+        // The user is removed before the mark is written. With a user, the pool may have served since.
+        let is_resumed =
+            marked.is_some_and(|(marked, _)| marked == uuid) && login::shell_of(instance).is_none();
         Ok(Self { disk, header, uuid: Some(uuid), is_resumed })
     }
 
     /// The second key. Disks have the same names on many servers, so the first key fits the wrong machine too.
     pub(super) fn refuse_data(&self, config: &ServerConfig, confirmed: Option<&str>) -> Result<()> {
         let Some(uuid) = &self.uuid else { return Ok(()) };
+        let key = match (&config.pair, self.header) {
+            // Both servers have the same file system.
+            (Some(pair), None) => format!("{uuid}-{:?}", pair.side).to_lowercase(),
+            _ => uuid.clone(),
+        };
         if let Some(confirmed) = confirmed {
             ensure!(
-                confirmed.eq_ignore_ascii_case(uuid),
-                "--with-data: this is not the UUID of {}; is this the right server?",
+                confirmed.eq_ignore_ascii_case(&key),
+                "--with-data: this is not the ID of {}; is this the right server?",
                 self.disk
             );
             return Ok(());
@@ -97,7 +104,7 @@ impl Erasure {
         };
         let machine = tool("uname", &["--nodename"]).run()?;
         bail!(
-            "--erase-disk: the pool on {machine} {content}; to destroy all of it for good, add --with-data {uuid}"
+            "--erase-disk: the pool on {machine} {content}; to destroy all of it for good, add --with-data {key}"
         )
     }
 

@@ -23,8 +23,8 @@ pub(in crate::server) struct UninstallArguments {
     /// Also destroy the pool, and remove its settings and key. Name the disk that setup got
     #[arg(long, value_name = "DEVICE")]
     erase_disk: Option<PathBuf>,
-    /// Erase the disk although the pool has volumes, snapshots or trash, or cannot be read. The refusal names the UUID
-    #[arg(long, value_name = "UUID", requires = "erase_disk")]
+    /// Erase the disk although the pool has volumes, snapshots or trash, or cannot be read. The refusal names the ID
+    #[arg(long, value_name = "ID", requires = "erase_disk")]
     with_data: Option<String>,
     /// Confirms that no node needs this server, if the pool cannot be read: it is locked or not mounted, or this is a standby
     #[arg(long)]
@@ -91,6 +91,9 @@ impl UninstallArguments {
 
     fn check(&self, instance: &Instance, config: &ServerConfig, erasure: Option<&Erasure>) -> Result<()> {
         let is_unused = self.not_in_use || erasure.is_some_and(|erasure| erasure.is_resumed);
+        if self.not_in_use {
+            refuse_primary(instance, config)?;
+        }
         Self::refuse_attachments(instance, config, is_unused)?;
         let Some(erasure) = erasure else { return Ok(()) };
         erasure.refuse_holders(config)?;
@@ -194,7 +197,7 @@ fn refuse_primary(instance: &Instance, config: &ServerConfig) -> Result<()> {
     let record = PairFiles::of(config).note()?.and_then(|note| note.pair);
     ensure!(
         record.is_none_or(|record| record.primary != pair.side),
-        "this server is the primary of its pair, so nodes may be waiting for it; make it serve, or switch over. If \
+        "this server is the primary of its pair, so nodes may be waiting for it; it can be uninstalled while it serves, without --not-in-use. If \
          `kubectl rds pair` shows another primary, or the cluster is gone, first run `systemctl disable --now {unit}`"
     );
     Ok(())
