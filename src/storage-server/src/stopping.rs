@@ -25,13 +25,20 @@ pub fn stop(config: &ServerConfig) -> Result<()> {
     let nvmet = Nvmet::open(config, &platform)?;
     let request = request_lock(config.clone())?;
     let lock = request.recv_timeout(LOCK_TIMEOUT);
-    match &lock {
-        Ok(Ok(_)) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "cannot read the pool; stopping its exports anyway"),
-        Err(_) => tracing::warn!("a change of the pool does not end; stopping its exports anyway"),
+    if let Ok(Err(error)) = &lock {
+        tracing::warn!(%error, "cannot read the pool; stopping its exports anyway");
     }
+    let is_changing = lock.is_err();
     // A lock that comes late stays in the channel, and keeps further changes out.
-    mark_and_withdraw(&Witness::of(config, &platform), &nvmet, (lock, request))
+    mark_and_withdraw(&Witness::of(config, &platform), &nvmet, (lock, request))?;
+    if is_changing {
+        return Err(PoolError::Failed(
+            "the exports are removed, but a change of the pool still waits for the disk, and may create one; repeat the \
+             stop until it succeeds before you unmount or copy the pool"
+                .to_owned(),
+        ));
+    }
+    Ok(())
 }
 
 /// Whether the kernel has the pool's port. It does not read the pool.
@@ -48,6 +55,7 @@ pub(crate) fn withdraw_if_shut_down(config: &ServerConfig) -> Result<()> {
     if nvmet.subsystems_of_pool()?.is_empty() {
         return Ok(());
     }
+    nvmet.refuse_shared_port()?;
     tracing::error!(
         "the pool's file system has shut down, so its exports are removed and I/O waits; see the kernel's log, unmount and \
          mount the pool, and run {}",
@@ -58,6 +66,7 @@ pub(crate) fn withdraw_if_shut_down(config: &ServerConfig) -> Result<()> {
 
 /// `lock` keeps the pool's changes out.
 pub(crate) fn mark_and_withdraw(witness: &Witness, nvmet: &Nvmet, lock: impl Sized) -> Result<()> {
+    nvmet.refuse_shared_port()?;
     if let Err(error) = witness.set_stopped(true) {
         tracing::warn!(%error, "cannot write to state_directory; stop the pool's service before you unmount the pool");
     }
@@ -70,7 +79,11 @@ fn withdraw(nvmet: &Nvmet, lock: impl Sized) -> Result<()> {
         let _lock = lock;
         nvmet.with_port_blocked(|| {
             for _ in 0..MAX_PASSES {
-                // All hosts first, as the end of one export can wait for the disk.
+                // Only their link to the port shows that these are the pool's.
+                for failing in nvmet.subsystems_of_pool()?.iter().filter(|subsystem| subsystem.is_failing()) {
+                    nvmet.withdraw(&failing.nqn)?;
+                }
+                // Then all hosts at once, as the end of one export can wait for the disk.
                 let disconnected = nvmet.disconnect_all()?;
                 disconnected.iter().try_for_each(|subsystem| nvmet.withdraw(&subsystem.nqn))?;
                 nvmet.remove_port()?;

@@ -3,7 +3,14 @@
 use std::collections::BTreeSet;
 
 use super::{NAMESPACE, Nvmet, Subsystem};
-use crate::error::Result;
+use crate::error::{PoolError, Result};
+
+impl Subsystem {
+    /// Whether it has a [failing device](crate::failing_device) in place of a file.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.file.parent().is_some_and(|directory| directory == "/dev")
+    }
+}
 
 impl Nvmet {
     pub(crate) fn subsystems_of_pool(&self) -> Result<Vec<Subsystem>> {
@@ -12,6 +19,18 @@ impl Nvmet {
             subsystem.file.starts_with(&self.directory) || self.is_offered(&subsystem.nqn)
         });
         Ok(own)
+    }
+
+    /// Fails if the port has exports of another directory, as after a mistake in `listen`.
+    pub(crate) fn refuse_shared_port(&self) -> Result<()> {
+        let is_of_another = |one: &Subsystem| !one.file.starts_with(&self.directory) && !one.is_failing();
+        let Some(other) = self.subsystems_of_pool()?.into_iter().find(is_of_another) else { return Ok(()) };
+        Err(PoolError::Conflict(format!(
+            "port {} exports {}, which is not in {}; set `listen` and `directory` as they were when the pool began to serve",
+            self.listen.port(),
+            other.file.display(),
+            self.directory.display()
+        )))
     }
 
     /// Takes this pool's subsystems off its port, and returns them.

@@ -60,8 +60,18 @@ fn a_change_that_never_ends_does_not_prevent_a_stop() {
     machine.open_attached();
     let lock = fs::File::open(machine.config.directory.join(".rds-csi/fence")).unwrap();
     lock.lock().unwrap();
-    storage_server::stop(&machine.config).unwrap();
-    assert!(!machine.subsystem(1).exists());
+    let error = storage_server::stop(&machine.config).unwrap_err().to_string();
+    assert!(error.contains("repeat the stop") && !machine.subsystem(1).exists(), "{error}");
+}
+
+#[test]
+fn a_stop_with_the_port_of_another_pool_changes_nothing() {
+    let machine = Machine::new();
+    machine.open_attached();
+    let other = tempfile::tempdir().unwrap();
+    let mistaken = ServerConfig { directory: other.path().to_owned(), ..machine.config.clone() };
+    let error = storage_server::stop(&mistaken).unwrap_err().to_string();
+    assert!(error.contains("`listen`") && machine.subsystem(1).exists(), "{error}");
 }
 
 #[tokio::test]
