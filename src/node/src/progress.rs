@@ -37,8 +37,7 @@ struct Watched {
 
 impl Watched {
     fn next(self, is_live: bool, io: VolumeIo) -> Self {
-        let time_ms = |io: VolumeIo| io.read.duration_ms.wrapping_add(io.written.duration_ms);
-        let is_stuck = io.in_flight > 0 && time_ms(io).abs_diff(time_ms(self.io)) < MIN_PROGRESS_MS;
+        let is_stuck = io.in_flight > 0 && io.total_ms.abs_diff(self.io.total_ms) < MIN_PROGRESS_MS;
         // The requests that wait for a reconnect are in no counter.
         let intervals_waited = if is_stuck || !is_live { self.intervals_waited.saturating_add(1) } else { 0 };
         Self { is_live, io, intervals_waited }
@@ -105,7 +104,7 @@ mod tests {
         for (case, is_live, in_flight, completed_ms, stalls) in [
             ("idle", true, 0, 0, false),
             ("busy", true, 32, 320_000, false),
-            ("slow", true, 1, 10_000, false),
+            ("a long trim", true, 1, 10_000, false),
             ("hung", true, 1, 0, true),
             ("one queue is lost, and another completes a little", true, 1, 50, true),
             ("reconnecting", false, 0, 0, true),
@@ -113,7 +112,7 @@ mod tests {
             let mut watched = Watched::default();
             for look in 0..=6 {
                 assert!(!watched.is_stalled(), "{case}: too early");
-                let stat = format!("0 0 0 0 0 0 0 {} {in_flight}", look * completed_ms);
+                let stat = format!("0 0 0 0 0 0 0 0 {in_flight} 0 {}", look * completed_ms);
                 watched = watched.next(is_live, VolumeIo::parse(&stat).unwrap());
             }
             assert_eq!(watched.is_stalled(), stalls, "{case}");

@@ -28,13 +28,15 @@ pub struct VolumeIo {
     pub(crate) read: IoCounters,
     pub(crate) written: IoCounters,
     pub(crate) in_flight: u64,
+    /// The time of all completed requests, with discards and flushes.
+    pub(crate) total_ms: u64,
 }
 
 pub type IoByVolume = BTreeMap<VolumeId, VolumeIo>;
 
 impl VolumeIo {
     /// Parses a block device's `stat`: operations, merges, sectors and milliseconds, first of reads, then of writes; then
-    /// the open requests.
+    /// the open requests, the busy time and the total time.
     pub(crate) fn parse(stat: &str) -> Option<Self> {
         let mut numbers = stat.split_whitespace().map(|word| word.parse::<u64>().ok());
         let mut direction = || {
@@ -44,7 +46,8 @@ impl VolumeIo {
         };
         let read = direction()?;
         let written = direction()?;
-        Some(Self { read, written, in_flight: numbers.next().flatten().unwrap_or(0) })
+        let in_flight = numbers.next().flatten().unwrap_or(0);
+        Some(Self { read, written, in_flight, total_ms: numbers.nth(1).flatten().unwrap_or(0) })
     }
 
     fn plus(self, other: Self) -> Self {
@@ -57,6 +60,7 @@ impl VolumeIo {
             read: sum(self.read, other.read),
             written: sum(self.written, other.written),
             in_flight: self.in_flight.saturating_add(other.in_flight),
+            total_ms: self.total_ms.saturating_add(other.total_ms),
         }
     }
 }
@@ -171,7 +175,7 @@ mod tests {
     fn a_stat_file_is_parsed_or_left_out() {
         let read = IoCounters { operations: 12, bytes: 96 * 512, duration_ms: 7 };
         let written = IoCounters { operations: 30, bytes: 480 * 512, duration_ms: 55 };
-        assert_eq!(VolumeIo::parse(STAT), Some(VolumeIo { read, written, in_flight: 0 }));
+        assert_eq!(VolumeIo::parse(STAT), Some(VolumeIo { read, written, in_flight: 0, total_ms: 62 }));
         for wrong in ["", "1 2 3 4 5 6 7", "1 2 3 4 5 6 7 x"] {
             assert_eq!(VolumeIo::parse(wrong), None, "{wrong:?}");
         }
