@@ -242,10 +242,13 @@ impl<'a> Mirrored<'a> {
         Ok(output.stdout + &output.stderr)
     }
 
-    /// What `storage-server repair` prints on the primary.
-    pub(crate) async fn repair(&mut self, kept_role: &str) -> Result<String> {
+    /// What `storage-server repair` prints on the primary, if it keeps the version of this server.
+    pub(crate) async fn repair(&mut self, kept: usize) -> Result<String> {
         let (primary, _) = self.roles().await?;
-        self.servers.guest(primary).sh(&format!("rds-csi storage-server repair --keep {kept_role}")).await
+        self.servers
+            .guest(primary)
+            .sh(&format!("rds-csi storage-server repair --keep {}", ["first", "second"][kept]))
+            .await
     }
 
     pub(crate) async fn expect_equal_copies(&mut self) -> Result<()> {

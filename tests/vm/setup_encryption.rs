@@ -198,6 +198,7 @@ pub(crate) async fn of_pair(pass: impl Fn(&str)) -> Result<()> {
     second.sh(&format!("{close}; blkdiscard -f /dev/vdb; udevadm trigger --settle /dev/vdb; {join}")).await?;
     switch_over(&cluster, FIRST_POOL, "10.0.0.2").await?;
     second.sh("ls /srv/rds-csi/volumes/*.img").await?;
+    expect(&second, "fstrim /srv/rds-csi", 1, &["not supported"]).await?;
     pass("a replaced disk, and a switch-over");
 
     expect(&first, UNINSTALL, 2, &["add --not-in-use"]).await?;

@@ -62,6 +62,7 @@ pub(crate) async fn run(cluster: &Cluster, machine: &mut DebianMachine) -> Resul
     expect_port_closed(cluster).await?;
 
     reboot(cluster, machine, &written).await.context("the reboot")?;
+    machine.sh("nft list table inet rds_csi_trial").await?;
 
     cluster.print(&format!("{down}\n{}", machine.sh(&format!("{down} 2>&1")).await?));
     leftovers::expect_none(cluster, machine).await
@@ -71,7 +72,7 @@ fn log(cluster: &Cluster) -> Result<String> {
     cluster.kubectl(&["logs", "example"])
 }
 
-/// The node does not forward a pod's packets to its own address, so only the server's rule applies.
+/// The node does not forward a pod's packets to its own address, so only the rules of the server and the trial apply.
 async fn expect_port_closed(cluster: &Cluster) -> Result<()> {
     let address = network::port(u8::try_from(NODES.len())?).address;
     let script = format!("timeout 5 telnet {address} 4421 </dev/null >/dev/null 2>&1; echo $?");

@@ -296,7 +296,7 @@ async fn damaged_copy(pair: &mut Mirrored<'_>) -> Result<()> {
     pair.servers.disk(standby).damage_block_before(ServerPair::POOL_BYTES)?;
     let printed = pair.verify().await?;
     ensure!(printed.contains("the copies differ in 4 KiB"), "{printed}");
-    pair.repair("primary").await?;
+    pair.repair(1 - standby).await?;
     ensure!(pair.state().await?.epoch == before, "the pool was not mirrored all the time");
     pair.expect_healed("a damaged block on the standby").await?;
     pair.expect_equal_copies().await

@@ -53,7 +53,7 @@ async fn scheduled_verification(pair: &mut Mirrored<'_>) -> Result<()> {
     pair.until("the difference is found", |now| now.verification.is_some()).await?;
     let status = ctl_ok(pair.lab.cluster(), &["status"]).await?;
     ensure!(status.contains("ago: the copies differed in 4 KiB"), "{status}");
-    pair.repair("primary").await?;
+    pair.repair(primary).await?;
     pair.expect_healed("a scheduled verification").await
 }
 

@@ -84,7 +84,7 @@ async fn damaged_primary(pair: &mut Mirrored<'_>) -> Result<()> {
     pair.until("both copies count", |now| now.current_copies == 2).await?;
 
     write(DAMAGED[1], "newer").await?;
-    let printed = pair.repair("standby").await?;
+    let printed = pair.repair(standby).await?;
     println!("{printed}");
     let place = format!("{id}.img at byte {}", DAMAGED[0] * BLOCK);
     ensure!(printed.contains(&place) && printed.contains("repaired blocks: 2"), "{printed}");

@@ -199,7 +199,8 @@ impl<'a> Situation<'a> {
 
         let is_source = self.primary().is_some_and(|primary| primary.facts.is_source());
         let cannot_write = self.primary().is_some_and(|primary| primary.facts.cannot_write());
-        let (are_equal, is_able) = (self.are_copies_equal(), self.is_standby_able());
+        let are_equal = self.are_copies_equal();
+        let is_able = self.is_standby_able() && !self.reports().any(|it| it.checks.has_unsaved_differences);
         let is_overdue = self.unchanged_for >= STEP_LIMIT;
         match (self.state(), self.primary_state(), self.standby_state()) {
             (Mismatched | Foreign, _, _) => None,

@@ -131,6 +131,7 @@ pub fn of_report(
         unreadable_at: checks.unreadable_at,
         verification_problem: checks.verification_problem,
         letter: checks.letter,
+        has_unsaved_differences: checks.has_unsaved_differences,
         verified_ms_ago: checks.verification.map(|it| it.age_ms),
         verified_differing_bytes: checks.verification.map_or(0, |it| it.differing_bytes),
     }
@@ -175,6 +176,7 @@ pub fn report(message: v1::PairReport) -> Result<Report, String> {
         unreadable_at: message.unreadable_at,
         verification_problem: message.verification_problem,
         letter: message.letter,
+        has_unsaved_differences: message.has_unsaved_differences,
         verification: message.verified_ms_ago.map(|age_ms| Verification { age_ms, differing_bytes }),
     };
     let v1::PairReport { side, pair_id, is_flushed, problem, .. } = message;

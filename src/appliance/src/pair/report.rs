@@ -161,6 +161,8 @@ pub struct Checks {
     pub verification: Option<Verification>,
     /// The differences that wait for an operator's choice, or why the copies cannot be verified.
     pub verification_problem: Option<String>,
+    /// The copies differ in more blocks than were saved, so only an operator may make the standby the primary.
+    pub has_unsaved_differences: bool,
     /// For the other server's verification. The leader passes it on unread.
     pub letter: Vec<u8>,
 }

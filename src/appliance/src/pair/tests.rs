@@ -374,6 +374,7 @@ fn messages_keep_each_value_and_refuse_unknown_ones() {
             it.checks.verification = Some(Verification { age_ms: 1, differing_bytes: 2 });
             it.checks.verification_problem = Some("they differ".to_owned());
             it.checks.letter = vec![1];
+            it.checks.has_unsaved_differences = true;
         });
         let mut message = messages::of_report(report.clone());
         assert_eq!(messages::report(message.clone()), Ok(report));

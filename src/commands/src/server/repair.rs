@@ -1,26 +1,29 @@
 //! `rds-csi storage-server repair`: the operator's choice between the two versions of a pair's blocks.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::{Args, ValueEnum};
+use state_machine::Side;
 use storage_server::ServerConfig;
 use storage_server::pair::{self, Repaired};
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::output::print;
 
 #[derive(Debug, Args)]
 pub(super) struct RepairArguments {
-    /// The server whose version is right, by its present role. I/O pauses for some seconds, and both versions stay saved
-    #[arg(long, value_name = "ROLE")]
-    keep: Option<Role>,
+    /// The server whose version is right, as the list names it. I/O pauses for some seconds, and both versions stay saved
+    #[arg(long, value_name = "SIDE")]
+    keep: Option<Kept>,
     /// Only the block at this byte; may be repeated
     #[arg(long, value_name = "BYTE", requires = "keep")]
     block: Vec<u64>,
 }
 
+/// Not a role, which may change between the list and the choice.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Role {
-    Primary,
-    Standby,
+enum Kept {
+    First,
+    Second,
 }
 
 impl RepairArguments {
@@ -30,12 +33,15 @@ impl RepairArguments {
             return print("no difference is known\n");
         }
         print(&text::printable(&list))?;
-        let own = config.pair.as_ref().context("this pool is not mirrored")?.side;
         let side = match self.keep {
-            None => return print("nothing was changed; add `--keep primary` or `--keep standby`\n"),
-            Some(Role::Primary) => own,
-            Some(Role::Standby) => own.other(),
+            None => return print("nothing was changed; add `--keep first` or `--keep second`\n"),
+            Some(Kept::First) => Side::First,
+            Some(Kept::Second) => Side::Second,
         };
+        // These are ignored from here on, as I/O would wait for a pool that stays unmounted.
+        for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+            drop(signal(kind)?);
+        }
         let Repaired { written, skipped } = pair::repair(config, side, &self.block)?;
         print(&format!("repaired blocks: {written}\n"))?;
         if skipped > 0 {

@@ -51,8 +51,10 @@ pub(super) fn pair(
     let verifications = heard.iter().filter_map(|it| it.answer.as_ref().ok()?.checks.verification);
     let verification = verifications.min_by_key(|it| it.age_ms);
     let has_differed = verification.is_some_and(|it| it.differing_bytes > 0);
-    let open_problem =
-        heard.iter().find_map(|it| it.answer.as_ref().ok()?.checks.verification_problem.clone());
+    let reports = heard.iter().filter_map(|it| it.answer.as_ref().ok());
+    // The primary knows more.
+    let best = reports.max_by_key(|it| (it.checks.verification_problem.is_some(), it.facts.is_primary));
+    let open_problem = best.and_then(|it| it.checks.verification_problem.clone());
     let standing = [
         unreadable(config, heard),
         caches(config, heard),

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{OFlags, major, minor};
 use uuid::Uuid;
@@ -98,8 +98,17 @@ pub(super) fn check(pair: &PairConfig, files: &PairFiles) -> io::Result<()> {
 
 /// Empty for a disk without one.
 fn hardware_name(disk: &Path) -> io::Result<String> {
+    name_in(&in_sysfs(disk)?)
+}
+
+pub(super) fn is_encrypted(disk: &Path) -> bool {
+    let kind = in_sysfs(disk).and_then(|device| fs::read_to_string(device.join("dm/uuid")));
+    kind.is_ok_and(|kind| kind.starts_with("CRYPT-"))
+}
+
+fn in_sysfs(disk: &Path) -> io::Result<PathBuf> {
     let number = fs::metadata(disk).map_err(at(disk))?.rdev();
-    name_in(Path::new(&format!("/sys/dev/block/{}:{}", major(number), minor(number))))
+    Ok(format!("/sys/dev/block/{}:{}", major(number), minor(number)).into())
 }
 
 /// `device` is the disk's directory in sysfs.

@@ -159,7 +159,20 @@ impl Drbd {
                 self.attach_with(&[&format!("--size={}s", bytes / 512)])?;
             }
         }
-        self.attach_with(&[])
+        self.attach_with(&[])?;
+        self.refuse_discards_on_luks();
+        Ok(())
+    }
+
+    /// Each server has its own key, so a discarded block would read differently on the two. A verification would take all free
+    /// space for damage.
+    fn refuse_discards_on_luks(&self) {
+        if disk::is_encrypted(&self.config.disk)
+            && let Err(error) =
+                fs::write(format!("/sys/block/drbd{}/queue/discard_max_bytes", self.minor), "0")
+        {
+            tracing::warn!(%error, "cannot turn discards off; do not trim the pool");
+        }
     }
 
     fn attach_with(&self, options: &[&str]) -> io::Result<()> {

@@ -46,6 +46,8 @@ pub(super) enum Mark {
     Maintenance,
     /// The pool was unmounted for that maintenance.
     Unmounted,
+    /// The last primary has found more differences than it has saved.
+    UnsavedDifferences,
 }
 
 impl Mark {
@@ -57,6 +59,7 @@ impl Mark {
             Self::Closed => "closed",
             Self::Maintenance => "maintenance",
             Self::Unmounted => "unmounted",
+            Self::UnsavedDifferences => "unsaved-differences",
         }
     }
 }

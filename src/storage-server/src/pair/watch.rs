@@ -8,6 +8,7 @@ use appliance::pair::{Checks, Disk, Report};
 
 use super::address::FloatingAddress;
 use super::background::Repeated;
+use super::files::Mark;
 use super::parts::Parts;
 use super::{readiness, verify};
 use crate::admission;
@@ -70,6 +71,7 @@ impl Watch {
                 .differences
                 .clone()
                 .or_else(|| self.verification_failure.clone()),
+            has_unsaved_differences: self.parts.files.is_marked(Mark::UnsavedDifferences),
             letter: Vec::new(),
         }
     }
@@ -116,16 +118,7 @@ impl Watch {
             && facts.is_mirroring()
             && note.pair.is_some_and(|pair| pair.standby.is_some());
         let parts = self.parts.clone();
-        let verify = move || {
-            // An operator's command may have completed it since the last look.
-            if verify::known(&parts.config)?.is_due {
-                match verify::verify(&parts.config)? {
-                    None => tracing::info!("verified the copies, which are equal"),
-                    Some(differences) => tracing::error!(differences, "verified the copies, which differ"),
-                }
-            }
-            Ok(())
-        };
+        let verify = move || verify::resume_if_due(&parts.config);
         if let Some(Err(error)) = self.verifying.poll(self.verified.is_due && is_whole, verify) {
             tracing::warn!(%error, "cannot verify the copies; retrying");
             let is_interrupted = error.kind() == ErrorKind::Interrupted;

@@ -85,6 +85,18 @@ fn a_standby_that_could_not_serve_is_promoted_only_by_force() {
 }
 
 #[test]
+fn a_standby_with_unsaved_differences_is_promoted_only_by_an_operator() {
+    for (are_unsaved, decision) in [(false, Some(BeginTakeover)), (true, None)] {
+        let mut reports = both(mirrored(), |_| (), |_| ());
+        reports[1].checks.has_unsaved_differences = are_unsaved;
+        assert_eq!(grant(&reports, Request::SwitchOver), Ok(BeginSwitchOver));
+        cut_off(&mut reports[1]);
+        assert_eq!(decide(mirrored(), &reports[1..]), decision);
+        assert_eq!(grant(&reports[1..], Request::TakeOver), Ok(BeginTakeover));
+    }
+}
+
+#[test]
 fn a_primary_that_does_not_serve_still_gets_a_standby() {
     let alone = after(mirrored(), &[GoAlone]);
     let unmounted = |it: &mut Report| (it.facts.is_exporting, it.facts.link) = (false, Link::Off);

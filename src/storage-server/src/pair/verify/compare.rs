@@ -69,12 +69,28 @@ pub(super) fn differences(
 
 /// Those of the blocks that still have the same two sums.
 pub(super) fn unchanged(copies: &mut impl Copies, blocks: &[Difference]) -> io::Result<Vec<Difference>> {
+    select(copies, blocks, |before, now| before == now)
+}
+
+/// Those of which both copies now have the same one of the two versions. A resynchronization does that, also with the bad one.
+pub(super) fn overwritten(copies: &mut impl Copies, blocks: &[Difference]) -> io::Result<Vec<Difference>> {
+    select(copies, blocks, |before, [first, second]| {
+        first == second && before.contains(&first) && !before.contains(&None)
+    })
+}
+
+fn select(
+    copies: &mut impl Copies,
+    blocks: &[Difference],
+    is_wanted: fn([Sum; 2], [Sum; 2]) -> bool,
+) -> io::Result<Vec<Difference>> {
     let mut kept = Vec::new();
     for batch in blocks.chunks(MAX_SUMS) {
-        let sums = copies.sums(&places(batch), BLOCK)?;
-        kept.extend(
-            batch.iter().zip(sums).filter(|(block, now)| block.sums == *now).map(|(block, _)| block.clone()),
-        );
+        for (block, now) in batch.iter().zip(copies.sums(&places(batch), BLOCK)?) {
+            if is_wanted(block.sums, now) {
+                kept.push(block.clone());
+            }
+        }
     }
     Ok(kept)
 }
@@ -141,6 +157,15 @@ mod tests {
             _ => [Some(1), Some(1)],
         };
         assert_eq!(found(5, content), [7, 9_000, 10_000, 10_240]);
+    }
+
+    #[test]
+    fn a_resynchronized_block_stays_listed_and_only_an_unchanged_one_is_repaired() {
+        let known = [0, 1, 2]
+            .map(|block| Difference { bytes: block * BLOCK..(block + 1) * BLOCK, sums: [Some(1), Some(2)] });
+        let mut now = Model(|block, _| [[1, 2], [1, 1], [3, 3]][block as usize].map(Some), 0);
+        assert_eq!(unchanged(&mut now, &known).unwrap(), known[..1]);
+        assert_eq!(overwritten(&mut now, &known).unwrap(), known[1..2]);
     }
 
     #[test]

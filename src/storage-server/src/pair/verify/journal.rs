@@ -12,6 +12,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
+use super::MAX_DIFFERENCES;
 use super::compare::Difference;
 use super::owners::Owner;
 use crate::config::ServerConfig;
@@ -35,6 +36,11 @@ pub(super) struct Journal {
 }
 
 impl Journal {
+    /// Whether more blocks may differ than are listed.
+    pub(super) fn is_cut_short(&self) -> bool {
+        self.differences.len() >= MAX_DIFFERENCES
+    }
+
     pub(super) fn differing_bytes(&self) -> u64 {
         self.differences.iter().map(|block| block.bytes.end.saturating_sub(block.bytes.start)).sum()
     }

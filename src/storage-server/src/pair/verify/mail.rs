@@ -16,6 +16,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::compare::{BLOCK, CHUNK, MAX_SUMS, Sum, units};
 use super::reader::Reader;
 use crate::pair::background::Job;
+use crate::pair::files::Mark;
 use crate::pair::{PairConfig, PairFiles};
 
 /// This server's question, which counts while its asker has the file locked.
@@ -29,6 +30,8 @@ pub(super) const MAX_DATA_BLOCKS: usize = 32;
 struct Letter {
     question: Option<Question>,
     answer: Option<Answer>,
+    /// From the server that has the pool. The standby has to know it after that server's death.
+    has_unsaved_differences: Option<bool>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -92,8 +95,13 @@ impl Mailbox {
 
     /// `bytes` is empty if the leader has no letter of the other server.
     pub(in crate::pair) fn receive(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let Ok(Letter { question, .. }) = serde_json::from_slice(bytes) else { return Ok(()) };
+        let Ok(Letter { question, has_unsaved_differences, .. }) = serde_json::from_slice(bytes) else {
+            return Ok(());
+        };
         replace(&self.files.transient(INBOX), bytes)?;
+        if let Some(holds) = has_unsaved_differences {
+            self.files.set_mark(Mark::UnsavedDifferences, holds)?;
+        }
         if question.as_ref().map(|it| it.id) == self.asked.as_ref().map(|(id, _)| *id) {
             return Ok(());
         }
@@ -127,7 +135,10 @@ impl Mailbox {
                 |error: io::Error| Answer { id, error: Some(error.to_string()), ..Answer::default() };
             self.answer = Some(job.result().unwrap_or_else(failed));
         }
-        let letter = Letter { question: self.own_question(), answer: self.answer.clone() };
+        let has_pool = self.files.is_marked(Mark::Exporting);
+        let has_unsaved_differences = has_pool.then(|| self.files.is_marked(Mark::UnsavedDifferences));
+        let letter =
+            Letter { question: self.own_question(), answer: self.answer.clone(), has_unsaved_differences };
         serde_json::to_vec(&letter).unwrap_or_default()
     }
 

@@ -44,33 +44,48 @@ const WINDOW_TIME: Duration = Duration::from_secs(10);
 const SMALLEST_WINDOW: u64 = 4 * CHUNK;
 const LARGEST_WINDOW: u64 = 2048 * CHUNK;
 
-/// Runs a verification, or completes the one that has begun. Returns the differences in one sentence, if there are any.
+/// Compares the whole copies. Returns the differences in one sentence, if there are any.
 ///
 /// A server that does not have the pool only compares, and keeps nothing.
 pub fn verify(config: &ServerConfig) -> io::Result<Option<String>> {
+    config.require_pair()?;
+    let lock = PairFiles::of(config).open_transient(LOCK)?;
+    if lock.try_lock().is_err() {
+        tracing::warn!("waiting for the end of another verification");
+        lock.lock()?;
+    }
+    run(config, Some(0))
+}
+
+/// The same for the schedule, from where the last verification was interrupted. It does nothing beside an operator's command.
+pub(super) fn resume_if_due(config: &ServerConfig) -> io::Result<()> {
+    let lock = PairFiles::of(config).open_transient(LOCK)?;
+    if lock.try_lock().is_ok() && known(config)?.is_due {
+        match run(config, None)? {
+            None => tracing::info!("verified the copies, which are equal"),
+            Some(differences) => tracing::error!(differences, "verified the copies, which differ"),
+        }
+    }
+    Ok(())
+}
+
+fn run(config: &ServerConfig, start: Option<u64>) -> io::Result<Option<String>> {
     let mut servers = Servers::new(config)?;
-    let files = PairFiles::of(config);
     let directory = servers.has_pool.then(|| Directory::of(config));
-    let read = || directory.as_ref().map(Directory::read).transpose().map(Option::unwrap_or_default);
-    let last = read()?.last;
-    let lock = files.open_transient(LOCK)?;
-    lock.lock()?;
-    let mut journal = read()?;
+    let mut journal = directory.as_ref().map(Directory::read).transpose()?.unwrap_or_default();
+    journal.position = start.or(journal.position);
     servers.check()?;
-    // Otherwise the verification that had the lock has just ended.
-    if journal.last == last || journal.position.is_some() {
-        let size_bytes =
-            mirrored_bytes(config.listen.port()).ok_or_else(|| interrupted("DRBD has no disk"))?;
-        compare_rest(&mut servers, &mut journal, directory.as_ref(), size_bytes)?;
-        if let Some(directory) = &directory {
-            journal.owners = owners::find(&config.directory, &journal.differences, || servers.check())?;
-            journal.position = None;
-            journal.last = Some((SystemTime::now(), journal.differing_bytes()));
-            directory.write(&journal)?;
-        }
-        if let Err(error) = files.keep(VERIFIED, journal.differing_bytes().to_string().as_bytes()) {
-            tracing::warn!(%error, "cannot keep the result in state_directory");
-        }
+    let size_bytes = mirrored_bytes(config.listen.port()).ok_or_else(|| interrupted("DRBD has no disk"))?;
+    compare_rest(&mut servers, &mut journal, directory.as_ref(), size_bytes)?;
+    if let Some(directory) = &directory {
+        journal.owners = owners::find(&config.directory, &journal.differences, || servers.check())?;
+        journal.position = None;
+        journal.last = Some((SystemTime::now(), journal.differing_bytes()));
+        directory.write(&journal)?;
+    }
+    if let Err(error) = PairFiles::of(config).keep(VERIFIED, journal.differing_bytes().to_string().as_bytes())
+    {
+        tracing::warn!(%error, "cannot keep the result in state_directory");
     }
     if directory.is_none() && !journal.differences.is_empty() {
         let amount = report::amount(&journal);
@@ -89,6 +104,8 @@ fn compare_rest(
 ) -> io::Result<()> {
     let mut start = journal.position.unwrap_or(0);
     let mut window_bytes = SMALLEST_WINDOW;
+    // The remedy for such a list is a new copy.
+    let expects_overwriting = journal.is_cut_short();
     loop {
         // Those from `start` on are of the last verification, and count until they are compared again.
         let found = journal.differences.iter().filter(|block| block.bytes.start < start).count();
@@ -109,7 +126,12 @@ fn compare_rest(
         if let Some(directory) = directory {
             blocks = save(servers, directory, &blocks)?;
         }
-        journal.differences.retain(|block| !(start..end).contains(&block.bytes.start));
+        let earlier = Vec::from_iter(
+            journal.differences.extract_if(.., |block| (start..end).contains(&block.bytes.start)),
+        );
+        if !expects_overwriting {
+            blocks.extend(compare::overwritten(servers, &earlier)?);
+        }
         journal.differences.extend(blocks);
         journal.position = Some(end);
         directory.map_or(Ok(()), |directory| directory.write(journal))?;
@@ -151,11 +173,16 @@ pub(super) struct Known {
     pub(super) differences: Option<String>,
 }
 
-/// It may wait for the pool's disk.
+/// Also updates [`Mark::UnsavedDifferences`]. It may wait for the pool's disk.
 pub(super) fn known(config: &ServerConfig) -> io::Result<Known> {
     let files = PairFiles::of(config);
     let has_pool = files.is_marked(Mark::Exporting);
     let journal = if has_pool { Directory::of(config).read()? } else { Journal::default() };
+    // Without the pool, the journal reads as empty.
+    if has_pool && files.is_marked(Mark::Exporting) {
+        files.set_mark(Mark::UnsavedDifferences, journal.is_cut_short())?;
+    }
+    let is_cut_short = files.is_marked(Mark::UnsavedDifferences);
     let kept = files.kept(VERIFIED);
     let of_server = || Some((age_of_file(&kept)?, fs::read_to_string(&kept).ok()?.parse().ok()?));
     let last = journal.last.map(|(ended_at, bytes)| (age_of(ended_at), bytes)).or_else(of_server);
@@ -167,7 +194,7 @@ pub(super) fn known(config: &ServerConfig) -> io::Result<Known> {
         last: last
             .map(|(age, differing_bytes)| Verification { age_ms: age.as_millis() as u64, differing_bytes }),
         is_due: has_pool && days > 0 && (is_old || journal.position.is_some()),
-        differences: report::summary(config, &journal),
+        differences: report::summary(config, &journal).or(is_cut_short.then(|| report::CUT_SHORT.to_owned())),
     })
 }
 

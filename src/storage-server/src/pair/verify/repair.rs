@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
 use state_machine::Side;
@@ -20,6 +20,8 @@ use crate::pair::{PairFiles, maintenance, not_primary};
 
 /// I/O is not paused for a server that has been silent for longer.
 const MAX_SILENCE: Duration = Duration::from_secs(5);
+/// The longest that I/O waits for the last comparison.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Numbers of blocks.
 #[derive(Debug, Default)]
@@ -39,7 +41,19 @@ pub fn repair(config: &ServerConfig, keep: Side, only: &[u64]) -> io::Result<Rep
         return Err(not_primary().into());
     }
     servers.check()?;
-    let mut blocks = directory.read()?.differences;
+    let lock = files.open_transient(LOCK)?;
+    lock.try_lock().map_err(|_| io::Error::other("a verification is running; wait for its end"))?;
+    let mut journal = directory.read()?;
+    // A part of one copy can make the other one's file system inconsistent.
+    if only.is_empty() && journal.is_cut_short() {
+        return Err(io::Error::other(
+            "more blocks differ than are listed; replace the bad copy (docs/pair.md)",
+        ));
+    }
+    if only.is_empty() && journal.position.is_some() {
+        return Err(io::Error::other("the last verification has not ended; verify first"));
+    }
+    let mut blocks = journal.differences.clone();
     if let Some(unknown) = only.iter().find(|start| blocks.iter().all(|block| block.bytes.start != **start)) {
         return Err(io::Error::other(format!("--block: no difference is known at byte {unknown}")));
     }
@@ -58,18 +72,20 @@ pub fn repair(config: &ServerConfig, keep: Side, only: &[u64]) -> io::Result<Rep
         return Err(no_answer());
     }
 
-    let lock = files.open_transient(LOCK)?;
-    // This also interrupts a running verification, which then frees the lock.
     let device = maintenance::begin(config)?;
-    let written = lock.lock().and_then(|()| write(config, &device, &blocks, &contents));
+    let written = write(config, &device, &blocks, &contents);
     let ended = maintenance::end(config);
     let written = written?;
     ended?;
 
-    let mut journal = directory.read()?;
-    journal.differences.retain(|block| !blocks.contains(block));
-    // A new verification shows whether the disks keep what was written.
-    journal.position = Some(0);
+    // A list that was cut short must not look complete.
+    if !journal.is_cut_short() {
+        journal.differences.retain(|block| !blocks.contains(block));
+    }
+    if journal.differences.is_empty() {
+        // A new verification shows whether the disks keep what was written.
+        journal.position = Some(0);
+    }
     directory.write(&journal)?;
     Ok(Repaired { written, skipped: blocks.len() - written })
 }
@@ -82,8 +98,10 @@ fn write(
 ) -> io::Result<usize> {
     // From here on, nobody can end the maintenance and mount the pool.
     let mirror = File::options().write(true).custom_flags(OFlags::EXCL.bits().cast_signed()).open(device)?;
+    let mut servers = Servers::new(config)?;
+    servers.deadline = Some(Instant::now() + MAX_PAUSE);
     let mut written = 0;
-    for block in unchanged(&mut Servers::new(config)?, blocks)? {
+    for block in unchanged(&mut servers, blocks)? {
         if let Some(content) = contents.get(&block.bytes.start) {
             mirror.write_all_at(content, block.bytes.start)?;
             written += 1;

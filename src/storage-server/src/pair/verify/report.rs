@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use appliance::Remedy;
 use state_machine::Side;
 
-use super::MAX_DIFFERENCES;
-use super::journal::{Directory, Journal};
+use super::journal::{Directory, Journal, SIDES};
 use crate::config::ServerConfig;
 
+/// What a server without the pool knows.
+pub(super) const CUT_SHORT: &str =
+    "the copies differ widely, so no takeover is automatic (docs/pair.md, Verify the copies)";
 const MAX_NAMED_FILES: usize = 2;
 
 pub(super) fn amount(journal: &Journal) -> String {
@@ -29,9 +31,9 @@ pub(super) fn summary(config: &ServerConfig, journal: &Journal) -> Option<String
     }
     let amount = amount(journal);
     let list = config.command(Remedy::ListDifferences);
-    Some(if journal.differences.len() >= MAX_DIFFERENCES {
+    Some(if journal.is_cut_short() {
         format!(
-            "the copies differ in at least {amount}{named}, so the verification has stopped; see {list}, and replace the bad copy"
+            "the copies differ in at least {amount}{named}, so the verification has stopped, and no takeover is automatic; see {list}, replace the bad copy, and verify"
         )
     } else {
         format!(
@@ -53,10 +55,10 @@ pub(super) fn details(directory: &Directory, journal: &Journal, own: Side) -> St
                 text.extend(owners.iter().map(|it| format!("  in {} at byte {}\n", it.file, it.byte)))
             }
         }
-        for (role, side) in [("primary", primary), ("standby", 1 - primary)] {
+        for (role, side) in [("this server", primary), ("the standby", 1 - primary)] {
             let file = directory.file_of(block, side);
             let version = file.map_or("unreadable".to_owned(), |file| file.display().to_string());
-            text += &format!("  on the {role}: {version}\n");
+            text += &format!("  {} ({role}): {version}\n", SIDES[side]);
         }
     }
     text

@@ -27,6 +27,8 @@ pub(super) struct Servers {
     pair: PairConfig,
     /// Whether this server had the pool at the start.
     pub(super) has_pool: bool,
+    /// For reads during which I/O waits.
+    pub(super) deadline: Option<Instant>,
 }
 
 /// The error of work that can simply be resumed.
@@ -45,13 +47,18 @@ impl Servers {
         let pair = config.require_pair()?;
         let files = PairFiles::of(config);
         let has_pool = files.is_marked(Mark::Exporting);
-        Ok(Self { drbd: Drbd::of(config)?, files, pair: pair.clone(), has_pool })
+        Ok(Self { drbd: Drbd::of(config)?, files, pair: pair.clone(), has_pool, deadline: None })
     }
 
     /// Fails once the copies need not be equal, or the pool is being unmounted.
     pub(super) fn check(&self) -> io::Result<()> {
         if self.has_pool && !self.files.is_marked(Mark::Exporting) {
             return Err(interrupted("this server has stopped serving the pool"));
+        }
+        if self.deadline.is_some_and(|deadline| Instant::now() > deadline) {
+            return Err(io::Error::other(
+                "the disks are too slow, so nothing was repaired; select fewer blocks with --block",
+            ));
         }
         self.drbd.require_mirror().map(drop).map_err(interrupted)
     }
