@@ -101,7 +101,7 @@ async fn silent_servers_are_shown_and_none_is_promoted() -> Result<()> {
 
         configure(lab, &name, &servers, false).await?;
         eventually("the finding ends with the setting", async || {
-            let status = ctl_ok(lab, &["status"]).await?;
+            let status = ctl_ok(lab, &["status", "-o", "json"]).await?;
             ensure!(
                 status.contains("cannot compare") && !status.contains("both servers have to answer"),
                 "{status}"

@@ -277,7 +277,8 @@ async fn a_pool_without_its_disk_is_one_problem_which_its_volumes_have_too() -> 
         let (csi, pool) = (lab.csi("controller-0")?, lab.server_config().directory);
         retry("create", || csi.create(create("disk", MIB))).await?;
         fs::rename(pool.join(".rds-csi/format"), pool.join(".rds-csi/away"))?;
-        expect(lab, &["status"], &["cannot compare"]).await?;
+        expect(lab, &["status", "-o", "json"], &["cannot compare"]).await?;
+        expect(lab, &["status"], &["errors: 1,", "pool_unavailable", "mount the pool's disk"]).await?;
         let url = lab.page_url("controller-0").context("no page")?;
         let address = url.trim_start_matches("http://").trim_end_matches('/');
         eventually("the page has the cause once, and first", async || {

@@ -79,8 +79,8 @@ const PLUGIN_COMMANDS: [&str; 5] = ["bench", "bundle", "check", "explain", "unde
 const EXAMPLES: [&str; 6] = ["block", "cloud-vm", "filesystem", "linux-server", "migrating-vm", "routeros"];
 /// The header of a table whose first column has values of the Go driver's chart.
 const VALUES_OF_THE_GO_DRIVER: &str = "| Go driver's chart | Here |";
-/// Messages of Kubernetes.
-const KUBERNETES_MESSAGES: [&str; 1] = ["Multi-Attach error for volume"];
+/// Messages of Kubernetes and KubeVirt.
+const KUBERNETES_MESSAGES: [&str; 2] = ["Multi-Attach error for volume", "unresponsive command server"];
 
 /// The code on a page.
 #[derive(Debug, Default)]
