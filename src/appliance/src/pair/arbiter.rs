@@ -69,6 +69,10 @@ pub enum Refused {
     Rebooted,
     #[error("the standby could not serve; `ctl pair` shows why")]
     Unable,
+    #[error(
+        "the standby's disk cannot read some blocks; repair them first (docs/pair.md, Verify the copies)"
+    )]
+    BadSectors,
     #[error("the pool is unmounted for maintenance; end that on the primary first")]
     InMaintenance,
     #[error("the primary does not serve the pool together with the standby")]
@@ -412,6 +416,10 @@ impl<'a> Situation<'a> {
                 Err(Refused::Unable)
             }
             (SwitchOver, _, _) if !mirrors => Err(Refused::NotMirroring),
+            // A primary that meets a bad sector gives its disk up.
+            (SwitchOver, _, _) if self.primary().is_some_and(|it| it.checks.standby_has_bad_sectors) => {
+                Err(Refused::BadSectors)
+            }
             (SwitchOver, Mirrored, _) => Ok(PairChange::BeginSwitchOver),
             (SwitchOver, _, _) => Err(Refused::Changing),
 

@@ -132,6 +132,7 @@ pub fn of_report(
         verification_problem: checks.verification_problem,
         letter: checks.letter,
         has_unsaved_differences: checks.has_unsaved_differences,
+        standby_has_bad_sectors: checks.standby_has_bad_sectors,
         verified_ms_ago: checks.verification.map(|it| it.age_ms),
         verified_differing_bytes: checks.verification.map_or(0, |it| it.differing_bytes),
     }
@@ -177,6 +178,7 @@ pub fn report(message: v1::PairReport) -> Result<Report, String> {
         verification_problem: message.verification_problem,
         letter: message.letter,
         has_unsaved_differences: message.has_unsaved_differences,
+        standby_has_bad_sectors: message.standby_has_bad_sectors,
         verification: message.verified_ms_ago.map(|age_ms| Verification { age_ms, differing_bytes }),
     };
     let v1::PairReport { side, pair_id, is_flushed, problem, .. } = message;

@@ -163,6 +163,8 @@ pub struct Checks {
     pub verification_problem: Option<String>,
     /// The copies differ in more blocks than were saved, so only an operator may make the standby the primary.
     pub has_unsaved_differences: bool,
+    /// This primary has found blocks that only its own disk can read.
+    pub standby_has_bad_sectors: bool,
     /// For the other server's verification. The leader passes it on unread.
     pub letter: Vec<u8>,
 }

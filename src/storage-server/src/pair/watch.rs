@@ -72,6 +72,7 @@ impl Watch {
                 .clone()
                 .or_else(|| self.verification_failure.clone()),
             has_unsaved_differences: self.parts.files.is_marked(Mark::UnsavedDifferences),
+            standby_has_bad_sectors: self.verified.standby_has_bad_sectors,
             letter: Vec::new(),
         }
     }

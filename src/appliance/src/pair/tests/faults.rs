@@ -97,6 +97,14 @@ fn a_standby_with_unsaved_differences_is_promoted_only_by_an_operator() {
 }
 
 #[test]
+fn a_standby_with_bad_sectors_replaces_only_a_primary_that_has_failed() {
+    let mut reports = both(mirrored(), |it| it.checks.standby_has_bad_sectors = true, |_| ());
+    assert_eq!(grant(&reports, Request::SwitchOver), Err(Refused::BadSectors));
+    reports[0].facts.writing = Writing::Stalled;
+    assert_eq!(decide(mirrored(), &reports), Some(BeginTakeover));
+}
+
+#[test]
 fn a_primary_that_does_not_serve_still_gets_a_standby() {
     let alone = after(mirrored(), &[GoAlone]);
     let unmounted = |it: &mut Report| (it.facts.is_exporting, it.facts.link) = (false, Link::Off);

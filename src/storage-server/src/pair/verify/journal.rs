@@ -11,6 +11,7 @@ use std::time::SystemTime;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use state_machine::Side;
 
 use super::MAX_DIFFERENCES;
 use super::compare::Difference;
@@ -39,6 +40,11 @@ impl Journal {
     /// Whether more blocks may differ than are listed.
     pub(super) fn is_cut_short(&self) -> bool {
         self.differences.len() >= MAX_DIFFERENCES
+    }
+
+    pub(super) fn has_block_only_on(&self, side: Side) -> bool {
+        let readable = [side == Side::First, side == Side::Second];
+        self.differences.iter().any(|block| block.sums.map(|sum| sum.is_some()) == readable)
     }
 
     pub(super) fn differing_bytes(&self) -> u64 {

@@ -171,6 +171,7 @@ pub(super) struct Known {
     /// Also if one has begun and not ended.
     pub(super) is_due: bool,
     pub(super) differences: Option<String>,
+    pub(super) standby_has_bad_sectors: bool,
 }
 
 /// Also updates [`Mark::UnsavedDifferences`]. It may wait for the pool's disk.
@@ -188,13 +189,15 @@ pub(super) fn known(config: &ServerConfig) -> io::Result<Known> {
     let last = journal.last.map(|(ended_at, bytes)| (age_of(ended_at), bytes)).or_else(of_server);
     // The first interval begins with the set-up, which writes the secret.
     let age = last.map(|(age, _)| age).or_else(|| age_of_file(&files.kept("secret")));
-    let days = config.require_pair()?.verify_every_days;
+    let pair = config.require_pair()?;
+    let days = pair.verify_every_days;
     let is_old = age.is_some_and(|age| age >= DAY * days.into());
     Ok(Known {
         last: last
             .map(|(age, differing_bytes)| Verification { age_ms: age.as_millis() as u64, differing_bytes }),
         is_due: has_pool && days > 0 && (is_old || journal.position.is_some()),
         differences: report::summary(config, &journal).or(is_cut_short.then(|| report::CUT_SHORT.to_owned())),
+        standby_has_bad_sectors: journal.has_block_only_on(pair.side),
     })
 }
 
