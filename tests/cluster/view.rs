@@ -353,6 +353,8 @@ async fn a_watch_outlasts_an_outage_and_ends_with_its_reader() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_has_samples_and_prints_the_address_of_its_page() -> Result<()> {
     let mut dev = Running::start(&["dev"])?;
+    dev.line_with("was killed with SIGKILL").await?;
+    dev.line_with("recorded the migration as a success").await?;
     let line = dev.line_with("http://").await?;
     let address =
         line.trim().strip_prefix("http://").and_then(|rest| rest.split('/').next()).context("no address")?;

@@ -9,6 +9,7 @@ mod environment;
 mod external_appliance;
 mod fake_devices;
 mod files;
+mod killed_leader;
 mod layout;
 mod overview;
 mod ports;
@@ -46,7 +47,7 @@ const WATCH_INTERVAL_MS: u64 = 100;
 
 #[derive(Debug, Args)]
 #[command(after_long_help = "Examples:
-  rds-csi dev                                   run a cluster with sample claims and VMs until Ctrl-C
+  rds-csi dev                                   migrate a sample VM through the leader's death; run until Ctrl-C
   rds-csi dev --empty --appliance linux         an empty cluster with a Linux server
   rds-csi dev --data-dir /tmp/rds               keep the cluster; the next start continues with it
   rds-csi dev --scenario migration-failover     kill the leader during a live migration
@@ -177,7 +178,7 @@ async fn run_until_stopped(
     let Some(started) = stop.run_until_cancelled(start).await else { return Ok(()) };
     let (mut cluster, samples) = started?;
     let leader = cluster.leader(Duration::ZERO).await.ok().map(|leader| leader.name);
-    print_progress(&overview::render(&mut cluster, leader.as_deref(), has_samples));
+    print_progress(&overview::render(&mut cluster, leader.as_deref(), samples.as_ref()));
     let mut reported = Vec::new();
     let mut watch = interval(Duration::from_millis(WATCH_INTERVAL_MS));
     loop {

@@ -3,11 +3,12 @@
 use super::cluster::Cluster;
 use super::files;
 use super::layout::{Appliance, Fabric, STORAGE_SERVER};
+use super::samples::Samples;
 use commands::table::Table;
 
 const SAMPLE_COMMANDS: [&str; 5] = ["status", "volumes", "volume web --history", "nodes", "top --watch"];
 
-pub(crate) fn render(cluster: &mut Cluster, leader: Option<&str>, has_samples: bool) -> String {
+pub(super) fn render(cluster: &mut Cluster, leader: Option<&str>, samples: Option<&Samples>) -> String {
     let mut table = Table::new(["ROLE", "NAME", "PID", "ADDRESS", "METRICS", "CSI SOCKET", "LOG"]);
     for [role, name, address, metrics, socket] in rows(cluster) {
         let pid = cluster.pid(&name).map(|pid| pid.to_string()).unwrap_or_default();
@@ -26,7 +27,9 @@ pub(crate) fn render(cluster: &mut Cluster, leader: Option<&str>, has_samples: b
             cluster.state_directory(STORAGE_SERVER).display()
         ),
     };
-    let (samples, commands): (_, &[&str]) = if has_samples {
+    let story =
+        samples.and_then(|it| it.story.as_ref()).map(|story| format!("{story}\n\n")).unwrap_or_default();
+    let (samples, commands): (_, &[&str]) = if samples.is_some() {
         ("\nKubernetes with its claims and VMs is simulated, and their I/O is invented.", &SAMPLE_COMMANDS)
     } else {
         ("", &["status"])
@@ -34,7 +37,7 @@ pub(crate) fn render(cluster: &mut Cluster, leader: Option<&str>, has_samples: b
     let ctl = files::ctl_command(cluster.layout().directory());
     let commands: String = commands.iter().map(|command| format!("  {ctl} {command}\n")).collect();
     format!(
-        "{}\n{appliance}{fabric}{samples}\n\n{}\nTry, in another terminal:\n{commands}\nPress Ctrl-C to stop the cluster.\n",
+        "{}\n{appliance}{fabric}{samples}\n\n{story}{}\nTry, in another terminal:\n{commands}\nPress Ctrl-C to stop the cluster.\n",
         table.render(),
         pages(cluster, leader),
     )

@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::cluster::{Cluster, ClusterBuilder};
 use super::files;
+use super::killed_leader::KilledLeader;
 use super::layout::Appliance;
 use super::requests::{self, with_timeout};
 use super::scenario::actors::{Actors, Answer, Disk, LEADER_LIMIT_MS, SOURCE, TARGET, call_limit};
@@ -39,7 +40,7 @@ const SAMPLES: [Sample; 4] = [
     Sample { claim: "db-data", size_gib: 2, written_mib: 24, vm: Some("db"), load: [900, 300] },
     Sample { claim: "debian-image", size_gib: 1, written_mib: 6, vm: None, load: [0, 0] },
 ];
-/// Has migrated to [`TARGET`], and has snapshots.
+/// Has migrated to [`TARGET`] while the leader was killed, and has snapshots.
 const MIGRATED: &str = "db";
 /// Is migrating to [`TARGET`].
 const MIGRATING: &str = "web";
@@ -50,6 +51,8 @@ pub(super) struct Samples {
     started: Instant,
     /// The node, the volume and its load.
     loads: Vec<(&'static str, String, [u64; 2])>,
+    /// What the completed migration has shown.
+    pub(super) story: Option<String>,
 }
 
 impl Samples {
@@ -60,16 +63,16 @@ impl Samples {
         let kubernetes = SimulatedApiServer::start(nodes).await?;
         let cluster = builder.pool_bytes(POOL_BYTES).api_server(kubernetes.address()).start().await?;
         let leader = cluster.leader(Duration::from_millis(LEADER_LIMIT_MS)).await?.name;
-        let actors = Actors::of(cluster, &leader).await?;
-        let mut samples = Self { kubernetes, started: Instant::now(), loads: Vec::new() };
+        let mut actors = Actors::of(cluster, &leader).await?;
+        let mut samples = Self { kubernetes, started: Instant::now(), loads: Vec::new(), story: None };
         samples
-            .fill(&actors, &leader)
+            .fill(&mut actors, &leader)
             .await
             .context("cannot create the samples; --empty starts without them")?;
         Ok((actors.cluster, samples))
     }
 
-    async fn fill(&mut self, actors: &Actors, through: &str) -> Result<()> {
+    async fn fill(&mut self, actors: &mut Actors, through: &str) -> Result<()> {
         let mut disks = Vec::new();
         for sample in &SAMPLES {
             let disk = create(actors, through, sample).await?;
@@ -89,10 +92,16 @@ impl Samples {
             let runs_on = if vm == MIGRATED { TARGET } else { SOURCE };
             self.loads.extend(own.iter().map(|(sample, disk)| (runs_on, disk.volume.clone(), sample.load)));
             if vm == MIGRATED {
+                let disks = Vec::from_iter(own.iter().map(|(_, disk)| disk));
+                let killed = KilledLeader::kill(actors, &disks).await?;
+                let through = killed.as_ref().map_or(through, |killed| &killed.successor);
                 self.end_migration(vm, &claims, source_pod);
-                for (_, disk) in &own {
+                for disk in &disks {
                     disconnect(actors, through, disk, SOURCE).await?;
                     take_snapshot(actors, through, disk).await?;
+                }
+                if let Some(killed) = killed {
+                    self.story = Some(killed.restart(actors, vm, &disks).await?);
                 }
             }
         }
