@@ -101,8 +101,11 @@ pub(super) fn identity(pool: &Pool) -> Outcome {
 fn space(pool: &Pool, has_own_disk: bool) -> Outcome {
     let space = pool.indexed_space()?;
     let capacity = space.capacity();
-    let [writable, free] = [capacity.writable_bytes, capacity.free_bytes].map(size);
-    let detail = format!("new volumes can get {free}, and the file system has {writable} unwritten");
+    let [total, writable, free] =
+        [capacity.total_bytes, capacity.writable_bytes, capacity.free_bytes].map(size);
+    let detail = format!(
+        "new volumes can get {free} in this pool of {total}, and the file system has {writable} unwritten"
+    );
     if let Some(doubt) = doubt_about_capacity(&pool.config)? {
         Ok(doubt)
     } else if capacity.free_bytes <= space.limit_bytes() / 100 * NEARLY_FULL_PERCENT {
