@@ -186,7 +186,13 @@ async fn upgrade(from: Release, is_server_first: bool) -> Result<()> {
             for node in ["node-a", "node-b"] {
                 replace(lab, node, &new).await?;
             }
-            expect_status(lab, &[&format!("3 with {}\nvolumes ", rds_csi::VERSION)]).await?;
+            expect_status(lab, &[&format!("3 with {}\n", rds_csi::VERSION)]).await?;
+            eventually("the upgrade is complete", async || {
+                let status = ctl_ok(lab, &["status"]).await?;
+                ensure!(!status.contains("INCOMPLETE"), "{status}");
+                Ok(())
+            })
+            .await?;
         }
         callers.wait_for_progress().await?;
         let slowest = callers.finish().await?;
