@@ -101,9 +101,17 @@ fn hardware_name(disk: &Path) -> io::Result<String> {
     name_in(&in_sysfs(disk)?)
 }
 
-pub(super) fn is_encrypted(disk: &Path) -> bool {
-    let kind = in_sysfs(disk).and_then(|device| fs::read_to_string(device.join("dm/uuid")));
-    kind.is_ok_and(|kind| kind.starts_with("CRYPT-"))
+/// Each server has its own key, so a discarded block would read differently on the two, and a verification would take all free
+/// space for damage. The limit is set below DRBD, which derives its own limits anew at each connection.
+pub(super) fn refuse_discards_on_luks(disk: &Path) -> io::Result<()> {
+    let Ok(device) = in_sysfs(disk) else { return Ok(()) };
+    let is_encrypted =
+        fs::read_to_string(device.join("dm/uuid")).is_ok_and(|kind| kind.starts_with("CRYPT-"));
+    let limit = device.join("queue/discard_max_bytes");
+    if is_encrypted && fs::read_to_string(&limit).map_err(at(&limit))?.trim() != "0" {
+        fs::write(&limit, "0").map_err(at(&limit))?;
+    }
+    Ok(())
 }
 
 fn in_sysfs(disk: &Path) -> io::Result<PathBuf> {

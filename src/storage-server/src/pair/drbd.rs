@@ -151,6 +151,9 @@ impl Drbd {
     }
 
     pub(super) fn attach(&self) -> io::Result<()> {
+        if let Err(error) = disk::refuse_discards_on_luks(&self.config.disk) {
+            tracing::warn!(%error, "cannot turn discards off; do not trim the pool");
+        }
         // New metadata takes the whole disk. After a forced promotion, DRBD would then refuse a standby with a smaller one. So the
         // device begins with the size of the file system, which the metadata keeps until a connection shows that both have more.
         if !self.files.kept(METADATA).try_exists()? {
@@ -159,20 +162,7 @@ impl Drbd {
                 self.attach_with(&[&format!("--size={}s", bytes / 512)])?;
             }
         }
-        self.attach_with(&[])?;
-        self.refuse_discards_on_luks();
-        Ok(())
-    }
-
-    /// Each server has its own key, so a discarded block would read differently on the two. A verification would take all free
-    /// space for damage.
-    fn refuse_discards_on_luks(&self) {
-        if disk::is_encrypted(&self.config.disk)
-            && let Err(error) =
-                fs::write(format!("/sys/block/drbd{}/queue/discard_max_bytes", self.minor), "0")
-        {
-            tracing::warn!(%error, "cannot turn discards off; do not trim the pool");
-        }
+        self.attach_with(&[])
     }
 
     fn attach_with(&self, options: &[&str]) -> io::Result<()> {

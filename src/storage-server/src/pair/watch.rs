@@ -10,7 +10,7 @@ use super::address::FloatingAddress;
 use super::background::Repeated;
 use super::files::Mark;
 use super::parts::Parts;
-use super::{readiness, verify};
+use super::{disk, readiness, verify};
 use crate::admission;
 
 const ADDRESS_PAUSE: Duration = Duration::from_secs(2);
@@ -136,10 +136,12 @@ impl Watch {
             self.parts.clone(),
             matches!(report.facts.disk, Disk::Incomplete | Disk::Consistent | Disk::UpToDate),
         );
-        let Some(result) = self.fitting.poll(has_disk, move || parts.drbd.metadata().fit()) else { return };
+        // An encrypted disk that has grown offers discards again.
+        let fit = move || disk::refuse_discards_on_luks(&parts.pair.disk).and(parts.drbd.metadata().fit());
+        let Some(result) = self.fitting.poll(has_disk, fit) else { return };
         if let (false, Err(error)) = (std::mem::replace(&mut self.has_failed_to_fit, result.is_err()), result)
         {
-            tracing::warn!(%error, "cannot fit DRBD's metadata to the disk's size");
+            tracing::warn!(%error, "cannot fit DRBD's metadata and limits to the disk");
         }
     }
 }
