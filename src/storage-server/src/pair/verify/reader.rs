@@ -15,8 +15,9 @@ use super::mail::{Answer, Question};
 use crate::durable::errno_of;
 use crate::pair::{PairConfig, disk};
 
-/// A write may have to wait for one read, so a slow disk gets smaller reads.
-const READ_TIME: Duration = Duration::from_millis(100);
+/// A write may have to wait for one read, so a slow disk gets smaller reads. The time is well above a read's wait on a
+/// busy disk, which a smaller read would not shorten.
+const READ_TIME: Duration = Duration::from_millis(300);
 const SMALLEST_READ: u64 = 8 * BLOCK;
 
 pub(super) struct Reader {
@@ -112,5 +113,15 @@ mod tests {
             assert_eq!(reader.read_bytes, read_bytes);
         }
         assert_eq!(reader.pause_after(CHUNK, Duration::ZERO), chunk_time);
+    }
+
+    #[test]
+    fn a_disk_that_is_only_busy_gets_whole_chunks() {
+        let mut reader =
+            Reader { disk: PathBuf::new(), chunk_time: Duration::ZERO, read_bytes: SMALLEST_READ };
+        for _ in 0..5 {
+            reader.pause_after(reader.read_bytes, Duration::from_millis(120));
+        }
+        assert_eq!(reader.read_bytes, CHUNK);
     }
 }
