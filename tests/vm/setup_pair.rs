@@ -27,8 +27,6 @@ pub(crate) const PATIENCE_MS: u64 = 600_000;
 const POLL: Duration = Duration::from_secs(2);
 /// For a change of the primary on emulated machines.
 const DEADLINE: &str = "--deadline=300";
-/// A switch-over is refused while a server's answer is seconds late, as that of an emulated one can be.
-const MAX_REFUSALS: u32 = 5;
 /// The names of the appliances.
 pub(crate) const FIRST_POOL: &str = "pair";
 pub(crate) const FURTHER_POOL: &str = "large";
@@ -275,26 +273,16 @@ pub(crate) async fn expect_whole(cluster: &Cluster, pool: &str, primary: &str) -
 
 /// Begins once the pair is whole with this primary and has no problem, and ends when it is whole with the other one.
 pub(crate) async fn switch_over(cluster: &Cluster, pool: &str, primary: &str) -> Result<()> {
-    let mut refusals = 0;
-    loop {
-        expect_whole(cluster, pool, primary).await?;
-        eventually_within(PATIENCE_MS, "the standby is ready", async || {
-            tokio::time::sleep(POLL).await;
-            let shown = ctl_ok(cluster, &["pair", "--pool", pool, "--output=json"]).await?;
-            let pairs: Value = serde_json::from_str(&shown)?;
-            ensure!(pairs[pool]["problem"] == "", "{shown}");
-            Ok(())
-        })
-        .await?;
-        match ctl_ok(cluster, &["pair", "switch-over", "--pool", pool, DEADLINE]).await {
-            Ok(_) => break,
-            Err(error) if refusals < MAX_REFUSALS && error.to_string().contains("nothing was changed") => {
-                refusals += 1;
-                println!("{error:#}");
-            }
-            Err(error) => return Err(error),
-        }
-    }
+    expect_whole(cluster, pool, primary).await?;
+    eventually_within(PATIENCE_MS, "the standby is ready", async || {
+        tokio::time::sleep(POLL).await;
+        let shown = ctl_ok(cluster, &["pair", "--pool", pool, "--output=json"]).await?;
+        let pairs: Value = serde_json::from_str(&shown)?;
+        ensure!(pairs[pool]["problem"] == "", "{shown}");
+        Ok(())
+    })
+    .await?;
+    ctl_ok(cluster, &["pair", "switch-over", "--pool", pool, DEADLINE]).await?;
     expect_whole(cluster, pool, if primary == "10.0.0.2" { "10.0.0.3" } else { "10.0.0.2" }).await
 }
 

@@ -296,12 +296,13 @@ impl Operator for OperatorService {
     ) -> Result<Response<v1::ChangePairReply>, Status> {
         let (by, asked) = (operator_name(&request)?, request.get_ref());
         let name = field("appliance", ApplianceName::parse(&asked.appliance))?;
-        if OperatorAction::parse(&asked.action) == Some(OperatorAction::Forget) {
+        let action = OperatorAction::parse(&asked.action);
+        if action == Some(OperatorAction::Forget) {
             pair::forget(&self.replica, &self.view.appliances, name).await?;
             return Ok(Response::new(v1::ChangePairReply::default()));
         }
         if let Some(servers) = self.view.appliances.get(&name).and_then(|it| it.pair.as_ref()) {
-            servers.await_late_answers::<storage::TypeConfig>().await;
+            servers.await_late_answers::<storage::TypeConfig>(action).await;
         }
         let epoch = pair::change(&self.replica, &self.view.appliances, &name, asked).await?;
         tracing::warn!(by, appliance = %name, action = asked.action, server = asked.server, "an operator has begun a change of the pair");

@@ -30,8 +30,6 @@ const WRITERS: [Writer<'static>; 2] =
 const CLAIM_SIZE: &str = "128Mi";
 /// The pool can promise all four claims, so it need not empty its trash.
 const SERVER: Role = Role::ServerWith { disk_mib: 768 };
-/// A switch-over is refused while a server's answer is seconds late, as that of an emulated one can be.
-const MAX_REFUSALS: u32 = 5;
 
 pub(super) async fn run(cluster: &Cluster, system: &mut System) -> Result<()> {
     uninstall(cluster)?;
@@ -134,21 +132,10 @@ async fn primary(cluster: &Cluster, phase: &str, copies: u64) -> Result<usize> {
 
 async fn switch_over(cluster: &Cluster) -> Result<()> {
     let patient = [("pair switch-over", "pair switch-over --deadline 300")];
-    let mut refusals = 0;
-    loop {
-        let old = primary(cluster, "mirrored", 2).await?;
-        match cluster.section(PAGE, "Switch over for maintenance", &patient)?.run_next() {
-            Err(error) if refusals < MAX_REFUSALS && error.to_string().contains("nothing was changed") => {
-                refusals += 1;
-                cluster.print(&format!("{error:#}"));
-            }
-            result => {
-                cluster.print(&result?);
-                ensure!(primary(cluster, "mirrored", 2).await? != old, "the primary is the same");
-                return Ok(());
-            }
-        }
-    }
+    let old = primary(cluster, "mirrored", 2).await?;
+    cluster.print(&cluster.section(PAGE, "Switch over for maintenance", &patient)?.run_next()?);
+    ensure!(primary(cluster, "mirrored", 2).await? != old, "the primary is the same");
+    Ok(())
 }
 
 async fn take_over(cluster: &Cluster, servers: &mut [DebianMachine; 2]) -> Result<()> {

@@ -89,7 +89,10 @@ impl PairArguments {
             epoch: before.epoch,
         };
         let begin = async |client: &mut Client| client.change_pair(request.clone()).await;
-        let epoch = any_replica(access, deadline, begin).await?.epoch;
+        // The leader waits for a busy server before it begins a switch-over.
+        let is_switch_over = matches!(change, Change::SwitchOver);
+        let patience = if is_switch_over { deadline.max(CHANGE_TIMEOUT) } else { deadline };
+        let epoch = any_replica(access, patience, begin).await?.epoch;
         let after = self.wait(epoch, access, deadline).await?;
         let serving =
             after.servers.iter().find(|server| server.is_serving).map(|server| server.address.clone());

@@ -33,6 +33,8 @@ const FOLLOWER_INTERVAL: Duration = Duration::from_secs(1);
 const ANSWER_DUE: Duration = Duration::from_secs(1);
 /// An operator's request waits this much longer.
 const LATE_ANSWER_DUE: Duration = Duration::from_secs(2);
+/// A switch-over is not urgent, and needs both servers. So it waits for one that has been silent for up to this long.
+const SWITCH_OVER_PATIENCE: Duration = Duration::from_secs(15);
 /// A finding is recorded once it has lasted this long, so that a switch-over leaves none.
 const FINDING_AFTER: Duration = Duration::from_secs(5);
 /// The time for one attempt to reach the pool.
@@ -83,13 +85,19 @@ impl Servers {
     }
 
     /// Waits for a server whose answer is late, unless it counts as gone. A busy moment must not get an operator's request refused.
-    pub(crate) async fn await_late_answers<P: Platform>(&self) {
-        let is_settled = |seen: Seen<'_>| seen.report().is_some() || seen.is_gone();
+    pub(crate) async fn await_late_answers<P: Platform>(&self, action: Option<OperatorAction>) {
+        let is_switch_over = action == Some(OperatorAction::SwitchOver);
+        let is_settled = |seen: Seen<'_>| match seen {
+            Seen::Answer(_) => true,
+            Seen::SilentFor(silence) if is_switch_over => silence >= SWITCH_OVER_PATIENCE,
+            Seen::SilentFor(_) => seen.is_gone(),
+        };
+        let patience = if is_switch_over { SWITCH_OVER_PATIENCE } else { LATE_ANSWER_DUE };
         let mut answers = self.heard.subscribe();
         let settled = async {
             drop(answers.wait_for(|heard| heard.iter().map(Heard::seen::<P>).all(is_settled)).await);
         };
-        before::<P, _>(P::now() + LATE_ANSWER_DUE, settled).await;
+        before::<P, _>(P::now() + patience, settled).await;
     }
 
     fn unchanged_for<P: Platform>(&self, pair: Option<Pair>, leads: bool) -> Duration {
@@ -410,21 +418,26 @@ mod tests {
 
     #[tokio::test]
     async fn an_operator_waits_for_a_late_server_but_not_for_one_that_is_gone() {
-        let servers = ["one", "other"].map(|name| HostAddress::parse(name).unwrap());
-        let servers = Servers::new(
-            PairConfig { servers, automatic_takeover: false },
-            [Arc::new(Unasked), Arc::new(Unasked)],
-        );
-        servers
-            .heard
-            .send_modify(|heard| heard[0].asking_since = Instant::now().checked_sub(Duration::from_secs(3)));
-        let mut waiting = pin!(servers.await_late_answers::<TypeConfig>());
-        assert!(waiting.as_mut().now_or_never().is_none());
+        for (action, silent_s, waits) in [
+            (OperatorAction::TakeOver, 3, false),
+            (OperatorAction::SwitchOver, 3, true),
+            (OperatorAction::SwitchOver, 15, false),
+        ] {
+            let servers = ["one", "other"].map(|name| HostAddress::parse(name).unwrap());
+            let servers = Servers::new(
+                PairConfig { servers, automatic_takeover: false },
+                [Arc::new(Unasked), Arc::new(Unasked)],
+            );
+            let since = Instant::now().checked_sub(Duration::from_secs(silent_s));
+            servers.heard.send_modify(|heard| heard[0].asking_since = since);
+            let mut waiting = pin!(servers.await_late_answers::<TypeConfig>(Some(action)));
+            assert!(waiting.as_mut().now_or_never().is_none());
 
-        let (note, facts, checks) = Default::default();
-        let report =
-            Report { side: Side::Second, pair_id: 1, note, facts, checks, is_flushed: false, problem: None };
-        servers.heard.send_modify(|heard| heard[1].answer = Ok(report));
-        assert!(waiting.now_or_never().is_some());
+            let (note, facts, checks) = Default::default();
+            let report =
+                Report { side: Side::Second, pair_id: 1, note, facts, checks, is_flushed: false, problem: None };
+            servers.heard.send_modify(|heard| heard[1].answer = Ok(report));
+            assert_eq!(waiting.now_or_never().is_none(), waits, "{action:?} after {silent_s} s");
+        }
     }
 }
