@@ -48,6 +48,17 @@ impl UninstallArguments {
         let refuse = |error: anyhow::Error| {
             Failure::Usage(vec![format!("{error:#}"), "nothing was changed".to_owned()])
         };
+        let mark = erasure::mark(instance);
+        if self.erase_disk.is_some() && !self.dry_run && mark.exists() && !instance.settings().exists() {
+            let _lock = super::lock().map_err(refuse)?;
+            say(&format!("an earlier run has destroyed the pool; remove {}", mark.display()));
+            system::remove(&mark)?;
+            for directory in [POOLS_DIRECTORY, "/etc/rds-csi"] {
+                // It stays if another pool has files in it.
+                let _ = fs::remove_dir(directory);
+            }
+            return Ok(());
+        }
         let config = read_settings(instance, settings).map_err(refuse)?;
         let _lock = (!self.dry_run).then(super::lock).transpose().map_err(refuse)?;
         let erasure = self.examine_disk(instance, &config).map_err(refuse)?;
