@@ -38,6 +38,17 @@ fn each_mode_has_only_the_rights_that_it_needs() {
 }
 
 #[test]
+fn a_mode_alone_is_refused_at_an_installation_and_turns_nothing_on_in_an_upgrade() {
+    let alone = ["--set=appliance.kind=linux", "--set=recovery.mode=automatic"];
+    expect_refusal(&template_flags("minimal", &alone), "add recovery.enabled: true");
+    // The second is a copy of the defaults of 0.4.0.
+    for more in ["--is-upgrade", "--set=recovery.enabled=false"] {
+        let objects = objects_of(&template_flags("minimal", &[alone[0], alone[1], more]));
+        assert!(!objects.settings("rds-csi-controller", "controller.toml").contains("[recovery]"), "{more}");
+    }
+}
+
+#[test]
 fn routeros_is_refused_with_the_reason() {
     expect_refusal(
         &template_flags("minimal", &["--set=recovery.enabled=true"]),
