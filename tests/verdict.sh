@@ -1,34 +1,67 @@
-# Runs the parts of tests/long, records their results, and gives the verdict. tests/long defines `all`, a function for each part,
-# and `deviations`.
+# Runs the parts of tests/long, records their results, and gives the verdict. tests/long defines `suites`, `searches`, a function
+# for each part, and `deviations`. CONTRIBUTING.md has the rules.
 #
-# Each run has its own file, so the records of several machines merge without a conflict: tests/results/CODE/PART.START. CODE is
-# from deploy/shipped-code, and START is in UTC. The file has one line: RESULT SECONDSs [NOTE].
+# tests/results/PART has a line for each run that still matters: RESULT START INPUTS [CAUSE]. A person writes the cause.
 # shellcheck shell=bash disable=SC2154
 
 results=tests/results
 
-# left_out TEXT: a part calls this for a check that it cannot make on this machine. Its result is then `partial`.
-left_out() {
-    echo "tests/long: $1" >&2
-    echo "$1" >>"$notes"
+# Prints the files as they are on disk, committed or not: MODE HASH STAGE, a tab, and the name. The pages' commands count as one more.
+list_files() (
+    scratch=$(mktemp --directory)
+    trap 'rm -rf "$scratch"' EXIT
+    export GIT_INDEX_FILE=$scratch/index GIT_OBJECT_DIRECTORY=$scratch
+    git add --all && git -c core.quotePath=false ls-files --stage || exit
+    commands=$(awk '/^ *```/ { in_block = !in_block } in_block' README.md docs/*.md | sha256sum)
+    printf '%s\tcommands-of-pages\n' "$commands"
+)
+
+# inputs_of PART: prints a hash of those files on standard input that count for the part.
+inputs_of() {
+    awk -v part="$1" '
+        FILENAME == "tests/areas" {
+            if (/^\[/) area = $1
+            for (i = 2; i <= NF; i++) {
+                if ($1 == "paths") area_of[$i] = area
+                if ($1 == "suites" && $i == part) has_part[area] = 1
+            }
+            next
+        }
+        {
+            name = substr($0, index($0, "\t") + 1)
+            longest = ""
+            for (path in area_of) if (index(name, path) == 1 && length(path) > length(longest)) longest = path
+            if (longest == "" || area_of[longest] in has_part) print
+        }' tests/areas - | sha256sum | cut -c -16
 }
 
-# Also differs after a change that was undone, as a part may have compiled it.
-modification_times() {
-    deploy/shipped-code --files | xargs -d '\n' stat --format '%n %y'
+# Also as an editor on Windows saves them.
+records_of() {
+    [ ! -e "$results/$1" ] || tr -d '\r' <"$results/$1" | awk NF
 }
+
+# write_records PART LINE...
+write_records() {
+    local file=$results/$1
+    mkdir -p $results
+    printf '%s\n' "${@:2}" | awk NF >"$file.next"
+    mv "$file.next" "$file"
+    [ -s "$file" ] || rm "$file"
+}
+
+is_suite() { [[ " ${suites[*]}" == *" $1:"* ]]; }
 
 # run_part PART: adds the part to `summary`, and sets `status` after a failure.
 run_part() {
-    local part=$1 begun=$SECONDS code stamps changed record result note
-    stamps=$(modification_times)
-    code=$(deploy/shipped-code)
-    changed=$(deviations "$part" | paste -sd ' ')
-    record=$results/$code/$part.$(date --utc +%Y%m%dT%H%M%S.%3NZ)
-    mkdir -p "$results/$code"
+    local part=$1 begun=$SECONDS inputs before kept run result deviation
+    inputs=$(list_files | inputs_of "$part")
+    deviation=$(deviations "$part" | paste -sd ' ')
+    run="$(date --utc +%Y-%m-%dT%H:%M:%SZ) $inputs"
+    before=$(records_of "$part")
+    # This run replaces a pass, and an explained failure of other code. It never replaces an open failure.
+    kept=$(awk -v inputs="$inputs" '$1 != "passed" && !($1 == "failed" && NF > 3 && $3 != inputs)' <<<"$before")
     # Written first, as a part that hangs is killed together with this script.
-    [ -n "$changed" ] || echo "unfinished 0s" >"$record"
-    : >"$notes"
+    write_records "$part" "$kept" "failed $run"
 
     # Bash suspends `set -e` in a command whose status is tested.
     set +e
@@ -36,79 +69,73 @@ run_part() {
         set -e
         "$part"
     ) </dev/null
-    case $? in 0) result=passed ;; *) result=failed status=1 ;; esac
+    result=$?
     set -e
 
-    [ $result = failed ] || [ ! -s "$notes" ] || result=partial
-    note=$(paste -sd ';' "$notes")
-    if [ "$(modification_times)" != "$stamps" ] || [ "$(deploy/shipped-code)" != "$code" ]; then
-        rm -f "$record"
-        note="NOT recorded: shipped files changed during the run" status=1
-    elif [ -n "$changed" ] && [ $result != failed ]; then
-        note="NOT recorded: it ran with $changed"
+    [ "$(list_files | inputs_of "$part")" = "$inputs" ] || deviation="files that changed during the run"
+    if [ $result -ne 0 ]; then
+        status=1 result="FAILED; write its cause into $results/$part"
+    elif ! is_suite "$part"; then
+        write_records "$part" "$kept"
+        result=passed
+    elif [ -n "$deviation" ]; then
+        write_records "$part" "$before"
+        result="passed, but NOT recorded: it ran with $deviation"
     else
-        mkdir -p "$results/$code"
-        echo "$result $((SECONDS - begun))s${changed:+ with $changed}${note:+ $note}" >"$record"
+        write_records "$part" "$kept" "passed $run"
+        result=passed
     fi
-    summary+=("$part: $result${note:+ ($note)}")
+    summary+=("$part: $result ($(((SECONDS - begun + 30) / 60)) min)")
 }
 
-row() {
-    printf '%-11s %-11s %-17s %9s  %s\n' "$@" | sed 's/ *$//'
-}
-
-# show_part CODE PART: prints the run that started last, and fails unless it passed.
-show_part() {
-    local LC_ALL=C record line result='not run' started='' duration='' note='' seconds earlier=0
-    local name='\.([0-9]{4})([0-9]{2})([0-9]{2})T([0-9]{2})([0-9]{2})[0-9]{2}\.[0-9]{3}Z'
-    local content='(passed|partial|failed|unfinished) (0|[1-9][0-9]*)s( ([^[:cntrl:]]*))?'
-    for record in "$results/$1/$2".*; do
-        [ -e "$record" ] || continue
-        [ "$result" != failed ] || earlier=$((earlier + 1))
-        line=$(tr -d '\r' <"$record" | tr '\0' '\1')
-        if [[ ! "${record##*/} $line" =~ ^$2$name\ $content$ ]]; then
-            row "$2" damaged '' '' "restore or remove $record"
-            return 1
-        fi
-        printf -v started '%s-%s-%s %s:%s' "${BASH_REMATCH[@]:1:5}"
-        result=${BASH_REMATCH[6]} seconds=${BASH_REMATCH[7]} note=${BASH_REMATCH[9]}
-        printf -v duration '%d:%02d:%02d' $((seconds / 3600)) $((seconds / 60 % 60)) $((seconds % 60))
-    done
-    [ "$result" != unfinished ] || duration='' note="still running, or interrupted"
-    [ "$result" != partial ] || note+="; ACCEPT_PARTIAL=$2 accepts this"
-    [ $earlier -eq 0 ] || note+="${note:+; }earlier failures: $earlier"
-    row "$2" "$result" "$started" "$duration" "$note"
-    [[ $result == passed || ($result == partial && ${ACCEPT_PARTIAL-} == "$2") ]]
+# show_failures PART: fails if one has no cause, or if a line is damaged.
+show_failures() {
+    records_of "$1" | awk -v part="$1" -v file="$results/$1" '
+        function show(text) { printf "%-11s %s\n", part, text }
+        $1 !~ /^(passed|failed)$/ || length($3) != 16 { show("DAMAGED: restore " file); is_open = 1; next }
+        $1 == "failed" && NF == 3 { show("FAILED or unfinished " $2 ": add the fix or the cause to its line in " file); is_open = 1 }
+        $1 == "failed" && NF > 3 { started = $2; $1 = $2 = $3 = ""; show("failed " started ":" substr($0, 3)) }
+        END { exit is_open }'
 }
 
 verdict() {
-    local code part missing=()
-    code=$(deploy/shipped-code)
-    echo "Shipped code: $code"
-    row PART RESULT 'STARTED (UTC)' DURATION NOTE
-    for part in "${all[@]}"; do
-        show_part "$code" "$part" || missing+=("$part")
+    local files suite part result started inputs due=() minutes=0 status=0
+    files=$(list_files)
+    for part in "${parts[@]}"; do
+        show_failures "$part" || status=1
     done
-    [ ${#missing[@]} -gt 0 ] || return 0
-    echo "tests/long: not all parts have passed on this code; run: tests/long ${missing[*]}" >&2
-    return 1
+    for suite in "${suites[@]}"; do
+        part=${suite%:*}
+        read -r result started inputs _ <<<"$(records_of "$part" | tail -n 1)"
+        if [ "$result $inputs" = "passed $(inputs_of "$part" <<<"$files")" ]; then
+            printf '%-11s passed %s\n' "$part" "$started"
+        else
+            printf '%-11s DUE\n' "$part"
+            due+=("$part") minutes=$((minutes + ${suite#*:})) status=1
+        fi
+    done
+    [ ${#due[@]} -eq 0 ] || echo "tests/long: about $minutes minutes of suites are due; run: tests/long ${due[*]}" >&2
+    return $status
 }
 
 main() {
-    local part status=0 summary=()
+    local part status=0 summary=() parts=(gate "${searches[@]}" "${suites[@]%:*}")
     if [ "$*" = --verdict ]; then
         verdict
         exit
     fi
-    [ $# -gt 0 ] || set -- "${all[@]}"
+    [ $# -gt 0 ] || set -- "${parts[@]:1}"
     for part; do
-        [[ $part != *' '* && " ${all[*]} " == *" $part "* ]] || {
-            echo "tests/long: unknown part '$part'; use --verdict alone, or some of: ${all[*]}" >&2
+        [[ $part != *' '* && " ${parts[*]} " == *" $part "* ]] || {
+            echo "tests/long: unknown part '$part'; use --verdict alone, or some of: ${parts[*]}" >&2
             exit 2
         }
     done
-    notes=$(mktemp)
-    trap 'rm -f "$notes"' EXIT
+    # Otherwise a slip would count as a failure.
+    [[ " $* " != *" gate "* || -e target/release-files/SHA256SUMS ]] || {
+        echo "tests/long: the gate needs the files of deploy/release in target/release-files" >&2
+        exit 2
+    }
     # A part may handle Ctrl-C, and then end with any status.
     trap 'exit 130' INT
     for part; do

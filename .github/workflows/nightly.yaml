@@ -1,4 +1,4 @@
-# Runs each part of tests/long every night. The run's artifact `results-ATTEMPT` has the records; CONTRIBUTING.md says how to commit them.
+# Runs each suite and search of tests/long every night. The run's artifact `results-ATTEMPT` has the records; CONTRIBUTING.md says how to commit them.
 name: nightly
 
 on:
@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [policy, doc, alerts, programs, properties, scenarios, vm, setup, speed, kernel, kernel-io, mirror, faults, upkeep, page, seeds, bugs, soak, fuzz, kubernetes, whole, guests, suite, recovery, backups, pools, packages, engines, oldest]
+        part: [policy, doc, alerts, programs, scenarios, page, vm, pair, setup, setup-pair, kubernetes, whole, guests, suite, recovery, backups, pools, packages, engines, oldest, advisories, properties, seeds, bugs, soak, fuzz, speed, kernel, kernel-io, mirror, faults, upkeep]
     uses: ./.github/workflows/on-debian.yaml
     with:
       command: tests/long ${{ matrix.part }}

@@ -43,4 +43,5 @@ jobs:
         if: always() && inputs.part != ''
         with:
           name: result-${{ inputs.part }}-${{ github.run_attempt }}
-          path: tests/results/*/${{ inputs.part }}.*
+          path: tests/results/${{ inputs.part }}
+          if-no-files-found: ignore

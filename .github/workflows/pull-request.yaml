@@ -31,7 +31,7 @@ jobs:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
       - run: rustup update stable
-      - run: tests/long policy
+      - run: tests/long policy advisories
 
   all:
     uses: ./.github/workflows/on-debian.yaml

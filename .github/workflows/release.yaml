@@ -7,7 +7,7 @@
 # 3. make the image and the chart public after the first push.
 #
 # For each release, a person has to:
-# 1. follow "Release" in CONTRIBUTING.md: this workflow runs only `tests/long policy`, and needs the other parts' records in the tagged commit;
+# 1. follow "Release" in CONTRIBUTING.md: this workflow runs only the advisories and the gate, and needs the suites' records in the tagged commit;
 # 2. sign SHA256SUMS, add the signature to the draft, and publish it. The workflow has no signing key.
 name: release
 
@@ -18,38 +18,46 @@ on:
 permissions:
   contents: write
 
+defaults:
+  run:
+    shell: bash
+
 jobs:
   release:
     runs-on: ubuntu-24.04
+    # As in on-debian.yaml, for the gate.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --volume /dev:/dev --volume /tmp --volume /var/lib/containers
     environment: release
     env:
       REGISTRY: ${{ vars.REGISTRY }}
       RUNBOOK_URL: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.ref_name }}/docs/troubleshooting.md
     steps:
       - uses: actions/checkout@v4
-        with: {persist-credentials: false}
+        with: {persist-credentials: false, fetch-depth: 0}
       - uses: docker/setup-qemu-action@v3
-      - uses: docker/setup-buildx-action@v3
+      - uses: actions/setup-go@v5
+        with: {go-version: stable, cache: false}
       - name: Install tools
         run: |
-          sudo apt-get update
-          sudo apt-get install -y binutils-aarch64-linux-gnu
-      # This verdict fails unless today's advisories were checked. The new record would make the checkout dirty.
-      - name: Check the dependencies
-        run: |
-          tests/long policy
-          tests/long --verdict
-          git clean --force tests/results
+          git config --global --add safe.directory "$PWD"
+          apt-get update
+          apt-get install -y binutils-aarch64-linux-gnu gh jq podman skopeo
+          tests/install-tool helm
+      - run: tests/long advisories
       - name: Log in
         env:
           NAME: ${{ vars.REGISTRY_USER }}
           TOKEN: ${{ secrets.REGISTRY_TOKEN }}
         run: |
           : "${REGISTRY:?see the header of this workflow}"
-          docker login "${REGISTRY%%/*}" --username "$NAME" --password-stdin <<<"$TOKEN"
-          helm registry login "${REGISTRY%%/*}" --username "$NAME" --password-stdin <<<"$TOKEN"
+          podman login "${REGISTRY%%/*}" --username "$NAME" --password-stdin <<<"$TOKEN"
+          target/tools/helm registry login "${REGISTRY%%/*}" --username "$NAME" --password-stdin <<<"$TOKEN"
       - run: deploy/release --push "$REGISTRY"
-        env: {ACCEPT_PARTIAL: policy}
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with: {name: results, path: tests/results}
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}

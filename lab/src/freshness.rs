@@ -1,12 +1,23 @@
-//! Keeps tests from passing against a stale program: cargo does not rebuild one package's program for the tests of
-//! another package.
+//! Keeps tests from passing against the wrong program: cargo does not rebuild one package's program for the tests of
+//! another package, and the gate tests a program that cargo has not built here.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
 const REMEDY: &str = "run `cargo build --workspace`, or tests/build-program-of-image for the image's program";
+
+/// A file of the release that `tests/gate` is testing, by the name that `tests/unpack-release` gives it.
+pub fn file_of_release(name: &str) -> Option<PathBuf> {
+    let directory = std::env::var_os("RELEASE_FILES").filter(|directory| !directory.is_empty())?;
+    Some(Path::new(&directory).join(name))
+}
+
+/// The program in that release's package and image.
+pub fn program_of_release() -> Option<PathBuf> {
+    file_of_release("rds-csi-of-package")
+}
 
 /// Fails if a source file is newer than the program. Cargo writes the list of sources in make's format.
 pub fn ensure_current(program: &Path) -> Result<()> {

@@ -13,7 +13,7 @@
 //! - `build`: the script `deploy/build`, and the five commands of the installation
 //! - `supply_chain`: what a release is made of
 //! - `trial`: the guards of `deploy/trial`
-//! - `verdict`: the records of `tests/long`, which a release needs
+//! - `verdict`: the records of `tests/long` and the gate, which a release needs
 //! - `versions`: each build has a version of its own
 //! - `strict`: each object fits its type in the Kubernetes API, without unknown fields; `custom` does this
 //!   for CRDs

@@ -82,7 +82,7 @@ async fn replace_server(lab: &mut Lab, program: &Path) -> Result<()> {
 
 /// Until the cluster version rises, a node and the server can go back too. The server has the new program before and after.
 async fn expect_way_back(lab: &mut Lab, callers: &mut Callers, old: &Path, new: &Path) -> Result<()> {
-    replace(lab, "node-c", new).await?;
+    replace(lab, "node-c", &tools::rds_csi_with_simulations()?).await?;
     let csi = lab.csi("controller-0")?;
     let volume = ConnectedVolume::create(lab, &csi, "way-back", "node-c").await?;
     replace(lab, "node-c", old).await?;
@@ -124,6 +124,7 @@ async fn add_a_server(lab: &mut Lab, callers: &mut Callers, from: Release) -> Re
 /// Replaces the controllers and the node plugins under load, with the server's program before or after them.
 async fn upgrade(from: Release, is_server_first: bool) -> Result<()> {
     let (old, new) = (tools::released(from.commit)?.canonicalize()?, tools::rds_csi()?);
+    let new_node = tools::rds_csi_with_simulations()?;
     let recorded = format!("{}/linux", from.commit);
     let directory = unpack(&recorded)?;
     serve_once(&old, directory.path(), &["--appliance", "linux"]).await?;
@@ -177,14 +178,14 @@ async fn upgrade(from: Release, is_server_first: bool) -> Result<()> {
             expect_downgrade_refused(lab, &controllers[1], from, &new).await?;
         }
         expect_node_works(lab, &controllers[0], "node-c").await?;
-        replace(lab, "node-c", &new).await?;
+        replace(lab, "node-c", &new_node).await?;
         expect_node_works(lab, &controllers[0], "node-c").await?;
         expect_status(lab, &[&format!("{old_version} on node node-a, node node-b;")]).await?;
         if is_server_first {
             add_a_server(lab, &mut callers, from).await?;
         } else {
             for node in ["node-a", "node-b"] {
-                replace(lab, node, &new).await?;
+                replace(lab, node, &new_node).await?;
             }
             expect_status(lab, &[&format!("3 with {}\n", rds_csi::VERSION)]).await?;
             eventually("the upgrade is complete", async || {

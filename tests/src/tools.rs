@@ -3,12 +3,17 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use lab::freshness::ensure_current;
+use lab::freshness::{ensure_current, file_of_release, program_of_release};
 
 /// The solution if a program is missing. Tests never skip it.
 const REMEDY: &str = "run tests/all, which builds it";
 
+/// In the gate, this is the release's program.
 pub fn rds_csi() -> Result<PathBuf> {
+    program_of_release().map_or_else(rds_csi_with_simulations, existing)
+}
+
+pub fn rds_csi_with_simulations() -> Result<PathBuf> {
     built("rds-csi")
 }
 
@@ -21,6 +26,9 @@ pub fn rds_csi_of_image() -> Result<PathBuf> {
 
 /// The same, statically linked.
 pub fn static_rds_csi() -> Result<PathBuf> {
+    if let Some(program) = file_of_release("rds-csi") {
+        return existing(program);
+    }
     let target = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target");
     current(target.join("static-program/debug/rds-csi")).context("run tests/vm/build-static-program")
 }
@@ -28,7 +36,7 @@ pub fn static_rds_csi() -> Result<PathBuf> {
 /// The program in the lab's virtual machines. With `OPTIMIZED_GUESTS` set, it is compiled as for an installation: an emulated
 /// processor is busy with an unoptimized one even while nothing happens.
 pub fn rds_csi_of_guests() -> Result<PathBuf> {
-    if std::env::var_os("OPTIMIZED_GUESTS").is_none() {
+    if std::env::var_os("OPTIMIZED_GUESTS").is_none() || program_of_release().is_some() {
         return rds_csi();
     }
     current(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target").join("release/rds-csi"))

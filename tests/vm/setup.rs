@@ -1,4 +1,4 @@
-//! `rds-csi storage-server setup` on Debian with systemd, over SSH: `tests/long setup` runs it. It needs root, for a network
+//! `rds-csi storage-server setup` on Debian with systemd, over SSH: `tests/long setup setup-pair` runs it. It needs root, for a network
 //! namespace in which the machine has the manual's address. `tests/cluster/setup.rs` has the refusals that need no machine.
 //! With the argument `pair`, it sets up two such machines as a mirrored pair instead, and with `upgrade` it upgrades two from the
 //! last release. `upgrade-0.3.0` starts from that release instead.
@@ -17,6 +17,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use backend::{ApplianceConfig, ApplianceKind, Backend, DiskSpec, ExportSpec, Host};
+use lab::freshness::file_of_release;
 use serde_json::Value;
 use state_machine::{AppliancePath, ByteSize, Generation, HostAddress, NodeId, Nqn, VolumeId};
 use tests::tools;
@@ -357,7 +358,10 @@ async fn killed_runs(server: &DebianMachine) -> Result<()> {
 async fn from_the_package(server: &DebianMachine) -> Result<()> {
     let build = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("deploy/server/build-package");
     let (build, program) = (build.display(), tools::rds_csi()?);
-    let package = format!("$(DPKG_DEB_COMPRESSOR_TYPE=none '{build}' '' '{}' .)", program.display());
+    let package = match file_of_release("rds-csi-server.deb") {
+        Some(package) => package.display().to_string(),
+        None => format!("$(DPKG_DEB_COMPRESSOR_TYPE=none '{build}' '' '{}' .)", program.display()),
+    };
     here(server, &format!("scp \"{package}\" root@10.0.0.2:server.deb"))?;
     server.sh("dpkg --install server.deb").await?;
     let values = expect(server, SETUP.trim_start_matches("./"), 0, &["step 2 of 7: format"]).await?;

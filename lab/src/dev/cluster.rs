@@ -25,7 +25,7 @@ use super::layout::{Appliance, Fabric, Layout, LayoutOptions, SIMULATOR, STORAGE
 use super::process::Process;
 use super::readiness::Probe;
 use super::servers::{self, Server};
-use crate::freshness::ensure_current;
+use crate::freshness::{ensure_current, program_of_release};
 use crate::http;
 use crate::simulator::SimulatedLatencies;
 
@@ -242,7 +242,9 @@ impl ClusterBuilder {
         let lock = lock(&directory)?;
         let layout = Layout::open_or_create(&directory, &self.layout)?;
         let has_services = self.released.is_none() || self.server_program.is_some();
-        let server_program = self.server_program.unwrap_or_else(|| binary.clone());
+        // A release has no simulated nodes, so those keep `binary`.
+        let shipped = program_of_release().unwrap_or_else(|| binary.clone());
+        let server_program = self.server_program.unwrap_or_else(|| shipped.clone());
         files::write_all(&layout, self.settings.clone(), &server_program)?;
         let log_filter = self.log_filter.unwrap_or_else(|| "info".to_owned());
         let services = Services {
@@ -253,7 +255,7 @@ impl ClusterBuilder {
             is_released: self.has_released_server,
             names: Vec::new(),
         };
-        let mut processes = processes(&layout, &binary, &services.log_filter);
+        let mut processes = processes(&layout, &binary, &shipped, &services.log_filter);
         if self.settings.external_appliance.is_some() || layout.appliance == Appliance::Linux {
             processes.retain(|process| process.name() != SIMULATOR);
         }
@@ -318,7 +320,7 @@ fn find_binary() -> anyhow::Result<PathBuf> {
     }
 }
 
-fn processes(layout: &Layout, binary: &Path, log_filter: &str) -> Vec<Process> {
+fn processes(layout: &Layout, binary: &Path, of_controllers: &Path, log_filter: &str) -> Vec<Process> {
     // The name is passed as a flag, because a variable such as POD_NAME in the environment would override the
     // file.
     let process = |role: &str, name: &str, name_flag: &[&str]| {
@@ -327,7 +329,8 @@ fn processes(layout: &Layout, binary: &Path, log_filter: &str) -> Vec<Process> {
         let mut arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
         arguments.push(layout.config_path(name).into());
         arguments.extend(name_flag.iter().map(Into::into));
-        Process::new(name, binary, arguments, layout.log_path(name))
+        let program = if role == "controller" { of_controllers } else { binary };
+        Process::new(name, program, arguments, layout.log_path(name))
     };
     let controllers =
         layout.controllers.iter().map(|one| process("controller", &one.name, &["--name", &one.name]));

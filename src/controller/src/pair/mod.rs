@@ -434,8 +434,15 @@ mod tests {
             assert!(waiting.as_mut().now_or_never().is_none());
 
             let (note, facts, checks) = Default::default();
-            let report =
-                Report { side: Side::Second, pair_id: 1, note, facts, checks, is_flushed: false, problem: None };
+            let report = Report {
+                side: Side::Second,
+                pair_id: 1,
+                note,
+                facts,
+                checks,
+                is_flushed: false,
+                problem: None,
+            };
             servers.heard.send_modify(|heard| heard[1].answer = Ok(report));
             assert_eq!(waiting.now_or_never().is_none(), waits, "{action:?} after {silent_s} s");
         }
