@@ -60,6 +60,9 @@ fn shape_of(message: &MessageDescriptor) -> String {
 
 fn compile(files: &[&str], default_stubs: bool, codec: &str) -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(files, ["."])?;
+    // The specification's comments have indented text, which rustdoc would take for Rust.
+    let mut config = tonic_prost_build::Config::new();
+    config.disable_comments([".csi.v1"]);
     tonic_prost_build::configure()
         // Ordered maps: equal requests have equal encodings, and parameters have the same order everywhere.
         .btree_map(".")
@@ -79,6 +82,6 @@ fn compile(files: &[&str], default_stubs: bool, codec: &str) -> Result<(), Box<d
         .generate_default_stubs(default_stubs)
         .codec_path(codec)
         .emit_rerun_if_changed(false)
-        .compile_fds(descriptors)?;
+        .compile_fds_with_config(descriptors, config)?;
     Ok(())
 }

@@ -22,7 +22,7 @@ jobs:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
       - run: rustup update stable
-      - run: cargo test --locked
+      - run: cargo test --profile quick --locked
 
   policy:
     runs-on: ubuntu-24.04

@@ -242,8 +242,9 @@ async fn watch_once<W: Watched>(
     };
     apply::<W>(shared, Change::ListingDone);
     on_listed(shared.index.read().facts_of(W::KIND));
+    let each = |event: Event, item: &Item| apply_event::<W>(event, item, &settings.driver, shared);
     tokio::select! {
-        ended = follow::<W>(client, &collection, version, settings, shared) => {
+        ended = follow(client, &collection, version, settings.first_pause, each) => {
             let Err(error) = ended;
             Ended::Failed(reason_of::<W>(&error))
         }
@@ -256,13 +257,19 @@ fn is_unknown_kind(status: &Status) -> bool {
     status.is_not_found() || (status.code == 404 && status.message == "404 page not found")
 }
 
-/// Applies all changes after `version`.
-async fn follow<W: Watched>(
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Event {
+    Updated,
+    Deleted,
+}
+
+/// Passes all changes after `version` to `each`. `pause` is the shortest time between two requests.
+pub(crate) async fn follow(
     client: &Client,
     collection: &str,
     mut version: String,
-    settings: &Settings,
-    shared: &Shared,
+    pause: Duration,
+    each: impl Fn(Event, &Item) -> Result<(), ReadError>,
 ) -> Result<Infallible, ReadError> {
     let parameters = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
     // A watch without a version would miss deletions.
@@ -271,14 +278,22 @@ async fn follow<W: Watched>(
         let request = Request::new(collection).watch(&parameters, &version);
         let mut events = Reader::open(client, request, WATCH_PATIENCE).await?;
         loop {
-            match events.event().await {
-                Ok((verb, item)) => version = apply_event::<W>(&verb, &item, &settings.driver, shared)?,
+            let (verb, item) = match events.event().await {
+                Ok(event) => event,
                 Err(ReadError::Ended | ReadError::TimedOut(_)) => break,
                 Err(error) => return Err(error),
+            };
+            match verb.as_str() {
+                "ADDED" | "MODIFIED" => each(Event::Updated, &item)?,
+                "DELETED" => each(Event::Deleted, &item)?,
+                "BOOKMARK" => {}
+                "ERROR" => return Err(ReadError::Refused(item.parse()?)),
+                _ => return Err(ReadError::Other(format!("the API server sent an event of type {verb:?}"))),
             }
+            version = item.identity()?.resource_version;
         }
         // A proxy, or an API server that shuts down, may end each watch at once.
-        sleep(settings.first_pause.saturating_sub(started.elapsed())).await;
+        sleep(pause.saturating_sub(started.elapsed())).await;
     }
     Err(ReadError::Other("the API server sent no resource version".to_owned()))
 }
@@ -295,22 +310,14 @@ fn apply<W: Watched>(shared: &Shared, change: Change<W>) {
     shared.change(|index| W::table(index).apply(change));
 }
 
-/// Returns the event's resource version.
 fn apply_event<W: Watched>(
-    verb: &str,
+    event: Event,
     item: &Item,
     driver: &str,
     shared: &Shared,
-) -> Result<String, ReadError> {
-    let exists = match verb {
-        "ADDED" | "MODIFIED" => true,
-        "DELETED" => false,
-        "BOOKMARK" => return Ok(item.identity()?.resource_version),
-        "ERROR" => return Err(ReadError::Refused(item.parse()?)),
-        _ => return Err(ReadError::Other(format!("the API server sent an event of type {verb:?}"))),
-    };
+) -> Result<(), ReadError> {
+    let exists = event == Event::Updated;
     let identity = item.identity()?;
-    let version = identity.resource_version.clone();
     let change = match fact_of::<W>(item, driver)? {
         Found::Fact(fact) if exists => Change::Updated(fact),
         Found::Fact(fact) => Change::Deleted(fact.key()),
@@ -319,7 +326,7 @@ fn apply_event<W: Watched>(
         Found::Unread | Found::NotNeeded => Change::Deleted(key_of(identity)),
     };
     apply(shared, change);
-    Ok(version)
+    Ok(())
 }
 
 enum Found<W> {

@@ -1,26 +1,26 @@
 //! When each node's Lease last changed. Every replica watches them, so that a new leader knows that at once.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
+use kube::Client;
 use kube::api::ListParams;
-use kube::core::{ApiResource, GroupVersionKind, NotUsed, Object};
-use kube::runtime::watcher;
-use kube::{Api, Client, ResourceExt};
 use parking_lot::{Mutex, MutexGuard};
 use state_machine::NodeId;
 use tokio::time::{Instant, sleep};
 
 use super::LeaseAges;
 use super::api::{JsonApi, TIMEOUT};
-use crate::reader::{Identity, Item};
-use crate::watch::WATCH_TIMEOUT_SECONDS;
+use crate::reader::{self, Identity, Item, ReadError};
+use crate::watch::{Event, LIST_TIMEOUT, follow};
 
-const GROUP: &str = "coordination.k8s.io";
-const NAMESPACE: &str = "kube-node-lease";
+const COLLECTION: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+/// The shortest time between two watch requests.
+const WATCH_PAUSE: Duration = Duration::from_millis(500);
+/// The HTTP status of a watch whose resource version is too old.
+const GONE: u16 = 410;
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
@@ -56,33 +56,40 @@ impl Leases {
 
     /// Never returns.
     pub(super) async fn watch(self, client: Client) {
-        let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, "v1", "Lease"));
-        let api: Api<Object<NotUsed, NotUsed>> = Api::namespaced_with(client, NAMESPACE, &kind);
-        let mut events = pin!(watcher(api, watcher::Config::default().timeout(WATCH_TIMEOUT_SECONDS)));
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(watcher::Event::Apply(lease) | watcher::Event::InitApply(lease)) => {
-                    self.seen().note(&lease.name_any(), &lease.resource_version().unwrap_or_default());
-                }
-                Ok(watcher::Event::Delete(lease)) => drop(self.seen().versions.remove(&lease.name_any())),
-                Ok(watcher::Event::Init | watcher::Event::InitDone) => {}
-                Err(error) => {
-                    tracing::warn!(%error, "cannot watch the Leases of the nodes");
-                    // The outage may last until the next attempt.
-                    self.seen().failed_at = Instant::now() + RETRY_PAUSE;
-                    sleep(RETRY_PAUSE).await;
-                }
+        loop {
+            let Err(error) = self.list_and_follow(&client).await;
+            if matches!(&error, ReadError::Refused(status) if status.code == GONE) {
+                sleep(WATCH_PAUSE).await;
+                continue;
             }
+            tracing::warn!(%error, "cannot watch the Leases of the nodes");
+            // The outage may last until the next attempt.
+            self.seen().failed_at = Instant::now() + RETRY_PAUSE;
+            sleep(RETRY_PAUSE).await;
         }
+    }
+
+    async fn list_and_follow(&self, client: &Client) -> Result<Infallible, ReadError> {
+        let note = |item: &Item| {
+            let lease = item.identity()?;
+            self.seen().note(&lease.name, &lease.resource_version);
+            Ok(())
+        };
+        let version =
+            reader::list(client, COLLECTION, ListParams::default(), LIST_TIMEOUT, |item| note(&item)).await?;
+        let apply = |event: Event, item: &Item| match event {
+            Event::Updated => note(item),
+            Event::Deleted => item.identity().map(|lease| drop(self.seen().versions.remove(&lease.name))),
+        };
+        follow(client, COLLECTION, version, WATCH_PAUSE, apply).await
     }
 
     /// Lists them, because a watch that has silently died looks as if no node renewed its Lease.
     pub(super) async fn ages(&self, api: &JsonApi) -> Result<LeaseAges, String> {
         let asked_at = Instant::now();
-        let collection = format!("/apis/{GROUP}/v1/namespaces/{NAMESPACE}/leases");
         let mut leases = Vec::new();
         let each = |item: Item| item.identity().map(|lease| leases.push(lease));
-        let listed = api.list(&collection, ListParams::default(), TIMEOUT, each).await;
+        let listed = api.list(COLLECTION, ListParams::default(), TIMEOUT, each).await;
         let mut seen = self.seen();
         listed.inspect_err(|_| seen.failed_at = Instant::now())?;
         let age = |lease: &Identity| {
