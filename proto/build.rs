@@ -78,6 +78,7 @@ fn compile(files: &[&str], default_stubs: bool, codec: &str) -> Result<(), Box<d
         .field_attribute(".rdscsi.operator.v1.Snapshot.names", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Migration.names", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Attachment.usage", ONLY_IF_SET)
+        .field_attribute(".rdscsi.operator.v1.Attachment.usage_code", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.ListVolumesReply.next", ONLY_IF_SET)
         .generate_default_stubs(default_stubs)
         .codec_path(codec)

@@ -6,6 +6,7 @@
 mod channel;
 pub mod codec;
 pub mod problem;
+pub mod reason;
 pub mod version;
 
 pub use channel::Channel;

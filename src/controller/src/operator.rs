@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::config::RecoveryMode;
 use crate::dead_nodes::DeadNodes;
 use crate::health;
-use crate::operator_messages::{add_exports, all_migrations, findings, history, usage_text, volume_message};
+use crate::operator_messages::{add_exports, add_report, all_migrations, findings, history, volume_message};
 use crate::orphans::Orphans;
 use crate::pair;
 use crate::recovery::{BackupStream, Recovery};
@@ -94,7 +94,9 @@ impl OperatorService {
         self.view.add_limit_problems(id, attachments).await;
         for attachment in attachments {
             let report = reports.iter().flatten().find(|(node, _)| node.as_str() == attachment.node_id);
-            attachment.usage = report.map(|(_, connection)| usage_text(connection));
+            if let Some((_, connection)) = report {
+                add_report(attachment, connection);
+            }
         }
     }
 

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 
 use backend::ExportStatus;
 use proto::operator::v1;
+use proto::reason::Reason;
 use replica::ReplicaStatus;
 use state_machine::{
     ApplianceName, Attachment, Connection, EndedMigration, Fact, Finding, Migration, MigrationId,
-    MigrationPhase, NodeId, Problem, Record, Severity, State, Topic, Volume, VolumeId,
+    MigrationPhase, NodeId, ProblemKind, Record, Severity, State, Topic, Volume, VolumeId,
 };
 
 use crate::appliances::{Appliances, forecast, roster};
@@ -17,17 +18,13 @@ use crate::view::Answers;
 
 /// A volume without its history.
 pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
-    v1::Volume {
+    let mut message = v1::Volume {
         id: volume.id.to_string(),
         name: volume.name.to_string(),
         appliance: volume.appliance.to_string(),
         size_bytes: volume.size.bytes(),
         phase: volume.phase.name().to_owned(),
         generation: volume.generation.0,
-        problem: match state.finding_for(&volume.id) {
-            Some(finding) if volume.problem.is_none() => finding.message.clone(),
-            Some(_) | None => problem_text(volume.problem.as_ref()),
-        },
         attachments: volume.attachments.iter().map(attachment_message).collect(),
         migration: volume.migration.as_deref().map(|migration| running_message(&volume.id, migration)),
         cut_off_nodes: volume.force_detached.keys().map(ToString::to_string).collect(),
@@ -36,7 +33,13 @@ pub(crate) fn volume_message(state: &State, volume: &Volume) -> v1::Volume {
         source: state.source_of(&volume.id).map(ToString::to_string),
         read_only_restore: volume.parameters.is_read_only,
         ..v1::Volume::default()
+    };
+    if let Some(problem) = &volume.problem {
+        message.set_problem(reason_of(problem.kind), problem.message.clone());
+    } else if let Some(finding) = state.finding_for(&volume.id) {
+        message.set_problem(Reason::Finding, finding.message.clone());
     }
+    message
 }
 
 /// The kind of the finding about a restore or a rebuild that has not ended.
@@ -75,33 +78,41 @@ pub(crate) fn findings(own: &Appliances, status: &ReplicaStatus, state: &State) 
 }
 
 fn attachment_message((node, attachment): (&NodeId, &Attachment)) -> v1::Attachment {
-    let connection = match attachment.connection {
-        Connection::Disconnected => "not connected",
-        Connection::Permitted => "permitted, may be connected",
-        Connection::Contested => "may be connected on two machines of this name",
+    let (reason, connection) = match attachment.connection {
+        Connection::Disconnected => (Reason::NotConnected, "not connected"),
+        Connection::Permitted => (Reason::Permitted, "permitted, may be connected"),
+        Connection::Contested => (Reason::Contested, "may be connected on two machines of this name"),
     };
-    v1::Attachment {
+    let mut message = v1::Attachment {
         node_id: node.to_string(),
         mode: attachment.mode.to_string(),
         phase: attachment.phase.name().to_owned(),
         generation: attachment.generation.0,
         connection: connection.to_owned(),
-        problem: problem_text(attachment.problem.as_ref()),
+        connection_code: reason.name().to_owned(),
         since_ms: attachment.since.0,
-        export: None,
-        usage: None,
+        ..v1::Attachment::default()
+    };
+    if let Some(problem) = &attachment.problem {
+        message.set_problem(reason_of(problem.kind), problem.message.clone());
     }
+    message
 }
 
-pub(crate) fn usage_text(connection: &ConnectionState) -> String {
-    match connection {
-        ConnectionState::Unknown { why } => format!("unknown: {why}"),
-        ConnectionState::Absent => "not connected".to_owned(),
-        ConnectionState::Connected(Usage::Idle) => "connected, not in use".to_owned(),
-        ConnectionState::Connected(Usage::Busy) => "being staged or unstaged".to_owned(),
-        ConnectionState::Connected(Usage::Unseen { why }) => format!("connected, possibly in use: {why}"),
-        ConnectionState::Connected(Usage::InUse { by }) => format!("in use: {}", by.join("; ")),
-    }
+pub(crate) fn add_report(attachment: &mut v1::Attachment, connection: &ConnectionState) {
+    let (reason, text) = match connection {
+        ConnectionState::Unknown { why } => (Reason::Unknown, format!("unknown: {why}")),
+        ConnectionState::Absent => (Reason::NotConnected, "not connected".to_owned()),
+        ConnectionState::Connected(Usage::Idle) => (Reason::Idle, "connected, not in use".to_owned()),
+        ConnectionState::Connected(Usage::Busy) => (Reason::Busy, "being staged or unstaged".to_owned()),
+        ConnectionState::Connected(Usage::Unseen { why }) => {
+            (Reason::PossiblyInUse, format!("connected, possibly in use: {why}"))
+        }
+        ConnectionState::Connected(Usage::InUse { by }) => {
+            (Reason::InUse, format!("in use: {}", by.join("; ")))
+        }
+    };
+    attachment.set_usage(reason, text);
 }
 
 /// Adds who can connect to each attachment's own export.
@@ -130,7 +141,7 @@ pub(crate) fn add_exports(volumes: &mut [v1::Volume], ledger: &State, exports: &
         let is_offered =
             |attachment: &v1::Attachment| found.contains_key(&(volume.id.as_str(), attachment.generation));
         if volume.attachments.iter().any(is_offered) && shows_stopped_exports(ledger, &volume.id) {
-            volume.problem.clear();
+            volume.clear_problem();
         }
     }
 }
@@ -145,8 +156,16 @@ fn shows_stopped_exports(ledger: &State, id: &str) -> bool {
             .is_some_and(|stopped| ledger.finding_for(&volume.id) == Some(stopped))
 }
 
-fn problem_text(problem: Option<&Problem>) -> String {
-    problem.map(|problem| problem.message.clone()).unwrap_or_default()
+fn reason_of(kind: ProblemKind) -> Reason {
+    match kind {
+        ProblemKind::Full => Reason::PoolFull,
+        // The ledger does not tell an outage from a pool that is busy or still copying.
+        ProblemKind::Unavailable => Reason::Retrying,
+        ProblemKind::Conflict => Reason::Conflict,
+        ProblemKind::Rejected => Reason::Rejected,
+        ProblemKind::Superseded => Reason::Superseded,
+        ProblemKind::Restoring => Reason::Restoring,
+    }
 }
 
 /// Running ones first, then those that ended, newest first.
@@ -252,6 +271,26 @@ fn describe(fact: &Fact) -> (&'static str, Option<&NodeId>, Option<MigrationId>,
                 "the node keeps the volume"
             };
             ("BootReturned", Some(node), None, detail.to_owned())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The `ctl` of an older replica drops the code during an upgrade.
+    #[test]
+    fn a_report_has_the_same_reason_with_and_without_its_code() {
+        for (connection, code) in [
+            (ConnectionState::Unknown { why: "no session".to_owned() }, "unknown"),
+            (ConnectionState::Absent, "not_connected"),
+            (ConnectionState::Connected(Usage::InUse { by: vec!["qemu".to_owned()] }), "in_use"),
+        ] {
+            let mut attachment = v1::Attachment::default();
+            add_report(&mut attachment, &connection);
+            assert_eq!(attachment.usage_code.take().as_deref(), Some(code));
+            assert_eq!(attachment.usage_reason().map(Reason::name), Some(code));
         }
     }
 }

@@ -10,6 +10,7 @@ use futures::future::join_all;
 use observer::Observer;
 use proto::node::v1 as node;
 use proto::operator::v1;
+use proto::reason::Reason;
 use replica::Replica;
 use state_machine::{ApplianceName, Generation, IoLimits, NodeId, State, Topic, Volume, VolumeId, truncate};
 use storage::TypeConfig;
@@ -77,7 +78,7 @@ impl View {
             let Some(outage) = outage_of(appliance, ledger) else { continue };
             let own = volumes.iter_mut().filter(|volume| volume.appliance == appliance.name.as_str());
             for volume in own.filter(|volume| volume.problem.is_empty()) {
-                volume.problem.clone_from(&outage);
+                volume.set_problem(Reason::PoolUnavailable, outage.clone());
             }
         }
     }
@@ -212,13 +213,16 @@ impl View {
                 continue;
             }
             let Ok(node) = NodeId::parse(&attachment.node_id) else { continue };
-            attachment.problem = match self.sample_of(&node, Instant::now() + IO_TIMEOUT).await {
+            let problem = match self.sample_of(&node, Instant::now() + IO_TIMEOUT).await {
                 Some(sample) => {
                     let io = sample.volumes.iter().find(|io| io.volume_id == id.as_str());
                     io.map(|io| limits_problem(&volume.parameters.io_limits, io, &sample)).unwrap_or_default()
                 }
                 None => "the node has not confirmed the I/O limits".to_owned(),
             };
+            if !problem.is_empty() {
+                attachment.set_problem(Reason::IoLimits, problem);
+            }
         }
     }
 
