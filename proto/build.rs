@@ -15,6 +15,32 @@ const STORAGE: &[&str] = &["storage.proto"];
 /// Own protocols of which a controller has thousands of open streams.
 const OWN_WITH_MANY_STREAMS: &[&str] = &["node.proto"];
 
+/// The messages that the kubectl plugin reads from `ctl -o json`, in which a field may be missing or unknown.
+const READ_BY_PLUGIN: &[&str] = &[
+    "Appliance",
+    "Attachment",
+    "Finding",
+    "ListNodesReply",
+    "ListOrphansReply",
+    "ListTrashReply",
+    "Migration",
+    "Names",
+    "Node",
+    "Orphan",
+    "Pair",
+    "PairServer",
+    "PairVerification",
+    "Problem",
+    "Record",
+    "ReplicaStatus",
+    "Space",
+    "StatusReply",
+    "TrashEntry",
+    "UndeleteReply",
+    "Volume",
+];
+
+const DESERIALIZE: &str = "#[derive(::serde::Deserialize)] #[serde(default)]";
 const ONLY_IF_SET: &str = "#[serde(skip_serializing_if = \"Option::is_none\")]";
 
 const DEFAULT_CODEC: &str = "tonic_prost::ProstCodec";
@@ -63,12 +89,15 @@ fn compile(files: &[&str], default_stubs: bool, codec: &str) -> Result<(), Box<d
     // The specification's comments have indented text, which rustdoc would take for Rust.
     let mut config = tonic_prost_build::Config::new();
     config.disable_comments([".csi.v1"]);
-    tonic_prost_build::configure()
+    let mut builder = tonic_prost_build::configure();
+    for message in READ_BY_PLUGIN {
+        builder = builder.message_attribute(format!(".rdscsi.operator.v1.{message}"), DESERIALIZE);
+    }
+    builder
         // Ordered maps: equal requests have equal encodings, and parameters have the same order everywhere.
         .btree_map(".")
         // `ctl -o json` prints the operator protocol's messages with these field names.
         .message_attribute(".rdscsi.operator.v1", "#[derive(::serde::Serialize)]")
-        .message_attribute(".rdscsi.operator.v1.Problem", "#[derive(::serde::Deserialize)] #[serde(default)]")
         .field_attribute(".rdscsi.operator.v1.Attachment.export", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Appliance.pair", ONLY_IF_SET)
         .field_attribute(".rdscsi.operator.v1.Pair.verification", ONLY_IF_SET)

@@ -7,6 +7,7 @@ mod channel;
 pub mod codec;
 pub mod problem;
 pub mod reason;
+pub mod status;
 pub mod version;
 
 pub use channel::Channel;

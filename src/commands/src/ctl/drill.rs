@@ -73,7 +73,7 @@ impl Drill {
 
 impl Roles {
     async fn find(access: &Access, deadline: Duration) -> Result<Self, Failure> {
-        let status::Report { reply, answers, .. } = status::fetch(access, deadline).await?;
+        let proto::status::Report { reply, answers, .. } = status::fetch(access, deadline).await?;
         if let Some(silent) = answers.iter().find(|answer| answer.error.is_some()) {
             return Err(anyhow!("a drill needs all voters, and {} does not answer", silent.endpoint).into());
         }

@@ -175,7 +175,7 @@ pub async fn run(arguments: CtlArguments) -> Result<(), Failure> {
         (Action::View(View::Status { check: true }), false) => {
             let report = status::fetch_with_appliance(&access, deadline).await?;
             crate::output::print(&text::printable(&format_as(output, &report, render::status)?))?;
-            return report.verdict.check();
+            return status::check(report.verdict);
         }
         (Action::Pair(pair), true) => {
             return watch::repeat(output, async || pair.run(&access, deadline, output).await).await;

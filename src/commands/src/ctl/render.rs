@@ -6,10 +6,10 @@ use proto::operator::v1::{
     Appliance, Attachment, Finding, ListMigrationsReply, ListReplicasReply, ListVolumesReply, Migration,
     PairServer, ReplicaStatus, Space, Volume,
 };
+use proto::status::{Report, Verdict};
 
 use super::appliances::{self, is_named};
 use super::select::Selection;
-use super::status::{Report, Verdict};
 use super::{select, versions};
 use crate::table::Table;
 use text::units;
@@ -405,8 +405,8 @@ pub(super) fn migrations(reply: &ListMigrationsReply, selection: &Selection) -> 
 #[cfg(test)]
 mod tests {
     use proto::operator::v1::{Pair, Record, StatusReply};
+    use proto::status::Answer;
 
-    use super::super::status::Answer;
     use super::*;
 
     fn replica(id: u64, role: &str, lag: Option<u64>) -> ReplicaStatus {

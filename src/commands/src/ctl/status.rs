@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use proto::operator::v1::{
-    Appliance, GetHealthRequest, Health, ListAppliancesRequest, Problem, StatusReply, StatusRequest,
+    GetHealthRequest, Health, ListAppliancesRequest, Problem, StatusReply, StatusRequest,
 };
-use serde::Serialize;
+use proto::status::{Answer, Report, Verdict};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
@@ -17,65 +17,22 @@ use crate::failure::Failure;
 /// How long to wait for the others after the first reply.
 const STRAGGLERS_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// The leader's reply if there is one, otherwise any, and a summary of each replica's reply.
-#[derive(Debug, Default, Serialize)]
-pub(super) struct Report {
-    pub(super) verdict: Verdict,
-    pub(super) problems: Vec<Problem>,
-    /// The mode of the recovery of dead nodes; empty if it is unknown.
-    pub(super) recovery: String,
-    #[serde(flatten)]
-    pub(super) reply: StatusReply,
-    /// One for each endpoint, in the same order.
-    pub(super) answers: Vec<Answer>,
-    /// As the replica of `reply` finds them. Absent if that replica is of release 0.2.0, or does not answer again.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) appliances: Vec<Appliance>,
-    /// What is left of an upgrade; otherwise empty.
-    pub(super) incomplete_upgrade: String,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum Verdict {
-    Ok,
-    Warning,
-    Error,
-    #[default]
-    Unknown,
-}
-
-impl Verdict {
-    fn of(health: &Health) -> Self {
-        match &health.problems[..] {
-            problems if problems.iter().any(Problem::is_error) => Self::Error,
-            _ if !health.by_leader => Self::Unknown,
-            [] => Self::Ok,
-            _ => Self::Warning,
-        }
-    }
-
-    /// For `--check`.
-    pub(super) fn check(self) -> Result<(), Failure> {
-        match self {
-            Self::Ok | Self::Warning => Ok(()),
-            Self::Error => Err(anyhow::anyhow!("the cluster has errors").into()),
-            Self::Unknown => Err(Failure::Unavailable("the cluster's health is unknown".to_owned())),
-        }
+fn verdict_of(health: &Health) -> Verdict {
+    match &health.problems[..] {
+        problems if problems.iter().any(Problem::is_error) => Verdict::Error,
+        _ if !health.by_leader => Verdict::Unknown,
+        [] => Verdict::Ok,
+        _ => Verdict::Warning,
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) struct Answer {
-    pub(super) endpoint: String,
-    pub(super) replica_id: Option<u64>,
-    pub(super) applied_index: Option<u64>,
-    /// Equal on replicas with the same `applied_index`.
-    pub(super) state_hash: Option<String>,
-    /// Of its program; empty before 0.4.0.
-    pub(super) version: Option<String>,
-    /// Set if there was no reply.
-    pub(super) error: Option<String>,
+/// For `--check`.
+pub(super) fn check(verdict: Verdict) -> Result<(), Failure> {
+    match verdict {
+        Verdict::Ok | Verdict::Warning => Ok(()),
+        Verdict::Error => Err(anyhow::anyhow!("the cluster has errors").into()),
+        Verdict::Unknown => Err(Failure::Unavailable("the cluster's health is unknown".to_owned())),
+    }
 }
 
 /// The appliances are a request of their own, so that a slow one does not make a replica look unreachable.
@@ -87,7 +44,7 @@ pub(super) async fn fetch_with_appliance(access: &Access, deadline: Duration) ->
     if let Some((_, channel)) = responder.and_then(|index| access.channels().nth(index)) {
         let mut client = call::client(channel, deadline);
         if let Ok(Ok(health)) = timeout_at(end, health(&mut client)).await {
-            report.verdict = Verdict::of(&health);
+            report.verdict = verdict_of(&health);
             report.problems = health.problems;
             report.appliances = health.appliances;
             report.recovery = health.recovery;

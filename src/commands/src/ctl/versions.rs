@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use proto::operator::v1::Appliance;
+use proto::status::Report;
 use state_machine::CLUSTER_VERSION;
-
-use super::status::Report;
 
 /// The most names of one version in a sentence.
 const NAMES_SHOWN: usize = 6;
@@ -83,8 +82,8 @@ pub(super) fn incomplete_upgrade(report: &Report) -> String {
 #[cfg(test)]
 mod tests {
     use proto::operator::v1::{ReplicaStatus, StatusReply};
+    use proto::status::Answer;
 
-    use super::super::status::Answer;
     use super::*;
 
     const OLD: Option<&str> = Some("");
