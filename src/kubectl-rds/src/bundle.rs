@@ -9,12 +9,13 @@ use anyhow::{Context, Result, ensure};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use jiff::Timestamp;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tempfile::NamedTempFile;
 
 use crate::DRIVER;
-use crate::json::Fields;
 use crate::kubectl::{Kubectl, OF_DRIVER};
+use crate::objects::{self, Event, PersistentVolume, Pod, StorageClass, VolumeAttachment};
 
 const LOG_LINES: &str = "--tail=5000";
 
@@ -84,25 +85,28 @@ impl Bundle {
             "states and versions of the nodes",
             kubectl.run(&["get", "nodes", "--output=wide"]),
         )?;
+        let what = "those of this driver";
+        let classes = whole(kubectl, &["storageclasses"], |class: StorageClass| class.provisioner == DRIVER);
+        self.add("storageclasses.json", what, classes)?;
         let mut names = BTreeSet::new();
-        for (kind, field) in [
-            ("storageclasses", "/provisioner"),
-            ("persistentvolumes", "/spec/csi/driver"),
-            ("volumeattachments", "/spec/attacher"),
-        ] {
-            let ours = kubectl.list(&[kind], |object| object.text(field) == DRIVER);
-            if kind == "persistentvolumes" {
-                names.extend(ours.iter().flatten().map(|volume| volume.name().to_owned()));
+        let volumes = whole(kubectl, &["persistentvolumes"], |volume: PersistentVolume| {
+            if volume.is_of_driver() {
+                names.insert(volume.name().to_owned());
             }
-            self.add(&format!("{kind}.json"), "those of this driver", ours.map(pretty))?;
-        }
-        let pods = kubectl.list(&["pods", "--namespace", namespace, OF_DRIVER], |_| true).unwrap_or_default();
-        let events = kubectl.list(&["events", "--all-namespaces"], |event| {
-            event.text("/source/component").contains(DRIVER)
-                || pods.iter().any(|pod| pod.text("/metadata/uid") == event.text("/involvedObject/uid"))
-                || event.text("/message").split('"').any(|quoted| names.contains(quoted))
+            volume.is_of_driver()
         });
-        self.add("events.json", "events of the driver, its pods and its volumes", events.map(pretty))
+        self.add("persistentvolumes.json", what, volumes)?;
+        let attachments =
+            whole(kubectl, &["volumeattachments"], |one: VolumeAttachment| one.spec.attacher == DRIVER);
+        self.add("volumeattachments.json", what, attachments)?;
+        let pods: Vec<Pod> =
+            kubectl.list(&["pods", "--namespace", namespace, OF_DRIVER], |_| true).unwrap_or_default();
+        let events = whole(kubectl, &["events", "--all-namespaces"], |event: Event| {
+            event.source.component.contains(DRIVER)
+                || pods.iter().any(|pod| event.is_about(&pod.metadata))
+                || event.message.split('"').any(|quoted| names.contains(quoted))
+        });
+        self.add("events.json", "events of the driver, its pods and its volumes", events)
     }
 
     fn add_ledger(&mut self, kubectl: &Kubectl) -> Result<()> {
@@ -112,13 +116,13 @@ impl Bundle {
         };
         for command in ["status", "appliances", "volumes", "snapshots", "migrations", "orphans", "hotplug"] {
             let what = format!("the output of `ctl {command}`");
-            self.add(&format!("ctl/{command}.json"), &what, controller.ctl(&[command]).map(pretty))?;
+            self.add(&format!("ctl/{command}.json"), &what, controller.ctl_json(&[command]).map(pretty))?;
         }
         Ok(())
     }
 
     fn add_logs(&mut self, kubectl: &Kubectl, namespace: &str) -> Result<()> {
-        let pods = match kubectl.list(&["pods", "--namespace", namespace, OF_DRIVER], |_| true) {
+        let pods: Vec<Pod> = match kubectl.list(&["pods", "--namespace", namespace, OF_DRIVER], |_| true) {
             Ok(pods) => pods,
             Err(error) => return self.add("logs/", "", Err(error)),
         };
@@ -129,10 +133,8 @@ impl Bundle {
             };
             let all = log(&["--all-containers", "--prefix", "--ignore-errors"]);
             self.add(&format!("logs/{name}.log"), "the end of each container's log", all)?;
-            for status in
-                pod.list("/status/containerStatuses").iter().filter(|one| one.number("/restartCount") > 0)
-            {
-                let container = status.text("/name");
+            for status in pod.status.container_statuses.iter().filter(|one| one.restart_count > 0) {
+                let container = &status.name;
                 let previous = log(&["--previous", "--container", container]);
                 self.add(
                     &format!("logs/{name}.{container}.log"),
@@ -143,6 +145,17 @@ impl Bundle {
         }
         Ok(())
     }
+}
+
+/// The wanted objects as JSON, with all of their fields.
+fn whole<T: DeserializeOwned + Default>(
+    kubectl: &Kubectl,
+    words: &[&str],
+    mut is_wanted: impl FnMut(T) -> bool,
+) -> Result<String> {
+    let mut all = kubectl.list_json(words)?;
+    all.retain(|object| is_wanted(objects::read(object.clone())));
+    Ok(pretty(all))
 }
 
 fn pretty(value: impl Into<Value>) -> String {

@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::DRIVER;
-use crate::json::Fields;
+use crate::objects::{self, Object, Pod};
+use crate::{DRIVER, json};
 
 /// The flags of [`Kubectl`].
 pub(crate) const FLAGS: [&str; 3] = ["--kubeconfig", "--context", "--driver-namespace"];
@@ -45,7 +47,12 @@ pub(crate) struct Kubectl {
 /// A controller's pod in which commands run.
 pub(crate) struct Controller<'a> {
     kubectl: &'a Kubectl,
-    pod: Value,
+    pod: Pod,
+}
+
+#[derive(Deserialize)]
+struct List {
+    items: Option<Vec<Value>>,
 }
 
 impl Kubectl {
@@ -74,18 +81,32 @@ impl Kubectl {
         output(self.command().args(words))
     }
 
-    /// `Null` if the object does not exist.
-    pub(crate) fn get(&self, words: &[&str]) -> Result<Value> {
+    /// `None` if nothing is found.
+    fn get_json<T: DeserializeOwned>(&self, words: &[&str]) -> Result<Option<T>> {
         let text = output(self.command().args(["get", "--ignore-not-found", "--output=json"]).args(words))?;
         if text.is_empty() {
-            Ok(Value::Null)
+            Ok(None)
         } else {
             serde_json::from_str(&text).context("kubectl printed no JSON")
         }
     }
 
-    pub(crate) fn list(&self, words: &[&str], is_wanted: impl Fn(&Value) -> bool) -> Result<Vec<Value>> {
-        Ok(self.get(words)?.list("/items").iter().filter(|item| is_wanted(item)).cloned().collect())
+    /// `None` if the object does not exist.
+    pub(crate) fn get<T: DeserializeOwned + Default>(&self, words: &[&str]) -> Result<Option<T>> {
+        Ok(self.get_json(words)?.map(objects::read))
+    }
+
+    /// The objects with all of their fields.
+    pub(crate) fn list_json(&self, words: &[&str]) -> Result<Vec<Value>> {
+        Ok(self.get_json::<List>(words)?.and_then(|list| list.items).unwrap_or_default())
+    }
+
+    pub(crate) fn list<T: DeserializeOwned + Default>(
+        &self,
+        words: &[&str],
+        is_wanted: impl Fn(&T) -> bool,
+    ) -> Result<Vec<T>> {
+        Ok(self.list_json(words)?.into_iter().map(objects::read).filter(is_wanted).collect())
     }
 
     /// Not searched by the labels of pods, which any user can set: such a pod would get backups, and give advice.
@@ -93,8 +114,8 @@ impl Kubectl {
         if let Some(namespace) = &self.driver_namespace {
             return Ok(namespace.clone());
         }
-        let driver = self.get(&["csidriver", DRIVER])?;
-        let namespace = driver["metadata"]["annotations"]["meta.helm.sh/release-namespace"].as_str();
+        let driver: Object = self.get(&["csidriver", DRIVER])?.unwrap_or_default();
+        let namespace = driver.annotation("meta.helm.sh/release-namespace");
         Ok(namespace.unwrap_or("rds-csi").to_owned())
     }
 
@@ -102,7 +123,7 @@ impl Kubectl {
     pub(crate) fn controller(&self) -> Result<Controller<'_>> {
         let namespace = self.driver_namespace()?;
         let selector = format!("{OF_DRIVER},app.kubernetes.io/component=controller");
-        let mut pods = self.list(&["pods", "--namespace", &namespace, &selector], |_| true)?;
+        let mut pods: Vec<Pod> = self.list(&["pods", "--namespace", &namespace, &selector], |_| true)?;
         ensure!(
             !pods.is_empty(),
             "namespace {namespace} has no controller of rds-csi; if the driver is in another one, add --driver-namespace"
@@ -140,7 +161,17 @@ impl Controller<'_> {
         command
     }
 
-    pub(crate) fn ctl(&self, words: &[&str]) -> Result<Value> {
+    /// For a command that only shows something: a field of the wrong type is a warning.
+    pub(crate) fn ctl<T: DeserializeOwned + Default>(&self, words: &[&str]) -> Result<T> {
+        Ok(json::parse_or_warn(&output_name(words), self.ctl_json(words)?))
+    }
+
+    /// For a command that acts on the reply: a field of the wrong type is an error.
+    pub(crate) fn ctl_strictly<T: DeserializeOwned + Default>(&self, words: &[&str]) -> Result<T> {
+        json::parse(&output_name(words), self.ctl_json(words)?)
+    }
+
+    pub(crate) fn ctl_json(&self, words: &[&str]) -> Result<Value> {
         let text = output(self.exec(&[]).args(["ctl", "--output=json"]).args(words))?;
         serde_json::from_str(&text).context("ctl printed no JSON")
     }
@@ -169,6 +200,10 @@ impl Controller<'_> {
         let status = child.wait()?;
         Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
     }
+}
+
+fn output_name(words: &[&str]) -> String {
+    format!("the output of `ctl {}`", words.first().unwrap_or(&""))
 }
 
 fn spawn(command: &mut Command) -> Result<Child> {

@@ -11,6 +11,7 @@ mod complete;
 mod explain;
 mod json;
 mod kubectl;
+mod objects;
 mod pair;
 mod scratch;
 mod undelete;
@@ -113,6 +114,11 @@ fn run(Arguments { kubectl, action }: Arguments) -> Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Volumes, findings and orphans of 0.2.0 name no appliance.
+fn appliance_or_default(name: &str) -> &str {
+    if name.is_empty() { DEFAULT_APPLIANCE } else { name }
 }
 
 fn print(text: &str) -> Result<()> {

@@ -10,8 +10,8 @@ use anyhow::{Context, Result};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::json::Fields;
 use crate::kubectl::Kubectl;
+use crate::objects::Object;
 
 pub(crate) const REMOVE_COMMAND: &str = "remove-probes";
 /// On the namespaces and pods, with the run's ID.
@@ -92,8 +92,8 @@ pub(crate) fn remove_at_end_of_input(kubectl: &Kubectl, run: &str) -> Result<()>
 }
 
 fn remove_leftovers(kubectl: &Kubectl) -> Result<()> {
-    let is_leftover = |namespace: &Value| {
-        let created = namespace.text("/metadata/creationTimestamp").parse::<Timestamp>();
+    let is_leftover = |namespace: &Object| {
+        let created = namespace.metadata.creation_timestamp.parse::<Timestamp>();
         namespace.name().starts_with("rds-csi-check-")
             && created
                 .is_ok_and(|time| Timestamp::now().duration_since(time).as_secs() > LEFTOVER_AGE_SECONDS)

@@ -310,6 +310,49 @@ fn each_claim_of_a_vm_is_explained_once() {
     assert_eq!(cluster.run("explain vm one -n vms").1.matches("Claim      vms/it").count(), 3);
 }
 
+#[test]
+fn a_field_of_the_wrong_type_is_named_and_ends_neither_explain_nor_check() {
+    let cluster = Cluster::new();
+    cluster.write("pvc.json", &json!({"metadata": {"name": "disk", "namespace": "vms"}}).to_string());
+    let user = json!({"nodeName": 7, "volumes": [{"persistentVolumeClaim": {"claimName": "disk"}}]});
+    cluster.list(
+        "pods",
+        json!([{"kind": "Pod", "metadata": {"name": "odd", "namespace": "vms"}, "spec": user}]),
+    );
+    cluster.set_ctl(r#"echo '{"leader_id": 1, "findings": [{"message": 7}]}'"#);
+    let (status, text) = cluster.run("explain pvc disk -n vms");
+    assert!(status == 0 && text.contains("Used by    pod odd") && !text.contains("Healthy"), "{text}");
+    assert!(
+        text.contains("warning: ignoring a field of Pod vms/odd: .spec.nodeName: invalid type"),
+        "{text}"
+    );
+    assert!(text.contains("the output of `ctl status`: .findings[0].message: invalid type"), "{text}");
+
+    cluster.list("persistentvolumes", json!([{"metadata": {"name": "odd"}, "spec": {"csi": 7}}]));
+    cluster.probes([ended(ON_HOST), ended(IN_POD)]);
+    let (_, text) = cluster.run("check");
+    assert!(text.contains("ok       modules") && text.contains("odd: .spec.csi: invalid type"), "{text}");
+}
+
+#[test]
+fn a_bundle_has_all_fields_of_the_drivers_objects_and_no_others() {
+    let cluster = Cluster::new();
+    let volume = |name: &str, driver: &str| json!({"metadata": {"name": name}, "spec": {"csi": {"driver": driver, "fsType": "xfs"}}});
+    cluster
+        .list("persistentvolumes", json!([volume("ours", "rds.csi.srvlab.io"), volume("foreign", "other")]));
+    cluster.list("pods", json!([{"metadata": {"name": "controller-0", "uid": "u"}}]));
+    cluster.list("events", json!([{"message": "event of \"ours\""}, {"message": "event of \"foreign\""}]));
+    cluster.set_ctl(r#"echo '{"later": null}'"#);
+    assert_eq!(cluster.run("bundle report.tar.gz").0, 0);
+    let output =
+        Command::new("tar").args(["-xzOf", "report.tar.gz"]).current_dir(cluster.0.path()).output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(
+        ["xfs", "event of", "later"].iter().all(|word| text.contains(word)) && !text.contains("foreign"),
+        "{text}"
+    );
+}
+
 /// The choices without their descriptions, and the directive.
 fn complete(line: &str) -> String {
     let directory = tempfile::tempdir().unwrap();
@@ -428,6 +471,18 @@ fn an_undeletion_changes_nothing_while_something_is_in_its_way() {
         assert!(status == code && output.contains(expected), "{output}");
         assert!(cluster.read("created").is_empty() && !cluster.read("calls").contains("undelete-volume"));
     }
+}
+
+#[test]
+fn an_entry_with_a_field_of_the_wrong_type_is_not_undeleted() {
+    let cluster = with_trash();
+    cluster.write("trash", &json!({"entries": [{"id": "pvc-1", "mount_options": "noatime"}]}).to_string());
+    let (status, output) = cluster.run("undelete pvc-1");
+    assert!(
+        status == 1 && output.contains("`ctl trash`: .entries[0].mount_options: invalid type"),
+        "{output}"
+    );
+    assert!(!cluster.read("calls").contains("undelete-volume"));
 }
 
 #[test]

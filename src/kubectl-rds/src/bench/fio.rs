@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use serde_json::{Deserializer, Value, json};
 
 use crate::check::Format;
-use crate::json::Fields;
+use crate::json::partial;
 
 /// etcd's advice for the 99th percentile of `fdatasync`, in ms.
 const ETCD_LIMIT_MS: f64 = 10.0;
@@ -26,6 +26,19 @@ const JOBS: [(&str, &str, &str); 9] = [
         "sync",
     ),
 ];
+
+partial! {
+    "snake_case";
+
+    struct Document { jobs: Vec<Job> }
+    struct Job { read: Part, write: Part, sync: Part }
+    struct Part { iops: Option<f64>, bw: Option<f64>, lat_ns: Latency, clat_ns: Latency }
+    struct Latency { mean: Option<f64>, percentile: Percentiles }
+    struct Percentiles {
+        #[serde(rename = "99.000000")]
+        p99: Option<f64>,
+    }
+}
 
 /// Prints one JSON document for each job. Errors go to the container's termination message.
 pub(super) fn script(file_bytes: u64, seconds: u64) -> String {
@@ -51,20 +64,21 @@ pub(super) struct Row {
 pub(super) fn parse(log: &str) -> Result<Vec<Row>> {
     // fio prints notes between its documents, whose own lines are braces or indented.
     let json = String::from_iter(log.lines().filter(|line| line.starts_with([' ', '{', '}'])));
-    let mut documents = Deserializer::from_str(&json).into_iter::<Value>();
+    let mut documents = Deserializer::from_str(&json).into_iter::<Document>();
     let mut row = |job, part: &str| {
         let document = documents.next()?.ok()?;
-        let result = document.list("/jobs").first()?;
+        let result = document.jobs.first()?;
         let (rates, latency) = match part {
-            "sync" => (&result["write"], &result[part]["lat_ns"]),
-            _ => (&result[part], &result[part]["clat_ns"]),
+            "sync" => (&result.write, &result.sync.lat_ns),
+            "read" => (&result.read, &result.read.clat_ns),
+            _ => (&result.write, &result.write.clat_ns),
         };
         Some(Row {
             job,
-            iops: rates["iops"].as_f64()?,
-            mib_per_second: rates["bw"].as_f64()? / 1024.0,
-            mean_ms: latency["mean"].as_f64()? / 1e6,
-            p99_ms: latency["percentile"]["99.000000"].as_f64()? / 1e6,
+            iops: rates.iops?,
+            mib_per_second: rates.bw? / 1024.0,
+            mean_ms: latency.mean? / 1e6,
+            p99_ms: latency.percentile.p99? / 1e6,
         })
     };
     let missing = |job| format!("fio printed no result for `{job}`; --image needs fio 3.5 or newer");

@@ -5,13 +5,13 @@ mod fio;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, value_parser};
 use serde_json::{Value, json};
 
 use crate::check::Format;
-use crate::json::Fields;
 use crate::kubectl::Kubectl;
+use crate::objects::{Event, Object, Pod, StorageClass};
 use crate::scratch::{ACCOUNT, STUCK, Scratch};
 
 /// Of the pod and the claim.
@@ -59,18 +59,19 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<String> {
     );
     let pod = wait(kubectl, &namespace, options.timeout)?;
     let rows = fio::parse(&kubectl.run(&["logs", &namespace, NAME])?)?;
-    Ok(fio::render(&options.class, pod.text("/spec/nodeName"), &rows, options.output))
+    Ok(fio::render(&options.class, &pod.spec.node_name, &rows, options.output))
 }
 
 fn check(kubectl: &Kubectl, Options { class, node, .. }: &Options) -> Result<()> {
-    let found = kubectl.get(&["storageclass", class])?;
-    ensure!(!found.is_null(), "there is no StorageClass {class}; `kubectl get storageclasses` lists them");
+    let found: StorageClass = kubectl.get(&["storageclass", class])?.with_context(|| {
+        format!("there is no StorageClass {class}; `kubectl get storageclasses` lists them")
+    })?;
     ensure!(
-        found["reclaimPolicy"] != "Retain",
+        found.reclaim_policy.as_deref() != Some("Retain"),
         "the StorageClass {class} has reclaimPolicy Retain, so the volume would stay; measure a copy of the class with Delete"
     );
     if let Some(node) = node {
-        ensure!(!kubectl.get(&["node", node])?.is_null(), "--node: there is no node {node}");
+        ensure!(kubectl.get::<Object>(&["node", node])?.is_some(), "--node: there is no node {node}");
     }
     Ok(())
 }
@@ -106,26 +107,25 @@ fn objects(options: &Options) -> [Value; 2] {
 }
 
 /// Returns the pod once it has succeeded. Shows the warnings about it and its claim meanwhile: they go with the namespace.
-fn wait(kubectl: &Kubectl, namespace: &str, limit_seconds: u64) -> Result<Value> {
+fn wait(kubectl: &Kubectl, namespace: &str, limit_seconds: u64) -> Result<Pod> {
     let (begun, mut shown) = (Instant::now(), Vec::new());
     loop {
-        let pod = kubectl.get(&["pod", namespace, NAME])?;
-        let state = &pod["status"]["containerStatuses"][0]["state"];
-        match pod.text("/status/phase") {
+        let pod: Pod = kubectl.get(&["pod", namespace, NAME])?.context("the pod was deleted")?;
+        let state = pod.container_state();
+        match pod.status.phase.as_str() {
             "Succeeded" => return Ok(pod),
             "Running" => {}
             "Failed" => bail!(
                 "the pod has failed; if it could not get fio, name an image that has it with --image\n{}{}",
-                state.text("/terminated/message"),
-                pod.text("/status/message")
+                state.terminated.unwrap_or_default().message,
+                pod.status.message
             ),
-            _ if pod.is_null() => bail!("the pod was deleted"),
-            _ if STUCK.contains(&state.text("/waiting/reason")) => {
-                bail!("--image: {}", state.text("/waiting/message"))
+            _ if STUCK.contains(&state.waiting.reason.as_str()) => {
+                bail!("--image: {}", state.waiting.message)
             }
             _ => {
-                for event in kubectl.list(&["events", namespace], |event| event["type"] == "Warning")? {
-                    let message = text::printable(event.text("/message"));
+                for event in kubectl.list(&["events", namespace], Event::is_warning)? {
+                    let message = text::printable(&event.message);
                     if !shown.contains(&message) {
                         eprintln!("waiting: {message}");
                         shown.push(message);

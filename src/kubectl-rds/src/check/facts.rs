@@ -1,21 +1,68 @@
 //! Collects the facts, and derives from them which node has which role.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use anyhow::{Context, Result};
-use serde_json::Value;
+use proto::operator::v1::{ListOrphansReply, Pair};
+use proto::status::Report;
+use serde::de::DeserializeOwned;
 
 use super::Options;
 use super::helm::Given;
+use super::manifests::Manifests;
 use super::pods::{self, Pods};
 use super::probe::{Answer, Probe, appliances_per_probe};
 use super::settings::{Appliance, Settings, is_selected};
-use crate::json::Fields;
+use crate::json::partial;
 use crate::kubectl::{Kubectl, OF_DRIVER};
+use crate::objects::{
+    Node, Object, PersistentVolume, StorageClass, Taint, Toleration, Vmi, VolumeAttachment,
+};
 use crate::{DEFAULT_APPLIANCE, DRIVER, pair};
 
 /// A fact, or why it is unknown.
-pub(super) type Known<T> = Result<T, String>;
+pub(super) type Known<T> = Result<T, Gap>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Gap {
+    ProbeTimeout {
+        seconds: u64,
+    },
+    /// Mostly the words of kubectl or of a kubelet.
+    Other(String),
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ProbeTimeout { seconds } => write!(f, "the probe did not finish within {seconds} s"),
+            Self::Other(why) => f.write_str(why),
+        }
+    }
+}
+
+impl From<String> for Gap {
+    fn from(why: String) -> Self {
+        Self::Other(why)
+    }
+}
+
+impl From<&str> for Gap {
+    fn from(why: &str) -> Self {
+        Self::Other(why.to_owned())
+    }
+}
+
+partial! {
+    "camelCase";
+
+    struct Version { git_version: String }
+}
+
+/// Values of the chart's label for components.
+pub(super) const CONTROLLER: &str = "controller";
+pub(super) const NODE_PLUGIN: &str = "node";
 
 pub(super) const KUBEVIRT_CRD: &str = "kubevirts.kubevirt.io";
 const VMI_CRD: &str = "virtualmachineinstances.kubevirt.io";
@@ -25,15 +72,15 @@ pub(super) struct Facts {
     pub(super) settings: Settings,
     pub(super) namespace: String,
     pub(super) version: Known<String>,
-    pub(super) nodes: Vec<Value>,
+    pub(super) nodes: Vec<Node>,
     /// The names of the CustomResourceDefinitions.
     pub(super) crds: Known<Vec<String>>,
     pub(super) kubevirt_namespaces: Known<Vec<String>>,
-    pub(super) persistent_volumes: Known<Vec<Value>>,
+    pub(super) persistent_volumes: Known<Vec<PersistentVolume>>,
     /// That of `raftData.storageClassName`; empty if there is no such class.
     pub(super) ledger_provisioner: Known<String>,
     /// The VirtualMachineInstances. They are listed only if there is a pair.
-    pub(super) vmis: Known<Vec<Value>>,
+    pub(super) vmis: Known<Vec<Vmi>>,
     /// The level of Pod Security that refuses the node plugin.
     pub(super) refusal: Known<Option<String>>,
     pub(super) has_namespace: bool,
@@ -47,58 +94,81 @@ pub(super) struct Facts {
 #[derive(Debug)]
 pub(super) struct Installation {
     /// The StatefulSet, the DaemonSet, and their pods.
-    pub(super) objects: Vec<Value>,
+    pub(super) objects: Manifests,
     /// From `ctl status`.
-    pub(super) status: Known<Value>,
+    pub(super) status: Known<Report>,
     /// The names in its settings. The given values may add others.
     pub(super) appliances: Vec<String>,
     /// From `ctl orphans`; `None` if the leader reaches no appliance.
-    pub(super) orphans: Option<Value>,
+    pub(super) orphans: Option<ListOrphansReply>,
     /// The names of the PersistentVolumes that are attached.
     pub(super) attached: Known<BTreeSet<String>>,
 }
 
 fn known<T>(result: Result<T>) -> Known<T> {
-    result.map_err(|error| format!("{error:#}"))
+    result.map_err(|error| format!("{error:#}").into())
+}
+
+/// The objects of a CustomResourceDefinition; none if it is not installed.
+fn all_of<T: DeserializeOwned + Default>(
+    kubectl: &Kubectl,
+    crds: &Known<Vec<String>>,
+    crd: &str,
+) -> Known<Vec<T>> {
+    if crds.clone()?.iter().any(|name| name == crd) {
+        known(kubectl.list(&[crd, "--all-namespaces"], |_| true))
+    } else {
+        Ok(Vec::new())
+    }
+}
+
+pub(super) fn of_component<'a, Spec, Status>(
+    objects: &'a [Object<Spec, Status>],
+    component: &'a str,
+) -> impl Iterator<Item = &'a Object<Spec, Status>> {
+    objects.iter().filter(move |one| one.label("app.kubernetes.io/component") == Some(component))
 }
 
 impl Installation {
-    pub(super) fn all<'a>(&'a self, kind: &'a str, component: &'a str) -> impl Iterator<Item = &'a Value> {
-        let is_it = move |one: &&Value| {
-            one["kind"] == kind && one["metadata"]["labels"]["app.kubernetes.io/component"] == component
-        };
-        self.objects.iter().filter(is_it)
-    }
-
     pub(super) fn leader_reaches(&self, appliance: &str) -> bool {
         self.appliances.iter().any(|name| name == appliance)
-            && self.orphans.as_ref().is_some_and(|reply| reply["problems"][appliance].is_null())
+            && self.orphans.as_ref().is_some_and(|reply| !reply.problems.contains_key(appliance))
     }
 
     /// From `ctl status`.
-    pub(super) fn pair(&self, appliance: &str) -> Option<&Value> {
-        pair::find(self.status.as_ref().ok()?.list("/appliances"), appliance)
+    pub(super) fn pair(&self, appliance: &str) -> Option<&Pair> {
+        pair::find(&self.status.as_ref().ok()?.appliances, appliance)
     }
 
     /// With its settings.
     fn find(kubectl: &Kubectl, namespace: &str) -> Result<Option<(Self, Settings)>> {
-        let objects =
-            kubectl.list(&["statefulsets,daemonsets,pods", "--namespace", namespace, OF_DRIVER], |_| true)?;
-        let Some(controllers) = objects.iter().find(|one| one["kind"] == "StatefulSet") else {
-            return Ok(None);
-        };
-        let config_map = kubectl.get(&["configmap", controllers.name(), "--namespace", namespace])?;
-        let settings = Settings::read(&[&objects[..], &[config_map]].concat())?;
+        let mut objects = Manifests::read(kubectl.list_json(&[
+            "statefulsets,daemonsets,pods",
+            "--namespace",
+            namespace,
+            OF_DRIVER,
+        ])?);
+        let Some(controllers) = objects.stateful_sets.first() else { return Ok(None) };
+        objects.config_maps.extend(kubectl.get(&[
+            "configmap",
+            controllers.name(),
+            "--namespace",
+            namespace,
+        ])?);
+        let settings = Settings::read(&objects)?;
         let controller = known(kubectl.controller());
-        let ctl = |command| known(controller.as_ref().map_err(Clone::clone)?.ctl(&[command]));
-        let status = ctl("status");
-        let has_leader = status.as_ref().is_ok_and(|status| !status["leader_id"].is_null());
-        let is_attached =
-            |one: &Value| one["spec"]["attacher"] == DRIVER && one["status"]["attached"] == true;
-        let attached = known(kubectl.list(&["volumeattachments"], is_attached)).map(|all| {
-            all.iter().map(|one| one.text("/spec/source/persistentVolumeName").to_owned()).collect()
-        });
-        let orphans = if has_leader { ctl("orphans").ok() } else { None };
+        let status: Known<Report> = controller
+            .as_ref()
+            .map_err(Clone::clone)
+            .and_then(|controller| known(controller.ctl(&["status"])));
+        let has_leader = status.as_ref().is_ok_and(|status| status.reply.leader_id.is_some());
+        let is_attached = |one: &VolumeAttachment| one.spec.attacher == DRIVER && one.status.attached;
+        let attached = known(kubectl.list(&["volumeattachments"], is_attached))
+            .map(|all| all.into_iter().map(|one| one.spec.source.persistent_volume_name).collect());
+        let orphans = match &controller {
+            Ok(controller) if has_leader => controller.ctl(&["orphans"]).ok(),
+            Ok(_) | Err(_) => None,
+        };
         let appliances = settings.appliances.iter().map(|one| one.name.clone()).collect();
         Ok(Some((Self { objects, status, appliances, orphans, attached }, settings)))
     }
@@ -107,45 +177,38 @@ impl Installation {
 impl Facts {
     /// Changes nothing.
     pub(super) fn of_cluster(kubectl: &Kubectl, given: Option<&Given<'_>>) -> Result<Self> {
-        let nodes = kubectl.list(&["nodes"], |_| true).context("cannot list the nodes")?;
+        let nodes: Vec<Node> = kubectl.list(&["nodes"], |_| true).context("cannot list the nodes")?;
         let namespace = kubectl.driver_namespace()?;
         let (installation, installed) =
             Installation::find(kubectl, &namespace).context("cannot read the installation")?.unzip();
         let version = kubectl
             .run(&["get", "--raw=/version"])
-            .and_then(|text| Ok(serde_json::from_str::<Value>(&text)?));
+            .and_then(|text| Ok(serde_json::from_str::<Version>(&text)?));
         let crds = known(kubectl.run(&["get", "customresourcedefinitions", "--output=name"])).map(|text| {
             Vec::from_iter(text.lines().filter_map(|line| Some(line.split_once('/')?.1.to_owned())))
         });
-        let all_of = |crd: &str| -> Known<Vec<Value>> {
-            if crds.clone()?.iter().any(|name| name == crd) {
-                known(kubectl.list(&[crd, "--all-namespaces"], |_| true))
-            } else {
-                Ok(Vec::new())
-            }
-        };
         let settings = match given {
             Some(given) => given.apply_to(installed.as_ref())?,
-            None => installed.map_or_else(|| Settings::read(&[]), Ok)?,
+            None => installed.map_or_else(|| Settings::read(&Manifests::default()), Ok)?,
         };
-        let kubevirts = all_of(KUBEVIRT_CRD);
-        let vmis = if settings.has_pair() { all_of(VMI_CRD) } else { Ok(Vec::new()) };
+        let kubevirts = all_of::<Object>(kubectl, &crds, KUBEVIRT_CRD);
+        let vmis = if settings.has_pair() { all_of(kubectl, &crds, VMI_CRD) } else { Ok(Vec::new()) };
         let ledger_class = match settings.ledger_class.as_str() {
-            "" => Ok(Value::Null),
-            name => known(kubectl.get(&["storageclass", "--", name])),
+            "" => Ok(None),
+            name => known(kubectl.get::<StorageClass>(&["storageclass", "--", name])),
         };
         Ok(Self {
             settings,
-            ledger_provisioner: ledger_class.map(|class| class.text("/provisioner").to_owned()),
+            ledger_provisioner: ledger_class.map(|class| class.unwrap_or_default().provisioner),
             vmis,
-            version: known(version).map(|version| version.text("/gitVersion").to_owned()),
+            version: known(version).map(|version| version.git_version),
             nodes,
             crds,
             kubevirt_namespaces: kubevirts
                 .map(|all| all.iter().map(|one| one.namespace().to_owned()).collect()),
             persistent_volumes: known(kubectl.list(&["persistentvolumes"], |_| true)),
-            refusal: Err("it was not tried".to_owned()),
-            has_namespace: !kubectl.get(&["namespace", &namespace])?.is_null(),
+            refusal: Err("it was not tried".into()),
+            has_namespace: kubectl.get::<Object>(&["namespace", &namespace])?.is_some(),
             namespace,
             installation,
             on_hosts: BTreeMap::new(),
@@ -170,14 +233,14 @@ impl Facts {
             }
         };
         let ledgers = self.ledgers();
-        let has_role = |node: &&Value| {
+        let has_role = |node: &&Node| {
             self.has_plugin(node) || self.may_have_controller(node) || ledgers.contains_key(node.name())
         };
         let nodes = Vec::from_iter(self.nodes.iter().filter(has_role).filter(|node| node.is_ready()));
         let (mut on_hosts, mut in_pods) = (BTreeMap::<String, Known<Answer>>::new(), BTreeMap::new());
         let rounds = self.settings.appliances.chunks(appliances_per_probe(&self.settings));
         for (round, appliances) in rounds.enumerate() {
-            let on_host = |node: &&Value| {
+            let on_host = |node: &&Node| {
                 let ledger = ledgers.get(node.name()).map(String::as_str);
                 let has_failed = on_hosts.get(node.name()).is_some_and(Result::is_err);
                 (!has_failed).then(|| Probe::on_host(node, &self.settings, appliances, ledger))
@@ -185,7 +248,7 @@ impl Facts {
             let probes = Vec::from_iter(nodes.iter().filter_map(on_host));
             run(probes, &mut on_hosts);
             // Only now is it known which directory exists on the ledger's disk.
-            let in_pod = |node: &&Value| {
+            let in_pod = |node: &&Node| {
                 let disk = on_hosts.get(node.name())?.as_ref().ok()?.first("ledger");
                 Some(Probe::in_pod(node, appliances, disk.filter(|_| round == 0)))
             };
@@ -224,33 +287,34 @@ impl Facts {
     }
 
     /// By its name, or by the label that volumes refer to.
-    pub(super) fn node(&self, name: &str) -> Option<&Value> {
-        let by_label =
-            || self.nodes.iter().find(|node| node["metadata"]["labels"]["kubernetes.io/hostname"] == name);
+    pub(super) fn node(&self, name: &str) -> Option<&Node> {
+        let by_label = || self.nodes.iter().find(|node| node.label("kubernetes.io/hostname") == Some(name));
         self.nodes.iter().find(|node| node.name() == name).or_else(by_label)
     }
 
-    pub(super) fn has_plugin(&self, node: &Value) -> bool {
-        let has_label = |key: &String| !node["metadata"]["labels"][key].is_null();
+    pub(super) fn has_plugin(&self, node: &Node) -> bool {
+        let has_label = |key: &String| node.label(key).is_some();
         is_selected(node, &self.settings.node_selector) && self.settings.topology_keys.iter().all(has_label)
     }
 
-    fn has_controller(&self, node: &Value) -> bool {
-        let mut pods =
-            self.installation.iter().flat_map(|installation| installation.all("Pod", "controller"));
-        pods.any(|pod| pod["spec"]["nodeName"] == node.name())
+    fn has_controller(&self, node: &Node) -> bool {
+        let mut pods = self
+            .installation
+            .iter()
+            .flat_map(|installation| of_component(&installation.objects.pods, CONTROLLER));
+        pods.any(|pod| pod.spec.node_name == node.name())
     }
 
-    pub(super) fn may_have_controller(&self, node: &Value) -> bool {
+    pub(super) fn may_have_controller(&self, node: &Node) -> bool {
         let Settings { controller_selector, controller_tolerations, ledger_nodes, .. } = &self.settings;
-        let is_tolerated = |taint: &Value| {
-            taint["effect"] == "PreferNoSchedule"
+        let is_tolerated = |taint: &Taint| {
+            taint.effect == "PreferNoSchedule"
                 || controller_tolerations.iter().any(|one| tolerates(one, taint))
         };
         let is_listed = ledger_nodes.is_empty()
             || ledger_nodes.iter().any(|name| self.node(name).is_some_and(|one| one.name() == node.name()));
         let is_schedulable =
-            is_selected(node, controller_selector) && node.list("/spec/taints").iter().all(is_tolerated);
+            is_selected(node, controller_selector) && node.spec.taints.iter().all(is_tolerated);
         is_listed && (is_schedulable || self.has_controller(node))
     }
 
@@ -258,12 +322,12 @@ impl Facts {
     pub(super) fn ledgers(&self) -> BTreeMap<String, String> {
         let Settings { ledger_nodes, ledger_directory, ledger_host_path, ledger_class, .. } = &self.settings;
         let place =
-            |node: &str, path: &str| (self.node(node).map_or(node, Fields::name).to_owned(), path.to_owned());
+            |node: &str, path: &str| (self.node(node).map_or(node, Node::name).to_owned(), path.to_owned());
         if !ledger_nodes.is_empty() {
             return ledger_nodes.iter().map(|node| place(node, ledger_directory)).collect();
         }
         if !ledger_host_path.is_empty() {
-            let has_ledger = |node: &&Value| {
+            let has_ledger = |node: &&Node| {
                 if self.installation.is_some() {
                     self.has_controller(node)
                 } else {
@@ -278,27 +342,20 @@ impl Facts {
                 .collect();
         }
         let all = self.persistent_volumes.as_deref().unwrap_or_default();
-        let volumes = || all.iter().filter(|one| one["spec"]["csi"]["driver"] != DRIVER);
-        let is_claimed = |volume: &&Value| {
-            volume.text("/spec/claimRef/namespace") == self.namespace
-                && volume.text("/spec/claimRef/name").starts_with("raft-")
-                && volume["status"]["phase"] != "Released"
+        let volumes = || all.iter().filter(|one| !one.is_of_driver());
+        let is_claimed = |volume: &&PersistentVolume| {
+            let (namespace, name) = volume.claim();
+            namespace == self.namespace && name.starts_with("raft-") && volume.status.phase != "Released"
         };
-        let is_free = |volume: &&Value| {
+        let is_free = |volume: &&PersistentVolume| {
             !ledger_class.is_empty()
-                && volume.text("/spec/storageClassName") == ledger_class
-                && volume["spec"]["claimRef"].is_null()
+                && volume.spec.storage_class_name == *ledger_class
+                && volume.spec.claim_ref.is_none()
         };
         let has_all = volumes().filter(is_claimed).count() as u64 >= self.settings.replicas;
-        let of_volume = |volume: &Value| {
-            let term = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0];
-            let node = ["matchExpressions", "matchFields"]
-                .iter()
-                .find_map(|list| term[list][0]["values"][0].as_str())?;
-            Some(place(
-                node,
-                ["local", "hostPath"].iter().find_map(|kind| volume["spec"][kind]["path"].as_str())?,
-            ))
+        let of_volume = |volume: &PersistentVolume| {
+            let directory = volume.spec.local.as_ref().or(volume.spec.host_path.as_ref())?;
+            Some(place(volume.node()?, &directory.path))
         };
         volumes().filter(|one| is_claimed(one) || !has_all && is_free(one)).filter_map(of_volume).collect()
     }
@@ -312,9 +369,9 @@ fn add_answer(all: &mut BTreeMap<String, Known<Answer>>, node: String, answer: K
     all.entry(node).or_insert(answer);
 }
 
-fn tolerates(toleration: &Value, taint: &Value) -> bool {
-    let covers = |field| toleration.text(field).is_empty() || toleration.text(field) == taint.text(field);
-    covers("/key")
-        && covers("/effect")
-        && (toleration["operator"] == "Exists" || toleration.text("/value") == taint.text("/value"))
+fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
+    let covers = |tolerated: &str, found: &str| tolerated.is_empty() || tolerated == found;
+    covers(&toleration.key, &taint.key)
+        && covers(&toleration.effect, &taint.effect)
+        && (toleration.operator == "Exists" || toleration.value == taint.value)
 }

@@ -9,8 +9,9 @@ use anyhow::{Context, Result, anyhow};
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, TempDir};
 
+use super::manifests::{LedgerValues, Manifests, Values};
 use super::settings::{self, Appliance, NOT_GIVEN, Settings};
-use crate::{DEFAULT_APPLIANCE, kubectl};
+use crate::{DEFAULT_APPLIANCE, json, kubectl};
 
 const CHART: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/chart.rs"));
 /// A further template, which shows the values as Helm has merged them.
@@ -44,7 +45,7 @@ pub(super) struct Given<'a> {
     pub(super) files: Vec<(&'a PathBuf, NamedTempFile)>,
     assignments: &'a [String],
     /// With the defaults of `values.yaml`.
-    values: Value,
+    values: Values,
 }
 
 impl<'a> Given<'a> {
@@ -54,11 +55,12 @@ impl<'a> Given<'a> {
             Ok((file, copy.with_context(|| format!("cannot read the values in {}", file.display()))?))
         };
         let files = files.iter().map(copy).collect::<Result<_>>()?;
-        let mut given = Self { helm, chart: tempfile::tempdir()?, files, assignments, values: Value::Null };
+        let mut given =
+            Self { helm, chart: tempfile::tempdir()?, files, assignments, values: Values::default() };
         // The chart's own templates refuse incomplete values, so they are left out until it is known what is missing.
         given.unpack(CHART.iter().filter(|(name, _)| !name.starts_with("templates/")))?;
         given.unpack([&("templates/values.yaml", VALUES_TEMPLATE.as_bytes())])?;
-        given.values = settings::values_in(&given.render(&json!({}))?).clone();
+        given.values = given.render(&json!({}))?.values.unwrap_or_default();
         given.unpack(CHART)?;
         Ok(given)
     }
@@ -66,7 +68,7 @@ impl<'a> Given<'a> {
     /// The settings after an installation or an upgrade with these values.
     pub(super) fn apply_to(&self, installed: Option<&Settings>) -> Result<Settings> {
         let mut base = installed.map_or_else(|| json!({}), values_of);
-        complete(&mut base, &self.values);
+        complete(&mut base, &self.values)?;
         Settings::read(&self.render(&base)?)
     }
 
@@ -81,7 +83,7 @@ impl<'a> Given<'a> {
     }
 
     /// The given values take precedence over `base`. Helm does not contact the cluster.
-    fn render(&self, base: &Value) -> Result<Vec<Value>> {
+    fn render(&self, base: &Value) -> Result<Manifests> {
         let (base, (major, minor)) = (private_file(&base.to_string())?, settings::oldest_kubernetes()?);
         let mut helm = Command::new(self.helm);
         helm.args(["template", "rds-csi"])
@@ -92,7 +94,9 @@ impl<'a> Given<'a> {
         }
         helm.args(self.assignments.iter().map(|assignment| format!("--set={assignment}"))).args(FLAGS);
         let output = kubectl::output(&mut helm).map_err(|error| self.explain(error))?;
-        serde_saphyr::from_multiple(&output).context("cannot read the output of `helm template`")
+        serde_saphyr::from_multiple(&output)
+            .map(Manifests::read)
+            .context("cannot read the output of `helm template`")
     }
 
     fn explain(&self, error: anyhow::Error) -> anyhow::Error {
@@ -177,12 +181,14 @@ fn section_of<'a>(values: &'a mut Value, appliance: &str) -> &'a mut Value {
 }
 
 /// Adds stand-ins for the values that the chart requires, and removes those that `given` sets under another name.
-fn complete(base: &mut Value, given: &Value) {
-    let is_set = |value: &Value| !value.is_null() && *value != "" && *value != json!([]);
-    let has_address = |section: &str| ADDRESSES.iter().any(|name| is_set(&given[section][name]));
-    let entries = [given, &*base].into_iter().filter_map(|values| values["appliances"].as_object()).flatten();
-    let mut names = Vec::from_iter(entries.filter(|(_, one)| one.is_object()).map(|(name, _)| name.clone()));
-    let has_default = names.is_empty() || has_address("appliance") || has_address("rds");
+fn complete(base: &mut Value, given: &Values) -> Result<()> {
+    let installed: Values = json::parse("the installed values", base.clone())?;
+    let has_alias = |name: &str| given.rds.get(name).is_some_and(|value| *value != "" && *value != json!([]));
+    let mut names = Vec::from_iter(given.appliances.keys().chain(installed.appliances.keys()).cloned());
+    let has_default = names.is_empty()
+        || !given.appliance.management_ip.is_empty()
+        || !given.appliance.storage_ip.is_empty()
+        || ADDRESSES.into_iter().any(has_alias);
     names.push(DEFAULT_APPLIANCE.to_owned());
     for (index, name) in names.iter().enumerate() {
         let is_default = name == DEFAULT_APPLIANCE;
@@ -193,21 +199,23 @@ fn complete(base: &mut Value, given: &Value) {
         if !is_default || has_default {
             section["address"] = json!(format!("{index}.{NOT_GIVEN}"));
         }
-        let own = if is_default { &given["appliance"] } else { &given["appliances"][name] };
+        let own = if is_default { Some(&given.appliance) } else { given.appliances.get(name) };
         let is_replaced = |value: &str| {
-            is_default && is_set(&given["rds"][value])
-                || is_set(&own["address"]) && ADDRESSES.contains(&value)
+            is_default && has_alias(value)
+                || own.is_some_and(|own| !own.address.is_empty()) && ADDRESSES.contains(&value)
         };
         if let Some(table) = section.as_object_mut() {
             table.retain(|value, _| !is_replaced(value));
         }
     }
-    let has_ledgers = |values: &Value| {
-        ["nodes", "storageClassName", "hostPath"].iter().any(|name| is_set(&values["raftData"][name]))
-    };
-    if has_ledgers(given) {
+    if has_ledgers(&given.raft_data) {
         base["raftData"] = json!({});
-    } else if !has_ledgers(base) {
+    } else if !has_ledgers(&installed.raft_data) {
         base["raftData"] = json!({"storageClassName": NOT_GIVEN});
     }
+    Ok(())
+}
+
+fn has_ledgers(values: &LedgerValues) -> bool {
+    !values.nodes.is_empty() || !values.storage_class_name.is_empty() || !values.host_path.is_empty()
 }

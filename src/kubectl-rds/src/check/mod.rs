@@ -4,6 +4,7 @@
 mod facts;
 mod helm;
 mod judge;
+mod manifests;
 mod pods;
 mod probe;
 mod report;

@@ -7,9 +7,10 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::Options;
+use super::facts::{Gap, Known};
 use super::probe::{Answer, Place, Probe, SCRIPT};
-use crate::json::Fields;
 use crate::kubectl::Kubectl;
+use crate::objects::Pod;
 use crate::scratch::{ACCOUNT, LABEL, STUCK, Scratch};
 
 const PODS_AT_ONCE: usize = 32;
@@ -35,20 +36,20 @@ impl<'a> Pods<'a> {
     }
 
     /// The answers, in the order of the probes.
-    pub(super) fn run(&mut self, probes: &[Probe]) -> Vec<Result<Answer, String>> {
+    pub(super) fn run(&mut self, probes: &[Probe]) -> Vec<Known<Answer>> {
         let of_group = |group: &[Probe]| {
             self.run_group(group).unwrap_or_else(|error| {
                 let error = format!(
                     "cannot run the probe: {}",
                     format!("{error:#}").lines().next().unwrap_or_default()
                 );
-                vec![Err(error); group.len()]
+                vec![Err(error.into()); group.len()]
             })
         };
         probes.chunks(PODS_AT_ONCE).flat_map(of_group).collect()
     }
 
-    fn run_group(&mut self, probes: &[Probe]) -> Result<Vec<Result<Answer, String>>> {
+    fn run_group(&mut self, probes: &[Probe]) -> Result<Vec<Known<Answer>>> {
         let names = Vec::from_iter((self.created..).take(probes.len()).map(|index| format!("probe-{index}")));
         self.created += probes.len();
         let pods = Vec::from_iter(names.iter().zip(probes).map(|(name, probe)| self.pod(name, probe)));
@@ -59,15 +60,15 @@ impl<'a> Pods<'a> {
         answers
     }
 
-    fn wait(&self, namespace: &str, names: &[String]) -> Result<Vec<Result<Answer, String>>> {
+    fn wait(&self, namespace: &str, names: &[String]) -> Result<Vec<Known<Answer>>> {
         let begun = Instant::now();
         loop {
-            let pods = self.kubectl.list(&["pods", namespace], |_| true)?;
-            let pod = |name: &String| pods.iter().find(|pod| pod.name() == name).unwrap_or(&Value::Null);
-            let answers = Vec::from_iter(names.iter().map(|name| answer(pod(name))));
+            let pods: Vec<Pod> = self.kubectl.list(&["pods", namespace], |_| true)?;
+            let pod = |name: &String| pods.iter().find(|pod| pod.name() == name);
+            let answers = Vec::from_iter(names.iter().map(|name| answer(pod(name)?)));
             let seconds = self.options.timeout;
             if answers.iter().all(Option::is_some) || begun.elapsed().as_secs() >= seconds {
-                let late = || Err(format!("the probe did not finish within {seconds} s"));
+                let late = || Err(Gap::ProbeTimeout { seconds });
                 return Ok(answers.into_iter().map(|answer| answer.unwrap_or_else(late)).collect());
             }
             sleep(POLL_INTERVAL);
@@ -129,17 +130,16 @@ impl<'a> Pods<'a> {
 }
 
 /// `None` while the pod may still answer.
-fn answer(pod: &Value) -> Option<Result<Answer, String>> {
-    let state = &pod["status"]["containerStatuses"][0]["state"];
-    let why = |status: &Value| {
-        format!("the probe did not run: {}: {}", status.text("/reason"), status.text("/message"))
-    };
-    if state["terminated"].is_object() {
-        Some(Answer::parse(state.text("/terminated/message")))
-    } else if STUCK.contains(&state.text("/waiting/reason")) {
-        Some(Err(why(&state["waiting"])))
+fn answer(pod: &Pod) -> Option<Known<Answer>> {
+    let state = pod.container_state();
+    let failure =
+        |reason: &str, message: &str| Err(format!("the probe did not run: {reason}: {message}").into());
+    if let Some(end) = &state.terminated {
+        Some(Answer::parse(&end.message))
+    } else if STUCK.contains(&state.waiting.reason.as_str()) {
+        Some(failure(&state.waiting.reason, &state.waiting.message))
     } else {
-        (pod["status"]["phase"] == "Failed").then(|| Err(why(&pod["status"])))
+        (pod.status.phase == "Failed").then(|| failure(&pod.status.reason, &pod.status.message))
     }
 }
 

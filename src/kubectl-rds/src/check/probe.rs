@@ -1,11 +1,10 @@
 //! What `probe.sh` is asked, and what it answers.
 
-use serde_json::Value;
-
+use super::facts::Known;
 use super::runtime::Runtime;
 use super::settings::{Appliance, Settings};
 use crate::DEFAULT_APPLIANCE;
-use crate::json::Fields;
+use crate::objects::Node;
 
 pub(super) const SCRIPT: &str = include_str!("probe.sh");
 /// The module without which no volume can be connected.
@@ -51,7 +50,7 @@ pub(super) fn on_server(role: &str, index: usize) -> String {
 
 impl Probe {
     pub(super) fn on_host(
-        node: &Value,
+        node: &Node,
         settings: &Settings,
         appliances: &[Appliance],
         ledger: Option<&str>,
@@ -72,7 +71,7 @@ impl Probe {
         Self { node: node.name().to_owned(), place: Place::Host, variables }
     }
 
-    pub(super) fn in_pod(node: &Value, appliances: &[Appliance], disk: Option<&str>) -> Self {
+    pub(super) fn in_pod(node: &Node, appliances: &[Appliance], disk: Option<&str>) -> Self {
         let mut ports = String::new();
         for one in appliances {
             ports += &port("ssh", one, &one.management_address, one.ssh_port);
@@ -121,10 +120,10 @@ pub(super) enum Port {
 }
 
 impl Answer {
-    pub(super) fn parse(output: &str) -> Result<Self, String> {
+    pub(super) fn parse(output: &str) -> Known<Self> {
         match output.lines().last() {
             Some("end") => Ok(Self(output.to_owned())),
-            last => Err(format!("the probe did not finish: {}", last.unwrap_or("it printed nothing"))),
+            last => Err(format!("the probe did not finish: {}", last.unwrap_or("it printed nothing")).into()),
         }
     }
 

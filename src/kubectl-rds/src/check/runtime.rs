@@ -1,8 +1,6 @@
 //! Where each container runtime has the setting that lets CDI's pods open block devices.
 
-use serde_json::Value;
-
-use crate::json::Fields;
+use crate::objects::Node;
 
 pub(super) const SETTING: &str = "device_ownership_from_security_context";
 
@@ -21,10 +19,10 @@ pub(super) struct Runtime {
 }
 
 impl Runtime {
-    pub(super) fn of(node: &Value) -> Option<Self> {
-        let info = &node["status"]["nodeInfo"];
-        let (name, version) = info.text("/containerRuntimeVersion").split_once("://")?;
-        let kubelet = info.text("/kubeletVersion");
+    pub(super) fn of(node: &Node) -> Option<Self> {
+        let info = &node.status.node_info;
+        let (name, version) = info.container_runtime_version.split_once("://")?;
+        let kubelet = &info.kubelet_version;
         let table = match name {
             "cri-o" => "[crio.runtime]",
             "containerd" if version.starts_with("1.") => r#"[plugins."io.containerd.grpc.v1.cri"]"#,
@@ -47,7 +45,7 @@ impl Runtime {
             (&["/var/lib/rancher/k3s/agent/etc/containerd/config.toml"], option("k3s"))
         } else if kubelet.contains("+k0s") {
             (&["/etc/k0s/containerd.toml"], edit("a .toml file in /etc/k0s/containerd.d", "k0s"))
-        } else if node["metadata"]["labels"].get("microk8s.io/cluster").is_some() {
+        } else if node.label("microk8s.io/cluster").is_some() {
             let template = "/var/snap/microk8s/current/args/containerd-template.toml";
             (&["/var/snap/microk8s/current/args/containerd.toml"], edit(template, "MicroK8s"))
         } else if is_talos(node) {
@@ -62,6 +60,6 @@ impl Runtime {
     }
 }
 
-pub(super) fn is_talos(node: &Value) -> bool {
-    node.text("/status/nodeInfo/osImage").starts_with("Talos")
+pub(super) fn is_talos(node: &Node) -> bool {
+    node.status.node_info.os_image.starts_with("Talos")
 }

@@ -1,19 +1,25 @@
 //! The driver's settings that the check needs, from the chart's objects: the installed ones, or those that Helm has rendered.
 
 use anyhow::{Context, Result};
-use serde_json::{Map, Value, json};
 
+use super::manifests::{ApplianceConfig, Config, Manifests};
 use crate::DEFAULT_APPLIANCE;
-use crate::json::Fields;
+use crate::json::{self, partial};
+use crate::objects::{Container, Labels, Node, PodSpec, Toleration, Workload};
 
 const CHART: &str = include_str!("../../../../deploy/chart/Chart.yaml");
 /// The objects with the chart's defaults.
 const MANIFESTS: &str = include_str!("../../../../deploy/manifests/rds-csi.yaml");
 /// The addresses and the ledgers' class in them.
 const PLACEHOLDERS: [&str; 3] = ["192.0.2.10", "192.0.2.20", "local-raft"];
-const REQUIRED_LABELS: &str = "/affinity/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution/nodeSelectorTerms/0/matchExpressions";
 /// Ends the stand-in for a value that the chart requires and the check does not.
 pub(super) const NOT_GIVEN: &str = "not-given.invalid";
+
+partial! {
+    "camelCase";
+
+    struct Chart { kube_version: String }
+}
 
 #[derive(Debug, PartialEq)]
 pub(super) struct Appliance {
@@ -29,9 +35,9 @@ pub(super) struct Appliance {
     pub(super) ssh_port: u64,
     pub(super) ssh_user: String,
     pub(super) nvme_port: u64,
-    pub(super) labels: Map<String, Value>,
+    pub(super) labels: Labels,
     /// The labels of the nodes that reach it.
-    pub(super) topology: Map<String, Value>,
+    pub(super) topology: Labels,
 }
 
 #[derive(Debug, PartialEq)]
@@ -40,15 +46,15 @@ pub(super) struct Settings {
     pub(super) appliances: Vec<Appliance>,
     pub(super) replicas: u64,
     pub(super) election_min_ms: u64,
-    pub(super) controller_selector: Map<String, Value>,
-    pub(super) controller_tolerations: Vec<Value>,
+    pub(super) controller_selector: Labels,
+    pub(super) controller_tolerations: Vec<Toleration>,
     /// This and the directory are empty unless `raftData.nodes` is given.
     pub(super) ledger_nodes: Vec<String>,
     pub(super) ledger_directory: String,
     pub(super) ledger_class: String,
     pub(super) ledger_host_path: String,
     /// With the topology, unless an appliance has its own.
-    pub(super) node_selector: Map<String, Value>,
+    pub(super) node_selector: Labels,
     /// Once an appliance has its own topology, the node plugin needs these labels, with any values.
     pub(super) topology_keys: Vec<String>,
     pub(super) kubelet_directory: String,
@@ -65,7 +71,8 @@ pub(super) struct Settings {
 
 impl Appliance {
     /// From a table `[appliances.NAME]` in the controllers' settings.
-    fn read((name, table): (&String, &Value)) -> Self {
+    fn read((name, table): (&String, &ApplianceConfig)) -> Self {
+        let ApplianceConfig { login, volumes, labels, topology } = table;
         Self {
             name: name.clone(),
             section: if name == DEFAULT_APPLIANCE {
@@ -73,84 +80,78 @@ impl Appliance {
             } else {
                 format!("appliances.{name}")
             },
-            is_linux: table["login"]["kind"] == "linux",
-            management_address: unless_stand_in(table.text("/login/address")),
-            storage_address: unless_stand_in(table.text("/volumes/nvme_address")),
-            pair_servers: texts(table.list("/login/pair/servers"), ""),
-            ssh_port: table.number("/login/port"),
-            ssh_user: table.text("/login/user").to_owned(),
-            nvme_port: table.number("/volumes/nvme_port"),
-            labels: map(&table["labels"]),
-            topology: map(&table["topology"]),
+            is_linux: login.kind == "linux",
+            management_address: unless_stand_in(&login.address),
+            storage_address: unless_stand_in(&volumes.nvme_address),
+            pair_servers: login.pair.servers.clone(),
+            ssh_port: login.port,
+            ssh_user: login.user.clone(),
+            nvme_port: volumes.nvme_port,
+            labels: labels.clone(),
+            topology: topology.clone(),
         }
     }
 
-    pub(super) fn serves(&self, node: &Value) -> bool {
+    pub(super) fn serves(&self, node: &Node) -> bool {
         is_selected(node, &self.topology)
     }
 }
 
-pub(super) fn is_selected(node: &Value, selector: &Map<String, Value>) -> bool {
-    let labels = &node["metadata"]["labels"];
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    labels["kubernetes.io/os"] == "linux" && selector.iter().all(|(name, value)| labels[name] == text(value))
+pub(super) fn is_selected(node: &Node, selector: &Labels) -> bool {
+    node.label("kubernetes.io/os") == Some("linux")
+        && selector.iter().all(|(name, value)| node.label(name) == Some(value))
 }
 
 impl Settings {
     /// An object that is missing is taken to have the chart's defaults.
-    pub(super) fn read(objects: &[Value]) -> Result<Self> {
+    pub(super) fn read(objects: &Manifests) -> Result<Self> {
         let defaults =
             PLACEHOLDERS.iter().fold(MANIFESTS.to_owned(), |text, one| text.replace(one, NOT_GIVEN));
-        let defaults: Vec<Value> = serde_saphyr::from_multiple(&defaults)?;
-        let all = |kind: &'static str| objects.iter().chain(&defaults).filter(move |one| one["kind"] == kind);
-        let config_map =
-            all("ConfigMap").find(|one| one["data"]["controller.toml"].is_string()).unwrap_or(&Value::Null);
-        let config: Value = toml::from_str(config_map.text("/data/controller.toml"))
-            .with_context(|| format!("cannot read controller.toml in the ConfigMap {}", config_map.name()))?;
-        let controllers = all("StatefulSet").next().unwrap_or(&Value::Null);
-        let [controller, plugin] = ["StatefulSet", "DaemonSet"]
-            .map(|kind| all(kind).next().map_or(&Value::Null, |one| &one["spec"]["template"]["spec"]));
-        let mut node_selector = map(&plugin["nodeSelector"]);
-        if !objects.iter().any(|one| one["kind"] == "DaemonSet") {
-            node_selector.extend(map(&config["topology"]));
+        let defaults = Manifests::read(serde_saphyr::from_multiple(&defaults)?);
+        let config = config_in([objects, &defaults])?;
+        let controllers = objects
+            .stateful_sets
+            .iter()
+            .chain(&defaults.stateful_sets)
+            .next()
+            .context("the chart has no StatefulSet")?;
+        let controller = &controllers.spec.template.spec;
+        let plugins = Vec::from_iter(objects.daemon_sets.iter().chain(&defaults.daemon_sets));
+        let plugin = &plugins.first().context("the chart has no DaemonSet")?.spec.template.spec;
+        let mut node_selector = plugin.node_selector.clone();
+        if objects.daemon_sets.is_empty() {
+            node_selector.extend(config.topology.clone());
         }
-        let ledgers = Vec::from_iter(all("PersistentVolume").cloned());
-        let ledger = ledgers.first().and_then(|one| one.text("/spec/hostPath/path").rsplit_once('/'));
-        let has_snapshotter =
-            controller.list("/containers").iter().any(|one| one.text("/name").ends_with("snapshotter"));
-        let values = values_in(objects);
+        let ledgers = &objects.persistent_volumes;
+        let ledger = ledgers.first().and_then(|one| one.spec.host_path.as_ref()?.path.rsplit_once('/'));
+        let ledger_claim = controllers.spec.volume_claim_templates.first();
+        let has_snapshotter = controller.containers.iter().any(|one| one.name.ends_with("snapshotter"));
+        let values = objects.values.as_ref();
         Ok(Self {
             appliances: appliances(&config),
-            replicas: controllers.number("/spec/replicas"),
-            election_min_ms: config.number("/timing/election_min_ms"),
-            controller_selector: map(&controller["nodeSelector"]),
-            controller_tolerations: controller.list("/tolerations").to_vec(),
-            ledger_nodes: texts(
-                &ledgers,
-                "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0",
-            ),
+            replicas: controllers.spec.replicas,
+            election_min_ms: config.timing.election_min_ms,
+            controller_selector: controller.node_selector.clone(),
+            controller_tolerations: controller.tolerations.clone(),
+            ledger_nodes: ledgers.iter().map(|one| one.node().unwrap_or_default().to_owned()).collect(),
             ledger_directory: ledger.map(|(directory, _)| directory.to_owned()).unwrap_or_default(),
-            ledger_class: unless_stand_in(
-                controllers.text("/spec/volumeClaimTemplates/0/spec/storageClassName"),
-            ),
-            ledger_host_path: named(controller, "/volumes", "raft").text("/hostPath/path").to_owned(),
-            node_selector,
-            topology_keys: texts(plugin.list(REQUIRED_LABELS), "/key"),
-            kubelet_directory: named(plugin, "/volumes", "kubelet").text("/hostPath/path").to_owned(),
-            modprobe: named(plugin, "/initContainers", "modprobe").is_object(),
-            udev_rule: named(plugin, "/initContainers", "udev-rule").is_object(),
-            // Without the init container, no object lists them.
-            modules: values["node"]["modules"]
-                .as_array()
-                .map(|names| texts(names, ""))
-                .or_else(|| all("DaemonSet").find_map(modules))
+            ledger_class: ledger_claim
+                .map(|claim| unless_stand_in(&claim.spec.storage_class_name))
                 .unwrap_or_default(),
-            kubevirt_namespace: config["hotplug"]["kubevirt_namespace"].as_str().map(str::to_owned),
-            snapshots: if values.is_null() {
-                has_snapshotter.then_some(true)
-            } else {
-                values["snapshots"]["enabled"].as_bool()
-            },
+            ledger_host_path: host_path(controller, "raft"),
+            node_selector,
+            topology_keys: required_labels(plugin),
+            kubelet_directory: host_path(plugin, "kubelet"),
+            modprobe: init_container(plugin, "modprobe").is_some(),
+            udev_rule: init_container(plugin, "udev-rule").is_some(),
+            // Without the init container, no object lists them.
+            modules: values
+                .and_then(|values| values.node.modules.clone())
+                .or_else(|| plugins.iter().copied().find_map(modules))
+                .unwrap_or_default(),
+            kubevirt_namespace: config.hotplug.kubevirt_namespace,
+            snapshots: values
+                .map_or(has_snapshotter.then_some(true), |values| values.snapshots.enabled.as_bool()),
             oldest_kubernetes: oldest_kubernetes()?,
         })
     }
@@ -167,20 +168,30 @@ pub(super) fn version(text: &str) -> Option<(u64, u64)> {
 }
 
 pub(super) fn oldest_kubernetes() -> Result<(u64, u64)> {
-    version(serde_saphyr::from_str::<Value>(CHART)?.text("/kubeVersion"))
-        .context("the chart has no kubeVersion")
+    version(&serde_saphyr::from_str::<Chart>(CHART)?.kube_version).context("the chart has no kubeVersion")
 }
 
-/// The values that Helm has rendered these objects with; `Null` for installed objects.
-pub(super) fn values_in(objects: &[Value]) -> &Value {
-    objects.iter().find(|one| one["kind"] == "Values").map_or(&Value::Null, |one| &one["values"])
+/// The first `controller.toml`.
+fn config_in(sources: [&Manifests; 2]) -> Result<Config> {
+    let mut config_maps = sources.into_iter().flat_map(|source| &source.config_maps);
+    let (name, text) = config_maps
+        .find_map(|one| Some((&one.metadata.name, one.data.controller.as_ref()?)))
+        .context("the chart has no controller.toml")?;
+    let what = format!("controller.toml in the ConfigMap {name}");
+    let document = toml::from_str(text).with_context(|| format!("cannot read {what}"))?;
+    Ok(json::parse_or_warn(&what, document))
 }
 
 /// The default appliance comes first.
-fn appliances(config: &Value) -> Vec<Appliance> {
-    let mut tables = map(&config["appliances"]);
-    if config["appliance"].is_object() {
-        let short_form = json!({"login": config["appliance"], "volumes": config["volumes"], "topology": config["topology"]});
+fn appliances(config: &Config) -> Vec<Appliance> {
+    let mut tables = config.appliances.clone();
+    if let Some(login) = &config.appliance {
+        let short_form = ApplianceConfig {
+            login: login.clone(),
+            volumes: config.volumes.clone(),
+            labels: Labels::new(),
+            topology: config.topology.clone(),
+        };
         tables.insert(DEFAULT_APPLIANCE.to_owned(), short_form);
     }
     let mut all = Vec::from_iter(tables.iter().map(Appliance::read));
@@ -188,23 +199,29 @@ fn appliances(config: &Value) -> Vec<Appliance> {
     all
 }
 
-fn modules(plugins: &Value) -> Option<Vec<String>> {
-    let command = named(plugins, "/spec/template/spec/initContainers", "modprobe")["command"].as_array()?;
-    Some(texts(command, "").into_iter().skip(1).filter(|word| !word.starts_with('-')).collect())
+fn modules(plugins: &Workload) -> Option<Vec<String>> {
+    let command = init_container(&plugins.spec.template.spec, "modprobe")?.command.as_ref()?;
+    Some(command.iter().skip(1).filter(|word| !word.starts_with('-')).cloned().collect())
 }
 
-fn named<'a>(object: &'a Value, list: &str, name: &str) -> &'a Value {
-    object.list(list).iter().find(|one| one["name"] == name).unwrap_or(&Value::Null)
+fn init_container<'a>(pod: &'a PodSpec, name: &str) -> Option<&'a Container> {
+    pod.init_containers.iter().find(|one| one.name == name)
+}
+
+fn host_path(pod: &PodSpec, volume: &str) -> String {
+    pod.volumes
+        .iter()
+        .find(|one| one.name == volume)
+        .map(|one| one.host_path.path.clone())
+        .unwrap_or_default()
+}
+
+fn required_labels(pod: &PodSpec) -> Vec<String> {
+    let required = &pod.affinity.node_affinity.required_during_scheduling_ignored_during_execution;
+    let Some(term) = required.node_selector_terms.first() else { return Vec::new() };
+    term.match_expressions.iter().map(|one| one.key.clone()).collect()
 }
 
 fn unless_stand_in(text: &str) -> String {
     if text.ends_with(NOT_GIVEN) { String::new() } else { text.to_owned() }
-}
-
-fn texts(list: &[Value], pointer: &str) -> Vec<String> {
-    list.iter().map(|one| one.text(pointer).to_owned()).collect()
-}
-
-fn map(value: &Value) -> Map<String, Value> {
-    value.as_object().cloned().unwrap_or_default()
 }

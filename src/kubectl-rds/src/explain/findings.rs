@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use proto::operator::v1::Problem;
+use proto::operator::v1::{self, Attachment, Problem};
 use proto::problem::Code;
-use serde_json::Value;
+use proto::reason::Reason;
 use text::units;
 
-use super::{Facts, is_about, user_name, vm_of};
-use crate::json::Fields;
-use crate::{DEFAULT_APPLIANCE, DRIVER, pair};
+use super::{Facts, user_name, vm_of};
+use crate::objects::{Metadata, Pod, VolumeAttachment};
+use crate::{DEFAULT_APPLIANCE, DRIVER, appliance_or_default, pair};
 
 #[derive(Debug)]
 pub(super) struct Finding {
@@ -25,14 +25,16 @@ const CHECK_APPLIANCE: &str = "Check that the server runs, and that the controll
     retries by itself. See docs/troubleshooting.md#rdscsiapplianceunreachable.";
 
 /// For an error that the driver or Kubernetes has reported.
-fn reported(what: &str, message: &str) -> Option<Finding> {
-    let next = match message {
-        "" => return None,
-        _ if message.contains("not enough space") => {
+fn reported(what: &str, message: &str, reason: Option<Reason>) -> Option<Finding> {
+    if message.is_empty() {
+        return None;
+    }
+    let next = match reason {
+        Some(Reason::PoolFull) => {
             "The pool is full. Request a smaller size, or free space: see `kubectl rds orphans` and `kubectl rds snapshots`."
         }
-        _ if message.contains("appliance is unavailable") => CHECK_APPLIANCE,
-        _ if message.contains("InvalidArgument") => {
+        Some(Reason::PoolUnavailable) => CHECK_APPLIANCE,
+        Some(Reason::InvalidArgument) => {
             "Correct what the message names: create the StorageClass or the claim again. See docs/storage-class.md."
         }
         _ => {
@@ -40,6 +42,11 @@ fn reported(what: &str, message: &str) -> Option<Finding> {
         }
     };
     finding(format!("{what}: {message}"), next)
+}
+
+/// For an error in an event or a VolumeAttachment.
+fn reported_by_kubernetes(what: &str, message: &str) -> Option<Finding> {
+    reported(what, message, Reason::of_csi_error(message))
 }
 
 impl Facts {
@@ -50,8 +57,7 @@ impl Facts {
         found.splice(1..1, self.of_appliance());
         found.insert(1, self.of_pair().filter(|_| !is_served));
         found.extend(self.ledger_nodes.iter().map(|node| self.of_recovery(node)));
-        found
-            .extend(self.volume.list("/attachments").iter().map(|attachment| self.of_attachment(attachment)));
+        found.extend(self.attachments().iter().map(|attachment| self.of_attachment(attachment)));
         found.extend(self.problems.iter().map(|problem| self.of_problem(problem)));
         found.extend([self.of_sharing(), self.of_migration()]);
         // These are consequences if there is another finding about the volume.
@@ -62,6 +68,16 @@ impl Facts {
         found.push(self.of_pair().filter(|_| is_served));
         found.extend(self.appliance_findings.iter().map(|warning| self.of_next_snapshot(warning)));
         found.into_iter().flatten().collect()
+    }
+
+    /// For the problem of the volume or of an attachment. Only the leader's list says whether a retry waits for an outage.
+    fn reported_by_ledger(&self, what: &str, message: &str, reason: Option<Reason>) -> Option<Finding> {
+        let is_outage =
+            |problem: &Problem| problem.is(Code::PoolUnavailable) && self.may_be_on(&problem.subject);
+        if reason == Some(Reason::Retrying) && self.problems.iter().any(is_outage) {
+            return reported(what, message, Some(Reason::PoolUnavailable));
+        }
+        reported(what, message, reason)
     }
 
     /// For the problems that no other rule explains.
@@ -80,15 +96,14 @@ impl Facts {
         )
     }
 
-    fn of_next_snapshot(&self, warning: &Value) -> Option<Finding> {
-        let (namespace, vm) = warning.text("/subject").strip_prefix("vm ")?.split_once('/')?;
-        let is_its =
-            namespace == self.claim.namespace() && self.pods.iter().any(|pod| vm_of(pod) == Some(vm));
-        if !(is_its && self.may_be_on(warning.appliance())) {
+    fn of_next_snapshot(&self, warning: &v1::Finding) -> Option<Finding> {
+        let (namespace, vm) = warning.subject.strip_prefix("vm ")?.split_once('/')?;
+        let is_its = namespace == self.namespace() && self.pods.iter().any(|pod| vm_of(pod) == Some(vm));
+        if !(is_its && self.may_be_on(appliance_or_default(&warning.appliance))) {
             return None;
         }
         finding(
-            format!("The VM {vm} runs, but {}", warning.text("/message")),
+            format!("The VM {vm} runs, but {}", warning.message),
             "Do what the message says before the next snapshot or backup: after a refusal, KubeVirt keeps the guest frozen \
              until the snapshot's deadline. See docs/snapshots.md#refused-snapshots.",
         )
@@ -96,7 +111,7 @@ impl Facts {
 
     fn of_pair(&self) -> Option<Finding> {
         let found = self.pair()?;
-        let next = if pair::is_served(found) && found.number("/current_copies") == 2 {
+        let next = if pair::is_served(found) && found.current_copies == 2 {
             "I/O goes on. Do what the message says. See docs/pair.md."
         } else if pair::is_served(found) {
             "I/O goes on, but no takeover is possible. `kubectl rds pair` shows the progress. See \
@@ -133,42 +148,42 @@ impl Facts {
     }
 
     /// The errors that concern this volume or all on its appliance. Warnings are left to `kubectl rds status`.
-    fn appliance_errors(&self) -> impl Iterator<Item = &Value> {
-        let concerns = |found: &&Value| match found.text("/subject").split_once(' ') {
+    fn appliance_errors(&self) -> impl Iterator<Item = &v1::Finding> {
+        let concerns = |found: &&v1::Finding| match found.subject.split_once(' ') {
             Some(("volume" | "snapshot", id)) => id == self.id,
-            _ => found["subject"] != "exports" || !self.volume.list("/attachments").is_empty(),
+            _ => found.subject != "exports" || !self.attachments().is_empty(),
         };
-        let errors = self.appliance_findings.iter().filter(|found| found["severity"] == "error");
-        errors.filter(concerns).filter(|found| self.may_be_on(found.appliance()))
+        let errors = self.appliance_findings.iter().filter(|found| found.severity == "error");
+        errors.filter(concerns).filter(|found| self.may_be_on(appliance_or_default(&found.appliance)))
     }
 
     fn of_appliance(&self) -> impl Iterator<Item = Option<Finding>> {
-        let is_repeated = |found: &Value| found["subject"] == pair::FINDING && self.pair().is_some();
+        let is_repeated = |found: &v1::Finding| found.subject == pair::FINDING && self.pair().is_some();
         self.appliance_errors().filter(move |found| !is_repeated(found)).map(|found| {
-            let name = match found.appliance() {
+            let name = match appliance_or_default(&found.appliance) {
                 DEFAULT_APPLIANCE => String::new(),
                 name => format!(" {name}"),
             };
             finding(
-                format!("The leader reports a problem in the pool{name}: {}", found.text("/message")),
+                format!("The leader reports a problem in the pool{name}: {}", found.message),
                 "Do what the message says; the leader looks again within 30 s. See \
                  docs/troubleshooting.md#rdscsiapplianceproblem.",
             )
         })
     }
 
-    fn last_warning(&self, object: &Value) -> &str {
-        let warning = self.events.iter().rfind(|event| event["type"] == "Warning" && is_about(event, object));
-        warning.map_or("", |event| event.text("/message"))
+    fn last_warning(&self, object: &Metadata) -> &str {
+        let warning = self.events.iter().rfind(|event| event.is_warning() && event.is_about(object));
+        warning.map_or("", |event| &event.message)
     }
 
     fn of_binding(&self) -> Option<Finding> {
-        if self.claim.is_null() || !self.persistent_volume.is_null() {
+        let claim = self.claim.as_ref()?;
+        if self.persistent_volume.is_some() {
             return None;
         }
-        if let volume = self.claim.text("/spec/volumeName")
-            && !volume.is_empty()
-        {
+        let volume = &claim.spec.volume_name;
+        if !volume.is_empty() {
             return finding(
                 format!("The claim's PersistentVolume {volume} does not exist."),
                 "Create it again if `kubectl rds volumes` lists the volume: docs/storage-class.md#keep-the-data.",
@@ -177,45 +192,46 @@ impl Facts {
         let choose = format!(
             "Create the claim again with a class that `kubectl get storageclasses` lists for {DRIVER}."
         );
-        match (self.claim.text("/spec/storageClassName"), self.class.text("/provisioner")) {
+        let found = self.class.clone().unwrap_or_default();
+        match (claim.spec.storage_class_name.as_str(), found.provisioner.as_str()) {
             ("", _) => finding("The claim has no StorageClass.", choose),
             (class, "") => finding(format!("The StorageClass {class} does not exist."), choose),
             (class, other) if other != DRIVER => {
                 finding(format!("The StorageClass {class} belongs to {other}."), choose)
             }
-            _ if self.class["volumeBindingMode"] == "WaitForFirstConsumer" && self.pods.is_empty() => {
-                finding(
-                    "The class creates a volume only when a pod needs it.",
-                    "Start a pod or a VM that uses the claim.",
-                )
-            }
-            _ => reported("The volume was not created", self.last_warning(&self.claim)).or_else(|| {
-                finding(
-                    "The claim waits for its volume, and no error was reported.",
-                    format!(
-                        "If this lasts, check that its pod is scheduled, and read `kubectl -n {} logs \
+            _ if found.volume_binding_mode == "WaitForFirstConsumer" && self.pods.is_empty() => finding(
+                "The class creates a volume only when a pod needs it.",
+                "Start a pod or a VM that uses the claim.",
+            ),
+            _ => reported_by_kubernetes("The volume was not created", self.last_warning(&claim.metadata))
+                .or_else(|| {
+                    finding(
+                        "The claim waits for its volume, and no error was reported.",
+                        format!(
+                            "If this lasts, check that its pod is scheduled, and read `kubectl -n {} logs \
                          -l app.kubernetes.io/component=controller -c provisioner`.",
-                        self.driver_namespace
-                    ),
-                )
-            }),
+                            self.driver_namespace
+                        ),
+                    )
+                }),
         }
     }
 
     fn of_ownership(&self) -> Option<Finding> {
-        let (in_kubernetes, in_ledger) = (!self.persistent_volume.is_null(), !self.volume.is_null());
+        let in_kubernetes = self.persistent_volume.is_some();
+        let in_ledger = self.volume.is_some();
         if in_kubernetes && !in_ledger && self.ledger_error.is_none() {
             finding(
                 "Kubernetes has this volume, but the ledger does not.",
                 "Unless it is being deleted, import it: docs/recover.md#rebuild after the loss of the ledger, or \
                  docs/move-from-go-driver.md.",
             )
-        } else if self.claim.is_being_deleted() && !self.pods.is_empty() {
+        } else if self.claim.as_ref().is_some_and(|claim| claim.is_being_deleted()) && !self.pods.is_empty() {
             finding(
                 "The claim is being deleted, and waits for its pods.",
                 "Stop the pods and VMs that are listed above.",
             )
-        } else if !self.claim.is_null() {
+        } else if self.claim.is_some() {
             None
         } else if in_kubernetes {
             finding(
@@ -230,32 +246,39 @@ impl Facts {
             )
         } else {
             finding(
-                format!(
-                    "The volume is an orphan that only the pool has: {}",
-                    self.orphan["reason"].as_str()?
-                ),
+                format!("The volume is an orphan that only the pool has: {}", self.orphan.as_ref()?.reason),
                 "Find out whose it is before you remove it: docs/troubleshooting.md#orphaned-volumes-on-the-appliance.",
             )
         }
     }
 
     fn of_operation(&self) -> Option<Finding> {
-        let phase = self.volume["phase"].as_str()?;
-        let is_resizing =
-            self.claim.list("/status/conditions").iter().any(|one| one.text("/type").contains("Resiz"));
-        match self.volume.text("/problem") {
+        let volume = self.volume.as_ref()?;
+        let phase = &volume.phase;
+        let resizing = self
+            .claim
+            .as_ref()
+            .filter(|claim| claim.status.conditions.iter().any(|one| one.r#type.contains("Resiz")));
+        match volume.problem.as_str() {
             "" if phase != "Ready" => {
                 finding(format!("The volume is {phase}, and waits for the pool."), "Wait.")
             }
-            "" if is_resizing => reported("The expansion is not complete", self.last_warning(&self.claim)),
-            problem if self.appliance_errors().any(|found| found.text("/message") == problem) => None,
-            problem => reported(&format!("The volume stays {phase}"), problem),
+            "" => reported_by_kubernetes(
+                "The expansion is not complete",
+                self.last_warning(&resizing?.metadata),
+            ),
+            problem if self.appliance_errors().any(|found| found.message == problem) => None,
+            problem => self.reported_by_ledger(
+                &format!("The volume stays {phase}"),
+                problem,
+                volume.problem_reason(),
+            ),
         }
     }
 
-    fn of_recovery(&self, node: &Value) -> Option<Finding> {
-        let (name, recovery) = (node.text("/id"), node.text("/recovery"));
-        let has_volume = self.volume.list("/attachments").iter().any(|one| one["node_id"] == name);
+    fn of_recovery(&self, node: &v1::Node) -> Option<Finding> {
+        let v1::Node { id: name, recovery, .. } = node;
+        let has_volume = self.attachments().iter().any(|one| one.node_id == *name);
         if recovery.is_empty() || !has_volume && self.pods_on(name).next().is_none() {
             return None;
         }
@@ -267,27 +290,28 @@ impl Facts {
         )
     }
 
-    fn of_attachment(&self, attachment: &Value) -> Option<Finding> {
-        let (node, phase, usage) =
-            (attachment.text("/node_id"), attachment.text("/phase"), attachment.text("/usage"));
+    fn of_attachment(&self, attachment: &Attachment) -> Option<Finding> {
+        let node = attachment.node_id.as_str();
+        let phase = &attachment.phase;
+        let usage = attachment.usage();
+        let usage_reason = attachment.usage_reason();
         let is_ready = self.nodes.iter().any(|one| one.name() == node && one.is_ready());
         let is_leaving = phase == "Revoking"
-            || self.pods_on(node).all(Value::is_being_deleted)
-            || self
-                .volume_attachments
-                .iter()
-                .any(|one| one.text("/spec/nodeName") == node && one.is_being_deleted());
-        let is_silent = usage.starts_with("unknown");
-        if attachment.text("/connection").contains("two machines") {
+            || self.pods_on(node).all(Pod::is_being_deleted)
+            || self.volume_attachments.iter().any(|one| one.spec.node_name == node && one.is_being_deleted());
+        let is_silent = usage_reason == Some(Reason::Unknown);
+        if attachment.connection_reason() == Some(Reason::Contested) {
             finding(
                 format!("Two machines with the name {node} may be connected."),
                 "Follow docs/troubleshooting.md#two-machines-with-one-identity now.",
             )
-        } else if let Some(problem) =
-            reported(&format!("The attachment to {node} stays {phase}"), attachment.text("/problem"))
-        {
+        } else if let Some(problem) = self.reported_by_ledger(
+            &format!("The attachment to {node} stays {phase}"),
+            &attachment.problem,
+            attachment.problem_reason(),
+        ) {
             Some(problem)
-        } else if !is_ready && is_silent && !attachment["export"].is_null() {
+        } else if !is_ready && is_silent && attachment.export.is_some() {
             // Only a server that can cut a node off has an export for each attachment.
             finding(
                 format!("Node {node} is not Ready, and keeps the volume until its pods are deleted."),
@@ -323,7 +347,7 @@ impl Facts {
                     self.driver_namespace
                 ),
             )
-        } else if is_leaving && usage.starts_with("in use") {
+        } else if is_leaving && usage_reason == Some(Reason::InUse) {
             finding(
                 format!(
                     "The volume cannot be detached from {node}: its device is {}",
@@ -333,13 +357,13 @@ impl Facts {
             )
         } else if phase != "Granted" {
             finding(format!("The attachment to {node} is {phase}."), "Wait a few seconds.")
-        } else if !self.volume_attachments.iter().any(|one| one.text("/spec/nodeName") == node) {
+        } else if !self.volume_attachments.iter().any(|one| one.spec.node_name == node) {
             finding(
                 format!("The ledger has the volume attached to {node}, but Kubernetes does not."),
                 "Ask again. If it stays, as after the restore of an older backup, see docs/recover.md#restore.",
             )
-        } else if usage == "not connected"
-            && self.pods_on(node).any(|pod| pod.text("/status/phase") == "Running")
+        } else if usage_reason == Some(Reason::NotConnected)
+            && self.pods_on(node).any(|pod| pod.status.phase == "Running")
         {
             finding(
                 format!("A pod runs on {node}, but the node reports no connection to the volume."),
@@ -352,8 +376,9 @@ impl Facts {
 
     fn of_sharing(&self) -> Option<Finding> {
         let vms: BTreeSet<&str> = self.pods.iter().filter_map(vm_of).collect();
-        let is_refused =
-            |one: &Value| one.text("/status/attachError/message").contains("do not all belong to one VM");
+        let is_refused = |one: &VolumeAttachment| {
+            Reason::of_csi_error(&one.status.attach_error.message) == Some(Reason::SeveralVms)
+        };
         if vms.len() < 2 && !self.volume_attachments.iter().any(is_refused) {
             return None;
         }
@@ -367,14 +392,10 @@ impl Facts {
     }
 
     fn of_migration(&self) -> Option<Finding> {
-        let migration = &self.volume["migration"];
-        let what = format!(
-            "The migration from {} to {}",
-            migration.text("/source_node_id"),
-            migration.text("/target_node_id")
-        );
-        let limit = units::duration(migration.number("/timeout_ms"));
-        match migration["phase"].as_str()? {
+        let migration = self.volume.as_ref()?.migration.as_ref()?;
+        let what = format!("The migration from {} to {}", migration.source_node_id, migration.target_node_id);
+        let limit = units::duration(migration.timeout_ms);
+        match migration.phase.as_str() {
             "Active" => {
                 finding(format!("{what} is running, within its limit of {limit}."), "Wait for its end.")
             }
@@ -385,14 +406,13 @@ impl Facts {
                 format!(
                     "See `kubectl -n {} get virtualmachineinstancemigrations`. Let a slow one finish, or delete it to cancel \
                      it. If there is none, stop the pod on the node that should not have the volume.",
-                    self.claim.namespace()
+                    self.namespace()
                 ),
             ),
             _ => finding(
                 format!(
                     "{what} timed out, and {} found one side stale: {}",
-                    migration.text("/decided_by"),
-                    migration.text("/evidence")
+                    migration.decided_by, migration.evidence
                 ),
                 "Wait until that node has disconnected.",
             ),
@@ -401,22 +421,25 @@ impl Facts {
 
     fn of_kubernetes(&self) -> Option<Finding> {
         let refused = self.volume_attachments.iter().find_map(|one| {
-            let node = one.text("/spec/nodeName");
-            reported(
+            let node = &one.spec.node_name;
+            reported_by_kubernetes(
                 &format!("The volume is not detached from {node}"),
-                one.text("/status/detachError/message"),
+                &one.status.detach_error.message,
             )
             .or_else(|| {
-                reported(
+                reported_by_kubernetes(
                     &format!("The volume is not attached to {node}"),
-                    one.text("/status/attachError/message"),
+                    &one.status.attach_error.message,
                 )
             })
         });
-        let mut pending = self.pods.iter().filter(|pod| pod.text("/status/phase") == "Pending");
+        let mut pending = self.pods.iter().filter(|pod| pod.status.phase == "Pending");
         refused.or_else(|| {
             pending.find_map(|pod| {
-                reported(&format!("The {} has not started", user_name(pod)), self.last_warning(pod))
+                reported_by_kubernetes(
+                    &format!("The {} has not started", user_name(pod)),
+                    self.last_warning(&pod.metadata),
+                )
             })
         })
     }

@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use super::Options;
-use crate::DRIVER;
-use crate::json::Fields;
 use crate::kubectl::Kubectl;
+use crate::objects::{Claim, PersistentVolume};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_secs(2);
@@ -34,17 +33,17 @@ fn on_their_way(kubectl: &Kubectl, namespaces: &BTreeSet<&str>) -> Result<Vec<St
     let mut late = Vec::new();
     for namespace in namespaces {
         // Before the claims, or the volume of a new claim would seem to have lost it.
-        let volumes = kubectl.list(&["pv"], |volume| {
-            volume.text("/spec/csi/driver") == DRIVER
-                && volume.text("/spec/persistentVolumeReclaimPolicy") == "Delete"
-                && volume.text("/spec/claimRef/namespace") == *namespace
+        let volumes = kubectl.list(&["pv"], |volume: &PersistentVolume| {
+            volume.is_of_driver()
+                && volume.spec.persistent_volume_reclaim_policy == "Delete"
+                && volume.claim().0 == *namespace
         })?;
-        let claims =
-            kubectl.list(&["pvc", &format!("--namespace={namespace}")], |claim| !claim.is_being_deleted())?;
-        let staying = BTreeSet::from_iter(claims.iter().map(|claim| claim.text("/metadata/uid")));
-        for claim in volumes.iter().map(|volume| &volume["spec"]["claimRef"]) {
-            if claim["uid"].as_str().is_some_and(|uid| !staying.contains(uid)) {
-                late.push(format!("{namespace}/{}", claim.text("/name")));
+        let claims = kubectl
+            .list(&["pvc", &format!("--namespace={namespace}")], |claim: &Claim| !claim.is_being_deleted())?;
+        let staying = BTreeSet::from_iter(claims.iter().map(|claim| &claim.metadata.uid));
+        for claim in volumes.iter().filter_map(|volume| volume.spec.claim_ref.as_ref()) {
+            if !claim.uid.is_empty() && !staying.contains(&claim.uid) {
+                late.push(format!("{namespace}/{}", claim.name));
             }
         }
     }

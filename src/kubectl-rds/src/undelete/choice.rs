@@ -5,10 +5,10 @@ use std::fmt;
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use proto::operator::v1::{ListTrashReply, TrashEntry};
 
 use super::Options;
-use crate::json::Fields;
+use crate::appliance_or_default;
 
 /// The label by which KubeVirt finds the claim with a VM's state, and the start of that claim's name.
 pub(super) const VM_STATE: &str = "persistent-state-for";
@@ -16,12 +16,12 @@ pub(super) const VM_STATE: &str = "persistent-state-for";
 #[derive(Debug)]
 pub(super) struct Wanted {
     /// As `ctl trash` lists it.
-    pub(super) entry: Value,
+    pub(super) entry: TrashEntry,
     pub(super) namespace: String,
     pub(super) name: String,
     pub(super) class: String,
     pub(super) volume_mode: String,
-    pub(super) access_modes: Value,
+    pub(super) access_modes: Vec<String>,
 }
 
 impl fmt::Display for Wanted {
@@ -32,12 +32,16 @@ impl fmt::Display for Wanted {
 
 impl Wanted {
     pub(super) fn id(&self) -> &str {
-        self.entry.text("/id")
+        &self.entry.id
+    }
+
+    pub(super) fn appliance(&self) -> &str {
+        appliance_or_default(&self.entry.appliance)
     }
 
     /// The VM whose TPM and EFI variables the claim holds.
     pub(super) fn state_of(&self) -> Option<&str> {
-        let vm = self.entry.pointer("/names/vms/0")?.as_str()?;
+        let vm = self.entry.names.as_ref()?.vms.first()?.as_str();
         self.name.starts_with(VM_STATE).then_some(vm)
     }
 
@@ -47,25 +51,26 @@ impl Wanted {
             .map_or_else(|| self.to_string(), |vm| format!("the state of VM {}/{vm}", self.namespace))
     }
 
-    fn of(entry: &Value, options: &Options) -> Result<Self> {
-        let is_known = entry["names"].is_object();
-        let or_former = |given: Option<&String>, pointer: &str| {
-            given.cloned().or_else(|| is_known.then(|| entry.text(pointer).to_owned())).with_context(|| {
+    fn of(entry: &TrashEntry, options: &Options) -> Result<Self> {
+        let is_known = entry.names.is_some();
+        let names = entry.names.clone().unwrap_or_default();
+        let or_former = |given: Option<&String>, former: &str| {
+            given.cloned().or_else(|| is_known.then(|| former.to_owned())).with_context(|| {
                 format!(
                     "the claim of {} is unknown; add --to-namespace, --to-name, --class and --volume-mode",
-                    entry.text("/id")
+                    entry.id
                 )
             })
         };
         ensure!(!is_known || options.volume_mode.is_none(), "--volume-mode: a known claim keeps its mode");
-        let volume_mode = or_former(options.volume_mode.as_ref(), "/volume_mode")?;
+        let volume_mode = or_former(options.volume_mode.as_ref(), &entry.volume_mode)?;
         let usual_mode = if volume_mode == "Block" { "ReadWriteMany" } else { "ReadWriteOnce" };
         let wanted = Self {
             entry: entry.clone(),
-            namespace: or_former(options.to_namespace.as_ref(), "/names/namespace")?,
-            name: or_former(options.to_name.as_ref(), "/names/claim")?,
-            class: or_former(options.class.as_ref(), "/storage_class")?,
-            access_modes: if is_known { entry["access_modes"].clone() } else { json!([usual_mode]) },
+            namespace: or_former(options.to_namespace.as_ref(), &names.namespace)?,
+            name: or_former(options.to_name.as_ref(), &names.claim)?,
+            class: or_former(options.class.as_ref(), &entry.storage_class)?,
+            access_modes: if is_known { entry.access_modes.clone() } else { vec![usual_mode.to_owned()] },
             volume_mode,
         };
         let Self { namespace, name, .. } = &wanted;
@@ -78,8 +83,8 @@ impl Wanted {
     }
 }
 
-pub(super) fn deleted_at(entry: &Value) -> Timestamp {
-    Timestamp::from_millisecond(entry.number("/deleted_unix_ms").cast_signed()).unwrap_or_default()
+pub(super) fn deleted_at(entry: &TrashEntry) -> Timestamp {
+    Timestamp::from_millisecond(entry.deleted_unix_ms.cast_signed()).unwrap_or_default()
 }
 
 fn is_label(text: &str) -> bool {
@@ -88,17 +93,19 @@ fn is_label(text: &str) -> bool {
 }
 
 /// Whether CDI has used the claim during an import: `prime-UID-scratch`.
-fn is_scratch(entry: &Value) -> bool {
-    let uid =
-        entry.text("/names/claim").strip_prefix("prime-").and_then(|rest| rest.strip_suffix("-scratch"));
+fn is_scratch(entry: &TrashEntry) -> bool {
+    let Some(names) = &entry.names else { return false };
+    let uid = names.claim.strip_prefix("prime-").and_then(|rest| rest.strip_suffix("-scratch"));
     uid.is_some_and(|uid| uid.split('-').map(str::len).eq([8, 4, 4, 4, 12]))
 }
 
-pub(super) fn choose(trash: &Value, options: &Options) -> Result<Vec<Wanted>> {
+pub(super) fn choose(trash: &ListTrashReply, options: &Options) -> Result<Vec<Wanted>> {
     let mut chosen = BTreeMap::new();
     for name in options.names.iter().map(|name| Some(name.as_str())).chain(options.all.then_some(None)) {
         let found = matching(trash, name, options)?;
-        chosen.extend(found.into_iter().map(|entry| ((entry.text("/id"), entry.appliance()), entry)));
+        chosen.extend(
+            found.into_iter().map(|entry| ((&entry.id, appliance_or_default(&entry.appliance)), entry)),
+        );
     }
     let mut all = chosen.values().map(|entry| Wanted::of(entry, options)).collect::<Result<Vec<_>>>()?;
     all.sort_by_cached_key(Wanted::role);
@@ -110,15 +117,16 @@ pub(super) fn choose(trash: &Value, options: &Options) -> Result<Vec<Wanted>> {
         );
     }
     // What expires first comes first.
-    all.sort_by_key(|wanted| wanted.entry.number("/left_ms"));
+    all.sort_by_key(|wanted| wanted.entry.left_ms());
     Ok(all)
 }
 
 /// `late` are the claims whose volumes are on their way into the trash. An entry of such a name may have older data.
 pub(super) fn refuse_namesakes(all: &[Wanted], late: &[String], options: &Options) -> Result<()> {
     for wanted in all {
-        let (entry, id) = (&wanted.entry, wanted.id());
-        let former = format!("{}/{}", entry.text("/names/namespace"), entry.text("/names/claim"));
+        let id = wanted.id();
+        let names = wanted.entry.names.clone().unwrap_or_default();
+        let former = format!("{}/{}", names.namespace, names.claim);
         let is_certain = options.before.is_some() || options.names.iter().any(|name| name == id);
         ensure!(
             is_certain || !late.contains(&former),
@@ -129,16 +137,19 @@ pub(super) fn refuse_namesakes(all: &[Wanted], late: &[String], options: &Option
 }
 
 /// Without a name, all of the namespace. An ID wins over a name, which any user can choose.
-fn matching<'a>(trash: &'a Value, name: Option<&str>, options: &Options) -> Result<Vec<&'a Value>> {
-    let entries = || trash.list("/entries").iter();
-    let by_id = Vec::from_iter(entries().filter(|entry| name == Some(entry.text("/id"))));
+fn matching<'a>(
+    trash: &'a ListTrashReply,
+    name: Option<&str>,
+    options: &Options,
+) -> Result<Vec<&'a TrashEntry>> {
+    let entries = || trash.entries.iter();
+    let by_id = Vec::from_iter(entries().filter(|entry| name == Some(entry.id.as_str())));
     if !by_id.is_empty() {
         return Ok(by_id);
     }
-    if let Some((pool, why)) = trash["problems"].as_object().into_iter().flatten().next() {
+    if let Some((pool, why)) = trash.problems.first_key_value() {
         bail!(
-            "the trash of {pool} is unknown: {}; repeat the command later, or name entries of other pools by their IDs",
-            why.text("")
+            "the trash of {pool} is unknown: {why}; repeat the command later, or name entries of other pools by their IDs"
         );
     }
     let (namespace, name) = match (name.and_then(|name| name.split_once('/')), options.namespace.as_deref()) {
@@ -149,11 +160,11 @@ fn matching<'a>(trash: &'a Value, name: Option<&str>, options: &Options) -> Resu
             name.unwrap_or_default()
         ),
     };
-    let is_called = |entry: &Value, name: &str| {
-        entry["names"]["claim"] == name || entry.list("/names/vms").iter().any(|vm| vm == name)
+    let is_called = |entry: &TrashEntry, name: &str| {
+        entry.names.as_ref().is_some_and(|names| names.claim == name || names.vms.iter().any(|vm| vm == name))
     };
-    let is_meant = |entry: &&Value| {
-        entry["names"]["namespace"] == namespace
+    let is_meant = |entry: &&TrashEntry| {
+        entry.names.as_ref().is_some_and(|names| names.namespace == namespace)
             && name.map_or_else(|| !is_scratch(entry), |name| is_called(entry, name))
     };
     let times = options.since.unwrap_or(Timestamp::MIN)..options.before.unwrap_or(Timestamp::MAX);
@@ -170,8 +181,10 @@ fn matching<'a>(trash: &'a Value, name: Option<&str>, options: &Options) -> Resu
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use serde_json::json;
 
     use super::*;
+    use crate::json::typed;
 
     #[derive(Parser)]
     struct Line {
@@ -179,9 +192,9 @@ mod tests {
         options: Options,
     }
 
-    fn trash() -> Value {
+    fn trash() -> ListTrashReply {
         let entry = |id: &str, namespace: &str, claim: &str, vms: &[&str]| json!({"id": id, "names": {"namespace": namespace, "claim": claim, "vms": vms}});
-        json!({"entries": [
+        typed!({"entries": [
             entry("pvc-1", "shop", "data", &["web"]),
             entry("pvc-2", "shop", "root", &["web"]),
             entry("pvc-3", "shop", "pvc-1", &[]),
@@ -194,7 +207,7 @@ mod tests {
         ]})
     }
 
-    fn chosen(trash: &Value, line: &str) -> Result<String> {
+    fn chosen(trash: &ListTrashReply, line: &str) -> Result<String> {
         let all = choose(trash, &Line::try_parse_from(format!("undelete {line}").split(' '))?.options)?;
         Ok(Vec::from_iter(all.iter().map(|wanted| format!("{}={wanted}", wanted.id()))).join(" "))
     }
@@ -250,7 +263,7 @@ mod tests {
     #[test]
     fn a_pool_that_does_not_answer_may_have_a_further_disk() {
         let mut trash = trash();
-        trash["problems"] = json!({"fast": "timed out"});
+        trash.problems = typed!({"fast": "timed out"});
         assert!(chosen(&trash, "shop/web").unwrap_err().to_string().contains("fast is unknown: timed out"));
         assert!(chosen(&trash, "pvc-1").is_ok());
     }

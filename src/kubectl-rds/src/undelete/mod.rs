@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use proto::operator::v1::UndeleteReply;
+use serde_json::json;
 
 use crate::DRIVER;
-use crate::json::Fields;
 use crate::kubectl::{Controller, Kubectl};
+use crate::objects::{Claim, Object, PersistentVolume, StorageClass};
 use choice::Wanted;
 
 /// Below the time for which kubectl is awaited.
@@ -66,7 +67,7 @@ pub(crate) struct Options {
 pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
     let controller = kubectl.controller()?;
     let late = arrivals::await_them(kubectl, options)?;
-    let all = choice::choose(&controller.ctl(&["trash", CTL_DEADLINE])?, options)?;
+    let all = choice::choose(&controller.ctl_strictly(&["trash", CTL_DEADLINE])?, options)?;
     choice::refuse_namesakes(&all, &late, options)?;
     let missing_namespaces = check(kubectl, &all, options).context("nothing was changed")?;
     if options.dry_run {
@@ -99,7 +100,7 @@ pub(crate) fn run(kubectl: &Kubectl, options: &Options) -> Result<()> {
 }
 
 fn report(wanted: &Wanted, what: &str) -> Result<()> {
-    let size = text::units::size(wanted.entry.number("/size_bytes"));
+    let size = text::units::size(wanted.entry.size_bytes);
     crate::print(&text::printable(&format!(
         "{wanted} {what}: {size}, class {:?}, deleted {:.0}, volume {}\n",
         wanted.class,
@@ -112,40 +113,44 @@ fn report(wanted: &Wanted, what: &str) -> Result<()> {
 fn check<'a>(kubectl: &Kubectl, all: &'a [Wanted], options: &Options) -> Result<BTreeSet<&'a str>> {
     let mut missing = BTreeSet::new();
     for name in BTreeSet::from_iter(all.iter().map(|wanted| wanted.namespace.as_str())) {
-        let found = kubectl.get(&[&format!("namespace/{name}")])?;
+        let found: Option<Object> = kubectl.get(&[&format!("namespace/{name}")])?;
         ensure!(
-            !found.is_being_deleted(),
+            !found.as_ref().is_some_and(Object::is_being_deleted),
             "namespace {name} is still being deleted; wait for that, or add --to-namespace"
         );
         ensure!(
-            !found.is_null() || options.create_namespace,
+            found.is_some() || options.create_namespace,
             "namespace {name} does not exist; add --create-namespace, or --to-namespace"
         );
-        missing.extend(found.is_null().then_some(name));
+        missing.extend(found.is_none().then_some(name));
     }
     for name in BTreeSet::from_iter(all.iter().map(|wanted| &wanted.class).filter(|name| !name.is_empty())) {
         ensure!(
-            class(kubectl, name)?["provisioner"] == DRIVER,
+            class(kubectl, name)?.provisioner == DRIVER,
             "there is no StorageClass {name} of this driver; create it again, or name another one with --class"
         );
     }
     for wanted in all {
         let claim = own_claim(kubectl, wanted)?;
-        has_own_volume(kubectl, wanted, &claim)?;
+        has_own_volume(kubectl, wanted, claim.as_ref())?;
     }
     Ok(missing)
 }
 
-fn class(kubectl: &Kubectl, name: &str) -> Result<Value> {
-    if name.is_empty() { Ok(Value::Null) } else { kubectl.get(&[&format!("storageclass/{name}")]) }
+/// Empty if there is no such class.
+fn class(kubectl: &Kubectl, name: &str) -> Result<StorageClass> {
+    if name.is_empty() {
+        return Ok(StorageClass::default());
+    }
+    Ok(kubectl.get(&[&format!("storageclass/{name}")])?.unwrap_or_default())
 }
 
-/// `Null` if the name is free. Only an earlier run can have made a claim for this volume, whose ID no tenant knew before.
-fn own_claim(kubectl: &Kubectl, wanted: &Wanted) -> Result<Value> {
-    let claim =
+/// `None` if the name is free. Only an earlier run can have made a claim for this volume, whose ID no tenant knew before.
+fn own_claim(kubectl: &Kubectl, wanted: &Wanted) -> Result<Option<Claim>> {
+    let claim: Option<Claim> =
         kubectl.get(&[&format!("pvc/{}", wanted.name), &format!("--namespace={}", wanted.namespace)])?;
     ensure!(
-        claim.is_null() || (claim["spec"]["volumeName"] == wanted.id() && !claim.is_being_deleted()),
+        claim.as_ref().is_none_or(|claim| claim.spec.volume_name == wanted.id() && !claim.is_being_deleted()),
         "a claim {wanted} exists, and is never replaced; stop what has created it again and delete it, or add --to-name or \
          --to-namespace. The deleted one is the entry {}",
         wanted.id()
@@ -153,28 +158,31 @@ fn own_claim(kubectl: &Kubectl, wanted: &Wanted) -> Result<Value> {
     Ok(claim)
 }
 
-fn has_own_volume(kubectl: &Kubectl, wanted: &Wanted, claim: &Value) -> Result<bool> {
-    let volume = kubectl.get(&[&format!("pv/{}", wanted.id())])?;
-    let [namespace, name, uid] =
-        ["namespace", "name", "uid"].map(|key| volume["spec"]["claimRef"].text(&format!("/{key}")));
+fn has_own_volume(kubectl: &Kubectl, wanted: &Wanted, claim: Option<&Claim>) -> Result<bool> {
+    let Some(volume) = kubectl.get::<PersistentVolume>(&[&format!("pv/{}", wanted.id())])? else {
+        return Ok(false);
+    };
+    let (namespace, name) = volume.claim();
     ensure!(
-        volume.is_null() || claim["metadata"]["uid"] == uid,
+        claim
+            .zip(volume.spec.claim_ref.as_ref())
+            .is_some_and(|(claim, bound)| claim.metadata.uid == bound.uid),
         "an earlier run has given {} to the claim {namespace}/{name}; repeat the command with those names. If that claim \
          is gone, delete the PersistentVolume first",
         wanted.id()
     );
-    Ok(!volume.is_null())
+    Ok(true)
 }
 
 /// The claim comes first, so that the PersistentVolume can name its UID: no other claim of that name can get the data.
 fn bring_back(kubectl: &Kubectl, controller: &Controller<'_>, wanted: &Wanted) -> Result<()> {
-    let volume = controller.ctl(&["undelete-volume", wanted.entry.appliance(), wanted.id(), CTL_DEADLINE])?;
-    if own_claim(kubectl, wanted)?.is_null() {
+    let volume: UndeleteReply =
+        controller.ctl_strictly(&["undelete-volume", wanted.appliance(), wanted.id(), CTL_DEADLINE])?;
+    if own_claim(kubectl, wanted)?.is_none() {
         kubectl.create(&[objects::claim(wanted, &volume)], &[])?;
     }
-    let claim = own_claim(kubectl, wanted)?;
-    ensure!(!claim.is_null(), "something has deleted the new claim");
-    if !has_own_volume(kubectl, wanted, &claim)? {
+    let claim = own_claim(kubectl, wanted)?.context("something has deleted the new claim")?;
+    if !has_own_volume(kubectl, wanted, Some(&claim))? {
         kubectl.create(
             &[objects::persistent_volume(wanted, &volume, &claim, &class(kubectl, &wanted.class)?)],
             &[],
@@ -184,7 +192,7 @@ fn bring_back(kubectl: &Kubectl, controller: &Controller<'_>, wanted: &Wanted) -
 }
 
 fn finish(kubectl: &Kubectl, controller: &Controller<'_>, wanted: &Wanted, until: Instant) -> Result<()> {
-    while own_claim(kubectl, wanted)?["status"]["phase"] != "Bound" {
+    while own_claim(kubectl, wanted)?.is_none_or(|claim| claim.status.phase != "Bound") {
         ensure!(
             Instant::now() < until,
             "Kubernetes has not bound the claim; `kubectl describe pvc` says why"
@@ -192,6 +200,6 @@ fn finish(kubectl: &Kubectl, controller: &Controller<'_>, wanted: &Wanted, until
         sleep(BINDING_POLL);
     }
     controller
-        .ctl(&["undelete-volume", wanted.entry.appliance(), wanted.id(), "--finish", CTL_DEADLINE])
+        .ctl_json(&["undelete-volume", wanted.appliance(), wanted.id(), "--finish", CTL_DEADLINE])
         .map(drop)
 }

@@ -1,18 +1,19 @@
 //! The claim and the PersistentVolume of a volume that is back. `volume` is the controllers' description of it.
 
+use proto::operator::v1::UndeleteReply;
 use serde_json::{Value, json};
 
 use super::choice::{VM_STATE, Wanted};
 use crate::DRIVER;
-use crate::json::Fields;
+use crate::objects::{Claim, StorageClass};
 
-fn storage(volume: &Value) -> Value {
-    let bytes = volume.number("/size_bytes");
+fn storage(volume: &UndeleteReply) -> Value {
+    let bytes = volume.size_bytes;
     // Kubernetes shortens a quantity only within its kind of unit.
     json!({"storage": if bytes.is_multiple_of(1024) { format!("{}Ki", bytes / 1024) } else { bytes.to_string() }})
 }
 
-pub(super) fn claim(wanted: &Wanted, volume: &Value) -> Value {
+pub(super) fn claim(wanted: &Wanted, volume: &UndeleteReply) -> Value {
     // With this, CDI lets a DataVolume of the same name take the claim as it is.
     let annotations = json!({"cdi.kubevirt.io/storage.populatedFor": wanted.name});
     let labels = Value::from_iter(wanted.state_of().map(|vm| (VM_STATE, vm)));
@@ -30,27 +31,32 @@ pub(super) fn claim(wanted: &Wanted, volume: &Value) -> Value {
     })
 }
 
-pub(super) fn persistent_volume(wanted: &Wanted, volume: &Value, claim: &Value, class: &Value) -> Value {
+pub(super) fn persistent_volume(
+    wanted: &Wanted,
+    volume: &UndeleteReply,
+    claim: &Claim,
+    class: &StorageClass,
+) -> Value {
     let mut spec = json!({
         "capacity": storage(volume),
-        "storageClassName": claim["spec"]["storageClassName"],
-        "accessModes": claim["spec"]["accessModes"],
-        "volumeMode": claim["spec"]["volumeMode"],
-        "mountOptions": wanted.entry.list("/mount_options"),
-        "persistentVolumeReclaimPolicy": class["reclaimPolicy"].as_str().unwrap_or("Retain"),
+        "storageClassName": claim.spec.storage_class_name,
+        "accessModes": claim.spec.access_modes,
+        "volumeMode": claim.spec.volume_mode,
+        "mountOptions": wanted.entry.mount_options,
+        "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Retain"),
         "claimRef": {
             "apiVersion": "v1",
             "kind": "PersistentVolumeClaim",
             "namespace": claim.namespace(),
             "name": claim.name(),
-            "uid": claim["metadata"]["uid"],
+            "uid": claim.metadata.uid,
         },
-        "csi": {"driver": DRIVER, "volumeHandle": wanted.id(), "volumeAttributes": volume["volume_attributes"]},
+        "csi": {"driver": DRIVER, "volumeHandle": wanted.id(), "volumeAttributes": volume.volume_attributes},
     });
-    if spec["volumeMode"] != "Block" {
-        spec["csi"]["fsType"] = volume["fs_type"].clone();
+    if claim.spec.volume_mode != "Block" {
+        spec["csi"]["fsType"] = json!(volume.fs_type);
     }
-    let labels = volume["topology"].as_object().into_iter().flatten();
+    let labels = volume.topology.iter();
     let terms =
         Vec::from_iter(labels.map(|(key, value)| json!({"key": key, "operator": "In", "values": [value]})));
     if !terms.is_empty() {

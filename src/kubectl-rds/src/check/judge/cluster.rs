@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
+use proto::operator::v1::Finding;
 
 use super::ok;
-use crate::check::facts::{Facts, Installation, Known};
+use crate::check::facts::{CONTROLLER, Facts, Installation, Known, NODE_PLUGIN, of_component};
 use crate::check::report::Status::{Failed, Warning};
 use crate::check::report::Verdict;
 use crate::check::settings;
-use crate::json::Fields;
-use crate::pair;
+use crate::objects::Pod;
+use crate::{appliance_or_default, pair};
 
 const SNAPSHOT_KINDS: [&str; 3] = ["volumesnapshots", "volumesnapshotcontents", "volumesnapshotclasses"];
 
@@ -91,16 +91,19 @@ pub(super) fn kubevirt_namespace(facts: &Facts) -> Known<Verdict> {
 
 pub(super) fn driver_pods(facts: &Facts, installation: &Installation) -> Verdict {
     let (mut counts, mut is_complete, mut not_ready) = (Vec::new(), true, Vec::new());
-    for (kind, component, field, name) in [
-        ("StatefulSet", "controller", "/spec/replicas", "controllers"),
-        ("DaemonSet", "node", "/status/desiredNumberScheduled", "node plugins"),
-    ] {
-        let wanted: u64 = installation.all(kind, component).map(|set| set.number(field)).sum();
-        let (ready, others): (Vec<&Value>, _) =
-            installation.all("Pod", component).partition(|pod| pod.is_ready());
+    let objects = &installation.objects;
+    let controllers: u64 =
+        of_component(&objects.stateful_sets, CONTROLLER).map(|set| set.spec.replicas).sum();
+    let plugins: u64 =
+        of_component(&objects.daemon_sets, NODE_PLUGIN).map(|set| set.status.desired_number_scheduled).sum();
+    for (component, wanted, name) in
+        [(CONTROLLER, controllers, "controllers"), (NODE_PLUGIN, plugins, "node plugins")]
+    {
+        let (ready, others): (Vec<&Pod>, _) =
+            of_component(&objects.pods, component).partition(|pod| pod.is_ready());
         is_complete &= ready.len() as u64 >= wanted;
         counts.push(format!("{} of {wanted} {name}", ready.len()));
-        not_ready.extend(others.into_iter().map(Fields::name));
+        not_ready.extend(others.into_iter().map(Pod::name));
     }
     let (message, namespace) = (format!("{} are ready", counts.join(" and ")), &facts.namespace);
     match not_ready.first() {
@@ -117,19 +120,19 @@ pub(super) fn driver_pods(facts: &Facts, installation: &Installation) -> Verdict
 /// Each verdict with the appliance that it is about.
 pub(super) fn driver_status(installation: &Installation) -> Vec<(Option<&str>, Known<Verdict>)> {
     let status = match &installation.status {
-        Ok(status) => status,
+        Ok(status) => &status.reply,
         Err(why) => return vec![(None, Err(why.clone()))],
     };
-    if status["leader_id"].is_null() {
+    if status.leader_id.is_none() {
         let verdict = Failed.with(
-            format!("there is no leader: {}", status.text("/trouble")),
+            format!("there is no leader: {}", status.trouble),
             "Get a majority of the controllers running: docs/troubleshooting.md#rdscsinoleader.",
         );
         return vec![(None, Ok(verdict))];
     }
-    let findings = status.list("/findings");
+    let findings = &status.findings;
     // A finding may be about an appliance that is missing from the settings.
-    let mut names = BTreeSet::from_iter(findings.iter().map(Fields::appliance));
+    let mut names = BTreeSet::from_iter(findings.iter().map(|one| appliance_or_default(&one.appliance)));
     names.extend(installation.appliances.iter().map(String::as_str));
     let mut all = Vec::new();
     for name in names {
@@ -141,26 +144,26 @@ pub(super) fn driver_status(installation: &Installation) -> Vec<(Option<&str>, K
 
 /// `None` if the controllers do not say, as before 0.5.0.
 pub(super) fn recovery(installation: &Installation) -> Option<Verdict> {
-    match installation.status.as_ref().ok()?.text("/recovery") {
+    match installation.status.as_ref().ok()?.recovery.as_str() {
         "" => None,
         "off" => Some(ok("off, so a dead node's VMs wait for you; recovery.enabled=true turns it on")),
         mode => Some(ok(format!("on, in the mode {mode}"))),
     }
 }
 
-fn appliance_status(installation: &Installation, findings: &[Value], name: &str) -> Vec<Verdict> {
-    let of_finding = |finding: &Value| {
-        let status = if finding["severity"] == "warning" { Warning } else { Failed };
-        let message = format!("{}: {}", finding.text("/subject"), finding.text("/message"));
+fn appliance_status(installation: &Installation, findings: &[Finding], name: &str) -> Vec<Verdict> {
+    let of_finding = |finding: &Finding| {
+        let status = if finding.severity == "warning" { Warning } else { Failed };
+        let message = format!("{}: {}", finding.subject, finding.message);
         status.with(message, "See `kubectl rds status` and docs/troubleshooting.md.")
     };
-    let own = findings.iter().filter(|one| one.appliance() == name);
+    let own = findings.iter().filter(|one| appliance_or_default(&one.appliance) == name);
     // The check `pair` has that finding.
-    let (of_pair, others): (Vec<&Value>, Vec<&Value>) =
-        own.partition(|one| one["subject"] == pair::FINDING && installation.pair(name).is_some());
+    let (of_pair, others): (Vec<&Finding>, Vec<&Finding>) =
+        own.partition(|one| one.subject == pair::FINDING && installation.pair(name).is_some());
     let mut verdicts = Vec::from_iter(others.into_iter().map(of_finding));
     if installation.appliances.iter().any(|one| one == name) && !installation.leader_reaches(name) {
-        let why = installation.orphans.as_ref().and_then(|reply| reply["problems"][name].as_str());
+        let why = installation.orphans.as_ref().and_then(|reply| reply.problems.get(name));
         let why = why.map(|why| format!(": {why}")).unwrap_or_default();
         verdicts.push(Failed.with(
             format!("the leader cannot list the pool's volumes{why}"),

@@ -5,17 +5,15 @@ mod network;
 mod nodes;
 mod pairs;
 
-use serde_json::Value;
-
-use super::facts::{Facts, Known};
+use super::facts::{Facts, Gap, Known};
 use super::report::{Report, Status, Verdict};
 use super::settings::Appliance;
 use crate::DEFAULT_APPLIANCE;
-use crate::json::Fields;
+use crate::objects::Node;
 
 type ClusterRule = fn(&Facts) -> Known<Verdict>;
-type NodeRule = fn(&Facts, &Value) -> Known<Verdict>;
-type StorageRule = fn(&Facts, &Appliance, &Value) -> Known<Verdict>;
+type NodeRule = fn(&Facts, &Node) -> Known<Verdict>;
+type StorageRule = fn(&Facts, &Appliance, &Node) -> Known<Verdict>;
 
 const OF_CLUSTER: [(&str, ClusterRule); 5] = [
     ("kubernetes", cluster::version),
@@ -48,7 +46,7 @@ pub(super) fn all(facts: &Facts) -> Report {
         |check: &'static str, appliance: Option<&str>, node: Option<&str>, verdict: Known<Verdict>| {
             let appliance =
                 appliance.filter(|name| *name != DEFAULT_APPLIANCE || facts.has_named_appliances());
-            report.add(check, appliance, node, verdict.unwrap_or_else(|why| unknown(&why)));
+            report.add(check, appliance, node, verdict.unwrap_or_else(|gap| unknown(&gap)));
         };
     for (check, rule) in OF_CLUSTER {
         add(check, None, None, rule(facts));
@@ -70,7 +68,7 @@ pub(super) fn all(facts: &Facts) -> Report {
         }
     }
     let ledgers = facts.ledgers();
-    let has_ledger = |node: &&Value| ledgers.is_empty() || ledgers.contains_key(node.name());
+    let has_ledger = |node: &&Node| ledgers.is_empty() || ledgers.contains_key(node.name());
     let with_controller =
         Vec::from_iter(facts.nodes.iter().filter(has_ledger).filter(|node| facts.may_have_controller(node)));
     for one in appliances {
@@ -108,16 +106,17 @@ pub(super) fn all(facts: &Facts) -> Report {
     report
 }
 
-fn unknown(why: &str) -> Verdict {
-    let remedy = match why {
-        _ if why.contains("Forbidden") => {
+fn unknown(gap: &Gap) -> Verdict {
+    let remedy = match gap {
+        Gap::ProbeTimeout { .. } => "Check that the node starts pods, or raise --timeout.",
+        // kubectl and kubelets report these only as text.
+        Gap::Other(why) if why.contains("Forbidden") => {
             "Ask an administrator to run this command, or to allow what was refused."
         }
-        _ if why.contains("Image") || why.contains("the image") => {
+        Gap::Other(why) if why.contains("Image") || why.contains("the image") => {
             "Name an image with busybox that the nodes can pull: --image."
         }
-        _ if why.contains("did not finish within") => "Check that the node starts pods, or raise --timeout.",
-        _ => "Run the check again once that is resolved.",
+        Gap::Other(_) => "Run the check again once that is resolved.",
     };
-    Status::Unknown.with(why, remedy)
+    Status::Unknown.with(gap.to_string(), remedy)
 }

@@ -1,14 +1,12 @@
 //! Rules for an appliance's ports.
 
-use serde_json::Value;
-
 use super::ok;
 use crate::check::facts::{Facts, Known};
 use crate::check::probe::{Port, on_server};
 use crate::check::report::Status::{Failed, Unknown, Warning};
 use crate::check::report::Verdict;
 use crate::check::settings::Appliance;
-use crate::json::Fields;
+use crate::objects::Node;
 use crate::pair;
 
 fn no_address(Appliance { section, .. }: &Appliance) -> Verdict {
@@ -29,7 +27,7 @@ fn endpoint(address: &str, port: u64) -> Option<String> {
     (!address.is_empty()).then(|| format!("port {port} of {address}"))
 }
 
-pub(super) fn storage_from_node(facts: &Facts, appliance: &Appliance, node: &Value) -> Known<Verdict> {
+pub(super) fn storage_from_node(facts: &Facts, appliance: &Appliance, node: &Node) -> Known<Verdict> {
     let Appliance { storage_address: address, section, .. } = appliance;
     let Some(endpoint) = endpoint(address, appliance.nvme_port) else { return Ok(no_address(appliance)) };
     Ok(match facts.on_host(node.name())?.port_of("storage", appliance) {
@@ -45,11 +43,11 @@ pub(super) fn storage_from_node(facts: &Facts, appliance: &Appliance, node: &Val
             format!("Open this TCP port for the nodes in the server's firewall, and check {section}.storageIP and the route. If the route leads through another node, set node.routedNodes. A server with only_nodes admits a node once its plugin runs, and not through NAT."),
         ),
         Port::Unresolved => unresolved(address),
-        Port::Unknown(why) => return Err(why),
+        Port::Unknown(why) => return Err(why.into()),
     })
 }
 
-pub(super) fn storage_from_pod(facts: &Facts, appliance: &Appliance, node: &Value) -> Known<Verdict> {
+pub(super) fn storage_from_pod(facts: &Facts, appliance: &Appliance, node: &Node) -> Known<Verdict> {
     let Some(storage) = endpoint(&appliance.storage_address, appliance.nvme_port) else {
         return Ok(no_address(appliance));
     };
@@ -85,7 +83,7 @@ pub(super) fn storage_from_pod(facts: &Facts, appliance: &Appliance, node: &Valu
     Ok(found.unwrap_or_else(|| ok(format!("{storage} is closed"))))
 }
 
-pub(super) fn ssh_from_pod(facts: &Facts, appliance: &Appliance, node: &Value) -> Known<Verdict> {
+pub(super) fn ssh_from_pod(facts: &Facts, appliance: &Appliance, node: &Node) -> Known<Verdict> {
     let address = &appliance.management_address;
     if address.is_empty() {
         return Ok(no_address(appliance));
@@ -95,13 +93,13 @@ pub(super) fn ssh_from_pod(facts: &Facts, appliance: &Appliance, node: &Value) -
 }
 
 /// One verdict for each server of a pair.
-pub(super) fn ssh_to_pair(facts: &Facts, appliance: &Appliance, node: &Value) -> Vec<Known<Verdict>> {
+pub(super) fn ssh_to_pair(facts: &Facts, appliance: &Appliance, node: &Node) -> Vec<Known<Verdict>> {
     // `ssh_from_pod` reports a probe that has failed.
     let Ok(answer) = facts.in_pod(node.name()) else { return Vec::new() };
     let installed = facts.installation.as_ref().and_then(|one| one.pair(&appliance.name));
-    let servers = installed.map(|found| found.list("/servers")).unwrap_or_default();
+    let servers = installed.map(|found| found.servers.as_slice()).unwrap_or_default();
     let judge = |(index, address): (usize, &String)| {
-        let is_reached = servers.iter().any(|server| server["address"] == *address && pair::answers(server));
+        let is_reached = servers.iter().any(|server| server.address == *address && pair::answers(server));
         ssh(
             answer.port_of(&on_server("ssh", index), appliance),
             appliance,
@@ -129,6 +127,6 @@ fn ssh(port: Port, appliance: &Appliance, address: &str, value: &str, is_reached
             format!("Allow this TCP port for the controllers' pods in firewalls and network policies, and check {section}.{value}."),
         ),
         Port::Unresolved => unresolved(address),
-        Port::Unknown(why) => return Err(why),
+        Port::Unknown(why) => return Err(why.into()),
     })
 }

@@ -1,20 +1,18 @@
 //! Rules for a node's kernel, files and disk.
 
-use serde_json::Value;
-
 use super::ok;
 use crate::check::facts::{Facts, Known};
 use crate::check::probe::{self, FABRIC_MODULE};
 use crate::check::report::Status::{Failed, Unknown, Warning};
 use crate::check::report::{Status, Verdict};
 use crate::check::runtime::{self, Runtime, SETTING, TABLES};
-use crate::json::Fields;
+use crate::objects::Node;
 
 const CDI_CRD: &str = "cdis.cdi.kubevirt.io";
 const NEW_MACHINE_ID: &str = "While the node has no volumes: `rm -f /etc/machine-id /var/lib/dbus/machine-id; \
     systemd-machine-id-setup`, and reboot.";
 
-pub(super) fn modules(facts: &Facts, node: &Value) -> Known<Verdict> {
+pub(super) fn modules(facts: &Facts, node: &Node) -> Known<Verdict> {
     let (answer, modprobe) = (facts.on_host(node.name())?, facts.settings.modprobe);
     let (in_kernel, indexed) = (answer.all("in-kernel"), answer.all("indexed"));
     let wanted = probe::modules(&facts.settings);
@@ -24,7 +22,7 @@ pub(super) fn modules(facts: &Facts, node: &Value) -> Known<Verdict> {
     let (missing, not_indexed) = (lacking(&[&in_kernel, &indexed]), lacking(&[&indexed]));
     let lacks = |status: Status| {
         status.with(
-            format!("the kernel {} has no {}", node.text("/status/nodeInfo/kernelVersion"), missing.join(", ")),
+            format!("the kernel {} has no {}", node.status.node_info.kernel_version, missing.join(", ")),
             "Install the kernel's modules; on Ubuntu, the meta package of linux-modules-extra. A file system that no class \
              uses can be removed from node.modules.",
         )
@@ -56,7 +54,7 @@ pub(super) fn modules(facts: &Facts, node: &Value) -> Known<Verdict> {
     })
 }
 
-pub(super) fn machine_id(facts: &Facts, node: &Value) -> Known<Verdict> {
+pub(super) fn machine_id(facts: &Facts, node: &Node) -> Known<Verdict> {
     let Some(id) = facts.on_host(node.name())?.first("machine-id") else {
         return Ok(Failed.with("/etc/machine-id is missing or empty", NEW_MACHINE_ID));
     };
@@ -69,7 +67,7 @@ pub(super) fn machine_id(facts: &Facts, node: &Value) -> Known<Verdict> {
     })
 }
 
-pub(super) fn kubelet_directory(facts: &Facts, node: &Value) -> Known<Verdict> {
+pub(super) fn kubelet_directory(facts: &Facts, node: &Node) -> Known<Verdict> {
     let expected = &facts.settings.kubelet_directory;
     Ok(match facts.on_host(node.name())?.first("kubelet") {
         Some(found) if found.trim_end_matches('/') == expected.trim_end_matches('/') => ok(expected),
@@ -84,12 +82,12 @@ pub(super) fn kubelet_directory(facts: &Facts, node: &Value) -> Known<Verdict> {
     })
 }
 
-pub(super) fn device_ownership(facts: &Facts, node: &Value) -> Known<Verdict> {
+pub(super) fn device_ownership(facts: &Facts, node: &Node) -> Known<Verdict> {
     if !facts.has_crd(CDI_CRD)? {
         return Ok(ok("not needed: CDI is not installed"));
     }
     let Some(runtime) = Runtime::of(node) else {
-        let name = node.text("/status/nodeInfo/containerRuntimeVersion");
+        let name = &node.status.node_info.container_runtime_version;
         let remedy = "Check that a pod that does not run as root can open a block volume.";
         return Ok(Unknown.with(format!("the settings of the runtime {name} are not known"), remedy));
     };
@@ -112,7 +110,7 @@ pub(super) fn device_ownership(facts: &Facts, node: &Value) -> Known<Verdict> {
     })
 }
 
-pub(super) fn guest_disks(facts: &Facts, node: &Value) -> Known<Verdict> {
+pub(super) fn guest_disks(facts: &Facts, node: &Node) -> Known<Verdict> {
     let answer = facts.on_host(node.name())?;
     let mut activated = answer.all("udev-activates");
     activated.sort_unstable();

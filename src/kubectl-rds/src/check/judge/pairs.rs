@@ -1,13 +1,11 @@
 //! Rules for mirrored pairs, whose I/O depends on the controllers.
 
-use serde_json::Value;
-
 use super::ok;
 use crate::check::facts::{Facts, Known};
 use crate::check::report::Status::{Failed, Warning};
 use crate::check::report::Verdict;
 use crate::check::settings::Appliance;
-use crate::json::Fields;
+use crate::objects::{Node, PersistentVolume};
 use crate::{DRIVER, pair};
 
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
@@ -30,10 +28,9 @@ pub(super) fn controller_storage(facts: &Facts) -> Known<Verdict> {
         )));
     }
     let all = facts.persistent_volumes.as_ref().map_err(Clone::clone)?;
-    let is_own =
-        |one: &&Value| one["spec"]["csi"]["driver"] == DRIVER && one["status"]["phase"] != "Released";
+    let is_own = |one: &&PersistentVolume| one.is_of_driver() && one.status.phase != "Released";
     let volumes = Vec::from_iter(all.iter().filter(is_own));
-    let mut claims = volumes.iter().map(|volume| claim_of(volume));
+    let mut claims = volumes.iter().map(|volume| volume.claim());
     if let Some((_, name)) =
         claims.find(|(namespace, name)| *namespace == facts.namespace && name.starts_with(LEDGER_CLAIM))
     {
@@ -48,32 +45,25 @@ pub(super) fn controller_storage(facts: &Facts) -> Known<Verdict> {
     ))
 }
 
-/// The namespace and the name.
-fn claim_of(volume: &Value) -> (&str, &str) {
-    (volume.text("/spec/claimRef/namespace"), volume.text("/spec/claimRef/name"))
-}
-
 /// A node that is a VM of its own cluster has the VM's firmware UUID as its system UUID.
-fn node_on_pair(facts: &Facts, volumes: &[&Value]) -> Known<Option<Verdict>> {
-    let is_on_pair = |volume: &Value| {
+fn node_on_pair(facts: &Facts, volumes: &[&PersistentVolume]) -> Known<Option<Verdict>> {
+    let is_on_pair = |volume: &PersistentVolume| {
         facts
             .settings
             .appliances
             .iter()
             .any(|one| one.name == volume.appliance() && !one.pair_servers.is_empty())
     };
-    let is_needed = |node: &&Value| {
-        facts.may_have_controller(node) || !node["metadata"]["labels"][CONTROL_PLANE].is_null()
-    };
+    let is_needed = |node: &&Node| facts.may_have_controller(node) || node.label(CONTROL_PLANE).is_some();
     for vmi in facts.vmis.as_ref().map_err(Clone::clone)? {
-        let uuid = vmi.text("/spec/domain/firmware/uuid");
-        let is_vmi = |node: &&Value| {
-            !uuid.is_empty() && node.text("/status/nodeInfo/systemUUID").eq_ignore_ascii_case(uuid)
-        };
+        let uuid = &vmi.spec.domain.firmware.uuid;
+        let is_vmi =
+            |node: &&Node| !uuid.is_empty() && node.status.node_info.system_uuid.eq_ignore_ascii_case(uuid);
         let Some(node) = facts.nodes.iter().filter(is_needed).find(is_vmi) else { continue };
-        for disk in vmi.list("/status/volumeStatus") {
-            let (namespace, name) = (vmi.namespace(), disk.text("/persistentVolumeClaimInfo/claimName"));
-            if volumes.iter().any(|volume| claim_of(volume) == (namespace, name) && is_on_pair(volume)) {
+        for disk in &vmi.status.volume_status {
+            let namespace = vmi.namespace();
+            let name = disk.persistent_volume_claim_info.claim_name.as_str();
+            if volumes.iter().any(|volume| volume.claim() == (namespace, name) && is_on_pair(volume)) {
                 return Ok(Some(Failed.with(
                     format!(
                         "node {} can run a controller or the control plane, and is a VM whose claim {namespace}/{name} is on a pair",
@@ -93,8 +83,8 @@ pub(super) fn state(facts: &Facts, appliance: &Appliance) -> Vec<Verdict> {
     let Some(found) = facts.installation.as_ref().and_then(|one| one.pair(&appliance.name)) else {
         return verdicts;
     };
-    for server in found.list("/servers") {
-        verdicts.push(if pair::answers(server) && server.text("/problem").is_empty() {
+    for server in &found.servers {
+        verdicts.push(if pair::answers(server) && server.problem.is_empty() {
             ok(pair::side(server))
         } else {
             let remedy = format!(

@@ -2,14 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use proto::operator::v1::Pair;
+use serde_json::json;
 
 use crate::check::facts::{Facts, Installation, Known};
 use crate::check::judge;
+use crate::check::manifests::Manifests;
 use crate::check::probe::{Answer, Probe};
 use crate::check::report::Status::{self, Failed, Unknown, Warning};
 use crate::check::report::{Format, Row};
 use crate::check::settings::{Appliance, Settings};
+use crate::json::typed;
+use crate::objects::Node;
 use crate::{DRIVER, pair};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
@@ -29,13 +33,13 @@ fn server(name: &str, section: &str, address: &str) -> Appliance {
         is_linux: true,
         management_address: address.to_owned(),
         storage_address: address.to_owned(),
-        ..Settings::read(&[]).unwrap().appliances.remove(0)
+        ..Settings::read(&Manifests::default()).unwrap().appliances.remove(0)
     }
 }
 
 fn before_installation() -> Facts {
     let node = |name| {
-        json!({"metadata": {"name": name, "labels": {"kubernetes.io/os": "linux"}},
+        typed!({"metadata": {"name": name, "labels": {"kubernetes.io/os": "linux"}},
                "spec": {"taints": [{"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"}]},
                "status": {"conditions": [{"type": "Ready", "status": "True"}],
                           "nodeInfo": {"containerRuntimeVersion": "containerd://2.1.0", "kernelVersion": "6.8"}}})
@@ -47,7 +51,7 @@ fn before_installation() -> Facts {
             appliances: vec![server("default", "appliance", "192.0.2.2")],
             ledger_nodes: NODES.map(str::to_owned).to_vec(),
             ledger_directory: "/var/lib/rds-csi".to_owned(),
-            ..Settings::read(&[]).unwrap()
+            ..Settings::read(&Manifests::default()).unwrap()
         },
         namespace: "rds-csi".to_owned(),
         version: Ok("v1.36.3+k3s1".to_owned()),
@@ -72,17 +76,21 @@ fn install(facts: &mut Facts) -> &mut Installation {
                "status": {"desiredNumberScheduled": 1, "conditions": [{"type": "Ready", "status": "True"}]}})
     };
     facts.installation.insert(Installation {
-        objects: vec![
+        objects: Manifests::read(vec![
             object("Pod", "node"),
             object("Pod", "controller"),
             object("StatefulSet", "controller"),
             object("DaemonSet", "node"),
-        ],
-        status: Ok(json!({"leader_id": 1, "findings": []})),
+        ]),
+        status: Ok(typed!({"leader_id": 1, "findings": []})),
         appliances: vec!["default".to_owned()],
-        orphans: Some(json!({})),
+        orphans: Some(typed!({})),
         attached: Ok(["pvc-1".to_owned()].into()),
     })
+}
+
+fn label(node: &mut Node, key: &str, value: &str) {
+    node.metadata.labels.insert(key.to_owned(), value.to_owned());
 }
 
 /// Changes the answer on node b.
@@ -98,15 +106,14 @@ fn pod(facts: &mut Facts, from: &str, to: &str) {
 
 fn without_ownership(facts: &mut Facts, runtime: &str, kubelet: &str) {
     host(facts, "ownership true", "ownership false");
-    facts.nodes[1]["status"]["nodeInfo"] =
-        json!({"containerRuntimeVersion": runtime, "kubeletVersion": kubelet});
+    facts.nodes[1].status.node_info = typed!({"containerRuntimeVersion": runtime, "kubeletVersion": kubelet});
 }
 
 fn ledgers_in_class(facts: &mut Facts, nodes: &[&str]) {
     facts.settings.ledger_nodes.clear();
     facts.settings.ledger_class = "local".to_owned();
     let volume = |node| {
-        json!({"spec": {"storageClassName": "local", "local": {"path": "/ssd"},
+        typed!({"spec": {"storageClassName": "local", "local": {"path": "/ssd"},
                "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [{"values": [node]}]}]}}}})
     };
     facts.persistent_volumes = Ok(nodes.iter().map(volume).collect());
@@ -115,7 +122,7 @@ fn ledgers_in_class(facts: &mut Facts, nodes: &[&str]) {
 /// A volume of this driver.
 fn claim(facts: &mut Facts, namespace: &str, name: &str) {
     let spec = json!({"csi": {"driver": DRIVER}, "claimRef": {"namespace": namespace, "name": name}});
-    facts.persistent_volumes = Ok(vec![json!({"spec": spec})]);
+    facts.persistent_volumes = Ok(vec![typed!({"spec": spec})]);
 }
 
 /// The default appliance becomes a pair, whose ports answer on node b as `from` and `to` say.
@@ -131,20 +138,21 @@ fn make_pair(facts: &mut Facts) {
     pair_with(facts, "end", "end");
 }
 
-fn install_pair(facts: &mut Facts, state: &Value) {
+fn install_pair(facts: &mut Facts, state: &Pair) {
     make_pair(facts);
-    let finding = json!({"severity": "warning", "subject": "pair", "message": state["problem"]});
-    let findings = Vec::from_iter((state["problem"] != "").then_some(finding));
-    install(facts).status =
-        Ok(json!({"leader_id": 1, "findings": findings, "appliances": [{"name": "default", "pair": state}]}));
+    let finding = json!({"severity": "warning", "subject": "pair", "message": state.problem});
+    let findings = Vec::from_iter((!state.problem.is_empty()).then_some(finding));
+    install(facts).status = Ok(
+        typed!({"leader_id": 1, "findings": findings, "appliances": [{"name": "default", "pair": state}]}),
+    );
 }
 
 /// Node b is a VM of its own cluster, with a disk of the default appliance.
 fn node_as_vm(facts: &mut Facts) {
     claim(facts, "vms", "root");
-    facts.nodes[1]["status"]["nodeInfo"]["systemUUID"] = json!("0A-1B");
+    facts.nodes[1].status.node_info.system_uuid = "0A-1B".to_owned();
     facts.vmis = Ok(vec![
-        json!({"metadata": {"namespace": "vms"}, "spec": {"domain": {"firmware": {"uuid": "0a-1b"}}},
+        typed!({"metadata": {"namespace": "vms"}, "spec": {"domain": {"firmware": {"uuid": "0a-1b"}}},
         "status": {"volumeStatus": [{"persistentVolumeClaimInfo": {"claimName": "root"}}]}}),
     ]);
 }
@@ -171,7 +179,7 @@ fn nothing_is_named_on_a_healthy_cluster() {
             host(f, "\nend", "\nudev-activates LVM\nudev-rule /run\nend");
         },
         |f| ledgers_in_class(f, &NODES),
-        |f| f.nodes.push(json!({"metadata": {"name": "w", "labels": {"kubernetes.io/os": "windows"}}})),
+        |f| f.nodes.push(typed!({"metadata": {"name": "w", "labels": {"kubernetes.io/os": "windows"}}})),
         |f| f.kubevirt_namespaces = Ok(Vec::new()),
         |f| {
             (f.crds, f.settings.appliances[0].is_linux) = (Ok(Vec::new()), false);
@@ -202,12 +210,12 @@ fn nothing_is_named_on_a_healthy_cluster() {
 const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| f.version = Ok("v1.31.9".to_owned()), "kubernetes", Failed, "too old", "Upgrade"),
     (|f| f.refusal = Ok(Some("baseline".to_owned())), "pod-security", Failed, "baseline", "create namespace rds-csi; kubectl label"),
-    (|f| f.refusal = Err("Forbidden".to_owned()), "pod-security", Unknown, "Forbidden", "administrator"),
+    (|f| f.refusal = Err("Forbidden".into()), "pod-security", Unknown, "Forbidden", "administrator"),
     (|f| f.settings.replicas = 5, "controller-nodes", Failed, "5 controllers", "Add"),
-    (|f| f.nodes[1]["spec"]["taints"][0]["key"] = json!("other"), "controller-nodes", Failed, "allowed: 2", "tolerations"),
+    (|f| f.nodes[1].spec.taints[0].key = "other".to_owned(), "controller-nodes", Failed, "allowed: 2", "tolerations"),
     (|f| f.settings.ledger_nodes[2] = "typo".to_owned(), "controller-nodes", Failed, "no node typo", "kubectl get nodes"),
     (|f| ledgers_in_class(f, &["a", "b", "gone"]), "controller-nodes", Failed, "no node gone", "PersistentVolumes"),
-    (|f| f.settings.node_selector.extend([("zone".to_owned(), json!("x"))]), "plugin-nodes", Failed, "no node", "topology"),
+    (|f| f.settings.node_selector.extend([("zone".to_owned(), "x".to_owned())]), "plugin-nodes", Failed, "no node", "topology"),
     (|f| _ = f.crds.as_mut().unwrap().pop(), "snapshot-crds", Warning, "volumesnapshotclasses", "Install"),
     (|f| (f.crds, f.settings.snapshots) = (Ok(Vec::new()), Some(true)), "snapshot-crds", Failed, "volumesnapshots", "Install"),
     (|f| f.kubevirt_namespaces = Ok(vec!["cnv".to_owned()]), "kubevirt-namespace", Failed, "runs in cnv", "kubevirtNamespace: cnv"),
@@ -215,7 +223,7 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| host(f, "indexed xfs\n", ""), "modules", Failed, "has no xfs", "node.modules"),
     (|f| host(f, "indexed xfs", "in-kernel xfs"), "modules", Failed, "will not find xfs", "modprobe: false"),
     (|f| f.settings.modprobe = false, "modules", Failed, "not loaded", "modules-load.d"),
-    (|f| f.nodes[1]["status"]["nodeInfo"]["osImage"] = json!("Talos (v1.9)"), "modules", Failed, "Talos", "modprobe: false"),
+    (|f| f.nodes[1].status.node_info.os_image = "Talos (v1.9)".to_owned(), "modules", Failed, "Talos", "modprobe: false"),
     (|f| host(f, "machine-id of-b\n", ""), "machine-id", Failed, "missing", "systemd-machine-id-setup"),
     (|f| { install(f); host(f, "\nend", "\nudev-activates md\nudev-activates LVM\nend"); }, "guest-disks", Warning, "LVM or md", "log"),
     (|f| { f.settings.udev_rule = false; host(f, "\nend", "\nudev-activates md\nend"); }, "guest-disks", Warning, "md", "udevRule"),
@@ -229,7 +237,7 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| without_ownership(f, "containerd://2.0.5-k3s1", "v1.33.1+k3s1"), "device-ownership", Failed, "is off", "rancher/k3s"),
     (|f| without_ownership(f, "containerd://2.0.5-k3s1", "v1.33.1+rke2r1"), "device-ownership", Failed, "is off", "rancher/rke2"),
     (|f| without_ownership(f, "containerd://1.7.2", "v1.33.1+k0s"), "device-ownership", Failed, "is off", "k0s/containerd.d"),
-    (|f| { without_ownership(f, "containerd://1.7.2", ""); f.nodes[1]["metadata"]["labels"]["microk8s.io/cluster"] = json!("true") },
+    (|f| { without_ownership(f, "containerd://1.7.2", ""); label(&mut f.nodes[1], "microk8s.io/cluster", "true") },
         "device-ownership", Failed, "is off", "containerd-template.toml"),
     (|f| without_ownership(f, "docker://28", ""), "device-ownership", Unknown, "docker", "Check"),
     (|f| host(f, "runtime-file", "other"), "device-ownership", Unknown, "has no /etc/containerd", "restart"),
@@ -248,7 +256,7 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| f.ledger_provisioner = Ok(DRIVER.to_owned()), "controller-storage", Failed, "is one of this driver", "raftData.nodes"),
     (|f| claim(f, "rds-csi", "raft-rds-csi-controller-1"), "controller-storage", Failed, "controller-1", "raftData.nodes"),
     (|f| { make_pair(f); node_as_vm(f) }, "controller-storage", Failed, "vms/root is on a pair", "off that node"),
-    (|f| { make_pair(f); f.vmis = Err("Forbidden".to_owned()) }, "controller-storage", Unknown, "Forbidden", "administrator"),
+    (|f| { make_pair(f); f.vmis = Err("Forbidden".into()) }, "controller-storage", Unknown, "Forbidden", "administrator"),
     (|f| pair_with(f, "ssh-1 0", "ssh-1 143"), "ssh-from-pods", Failed, "port 22 of 192.0.2.4", "appliance.pair.servers"),
     (|f| pair_with(f, "other-0 143", "other-0 0"), "storage-from-pods", Warning, "4420 of 192.0.2.3", "Block"),
     (|f| { make_pair(f); f.settings.appliances[0].is_linux = false }, "pair", Failed, "only Linux", "appliance.kind"),
@@ -258,13 +266,13 @@ const BROKEN: &[(Change, &str, Status, &str, &str)] = &[
     (|f| pod(f, "sync-ms 0", "disk-error mktemp: Read-only file system"), "ledger-disk", Failed, "Read-only", "raftData.directory"),
     (|f| f.settings.ledger_nodes.clear(), "ledger-disk", Unknown, "not known", "raftData.nodes"),
     (|f| ledgers_in_class(f, &[]), "ledger-disk", Unknown, "class local", "after the installation"),
-    (|f| install(f).objects[0]["status"] = json!({}), "driver-pods", Failed, "0 of 1 node plugins", "describe pod node"),
-    (|f| _ = install(f).objects.remove(1), "driver-pods", Failed, "0 of 1 controllers", "get events"),
-    (|f| install(f).status = Ok(json!({"trouble": "no quorum"})), "driver-status", Failed, "no quorum", "majority"),
-    (|f| install(f).status = Ok(json!({"leader_id": 1, "findings": [{"severity": "error", "message": "lost"}]})),
+    (|f| install(f).objects.pods[0].status = typed!({}), "driver-pods", Failed, "0 of 1 node plugins", "describe pod node"),
+    (|f| _ = install(f).objects.pods.remove(1), "driver-pods", Failed, "0 of 1 controllers", "get events"),
+    (|f| install(f).status = Ok(typed!({"trouble": "no quorum"})), "driver-status", Failed, "no quorum", "majority"),
+    (|f| install(f).status = Ok(typed!({"leader_id": 1, "findings": [{"severity": "error", "message": "lost"}]})),
         "driver-status", Failed, "lost", "kubectl rds status"),
     (|f| install(f).orphans = None, "driver-status", Failed, "cannot list", "kubectl rds orphans"),
-    (|f| install(f).status = Err("Forbidden".to_owned()), "driver-status", Unknown, "Forbidden", "administrator"),
+    (|f| install(f).status = Err("Forbidden".into()), "driver-status", Unknown, "Forbidden", "administrator"),
 ];
 
 #[test]
@@ -302,13 +310,13 @@ fn nothing_is_ok_on_a_node_that_was_not_examined() {
 /// Installed, with the appliance `fast` in the zone of node b. Nothing is attached there.
 fn add_fast(facts: &mut Facts) {
     let mut fast = server("fast", "appliances.fast", "192.0.2.3");
-    fast.topology.insert("zone".to_owned(), json!("b"));
+    fast.topology.insert("zone".to_owned(), "b".to_owned());
     facts.settings.appliances.push(fast);
     facts.settings.topology_keys.push("zone".to_owned());
     for (node, zone) in facts.nodes.iter_mut().zip(NODES) {
-        node["metadata"]["labels"]["zone"] = json!(zone);
+        label(node, "zone", zone);
     }
-    facts.persistent_volumes = Ok(vec![json!({"metadata": {"name": "pvc-1"}})]);
+    facts.persistent_volumes = Ok(vec![typed!({"metadata": {"name": "pvc-1"}})]);
     host(facts, "\nend", "\nport-storage.fast 1 icmp=no Connection refused\nend");
     facts.in_pods = answers(&format!("port-storage.fast 143\nport-ssh.fast 0\n{IN_POD}"));
     install(facts).appliances.push("fast".to_owned());
@@ -317,14 +325,14 @@ fn add_fast(facts: &mut Facts) {
 /// The change, the check that fails for `fast` alone, and words of its message or remedy.
 #[rustfmt::skip]
 const BROKEN_ON_FAST: &[(Change, &str, &str)] = &[
-    (|f| f.nodes[1]["metadata"]["labels"]["zone"] = json!("a"), "plugin-nodes", "no node"),
-    (|f| f.persistent_volumes.as_mut().unwrap()[0]["spec"] = json!({"csi": {"volumeAttributes": {"pool": "fast"}}}),
+    (|f| label(&mut f.nodes[1], "zone", "a"), "plugin-nodes", "no node"),
+    (|f| f.persistent_volumes.as_mut().unwrap()[0].spec = typed!({"csi": {"volumeAttributes": {"pool": "fast"}}}),
         "storage-from-nodes", "appliances.fast.nvmePort"),
     (|f| pod(f, "end", "port-storage.fast 143\nport-ssh.fast 1 icmp=no Connection refused\nend"),
         "ssh-from-pods", "22 of 192.0.2.3"),
-    (|f| f.installation.as_mut().unwrap().orphans = Some(json!({"problems": {"fast": "timeout"}})),
+    (|f| f.installation.as_mut().unwrap().orphans = Some(typed!({"problems": {"fast": "timeout"}})),
         "driver-status", "volumes: timeout"),
-    (|f| f.installation.as_mut().unwrap().status = Ok(json!({"leader_id": 1, "findings": [{"appliance": "fast", "message": "lost"}]})),
+    (|f| f.installation.as_mut().unwrap().status = Ok(typed!({"leader_id": 1, "findings": [{"appliance": "fast", "message": "lost"}]})),
         "driver-status", "lost"),
 ];
 

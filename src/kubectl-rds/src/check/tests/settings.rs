@@ -4,9 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::check::helm::{Given, Refusal, reasons_in};
+use crate::check::manifests::Manifests;
 use crate::check::settings::Settings;
 
 const HELM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/tools/helm");
@@ -21,12 +22,13 @@ fn read(files: &[&[u8]], set: &str, installed: Option<&Settings>) -> Result<Sett
 
 fn installed_with(config: &str) -> Settings {
     let config = format!("timing.election_min_ms = 150\n{config}");
-    Settings::read(&[json!({"kind": "ConfigMap", "data": {"controller.toml": config}})]).unwrap()
+    Settings::read(&Manifests::read(vec![json!({"kind": "ConfigMap", "data": {"controller.toml": config}})]))
+        .unwrap()
 }
 
 #[test]
 fn the_defaults_are_the_charts() {
-    let found = Settings::read(&[]).unwrap();
+    let found = Settings::read(&Manifests::default()).unwrap();
     let [one] = &found.appliances[..] else { panic!("{found:?}") };
     assert_eq!((one.ssh_port, one.nvme_port, found.election_min_ms, found.replicas), (22, 4420, 150, 3));
     assert_eq!([&one.management_address, &one.storage_address, &found.ledger_class], ["", "", ""]);
@@ -38,7 +40,7 @@ fn the_defaults_are_the_charts() {
 #[test]
 #[ignore = "needs helm: tests/all runs it"]
 fn helm_renders_the_same_defaults() {
-    assert_eq!(read(&[b"# nothing\n"], "", None).unwrap(), Settings::read(&[]).unwrap());
+    assert_eq!(read(&[b"# nothing\n"], "", None).unwrap(), Settings::read(&Manifests::default()).unwrap());
     assert_eq!(read(&[], "raftData.nodes={a,b,c}", None).unwrap().ledger_directory, "/var/lib/rds-csi");
 }
 
@@ -125,7 +127,7 @@ fn installed_from_manifests() -> Settings {
         .replace("nvme_port = 4420", "nvme_port = 4421")
         .replace("kubevirt_namespace = \"kubevirt\"", "kubevirt_namespace = \"vms\"")
         .replace("ext4, xfs]", "ext4]");
-    Settings::read(&serde_saphyr::from_multiple::<Value>(&manifests).unwrap()).unwrap()
+    Settings::read(&Manifests::read(serde_saphyr::from_multiple(&manifests).unwrap())).unwrap()
 }
 
 #[test]
