@@ -141,7 +141,7 @@ impl Client {
     }
 
     /// The attacher publishes again what ListVolumes leaves out, such as an imported attachment. The model does so only at the end.
-    async fn republish(&mut self, volume: &Volume, node: usize) {
+    pub(super) async fn republish(&mut self, volume: &Volume, node: usize) {
         let (world, mut attempts) = (self.world.clone(), 0);
         let is_left_out = |state: &State| {
             state
@@ -305,7 +305,7 @@ impl Client {
         }
     }
 
-    async fn create(&mut self, volume: &Volume) -> bool {
+    pub(super) async fn create(&mut self, volume: &Volume) -> bool {
         let Volume { id, shared, size_bytes } = volume;
         let (size_bytes, shared) = (*size_bytes, *shared);
         let request = Request::Create { volume: id.to_string(), size_bytes, shared };

@@ -35,6 +35,7 @@ mod replica;
 mod rng;
 mod run;
 pub mod runtime;
+pub mod scripted;
 mod second_cluster;
 mod server_faults;
 mod sidecars;

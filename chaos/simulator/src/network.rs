@@ -19,7 +19,7 @@ const DELAY_US: (u64, u64) = (100, 900);
 /// Maximum delay of a duplicate, in ms.
 const DUPLICATE_LATER_MS: u64 = 3_000;
 /// Maximum time for which a connection hangs, in ms: longer than any caller waits.
-const STUCK_MS: u64 = 20_000;
+pub(crate) const STUCK_MS: u64 = 20_000;
 /// Maximum time until a refused connection is reported, in ms.
 const REFUSED_MS: u64 = 1;
 

@@ -193,13 +193,7 @@ impl World {
             self.during(Feature::RebuiltLedger),
         );
         self.sample_features();
-        self.objects().are_sidecars_stopped = true;
-        lock(&self.deployment).cluster_versions = [CLUSTER_VERSION; REPLICAS];
-        for host in &self.hosts {
-            host.wipe_after_exit();
-            host.process().into_iter().for_each(kill);
-        }
-        self.records().lose_ledger();
+        self.wipe_all_replicas();
         for on in self.servers().filter(|on| self.appliances[*on].pair.is_none()) {
             if random(|rng| rng.per_mille(LOST_MACHINE_PER_MILLE)) {
                 self.replace_machine(on);
@@ -228,6 +222,17 @@ impl World {
         spawn_world(self.clone().end_exports_of_lost_ledger());
     }
 
+    /// The operator stops the sidecars, and deploys the newest version.
+    pub(crate) fn wipe_all_replicas(&self) {
+        self.objects().are_sidecars_stopped = true;
+        lock(&self.deployment).cluster_versions = [CLUSTER_VERSION; REPLICAS];
+        for host in &self.hosts {
+            host.wipe_after_exit();
+            host.process().into_iter().for_each(kill);
+        }
+        self.records().lose_ledger();
+    }
+
     /// Follows the advice of the status, if no attachment in Kubernetes uses the export. A rollback of a pool can bring such an export back.
     async fn end_exports_of_lost_ledger(self: Arc<Self>) {
         let advice = |finding: &Finding| {
@@ -254,7 +259,7 @@ impl World {
         }
     }
 
-    fn may_use_export(&self, on: usize, attachment: &(VolumeId, NodeId)) -> bool {
+    pub(crate) fn may_use_export(&self, on: usize, attachment: &(VolumeId, NodeId)) -> bool {
         let Some(context) = self.objects().attachments.get(attachment).cloned() else { return false };
         let generation = context.and_then(|context| context.get("generation")?.parse().ok()).map(Generation);
         generation.is_none_or(|generation| {
@@ -297,7 +302,7 @@ impl World {
         self.command("backup", |leader| async move { leader.core.backup(deadline()).await }).await.ok()
     }
 
-    async fn restore(&self, backup: Vec<u8>) {
+    pub(crate) async fn restore(&self, backup: Vec<u8>) {
         let (mut refusals, mut interruptions) = (0, random(|rng| rng.below(INTERRUPTIONS)));
         while refusals < REFUSALS {
             sleep_ms(RETRY_MS).await;

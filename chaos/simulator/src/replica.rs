@@ -8,7 +8,7 @@ use controller::{ControllerConfig, Core};
 use http_body_util::{BodyExt, Collected};
 use proto::leader::v1::leader_server::{self, LeaderServer};
 use proto::peer::v1::peer_server::PeerServer;
-use replica::{Decided, MemberStatus, ReplicaRole, Settings, StartError, Timing};
+use replica::{Decided, MemberStatus, ReplicaStatus, Settings, StartError, Timing};
 use state_machine::{Command, NodeId, State, VolumeId};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -182,9 +182,9 @@ impl Replica {
         self.raft.watch_leadership().borrow().map(|leader| leader.term)
     }
 
-    /// The replica's role in Raft. Can be called from any process.
-    pub(crate) fn role(&self) -> ReplicaRole {
-        with_clock_of(self.process, || self.raft.status().role)
+    /// Can be called from any process.
+    pub(crate) fn status(&self) -> ReplicaStatus {
+        with_clock_of(self.process, || self.raft.status())
     }
 
     /// Whether the replica votes and acknowledges without restrictions.
@@ -210,7 +210,7 @@ impl Replica {
 
     /// Why this leader does not have three running voters, if so. Can be called from any process.
     pub(crate) fn why_incomplete(&self) -> Option<String> {
-        let status = with_clock_of(self.process, || self.raft.status());
+        let status = self.status();
         let runs = |member: &MemberStatus| {
             self.world.id_of(World::host_of(member.id)) == member.id && member.answering == Some(true)
         };

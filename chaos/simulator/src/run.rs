@@ -239,7 +239,7 @@ fn pending_work(world: &Arc<World>, people: &[(&str, Weak<()>)]) -> Option<Strin
                 replica.id
             ));
         }
-        let role = replica.role();
+        let role = replica.status().role;
         if !matches!(role, ReplicaRole::Leader | ReplicaRole::Follower) {
             return Some(format!("replica {} is {role:?}", replica.id));
         }

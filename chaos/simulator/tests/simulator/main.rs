@@ -3,6 +3,7 @@
 //! This build is not optimized, so the tests share their runs. `tests/long seeds` runs thousands.
 
 mod components;
+mod stories;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
