@@ -175,7 +175,9 @@ fn subject(command: &Command) -> Subject {
 
 #[cfg(test)]
 mod tests {
-    use state_machine::{BootId, Entry, Generation, Nqn, State};
+    use state_machine::{
+        AccessMode, AccessType, AttachmentMode, BootId, Entry, Generation, Nqn, Observed, State,
+    };
 
     use super::*;
 
@@ -214,6 +216,26 @@ mod tests {
         assert!(admits(&mut recent, &unpublish("a"), None), "the leader's own command");
         recent.applied(4, 14);
         assert!(!admits(&mut recent, &delete("a"), Some(Since::Index(13))));
+    }
+
+    /// Nobody would unpublish the volume again, so the node would keep it forever.
+    #[test]
+    fn a_publish_that_arrives_after_its_unpublish_is_rejected() {
+        let volume = VolumeId::parse("a").unwrap();
+        let node = NodeId::parse("node").unwrap();
+        let mode = AttachmentMode {
+            access_mode: AccessMode::MultiNodeMultiWriter,
+            access_type: AccessType::Block,
+            read_only: false,
+        };
+        let publish = Command::publish(volume.clone(), node.clone(), mode, Observed::default(), None);
+        let sent = Some(Since::Index(10));
+        assert!(admits(&mut RecentProposals::default(), &publish, sent), "without the unpublish");
+
+        let mut recent = RecentProposals::default();
+        assert!(admits(&mut recent, &Command::unpublish(volume, Some(node), true), sent));
+        recent.applied(1, 11);
+        assert!(!admits(&mut recent, &publish, sent));
     }
 
     #[test]
