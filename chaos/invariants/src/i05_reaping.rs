@@ -294,6 +294,14 @@ mod tests {
     }
 
     #[test]
+    fn a_side_that_opens_the_volume_after_its_reap_is_no_longer_reaped_once_it_is_the_last_one() {
+        let opened = reaped().connection(30_150, "b", Opened).connection(30_200, "a", Disconnected);
+        let lost = |run: Run| check(&run.connection(35_000, "b", Disconnected).history());
+        assert_one(lost(opened.clone()), "a reap disconnected");
+        assert_none(lost(opened.detach(30_300, "a", 1).migration_ended(30_300, 1, "success")));
+    }
+
+    #[test]
     fn a_connected_side_is_not_freed() {
         let freed = reaped().detach(30_300, "b", 2);
         assert_one(check(&freed.clone().history()), "connected since 0.011000 s");
