@@ -65,6 +65,11 @@ async fn a_removal_is_not_done_before_its_number_is_accepted() {
     cancel_when_held(&lab, leader.create(&spec)).await;
     lab.simulator.inject(Fault::DropBeforeEffect, removes(), 1);
     leader.remove(&spec.volume, &directory()).await.unwrap();
+    assert_eq!(
+        (lab.simulator.armed_faults(), added(&lab)),
+        (0, 0),
+        "the removal was lost before any add ran"
+    );
     assert_eq!(lab.simulator.deliver_held(), 1);
     assert_eq!(lab.disks(), []);
 }

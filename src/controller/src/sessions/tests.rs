@@ -408,6 +408,7 @@ fn a_node_out_of_a_backup_has_to_register_before_its_session() {
         leader.apply(Command::Restore { backup: "night".to_owned(), piece, volumes: Some(1) }),
         Response::Done
     );
+    assert!(leader.state.nodes().contains_key(&node("a")), "the backup has the node");
     assert_eq!(leader.report_now(1, "a", 0, &[]), close(1, Refused::NotRegistered(node("a"))));
     leader.register("a", BOOT, None);
     leader.report_now(2, "a", 0, &[]);
