@@ -23,8 +23,6 @@ const DEFAULT_SEEDS: u64 = 100;
 const PROGRESS: Duration = Duration::from_secs(5);
 /// Number of events that are printed for a failed seed.
 const EVENTS_SHOWN: usize = 120;
-/// Seeds that failed once, or cover a special case.
-const SEED_LIST: &str = include_str!("../../seeds.txt");
 
 #[derive(Debug, Clone, Args)]
 pub struct SimArguments {
@@ -43,9 +41,6 @@ pub struct SimArguments {
     /// Stop after this much simulated time, in hours
     #[arg(long)]
     hours: Option<u32>,
-    /// Run the seeds of the fixed list instead
-    #[arg(long)]
-    list: bool,
     /// Go on after a seed has violated an invariant
     #[arg(long)]
     keep_going: bool,
@@ -64,19 +59,6 @@ pub struct SimArguments {
     /// Plant this bug; requires a program that was built with planted bugs
     #[arg(long)]
     bug: Option<String>,
-}
-
-pub fn listed_seeds() -> Result<Vec<Seed>> {
-    let lines = SEED_LIST.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let seed = |line: &str| {
-        let mut words = line.split_whitespace();
-        let appliance = ApplianceKind::from_str(words.next()?, false).ok()?;
-        Some(Seed { appliance, number: words.next()?.parse().ok()? })
-    };
-    let invalid = |line| {
-        format!("invalid line in the list of seeds: {line:?} does not start with an appliance and a number")
-    };
-    lines.map(|line| seed(line).with_context(|| invalid(line))).collect()
 }
 
 /// The violations of a seed, and the number of volumes for which linearizability is undecided.
@@ -106,7 +88,6 @@ pub fn check(result: &SeedResult) -> (Vec<Violation>, usize) {
 
 struct Run<'a> {
     arguments: &'a SimArguments,
-    list: Vec<Seed>,
     first: u64,
     count: u64,
     next: AtomicU64,
@@ -123,17 +104,12 @@ impl SimArguments {
         if self.follow {
             recorder::print_events();
         }
-        let mut list = if self.list { listed_seeds()? } else { Vec::new() };
-        list.retain(|seed| self.appliance.is_none_or(|appliance| appliance == seed.appliance));
         let limit = if self.minutes.is_some() || self.hours.is_some() { u64::MAX } else { DEFAULT_SEEDS };
-        let count = if self.list { list.len() as u64 } else { self.seeds.unwrap_or(limit) };
+        let count = self.seeds.unwrap_or(limit);
         let first = self.first.unwrap_or_else(|| u64::from(rand::rng().random::<u32>()) << 16);
-        if !self.list {
-            println!("first seed {first}");
-        }
+        println!("first seed {first}");
         let run = Run {
             arguments: self,
-            list,
             first,
             count,
             next: AtomicU64::new(0),
@@ -198,13 +174,7 @@ impl Run<'_> {
         if number >= self.count || is_late || self.is_over.load(Ordering::Relaxed) {
             return None;
         }
-        match usize::try_from(number).ok().and_then(|number| self.list.get(number)) {
-            Some(seed) => Some(*seed),
-            None => Some(Seed {
-                appliance: self.arguments.appliance_at(number),
-                number: self.first.wrapping_add(number),
-            }),
-        }
+        Some(Seed { appliance: self.arguments.appliance_at(number), number: self.first.wrapping_add(number) })
     }
 
     fn run_seeds(&self) {

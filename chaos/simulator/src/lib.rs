@@ -49,7 +49,7 @@ mod watches;
 mod world;
 
 pub use appliance::{ApplianceKind, ApplianceModel, SimRouterOs};
-pub use command::{SimArguments, check, listed_seeds};
+pub use command::{SimArguments, check};
 pub use recorder::Violation;
 pub use run::{Flaw, Seed, SeedResult, run_seed, run_seed_with};
 pub use sidecars::is_final;

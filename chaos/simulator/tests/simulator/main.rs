@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::panic::{catch_unwind, resume_unwind, set_hook, take_hook};
 use std::sync::{LazyLock, Once};
 
-use simulator::{ApplianceKind, Flaw, Seed, SeedResult, check, listed_seeds, run_seed, run_seed_with};
+use simulator::{ApplianceKind, Flaw, Seed, SeedResult, check, run_seed, run_seed_with};
 
 /// Number of seeds within which lost synced data has to be detected.
 const SEEDS_TO_DETECT: u64 = 5;
@@ -77,11 +77,6 @@ fn a_seed_of_each_kind_has_no_violations() {
     for result in [&PAIR, &ROUTEROS, &LINUX, &SEVERAL] {
         assert_eq!(violations(result), [""; 0]);
     }
-}
-
-#[test]
-fn the_list_of_seeds_is_valid() {
-    assert!(listed_seeds().unwrap().contains(&routeros(3031)));
 }
 
 #[test]
