@@ -8,6 +8,9 @@ use crate::sessions::ConnectionState;
 
 mod stale;
 
+/// More effects than this after one event are an endless loop.
+const MAX_EFFECTS: usize = 10_000;
+
 /// When the leader crashes, counted in effects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Crash {
@@ -80,10 +83,12 @@ impl Story {
     }
 
     fn handle(&mut self, event: Event) {
+        let limit = self.performed + MAX_EFFECTS;
         let mut events = vec![event];
         while let Some(event) = events.pop() {
             for effect in self.step(event) {
                 let here = self.performed;
+                assert!(here < limit, "the reaper repeats {effect:?} without end");
                 self.performed += 1;
                 if self.crash == Crash::Before(here) {
                     return self.next_leader();
