@@ -49,7 +49,6 @@ const KNOWN: &[(&str, usize, &str)] = &[
     ("src/observer/src/events.rs", 2, "the driver's own events"),
     ("src/observer/src/labels.rs", 1, "one Node, which no tenant writes"),
     ("src/observer/src/reader.rs", 2, "LIMITS"),
-    ("src/observer/src/recovery/leases.rs", 2, "the kubelets' Leases, which no tenant writes"),
     ("src/observer/src/secrets.rs", 3, "the driver's own objects"),
     ("src/observer/src/tokens.rs", 2, "the review of a token of MAX_TOKEN_BYTES"),
     ("src/observer/src/webhook/review.rs", 1, "json::Limits"),
