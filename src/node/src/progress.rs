@@ -70,16 +70,20 @@ impl Watched {
 
     /// Whether, from any earlier look on, too many requests were open for the load.
     fn has_stuck_request(&self, now: Duration) -> bool {
+        let is_old = |look: &Look| now.saturating_sub(look.at) >= SHORTEST_STALL;
+        let Some(minute_ago) = self.looks.iter().find(|look| is_old(look)) else { return false };
         let mut count = 0.0;
         let mut log_open = 0.0;
         let mut completed = Duration::ZERO;
         for (look, earlier) in self.looks.iter().zip(self.looks.iter().skip(1)) {
             count += 1.0;
-            log_open += (look.open as f64).ln();
+            // Requests that have piled up in the last minute are no stall yet.
+            let open = if is_old(look) { look.open } else { look.open.min(minute_ago.open) };
+            log_open += (open as f64).ln();
             completed = completed.saturating_add(look.completed);
             let elapsed = now.saturating_sub(earlier.at);
             let log_chance = count * completed.div_duration_f64(elapsed).ln() - log_open;
-            if elapsed >= SHORTEST_STALL && log_chance < CHANCE.ln() {
+            if is_old(earlier) && log_chance < CHANCE.ln() {
                 return true;
             }
         }
@@ -179,9 +183,14 @@ mod tests {
 
     #[test]
     fn a_busy_or_slow_volume_has_no_stall() {
-        let cases: [(&str, Load); 5] = [
+        let cases: [(&str, Load); 6] = [
             ("idle", |_| (0, 0)),
             ("busy", |_| (32, 320_000)),
+            ("a steady writer, and takeovers of 40 s", |look| match look % 100 {
+                95..99 => (128, 0),
+                99 => (1, 128 * 40_000),
+                _ => (1, 10_000),
+            }),
             ("one long trim after the other", |look| (1, if look % 5 == 0 { 50_000 } else { 0 })),
             ("deep for nine tenths of the time", |look| (if look % 10 == 0 { 1 } else { 32 }, 289_000)),
             ("short bursts, of which five looks in a row meet one", |look| (32 * (look % 6).min(1), 3_200)),
