@@ -630,7 +630,9 @@ fn an_interrupted_erasure_is_completed_by_the_same_command() -> Result<()> {
         machine.expect(&script, 0, &["interrupted"])?;
     }
     // What a kill between the removals of the last two files leaves.
-    let last = "erase; mkdir /etc/rds-csi; echo $uuid $DISK >/etc/rds-csi/storage-server.erasing";
+    let last = "erase; mkdir /etc/rds-csi; printf '%s %s' $uuid $DISK >/etc/rds-csi/storage-server.erasing";
+    let other = "server uninstall --erase-disk /dev/null";
+    machine.expect(&format!("{POOL}{ERASABLE} {last}; {other}"), 2, &["is not set up"])?;
     machine.expect(&format!("{POOL}{ERASABLE} {last}; erase; is_erased"), 0, &["an earlier run"]).map(drop)
 }
 

@@ -32,6 +32,14 @@ pub(super) fn mark(instance: &Instance) -> PathBuf {
     instance.settings().with_extension("erasing")
 }
 
+/// Whether an erasure of this disk was interrupted between the removals of the settings and of the mark.
+pub(super) fn has_left_only_mark(disk: &Path, instance: &Instance) -> bool {
+    let Ok(Some(mark)) = system::read(mark(instance)) else { return false };
+    let mark = String::from_utf8_lossy(&mark);
+    let Some((_, marked)) = mark.split_once(' ') else { return false };
+    !instance.settings().exists() && Disk::open(disk).is_ok_and(|disk| disk.is_at(marked))
+}
+
 impl Erasure {
     pub(super) fn examine(path: &Path, instance: &Instance, config: &ServerConfig) -> Result<Self> {
         let (disk, header) = (Disk::open(path)?, crypttab::find(instance).map(|entry| entry.uuid));

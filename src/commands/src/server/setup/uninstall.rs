@@ -18,6 +18,9 @@ use crate::failure::Failure;
 use crate::server::instance::{Instance, POOLS_DIRECTORY};
 use crate::server::{self, last_valid, logins};
 
+/// Of the settings and keys of all pools, the innermost first.
+const SHARED_DIRECTORIES: [&str; 3] = [luks::KEYS, POOLS_DIRECTORY, "/etc/rds-csi"];
+
 #[derive(Debug, Args)]
 pub(in crate::server) struct UninstallArguments {
     /// Also destroy the pool, and remove its settings and key. Name the disk that setup got
@@ -48,16 +51,11 @@ impl UninstallArguments {
         let refuse = |error: anyhow::Error| {
             Failure::Usage(vec![format!("{error:#}"), "nothing was changed".to_owned()])
         };
-        let mark = erasure::mark(instance);
-        if self.erase_disk.is_some() && !self.dry_run && mark.exists() && !instance.settings().exists() {
+        if !self.dry_run
+            && self.erase_disk.as_ref().is_some_and(|disk| erasure::has_left_only_mark(disk, instance))
+        {
             let _lock = super::lock().map_err(refuse)?;
-            say(&format!("an earlier run has destroyed the pool; remove {}", mark.display()));
-            system::remove(&mark)?;
-            for directory in [POOLS_DIRECTORY, "/etc/rds-csi"] {
-                // It stays if another pool has files in it.
-                let _ = fs::remove_dir(directory);
-            }
-            return Ok(());
+            return Ok(remove_mark(instance)?);
         }
         let config = read_settings(instance, settings).map_err(refuse)?;
         let _lock = (!self.dry_run).then(super::lock).transpose().map_err(refuse)?;
@@ -145,7 +143,7 @@ impl UninstallArguments {
                 ["last-cut", "given-up", "stopped", "pair"].map(|name| state.join(format!("{name}-{port}"))),
             );
             paths.push(format!("/run/rds-csi/pair-{port}").into());
-            directories.extend([luks::KEYS, POOLS_DIRECTORY, "/etc/rds-csi"].map(PathBuf::from));
+            directories.extend(SHARED_DIRECTORIES.map(PathBuf::from));
             directories.push(config.directory.clone());
             directories.extend(is_last.then_some(state));
         }
@@ -196,6 +194,18 @@ impl UninstallArguments {
         }
         Ok(())
     }
+}
+
+/// The last steps of an erasure that was interrupted after it had removed the settings.
+fn remove_mark(instance: &Instance) -> Result<()> {
+    let mark = erasure::mark(instance);
+    say(&format!("an earlier run has destroyed the pool; remove {}", mark.display()));
+    system::remove(&mark)?;
+    for directory in SHARED_DIRECTORIES {
+        // It stays if another pool has files in it.
+        let _ = fs::remove_dir(directory);
+    }
+    tool("systemctl", &["daemon-reload"]).run().map(drop)
 }
 
 /// Nodes wait for a primary that is locked, in maintenance or without a leader, and its copy may be the only current one.
