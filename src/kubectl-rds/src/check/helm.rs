@@ -60,7 +60,7 @@ impl<'a> Given<'a> {
         // The chart's own templates refuse incomplete values, so they are left out until it is known what is missing.
         given.unpack(CHART.iter().filter(|(name, _)| !name.starts_with("templates/")))?;
         given.unpack([&("templates/values.yaml", VALUES_TEMPLATE.as_bytes())])?;
-        given.values = given.render(&json!({}))?.values.unwrap_or_default();
+        given.values = given.render(&json!({}), false)?.values.unwrap_or_default();
         given.unpack(CHART)?;
         Ok(given)
     }
@@ -69,7 +69,7 @@ impl<'a> Given<'a> {
     pub(super) fn apply_to(&self, installed: Option<&Settings>) -> Result<Settings> {
         let mut base = installed.map_or_else(|| json!({}), values_of);
         complete(&mut base, &self.values)?;
-        Settings::read(&self.render(&base)?)
+        Settings::read(&self.render(&base, installed.is_some())?)
     }
 
     fn unpack<'f>(&self, files: impl IntoIterator<Item = &'f (&'f str, &'f [u8])>) -> Result<()> {
@@ -83,12 +83,15 @@ impl<'a> Given<'a> {
     }
 
     /// The given values take precedence over `base`. Helm does not contact the cluster.
-    fn render(&self, base: &Value) -> Result<Manifests> {
+    fn render(&self, base: &Value, is_upgrade: bool) -> Result<Manifests> {
         let (base, (major, minor)) = (private_file(&base.to_string())?, settings::oldest_kubernetes()?);
         let mut helm = Command::new(self.helm);
         helm.args(["template", "rds-csi"])
             .arg(self.chart.path())
             .arg(format!("--kube-version={major}.{minor}.0"));
+        if is_upgrade {
+            helm.arg("--is-upgrade");
+        }
         for file in [&base].into_iter().chain(self.files.iter().map(|(_, copy)| copy)) {
             helm.arg("--values").arg(file.path());
         }
