@@ -53,7 +53,7 @@ is_suite() { [[ " ${suites[*]}" == *" $1:"* ]]; }
 
 # run_part PART: adds the part to `summary`, and sets `status` after a failure.
 run_part() {
-    local part=$1 begun=$SECONDS inputs before kept run result deviation
+    local part=$1 begun=$SECONDS inputs before kept others run result deviation
     inputs=$(list_files | inputs_of "$part")
     deviation=$(deviations "$part" | paste -sd ' ')
     run="$(date --utc +%Y-%m-%dT%H:%M:%SZ) $inputs"
@@ -73,16 +73,19 @@ run_part() {
     set -e
 
     [ "$(list_files | inputs_of "$part")" = "$inputs" ] || deviation="files that changed during the run"
+    # Read again, as another run or a person may have written to the file meanwhile.
+    others=$(records_of "$part" | awk -v own="failed $run" '$0 != own || is_removed++')
     if [ $result -ne 0 ]; then
         status=1 result="FAILED; write its cause into $results/$part"
     elif ! is_suite "$part"; then
-        write_records "$part" "$kept"
+        write_records "$part" "$others"
         result=passed
     elif [ -n "$deviation" ]; then
-        write_records "$part" "$before"
+        [ "$others" != "$kept" ] || others=$before
+        write_records "$part" "$others"
         result="passed, but NOT recorded: it ran with $deviation"
     else
-        write_records "$part" "$kept" "passed $run"
+        write_records "$part" "$others" "passed $run"
         result=passed
     fi
     summary+=("$part: $result ($(((SECONDS - begun + 30) / 60)) min)")

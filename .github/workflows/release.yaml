@@ -36,16 +36,18 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false, fetch-depth: 0}
-      - uses: docker/setup-qemu-action@v3
       - uses: actions/setup-go@v5
         with: {go-version: stable, cache: false}
       - name: Install tools
         run: |
           git config --global --add safe.directory "$PWD"
           apt-get update
-          apt-get install -y binutils-aarch64-linux-gnu gh jq podman skopeo
+          apt-get install -y binutils-aarch64-linux-gnu binfmt-support gh jq podman qemu-user-static skopeo
+          # The image for arm64 installs its packages in emulation.
+          update-binfmts --enable qemu-aarch64
           tests/install-tool helm
-      - run: tests/long advisories
+      # A pass may remove old records, which would make the checkout dirty.
+      - run: tests/long advisories && git checkout -- .
       - name: Log in
         env:
           NAME: ${{ vars.REGISTRY_USER }}

@@ -100,6 +100,8 @@ fn a_failure_needs_a_cause_and_a_second_run_does_not_clear_it() {
         ("DO='echo >>Cargo.lock' tests/long pair; : >Cargo.lock", "DUE", false),
         ("tests/long pair", "the disk was full", true),
         ("ROUNDS=1 tests/long pair", "passed", true),
+        ("DO='DO=false tests/long pair || true' tests/long pair", "FAILED", false),
+        (EXPLAIN, "passed", true),
         ("DO=false tests/long fuzz", "FAILED", false),
         ("tests/long fuzz", "FAILED", false),
         (EXPLAIN, "fuzz", true),
@@ -122,6 +124,7 @@ fn the_ledger_counts_for_all_suites_and_a_fix_in_the_plugin_or_the_pair_is_cheap
     }
     for (file, suite, hours) in [
         ("src/kubectl-rds/src/main.rs", "kubernetes", 2),
+        ("src/kubectl-rds/src/undelete/mod.rs", "whole", 2),
         ("src/storage-server/src/pair/verify.rs", "pair", 3),
         ("src/controller/src/pair/mod.rs", "pair", 3),
     ] {
