@@ -200,7 +200,7 @@ true
 {{- end }}{{ end -}}
 {{- if and (.Values.recovery).enabled (not (include "rds-csi.hasLinux" .)) }}{{ fail "recovery.enabled: needs appliance.kind: linux. RouterOS cannot cut off a single node, so a node that only seems dead would write beside its successor" }}{{ end -}}
 {{- /* Older releases accepted a mode alone, without an effect. So an upgrade goes on, and its notes say that recovery is off. */ -}}
-{{- if and .Release.IsInstall (.Values.recovery).mode (not (hasKey .Values.recovery "enabled")) }}{{ fail "recovery.mode: has no effect alone; add recovery.enabled: true to turn the recovery of dead nodes on, or false to keep it off" }}{{ end -}}
+{{- if and .Release.IsInstall (.Values.recovery).mode (not (kindIs "bool" (.Values.recovery).enabled)) }}{{ fail "recovery.mode: has no effect alone; add recovery.enabled: true to turn the recovery of dead nodes on, or false to keep it off" }}{{ end -}}
 {{- if has "admin" (.Values.certificates.operators | default list) }}{{ fail "certificates.operators: remove admin, who always has a certificate" }}{{ end -}}
 {{- if and .Values.certificates.certManager .Values.certificates.authorityNotBefore }}{{ fail "certificates.authorityNotBefore: does not work with cert-manager; docs/security.md says how to replace its authority" }}{{ end -}}
 {{- include "rds-csi.checkLog" (dict "name" "controller.log" "log" .Values.controller.log) -}}

@@ -143,7 +143,8 @@ data:
     {{- if (.Values.recovery).enabled }}
 
     [recovery]
-    {{- range $name, $value := omit .Values.recovery "enabled" }}
+    mode = {{ .Values.recovery.mode | default "automatic" | toJson }}
+    {{- range $name, $value := omit .Values.recovery "enabled" "mode" }}
     {{ snakecase $name }} = {{ toJson $value }}
     {{- end }}
     {{- end }}
