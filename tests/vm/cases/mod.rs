@@ -79,8 +79,8 @@ const ROUTEROS: &[Case] = &[
     case!("detached_without_unstage", leftovers::detached_without_unstage),
     case!("node_plugin_killed_between_steps_long", kills::between_steps),
     case!("node_rebooted", kills::reboot),
-    case!("csi_sanity_mount_long", sanity::run, "mount"),
-    case!("csi_sanity_block_long", sanity::run, "block"),
+    case!("csi_sanity_mount_long", sanity::with_routeros, "mount"),
+    case!("csi_sanity_block_long", sanity::with_routeros, "block"),
 ];
 
 const LINUX: &[Case] = &[
@@ -105,8 +105,8 @@ const LINUX: &[Case] = &[
     case!("linux_dead_node_was_frozen_long", dead_nodes::wakes, dead_nodes::Death::Frozen),
     case!("linux_dead_node_was_cut_off_long", dead_nodes::wakes, dead_nodes::Death::CutOff),
     case!("linux_dead_node_has_only_lost_control_long", dead_nodes::only_control_is_lost),
-    case!("linux_csi_sanity_mount_long", sanity::run, "mount"),
-    case!("linux_csi_sanity_block_long", sanity::run, "block"),
+    case!("linux_csi_sanity_mount_long", sanity::with_linux, "mount"),
+    case!("linux_csi_sanity_block_long", sanity::with_linux, "block"),
     case!("linux_one_of_two_servers_dies_long", several::one_server_dies),
     case!("linux_pair_loses_a_server_long", pair::loses_a_server),
     case!("linux_pair_loses_power_leaders_and_disks_long", pair::loses_power_leaders_and_disks),

@@ -28,11 +28,21 @@ const CHECK: &str = r#"
     else echo not_found
     fi"#;
 
+pub(super) async fn with_routeros(lab: &mut VmLab, access_type: &'static str) -> Result<()> {
+    run(lab, access_type, false).await
+}
+
+pub(super) async fn with_linux(lab: &mut VmLab, access_type: &'static str) -> Result<()> {
+    run(lab, access_type, true).await
+}
+
 /// Runs csi-sanity for one access type. No traces may remain on the node or the target.
-pub(super) async fn run(lab: &mut VmLab, access_type: &'static str) -> Result<()> {
+async fn run(lab: &mut VmLab, access_type: &'static str, has_snapshots: bool) -> Result<()> {
     let node = NODES[0];
     let program = tools::csi_sanity()?;
-    lab.restart_node(node, &NodeOptions { settings: format!("max_volumes = {MAX_VOLUMES}") }).await?;
+    // csi-sanity asks the node for the plugin's capabilities.
+    let settings = format!("max_volumes = {MAX_VOLUMES}\nsnapshots = {has_snapshots}");
+    lab.restart_node(node, &NodeOptions { settings }).await?;
     let guest = lab.guest(node)?;
     guest.run(&["mkdir", "-p", PATHS]).await?;
     let before = traces(lab, &guest).await?;
