@@ -43,11 +43,6 @@ async fn mount_through_the_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn block_through_a_follower() -> Result<()> {
-    run(Appliance::RouterOs, "block", Through::Follower).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn mount_on_a_linux_server() -> Result<()> {
     run(Appliance::Linux, "mount", Through::Follower).await
 }
@@ -148,6 +143,11 @@ mod long_run {
     #[tokio::test(flavor = "multi_thread")]
     async fn mount_through_a_follower() -> Result<()> {
         run(Appliance::RouterOs, "mount", Through::Follower).await
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn block_through_a_follower() -> Result<()> {
+        run(Appliance::RouterOs, "block", Through::Follower).await
     }
 
     #[tokio::test(flavor = "multi_thread")]
