@@ -3,6 +3,7 @@
 //! With the argument `pair`, it sets up two such machines as a mirrored pair instead, and with `upgrade` it upgrades two from the
 //! last release. `upgrade-0.3.0` starts from that release instead.
 //! `encryption`, `encryption-tpm` and `encryption-pair` select the parts about encrypted pools.
+//! `installation` is the gate's short run: the program as in the manual, a reboot, and the package.
 
 mod setup_encryption;
 mod setup_pair;
@@ -15,7 +16,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use backend::{ApplianceConfig, ApplianceKind, Backend, DiskSpec, ExportSpec, Host};
 use lab::freshness::file_of_release;
 use serde_json::Value;
@@ -66,42 +67,60 @@ fn main() -> Result<()> {
 async fn run() -> Result<()> {
     let started = Instant::now();
     let pass = |name: &str| println!("PASS after {:4} s  {name}", started.elapsed().as_secs());
-    if std::env::args().any(|argument| argument == "pair") {
-        return setup_pair::run(pass).await;
+    let mode = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
+    match mode.as_deref() {
+        None => single_server(pass).await,
+        Some("installation") => installation(pass).await,
+        Some("pair") => setup_pair::run(pass).await,
+        Some("upgrade") => setup_upgrade::run(setup_upgrade::LAST_RELEASE, pass).await,
+        Some("upgrade-0.3.0") => setup_upgrade::run(setup_upgrade::RELEASE_WITH_SUDO, pass).await,
+        Some("encryption") => setup_encryption::run(pass).await,
+        Some("encryption-tpm") => setup_encryption::with_tpm(pass).await,
+        Some("encryption-pair") => setup_encryption::of_pair(pass).await,
+        Some(other) => bail!("unknown argument {other}; the header of tests/vm/setup.rs lists them"),
     }
-    if std::env::args().any(|argument| argument == "upgrade") {
-        return setup_upgrade::run(setup_upgrade::LAST_RELEASE, pass).await;
-    }
-    if std::env::args().any(|argument| argument == "upgrade-0.3.0") {
-        return setup_upgrade::run(setup_upgrade::RELEASE_WITH_SUDO, pass).await;
-    }
-    if std::env::args().any(|argument| argument == "encryption") {
-        return setup_encryption::run(pass).await;
-    }
-    if std::env::args().any(|argument| argument == "encryption-tpm") {
-        return setup_encryption::with_tpm(pass).await;
-    }
-    if std::env::args().any(|argument| argument == "encryption-pair") {
-        return setup_encryption::of_pair(pass).await;
-    }
-    let mut server = DebianMachine::start(&Artifacts::find()?, "setup", Role::Server, PORT).await?;
+}
+
+/// Returns the server, which exports a volume, and its values.
+async fn install(pass: &impl Fn(&str)) -> Result<(DebianMachine, String)> {
+    let server = DebianMachine::start(&Artifacts::find()?, "setup", Role::Server, PORT).await?;
     pass("boot");
     let values = as_in_the_manual(&server).await?;
     pass("from a bare system, as in the manual");
     attach_a_volume(&values, 4420).await?;
     pass("a controller's login with the printed host keys");
+    Ok((server, values))
+}
+
+async fn reboot(server: &mut DebianMachine, values: &str) -> Result<()> {
+    server.reboot().await?;
+    server.sh(SERVICE_IS_CURRENT).await?;
+    server
+        .sh("rds-csi storage-server check; ls /sys/kernel/config/nvmet/ports/4420/subsystems/*volume")
+        .await?;
+    ensure!(controller(values, "rds-csi")?.fencing.highest_term().await? == 7);
+    Ok(())
+}
+
+async fn installation(pass: impl Fn(&str)) -> Result<()> {
+    let (mut server, values) = install(&pass).await?;
+    reboot(&mut server, &values).await?;
+    pass("a reboot");
+    server.sh(UNDO).await?;
+    from_the_package(&server).await?;
+    pass("from the package");
+    Ok(())
+}
+
+async fn single_server(pass: impl Fn(&str)) -> Result<()> {
+    let (mut server, values) = install(&pass).await?;
     setup_udev::hides_a_guests_disks(&server).await?;
     pass("the chart's rule hides a guest's LVM and md from udev");
     second_runs(&server, &values).await?;
     pass("a second run, a second key, an upgrade");
     refusals(&server).await?;
     pass("another disk, an older program, a firewall");
-    server.reboot().await?;
-    server.sh(SERVICE_IS_CURRENT).await?;
-    server
-        .sh("rds-csi storage-server check; ls /sys/kernel/config/nvmet/ports/4420/subsystems/*volume")
-        .await?;
-    ensure!(controller(&values, "rds-csi")?.fencing.highest_term().await? == 7);
+    reboot(&mut server, &values).await?;
     pass("a reboot");
     server.sh(SERVICE_IS_CONFINED).await?;
     remount(&server, &values).await?;

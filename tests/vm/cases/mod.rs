@@ -108,6 +108,7 @@ const LINUX: &[Case] = &[
     case!("linux_csi_sanity_mount_long", sanity::with_linux, "mount"),
     case!("linux_csi_sanity_block_long", sanity::with_linux, "block"),
     case!("linux_one_of_two_servers_dies_long", several::one_server_dies),
+    case!("linux_pair_takes_over_long", pair::takes_over),
     case!("linux_pair_loses_a_server_long", pair::loses_a_server),
     case!("linux_pair_loses_power_leaders_and_disks_long", pair::loses_power_leaders_and_disks),
     case!("linux_pair_with_old_kernel_long", pair::with_old_kernel),

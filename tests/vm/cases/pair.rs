@@ -37,19 +37,23 @@ pub(super) async fn loses_a_server(lab: &mut VmLab) -> Result<()> {
     pair.finish(result).await
 }
 
+/// The gate's case.
+pub(super) async fn takes_over(lab: &mut VmLab) -> Result<()> {
+    let mut pair = Mirrored::start(lab, Choices::AUTOMATIC).await?;
+    let result = async {
+        switch_and_take_over(&mut pair).await?;
+        pair.expect_equal_copies().await
+    };
+    let result = result.await;
+    pair.finish(result).await
+}
+
 /// Linux 6.1 has FUA where 6.12 has an empty flush, and cannot authenticate nodes. The class has the default timeouts.
 pub(super) async fn with_old_kernel(lab: &mut VmLab) -> Result<()> {
     let mut pair =
         Mirrored::start(lab, Choices { kernel: Kernel::Old, class: &[], ..Choices::AUTOMATIC }).await?;
     let result = async {
-        pair.ctl(&["switch-over"]).await?;
-        pair.expect_healed("a switch-over").await?;
-        let (primary, standby) = pair.roles().await?;
-        pair.servers.cut_power(primary)?;
-        pair.expect_records().await?;
-        pair.servers.boot(pair.lab, primary).await?;
-        pair.expect_healed("an automatic takeover").await?;
-        ensure!(pair.roles().await? == (standby, primary));
+        switch_and_take_over(&mut pair).await?;
         both_without_power(&mut pair, true).await?;
         pair.expect_equal_copies().await
     };
@@ -73,6 +77,18 @@ pub(super) async fn loses_power_leaders_and_disks(lab: &mut VmLab) -> Result<()>
     };
     let result = result.await;
     pair.finish(result).await
+}
+
+async fn switch_and_take_over(pair: &mut Mirrored<'_>) -> Result<()> {
+    pair.ctl(&["switch-over"]).await?;
+    pair.expect_healed("a switch-over").await?;
+    let (primary, standby) = pair.roles().await?;
+    pair.servers.cut_power(primary)?;
+    pair.expect_records().await?;
+    pair.servers.boot(pair.lab, primary).await?;
+    pair.expect_healed("an automatic takeover").await?;
+    ensure!(pair.roles().await? == (standby, primary));
+    Ok(())
 }
 
 async fn killed_leaders(pair: &mut Mirrored<'_>) -> Result<()> {
