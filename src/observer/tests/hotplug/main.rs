@@ -116,11 +116,13 @@ fn expect_safe(replacement: Replacement, strict: bool) {
 }
 
 #[test]
+#[ignore = "slow: tests/all runs it"]
 fn up_to_1_0_0_no_vm_pauses() {
     expect_safe(Replacement::Immediate, false);
 }
 
 #[test]
+#[ignore = "slow: tests/all runs it"]
 fn up_to_1_0_0_no_vm_pauses_in_strict_mode() {
     expect_safe(Replacement::Immediate, true);
 }
@@ -131,6 +133,7 @@ fn since_1_0_1_no_vm_pauses() {
 }
 
 #[test]
+#[ignore = "slow: tests/all runs it"]
 fn since_1_0_1_no_vm_pauses_in_strict_mode() {
     expect_safe(Replacement::Delayed, true);
 }
@@ -160,6 +163,7 @@ fn two_pods_that_cover_each_other_are_not_both_deleted() {
 }
 
 #[test]
+#[ignore = "slow: tests/all runs it"]
 fn guard_and_mutation_are_both_needed() {
     for replacement in REPLACEMENTS {
         let total = runs(replacement, Layers { guard: false, ..GUARDED }, Failures::Temporary);
@@ -176,6 +180,7 @@ fn guard_and_mutation_are_both_needed() {
 }
 
 #[test]
+#[ignore = "slow: tests/all runs it"]
 fn the_nodes_in_use_check_alone_prevents_pauses() {
     for replacement in REPLACEMENTS {
         let total = runs(replacement, Layers { in_use_check: true, ..NOTHING }, Failures::Temporary);
@@ -188,6 +193,7 @@ fn the_nodes_in_use_check_alone_prevents_pauses() {
 /// While the spec has a volume that cannot be attached yet, KubeVirt resets the status of others that are
 /// being mounted. The guard then cannot see that they are in use, and only the node's check protects them.
 #[test]
+#[ignore = "slow: tests/all runs it"]
 fn the_in_use_check_protects_volumes_whose_use_kubevirt_does_not_show() {
     for strict in [false, true] {
         let layers = Layers { strict, ..GUARDED };
@@ -203,6 +209,7 @@ fn the_in_use_check_protects_volumes_whose_use_kubevirt_does_not_show() {
 }
 
 #[test]
+#[ignore = "slow: tests/all runs it"]
 fn no_hold_exceeds_its_limit() {
     for replacement in REPLACEMENTS {
         let layers = Layers { max_hold_ms: SHORT_HOLD_MS, in_use_check: true, ..GUARDED };
