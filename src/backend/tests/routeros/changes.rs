@@ -130,10 +130,10 @@ async fn a_change_is_unavailable_if_its_result_cannot_be_queried() {
 #[tokio::test]
 async fn a_command_that_takes_effect_after_its_deadline_is_detected() {
     let lab = lab().await;
-    let config = ApplianceConfig { change_timeout_ms: 300, ..lab.config() };
+    let config = ApplianceConfig { change_timeout_ms: SHORT_TIMEOUT_MS, ..lab.config() };
     let leader = RouterOs::new(config).unwrap();
     leader.begin_term(1).await.unwrap();
-    lab.simulator.inject(Fault::Slow(Duration::from_millis(400)), adds(), 1);
+    lab.simulator.inject(Fault::Slow(Duration::from_millis(SHORT_TIMEOUT_MS + 100)), adds(), 1);
     leader.create(&spec("pvc-1", GIB)).await.unwrap();
     leader.remove(&volume("pvc-1"), &directory()).await.unwrap();
     wait_until("the slow add has run", || lab.simulator.commands_run() == lab.simulator.commands_seen())
@@ -241,7 +241,11 @@ async fn there_is_a_pause_between_two_changes() {
 #[tokio::test]
 async fn the_timeout_of_a_change_excludes_its_time_in_the_queue() {
     let lab = lab().await;
-    let config = ApplianceConfig { change_pause_ms: 150, operation_timeout_ms: 400, ..lab.config() };
+    let config = ApplianceConfig {
+        change_pause_ms: SHORT_TIMEOUT_MS / 3,
+        operation_timeout_ms: SHORT_TIMEOUT_MS,
+        ..lab.config()
+    };
     let leader = RouterOs::new(config).unwrap();
     leader.begin_term(1).await.unwrap();
     let specs: Vec<_> = (0..6).map(|index| spec(&format!("pvc-{index}"), GIB)).collect();

@@ -150,7 +150,7 @@ async fn all_mistakes_in_the_config_are_reported_together() {
 #[tokio::test]
 async fn max_sessions_limits_concurrent_commands() {
     let lab = lab().await;
-    let config = ApplianceConfig { max_sessions: 2, read_timeout_ms: 300, ..lab.config() };
+    let config = ApplianceConfig { max_sessions: 2, read_timeout_ms: SHORT_TIMEOUT_MS, ..lab.config() };
     let backend = RouterOs::new(config).unwrap();
     backend.highest_term().await.unwrap();
     lab.simulator.inject(Fault::Hang, Scope::Any, 2);

@@ -30,6 +30,9 @@ use state_machine::{AppliancePath, Nqn};
 
 use support::{GIB, Lab, directory, disk_of, spec, volume, wait_until};
 
+/// For tests that let a timeout run out. It also has to cover an SSH handshake, without optimization and on a busy machine.
+const SHORT_TIMEOUT_MS: u64 = 2_000;
+
 async fn lab() -> Lab {
     Lab::start(SimulatorConfig::default()).await
 }
