@@ -9,7 +9,10 @@ use std::pin::Pin;
 use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
-pub use threads::{is_caller_gone, replace_caller, spawn_blocking, start_thread, try_lock_for, wait_for};
+pub use threads::{
+    block_for, is_caller_gone, replace_caller, spawn_blocking, spawn_thread, start_thread, try_lock_for,
+    wait_for,
+};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -36,9 +39,9 @@ thread_local! {
     static SCHEDULER: Cell<Option<&'static dyn Scheduler>> = const { Cell::new(None) };
 }
 
-/// Sets or removes the scheduler of this thread.
-pub fn enter(scheduler: Option<&'static dyn Scheduler>) {
-    SCHEDULER.set(scheduler);
+/// Sets or removes the scheduler of this thread. Returns the one before.
+pub fn enter(scheduler: Option<&'static dyn Scheduler>) -> Option<&'static dyn Scheduler> {
+    SCHEDULER.replace(scheduler)
 }
 
 pub fn now() -> Instant {

@@ -40,12 +40,28 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 
 /// For work without which the process would only look well: its panic aborts the process.
 pub fn start_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    // The simulator reports a panic, and unwinds the threads of a process that it kills.
+    if SCHEDULER.get().is_some() {
+        return spawn_thread(name, work);
+    }
+    spawn_thread(name, move || catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| process::abort()))
+}
+
+/// For work that may never end, and that the process outlives. The thread ends alone if it panics.
+pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     if let Some(scheduler) = SCHEDULER.get() {
         scheduler.start_thread(Box::new(work));
         return Ok(());
     }
-    let work = move || catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| process::abort());
     thread::Builder::new().name(name.to_owned()).spawn(work).map(drop)
+}
+
+/// Lets this thread sleep.
+pub fn block_for(duration: Duration) {
+    match SCHEDULER.get() {
+        Some(scheduler) => scheduler.block_for(duration),
+        None => thread::sleep(duration),
+    }
 }
 
 /// May give up before the limit.
