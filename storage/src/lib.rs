@@ -31,7 +31,7 @@ pub use error::StorageError;
 pub use format::{MAX_ENTRY_BYTES, MAX_STATE_BYTES};
 pub use identity::Identity;
 pub use log::{LogStore, check_entry_size, check_membership_size};
-pub use machine::MachineStore;
+pub use machine::{MachineStore, hash_of};
 pub use store::Store;
 #[doc(hidden)]
 pub use sync::disable_sync;

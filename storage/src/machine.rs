@@ -12,13 +12,11 @@ use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bincode::Options;
 use futures::{Stream, TryStreamExt};
-use openraft::alias::{WatchReceiverOf, WatchSenderOf};
-use openraft::async_runtime::WatchSender;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
-use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, OptionalSend};
 use sha2::{Digest, Sha256};
 use state_machine::{Response, State};
+use tasks::{Watched, Watcher};
 use tokio::task::spawn_blocking;
 
 use crate::error::StorageError;
@@ -46,19 +44,10 @@ impl fmt::Debug for MachineStore {
 
 struct Inner {
     applied: RwLock<Applied>,
-    applied_index: WatchSenderOf<TypeConfig, u64>,
+    applied_index: Watched<u64>,
     snapshots: SnapshotDir,
     /// Holds the lock on the directory.
     _lock: Arc<File>,
-}
-
-impl Inner {
-    fn announce(&self, index: u64) {
-        self.applied_index.send_if_modified(|applied| {
-            *applied = index;
-            true
-        });
-    }
 }
 
 /// The state and the log position that it results from; they change together.
@@ -88,7 +77,7 @@ impl MachineStore {
             Some((meta, body)) => Applied::from_snapshot(&meta, &body, dir)?,
             None => Applied::default(),
         };
-        let applied_index = TypeConfig::watch_channel(applied.index()).0;
+        let applied_index = Watched::new(applied.index());
         let inner = Inner { applied: RwLock::new(applied), applied_index, snapshots, _lock: lock.clone() };
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -117,7 +106,7 @@ impl MachineStore {
     }
 
     /// Changes to the last applied index after each batch of entries and each installed snapshot.
-    pub fn watch_applied(&self) -> WatchReceiverOf<TypeConfig, u64> {
+    pub fn watch_applied(&self) -> Watcher<u64> {
         self.inner.applied_index.subscribe()
     }
 
@@ -125,12 +114,7 @@ impl MachineStore {
     /// the whole state: do not call it on an async thread if the state is large.
     pub fn state_hash(&self) -> (u64, [u8; 32]) {
         let applied = self.lock_shared().clone();
-        let mut hasher = Sha256::new();
-        bincode::DefaultOptions::new()
-            .with_fixint_encoding()
-            .serialize_into(&mut hasher, &applied.state)
-            .expect("a state can always be encoded, and hashing cannot fail");
-        (applied.index(), hasher.finalize().into())
+        (applied.index(), hash_of(&applied.state))
     }
 
     fn lock_shared(&self) -> RwLockReadGuard<'_, Applied> {
@@ -160,7 +144,7 @@ impl MachineStore {
         let index = applied.index();
         drop(applied);
         planted::point("apply-after");
-        self.inner.announce(index);
+        self.inner.applied_index.set(index);
         for (responder, response) in answers {
             responder.send(response);
         }
@@ -202,7 +186,7 @@ impl RaftStateMachine<TypeConfig> for MachineStore {
         .await?;
         let index = applied.index();
         *self.lock_exclusive() = applied;
-        self.inner.announce(index);
+        self.inner.applied_index.set(index);
         tracing::info!(index, "installed a snapshot");
         Ok(())
     }
@@ -235,6 +219,16 @@ impl RaftSnapshotBuilder<TypeConfig> for MachineStore {
         })
         .await
     }
+}
+
+/// The SHA-256 of the encoded state.
+pub fn hash_of(state: &State) -> [u8; 32] {
+    let mut hasher = Sha256::new();
+    bincode::DefaultOptions::new()
+        .with_fixint_encoding()
+        .serialize_into(&mut hasher, state)
+        .expect("a state can always be encoded, and hashing cannot fail");
+    hasher.finalize().into()
 }
 
 /// Runs `work` on a thread that may block.

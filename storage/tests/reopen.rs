@@ -14,7 +14,6 @@ use common::{
     append, append_and_wait, apply, blank, largest, log_id, longest_message_bytes, open, proposal, register,
     vote,
 };
-use openraft::async_runtime::WatchReceiver;
 use openraft::entry::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use state_machine::{Command, Entry, LedgerTime};

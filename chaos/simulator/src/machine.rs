@@ -5,23 +5,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bincode::Options;
 use futures::{Stream, TryStreamExt};
-use openraft::async_runtime::{Watch, WatchSender};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend};
 use state_machine::{Response, State};
 use storage::{LogId, SnapshotMeta, StoredMembership};
+use tasks::{Watched, Watcher};
 
 use super::disk::LogStore;
 use super::faults::CrashPoint;
-use super::runtime::{SimRuntime, exit_process};
+use super::runtime::exit_process;
 use super::types::SimTypeConfig;
 use super::world::World;
 
 /// Maximum number of entries in a batch.
 const APPLY_BATCH_ENTRIES: usize = 64;
 
-type WatchOf = <SimRuntime as openraft::AsyncRuntime>::Watch;
-pub(crate) type AppliedReceiver = <WatchOf as Watch>::Receiver<u64>;
 type SnapshotOf = openraft::alias::SnapshotOf<SimTypeConfig, Vec<u8>>;
 
 #[derive(Debug, Clone, Default)]
@@ -45,7 +43,7 @@ pub(crate) struct Machine {
     id: u64,
     log: LogStore,
     applied: Arc<Mutex<Applied>>,
-    index: <WatchOf as Watch>::Sender<u64>,
+    index: Arc<Watched<u64>>,
 }
 
 fn options() -> impl Options {
@@ -64,7 +62,7 @@ impl Machine {
             Some((meta, body)) => decoded(&meta, &body)?,
             None => Applied::default(),
         };
-        let (index, _) = WatchOf::channel(applied.index());
+        let index = Arc::new(Watched::new(applied.index()));
         Ok(Self { world: world.clone(), host, id, log, applied: Arc::new(Mutex::new(applied)), index })
     }
 
@@ -78,7 +76,7 @@ impl Machine {
     }
 
     /// Wakes after each batch, with the last applied index.
-    pub(crate) fn watch_applied(&self) -> AppliedReceiver {
+    pub(crate) fn watch_applied(&self) -> Watcher<u64> {
         self.index.subscribe()
     }
 
@@ -121,7 +119,7 @@ impl Machine {
         if self.world.reaches(self.host, CrashPoint::AfterApply) {
             return true;
         }
-        self.index.send_if_modified(|seen| std::mem::replace(seen, index) != index);
+        self.index.modify(|seen| std::mem::replace(seen, index) != index);
         for (responder, response) in answers {
             responder.send(response);
         }
@@ -161,7 +159,7 @@ impl RaftStateMachine<SimTypeConfig> for Machine {
         let index = applied.index();
         self.world.log_event(|| format!("replica {} installs a snapshot up to entry {index}", self.id));
         *self.applied() = applied;
-        self.index.send_if_modified(|seen| std::mem::replace(seen, index) != index);
+        self.index.modify(|seen| std::mem::replace(seen, index) != index);
         Ok(())
     }
 

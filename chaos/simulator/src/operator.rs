@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 
 use crate::features::Feature;
 use crate::replica::Replica;
-use crate::runtime::{SimInstant, kill, random, sleep_ms, timeout};
+use crate::runtime::{kill, random, sleep_ms, timeout};
 use crate::situations::Situation;
 use crate::world::{REPLICAS, RunPhase, World, in_process, lock, spawn_world};
 
@@ -380,6 +380,6 @@ async fn interrupt<T>(
     timeout(limit, command).await.unwrap_or_else(|| Err(Status::cancelled("it was interrupted")))
 }
 
-pub(crate) fn deadline() -> std::time::Instant {
-    (SimInstant::now() + COMMAND_LIMIT).into()
+pub(crate) fn deadline() -> tasks::Instant {
+    tasks::now() + COMMAND_LIMIT
 }

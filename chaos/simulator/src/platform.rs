@@ -1,4 +1,4 @@
-//! Runs the shipped replica and controller on the simulator's runtime, disks and network instead of tokio,
+//! Runs the shipped replica on the simulator's runtime, disks and network instead of tokio,
 //! sled and gRPC over TLS.
 
 use std::error::Error;
@@ -6,18 +6,18 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fmt, io};
 
 use http_body_util::{BodyExt, Full};
-use openraft::AsyncRuntime;
-use openraft::alias::{InstantOf, OneshotReceiverOf, WatchReceiverOf, WriteResponderOf};
+use openraft::alias::{OneshotReceiverOf, WriteResponderOf};
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
-use replica::platform::{Directory, Host, Identity, Log, Machine, Platform};
-use replica::{MonotonicClock, Role};
+use replica::Role;
+use replica::host::{Directory, Host, Identity, Log, Machine, ReplicaTypes};
 use state_machine::State;
 use storage::{LogEntry, LogId, StorageError};
+use tasks::Watcher;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use uuid::Uuid;
@@ -27,9 +27,8 @@ use super::hosts::{host_name, host_named};
 use super::machine::Machine as SimMachine;
 use super::network::{CallFailure, Endpoint};
 use super::replica::Replica;
-use super::runtime::{SimInstant, SimRuntime, random, spawn};
+use super::runtime::spawn;
 use super::types::SimTypeConfig;
-use super::watches::SimObserver;
 use super::world::World;
 
 /// How long a call waits if its answer is lost: longer than any caller.
@@ -38,48 +37,14 @@ const CALL_LIMIT: Duration = Duration::from_secs(20);
 /// network also duplicates Raft's own messages.
 const FORWARDED: [&str; 4] = ["/Propose", "/ReadIndex", "/ChangeMembership", "/Turns"];
 
-/// The monotonic clock of the current process.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SimClock;
-
-impl MonotonicClock for SimClock {
-    fn elapsed(&self) -> Duration {
-        Duration::from_nanos(SimInstant::now().as_nanos())
-    }
-}
-
-impl Platform for SimTypeConfig {
+impl ReplicaTypes for SimTypeConfig {
     type Log = LogStore;
     type Machine = SimMachine;
     type Identity = SimIdentity;
     type Host = SimHost;
 
-    fn instant(deadline: Instant) -> InstantOf<Self> {
-        deadline.into()
-    }
-
     fn responder() -> (WriteResponderOf<Self>, OneshotReceiverOf<Self, ClientWriteResult<Self>>) {
         ProgressResponder::complete_only()
-    }
-}
-
-impl controller::platform::Platform for SimTypeConfig {
-    type Observer = SimObserver;
-
-    fn now() -> Instant {
-        SimInstant::now().into()
-    }
-
-    fn sleep_until(until: Instant) -> impl Future<Output = ()> + Send + 'static {
-        SimRuntime::sleep_until(until.into())
-    }
-
-    fn spawn(task: impl Future<Output = ()> + Send + 'static) {
-        spawn(task);
-    }
-
-    fn random_id() -> Uuid {
-        Uuid::from_u64_pair(0, random(|rng| rng.below(u64::MAX)))
     }
 }
 
@@ -102,8 +67,12 @@ impl Machine<SimTypeConfig> for SimMachine {
         self.last()
     }
 
-    fn watch_applied(&self) -> WatchReceiverOf<SimTypeConfig, u64> {
+    fn watch_applied(&self) -> Watcher<u64> {
         Self::watch_applied(self)
+    }
+
+    fn state_hash(&self) -> (u64, [u8; 32]) {
+        (self.last().map_or(0, |id| id.index), self.read(storage::hash_of))
     }
 }
 

@@ -8,8 +8,9 @@ use controller::{ControllerConfig, Core};
 use http_body_util::{BodyExt, Collected};
 use proto::leader::v1::leader_server::{self, LeaderServer};
 use proto::peer::v1::peer_server::PeerServer;
-use replica::{Decided, MemberStatus, ReplicaStatus, Settings, StartError, Timing};
+use replica::{Decided, MemberStatus, PeerService, ReplicaStatus, Settings, StartError, Timing};
 use state_machine::{Command, NodeId, State, VolumeId};
+use tasks::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
@@ -21,7 +22,7 @@ use super::dead_nodes::SimOrchestrator;
 use super::features::Feature;
 use super::hosts::{address_of, host_name};
 use super::operator::{CHANGING_APPLIANCE, Deployment, Listing};
-use super::platform::{SimClock, SimHost};
+use super::platform::SimHost;
 use super::runtime::{ProcessId, SimInstant, current_process, exit_process, spawn, with_clock_of};
 use super::types::SimTypeConfig;
 use super::watches::SimObserver;
@@ -87,9 +88,10 @@ pub(crate) struct Replica {
     pub(crate) host: usize,
     pub(crate) id: u64,
     pub(crate) process: ProcessId,
-    raft: replica::Replica<SimTypeConfig>,
-    pub(crate) core: Core<SimTypeConfig>,
-    observer: SimObserver,
+    raft: replica::Replica,
+    peers: PeerService<SimTypeConfig>,
+    pub(crate) core: Core,
+    observer: Arc<SimObserver>,
 }
 
 fn settings(world: &World, host: usize) -> Settings {
@@ -108,9 +110,9 @@ pub(crate) async fn start(world: Arc<World>, host: usize) -> Result<Arc<Replica>
     let deployment = *lock(&world.deployment);
     let cluster_version = deployment.cluster_versions[host];
     world.records().offered_versions[host] = cluster_version;
-    let platform_host = Arc::new(SimHost { world: world.clone(), host, cluster_version });
-    let raft = replica::Replica::start_on(platform_host, settings(&world, host), Arc::new(SimClock)).await?;
-    let observer = SimObserver::new(world.clone(), host);
+    let sim_host = SimHost { world: world.clone(), host, cluster_version };
+    let (raft, peers) = replica::Replica::start_on(sim_host, settings(&world, host)).await?;
+    let observer = Arc::new(SimObserver::new(world.clone(), host));
     let orchestrator =
         world.has_recovery.then(|| Arc::new(SimOrchestrator { world: world.clone(), host }) as _);
     let core = Core::alone(
@@ -125,7 +127,7 @@ pub(crate) async fn start(world: Arc<World>, host: usize) -> Result<Arc<Replica>
     let loops = core.run(CancellationToken::new());
     spawn(async { loops.await.unwrap_or_else(|panicked| panic!("{panicked}")) });
     let (id, process) = (world.id_of(host), current_process());
-    let replica = Arc::new(Replica { world, host, id, process, raft, core, observer });
+    let replica = Arc::new(Replica { world, host, id, process, raft, peers, core, observer });
     spawn(exit_on_failure(replica.clone()));
     Ok(replica)
 }
@@ -148,7 +150,7 @@ impl Replica {
         let response = if request.uri().path().contains(leader_server::SERVICE_NAME) {
             LeaderServer::new(self.core.leader.clone()).call(request).await
         } else {
-            PeerServer::new(self.raft.unchecked_peer_service()).call(request).await
+            PeerServer::new(self.peers.clone()).call(request).await
         };
         let response = response.unwrap_or_else(|never: Infallible| match never {});
         let (head, body) = response.into_parts();
@@ -157,7 +159,7 @@ impl Replica {
 
     /// Proposes `command` through the leader.
     pub(crate) async fn propose(&self, command: Command, until: SimInstant) -> Result<Decided, String> {
-        self.raft.decide(command, until.into()).await.map_err(|error| error.to_string())
+        self.raft.decide(command, Instant::from_std(until.into())).await.map_err(|error| error.to_string())
     }
 
     pub(crate) async fn read<T>(
@@ -165,7 +167,7 @@ impl Replica {
         until: SimInstant,
         read: impl FnOnce(&State) -> T + Send,
     ) -> Result<T, String> {
-        self.raft.read(until.into(), read).await.map_err(|error| error.to_string())
+        self.raft.read(Instant::from_std(until.into()), read).await.map_err(|error| error.to_string())
     }
 
     /// Reads the state that this replica has applied.

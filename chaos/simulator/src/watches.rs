@@ -3,14 +3,14 @@
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
-use controller::platform::Observe;
+use controller::Observe;
 use invariants::history::Installed;
 use observer::{
     Answer, AwaitedResult, ClaimRef, Index, Kind as ObjectKind, MigrationSeen, NodeSeen, UnknownReason,
 };
 use state_machine::{Migration, NodeId, VmResult, VolumeId};
+use tasks::Instant;
 
 use super::faults::{Kind, WatchFault};
 use super::hosts::host_name;
@@ -20,16 +20,15 @@ use super::world::{World, spawn_world};
 /// How long watches are broken that break during a publish, in ms.
 const BROKEN_MS: (u64, u64) = (10, 4_000);
 
-#[derive(Clone)]
 pub(crate) struct SimObserver {
     world: Arc<World>,
     host: usize,
-    breaks_after_look: Arc<AtomicBool>,
+    breaks_after_look: AtomicBool,
 }
 
 impl SimObserver {
     pub(crate) fn new(world: Arc<World>, host: usize) -> Self {
-        Self { world, host, breaks_after_look: Arc::default() }
+        Self { world, host, breaks_after_look: AtomicBool::new(false) }
     }
 
     /// A publish or a connect beside another node begins. If that fault is set, the watches break once the controller has looked
@@ -62,12 +61,12 @@ impl Observe for SimObserver {
             .collect()
     }
 
-    fn index_of(&self, volume: &VolumeId) -> impl Deref<Target = Index> {
+    fn index_of(&self, volume: &VolumeId) -> Box<dyn Deref<Target = Index> + '_> {
         let index = self.world.kubernetes.index(self.host, volume);
         if self.breaks_after_look.swap(false, Ordering::Relaxed) {
             self.break_watches();
         }
-        index
+        Box::new(index)
     }
 
     fn node(&self, node: &NodeId) -> Answer<NodeSeen> {
@@ -88,11 +87,11 @@ impl Observe for SimObserver {
         if !self.world.kubevirt_judges_migrations {
             return Answer::Unknown(UnknownReason::Unclear("this seed leaves it to the nodes".to_owned()));
         }
-        self.world.kubernetes.migration(self.host, volume, migration, newer_than)
+        self.world.kubernetes.migration(self.host, volume, migration, newer_than.into_std())
     }
 
     fn vm_result(&self, awaited: &AwaitedResult, newer_than: Instant) -> Answer<VmResult> {
-        self.world.kubernetes.vm_result(self.host, awaited, newer_than)
+        self.world.kubernetes.vm_result(self.host, awaited, newer_than.into_std())
     }
 
     /// A simulated watch that works always counts as just listed.

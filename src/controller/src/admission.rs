@@ -8,7 +8,6 @@ use replica::Replica;
 use state_machine::{NodeId, VolumeId};
 
 use crate::leading::{Duty, Led};
-use crate::platform::Platform;
 use crate::sessions::{NodeSessions, Paths};
 
 /// How soon a new address is passed on.
@@ -18,24 +17,24 @@ const RENEWAL: Duration = Duration::from_secs(10);
 
 type Addresses = BTreeMap<NodeId, BTreeSet<IpAddr>>;
 
-pub(crate) struct Admission<P: Platform> {
-    pub(crate) replica: Replica<P>,
-    pub(crate) sessions: NodeSessions<P>,
+pub(crate) struct Admission {
+    pub(crate) replica: Replica,
+    pub(crate) sessions: NodeSessions,
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Duty<Led> for Admission<P> {
+impl Duty<Led> for Admission {
     async fn run(&self, led: Led) {
         let Some(server) = led.runner.backend.inspection.clone() else { return };
-        let (pool, mut sent, mut due) = (&led.appliance.name, Addresses::new(), P::now());
+        let (pool, mut sent, mut due) = (&led.appliance.name, Addresses::new(), tasks::now());
         loop {
-            P::sleep(POLL).await;
+            tasks::sleep(POLL).await;
             let mut known = self.sessions.route_sources();
             self.replica.read_local(|ledger| known.retain(|node, _| ledger.nodes().contains_key(node)));
             // A leader without a quorum learns of no new address.
             if known.is_empty()
                 || self.sessions.accepted_since().is_none()
-                || (known == sent && P::now() < due)
+                || (known == sent && tasks::now() < due)
             {
                 continue;
             }
@@ -59,7 +58,7 @@ impl<P: Platform> Duty<Led> for Admission<P> {
             if let Err(error) = server.admit_nodes(addresses, doubt).await {
                 tracing::debug!(%pool, %error, "cannot send the nodes' addresses");
             }
-            (sent, due) = (known, P::now() + RENEWAL);
+            (sent, due) = (known, tasks::now() + RENEWAL);
         }
     }
 }

@@ -8,7 +8,6 @@ use state_machine::{Command, FIRST_VERSION, Response, State, VolumeId};
 use tonic::Status;
 
 use crate::appliances::{Appliance, roster};
-use crate::platform::{Platform, before};
 use crate::problems::problem_of;
 
 /// How long the replicas may take to list an appliance, and the ledger to record its capabilities.
@@ -18,17 +17,14 @@ pub(crate) const OPTIONAL_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Waits until the replicas of a new cluster have reported their versions. Without a time limit: a failure would be handed to
 /// callers until the next attempt, long after its cause has gone.
-async fn await_first_raise<P: Platform>(replica: &Replica<P>) {
+async fn await_first_raise(replica: &Replica) {
     let mut applied = replica.watch_applied();
     while replica.read_local(State::cluster_version) == FIRST_VERSION && applied.changed().await.is_ok() {}
 }
 
 /// Fails unless the ledger has the appliance's pool, or all replicas have the appliance in their settings.
-async fn await_all_replicas<P: Platform>(
-    replica: &Replica<P>,
-    appliance: &Appliance,
-) -> Result<(), BackendError> {
-    let (mut applied, deadline) = (replica.watch_applied(), P::now() + RECORD_TIMEOUT);
+async fn await_all_replicas(replica: &Replica, appliance: &Appliance) -> Result<(), BackendError> {
+    let (mut applied, deadline) = (replica.watch_applied(), tasks::now() + RECORD_TIMEOUT);
     loop {
         let (status, name) = (replica.status(), &appliance.name);
         let unlisted = replica.read_local(|ledger| {
@@ -36,7 +32,7 @@ async fn await_all_replicas<P: Platform>(
             roster::why_unlisted(&status, ledger, name).filter(|_| is_new)
         });
         let Some(reason) = unlisted else { return Ok(()) };
-        if !matches!(before::<P, _>(deadline, applied.changed()).await, Some(Ok(()))) {
+        if !matches!(tasks::timeout_at(deadline, applied.changed()).await, Ok(Ok(()))) {
             return Err(BackendError::Conflict { reason });
         }
     }
@@ -44,8 +40,8 @@ async fn await_all_replicas<P: Platform>(
 
 /// Asks the appliance whether it cuts attachments, and records that in the ledger. This has to succeed before the ledger gets
 /// a volume of the appliance.
-pub(crate) async fn record_capabilities<P: Platform>(
-    replica: &Replica<P>,
+pub(crate) async fn record_capabilities(
+    replica: &Replica,
     appliance: &Appliance,
     backend: &Backend,
 ) -> Result<(), BackendError> {
@@ -58,7 +54,7 @@ pub(crate) async fn record_capabilities<P: Platform>(
         return Ok(());
     }
     let command = Command::SetApplianceCuts { enabled, appliance: name.clone() };
-    match replica.propose(command, P::now() + RECORD_TIMEOUT).await {
+    match replica.propose(command, tasks::now() + RECORD_TIMEOUT).await {
         Ok(Response::Refused(refusal)) => Err(BackendError::Conflict { reason: refusal.to_string() }),
         Ok(_) => Ok(()),
         Err(error) => {
@@ -76,17 +72,12 @@ pub(crate) async fn read_exports(
 }
 
 /// The same; `None` if they are unknown.
-pub(crate) async fn exports<P: Platform>(
-    backend: &Backend,
-    volume: Option<&VolumeId>,
-) -> Option<Vec<ExportStatus>> {
-    if_known::<P, _>(read_exports(backend, volume)).await
+pub(crate) async fn exports(backend: &Backend, volume: Option<&VolumeId>) -> Option<Vec<ExportStatus>> {
+    if_known(read_exports(backend, volume)).await
 }
 
-pub(crate) async fn if_known<P: Platform, T>(
-    read: impl Future<Output = Result<T, BackendError>>,
-) -> Option<T> {
-    before::<P, _>(P::now() + OPTIONAL_READ_TIMEOUT, read).await?.ok()
+pub(crate) async fn if_known<T>(read: impl Future<Output = Result<T, BackendError>>) -> Option<T> {
+    tasks::timeout(OPTIONAL_READ_TIMEOUT, read).await.ok()?.ok()
 }
 
 pub(crate) fn status_of(error: &BackendError) -> Status {

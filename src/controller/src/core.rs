@@ -1,9 +1,9 @@
 //! The part of a controller that decides about volumes: the CSI service, the nodes' gateway and sessions, and the leader's
-//! loops. It has no server of its own, and runs on any [`Platform`].
+//! loops. It has no server of its own, and follows the rules of [`tasks`], so that the simulator runs it too.
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::Backend;
 use csi::Topology;
@@ -14,6 +14,7 @@ use observer::recovery::Orchestrator;
 use proto::operator::v1::{ChangePairRequest, RestorePart, RestoreReply, TakeInPart, TakeInReply};
 use replica::Replica;
 use state_machine::{ApplianceName, NodeId};
+use tasks::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -28,34 +29,34 @@ use crate::metrics::Metrics;
 use crate::migration_results::MigrationResults;
 use crate::node_callers::NodeCallers;
 use crate::node_gateway::Gateway;
+use crate::observe::Observe;
 use crate::orphans::{LeaderLookup, Orphans, Search};
-use crate::platform::Platform;
 use crate::recovery::{Recovery, RegularBackups};
 use crate::service::ControllerService;
 use crate::sessions::{LeaderQueries, LeaderService, NodeSessions};
 use crate::{comparison, executor, pair, reaper};
 
-pub struct Core<P: Platform> {
+pub struct Core {
     /// For the sidecars.
-    pub service: ControllerService<P>,
+    pub service: ControllerService,
     /// For the node plugins.
-    pub gateway: Gateway<P>,
+    pub gateway: Gateway,
     /// For the other replicas.
-    pub leader: LeaderService<P>,
+    pub leader: LeaderService,
 
     /// `None` if their recovery is off.
-    pub(crate) dead_nodes: Option<DeadNodes<P>>,
+    pub(crate) dead_nodes: Option<DeadNodes>,
     pub(crate) orphans: Orphans,
-    pub(crate) recovery: Recovery<P>,
+    pub(crate) recovery: Recovery,
     backup_settings: LedgerBackupsConfig,
     orphan_settings: OrphansConfig,
     reap_after: Duration,
 }
 
 /// What a core uses besides its replica.
-pub(crate) struct Surroundings<P: Platform> {
+pub(crate) struct Surroundings {
     pub(crate) appliances: Appliances,
-    pub(crate) observer: P::Observer,
+    pub(crate) observer: Arc<dyn Observe>,
     pub(crate) events: Events,
     pub(crate) orchestrator: Option<Arc<dyn Orchestrator>>,
     pub(crate) callers: NodeCallers,
@@ -64,8 +65,8 @@ pub(crate) struct Surroundings<P: Platform> {
     pub(crate) metrics: Metrics,
 }
 
-impl<P: Platform> Core<P> {
-    pub(crate) fn new(config: &ControllerConfig, replica: Replica<P>, surroundings: Surroundings<P>) -> Self {
+impl Core {
+    pub(crate) fn new(config: &ControllerConfig, replica: Replica, surroundings: Surroundings) -> Self {
         let Surroundings { appliances, observer, events, orchestrator, callers, kubernetes, metrics } =
             surroundings;
         let sessions =
@@ -123,9 +124,9 @@ impl<P: Platform> Core<P> {
     /// A core without events, tokens and topology. Its metrics are not exported.
     pub fn alone(
         config: &ControllerConfig,
-        replica: Replica<P>,
+        replica: Replica,
         backend: impl Fn(&ApplianceName) -> Backend,
-        observer: P::Observer,
+        observer: Arc<dyn Observe>,
         orchestrator: Option<Arc<dyn Orchestrator>>,
     ) -> Result<Self, prometheus::Error> {
         let metrics = Metrics::new(config.shows_appliance_names())?;
@@ -146,7 +147,7 @@ impl<P: Platform> Core<P> {
     }
 
     /// With all loops of the core.
-    pub(crate) fn runner(&self) -> Runner<P> {
+    pub(crate) fn runner(&self) -> Runner {
         let ControllerService { replica, observer, appliances, events, metrics, .. } = self.service.clone();
         let (mut runner, sessions) =
             (Runner::new(replica.clone(), appliances.clone()), self.leader.sessions.clone());
@@ -180,7 +181,7 @@ impl<P: Platform> Core<P> {
         runner
     }
 
-    fn add_loops_of(&self, one: &Arc<Appliance>, runner: &mut Runner<P>) {
+    fn add_loops_of(&self, one: &Arc<Appliance>, runner: &mut Runner) {
         let (replica, appliance) = (|| self.service.replica.clone(), || one.clone());
         // RouterOS has no health to report, so only a choice between appliances needs its figure.
         let is_regular = one.backend().is_thin || self.service.appliances.are_several();

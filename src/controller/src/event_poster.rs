@@ -7,16 +7,17 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use observer::{Answer, Event, EventReason, Events};
 use parking_lot::Mutex;
 use replica::Replica;
 use state_machine::{DetachCause, Fact, LedgerTime, MigrationOutcome, Record, State, VolumeId};
+use tasks::Instant;
 
 use crate::leading::Duty;
 use crate::metrics::Metrics;
-use crate::platform::{Observe, Platform};
+use crate::observe::Observe;
 
 /// The age up to which a new leader repeats events. Must be less than an hour: Kubernetes then deletes
 /// events, and a repeat would create a new one.
@@ -29,9 +30,9 @@ const MAX_WAITING: usize = 1_000;
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
-pub(crate) struct EventPoster<P: Platform> {
-    pub(crate) replica: Replica<P>,
-    pub(crate) observer: P::Observer,
+pub(crate) struct EventPoster {
+    pub(crate) replica: Replica,
+    pub(crate) observer: Arc<dyn Observe>,
     pub(crate) events: Events,
     pub(crate) metrics: Metrics,
     pub(crate) ages: Arc<Mutex<RecordAges>>,
@@ -76,9 +77,9 @@ impl RecordAges {
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Duty<u64> for EventPoster<P> {
+impl Duty<u64> for EventPoster {
     async fn run(&self, _: u64) {
-        let (mut applied, last_old) = (self.replica.watch_applied(), self.ages.lock().last_old(P::now()));
+        let (mut applied, last_old) = (self.replica.watch_applied(), self.ages.lock().last_old(tasks::now()));
         let mut progress = self.replica.read_local(|state| begin(state, last_old));
         loop {
             applied.mark_unchanged();
@@ -86,20 +87,20 @@ impl<P: Platform> Duty<u64> for EventPoster<P> {
             if progress.waiting.is_empty() && applied.changed().await.is_err() {
                 return;
             }
-            P::sleep(PASS_INTERVAL).await;
+            tasks::sleep(PASS_INTERVAL).await;
         }
     }
 }
 
-impl<P: Platform> EventPoster<P> {
+impl EventPoster {
     /// For every replica, as any one may become the leader. Returns when the replica has stopped.
     pub(crate) async fn note_ages(self) {
         let mut applied = self.replica.watch_applied();
         applied.mark_changed();
         while applied.changed().await.is_ok() {
             let last_record = self.replica.read_local(State::last_record);
-            self.ages.lock().mark(last_record, P::now());
-            P::sleep(PASS_INTERVAL).await;
+            self.ages.lock().mark(last_record, tasks::now());
+            tasks::sleep(PASS_INTERVAL).await;
         }
     }
 
@@ -113,7 +114,7 @@ impl<P: Platform> EventPoster<P> {
             .into_iter()
             .filter(|(volume, record, since)| !self.post(volume, record, *since))
             .collect();
-        let now = P::now();
+        let now = tasks::now();
         for (volume, record) in records {
             if record.number > progress.measured_to {
                 self.measure(&record);
@@ -170,7 +171,7 @@ impl<P: Platform> EventPoster<P> {
             }
             Answer::Absent | Answer::Unknown(observer::UnknownReason::NoKubernetes) => true,
             Answer::Unknown(why) => {
-                let is_dropped = P::since(since) >= CLAIM_TIMEOUT;
+                let is_dropped = tasks::since(since) >= CLAIM_TIMEOUT;
                 if is_dropped {
                     tracing::warn!(%volume, event = reason.name(), %why, "dropped an event: unknown claim");
                 }
@@ -249,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_record_is_old_ten_minutes_after_this_replica_first_saw_it() {
-        let begun = Instant::now();
+        let begun = tasks::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
         let mut ages = RecordAges::default();
         ages.mark(7, at(0));

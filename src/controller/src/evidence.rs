@@ -3,14 +3,16 @@
 //! Lock order: the ledger before the sessions. So each method gets the ledger's state as an argument.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use observer::{Answer, MigrationSeen, UnknownReason};
 use parking_lot::Mutex;
 use state_machine::{Migration, MigrationId, NodeId, State, VolumeId};
+use tasks::Instant;
 use tokio::sync::watch;
 
-use crate::platform::{Observe, Platform};
+use crate::observe::Observe;
 use crate::reaper::{Evidence, KubeVirt, Listed, NodeStatus, Side};
 use crate::sessions::{NodeSessions, Observation};
 
@@ -19,9 +21,9 @@ const MAX_KUBERNETES_AGE: Duration = Duration::from_secs(60);
 /// A migration that has not been looked up for this long is removed from the map.
 const MIGRATION_EXPIRY: Duration = Duration::from_secs(600);
 
-pub(crate) struct LeaderEvidence<P: Platform> {
-    sessions: NodeSessions<P>,
-    observer: P::Observer,
+pub(crate) struct LeaderEvidence {
+    sessions: NodeSessions,
+    observer: Arc<dyn Observe>,
     listings: Mutex<Listings>,
 }
 
@@ -61,13 +63,13 @@ impl Listings {
     }
 }
 
-impl<P: Platform> LeaderEvidence<P> {
-    pub(crate) fn new(sessions: NodeSessions<P>, observer: P::Observer) -> Self {
+impl LeaderEvidence {
+    pub(crate) fn new(sessions: NodeSessions, observer: Arc<dyn Observe>) -> Self {
         Self { sessions, observer, listings: Mutex::default() }
     }
 }
 
-impl<P: Platform> Evidence for LeaderEvidence<P> {
+impl Evidence for LeaderEvidence {
     fn connection(&self, state: &State, volume: &VolumeId, node: &NodeId) -> Observation {
         self.sessions.connection_in(state, volume, node)
     }
@@ -83,7 +85,7 @@ impl<P: Platform> Evidence for LeaderEvidence<P> {
 
     fn kubevirt(&self, volume: &VolumeId, migration: &Migration, listed: Listed) -> KubeVirt {
         let newer_than =
-            self.listings.lock().oldest(migration.id, listed, P::now(), || self.observer.refresh());
+            self.listings.lock().oldest(migration.id, listed, tasks::now(), || self.observer.refresh());
         kubevirt_of(self.observer.migration(volume, migration, newer_than), &migration.source)
     }
 
@@ -138,7 +140,7 @@ mod tests {
     fn slow_listings_leave_no_gap_in_the_wait_and_only_a_recent_one_confirms() {
         const FAILS_FROM: u64 = 900;
         for takes in [1, 10, 35, 55] {
-            let before_deadline = Instant::now();
+            let before_deadline = tasks::now();
             let mut listings = Listings::default();
             let mut listed = before_deadline;
             let mut running: Option<Instant> = None;
@@ -162,7 +164,7 @@ mod tests {
 
     #[test]
     fn overdue_migrations_share_their_listings() {
-        let (begun, mut listings, mut requests) = (Instant::now(), Listings::default(), 0);
+        let (begun, mut listings, mut requests) = (tasks::now(), Listings::default(), 0);
         for second in 1..=630 {
             let now = begun + Duration::from_secs(second);
             for id in 0..second.min(30) {

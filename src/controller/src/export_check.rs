@@ -4,16 +4,15 @@
 //! export after the publish is recorded, and reports what is wrong.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::BackendError;
 use backoff::Backoff;
 use replica::Replica;
 use state_machine::{Generation, State, VolumeId};
-use tokio::sync::oneshot;
+use tasks::{Instant, TimedOut};
 
 use crate::appliances::Appliance;
-use crate::platform::{Platform, before};
 
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time between two reads of the fence.
@@ -21,12 +20,12 @@ const FENCE_INTERVAL: Duration = Duration::from_secs(30);
 /// After a read that fails or shows no fence of this cluster.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(250), FENCE_INTERVAL);
 
-pub(crate) struct ExportCheck<P: Platform> {
-    pub(crate) replica: Replica<P>,
+pub(crate) struct ExportCheck {
+    pub(crate) replica: Replica,
     pub(crate) appliance: Arc<Appliance>,
 }
 
-impl<P: Platform> ExportCheck<P> {
+impl ExportCheck {
     /// Never returns. This also keeps a follower logged in, so that it can start at once when it becomes the leader.
     pub(crate) async fn watch_fence(self) {
         let mut retry = RETRY;
@@ -36,9 +35,9 @@ impl<P: Platform> ExportCheck<P> {
             self.appliance.fence.send_replace(fence.ok());
             if self.owns_fence() {
                 retry.reset();
-                P::sleep(FENCE_INTERVAL).await;
+                tasks::sleep(FENCE_INTERVAL).await;
             } else {
-                P::sleep(retry.pause()).await;
+                tasks::sleep(retry.pause()).await;
             }
         }
     }
@@ -59,18 +58,17 @@ impl<P: Platform> ExportCheck<P> {
             state.volume(id).filter(|volume| volume.appliance == self.appliance.name)?;
             self.appliance.reader.disk_to_check(state, id)
         })?;
-        let limit = CHECK_TIMEOUT.min(P::until(deadline) / 2);
+        let limit = CHECK_TIMEOUT.min(tasks::until(deadline) / 2);
         // The query runs to its end: other callers share it, and it counts against the limit of SSH sessions.
         let runner = self.appliance.reader.clone();
-        let (sender, answer) = oneshot::channel();
-        P::spawn(async move { drop(sender.send(runner.is_exported(&disk).await)) });
-        match before::<P, _>(P::now() + limit, answer).await {
-            Some(Ok(Err(BackendError::Unavailable { .. })) | Err(_)) | None => {
+        let answer = tasks::spawn(async move { runner.is_exported(&disk).await });
+        match tasks::timeout(limit, answer).await {
+            Ok(Ok(Err(BackendError::Unavailable { .. })) | Err(_)) | Err(TimedOut) => {
                 // Later publishes do not wait for an appliance that is slow or down.
                 self.appliance.fence.send_replace(None);
                 None
             }
-            Some(Ok(answer)) => (answer == Ok(true)).then_some(generation),
+            Ok(Ok(answer)) => (answer == Ok(true)).then_some(generation),
         }
     }
 }

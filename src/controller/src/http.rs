@@ -14,6 +14,7 @@ use axum::routing::get;
 use observer::Webhook;
 use replica::Replica;
 use state_machine::{MigrationOutcome, MigrationPhase, Severity, State as Ledger};
+use tls::Tls;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +28,7 @@ use crate::view::View;
 #[derive(Clone)]
 pub(crate) struct Http {
     pub(crate) replica: Replica,
+    pub(crate) tls: Tls,
     pub(crate) metrics: Metrics,
     pub(crate) data_dir: PathBuf,
     pub(crate) appliances: Appliances,
@@ -65,7 +67,7 @@ async fn ready(State(http): State<Http>) -> (StatusCode, String) {
 
 async fn metrics(State(http): State<Http>) -> Response {
     let status = http.replica.status();
-    let expiry = http.replica.tls().expiry();
+    let expiry = http.tls.expiry();
     // If the holds are unknown, the webhook denies nothing, so there are none.
     let holds = http.webhook.and_then(|webhook| webhook.holds().ok()).unwrap_or_default();
     // A copy, so that writes do not wait for the scan.

@@ -1,7 +1,7 @@
 //! The controller: a replica of the ledger and the CSI Controller service. The leader also runs the executor,
 //! which changes the appliance, and the sessions of the node plugins.
 //!
-//! Both are in [`Core`], which is generic over a [`platform`]. [`run`] adds the servers, the operators' services and the
+//! Both are in [`Core`], which the simulator runs too. [`run`] adds the servers, the operators' services and the
 //! ledger's backups. At shutdown, [`run`] transfers leadership before it stops serving. A fatal storage error ends the process.
 
 mod admission;
@@ -27,12 +27,12 @@ mod migration_results;
 mod node_callers;
 mod node_gateway;
 mod node_keys;
+mod observe;
 mod operator;
 mod operator_messages;
 mod orphans;
 mod ownership;
 mod pair;
-pub mod platform;
 mod port;
 mod problems;
 mod reaper;
@@ -53,6 +53,7 @@ pub use hand_over::hand_over;
 pub use leading::Panicked;
 pub use node_callers::AdmittedNode;
 pub use node_gateway::Gateway;
+pub use observe::Observe;
 pub use ownership::{Member, Standing};
 #[doc(hidden)]
 pub use recovery::rehearse_backup;

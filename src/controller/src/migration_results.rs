@@ -3,24 +3,26 @@
 //! A result is recorded as soon as it is final, because KubeVirt deletes its objects. No request waits for that.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use observer::{Answer, AwaitedResult, UnknownReason};
 use replica::Replica;
 use state_machine::{Command, MigratingVm, MigrationId, NodeId, Response, State, VmResult, VolumeId};
+use tasks::Instant;
 
 use crate::leading::Duty;
-use crate::platform::{Observe, Platform};
+use crate::observe::Observe;
 
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) struct MigrationResults<P: Platform> {
-    pub(crate) replica: Replica<P>,
-    pub(crate) observer: P::Observer,
+pub(crate) struct MigrationResults {
+    pub(crate) replica: Replica,
+    pub(crate) observer: Arc<dyn Observe>,
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Duty<u64> for MigrationResults<P> {
+impl Duty<u64> for MigrationResults {
     async fn run(&self, term: u64) {
         let mut applied = self.replica.watch_applied();
         // When a listing was requested for a migration: at most once before its end, and once after it.
@@ -28,7 +30,7 @@ impl<P: Platform> Duty<u64> for MigrationResults<P> {
         loop {
             applied.mark_unchanged();
             let all = self.replica.read_local(awaited_results);
-            let now = P::now();
+            let now = tasks::now();
             listings.retain(|(id, _), _| all.contains_key(id));
             for (id, awaited) in &all {
                 let key = (*id, awaited.has_ended);
@@ -45,12 +47,12 @@ impl<P: Platform> Duty<u64> for MigrationResults<P> {
             if all.is_empty() && applied.changed().await.is_err() {
                 return;
             }
-            P::sleep(PASS_INTERVAL).await;
+            tasks::sleep(PASS_INTERVAL).await;
         }
     }
 }
 
-impl<P: Platform> MigrationResults<P> {
+impl MigrationResults {
     async fn record(&self, term: u64, volume: &VolumeId, migration: MigrationId, result: VmResult) {
         let command = Command::JudgeMigration { volume: volume.clone(), migration, result };
         match self.replica.propose_as_leader(term, command).await {

@@ -10,7 +10,6 @@
 use std::convert::Infallible;
 use std::fmt;
 use std::net::IpAddr;
-use std::time::Instant;
 
 use observer::{TokenAnswer, TokenIdentity, Tokens};
 use replica::{RequireRole, Role, RoleKind};
@@ -171,7 +170,7 @@ impl NodeCallers {
 
 impl NodeTokens {
     async fn node(&self, token: &BearerToken) -> Result<NodeId, Status> {
-        let identity = match self.tokens.check(&token.text, token.from, Instant::now()).await {
+        let identity = match self.tokens.check(&token.text, token.from, tasks::now().into_std()).await {
             TokenAnswer::Accepted(identity) => identity,
             TokenAnswer::Refused(reason) => {
                 tracing::warn!(reason, "refused a token");

@@ -4,7 +4,8 @@
 //! A node may only send requests about itself: the node ID has to match its certificate or token.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use backend::{Host, KeyChange};
 use csi::status;
@@ -17,6 +18,7 @@ use state_machine::{
     ApplianceName, AttachmentPhase, BootId, Command, Generation, HostKey, IdError, NodeId, NodeMoment, Nqn,
     Refusal, State, VolumeId,
 };
+use tasks::Instant;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::appliance;
@@ -25,7 +27,7 @@ use crate::deadline;
 use crate::metrics::Metrics;
 use crate::node_callers::{AdmittedNode, NodeCallers, check_own_node};
 
-use crate::platform::{Observe, Platform, before};
+use crate::observe::Observe;
 use crate::service::{await_recorded_grant, refusal_beside_holder};
 use crate::sessions::{LeaderQueries, SessionStream};
 
@@ -33,19 +35,19 @@ use crate::sessions::{LeaderQueries, SessionStream};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
-pub struct Gateway<P: Platform> {
-    pub(crate) replica: Replica<P>,
-    pub(crate) leader: LeaderQueries<P>,
+pub struct Gateway {
+    pub(crate) replica: Replica,
+    pub(crate) leader: LeaderQueries,
     pub(crate) callers: NodeCallers,
     pub(crate) appliances: Appliances,
     /// `None`: Kubernetes is not watched.
     pub(crate) kubernetes: Option<observer::Client>,
     pub(crate) events: Events,
-    pub(crate) observer: P::Observer,
+    pub(crate) observer: Arc<dyn Observe>,
     pub(crate) metrics: Metrics,
 }
 
-impl<P: Platform> Gateway<P> {
+impl Gateway {
     /// Reports that two machines use the same node name or host NQN: log, metric and event.
     fn report_duplicate(&self, node: &NodeId, boot: &BootId, address: Option<SocketAddr>, problem: &str) {
         let address = address.map_or_else(|| "unknown".to_owned(), |address| address.ip().to_string());
@@ -134,15 +136,14 @@ impl<P: Platform> Gateway<P> {
         request: &Request<T>,
         command: Command,
     ) -> Result<Result<(), Refusal>, Status> {
-        let answer =
-            self.replica.propose(command, deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT)).await;
+        let answer = self.replica.propose(command, deadline::of(request.metadata(), ANSWER_TIMEOUT)).await;
         Ok(answer.map_err(|error| status::no_quorum(&error.to_string()))?.into_result())
     }
 }
 
 #[tonic::async_trait]
-impl<P: Platform> NodeGateway for Gateway<P> {
-    type SessionStream = SessionStream<P, Streaming<v1::NodeReport>>;
+impl NodeGateway for Gateway {
+    type SessionStream = SessionStream<Streaming<v1::NodeReport>>;
 
     async fn session(
         &self,
@@ -166,7 +167,7 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         };
         let max_volumes = message.max_volumes;
         if replaces.as_ref().is_some_and(|replaced| *replaced != boot) {
-            let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
+            let deadline = deadline::of(request.metadata(), ANSWER_TIMEOUT);
             if let Err(status) = self.leader.check_reboot(&node, &boot, deadline).await {
                 if status.code() == Code::FailedPrecondition {
                     self.report_duplicate(&node, &boot, address_of(&request), status.message());
@@ -214,9 +215,9 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         let volume = field("volume_id", VolumeId::parse(&message.volume_id))?;
         let generation = Generation(message.generation);
         let moment = moment(&message.boot_id, message.since_boot_ns)?;
-        let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
+        let deadline = deadline::of(request.metadata(), ANSWER_TIMEOUT);
         let failure = await_recorded_grant(&self.replica, &volume, &node, generation, deadline).await?;
-        let refusal = refusal_beside_holder(&self.replica, &self.observer, &volume, &node, deadline).await?;
+        let refusal = refusal_beside_holder(&self.replica, &*self.observer, &volume, &node, deadline).await?;
         let command =
             Command::PermitConnect { volume: volume.clone(), node: node.clone(), generation, moment };
         let decided = match refusal {
@@ -270,10 +271,10 @@ impl<P: Platform> NodeGateway for Gateway<P> {
                 "a node's topology_keys need the controllers' setting kubernetes.enabled",
             )
         })?;
-        let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
-        let read = before::<P, _>(deadline, observer::node_labels(client, &node)).await;
+        let deadline = deadline::of(request.metadata(), ANSWER_TIMEOUT);
+        let read = tasks::timeout_at(deadline, observer::node_labels(client, &node)).await;
         let mut labels = read
-            .unwrap_or_else(|| Err("no answer in time".to_owned()))
+            .unwrap_or_else(|_| Err("no answer in time".to_owned()))
             .map_err(|why| Status::unavailable(format!("cannot read the labels of node {node}: {why}")))?;
         labels.retain(|key, _| message.keys.contains(key));
         Ok(Response::new(v1::GetLabelsReply { labels }))
@@ -288,7 +289,7 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         let name = Some(message.appliance.as_str()).filter(|name| !name.is_empty());
         let name = field("appliance", name.map(ApplianceName::parse).transpose())?.unwrap_or_default();
         let appliance = self.appliance(&name)?;
-        let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
+        let deadline = deadline::of(request.metadata(), ANSWER_TIMEOUT);
         let host = self.host(&node, &message.boot_id, &name, deadline).await?;
         if let Some(old) = &message.replaces {
             appliance.change_key(&host, &KeyChange::Renew(field("replaces", HostKey::parse(old))?)).await?;
@@ -315,8 +316,7 @@ impl<P: Platform> NodeGateway for Gateway<P> {
             let is_gone = known.attachments.get(&node).is_none_or(|held| held.generation != generation);
             is_gone.then(|| known.appliance.clone())
         };
-        let found =
-            self.replica.read(deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT), if_may_be_cut).await;
+        let found = self.replica.read(deadline::of(request.metadata(), ANSWER_TIMEOUT), if_may_be_cut).await;
         let Some(name) = found.map_err(|error| status::no_quorum(&error.to_string()))? else {
             return Ok(Response::new(v1::CheckExportReply { is_cut: false }));
         };
@@ -350,7 +350,7 @@ impl<P: Platform> NodeGateway for Gateway<P> {
         let message = request.get_ref();
         let node = own_node(&request, &message.node_id)?;
         let volumes = described_volumes(&message.volume_ids)?;
-        let deadline = deadline::of::<P>(request.metadata(), ANSWER_TIMEOUT);
+        let deadline = deadline::of(request.metadata(), ANSWER_TIMEOUT);
         // The node disconnects by this answer.
         let complete = |state: &State| {
             state.unfinished_import().map_or_else(|| Ok(description(state, &node, &volumes)), Err)

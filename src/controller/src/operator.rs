@@ -6,7 +6,7 @@ mod holds;
 mod recover;
 pub(crate) mod snapshots;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::pair::messages::OperatorAction;
 use csi::status;
@@ -15,7 +15,7 @@ use proto::operator::v1;
 use proto::operator::v1::operator_server::Operator;
 use replica::{MemberStatus, MembershipError, PeerAddress, Replica, ReplicaRole, ReplicaStatus, Role};
 use state_machine::{ApplianceName, IdError, LedgerTime, NodeId, State, VolumeId};
-use storage::TypeConfig;
+use tasks::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::RecoveryMode;
@@ -41,11 +41,11 @@ pub(crate) struct OperatorService {
     pub(crate) orphans: Orphans,
     /// `None`: the hotplug webhook is off.
     pub(crate) webhook: Option<Webhook>,
-    pub(crate) recovery: Recovery<TypeConfig>,
+    pub(crate) recovery: Recovery,
     /// `None`: the recovery of dead nodes is off.
-    pub(crate) dead_nodes: Option<DeadNodes<TypeConfig>>,
+    pub(crate) dead_nodes: Option<DeadNodes>,
     pub(crate) csi: CsiCaller,
-    pub(crate) volumes: ControllerService<TypeConfig>,
+    pub(crate) volumes: ControllerService,
     pub(crate) view: View,
 }
 
@@ -90,7 +90,7 @@ impl OperatorService {
         let nodes: Vec<NodeId> =
             attachments.iter().filter_map(|one| NodeId::parse(&one.node_id).ok()).collect();
         let reports =
-            self.recovery.leader.connection_states(id, &nodes, false, Instant::now() + USAGE_TIMEOUT).await;
+            self.recovery.leader.connection_states(id, &nodes, false, tasks::now() + USAGE_TIMEOUT).await;
         self.view.add_limit_problems(id, attachments).await;
         for attachment in attachments {
             let report = reports.iter().flatten().find(|(node, _)| node.as_str() == attachment.node_id);
@@ -122,7 +122,7 @@ impl Operator for OperatorService {
         request: Request<Streaming<v1::RestorePart>>,
     ) -> Result<Response<v1::RestoreReply>, Status> {
         let who = replica::caller(&request)?;
-        let deadline = crate::deadline::of::<TypeConfig>(request.metadata(), IMPORT_TIMEOUT);
+        let deadline = crate::deadline::of(request.metadata(), IMPORT_TIMEOUT);
         let _upload = self.recovery.begin_upload(deadline).await?;
         let reply = self.recovery.restore(request.into_inner(), deadline).await?;
         if reply.applied {
@@ -137,7 +137,7 @@ impl Operator for OperatorService {
         request: Request<Streaming<v1::TakeInPart>>,
     ) -> Result<Response<v1::TakeInReply>, Status> {
         let who = replica::caller(&request)?;
-        let deadline = crate::deadline::of::<TypeConfig>(request.metadata(), IMPORT_TIMEOUT);
+        let deadline = crate::deadline::of(request.metadata(), IMPORT_TIMEOUT);
         let _upload = self.recovery.begin_upload(deadline).await?;
         let reply = self.recovery.import(request.into_inner(), &who.to_string(), deadline).await?;
         if reply.applied {
@@ -304,7 +304,7 @@ impl Operator for OperatorService {
             return Ok(Response::new(v1::ChangePairReply::default()));
         }
         if let Some(servers) = self.view.appliances.get(&name).and_then(|it| it.pair.as_ref()) {
-            servers.await_late_answers::<storage::TypeConfig>(action).await;
+            servers.await_late_answers(action).await;
         }
         let epoch = pair::change(&self.replica, &self.view.appliances, &name, asked).await?;
         tracing::warn!(by, appliance = %name, action = asked.action, server = asked.server, "an operator has begun a change of the pair");
@@ -434,7 +434,7 @@ fn operator_name<T>(request: &Request<T>) -> Result<String, Status> {
 }
 
 fn deadline<T>(request: &Request<T>) -> Instant {
-    crate::deadline::of::<TypeConfig>(request.metadata(), ANSWER_TIMEOUT)
+    crate::deadline::of(request.metadata(), ANSWER_TIMEOUT)
 }
 
 pub(crate) fn field<T>(name: &str, parsed: Result<T, IdError>) -> Result<T, Status> {

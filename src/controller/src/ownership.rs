@@ -6,8 +6,6 @@ use backend::{Backend, BackendError, Claim, Claimant, PoolIdentity};
 use replica::Replica;
 use state_machine::{ApplianceName, ClusterId, POOL_VERSION, PoolId, State, VolumeId, VolumePhase};
 
-use crate::platform::Platform;
-
 /// This cluster, as it presents itself to a pool.
 #[derive(Debug, Clone)]
 pub struct Member {
@@ -30,17 +28,13 @@ pub enum Standing {
 }
 
 impl Member {
-    pub(crate) fn of<P: Platform>(
-        replica: &Replica<P>,
-        appliance: &ApplianceName,
-        term: u64,
-    ) -> Result<Self, BackendError> {
+    pub(crate) fn of(replica: &Replica, appliance: &ApplianceName, term: u64) -> Result<Self, BackendError> {
         let unknown = || BackendError::Unavailable { reason: "this replica has no cluster yet".to_owned() };
         let cluster = replica.status().cluster_id.and_then(|id| ClusterId::parse(&id.to_string()).ok());
         Ok(Self {
             cluster: cluster.ok_or_else(unknown)?,
             appliance: appliance.clone(),
-            new_pool: PoolId::parse(&P::random_id().to_string()).map_err(|_| unknown())?,
+            new_pool: PoolId::parse(&tasks::random_id().to_string()).map_err(|_| unknown())?,
             term: replica.read_local(State::epoch).saturating_add(term),
         })
     }

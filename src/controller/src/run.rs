@@ -12,8 +12,9 @@ use observer::Webhook;
 use proto::leader::v1::leader_server::LeaderServer;
 use proto::node::v1::node_gateway_server::NodeGatewayServer;
 use proto::operator::v1::operator_server::OperatorServer;
-use replica::{DEFAULT_SNAPSHOT_EVERY, PeerAddress, Replica, ReplicaConfig, RequireRole, RoleKind, TlsFiles};
-use storage::TypeConfig;
+use replica::{
+    DEFAULT_SNAPSHOT_EVERY, PeerAddress, Replica, ReplicaConfig, RequireRole, RoleKind, Started, TlsFiles,
+};
 use thiserror::Error;
 use tls::{ClientCertificates, Tls};
 use tokio::net::TcpListener;
@@ -99,14 +100,14 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
     let listener = TcpListener::bind(config.listen)
         .await
         .map_err(|error| RunError::Peers { address: config.listen.to_string(), reason: error.to_string() })?;
-    let replica = Replica::start(replica_config(&config)).await?;
+    let Started { replica, routes, tls } = Replica::start(replica_config(&config)).await?;
 
     let mut tasks = Tasks::default();
     let stop = tasks.stop.clone();
     let kubernetes = Kubernetes::start(&config.kubernetes, metrics.clone(), &stop)?;
     let surroundings = Surroundings {
         appliances: appliances.clone(),
-        observer: kubernetes.observer.clone(),
+        observer: Arc::new(kubernetes.observer.clone()),
         events: kubernetes.events.clone(),
         orchestrator: config.recovery.and_then(|_| kubernetes.orchestrator(&stop)),
         callers: kubernetes.node_callers.clone(),
@@ -117,8 +118,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
     let webhook = match &config.hotplug {
         Some(hotplug) => {
             let webhook = hotplug::webhook(hotplug, &kubernetes, &metrics);
-            let serving =
-                serve_webhook(webhook.clone(), hotplug.listen, config.limits, replica.tls(), stop.clone());
+            let serving = serve_webhook(webhook.clone(), hotplug.listen, config.limits, &tls, stop.clone());
             let serving = serving.await?;
             tasks.running.spawn(serving);
             Some(webhook)
@@ -148,9 +148,10 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         volumes: core.service.clone(),
         view: view.clone(),
     };
-    tasks.running.spawn(serve_peers(&config, listener, operator, &core, stop.clone())?);
+    tasks.running.spawn(serve_peers(&config, listener, tls.clone(), routes, operator, &core, stop.clone())?);
     let http = Http {
         replica: replica.clone(),
+        tls,
         metrics: metrics.clone(),
         data_dir: config.data_dir.clone(),
         appliances: appliances.clone(),
@@ -195,7 +196,7 @@ impl Tasks {
         config: &ControllerConfig,
         http: Http,
         listener: TcpListener,
-        runner: &mut Runner<TypeConfig>,
+        runner: &mut Runner,
     ) -> Result<(), RunError> {
         let connections = count(config.limits.http_connections);
         if let Some(address) = config.status_page_address {
@@ -227,7 +228,7 @@ impl Tasks {
         // replica.
         outcome?;
         let drain = async { while self.running.join_next().await.is_some() {} };
-        if tokio::time::timeout(DRAIN_TIMEOUT, drain).await.is_err() {
+        if tasks::timeout(DRAIN_TIMEOUT, drain).await.is_err() {
             tracing::warn!("stopping although connections are still open");
         }
         Ok(())
@@ -257,17 +258,19 @@ pub(crate) fn tls_files(config: &ControllerConfig) -> TlsFiles {
 fn serve_peers(
     config: &ControllerConfig,
     listener: TcpListener,
+    tls: Tls,
+    peer_routes: Routes,
     operator: OperatorService,
-    core: &Core<TypeConfig>,
+    core: &Core,
     stop: CancellationToken,
 ) -> Result<impl Future<Output = Result<(), RunError>> + use<>, RunError> {
     let (gateway, leader) = (core.gateway.clone(), core.leader.clone());
-    let (callers, replica) = (gateway.callers.clone(), operator.replica.clone());
+    let callers = gateway.callers.clone();
     let port = Port {
-        tls: replica.tls().clone(),
+        tls,
         tokens_accepted: callers.tokens_accepted(),
         limits: config.limits,
-        routes: Routes::new(replica.peer_service())
+        routes: peer_routes
             .add_service(AdmitNodes { callers, service: NodeGatewayServer::new(gateway) })
             .add_service(LeaderServer::with_interceptor(leader, RequireRole(RoleKind::Replica)))
             .add_service(OperatorServer::with_interceptor(operator, RequireRole(RoleKind::Operator))),

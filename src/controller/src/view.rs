@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::{Capacity, ExportStatus, StoredSnapshot};
 use futures::future::join_all;
@@ -13,7 +13,7 @@ use proto::operator::v1;
 use proto::reason::Reason;
 use replica::Replica;
 use state_machine::{ApplianceName, Generation, IoLimits, NodeId, State, Topic, Volume, VolumeId, truncate};
-use storage::TypeConfig;
+use tasks::{Instant, TimedOut};
 
 use crate::appliance::{self, OPTIONAL_READ_TIMEOUT};
 use crate::appliances::{Appliance, Appliances, roster};
@@ -21,7 +21,6 @@ use crate::config::RecoveryMode;
 use crate::dead_nodes::Board;
 use crate::health::is_full;
 use crate::pair::Arbiter;
-use crate::platform::before;
 use crate::sessions::{NodeSessions, SESSION_TIMEOUT};
 
 /// How long the nodes may take to send their I/O counters.
@@ -31,7 +30,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct View {
     pub(crate) replica: Replica,
     pub(crate) observer: Observer,
-    pub(crate) sessions: NodeSessions<TypeConfig>,
+    pub(crate) sessions: NodeSessions,
     pub(crate) appliances: Appliances,
     pub(crate) dead_nodes: Option<Board>,
     /// `None` if the recovery of dead nodes is off.
@@ -97,7 +96,7 @@ impl View {
     ) -> BTreeMap<VolumeId, u64> {
         let ask = |one: Arc<Appliance>| async move {
             let written = one.backend().volumes.written_bytes(only);
-            let mut written = appliance::if_known::<TypeConfig, _>(written).await.unwrap_or_default();
+            let mut written = appliance::if_known(written).await.unwrap_or_default();
             written.retain(|id, _| ledger.volume(id).is_none_or(|volume| volume.appliance == one.name));
             written
         };
@@ -109,14 +108,14 @@ impl View {
         let mut servers = self.appliances_of(ledger, only);
         servers.retain(|one| ledger.appliance(&one.name).has_cuts);
         let ask = |one: Arc<Appliance>| async move {
-            Some((one.name.clone(), appliance::exports::<TypeConfig>(one.backend(), only).await?))
+            Some((one.name.clone(), appliance::exports(one.backend(), only).await?))
         };
         join_all(servers.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
     pub(crate) async fn snapshots(&self) -> Answers<StoredSnapshot> {
         let ask = |one: Arc<Appliance>| async move {
-            Some((one.name.clone(), appliance::if_known::<TypeConfig, _>(one.backend().snapshots()).await?))
+            Some((one.name.clone(), appliance::if_known(one.backend().snapshots()).await?))
         };
         join_all(Vec::from_iter(self.appliances.iter().cloned()).into_iter().map(ask))
             .await
@@ -213,7 +212,7 @@ impl View {
                 continue;
             }
             let Ok(node) = NodeId::parse(&attachment.node_id) else { continue };
-            let problem = match self.sample_of(&node, Instant::now() + IO_TIMEOUT).await {
+            let problem = match self.sample_of(&node, tasks::now() + IO_TIMEOUT).await {
                 Some(sample) => {
                     let io = sample.volumes.iter().find(|io| io.volume_id == id.as_str());
                     io.map(|io| limits_problem(&volume.parameters.io_limits, io, &sample)).unwrap_or_default()
@@ -228,12 +227,12 @@ impl View {
 
     async fn sample_of(&self, node: &NodeId, deadline: Instant) -> Option<node::IoSample> {
         let answer = self.sessions.request_io(node)?;
-        before::<TypeConfig, _>(deadline, answer).await?.ok()
+        tasks::timeout_at(deadline, answer).await.ok()?.ok()
     }
 
     /// Asks all nodes with volumes at once.
     pub(crate) async fn io(&self, ledger: &State) -> v1::ListIoReply {
-        let deadline = Instant::now() + IO_TIMEOUT;
+        let deadline = tasks::now() + IO_TIMEOUT;
         let nodes = ledger.nodes().keys().filter(|node| ledger.volumes().attached_to(node).next().is_some());
         let nodes = Vec::from_iter(nodes);
         let asked = Vec::from_iter(nodes.iter().map(|node| self.sample_of(node, deadline)));
@@ -284,12 +283,11 @@ async fn describe(appliance: &Appliance, replica: &Replica, ledger: &State) -> v
         }
     };
     let measured = appliance.monitor.measure_now();
-    let (space, problem) =
-        match before::<TypeConfig, _>(Instant::now() + OPTIONAL_READ_TIMEOUT, measured).await {
-            Some(Ok(capacity)) => (Some(space(capacity)), String::new()),
-            Some(Err(error)) => (None, error.to_string() + &appliance.note()),
-            None => (None, format!("no answer within {} s", OPTIONAL_READ_TIMEOUT.as_secs())),
-        };
+    let (space, problem) = match tasks::timeout(OPTIONAL_READ_TIMEOUT, measured).await {
+        Ok(Ok(capacity)) => (Some(space(capacity)), String::new()),
+        Ok(Err(error)) => (None, error.to_string() + &appliance.note()),
+        Err(TimedOut) => (None, format!("no answer within {} s", OPTIONAL_READ_TIMEOUT.as_secs())),
+    };
     let snapshots = ledger.snapshots().values().filter(|snapshot| snapshot.appliance == *name);
     v1::Appliance {
         pair: None,

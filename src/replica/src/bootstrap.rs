@@ -19,23 +19,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use openraft::alias::{AsyncRuntimeOf, InstantOf};
-use openraft::type_config::TypeConfigExt;
-use openraft::{AsyncRuntime, Instant as _};
 use planted::Bug;
 use proto::peer::v1::{AdoptRequest, IdentifyRequest, JoinRequest, join_reply};
-use rand_core::Rng;
 use storage::{ReplicaNode, StoredMembership};
-use uuid::{Builder, Uuid};
+use tasks::{Instant, Watched};
+use uuid::Uuid;
 
 use crate::config::{PeerAddress, Settings};
 use crate::disk_guard::DiskGuard;
 use crate::error::Failure;
+use crate::host::{Host, ReplicaTypes};
 use crate::local::{ClusterView, LocalReplica};
 use crate::membership::{Members, check_size};
-use crate::platform::{Host, Platform};
 use crate::report::{IDENTIFY_TIMEOUT, Known, Report, identify, parse_cluster_id};
-use crate::watched::Watched;
 
 /// Pause between two rounds of questions of a replica that is no member yet.
 const JOINING_PAUSE: Duration = Duration::from_millis(200);
@@ -261,21 +257,21 @@ fn form(own: &Report, reports: &BTreeMap<String, Result<Report, String>>) -> Joi
     JoinDecision::Form(members)
 }
 
-pub(crate) struct Bootstrap<P: Platform> {
-    pub(crate) local: Arc<LocalReplica<P>>,
-    pub(crate) disk: Arc<DiskGuard<P>>,
-    pub(crate) members: Arc<Members<P>>,
+pub(crate) struct Bootstrap<C: ReplicaTypes> {
+    pub(crate) local: Arc<LocalReplica<C>>,
+    pub(crate) disk: Arc<DiskGuard<C>>,
+    pub(crate) members: Arc<Members<C>>,
     /// Why the former content of the directory was abandoned.
     pub(crate) abandoned: Option<String>,
     /// Set each time that another replica reports its start.
-    pub(crate) peer_started: Watched<P, ()>,
+    pub(crate) peer_started: Watched<()>,
 }
 
-impl<P: Platform> Bootstrap<P> {
+impl<C: ReplicaTypes> Bootstrap<C> {
     /// Keeps the replica a member, until it stops.
     pub(crate) async fn maintain(self: Arc<Self>) {
         let member_pause = MEMBER_PAUSE.max(self.local.settings.timing.heartbeat * MEMBER_PAUSE_HEARTBEATS);
-        let mut reminded: Option<InstantOf<P>> = None;
+        let mut reminded: Option<Instant> = None;
         let (mut has_started, mut peer_started) = (true, self.peer_started.subscribe());
         loop {
             // Read before the report: a membership that arrives in between must not look like a removal.
@@ -284,7 +280,7 @@ impl<P: Platform> Bootstrap<P> {
             let membership = self.local.metrics().membership_config;
             let request = IdentifyRequest { has_started: std::mem::take(&mut has_started) };
             let reports =
-                ask_all::<P>(&self.local.host, &self.local.settings, &membership, request, IDENTIFY_TIMEOUT)
+                ask_all::<C>(&self.local.host, &self.local.settings, &membership, request, IDENTIFY_TIMEOUT)
                     .await;
             let decision = decide(&own, was_member, &reports);
             let lost = self.disk.check_disk(&own, &reports).await;
@@ -305,16 +301,16 @@ impl<P: Platform> Bootstrap<P> {
                 self.local.set_cluster_view(ClusterView { leader_answers, problem: problem.clone() });
             if let Some(problem) = &problem
                 && (before.problem.as_ref() != Some(problem)
-                    || reminded.is_none_or(|when| when.elapsed() >= REMINDER_INTERVAL))
+                    || reminded.is_none_or(|when| tasks::since(when) >= REMINDER_INTERVAL))
             {
                 tracing::warn!(replica = self.local.id, name = self.local.settings.name, "{problem}");
-                reminded = Some(P::now());
+                reminded = Some(tasks::now());
             }
             tokio::select! {
                 biased;
                 () = self.local.stopping.cancelled() => return,
                 _ = peer_started.changed() => {}
-                () = P::sleep(if is_settled { member_pause } else { JOINING_PAUSE }) => {}
+                () = tasks::sleep(if is_settled { member_pause } else { JOINING_PAUSE }) => {}
             }
         }
     }
@@ -356,7 +352,7 @@ impl<P: Platform> Bootstrap<P> {
         let mut problems = Vec::new();
         for name in ask {
             let mut client = self.local.client(name, "")?;
-            match P::timeout(JOIN_TIMEOUT, client.join(request.clone())).await {
+            match tasks::timeout(JOIN_TIMEOUT, client.join(request.clone())).await {
                 Ok(Ok(reply)) => match reply.into_inner().outcome {
                     Some(join_reply::Outcome::ClusterId(id)) => {
                         let id = parse_cluster_id(&id)?
@@ -384,12 +380,12 @@ impl<P: Platform> Bootstrap<P> {
         };
         let nodes: BTreeMap<u64, ReplicaNode> = members.iter().map(node).collect();
         check_size(nodes.clone())?;
-        let cluster_id = self.local.cluster_id.get().copied().unwrap_or_else(random_id::<P>);
+        let cluster_id = self.local.cluster_id.get().copied().unwrap_or_else(tasks::random_id);
         self.local.set_cluster_id(cluster_id).await.map_err(|error| error.to_string())?;
         for (id, peer) in members.iter().filter(|(id, _)| **id != self.local.id) {
             let mut client = self.local.client(&peer.name, &peer.address)?;
             let request = AdoptRequest { cluster_id: cluster_id.as_bytes().to_vec(), to: *id };
-            match P::timeout(JOIN_TIMEOUT, client.adopt(request)).await {
+            match tasks::timeout(JOIN_TIMEOUT, client.adopt(request)).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(status)) => {
                     return Err(format!("{} refuses the new cluster: {}", peer.name, status.message()));
@@ -414,8 +410,8 @@ fn explain(problem: Option<String>, leader_answers: bool, certificate: Option<St
 }
 
 /// Asks all other configured replicas and members at once who they are.
-pub(crate) async fn ask_all<P: Platform>(
-    host: &P::Host,
+pub(crate) async fn ask_all<C: ReplicaTypes>(
+    host: &C::Host,
     settings: &Settings,
     membership: &StoredMembership,
     request: IdentifyRequest,
@@ -429,17 +425,10 @@ pub(crate) async fn ask_all<P: Platform>(
     peers.remove(&settings.name);
     let ask = |(name, address): (String, String)| async move {
         let report =
-            identify::<P>(host, &PeerAddress { name: name.clone(), address }, request, timeout).await;
+            identify::<C>(host, &PeerAddress { name: name.clone(), address }, request, timeout).await;
         (name, report)
     };
     join_all(peers.into_iter().map(ask)).await.into_iter().collect()
-}
-
-/// A version 4 UUID from the platform's random numbers.
-fn random_id<P: Platform>() -> Uuid {
-    let mut bytes = [0; 16];
-    AsyncRuntimeOf::<P>::thread_rng().fill_bytes(&mut bytes);
-    Builder::from_random_bytes(bytes).into_uuid()
 }
 
 #[cfg(test)]

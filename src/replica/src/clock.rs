@@ -3,42 +3,21 @@
 //! A new leader reads the ledger's time from the applied state, advances it by its own monotonic clock, and stamps each
 //! command with it. Wall clocks are not used.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use state_machine::LedgerTime;
 
-/// A clock that never goes back.
-pub trait MonotonicClock: Send + Sync + 'static {
-    /// The time since an arbitrary moment, which is the same for the life of the process.
-    fn elapsed(&self) -> Duration;
+/// A monotonic clock: it returns the time since a moment that is the same for the life of the process.
+pub(crate) type Elapsed = dyn Fn() -> Duration + Send + Sync;
+
+/// The clock of this process.
+pub(crate) fn process_clock() -> impl Fn() -> Duration + Send + Sync {
+    let origin = tasks::now();
+    move || tasks::since(origin)
 }
 
-/// The machine's monotonic clock.
-#[derive(Debug, Clone, Copy)]
-pub struct SystemClock {
-    origin: Instant,
-}
-
-impl SystemClock {
-    pub fn new() -> Self {
-        Self { origin: Instant::now() }
-    }
-}
-
-impl Default for SystemClock {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-impl MonotonicClock for SystemClock {
-    fn elapsed(&self) -> Duration {
-        self.origin.elapsed()
-    }
-}
-
-fn now(clock: &dyn MonotonicClock) -> Duration {
-    if planted::is(planted::Bug::WallClockReaper) { planted::wall_clock() } else { clock.elapsed() }
+fn now(clock: &Elapsed) -> Duration {
+    if planted::is(planted::Bug::WallClockReaper) { planted::wall_clock() } else { clock() }
 }
 
 /// The ledger's clock during one leader's term.
@@ -51,11 +30,11 @@ pub(crate) struct LedgerClock {
 
 impl LedgerClock {
     /// The ledger's time is `base` now.
-    pub(crate) fn start(base: LedgerTime, clock: &dyn MonotonicClock) -> Self {
+    pub(crate) fn start(base: LedgerTime, clock: &Elapsed) -> Self {
         Self { base, started_at: now(clock) }
     }
 
-    pub(crate) fn now(&self, clock: &dyn MonotonicClock) -> LedgerTime {
+    pub(crate) fn now(&self, clock: &Elapsed) -> LedgerTime {
         let millis = now(clock).saturating_sub(self.started_at).as_millis();
         LedgerTime(self.base.0.saturating_add(u64::try_from(millis).unwrap_or(u64::MAX)))
     }
@@ -67,43 +46,18 @@ mod tests {
 
     use super::*;
 
-    struct FakeClock(AtomicU64);
-
-    impl MonotonicClock for FakeClock {
-        fn elapsed(&self) -> Duration {
-            Duration::from_micros(self.0.load(Ordering::SeqCst))
-        }
-    }
-
     #[test]
     fn a_new_leader_continues_the_ledgers_time() {
+        let at_micros = |micros| move || Duration::from_micros(micros);
         // The leader's own clock is at one hour, and the ledger's at five seconds.
-        let clock = FakeClock(AtomicU64::new(3_600_000_000));
-        let ledger = LedgerClock::start(LedgerTime(5_000), &clock);
-        assert_eq!(ledger.now(&clock), LedgerTime(5_000));
-        clock.0.fetch_add(999, Ordering::SeqCst);
-        assert_eq!(ledger.now(&clock), LedgerTime(5_000), "only whole milliseconds count");
-        clock.0.fetch_add(1_501_001, Ordering::SeqCst);
-        assert_eq!(ledger.now(&clock), LedgerTime(6_502));
+        let ledger = LedgerClock::start(LedgerTime(5_000), &at_micros(3_600_000_000));
+        assert_eq!(ledger.now(&at_micros(3_600_000_000)), LedgerTime(5_000));
+        assert_eq!(ledger.now(&at_micros(3_600_000_999)), LedgerTime(5_000), "only whole milliseconds count");
+        assert_eq!(ledger.now(&at_micros(3_601_502_000)), LedgerTime(6_502));
 
         // The next leader's clock began much later; the ledger's does not go back.
-        let other = FakeClock(AtomicU64::new(0));
-        let next = LedgerClock::start(LedgerTime(6_502), &other);
-        assert_eq!(next.now(&other), LedgerTime(6_502));
-    }
-
-    /// Another machine's clock, with its own origin and rate.
-    struct OtherClock {
-        real_ms: &'static AtomicU64,
-        origin_ms: u64,
-        percent: u64,
-    }
-
-    impl MonotonicClock for OtherClock {
-        fn elapsed(&self) -> Duration {
-            let real_ms = self.real_ms.load(Ordering::SeqCst);
-            Duration::from_millis(self.origin_ms + real_ms * self.percent / 100)
-        }
+        let next = LedgerClock::start(LedgerTime(6_502), &at_micros(0));
+        assert_eq!(next.now(&at_micros(0)), LedgerTime(6_502));
     }
 
     const TIMEOUT_MS: u64 = 300_000;
@@ -115,8 +69,11 @@ mod tests {
         let real_ms: &'static AtomicU64 = Box::leak(Box::default());
         let mut time = LedgerTime(7_000);
         let deadline = LedgerTime(time.0 + TIMEOUT_MS);
-        for (n, percent) in percents.iter().cycle().enumerate() {
-            let clock = OtherClock { real_ms, origin_ms: n as u64 * 86_400_000, percent: *percent };
+        for (n, percent) in percents.iter().copied().cycle().enumerate() {
+            // Another machine's clock, with its own origin and rate.
+            let origin_ms = n as u64 * 86_400_000;
+            let clock =
+                move || Duration::from_millis(origin_ms + real_ms.load(Ordering::SeqCst) * percent / 100);
             let ledger = LedgerClock::start(time, &clock);
             for _ in 0..term_ms / TICK_MS {
                 real_ms.fetch_add(TICK_MS, Ordering::SeqCst);

@@ -39,7 +39,7 @@ pub struct ReplicaConfig {
     pub snapshot_every: u64,
 }
 
-/// The part of the configuration that does not depend on the platform.
+/// The part of the configuration that does not depend on the host.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// The pod's name.

@@ -7,59 +7,59 @@ use openraft::{AsyncRuntime, RaftMetrics};
 use storage::Proposal;
 use tokio::sync::mpsc;
 
-use crate::platform::{Platform, leader_of};
+use crate::host::{ReplicaTypes, leader_of};
 
 const QUEUED_WRITES: usize = 1_024;
 
 /// An entry that may be appended in `term` only.
-pub(crate) struct Write<P: Platform> {
+pub(crate) struct Write<C: ReplicaTypes> {
     pub(crate) term: u64,
     pub(crate) proposal: Proposal,
-    pub(crate) responder: WriteResponderOf<P>,
+    pub(crate) responder: WriteResponderOf<C>,
 }
 
-pub(crate) type Raft<P> = openraft::Raft<P, <P as Platform>::Machine>;
-pub(crate) type Metrics<P> = RaftMetrics<P>;
+pub(crate) type Raft<C> = openraft::Raft<C, <C as ReplicaTypes>::Machine>;
+pub(crate) type Metrics<C> = RaftMetrics<C>;
 
 /// Runs each call as a separate task.
 ///
 /// When openraft has ended, the first caller waits for openraft's task on behalf of all later ones. If that
 /// caller is dropped, because a deadline passed or a connection closed, the others panic in openraft or spin.
-pub(crate) struct Consensus<P: Platform> {
+pub(crate) struct Consensus<C: ReplicaTypes> {
     /// Returns openraft's handle. rustdoc 1.95 panics at a generic struct that has the handle itself.
-    raft: Box<dyn Fn() -> Raft<P> + Send + Sync>,
+    raft: Box<dyn Fn() -> Raft<C> + Send + Sync>,
     /// Passed to openraft in this order, without waiting for their results. Closed when openraft has ended.
-    pub(crate) writes: mpsc::Sender<Write<P>>,
+    pub(crate) writes: mpsc::Sender<Write<C>>,
 }
 
-impl<P: Platform> Consensus<P> {
-    pub(crate) fn new(raft: Raft<P>) -> Self {
+impl<C: ReplicaTypes> Consensus<C> {
+    pub(crate) fn new(raft: Raft<C>) -> Self {
         let ((writes, mut queue), writer) = (mpsc::channel(QUEUED_WRITES), raft.clone());
-        drop(P::spawn(async move {
+        drop(C::spawn(async move {
             while let Some(Write { term, proposal, responder }) = queue.recv().await
-                && writer.write(proposal).with_leader(leader_of::<P>(term)).responder(responder).await.is_ok()
+                && writer.write(proposal).with_leader(leader_of::<C>(term)).responder(responder).await.is_ok()
             {
             }
         }));
         Self { raft: Box::new(move || raft.clone()), writes }
     }
 
-    pub(crate) fn metrics(&self) -> WatchReceiverOf<P, Metrics<P>> {
+    pub(crate) fn metrics(&self) -> WatchReceiverOf<C, Metrics<C>> {
         (self.raft)().metrics()
     }
 
     pub(crate) async fn call<Answer, Refusal, Call>(
         &self,
-        call: impl FnOnce(Raft<P>) -> Call,
+        call: impl FnOnce(Raft<C>) -> Call,
     ) -> Result<Answer, Refusal>
     where
         Call: Future<Output = Result<Answer, Refusal>> + Send + 'static,
         Answer: Send + 'static,
-        Refusal: From<Fatal<P>> + Send + 'static,
+        Refusal: From<Fatal<C>> + Send + 'static,
     {
-        match P::spawn(call((self.raft)())).await {
+        match C::spawn(call((self.raft)())).await {
             Ok(answer) => answer,
-            Err(failed) if AsyncRuntimeOf::<P>::is_panic(&failed) => Err(Fatal::Panicked.into()),
+            Err(failed) if AsyncRuntimeOf::<C>::is_panic(&failed) => Err(Fatal::Panicked.into()),
             Err(_) => Err(Fatal::Stopped.into()),
         }
     }
@@ -70,20 +70,20 @@ impl<P: Platform> Consensus<P> {
     }
 
     /// openraft checks no timers until the result is dropped.
-    pub(crate) fn pause_timers(&self) -> PausedTimers<'_, P> {
+    pub(crate) fn pause_timers(&self) -> PausedTimers<'_, C> {
         (self.raft)().runtime_config().tick(false);
         PausedTimers(self)
     }
 
     /// Stops openraft; does nothing if it has ended.
-    pub(crate) async fn shut_down(&self) -> Result<(), Fatal<P>> {
+    pub(crate) async fn shut_down(&self) -> Result<(), Fatal<C>> {
         self.call(|raft| async move { raft.shutdown().await.map_err(|_| Fatal::Panicked) }).await
     }
 }
 
-pub(crate) struct PausedTimers<'a, P: Platform>(&'a Consensus<P>);
+pub(crate) struct PausedTimers<'a, C: ReplicaTypes>(&'a Consensus<C>);
 
-impl<P: Platform> Drop for PausedTimers<'_, P> {
+impl<C: ReplicaTypes> Drop for PausedTimers<'_, C> {
     fn drop(&mut self) {
         (self.0.raft)().runtime_config().tick(true);
     }

@@ -16,8 +16,8 @@ use storage::{LogEntry, LogId, Vote};
 
 use crate::disk_state::{DiskState, Participation, check_disk, needs_new_term};
 use crate::error::Failure;
+use crate::host::{Host, Identity, Log, Machine, ReplicaTypes};
 use crate::local::LocalReplica;
-use crate::platform::{Host, Identity, Log, Machine, Platform};
 use crate::promises::{KnownPromises, Promise, Promises};
 use crate::report::{Report, known_membership};
 use crate::status;
@@ -26,8 +26,8 @@ use crate::status;
 /// that older ones cannot read.
 const NAMED_SINCE_VERSION: u32 = 6;
 
-pub(crate) struct DiskGuard<P: Platform> {
-    local: Arc<LocalReplica<P>>,
+pub(crate) struct DiskGuard<C: ReplicaTypes> {
+    local: Arc<LocalReplica<C>>,
     pub(crate) known_promises: Arc<KnownPromises>,
     participation: Mutex<Participation>,
     /// The directory has the replica's name.
@@ -35,9 +35,9 @@ pub(crate) struct DiskGuard<P: Platform> {
     has_raised_format: AtomicBool,
 }
 
-impl<P: Platform> DiskGuard<P> {
+impl<C: ReplicaTypes> DiskGuard<C> {
     pub(crate) fn new(
-        local: Arc<LocalReplica<P>>,
+        local: Arc<LocalReplica<C>>,
         known_promises: Arc<KnownPromises>,
         participation: Participation,
         is_named: bool,
@@ -89,14 +89,14 @@ impl<P: Platform> DiskGuard<P> {
     }
 
     /// The answer to a candidate whose term is not later than one that this replica's disk has lost.
-    pub(crate) fn refuse_vote(&self, request: &VoteRequest<P>) -> Option<VoteResponse<P>> {
+    pub(crate) fn refuse_vote(&self, request: &VoteRequest<C>) -> Option<VoteResponse<C>> {
         let vote = self.local.lost()?.outvotes(self.local.id, request.vote.leader_id.term)?;
         Some(VoteResponse::new(vote, None, false))
     }
 
     /// What is on its disk.
     pub(crate) fn held(&self) -> Promise {
-        Promise::held_in::<P>(&self.local.log, &self.local.machine)
+        Promise::held_in::<C>(&self.local.log, &self.local.machine)
     }
 
     /// Adds the promises that a sender knows, and compares this replica's own with its disk.

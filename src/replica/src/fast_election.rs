@@ -18,22 +18,20 @@ use std::time::Duration;
 use std::{future, io};
 
 use backoff::Backoff;
-use openraft::alias::InstantOf;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
-use openraft::type_config::TypeConfigExt;
 use parking_lot::{Mutex, MutexGuard};
 use proto::peer::v1::{CheckLeaderReply, CheckLeaderRequest, WaitRequest};
 use storage::{ReplicaNode, Vote};
+use tasks::Watched;
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
 use crate::disk_guard::DiskGuard;
 use crate::heartbeats::Heartbeats;
+use crate::host::{Log, ReplicaTypes};
 use crate::leader::{Leader, Leadership};
 use crate::local::LocalReplica;
-use crate::platform::{Log, Platform};
 use crate::tcp::is_caused_by;
-use crate::watched::Watched;
 
 /// The duration of each call that watches the leader.
 pub(crate) const WATCH_MS: u32 = 10_000;
@@ -55,10 +53,10 @@ enum Finding {
 
 /// Whether `voter` refused a fast election because it campaigns itself, although the sender ranks higher. The repeated
 /// election is an ordinary one, so it is not repeated again.
-pub(crate) fn is_split_vote<P: Platform>(
-    request: &VoteRequest<P>,
+pub(crate) fn is_split_vote<C: ReplicaTypes>(
+    request: &VoteRequest<C>,
     voter: u64,
-    answer: &VoteResponse<P>,
+    answer: &VoteResponse<C>,
 ) -> bool {
     let candidate = request.vote.leader_id;
     request.leadership_transfer
@@ -66,23 +64,23 @@ pub(crate) fn is_split_vote<P: Platform>(
         && (request.last_log_id, Reverse(candidate.voted_for)) > (answer.last_log_id, Reverse(voter))
 }
 
-pub(crate) struct FastElection<P: Platform> {
-    local: Arc<LocalReplica<P>>,
-    leadership: Arc<Leadership<P>>,
-    disk: Arc<DiskGuard<P>>,
-    heartbeats: Mutex<Heartbeats<InstantOf<P>>>,
+pub(crate) struct FastElection<C: ReplicaTypes> {
+    local: Arc<LocalReplica<C>>,
+    leadership: Arc<Leadership<C>>,
+    disk: Arc<DiskGuard<C>>,
+    heartbeats: Mutex<Heartbeats>,
     /// The last term in which this replica should campaign again.
-    split_term: Arc<Watched<P, u64>>,
+    split_term: Arc<Watched<u64>>,
 }
 
-impl<P: Platform> FastElection<P> {
+impl<C: ReplicaTypes> FastElection<C> {
     pub(crate) fn new(
-        leadership: Arc<Leadership<P>>,
-        disk: Arc<DiskGuard<P>>,
-        split_term: Arc<Watched<P, u64>>,
+        leadership: Arc<Leadership<C>>,
+        disk: Arc<DiskGuard<C>>,
+        split_term: Arc<Watched<u64>>,
     ) -> Self {
         let local = leadership.local.clone();
-        let heartbeats = Mutex::new(Heartbeats::new(local.settings.timing, P::now()));
+        let heartbeats = Mutex::new(Heartbeats::new(local.settings.timing, tasks::now()));
         Self { local, leadership, disk, heartbeats, split_term }
     }
 
@@ -126,12 +124,12 @@ impl<P: Platform> FastElection<P> {
         }
     }
 
-    pub(crate) fn heartbeats(&self) -> MutexGuard<'_, Heartbeats<InstantOf<P>>> {
+    pub(crate) fn heartbeats(&self) -> MutexGuard<'_, Heartbeats> {
         self.heartbeats.lock()
     }
 
     fn is_suspected(&self, term: u64) -> bool {
-        self.heartbeats().suspected_at(term).is_some_and(|at| at <= P::now())
+        self.heartbeats().suspected_at(term).is_some_and(|at| at <= tasks::now())
     }
 
     /// Never returns.
@@ -139,15 +137,16 @@ impl<P: Platform> FastElection<P> {
         let Leader::Other { term, id, node } = leader else { return future::pending().await };
         loop {
             let suspected_at = self.heartbeats().suspected_at(*term);
-            P::sleep_until(suspected_at.unwrap_or_else(|| P::now() + WATCH_INTERVAL)).await;
+            tasks::sleep_until(suspected_at.unwrap_or_else(|| tasks::now() + WATCH_INTERVAL)).await;
             if !self.is_suspected(*term) {
                 continue;
             }
-            let answer = P::timeout(self.local.settings.timing.probe_timeout(), self.wait_on(node, 0)).await;
+            let answer =
+                tasks::timeout(self.local.settings.timing.probe_timeout(), self.wait_on(node, 0)).await;
             if answer.is_err() && self.is_suspected(*term) {
                 self.replace_leader(*id, *term, Finding::Silent).await;
             }
-            P::sleep(WATCH_INTERVAL).await;
+            tasks::sleep(WATCH_INTERVAL).await;
         }
     }
 
@@ -159,12 +158,12 @@ impl<P: Platform> FastElection<P> {
         let mut paused = None;
         loop {
             let expiry = self.heartbeats().last_of(*term).map(|last| last + election_min);
-            if let Some(expiry) = expiry.filter(|expiry| P::now() < *expiry) {
+            if let Some(expiry) = expiry.filter(|expiry| tasks::now() < *expiry) {
                 paused.get_or_insert_with(|| self.local.consensus.pause_timers());
-                P::sleep_until(expiry).await;
+                tasks::sleep_until(expiry).await;
             } else {
                 paused = None;
-                P::sleep(election_min).await;
+                tasks::sleep(election_min).await;
             }
         }
     }
@@ -174,7 +173,7 @@ impl<P: Platform> FastElection<P> {
         let Leader::Other { term, id, node } = leader else { return future::pending().await };
         let mut retry = Backoff::new(FIRST_WATCH_RETRY, WATCH_INTERVAL);
         loop {
-            let begun = P::now();
+            let begun = tasks::now();
             match self.wait_on(node, WATCH_MS).await {
                 Ok(()) => {}
                 // The leader runs an older program.
@@ -185,10 +184,10 @@ impl<P: Platform> FastElection<P> {
                     }
                 }
             }
-            if P::now() >= begun + WATCH_INTERVAL {
+            if tasks::now() >= begun + WATCH_INTERVAL {
                 retry.reset();
             } else {
-                P::sleep_until(begun + retry.pause()).await;
+                tasks::sleep_until(begun + retry.pause()).await;
             }
         }
     }
@@ -196,7 +195,7 @@ impl<P: Platform> FastElection<P> {
     async fn wait_on(&self, node: &ReplicaNode, duration_ms: u32) -> Result<(), Status> {
         let mut client = self.local.client(&node.name, &node.address).map_err(Status::unavailable)?;
         let limit = Duration::from_millis(duration_ms.into()) + self.local.settings.timing.election_min;
-        let answer = P::timeout(limit, client.wait(WaitRequest { duration_ms })).await;
+        let answer = tasks::timeout(limit, client.wait(WaitRequest { duration_ms })).await;
         answer.map_err(|_| Status::deadline_exceeded("no answer"))?.map(drop)
     }
 
@@ -217,7 +216,7 @@ impl<P: Platform> FastElection<P> {
     async fn is_refused_by(&self, node: &ReplicaNode) -> bool {
         for pause_ms in CONNECT_PAUSES_MS {
             if pause_ms > 0 {
-                P::sleep(Duration::from_millis(pause_ms)).await;
+                tasks::sleep(Duration::from_millis(pause_ms)).await;
             }
             match self.wait_on(node, 0).await {
                 Ok(()) => return false,
@@ -247,12 +246,12 @@ impl<P: Platform> FastElection<P> {
                 let request = CheckLeaderRequest { cluster_id: cluster_id.as_bytes().to_vec(), to, term };
                 let limit = self.local.settings.timing.election_min;
                 let sender = sender.clone();
-                drop(P::spawn(async move {
+                tasks::spawn(async move {
                     let reply =
-                        P::timeout(limit, client.check_leader(request)).await.ok()?.ok()?.into_inner();
+                        tasks::timeout(limit, client.check_leader(request)).await.ok()?.ok()?.into_inner();
                     let rank = reply.is_gone.then_some(((reply.last_term, reply.last_index), Reverse(to)))?;
                     sender.try_send(rank).ok()
-                }));
+                });
             }
         }
         drop(sender);
@@ -262,14 +261,14 @@ impl<P: Platform> FastElection<P> {
         {
             others.push(rank);
         }
-        while let Ok(Some(rank)) = P::timeout(MINORITY_WAIT, agreements.recv()).await {
+        while let Ok(Some(rank)) = tasks::timeout(MINORITY_WAIT, agreements.recv()).await {
             others.push(rank);
         }
         let Some(delay) = delay_of((self.last_entry(), Reverse(self.local.id)), &others, voters.len()) else {
             return;
         };
         if !delay.is_zero() {
-            P::sleep(delay).await;
+            tasks::sleep(delay).await;
         }
         let (finding, still_holds) = match finding {
             Finding::Refuses => ("refuses connections", true),

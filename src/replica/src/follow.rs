@@ -7,15 +7,15 @@ use openraft::async_runtime::WatchReceiver;
 
 use crate::consensus::Metrics;
 use crate::error::Failure;
+use crate::host::ReplicaTypes;
 use crate::leader::{Leader, Leadership, leader, led_term};
 use crate::membership::Members;
-use crate::platform::Platform;
 use crate::promises::{KnownPromises, Promise};
 
 /// Follows Raft's state until the replica stops: begins and ends leader terms, and reports a failure of Raft.
-pub(crate) async fn follow_raft<P: Platform>(
-    leadership: Arc<Leadership<P>>,
-    members: Arc<Members<P>>,
+pub(crate) async fn follow_raft<C: ReplicaTypes>(
+    leadership: Arc<Leadership<C>>,
+    members: Arc<Members<C>>,
     known_promises: Arc<KnownPromises>,
 ) {
     let local = &leadership.local;
@@ -56,7 +56,7 @@ pub(crate) async fn follow_raft<P: Platform>(
 }
 
 /// The leader's own acknowledgement: the part of its log that is on its own disk.
-fn acknowledged_by_leader<P: Platform>(metrics: &Metrics<P>) -> Option<Promise> {
+fn acknowledged_by_leader<C: ReplicaTypes>(metrics: &Metrics<C>) -> Option<Promise> {
     let log = *metrics.replication.as_ref()?.get(&metrics.id)?;
     (metrics.state == ServerState::Leader).then_some(Promise { term: metrics.current_term, log })
 }

@@ -6,24 +6,22 @@
 
 use std::time::Duration;
 
-use openraft::Instant;
-use openraft::alias::InstantOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::ReadPolicy;
-use openraft::type_config::TypeConfigExt;
 use proto::peer::v1::{
     ProposeRequest, ReadIndexRequest, TurnsRequest, propose_reply, read_index_reply, turns_reply,
 };
 use state_machine::{Command, Entry, InLayout, LedgerTime, State};
 use storage::check_entry_size;
+use tasks::Instant;
 use tonic::Status;
 
-use crate::client::{Channel, Client};
+use crate::client::{Channel, Client, boxed};
 use crate::codec;
 use crate::error::ProposeError;
+use crate::host::{Host, Machine, ReplicaTypes};
 use crate::leader::{Applied, Attempt, Leader, Leadership, leader};
 use crate::local::LocalReplica;
-use crate::platform::{Host, Machine, Platform};
 use crate::recent::Since;
 
 /// Pause between two attempts, unless the leader changes.
@@ -48,7 +46,7 @@ pub(crate) enum Unanswered {
 
 /// The leader, for requests of other services than the ledger's.
 #[derive(Debug, Clone)]
-pub enum LeaderLocation<Channel> {
+pub enum LeaderLocation {
     /// There is none, or this replica does not know it.
     Unknown,
     ThisReplica,
@@ -66,36 +64,36 @@ pub(crate) struct Envelope {
 }
 
 /// A request that only the leader answers. It must be idempotent.
-pub(crate) trait LeaderRequest<P: Platform>: Sync {
+pub(crate) trait LeaderRequest<C: ReplicaTypes>: Sync {
     type Answer: Send;
 
     /// Answers it on this replica, which leads in `term`.
     fn handle(
         &self,
-        leadership: &Leadership<P>,
+        leadership: &Leadership<C>,
         term: u64,
     ) -> impl Future<Output = Attempt<Self::Answer>> + Send;
 
     /// Sends it to the leader.
     fn forward(
         &self,
-        leadership: &Leadership<P>,
-        leader: Client<P>,
+        leadership: &Leadership<C>,
+        leader: Client<C>,
         envelope: Envelope,
     ) -> impl Future<Output = Attempt<Self::Answer>> + Send;
 }
 
 /// Repeats the request until the leader answers or the deadline passes.
-pub(crate) async fn ask_leader<P: Platform, R: LeaderRequest<P>>(
-    leadership: &Leadership<P>,
+pub(crate) async fn ask_leader<C: ReplicaTypes, R: LeaderRequest<C>>(
+    leadership: &Leadership<C>,
     request: &R,
-    deadline: InstantOf<P>,
+    deadline: Instant,
 ) -> Result<Answered<R::Answer>, Unanswered> {
     let local = &leadership.local;
     let mut retried = false;
     loop {
         let leader = leadership.leader();
-        let why = match P::timeout_at(deadline, attempt(leadership, request, &leader, deadline)).await {
+        let why = match tasks::timeout_at(deadline, attempt(leadership, request, &leader, deadline)).await {
             Ok(Attempt::Answered(answer)) => return Ok(Answered { answer, retried }),
             Ok(Attempt::Stopped) => return Err(Unanswered::Stopped),
             Ok(Attempt::Retry(why)) => why,
@@ -105,21 +103,21 @@ pub(crate) async fn ask_leader<P: Platform, R: LeaderRequest<P>>(
             return Err(Unanswered::Stopped);
         }
         retried |= leader != Leader::Unknown;
-        let pause_end = deadline.min(P::now() + RETRY_PAUSE);
+        let pause_end = deadline.min(tasks::now() + RETRY_PAUSE);
         // Either way the next attempt is due.
-        let _ = P::timeout_at(pause_end, leadership.wait_for_other_leader(&leader)).await;
-        if P::now() >= deadline {
+        let _ = tasks::timeout_at(pause_end, leadership.wait_for_other_leader(&leader)).await;
+        if tasks::now() >= deadline {
             return Err(Unanswered::Deadline(why));
         }
     }
 }
 
-pub(crate) fn leader_location<P: Platform>(local: &LocalReplica<P>) -> LeaderLocation<Channel<P>> {
+pub(crate) fn leader_location<C: ReplicaTypes>(local: &LocalReplica<C>) -> LeaderLocation {
     match leader(&local.consensus.metrics().borrow_watched(), local.id) {
         Leader::Unknown => LeaderLocation::Unknown,
         Leader::ThisReplica { .. } => LeaderLocation::ThisReplica,
         Leader::Other { node, .. } => match local.host.channel(&node.name, &node.address) {
-            Ok(channel) => LeaderLocation::Other(channel),
+            Ok(channel) => LeaderLocation::Other(boxed(channel)),
             Err(why) => {
                 tracing::warn!(leader = %node, why, "cannot connect to the leader");
                 LeaderLocation::Unknown
@@ -128,11 +126,11 @@ pub(crate) fn leader_location<P: Platform>(local: &LocalReplica<P>) -> LeaderLoc
     }
 }
 
-async fn attempt<P: Platform, R: LeaderRequest<P>>(
-    leadership: &Leadership<P>,
+async fn attempt<C: ReplicaTypes, R: LeaderRequest<C>>(
+    leadership: &Leadership<C>,
     request: &R,
     leader: &Leader,
-    deadline: InstantOf<P>,
+    deadline: Instant,
 ) -> Attempt<R::Answer> {
     let local = &leadership.local;
     let (term, id, node) = match leader {
@@ -156,7 +154,7 @@ async fn attempt<P: Platform, R: LeaderRequest<P>>(
     let Some(cluster_id) = local.cluster_id.get() else {
         return Attempt::Retry(no_answer(local, &Leader::Unknown));
     };
-    let remaining = deadline.saturating_duration_since(P::now());
+    let remaining = tasks::until(deadline);
     let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
     let envelope = Envelope { cluster_id: cluster_id.as_bytes().to_vec(), term, timeout_ms };
     tokio::select! {
@@ -170,7 +168,7 @@ async fn attempt<P: Platform, R: LeaderRequest<P>>(
 }
 
 /// Why there is no answer, as far as this replica can tell.
-fn no_answer<P: Platform>(local: &LocalReplica<P>, leader: &Leader) -> String {
+fn no_answer<C: ReplicaTypes>(local: &LocalReplica<C>, leader: &Leader) -> String {
     match leader {
         Leader::Unknown => match local.cluster_view().problem {
             Some(problem) => format!("there is no leader: {problem}"),
@@ -229,10 +227,10 @@ impl Propose {
     }
 }
 
-impl<P: Platform> LeaderRequest<P> for Propose {
+impl<C: ReplicaTypes> LeaderRequest<C> for Propose {
     type Answer = Applied;
 
-    async fn handle(&self, leadership: &Leadership<P>, term: u64) -> Attempt<Applied> {
+    async fn handle(&self, leadership: &Leadership<C>, term: u64) -> Attempt<Applied> {
         let Some(leader) = leadership.await_writable(term, &self.command).await else {
             return Attempt::Retry(format!("this replica does not lead in term {term}"));
         };
@@ -241,8 +239,8 @@ impl<P: Platform> LeaderRequest<P> for Propose {
 
     async fn forward(
         &self,
-        leadership: &Leadership<P>,
-        mut leader: Client<P>,
+        leadership: &Leadership<C>,
+        mut leader: Client<C>,
         envelope: Envelope,
     ) -> Attempt<Applied> {
         let layout = leadership.local.machine.read(State::layout);
@@ -287,17 +285,17 @@ impl<P: Platform> LeaderRequest<P> for Propose {
 #[derive(Debug)]
 pub(crate) struct ProposalCount;
 
-impl<P: Platform> LeaderRequest<P> for ProposalCount {
+impl<C: ReplicaTypes> LeaderRequest<C> for ProposalCount {
     type Answer = u64;
 
-    async fn handle(&self, leadership: &Leadership<P>, _term: u64) -> Attempt<u64> {
+    async fn handle(&self, leadership: &Leadership<C>, _term: u64) -> Attempt<u64> {
         Attempt::Answered(leadership.recent().count())
     }
 
     async fn forward(
         &self,
-        _leadership: &Leadership<P>,
-        mut leader: Client<P>,
+        _leadership: &Leadership<C>,
+        mut leader: Client<C>,
         envelope: Envelope,
     ) -> Attempt<u64> {
         let Envelope { cluster_id, term, timeout_ms } = envelope;
@@ -315,10 +313,10 @@ impl<P: Platform> LeaderRequest<P> for ProposalCount {
 #[derive(Debug)]
 pub(crate) struct ReadIndex;
 
-impl<P: Platform> LeaderRequest<P> for ReadIndex {
+impl<C: ReplicaTypes> LeaderRequest<C> for ReadIndex {
     type Answer = u64;
 
-    async fn handle(&self, leadership: &Leadership<P>, term: u64) -> Attempt<u64> {
+    async fn handle(&self, leadership: &Leadership<C>, term: u64) -> Attempt<u64> {
         if planted::is(planted::Bug::NoLeaseCheck) {
             return Attempt::Answered(leadership.local.machine.applied().map_or(0, |id| id.index));
         }
@@ -341,8 +339,8 @@ impl<P: Platform> LeaderRequest<P> for ReadIndex {
 
     async fn forward(
         &self,
-        _leadership: &Leadership<P>,
-        mut leader: Client<P>,
+        _leadership: &Leadership<C>,
+        mut leader: Client<C>,
         envelope: Envelope,
     ) -> Attempt<u64> {
         let Envelope { cluster_id, term, timeout_ms } = envelope;
@@ -371,7 +369,7 @@ mod tests {
         let parts = opened(dir.path()).await;
         parts.local.consensus.shut_down().await.unwrap();
         for _ in 0..2 {
-            let answer = ask_leader(&parts.leadership, &ReadIndex, storage::TypeConfig::now() + LIMIT).await;
+            let answer = ask_leader(&parts.leadership, &ReadIndex, tasks::now() + LIMIT).await;
             assert!(matches!(answer, Err(Unanswered::Stopped)), "{answer:?}");
         }
     }

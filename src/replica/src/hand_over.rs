@@ -7,15 +7,14 @@
 use std::time::Duration;
 
 use openraft::ServerState;
-use openraft::alias::InstantOf;
-use openraft::type_config::TypeConfigExt;
 use proto::peer::v1::HandOverRequest;
 use proto::peer::v1::peer_client::PeerClient;
+use tasks::Instant;
 use tls::Tls;
 
 use crate::consensus::Metrics;
+use crate::host::ReplicaTypes;
 use crate::local::LocalReplica;
-use crate::platform::Platform;
 use crate::production::connect;
 use crate::status;
 use crate::tls::TlsFiles;
@@ -27,8 +26,11 @@ const ANSWER_MARGIN: Duration = Duration::from_millis(500);
 const SEARCH_PAUSE: Duration = Duration::from_millis(50);
 
 /// Transfers leadership if this replica has it. An error, after `limit`, if it still has it.
-pub(crate) async fn hand_over<P: Platform>(local: &LocalReplica<P>, limit: Duration) -> Result<(), String> {
-    let end = P::now() + limit;
+pub(crate) async fn hand_over<C: ReplicaTypes>(
+    local: &LocalReplica<C>,
+    limit: Duration,
+) -> Result<(), String> {
+    let end = tasks::now() + limit;
     loop {
         let metrics = local.metrics();
         if !leads(&metrics) {
@@ -46,19 +48,19 @@ pub(crate) async fn hand_over<P: Platform>(local: &LocalReplica<P>, limit: Durat
             transfer.await.map_err(|_| "this replica has stopped".to_owned())?;
             return until_another_leads(local, end).await;
         }
-        if P::now() + SEARCH_PAUSE >= end {
+        if tasks::now() + SEARCH_PAUSE >= end {
             return Err(format!(
                 "this replica is the leader, and no other voter answered it within {} ms",
                 limit.as_millis()
             ));
         }
-        P::sleep(SEARCH_PAUSE).await;
+        tasks::sleep(SEARCH_PAUSE).await;
     }
 }
 
-async fn until_another_leads<P: Platform>(local: &LocalReplica<P>, end: InstantOf<P>) -> Result<(), String> {
-    let elsewhere = |metrics: &Metrics<P>| metrics.current_leader.is_some_and(|leader| leader != local.id);
-    match P::timeout_at(end, local.wait_for_metrics(elsewhere)).await {
+async fn until_another_leads<C: ReplicaTypes>(local: &LocalReplica<C>, end: Instant) -> Result<(), String> {
+    let elsewhere = |metrics: &Metrics<C>| metrics.current_leader.is_some_and(|leader| leader != local.id);
+    match tasks::timeout_at(end, local.wait_for_metrics(elsewhere)).await {
         Ok(_) => Ok(()),
         // It is not the leader any more: the election does not concern it.
         Err(_) if !leads(&local.metrics()) => Ok(()),
@@ -66,7 +68,7 @@ async fn until_another_leads<P: Platform>(local: &LocalReplica<P>, end: InstantO
     }
 }
 
-fn leads<P: Platform>(metrics: &Metrics<P>) -> bool {
+fn leads<C: ReplicaTypes>(metrics: &Metrics<C>) -> bool {
     metrics.state == ServerState::Leader
 }
 
@@ -77,7 +79,7 @@ pub async fn ask_to_hand_over(files: TlsFiles, address: &str) -> Result<(), Stri
     let channel = connect(&tls, address).map_err(|error| error.to_string())?;
     let timeout_ms = u64::try_from((ASK_TIMEOUT - ANSWER_MARGIN).as_millis()).unwrap_or(u64::MAX);
     let mut client = PeerClient::new(channel);
-    match tokio::time::timeout(ASK_TIMEOUT, client.hand_over(HandOverRequest { timeout_ms })).await {
+    match tasks::timeout(ASK_TIMEOUT, client.hand_over(HandOverRequest { timeout_ms })).await {
         Ok(Ok(reply)) => {
             let refused = reply.into_inner().refused;
             if refused.is_empty() { Ok(()) } else { Err(refused) }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use openraft::Instant;
+use tasks::Instant;
 
 use crate::config::Timing;
 
@@ -16,16 +16,16 @@ pub const PUNCTUAL_FOR: Duration = Duration::from_secs(5);
 /// After the replacement of a suspected leader, no other one is suspected for this time.
 const COOL_DOWN: Duration = Duration::from_secs(600);
 
-pub(crate) struct Heartbeats<I> {
-    not_before: I,
+pub(crate) struct Heartbeats {
+    not_before: Instant,
     late_after: Duration,
     term: u64,
-    last: I,
-    punctual_since: I,
+    last: Instant,
+    punctual_since: Instant,
 }
 
-impl<I: Instant> Heartbeats<I> {
-    pub(crate) fn new(timing: Timing, now: I) -> Self {
+impl Heartbeats {
+    pub(crate) fn new(timing: Timing, now: Instant) -> Self {
         Self {
             late_after: timing.election_min - timing.probe_timeout(),
             not_before: now,
@@ -36,7 +36,7 @@ impl<I: Instant> Heartbeats<I> {
     }
 
     /// A message has arrived from the leader of `term`.
-    pub(crate) fn record(&mut self, term: u64, now: I) {
+    pub(crate) fn record(&mut self, term: u64, now: Instant) {
         if term < self.term {
             return;
         }
@@ -50,12 +50,12 @@ impl<I: Instant> Heartbeats<I> {
     }
 
     /// When the last message of the leader of `term` arrived.
-    pub(crate) fn last_of(&self, term: u64) -> Option<I> {
+    pub(crate) fn last_of(&self, term: u64) -> Option<Instant> {
         (term == self.term).then_some(self.last)
     }
 
     /// When the leader of `term` is suspected unless it sends a message; `None` if it has not been punctual.
-    pub(crate) fn suspected_at(&self, term: u64) -> Option<I> {
+    pub(crate) fn suspected_at(&self, term: u64) -> Option<Instant> {
         (term == self.term && self.last >= self.not_before.max(self.punctual_since + PUNCTUAL_FOR))
             .then(|| self.last + self.late_after)
     }
@@ -63,13 +63,11 @@ impl<I: Instant> Heartbeats<I> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::type_config::TypeConfigExt;
-
     use super::*;
 
     #[test]
     fn only_a_punctual_leader_is_suspected() {
-        let start = storage::TypeConfig::now();
+        let start = tasks::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
         let mut heartbeats = Heartbeats::new(Timing::default(), start);
         let rows = [

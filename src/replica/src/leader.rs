@@ -11,21 +11,20 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::type_config::TypeConfigExt;
 use parking_lot::{Mutex, MutexGuard};
 use planted::Bug;
 use state_machine::{
     ApplianceName, Command, Entry, InLayout, LedgerTime, Refusal, Response, State, VolumeId,
 };
 use storage::ReplicaNode;
+use tasks::{Watched, Watcher};
 
-use crate::clock::{LedgerClock, MonotonicClock};
+use crate::clock::{Elapsed, LedgerClock};
 use crate::consensus::{Metrics, Write};
+use crate::host::{Machine, ReplicaTypes};
 use crate::local::LocalReplica;
-use crate::platform::{Machine, Platform};
 use crate::read_rounds::ReadRounds;
 use crate::recent::{RecentProposals, Since};
-use crate::watched::{Watched, Watcher};
 
 /// Interval of ticks while a deadline is pending: a leader's maximum delay in noticing it.
 const TICK_INTERVAL: Duration = Duration::from_millis(1_000);
@@ -40,7 +39,7 @@ pub struct LeaderTerm {
 }
 
 impl LeaderTerm {
-    fn ledger_time(&self, clock: &dyn MonotonicClock) -> LedgerTime {
+    fn ledger_time(&self, clock: &Elapsed) -> LedgerTime {
         self.clock.now(clock)
     }
 }
@@ -71,7 +70,7 @@ pub(crate) enum Leader {
     Other { term: u64, id: u64, node: ReplicaNode },
 }
 
-pub(crate) fn leader<P: Platform>(metrics: &Metrics<P>, own_id: u64) -> Leader {
+pub(crate) fn leader<C: ReplicaTypes>(metrics: &Metrics<C>, own_id: u64) -> Leader {
     let term = metrics.current_term;
     match metrics.current_leader {
         Some(id) if id == own_id => Leader::ThisReplica { term },
@@ -84,26 +83,26 @@ pub(crate) fn leader<P: Platform>(metrics: &Metrics<P>, own_id: u64) -> Leader {
 }
 
 /// The term in which the replica leads and has applied an entry.
-pub(crate) fn led_term<P: Platform>(metrics: &Metrics<P>) -> Option<u64> {
+pub(crate) fn led_term<C: ReplicaTypes>(metrics: &Metrics<C>) -> Option<u64> {
     let applied_term = metrics.last_applied.map(|id| id.leader_id.term);
     let leads = metrics.state == ServerState::Leader && applied_term == Some(metrics.current_term);
     leads.then_some(metrics.current_term)
 }
 
-pub(crate) struct Leadership<P: Platform> {
-    pub(crate) local: Arc<LocalReplica<P>>,
-    clock: Arc<dyn MonotonicClock>,
+pub(crate) struct Leadership<C: ReplicaTypes> {
+    pub(crate) local: Arc<LocalReplica<C>>,
+    clock: Box<Elapsed>,
     /// Derived from Raft's metrics, which change with every entry and would wake every waiting request.
-    leader: Watched<P, Leader>,
-    leader_term: Watched<P, Option<LeaderTerm>>,
+    leader: Watched<Leader>,
+    leader_term: Watched<Option<LeaderTerm>>,
     recent: Mutex<RecentProposals>,
     /// The appliances on which a proposer's check of an export does not count.
     confirms_exports: Mutex<BTreeSet<ApplianceName>>,
     pub(crate) read_rounds: ReadRounds,
 }
 
-impl<P: Platform> Leadership<P> {
-    pub(crate) fn new(local: Arc<LocalReplica<P>>, clock: Arc<dyn MonotonicClock>) -> Self {
+impl<C: ReplicaTypes> Leadership<C> {
+    pub(crate) fn new(local: Arc<LocalReplica<C>>, clock: Box<Elapsed>) -> Self {
         Self {
             local,
             clock,
@@ -134,7 +133,7 @@ impl<P: Platform> Leadership<P> {
             == Leader::ThisReplica { term }
     }
 
-    pub(crate) fn watch_term(&self) -> Watcher<P, Option<LeaderTerm>> {
+    pub(crate) fn watch_term(&self) -> Watcher<Option<LeaderTerm>> {
         self.leader_term.subscribe()
     }
 
@@ -160,14 +159,14 @@ impl<P: Platform> Leadership<P> {
             tokio::select! {
                 biased;
                 () = self.local.stopping.cancelled() => return,
-                () = P::sleep(TICK_INTERVAL) => {}
+                () = tasks::sleep(TICK_INTERVAL) => {}
             }
             self.catch_up_with_ledger();
             let Some(leader) = self.leader_term().filter(|_| self.local.machine.read(State::is_timed)) else {
                 continue;
             };
             // Without a quorum a tick would wait for as long as that lasts; the next one will do.
-            let tick = P::timeout(TICK_INTERVAL, self.write(&leader, Command::Tick, None)).await;
+            let tick = tasks::timeout(TICK_INTERVAL, self.write(&leader, Command::Tick, None)).await;
             if let Ok(Attempt::Retry(why)) = tick {
                 tracing::debug!(why, "tick not committed");
             }
@@ -287,7 +286,7 @@ impl<P: Platform> Leadership<P> {
         let entry = Entry { at: leader.ledger_time(&*self.clock), command };
         let guess = planted::is(Bug::AnswerBeforeCommit)
             .then(|| self.local.machine.read(State::clone).apply(entry.clone()));
-        let (responder, answer) = P::responder();
+        let (responder, answer) = C::responder();
         let term = leader.term;
         let number = {
             let mut recent = self.recent();
@@ -334,7 +333,7 @@ mod tests {
 
     use super::*;
     use crate::forward::{LeaderRequest, ReadIndex};
-    use crate::platform::Log;
+    use crate::host::Log;
     use crate::testing::opened;
 
     /// The time limit; the answers come at once.

@@ -1,15 +1,16 @@
 //! A replica of the ledger: Raft between the controllers, and the handle for proposals and reads.
 //!
-//! [`Replica::start`] opens the directory and starts openraft; the caller runs the server with [`Replica::peer_service`]. An
+//! [`Replica::start`] opens the directory and starts openraft; the caller runs the server with [`Started::routes`]. An
 //! empty replica forms a cluster with the others, or joins theirs. Then every replica decides ([`Replica::propose`]) and
-//! reads ([`Replica::read`]) through the leader. [`Replica::shutdown`] transfers leadership first. When
-//! [`Replica::failed`] resolves, the process has to exit.
+//! reads ([`Replica::read`]) through the leader. [`Operations::shutdown`] transfers leadership first. When
+//! [`Operations::failed`] resolves, the process has to exit.
 //!
 //! | file | subject |
 //! |---|---|
-//! | `replica` | the handle; start and stop |
+//! | `replica` | the handle, which has no type parameter |
+//! | `running` | what is behind the handle; start and stop |
 //! | `parts`, `local`, `follow` | the parts below put together, what they all build on, and the task that informs them |
-//! | `platform`, `production`, `tcp` | the runtime, disk and connections that a replica runs on |
+//! | `host`, `production`, `tcp` | the runtime, disk and connections that a replica runs on |
 //! | `leader` | leader terms, the ledger's clock, writes |
 //! | `forward`, `read_rounds` | requests to the leader, with retries |
 //! | `recent` | rejection of delayed commands |
@@ -21,7 +22,6 @@
 //! | `report`, `status` | what replicas report to each other, and to operators |
 //! | `service`, `network`, `client`, `codec` | the peer protocol: server, Raft's clients, encoding |
 //! | `identity`, `tls` | callers and certificates |
-//! | `watched` | values that tasks wait for |
 //! | `serial_work` | blocking work for requests, one piece at a time |
 
 mod bootstrap;
@@ -38,6 +38,7 @@ mod follow;
 mod forward;
 mod hand_over;
 mod heartbeats;
+pub mod host;
 mod identity;
 mod leader;
 mod local;
@@ -47,13 +48,13 @@ mod network;
 mod opening;
 mod parts;
 mod past_members;
-pub mod platform;
 mod production;
 mod promises;
 mod read_rounds;
 mod recent;
 mod replica;
 mod report;
+mod running;
 mod serial_work;
 mod service;
 mod status;
@@ -61,11 +62,10 @@ mod tcp;
 #[cfg(test)]
 mod testing;
 mod tls;
-mod watched;
 
 pub use crate::tls::{SERVER_NAME, TlsFiles};
 pub use ::tls::TlsError;
-pub use clock::{MonotonicClock, SystemClock};
+pub use client::Channel;
 pub use config::{DEFAULT_SNAPSHOT_EVERY, PeerAddress, ReplicaConfig, Settings, Timing};
 pub use error::{Failure, MembershipError, ProposeError, ReadError, StartError};
 pub use forward::LeaderLocation;
@@ -73,7 +73,7 @@ pub use hand_over::ask_to_hand_over;
 pub use heartbeats::PUNCTUAL_FOR;
 pub use identity::{RequireRole, Role, RoleKind, caller};
 pub use leader::LeaderTerm;
-pub use replica::{Decided, Replica};
-pub use service::{PeerEndpoint, PeerService};
+pub use replica::{Decided, Operations, Replica};
+pub use running::Started;
+pub use service::PeerService;
 pub use status::{MemberStatus, ReplicaRole, ReplicaStatus};
-pub use watched::Watcher;

@@ -3,9 +3,9 @@
 use std::sync::{Arc, OnceLock};
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use storage::StorageError;
+use tasks::{Watched, Watcher};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -13,9 +13,8 @@ use crate::client::{Client, client};
 use crate::config::Settings;
 use crate::consensus::{Consensus, Metrics};
 use crate::error::Failure;
-use crate::platform::{Directory, Identity, Platform};
+use crate::host::{Directory, Identity, ReplicaTypes};
 use crate::promises::Promise;
-use crate::watched::{Watched, Watcher};
 
 /// What the last round of questions found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,27 +25,27 @@ pub(crate) struct ClusterView {
     pub(crate) problem: Option<String>,
 }
 
-pub(crate) struct LocalReplica<P: Platform> {
+pub(crate) struct LocalReplica<C: ReplicaTypes> {
     pub(crate) settings: Settings,
     pub(crate) id: u64,
-    pub(crate) consensus: Consensus<P>,
+    pub(crate) consensus: Consensus<C>,
     /// Read only; openraft writes.
-    pub(crate) log: P::Log,
-    pub(crate) machine: P::Machine,
-    pub(crate) host: Arc<P::Host>,
+    pub(crate) log: C::Log,
+    pub(crate) machine: C::Machine,
+    pub(crate) host: Arc<C::Host>,
     pub(crate) cluster_id: Arc<OnceLock<Uuid>>,
     pub(crate) stopping: CancellationToken,
-    identity: Arc<Mutex<P::Identity>>,
+    identity: Arc<Mutex<C::Identity>>,
     cluster_view: Mutex<ClusterView>,
-    failure: Watched<P, Option<Failure>>,
+    failure: Watched<Option<Failure>>,
 }
 
-impl<P: Platform> LocalReplica<P> {
+impl<C: ReplicaTypes> LocalReplica<C> {
     pub(crate) fn new(
         settings: Settings,
-        host: Arc<P::Host>,
-        directory: Directory<P>,
-        consensus: Consensus<P>,
+        host: Arc<C::Host>,
+        directory: Directory<C>,
+        consensus: Consensus<C>,
         cluster_id: Arc<OnceLock<Uuid>>,
     ) -> Self {
         Self {
@@ -64,13 +63,13 @@ impl<P: Platform> LocalReplica<P> {
         }
     }
 
-    pub(crate) fn watch_failure(&self) -> Watcher<P, Option<Failure>> {
+    pub(crate) fn watch_failure(&self) -> Watcher<Option<Failure>> {
         self.failure.subscribe()
     }
 
     /// A client of the replica `name`, which the membership has at `address`.
-    pub(crate) fn client(&self, name: &str, address: &str) -> Result<Client<P>, String> {
-        client::<P>(&self.host, name, address)
+    pub(crate) fn client(&self, name: &str, address: &str) -> Result<Client<C>, String> {
+        client::<C>(&self.host, name, address)
     }
 
     pub(crate) fn member_name(&self, id: u64) -> Option<String> {
@@ -79,12 +78,12 @@ impl<P: Platform> LocalReplica<P> {
         seen.membership_config.membership().get_node(&id).map(|node| node.name.clone())
     }
 
-    pub(crate) fn metrics(&self) -> Metrics<P> {
+    pub(crate) fn metrics(&self) -> Metrics<C> {
         self.consensus.metrics().borrow_watched().clone()
     }
 
     /// Waits until `condition` holds; false if openraft ended before.
-    pub(crate) async fn wait_for_metrics(&self, condition: impl Fn(&Metrics<P>) -> bool + Send) -> bool {
+    pub(crate) async fn wait_for_metrics(&self, condition: impl Fn(&Metrics<C>) -> bool + Send) -> bool {
         let mut metrics = self.consensus.metrics();
         loop {
             if condition(&metrics.borrow_and_update()) {
@@ -134,7 +133,7 @@ impl<P: Platform> LocalReplica<P> {
 
     /// Records on disk that the replica was removed, and fails it.
     pub(crate) async fn leave(&self, why: String) {
-        if let Err(error) = self.change_identity(P::Identity::mark_removed).await {
+        if let Err(error) = self.change_identity(C::Identity::mark_removed).await {
             tracing::error!(replica = self.id, %error, "cannot record the removal");
         }
         self.fail(Failure::Removed(why));
@@ -147,13 +146,13 @@ impl<P: Platform> LocalReplica<P> {
 
     pub(crate) async fn change_identity(
         &self,
-        change: impl FnOnce(&mut P::Identity) -> Result<(), StorageError> + Send + 'static,
+        change: impl FnOnce(&mut C::Identity) -> Result<(), StorageError> + Send + 'static,
     ) -> Result<(), StorageError> {
         let identity = self.identity.clone();
-        let changed = P::spawn_blocking(move || {
+        let changed = tasks::spawn_blocking(move || {
             // Each change writes first and changes memory after, so a panic leaves nothing inconsistent.
             change(&mut identity.lock())
         });
-        changed.await.unwrap_or_else(|error| panic!("changing the identity panicked: {error}"))
+        changed.await.expect("changing the identity panicked")
     }
 }

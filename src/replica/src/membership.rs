@@ -11,9 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use openraft::alias::InstantOf;
-use openraft::type_config::TypeConfigExt;
-use openraft::{ChangeMembers, Instant as _, Precondition, ServerState};
+use openraft::{ChangeMembers, Precondition, ServerState};
 use parking_lot::{Mutex, MutexGuard};
 use planted::Bug;
 use proto::peer::v1::change_membership_request::Change as WireChange;
@@ -22,15 +20,16 @@ use proto::peer::v1::{
 };
 use state_machine::{Command, State};
 use storage::{LogId, Membership, ReplicaNode, check_membership_size};
+use tasks::Instant;
 
 use crate::client::Client;
 use crate::config::PeerAddress;
 use crate::consensus::Metrics;
 use crate::forward::{Envelope, LeaderRequest, failed, invalid_answer};
+use crate::host::{Host, Machine, ReplicaTypes, leader_of};
 use crate::leader::{Attempt, LeaderTerm, Leadership};
 use crate::local::LocalReplica;
 use crate::past_members::PastMembers;
-use crate::platform::{Host, Machine, Platform, leader_of};
 use crate::report::{IDENTIFY_TIMEOUT, identify};
 use crate::status::{MemberStatus, is_membership_committed, members};
 
@@ -69,7 +68,7 @@ struct View {
 }
 
 impl View {
-    fn new<P: Platform>(local: &LocalReplica<P>, metrics: &Metrics<P>) -> Self {
+    fn new<C: ReplicaTypes>(local: &LocalReplica<C>, metrics: &Metrics<C>) -> Self {
         let effective = &metrics.membership_config;
         Self {
             at: *effective.log_id(),
@@ -164,17 +163,17 @@ pub(crate) fn check_size(nodes: BTreeMap<u64, ReplicaNode>) -> Result<(), String
 }
 
 /// The membership as this replica has seen it, and its changes while this replica leads.
-pub(crate) struct Members<P: Platform> {
-    local: Arc<LocalReplica<P>>,
-    leadership: Arc<Leadership<P>>,
+pub(crate) struct Members<C: ReplicaTypes> {
+    local: Arc<LocalReplica<C>>,
+    leadership: Arc<Leadership<C>>,
     was_member: AtomicBool,
     past: Mutex<PastMembers>,
     /// One change at a time.
     changing: tokio::sync::Mutex<()>,
 }
 
-impl<P: Platform> Members<P> {
-    pub(crate) fn new(leadership: Arc<Leadership<P>>) -> Self {
+impl<C: ReplicaTypes> Members<C> {
+    pub(crate) fn new(leadership: Arc<Leadership<C>>) -> Self {
         Self {
             local: leadership.local.clone(),
             leadership,
@@ -185,7 +184,7 @@ impl<P: Platform> Members<P> {
     }
 
     /// Remembers the members that Raft has now.
-    pub(crate) fn record(&self, seen: &Metrics<P>) {
+    pub(crate) fn record(&self, seen: &Metrics<C>) {
         if seen.committed_membership_config.get_node(&self.local.id).is_some() {
             self.was_member.store(true, Ordering::Relaxed);
         }
@@ -203,25 +202,25 @@ impl<P: Platform> Members<P> {
 
     /// Promotes learners and completes changes while this replica leads, until it stops.
     pub(crate) async fn maintain(self: Arc<Self>) {
-        let mut checked_versions: Option<InstantOf<P>> = None;
+        let mut checked_versions: Option<Instant> = None;
         loop {
             tokio::select! {
                 biased;
                 () = self.local.stopping.cancelled() => return,
-                () = P::sleep(CHECK_INTERVAL) => {}
+                () = tasks::sleep(CHECK_INTERVAL) => {}
             }
             let Some(leader) = self.leadership.leader_term() else { continue };
             let Ok(_changing) = self.changing.try_lock() else { continue };
             let view = View::new(&self.local, &self.local.metrics());
             let Some((changes, line)) = view.next_change() else {
-                if checked_versions.is_none_or(|at| at.elapsed() >= VERSIONS_INTERVAL) {
-                    checked_versions = Some(P::now());
+                if checked_versions.is_none_or(|at| tasks::since(at) >= VERSIONS_INTERVAL) {
+                    checked_versions = Some(tasks::now());
                     self.raise_cluster_version(&leader, &view).await;
                 }
                 continue;
             };
             tracing::info!(replica = self.local.id, term = leader.term, "{line}");
-            match P::timeout(CHANGE_TIMEOUT, self.submit(leader.term, &view, changes)).await {
+            match tasks::timeout(CHANGE_TIMEOUT, self.submit(leader.term, &view, changes)).await {
                 Ok(Attempt::Answered(())) => {}
                 Ok(Attempt::Retry(why)) => tracing::warn!(why, "membership not changed"),
                 Ok(Attempt::Stopped) => return,
@@ -240,7 +239,7 @@ impl<P: Platform> Members<P> {
         }
         for member in view.members.iter().filter(|member| member.id != self.local.id) {
             let peer = PeerAddress { name: member.name.clone(), address: member.address.clone() };
-            match identify::<P>(&self.local.host, &peer, IdentifyRequest::default(), IDENTIFY_TIMEOUT).await {
+            match identify::<C>(&self.local.host, &peer, IdentifyRequest::default(), IDENTIFY_TIMEOUT).await {
                 Ok(report) if report.replica_id == member.id => {
                     common = common.min(report.newest_cluster_version);
                 }
@@ -252,7 +251,7 @@ impl<P: Platform> Members<P> {
             return;
         }
         let command = Command::SetClusterVersion { version: common };
-        match P::timeout(CHANGE_TIMEOUT, self.leadership.write(leader, command, None)).await {
+        match tasks::timeout(CHANGE_TIMEOUT, self.leadership.write(leader, command, None)).await {
             Ok(Attempt::Answered(_)) => tracing::info!(version = common, "raised the cluster version"),
             Ok(Attempt::Retry(_) | Attempt::Stopped) | Err(_) => {}
         }
@@ -261,7 +260,7 @@ impl<P: Platform> Members<P> {
     /// Changes the membership if it is still as in `view`.
     async fn submit(&self, term: u64, view: &View, changes: Changes) -> Attempt<()> {
         let conditions = [
-            Precondition::<P>::CommittedLeaderId { committed_leader_id: leader_of::<P>(term) },
+            Precondition::<C>::CommittedLeaderId { committed_leader_id: leader_of::<C>(term) },
             Precondition::LastMembershipLogId { last_membership_log_id: view.at },
         ];
         // Removed voters are not kept as learners.
@@ -318,7 +317,7 @@ impl<P: Platform> Members<P> {
         if let Err(why) = peer.check() {
             return Attempt::Answered(Err(why));
         }
-        let report = match identify::<P>(
+        let report = match identify::<C>(
             &self.local.host,
             &peer,
             IdentifyRequest::default(),
@@ -354,7 +353,7 @@ impl<P: Platform> Members<P> {
             Ok(client) => client,
             Err(why) => return Attempt::Answered(Err(why)),
         };
-        match P::timeout(ADOPT_TIMEOUT, client.adopt(request)).await {
+        match tasks::timeout(ADOPT_TIMEOUT, client.adopt(request)).await {
             Ok(Ok(_)) => {}
             Ok(Err(status)) => return failed(status),
             Err(_) => return Attempt::Retry(format!("{} does not answer", peer.name)),
@@ -409,16 +408,16 @@ impl<P: Platform> Members<P> {
 }
 
 /// A change as a request to the leader.
-pub(crate) struct ChangeRequest<'a, P: Platform> {
-    pub(crate) members: &'a Members<P>,
+pub(crate) struct ChangeRequest<'a, C: ReplicaTypes> {
+    pub(crate) members: &'a Members<C>,
     pub(crate) change: Change,
 }
 
-impl<P: Platform> LeaderRequest<P> for ChangeRequest<'_, P> {
+impl<C: ReplicaTypes> LeaderRequest<C> for ChangeRequest<'_, C> {
     /// The ID that was added or removed, or the refusal.
     type Answer = Result<u64, String>;
 
-    async fn handle(&self, leadership: &Leadership<P>, term: u64) -> Attempt<Self::Answer> {
+    async fn handle(&self, leadership: &Leadership<C>, term: u64) -> Attempt<Self::Answer> {
         if leadership.await_term(term).await.is_none() {
             return Attempt::Retry(format!("this replica does not lead in term {term}"));
         }
@@ -432,8 +431,8 @@ impl<P: Platform> LeaderRequest<P> for ChangeRequest<'_, P> {
 
     async fn forward(
         &self,
-        _leadership: &Leadership<P>,
-        mut leader: Client<P>,
+        _leadership: &Leadership<C>,
+        mut leader: Client<C>,
         envelope: Envelope,
     ) -> Attempt<Self::Answer> {
         let Envelope { cluster_id, term, timeout_ms } = envelope;

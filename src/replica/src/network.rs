@@ -12,22 +12,21 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::type_config::TypeConfigExt;
 use openraft::{OptionalSend, alias::SnapshotOf};
 use proto::peer::v1::{RaftMessage, RaftReply, SnapshotPart, snapshot_part::Part};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use storage::{LogId, ReplicaNode, SnapshotMeta, Vote};
+use tasks::Watched;
 use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
 use crate::client::{Client, client};
 use crate::codec::{self, SNAPSHOT_CHUNK_BYTES};
 use crate::fast_election::is_split_vote;
+use crate::host::{Log, Machine, ReplicaTypes};
 use crate::log_search::{Search, Step, VoterLogs};
-use crate::platform::{Log, Machine, Platform};
 use crate::promises::{KnownPromises, Promise, promise_in};
-use crate::watched::Watched;
 
 /// How long a replica may take to store a batch of entries. Heartbeats have a shorter limit of their own.
 const APPEND_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -41,19 +40,19 @@ pub(crate) struct SnapshotHeader {
 }
 
 /// Creates openraft's clients.
-pub(crate) struct Network<P: Platform> {
+pub(crate) struct Network<C: ReplicaTypes> {
     /// The sender's name.
     pub(crate) name: String,
-    pub(crate) host: Arc<P::Host>,
-    pub(crate) log: P::Log,
-    pub(crate) machine: P::Machine,
+    pub(crate) host: Arc<C::Host>,
+    pub(crate) log: C::Log,
+    pub(crate) machine: C::Machine,
     pub(crate) voter_logs: Arc<VoterLogs>,
     pub(crate) cluster_id: Arc<OnceLock<Uuid>>,
     pub(crate) known_promises: Arc<KnownPromises>,
-    pub(crate) split_term: Arc<Watched<P, u64>>,
+    pub(crate) split_term: Arc<Watched<u64>>,
 }
 
-impl<P: Platform> Clone for Network<P> {
+impl<C: ReplicaTypes> Clone for Network<C> {
     fn clone(&self) -> Self {
         Self {
             name: self.name.clone(),
@@ -69,38 +68,38 @@ impl<P: Platform> Clone for Network<P> {
 }
 
 /// A client of one replica.
-pub(crate) struct Link<P: Platform> {
+pub(crate) struct Link<C: ReplicaTypes> {
     to: u64,
     node: ReplicaNode,
-    client: Result<Client<P>, String>,
-    network: Network<P>,
+    client: Result<Client<C>, String>,
+    network: Network<C>,
     search: Option<Search>,
 }
 
-impl<P: Platform> RaftNetworkFactory<P> for Network<P> {
-    type Network = Link<P>;
+impl<C: ReplicaTypes> RaftNetworkFactory<C> for Network<C> {
+    type Network = Link<C>;
 
-    async fn new_client(&mut self, target: u64, node: &ReplicaNode) -> Link<P> {
-        let client = client::<P>(&self.host, &node.name, &node.address);
+    async fn new_client(&mut self, target: u64, node: &ReplicaNode) -> Link<C> {
+        let client = client::<C>(&self.host, &node.name, &node.address);
         Link { to: target, node: node.clone(), client, network: self.clone(), search: None }
     }
 }
 
-fn unreachable<P: Platform>(problem: impl ToString) -> RPCError<P> {
+fn unreachable<C: ReplicaTypes>(problem: impl ToString) -> RPCError<C> {
     RPCError::Unreachable(Unreachable::from_string(problem))
 }
 
-fn decoded<P: Platform, T: DeserializeOwned>(reply: Response<RaftReply>) -> Result<T, RPCError<P>> {
+fn decoded<C: ReplicaTypes, T: DeserializeOwned>(reply: Response<RaftReply>) -> Result<T, RPCError<C>> {
     codec::decode(&reply.into_inner().payload)
         .map_err(|error| RPCError::Network(NetworkError::from_string(error)))
 }
 
-impl<P: Platform> Link<P> {
-    fn client(&self) -> Result<Client<P>, RPCError<P>> {
+impl<C: ReplicaTypes> Link<C> {
+    fn client(&self) -> Result<Client<C>, RPCError<C>> {
         self.client.clone().map_err(unreachable)
     }
 
-    fn message<T: Serialize>(&self, content: &T) -> Result<RaftMessage, RPCError<P>> {
+    fn message<T: Serialize>(&self, content: &T) -> Result<RaftMessage, RPCError<C>> {
         let cluster_id = self.network.cluster_id.get();
         let cluster_id = cluster_id.ok_or_else(|| unreachable("this replica has no cluster yet"))?;
         Ok(RaftMessage {
@@ -122,16 +121,16 @@ impl<P: Platform> Link<P> {
     }
 
     /// The other replica's disk was rolled back. openraft must not see that it withdraws an acknowledgement.
-    fn rolled_back(&self, finding: &str) -> RPCError<P> {
+    fn rolled_back(&self, finding: &str) -> RPCError<C> {
         self.network.known_promises.report_rollback(self.to, &self.node.name, finding);
         unreachable(finding)
     }
 
     async fn append(
         &self,
-        request: AppendEntriesRequest<P>,
+        request: AppendEntriesRequest<C>,
         timeout: Duration,
-    ) -> Result<AppendEntriesResponse<P>, RPCError<P>> {
+    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
         let (mut client, message) = (self.client()?, self.message(&request)?);
         let before = self.promised();
         let answer = self.answer(client.append_entries(message), timeout).await?;
@@ -149,7 +148,7 @@ impl<P: Platform> Link<P> {
 
     /// An entry that both replicas have: the follower's last entry at its vote. Otherwise an entry beyond `after` that
     /// the follower acknowledged to an earlier leader and confirms now.
-    async fn common_entry(&self, vote: Vote, after: LogId) -> Result<Option<LogId>, RPCError<P>> {
+    async fn common_entry(&self, vote: Vote, after: LogId) -> Result<Option<LogId>, RPCError<C>> {
         let term = vote.leader_id.term;
         if let Some(id) = self.network.voter_logs.take(self.to, term)
             && self.has_entry(id).await
@@ -174,8 +173,8 @@ impl<P: Platform> Link<P> {
         &self,
         call: impl Future<Output = Result<Response<RaftReply>, Status>> + Send,
         timeout: Duration,
-    ) -> Result<T, RPCError<P>> {
-        match P::timeout(timeout, call).await {
+    ) -> Result<T, RPCError<C>> {
+        match tasks::timeout(timeout, call).await {
             Ok(Ok(reply)) => decoded(reply),
             Ok(Err(status)) if status.code() == Code::DataLoss => Err(self.rolled_back(status.message())),
             Ok(Err(status)) => Err(unreachable(status)),
@@ -184,14 +183,14 @@ impl<P: Platform> Link<P> {
     }
 }
 
-impl<P: Platform> RaftNetworkV2<P> for Link<P> {
+impl<C: ReplicaTypes> RaftNetworkV2<C> for Link<C> {
     type SnapshotData = Vec<u8>;
 
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<P>,
+        request: AppendEntriesRequest<C>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<P>, RPCError<P>> {
+    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
             return self.append(request, option.hard_ttl()).await;
         };
@@ -210,11 +209,11 @@ impl<P: Platform> RaftNetworkV2<P> for Link<P> {
 
     async fn vote(
         &mut self,
-        request: VoteRequest<P>,
+        request: VoteRequest<C>,
         option: RPCOption,
-    ) -> Result<VoteResponse<P>, RPCError<P>> {
+    ) -> Result<VoteResponse<C>, RPCError<C>> {
         let (mut client, message) = (self.client()?, self.message(&request)?);
-        let answer: VoteResponse<P> = self.answer(client.vote(message), option.hard_ttl()).await?;
+        let answer: VoteResponse<C> = self.answer(client.vote(message), option.hard_ttl()).await?;
         if answer.vote_granted {
             self.record(request.vote.leader_id.term, None);
             if let Some(last) = answer.last_log_id {
@@ -228,9 +227,9 @@ impl<P: Platform> RaftNetworkV2<P> for Link<P> {
 
     async fn pre_vote(
         &mut self,
-        request: VoteRequest<P>,
+        request: VoteRequest<C>,
         option: RPCOption,
-    ) -> Result<VoteResponse<P>, RPCError<P>> {
+    ) -> Result<VoteResponse<C>, RPCError<C>> {
         let (mut client, message) = (self.client()?, self.message(&request)?);
         self.answer(client.pre_vote(message), option.hard_ttl()).await
     }
@@ -238,10 +237,10 @@ impl<P: Platform> RaftNetworkV2<P> for Link<P> {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: SnapshotOf<P, Vec<u8>>,
+        snapshot: SnapshotOf<C, Vec<u8>>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<P>, StreamingError<P>> {
+    ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
         let body = snapshot.snapshot;
         let last = snapshot.meta.last_log_id;
         let header = SnapshotHeader { vote, meta: snapshot.meta, body_bytes: body.len() as u64 };
@@ -255,7 +254,7 @@ impl<P: Platform> RaftNetworkV2<P> for Link<P> {
             Some(SnapshotPart { part: Some(Part::Chunk(chunk)) })
         });
         let parts = tokio_stream::iter(std::iter::once(begin).chain(chunks));
-        let answer: SnapshotResponse<P> = tokio::select! {
+        let answer: SnapshotResponse<C> = tokio::select! {
             answer = self.answer(client.install_snapshot(parts), option.hard_ttl()) => answer?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
@@ -267,9 +266,9 @@ impl<P: Platform> RaftNetworkV2<P> for Link<P> {
 
     async fn transfer_leader(
         &mut self,
-        request: TransferLeaderRequest<P>,
+        request: TransferLeaderRequest<C>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<P>, RPCError<P>> {
+    ) -> Result<TransferLeaderResponse<C>, RPCError<C>> {
         let (mut client, message) = (self.client()?, self.message(&request)?);
         self.answer(client.transfer_leader(message), option.hard_ttl()).await
     }

@@ -13,7 +13,7 @@ use crate::bootstrap::{JoinDecision, ask_all, decide};
 use crate::config::Settings;
 use crate::disk_state::{DiskState, Participation, check_disk};
 use crate::error::StartError;
-use crate::platform::{Directory, Host, Identity, Platform};
+use crate::host::{Directory, Host, Identity, ReplicaTypes};
 use crate::promises::{Promise, Promises};
 use crate::report::Report;
 
@@ -21,15 +21,18 @@ use crate::report::Report;
 const OPENING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A directory that openraft can start on.
-pub(crate) struct Opened<P: Platform> {
-    pub(crate) directory: Directory<P>,
+pub(crate) struct Opened<C: ReplicaTypes> {
+    pub(crate) directory: Directory<C>,
     /// What the others remember.
     pub(crate) promises: Promises,
     pub(crate) participation: Participation,
 }
 
 /// Opens the directory and checks it.
-pub(crate) async fn open<P: Platform>(host: &P::Host, settings: &Settings) -> Result<Opened<P>, StartError> {
+pub(crate) async fn open<C: ReplicaTypes>(
+    host: &C::Host,
+    settings: &Settings,
+) -> Result<Opened<C>, StartError> {
     let mut directory = host.open().await?;
     if let Some(error) = directory.foreign.take().filter(|_| !planted::is(Bug::ForeignDirectory)) {
         return Err(error.into());
@@ -40,11 +43,11 @@ pub(crate) async fn open<P: Platform>(host: &P::Host, settings: &Settings) -> Re
     }
     let own = Report::before_start(settings, &directory);
     let reports =
-        ask_all::<P>(host, settings, &directory.membership, IdentifyRequest::default(), OPENING_TIMEOUT)
+        ask_all::<C>(host, settings, &directory.membership, IdentifyRequest::default(), OPENING_TIMEOUT)
             .await;
     let mut promises = Promises::default();
     promises.learn(&own, reports.values().flatten());
-    let held = Promise::held_in::<P>(&directory.log, &directory.machine);
+    let held = Promise::held_in::<C>(&directory.log, &directory.machine);
     let disk = check_disk(&own, held, &promises, reports.values().flatten());
     let why = match (decide(&own, false, &reports), disk) {
         (JoinDecision::Foreign(why), _) => return Err(StartError::Foreign { name, data_dir, why }),

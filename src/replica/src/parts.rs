@@ -2,40 +2,41 @@
 
 use std::sync::{Arc, OnceLock};
 
+use tasks::Watched;
+
 use crate::bootstrap::Bootstrap;
-use crate::clock::MonotonicClock;
+use crate::clock::Elapsed;
 use crate::config::Settings;
 use crate::consensus::Consensus;
 use crate::disk_guard::DiskGuard;
 use crate::error::StartError;
 use crate::fast_election::FastElection;
+use crate::host::{Identity, ReplicaTypes};
 use crate::leader::Leadership;
 use crate::local::LocalReplica;
 use crate::membership::Members;
 use crate::network::Network;
 use crate::opening::{self, Opened};
-use crate::platform::{Identity, Platform};
 use crate::promises::KnownPromises;
-use crate::watched::Watched;
 
-pub(crate) struct Parts<P: Platform> {
-    pub(crate) local: Arc<LocalReplica<P>>,
-    pub(crate) disk: Arc<DiskGuard<P>>,
-    pub(crate) leadership: Arc<Leadership<P>>,
-    pub(crate) members: Arc<Members<P>>,
-    pub(crate) election: Arc<FastElection<P>>,
-    pub(crate) bootstrap: Arc<Bootstrap<P>>,
+pub(crate) struct Parts<C: ReplicaTypes> {
+    pub(crate) local: Arc<LocalReplica<C>>,
+    pub(crate) disk: Arc<DiskGuard<C>>,
+    pub(crate) leadership: Arc<Leadership<C>>,
+    pub(crate) members: Arc<Members<C>>,
+    pub(crate) election: Arc<FastElection<C>>,
+    pub(crate) bootstrap: Arc<Bootstrap<C>>,
 }
 
-impl<P: Platform> Parts<P> {
+impl<C: ReplicaTypes> Parts<C> {
     /// Opens the directory and starts openraft, without the tasks around it.
     pub(crate) async fn open(
-        host: Arc<P::Host>,
+        host: Arc<C::Host>,
         settings: Settings,
-        clock: Arc<dyn MonotonicClock>,
+        clock: Box<Elapsed>,
     ) -> Result<Self, StartError> {
         let raft_config = settings.raft().map_err(StartError::Config)?;
-        let Opened { mut directory, promises, participation } = opening::open::<P>(&host, &settings).await?;
+        let Opened { mut directory, promises, participation } = opening::open::<C>(&host, &settings).await?;
         let (id, known_cluster) = (directory.identity.replica_id(), directory.identity.cluster_id());
         let cluster_id = Arc::new(known_cluster.map(OnceLock::from).unwrap_or_default());
         let known_promises = Arc::new(KnownPromises::new(promises));

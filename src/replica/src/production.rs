@@ -1,29 +1,28 @@
-//! The platform of the driver: tokio, sled, and gRPC over mutual TLS.
+//! The host of the driver's replica: tokio, sled, and gRPC over mutual TLS.
 //!
 //! One connection a peer, opened when it is first used and again when it was lost. A configured address takes precedence
 //! over the one in the membership: the configuration is what the pod was started with.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use openraft::alias::{InstantOf, OneshotReceiverOf, WatchReceiverOf, WriteResponderOf};
+use openraft::alias::{OneshotReceiverOf, WriteResponderOf};
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use openraft::storage::RaftLogReader;
-use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use state_machine::State;
 use storage::{LogEntry, LogId, LogStore, MachineStore, StorageError, Store, TypeConfig};
+use tasks::{Instant, Watcher};
 use tls::{Tls, TlsError};
-use tokio::task::spawn_blocking;
 use tonic::transport::Channel;
 use tower::service_fn;
 use uuid::Uuid;
 
 use crate::config::ReplicaConfig;
+use crate::host::{Directory, Host, Identity, Log, Machine, ReplicaTypes};
 use crate::identity::own_names_problem;
-use crate::platform::{Directory, Host, Identity, Log, Machine, Platform};
 use crate::tcp;
 use crate::tls::SERVER_NAME;
 
@@ -36,15 +35,11 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How often the log repeats that the replica's certificate has the wrong names, while the replica works all the same.
 const CERTIFICATE_REMINDER: Duration = Duration::from_secs(3_600);
 
-impl Platform for TypeConfig {
+impl ReplicaTypes for TypeConfig {
     type Log = LogStore;
     type Machine = MachineStore;
     type Identity = storage::Identity;
     type Host = Server;
-
-    fn instant(deadline: Instant) -> InstantOf<Self> {
-        Self::now() + deadline.saturating_duration_since(Instant::now())
-    }
 
     fn responder() -> (WriteResponderOf<Self>, OneshotReceiverOf<Self, ClientWriteResult<Self>>) {
         ProgressResponder::complete_only()
@@ -70,8 +65,12 @@ impl Machine<TypeConfig> for MachineStore {
         self.applied_log_id()
     }
 
-    fn watch_applied(&self) -> WatchReceiverOf<TypeConfig, u64> {
+    fn watch_applied(&self) -> Watcher<u64> {
         Self::watch_applied(self)
+    }
+
+    fn state_hash(&self) -> (u64, [u8; 32]) {
+        Self::state_hash(self)
     }
 }
 
@@ -153,9 +152,9 @@ impl Server {
 
     fn remind(&self, problem: &str) {
         let mut reminded = self.reminded.lock();
-        if reminded.is_none_or(|when| when.elapsed() >= CERTIFICATE_REMINDER) {
+        if reminded.is_none_or(|when| tasks::since(when) >= CERTIFICATE_REMINDER) {
             tracing::warn!(name = self.name, "{problem}");
-            *reminded = Some(Instant::now());
+            *reminded = Some(tasks::now());
         }
     }
 }
@@ -165,8 +164,8 @@ impl Host<TypeConfig> for Server {
 
     async fn open(&self) -> Result<Directory<TypeConfig>, StorageError> {
         let dir = self.data_dir.clone();
-        let opened = spawn_blocking(move || Store::open(&dir)).await;
-        let store = opened.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
+        let opened = tasks::spawn_blocking(move || Store::open(&dir)).await;
+        let store = opened.expect("opening the directory has panicked")?;
         let (membership, foreign) = (store.last_membership(), store.check_name(&self.name).err());
         let Store { log, machine, identity, abandoned } = store;
         Ok(Directory { path: self.data_dir.clone(), log, machine, identity, abandoned, membership, foreign })

@@ -26,7 +26,7 @@ use planted::Bug;
 use proto::peer::v1 as wire;
 use storage::{LogEntry, LogId, TypeConfig, Vote};
 
-use crate::platform::{Log, Machine, Platform};
+use crate::host::{Log, Machine, ReplicaTypes};
 
 /// The last vote or acknowledgement of a replica. A disk that was not rolled back is never behind it: the term only grows,
 /// and within a term the log keeps what was acknowledged to that term's leader.
@@ -133,7 +133,7 @@ impl Promise {
     }
 
     /// What is on a disk. The log does not have to contain what a snapshot covers.
-    pub(crate) fn held_in<P: Platform>(log: &P::Log, machine: &P::Machine) -> Self {
+    pub(crate) fn held_in<C: ReplicaTypes>(log: &C::Log, machine: &C::Machine) -> Self {
         let (term, last) = log.position();
         Self { term, log: last.max(machine.applied()) }
     }

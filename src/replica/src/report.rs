@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use openraft::type_config::TypeConfigExt;
 use proto::peer::v1::{IdentifyReply, IdentifyRequest, Member, Membership, ReplicaAddress};
 use state_machine::CLUSTER_VERSION;
 use storage::StoredMembership;
@@ -11,7 +10,7 @@ use uuid::Uuid;
 
 use crate::client::client;
 use crate::config::{PeerAddress, Settings};
-use crate::platform::{Directory, Identity, Log, Platform};
+use crate::host::{Directory, Identity, Log, ReplicaTypes};
 use crate::promises::{Promise, Promises};
 
 /// How long a replica may take to answer who it is.
@@ -75,7 +74,7 @@ fn is_majority(present: &BTreeSet<u64>, voters: &BTreeSet<u64>) -> bool {
 
 impl Report {
     /// The report of a replica before openraft has started on its directory.
-    pub(crate) fn before_start<P: Platform>(settings: &Settings, directory: &Directory<P>) -> Self {
+    pub(crate) fn before_start<C: ReplicaTypes>(settings: &Settings, directory: &Directory<C>) -> Self {
         Self {
             replica_id: directory.identity.replica_id(),
             name: settings.name.clone(),
@@ -88,7 +87,7 @@ impl Report {
             promises: Promises::default(),
             stays_out: true,
             lost: directory.identity.lost().map(Promise::from),
-            held: Some(Promise::held_in::<P>(&directory.log, &directory.machine)),
+            held: Some(Promise::held_in::<C>(&directory.log, &directory.machine)),
         }
     }
 
@@ -104,14 +103,14 @@ impl Report {
 }
 
 /// Asks the replica at an address who it is.
-pub(crate) async fn identify<P: Platform>(
-    host: &P::Host,
+pub(crate) async fn identify<C: ReplicaTypes>(
+    host: &C::Host,
     peer: &PeerAddress,
     request: IdentifyRequest,
     timeout: Duration,
 ) -> Result<Report, String> {
-    let mut client = client::<P>(host, &peer.name, &peer.address)?;
-    let asked = P::timeout(timeout, client.identify(request)).await;
+    let mut client = client::<C>(host, &peer.name, &peer.address)?;
+    let asked = tasks::timeout(timeout, client.identify(request)).await;
     let reply = asked.map_err(|_| format!("{} does not answer", peer.name))?;
     let reply = reply.map_err(|status| {
         format!("{} does not answer ({})", peer.name, text::with_causes(status.message().to_owned(), &status))

@@ -5,19 +5,19 @@
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::sync::oneshot::error::RecvError;
 
 #[derive(Default)]
 pub(crate) struct SerialWork(Arc<Mutex<()>>);
 
 impl SerialWork {
-    /// If the call is cancelled before its turn, `work` does not run.
+    /// If the call is cancelled before its turn, `work` does not run. An error if it panics.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, JoinError> {
+    ) -> Result<T, RecvError> {
         let turn = self.0.clone().lock_owned().await;
-        spawn_blocking(move || {
+        tasks::spawn_blocking(move || {
             let _turn = turn;
             work()
         })

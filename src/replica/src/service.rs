@@ -7,7 +7,6 @@ use std::time::Duration;
 use openraft::alias::SnapshotOf;
 use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
-use openraft::type_config::TypeConfigExt;
 use planted::Bug;
 use proto::peer::v1::peer_server::{Peer, PeerServer};
 use proto::peer::v1::{
@@ -20,7 +19,8 @@ use proto::peer::v1::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use state_machine::{InLayout, State};
-use storage::{TypeConfig, Vote};
+use storage::Vote;
+use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -30,12 +30,12 @@ use crate::disk_state::Participation;
 use crate::fast_election::WATCH_MS;
 use crate::forward::{LeaderRequest, ProposalCount, Propose, ReadIndex};
 use crate::hand_over::hand_over;
+use crate::host::{Machine, ReplicaTypes};
 use crate::identity::{RequireRole, Role, RoleKind, caller};
 use crate::leader::{Attempt, STALE_COMMAND};
 use crate::membership::{Change, ChangeRequest};
 use crate::network::SnapshotHeader;
 use crate::parts::Parts;
-use crate::platform::{Machine, Platform};
 use crate::promises::{Promise, Promises};
 use crate::recent::Since;
 use crate::report::parse_cluster_id;
@@ -47,19 +47,10 @@ const MAX_HAND_OVER_TIMEOUT: Duration = Duration::from_millis(10_000);
 /// How long admitting a replica may take; it retries.
 const JOIN_TIMEOUT: Duration = Duration::from_millis(5_000);
 
-/// The service for the gRPC server.
-pub type PeerEndpoint = InterceptedService<PeerServer<PeerService<TypeConfig>>, RequireRole>;
-
-pub(crate) fn endpoint(parts: Arc<Parts<TypeConfig>>) -> PeerEndpoint {
-    let server = PeerServer::new(PeerService { parts })
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    InterceptedService::new(server, RequireRole(RoleKind::Replica))
-}
-
-/// Answers the other replicas.
-pub struct PeerService<P: Platform> {
-    parts: Arc<Parts<P>>,
+/// Answers the other replicas. It takes the caller's [`Role`] from the request, where the server has to put it.
+#[derive(Clone)]
+pub struct PeerService<C: ReplicaTypes> {
+    parts: Arc<Parts<C>>,
 }
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -80,13 +71,13 @@ trait Message {
     }
 }
 
-impl<P: Platform> Message for AppendEntriesRequest<P> {
+impl<C: ReplicaTypes> Message for AppendEntriesRequest<C> {
     fn vote(&self) -> &Vote {
         &self.vote
     }
 }
 
-impl<P: Platform> Message for VoteRequest<P> {
+impl<C: ReplicaTypes> Message for VoteRequest<C> {
     fn vote(&self) -> &Vote {
         &self.vote
     }
@@ -100,7 +91,7 @@ impl<P: Platform> Message for VoteRequest<P> {
     }
 }
 
-impl<P: Platform> Message for TransferLeaderRequest<P> {
+impl<C: ReplicaTypes> Message for TransferLeaderRequest<C> {
     fn vote(&self) -> &Vote {
         self.from_leader()
     }
@@ -131,9 +122,17 @@ fn reply<T: Serialize, E>(answer: Result<T, E>) -> Answer<RaftReply> {
     Ok(Response::new(RaftReply { payload }))
 }
 
-impl<P: Platform> PeerService<P> {
-    pub(crate) fn new(parts: Arc<Parts<P>>) -> Self {
+impl<C: ReplicaTypes> PeerService<C> {
+    pub(crate) fn new(parts: Arc<Parts<C>>) -> Self {
         Self { parts }
+    }
+
+    /// For a server with TLS. Only callers with a replica's certificate get through.
+    pub(crate) fn into_routes(self) -> Routes {
+        let server = PeerServer::new(self)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES);
+        Routes::new(InterceptedService::new(server, RequireRole(RoleKind::Replica)))
     }
 
     /// Refuses calls for another cluster, and all calls while this replica belongs to none.
@@ -200,7 +199,7 @@ impl<P: Platform> PeerService<P> {
     }
 
     /// Handles a forwarded request, if this replica leads in the term that the caller knows.
-    async fn handle<R: LeaderRequest<P>>(
+    async fn handle<R: LeaderRequest<C>>(
         &self,
         request: &R,
         cluster_id: &[u8],
@@ -212,7 +211,7 @@ impl<P: Platform> PeerService<P> {
             return Ok(Err(NotLeader { reason: format!("it is not the leader of term {term}") }));
         }
         let timeout = Duration::from_millis(timeout_ms).min(MAX_REQUEST_TIMEOUT);
-        match P::timeout(timeout, request.handle(&self.parts.leadership, term)).await {
+        match tasks::timeout(timeout, request.handle(&self.parts.leadership, term)).await {
             Ok(Attempt::Answered(answer)) => Ok(Ok(answer)),
             Ok(Attempt::Retry(reason)) => Ok(Err(NotLeader { reason })),
             Ok(Attempt::Stopped) => Err(stopped()),
@@ -274,7 +273,7 @@ impl<P: Platform> PeerService<P> {
             );
         }
         let admitted = self.parts.members.admit(leader.term, replica_id, PeerAddress { name, address });
-        match P::timeout(JOIN_TIMEOUT, admitted).await {
+        match tasks::timeout(JOIN_TIMEOUT, admitted).await {
             Ok(Attempt::Answered(Ok(()))) => {
                 Ok(join_reply::Outcome::ClusterId(cluster_id.as_bytes().to_vec()))
             }
@@ -287,10 +286,10 @@ impl<P: Platform> PeerService<P> {
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Peer for PeerService<P> {
+impl<C: ReplicaTypes> Peer for PeerService<C> {
     async fn append_entries(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {
-        let request: AppendEntriesRequest<P> = self.accept(&caller(&request)?, request.into_inner())?;
-        self.parts.election.heartbeats().record(request.vote.leader_id.term, P::now());
+        let request: AppendEntriesRequest<C> = self.accept(&caller(&request)?, request.into_inner())?;
+        self.parts.election.heartbeats().record(request.vote.leader_id.term, tasks::now());
         if let Some(entry) = self.parts.disk.conflicting_entry(&request.entries).await {
             let problem =
                 format!("entry {entry} differs from the one sent before: the leader's disk was rolled back");
@@ -302,7 +301,7 @@ impl<P: Platform> Peer for PeerService<P> {
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {
-        let request: VoteRequest<P> = self.accept(&caller(&request)?, request.into_inner())?;
+        let request: VoteRequest<C> = self.accept(&caller(&request)?, request.into_inner())?;
         if let Some(refusal) = self.parts.disk.refuse_vote(&request) {
             return reply(Ok::<_, Infallible>(refusal));
         }
@@ -311,7 +310,7 @@ impl<P: Platform> Peer for PeerService<P> {
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {
-        let request: VoteRequest<P> = self.accept(&caller(&request)?, request.into_inner())?;
+        let request: VoteRequest<C> = self.accept(&caller(&request)?, request.into_inner())?;
         if let Some(refusal) = self.parts.disk.refuse_vote(&request) {
             return reply(Ok::<_, Infallible>(refusal));
         }
@@ -319,7 +318,7 @@ impl<P: Platform> Peer for PeerService<P> {
     }
 
     async fn transfer_leader(&self, request: Request<RaftMessage>) -> Answer<RaftReply> {
-        let request: TransferLeaderRequest<P> = self.accept(&caller(&request)?, request.into_inner())?;
+        let request: TransferLeaderRequest<C> = self.accept(&caller(&request)?, request.into_inner())?;
         reply(
             self.parts
                 .local
@@ -331,14 +330,14 @@ impl<P: Platform> Peer for PeerService<P> {
 
     async fn install_snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> Answer<RaftReply> {
         let (header, body) = self.receive(&caller(&request)?, request.into_inner()).await?;
-        let snapshot = SnapshotOf::<P, Vec<u8>> { meta: header.meta, snapshot: body };
+        let snapshot = SnapshotOf::<C, Vec<u8>> { meta: header.meta, snapshot: body };
         let installed = self
             .parts
             .local
             .consensus
             .call(move |raft| async move { raft.install_full_snapshot(header.vote, snapshot).await });
         let installed = installed.await;
-        reply(installed.map_err(RaftError::<P>::from))
+        reply(installed.map_err(RaftError::<C>::from))
     }
 
     async fn turns(&self, request: Request<TurnsRequest>) -> Answer<TurnsReply> {
@@ -432,7 +431,7 @@ impl<P: Platform> Peer for PeerService<P> {
     async fn wait(&self, request: Request<WaitRequest>) -> Answer<WaitReply> {
         let duration = Duration::from_millis(request.into_inner().duration_ms.min(WATCH_MS).into());
         // The server waits for open calls when it stops.
-        let _ = P::timeout(duration, self.parts.local.stopping.cancelled()).await;
+        let _ = tasks::timeout(duration, self.parts.local.stopping.cancelled()).await;
         Ok(Response::new(WaitReply {}))
     }
 

@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 use crate::config::Timing;
 use crate::consensus::Metrics;
+use crate::host::ReplicaTypes;
 use crate::local::LocalReplica;
-use crate::platform::Platform;
 
 /// A member counts as answering if it acknowledged something within this many longest election timeouts.
 const ANSWERING_TIMEOUTS: u32 = 3;
@@ -77,7 +77,7 @@ pub struct MemberStatus {
     pub answering: Option<bool>,
 }
 
-pub(crate) fn status<P: Platform>(local: &LocalReplica<P>) -> ReplicaStatus {
+pub(crate) fn status<C: ReplicaTypes>(local: &LocalReplica<C>) -> ReplicaStatus {
     let metrics = local.metrics();
     let view = local.cluster_view();
     let role = match metrics.state {
@@ -110,18 +110,18 @@ pub(crate) fn status<P: Platform>(local: &LocalReplica<P>) -> ReplicaStatus {
     }
 }
 
-pub(crate) fn is_membership_committed<P: Platform>(metrics: &Metrics<P>) -> bool {
+pub(crate) fn is_membership_committed<C: ReplicaTypes>(metrics: &Metrics<C>) -> bool {
     metrics.membership_config.log_id() == metrics.committed_membership_config.log_id()
 }
 
 /// Whether the replica leads and a quorum answered it recently. A single voter is a quorum without any answer.
-pub(crate) fn has_quorum<P: Platform>(metrics: &Metrics<P>, timing: &Timing) -> bool {
+pub(crate) fn has_quorum<C: ReplicaTypes>(metrics: &Metrics<C>, timing: &Timing) -> bool {
     let alone = metrics.membership_config.voter_ids().eq([metrics.id]);
     let acked = metrics.last_quorum_acked.as_ref().map(|acked| acked.elapsed());
     metrics.state == ServerState::Leader && (alone || acked.is_some_and(|ago| ago <= recently(timing)))
 }
 
-pub(crate) fn members<P: Platform>(metrics: &Metrics<P>, timing: &Timing) -> Vec<MemberStatus> {
+pub(crate) fn members<C: ReplicaTypes>(metrics: &Metrics<C>, timing: &Timing) -> Vec<MemberStatus> {
     let stored = &metrics.membership_config;
     let leads = metrics.state == ServerState::Leader;
     let voters: Vec<u64> = stored.voter_ids().collect();

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use storage::TypeConfig;
 use testkit::{Authority, Issued};
 
+use crate::clock::process_clock;
 use crate::parts::Parts;
 use crate::production::Server;
-use crate::{DEFAULT_SNAPSHOT_EVERY, PeerAddress, ReplicaConfig, SystemClock, Timing, TlsFiles};
+use crate::{DEFAULT_SNAPSHOT_EVERY, PeerAddress, ReplicaConfig, Timing, TlsFiles};
 
 fn certificate(dir: &Path) -> TlsFiles {
     let authority = Authority::new().unwrap();
@@ -31,5 +32,5 @@ pub(crate) async fn opened(dir: &Path) -> Parts<TypeConfig> {
         snapshot_every: DEFAULT_SNAPSHOT_EVERY,
     };
     let host = Arc::new(Server::new(&config).unwrap());
-    Parts::open(host, config.into(), Arc::new(SystemClock::new())).await.unwrap()
+    Parts::open(host, config.into(), Box::new(process_clock())).await.unwrap()
 }

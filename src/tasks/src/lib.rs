@@ -1,8 +1,14 @@
 //! Time, tasks, threads and random numbers, for the code that the chaos suite's simulator runs too.
 //!
 //! They are those of tokio and of the system, unless the thread has [entered](enter) a [`Scheduler`]. Only the simulator does that.
+//! A seed has to reproduce its run, so such code follows three rules:
+//!
+//! - It takes time, tasks and random numbers from here. [`Instant::now`] and [`Instant::elapsed`] read the system's clock.
+//! - Each `select!` is `biased`.
+//! - A value for which several futures of one task may wait is [`Watched`].
 
 mod threads;
+mod watch;
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -14,7 +20,9 @@ pub use threads::{
     wait_for,
 };
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+pub use tokio::time::Instant;
+use uuid::{Builder, Uuid};
+pub use watch::{Closed, Watched, Watcher};
 
 pub type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 pub type BlockingWork = Box<dyn FnOnce() + Send>;
@@ -48,6 +56,15 @@ pub fn now() -> Instant {
     SCHEDULER.get().map_or_else(Instant::now, Scheduler::now)
 }
 
+pub fn since(earlier: Instant) -> Duration {
+    now().saturating_duration_since(earlier)
+}
+
+/// The time that is left.
+pub fn until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(now())
+}
+
 /// With the time in which the machine was suspended.
 pub fn since_boot() -> Duration {
     let system = || Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default();
@@ -62,6 +79,12 @@ pub fn since_1970() -> Duration {
 /// Not for secrets.
 pub fn random() -> u64 {
     SCHEDULER.get().map_or_else(rand::random, Scheduler::random)
+}
+
+/// A UUID of version 4.
+pub fn random_id() -> Uuid {
+    let bits = u128::from(random()) << 64 | u128::from(random());
+    Builder::from_random_bytes(bits.to_be_bytes()).into_uuid()
 }
 
 /// A random time between half of `longest` and all of it, so that many callers do not all act at once.

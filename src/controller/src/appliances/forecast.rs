@@ -11,7 +11,7 @@ use replica::Replica;
 use state_machine::{ApplianceName, Finding, Severity, State, VolumeId};
 
 use super::{Appliance, Appliances};
-use crate::platform::{Observe, Platform};
+use crate::observe::Observe;
 
 /// The kind of these findings.
 pub(crate) const VM: &str = "vm";
@@ -42,23 +42,23 @@ impl Appliances {
 }
 
 /// Never returns.
-pub(crate) async fn run<P: Platform>(replica: Replica<P>, observer: P::Observer, appliance: Arc<Appliance>) {
+pub(crate) async fn run(replica: Replica, observer: Arc<dyn Observe>, appliance: Arc<Appliance>) {
     loop {
-        let began = P::now();
-        let disks = disks_by_vm(&replica.read_local(State::clone), &appliance.name, &observer);
+        let began = tasks::now();
+        let disks = disks_by_vm(&replica.read_local(State::clone), &appliance.name, &*observer);
         match foresee(&appliance, disks).await {
             Ok(reasons) => *appliance.forecast.0.lock() = reasons,
             // The last forecast stands, and the comparison reports a server that is away.
             Err(error) => tracing::debug!(appliance = %appliance.name, %error, "cannot foresee snapshots"),
         }
-        P::sleep((P::since(began) * PAUSE_PER_DURATION).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
+        tasks::sleep((tasks::since(began) * PAUSE_PER_DURATION).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
     }
 }
 
 fn disks_by_vm(
     ledger: &State,
     appliance: &ApplianceName,
-    observer: &impl Observe,
+    observer: &dyn Observe,
 ) -> BTreeMap<String, Vec<VolumeId>> {
     let attached = ledger.nodes().keys().flat_map(|node| ledger.volumes().attached_to(node));
     let own = attached.filter(|volume| volume.appliance == *appliance).map(|volume| &volume.id);

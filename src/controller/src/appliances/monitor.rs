@@ -18,7 +18,6 @@ use state_machine::{ApplianceName, State, VolumePhase};
 use tokio::sync::{Notify, watch};
 
 use super::Appliance;
-use crate::platform::Platform;
 
 /// Time between two measurements of a Linux server that answers quickly.
 const SHORTEST_INTERVAL: Duration = Duration::from_secs(3);
@@ -109,14 +108,14 @@ impl Monitor {
     }
 
     /// Makes one measurement, and answers those who wait for it. Returns it with its duration.
-    async fn measure<P: Platform>(
+    async fn measure(
         &self,
         counted_bytes: impl FnOnce(Capacity) -> u128,
         read: impl Future<Output = Answer>,
     ) -> (Answer, Duration) {
-        let (mut waiting, began) = (std::mem::take(&mut *self.waiting.lock()), P::now());
+        let (mut waiting, began) = (std::mem::take(&mut *self.waiting.lock()), tasks::now());
         let answer = read.await;
-        let took = P::since(began);
+        let took = tasks::since(began);
         let measurement = answer.as_ref().ok().map(|&capacity| Measurement {
             capacity,
             volume_bytes: counted_bytes(capacity),
@@ -171,7 +170,7 @@ impl Appliance {
 }
 
 /// Never returns. Unless it `is_regular`, the appliance is measured only for a caller, and that says nothing about its health.
-pub(crate) async fn run<P: Platform>(replica: Replica<P>, appliance: Arc<Appliance>, is_regular: bool) {
+pub(crate) async fn run(replica: Replica, appliance: Arc<Appliance>, is_regular: bool) {
     let (monitor, backend) = (&appliance.monitor, appliance.backend());
     let _until_dropped = Running(monitor);
     let mut surplus = Surplus::default();
@@ -184,16 +183,16 @@ pub(crate) async fn run<P: Platform>(replica: Replica<P>, appliance: Arc<Applian
         let counted = |found: Capacity| surplus.counted_bytes(before, found.volume_bytes, sizes());
         let read = async {
             let capacity = backend.volumes.capacity(&appliance.defaults.volume_path);
-            futures::join!(appliance.check_age::<P>(), capacity).1
+            futures::join!(appliance.check_age(), capacity).1
         };
-        let (answer, took) = monitor.measure::<P>(counted, read).await;
+        let (answer, took) = monitor.measure(counted, read).await;
         if !is_regular {
             continue;
         }
         appliance.report_health(&answer);
         tokio::select! {
             biased;
-            () = P::sleep(pause(backend.is_thin, &answer, took)) => {}
+            () = tasks::sleep(pause(backend.is_thin, &answer, took)) => {}
             () = monitor.is_doubted.notified(), if answer.is_ok() => {}
             () = monitor.until_asked() => {}
         }
@@ -262,7 +261,6 @@ impl Surplus {
 mod tests {
     use futures::FutureExt;
     use futures::future::ready;
-    use storage::TypeConfig;
 
     use super::*;
 
@@ -313,12 +311,12 @@ mod tests {
             assert_eq!((&mut late).now_or_never(), None);
             Ok(with_free(1))
         };
-        let (_, took) = monitor.measure::<TypeConfig>(|_| 0, read).now_or_never().unwrap();
+        let (_, took) = monitor.measure(|_| 0, read).now_or_never().unwrap();
         assert_eq!(
             [first, second].map(FutureExt::now_or_never),
             [Some(Ok(with_free(1))), Some(Ok(with_free(1)))]
         );
-        drop(monitor.measure::<TypeConfig>(|_| 0, ready(Ok(with_free(2)))).now_or_never());
+        drop(monitor.measure(|_| 0, ready(Ok(with_free(2)))).now_or_never());
         assert_eq!(late.now_or_never(), Some(Ok(with_free(if took < SLOW { 2 } else { 1 }))));
     }
 }

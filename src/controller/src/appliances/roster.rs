@@ -9,7 +9,6 @@ use state_machine::{ApplianceName, Command, Finding, Severity, State};
 
 use super::Appliances;
 use crate::leading::Duty;
-use crate::platform::Platform;
 
 /// The kind of the findings of [`mistakes`].
 pub(crate) const SETTINGS: &str = "settings";
@@ -83,34 +82,34 @@ fn names_of(own: &Appliances) -> BTreeSet<ApplianceName> {
 }
 
 /// Keeps this replica's list in the ledger. Never returns.
-pub(crate) async fn keep_listed<P: Platform>(replica: Replica<P>, own: Appliances) {
+pub(crate) async fn keep_listed(replica: Replica, own: Appliances) {
     let (names, name) = (names_of(&own), replica.status().name);
     loop {
         if replica.read_local(|ledger| ledger.list_of(&name)) == names {
-            P::sleep(INTERVAL).await;
+            tasks::sleep(INTERVAL).await;
             continue;
         }
         let command = Command::ListAppliances { replica: name.clone(), names: names.clone() };
         if replica.read_local(State::cluster_version) >= command.since_version() {
             // The next look shows whether it has worked.
-            let _ = replica.propose(command, P::now() + ANSWER_TIMEOUT).await;
+            let _ = replica.propose(command, tasks::now() + ANSWER_TIMEOUT).await;
         }
-        P::sleep(RETRY).await;
+        tasks::sleep(RETRY).await;
     }
 }
 
 /// Looks for appliances of the ledger that are not in the leader's settings.
-pub(crate) struct Strangers<P: Platform> {
-    pub(crate) replica: Replica<P>,
+pub(crate) struct Strangers {
+    pub(crate) replica: Replica,
     pub(crate) own: Appliances,
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Duty<u64> for Strangers<P> {
+impl Duty<u64> for Strangers {
     async fn run(&self, _: u64) {
         let Self { replica, own } = self;
         loop {
-            P::sleep(INTERVAL).await;
+            tasks::sleep(INTERVAL).await;
             let status = replica.status();
             let is_listed = replica.read_local(|ledger| ledger.list_of(&status.name)) == names_of(own);
             if is_listed && own.leading().has_quorum(&status) {
@@ -124,7 +123,7 @@ impl<P: Platform> Duty<u64> for Strangers<P> {
 }
 
 /// What a leader does about an appliance of the ledger that is not in its settings.
-async fn settle<P: Platform>(replica: &Replica<P>, status: &ReplicaStatus, appliance: ApplianceName) {
+async fn settle(replica: &Replica, status: &ReplicaStatus, appliance: ApplianceName) {
     let ledger = replica.read_local(State::clone);
     let others = status.members.iter().filter(|member| member.id != status.id);
     let (listing, lacking): (Vec<_>, Vec<_>) =

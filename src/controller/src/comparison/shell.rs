@@ -14,7 +14,6 @@ use crate::executor::StepRunner;
 use crate::leading::{Duty, Led};
 use crate::ownership::Member;
 use crate::pair;
-use crate::platform::Platform;
 
 /// Time between two comparisons with a Linux server.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -34,13 +33,13 @@ struct Term {
     result: Result<(), BackendError>,
 }
 
-pub(crate) struct Shell<P: Platform> {
-    pub(crate) replica: Replica<P>,
+pub(crate) struct Shell {
+    pub(crate) replica: Replica,
     pub(crate) appliance: Arc<Appliance>,
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Duty<Led> for Shell<P> {
+impl Duty<Led> for Shell {
     async fn run(&self, led: Led) {
         let mut attempts = led.begun.subscribe();
         loop {
@@ -59,7 +58,7 @@ impl<P: Platform> Duty<Led> for Shell<P> {
     }
 }
 
-impl<P: Platform> Shell<P> {
+impl Shell {
     async fn lead(&self, term: &Term) {
         let mut applied = self.replica.watch_applied();
         let mut logins = term.runner.backend.inspection.as_ref().and_then(|inspection| inspection.logins());
@@ -71,11 +70,11 @@ impl<P: Platform> Shell<P> {
                 }
             }
             let pause = self.round(term).await;
-            P::sleep(SHORTEST_PAUSE).await;
+            tasks::sleep(SHORTEST_PAUSE).await;
             let login = async { logins.as_mut()?.changed().await.ok() };
             tokio::select! {
                 biased;
-                () = P::sleep(pause) => {}
+                () = tasks::sleep(pause) => {}
                 Some(()) = login => {}
                 Ok(()) = health.changed() => {}
             }
@@ -101,19 +100,19 @@ impl<P: Platform> Shell<P> {
         term.result.is_ok()
             && term.runner.backend.inspection.is_some()
             && matches!(failure, BackendError::Unavailable { .. })
-            && if_known::<P, _>(self.appliance.monitor.measure_now()).await.is_some()
+            && if_known(self.appliance.monitor.measure_now()).await.is_some()
     }
 
     /// Returns the pause before the next round.
     async fn round(&self, term: &Term) -> Duration {
-        let began = P::now();
+        let began = tasks::now();
         let (mut commands, failed_after) = match self.compare(term).await {
             Ok(commands) => (commands, None),
             Err(failure) => {
                 let (is_available, name) = (self.is_available(term, &failure).await, &self.appliance.name);
                 let commands =
                     self.replica.read_local(|ledger| after_failure(ledger, name, &failure, is_available));
-                (commands, Some(P::since(began)))
+                (commands, Some(tasks::since(began)))
             }
         };
         commands.extend(self.replica.read_local(|ledger| pair::without_arbiter(ledger, &self.appliance)));

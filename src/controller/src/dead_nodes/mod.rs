@@ -30,7 +30,7 @@ use tokio::sync::Notify;
 use crate::appliances::Appliances;
 use crate::config::{RecoveryConfig, RecoveryMode};
 use crate::leading::Duty;
-use crate::platform::{Observe, Platform, before};
+use crate::observe::Observe;
 use crate::sessions::NodeSessions;
 pub(crate) use board::Board;
 
@@ -38,12 +38,12 @@ pub(crate) use board::Board;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone)]
-pub(crate) struct DeadNodes<P: Platform> {
+pub(crate) struct DeadNodes {
     pub(crate) config: RecoveryConfig,
-    pub(crate) replica: Replica<P>,
-    pub(crate) sessions: NodeSessions<P>,
+    pub(crate) replica: Replica,
+    pub(crate) sessions: NodeSessions,
     pub(crate) appliances: Appliances,
-    pub(crate) observer: P::Observer,
+    pub(crate) observer: Arc<dyn Observe>,
     pub(crate) orchestrator: Arc<dyn Orchestrator>,
     pub(crate) board: Board,
     /// Wakes the steps.
@@ -51,15 +51,15 @@ pub(crate) struct DeadNodes<P: Platform> {
 }
 
 /// The leader's task, which also has to run if recovery is off.
-pub(crate) struct Recoveries<P: Platform> {
-    pub(crate) replica: Replica<P>,
+pub(crate) struct Recoveries {
+    pub(crate) replica: Replica,
     pub(crate) events: Events,
     /// `None` if recovery is off.
-    pub(crate) dead_nodes: Option<DeadNodes<P>>,
+    pub(crate) dead_nodes: Option<DeadNodes>,
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Duty<u64> for Recoveries<P> {
+impl Duty<u64> for Recoveries {
     async fn run(&self, term: u64) {
         match &self.dead_nodes {
             None => abandon_recoveries(&self.replica, &self.events, term).await,
@@ -88,7 +88,7 @@ fn describe(ledger: &State, workload: &Workload, refusal: &Refusal) -> String {
 }
 
 /// Without the rights for its steps a recovery would never end, and its node would never get a volume again.
-async fn abandon_recoveries<P: Platform>(replica: &Replica<P>, events: &Events, term: u64) {
+async fn abandon_recoveries(replica: &Replica, events: &Events, term: u64) {
     let first = |ledger: &State| {
         Some((ledger.dead_nodes().recoveries.keys().next()?.clone(), ledger.last_generation()))
     };
@@ -96,12 +96,12 @@ async fn abandon_recoveries<P: Platform>(replica: &Replica<P>, events: &Events, 
         board::abandoned(events, &node, up_to);
         let ended = replica.propose_as_leader(term, Command::EndRecovery { node, up_to }).await;
         if !matches!(ended, Ok(Response::Done)) {
-            P::sleep(ANSWER_TIMEOUT).await;
+            tasks::sleep(ANSWER_TIMEOUT).await;
         }
     }
 }
 
-impl<P: Platform> DeadNodes<P> {
+impl DeadNodes {
     /// Whether the node was recovered and then deleted from Kubernetes. Its record stays, in case the machine joins again.
     fn is_retired(&self, ledger: &State, node: &NodeId) -> bool {
         ledger.recovery(node).is_some_and(|recovery| recovery.pending.is_empty())
@@ -159,11 +159,10 @@ impl<P: Platform> DeadNodes<P> {
     }
 
     async fn propose(&self, term: u64, command: Command) -> Result<(), String> {
-        let proposed =
-            before::<P, _>(P::now() + ANSWER_TIMEOUT, self.replica.propose_as_leader(term, command)).await;
+        let proposed = tasks::timeout(ANSWER_TIMEOUT, self.replica.propose_as_leader(term, command)).await;
         self.decided.notify_one();
         let response = proposed
-            .ok_or("the ledger has not confirmed the decision yet")?
+            .map_err(|_| "the ledger has not confirmed the decision yet")?
             .map_err(|error| error.to_string())?;
         response.into_result().map_err(|refusal| refusal.to_string())
     }

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use state_machine::{ApplianceName, HostAddress, NodeId, State, Topic};
+use tasks::TimedOut;
 
 use super::{ANSWER_TIMEOUT, DeadNodes, witnesses};
 use crate::appliances::Appliance;
-use crate::platform::{Platform, before};
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Peers {
@@ -46,7 +46,7 @@ impl Peers {
     }
 }
 
-impl<P: Platform> DeadNodes<P> {
+impl DeadNodes {
     pub(super) async fn peers(&self) -> Peers {
         let servers = self.appliances.iter().filter(|one| one.backend().inspection.is_some());
         let ask = |one: &'_ std::sync::Arc<Appliance>| {
@@ -67,10 +67,10 @@ impl<P: Platform> DeadNodes<P> {
             return Err(error);
         }
         let asking = async { server.backend().require_inspection()?.peers().await };
-        match before::<P, _>(P::now() + ANSWER_TIMEOUT, asking).await {
-            Some(Ok(peers)) => Ok(self.replica.read_local(|ledger| witnesses::living(ledger, peers))),
-            Some(Err(error)) => Err(error.to_string()),
-            None => Err(format!("no answer within {ANSWER_TIMEOUT:?}")),
+        match tasks::timeout(ANSWER_TIMEOUT, asking).await {
+            Ok(Ok(peers)) => Ok(self.replica.read_local(|ledger| witnesses::living(ledger, peers))),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(TimedOut) => Err(format!("no answer within {ANSWER_TIMEOUT:?}")),
         }
     }
 }

@@ -6,7 +6,6 @@ use futures::future::join_all;
 use state_machine::{Command, Generation, NodeId, State, Workload};
 
 use super::{ANSWER_TIMEOUT, DeadNodes};
-use crate::platform::{Platform, before};
 
 /// Between two passes while a cut is awaited.
 const CUT_POLL: Duration = Duration::from_millis(100);
@@ -15,12 +14,12 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Workloads that are released at the same time.
 const CONCURRENT_RELEASES: usize = 16;
 
-impl<P: Platform> DeadNodes<P> {
+impl DeadNodes {
     /// Never returns.
     pub(super) async fn take_steps(&self, term: u64) {
         loop {
             let pause = self.pass(term).await;
-            before::<P, _>(P::now() + pause, self.decided.notified()).await;
+            let _ = tasks::timeout(pause, self.decided.notified()).await;
         }
     }
 
@@ -33,7 +32,7 @@ impl<P: Platform> DeadNodes<P> {
             return PAUSE;
         }
         // With a quorum: a deposed leader would remove its successor's taints.
-        let Ok(ledger) = self.replica.read(P::now() + ANSWER_TIMEOUT, State::clone).await else {
+        let Ok(ledger) = self.replica.read(tasks::now() + ANSWER_TIMEOUT, State::clone).await else {
             return PAUSE;
         };
         let mut pause = PAUSE;

@@ -8,7 +8,6 @@ use observer::recovery::Choice;
 use state_machine::{ApplianceName, NodeId, State, VolumeId, Workload};
 
 use super::{ANSWER_TIMEOUT, DeadNodes};
-use crate::platform::{Platform, before};
 
 /// The workload's volumes about which only their servers know whether the node has an export.
 fn in_doubt(ledger: &State, node: &NodeId, workload: &Workload) -> Vec<(VolumeId, ApplianceName)> {
@@ -30,7 +29,7 @@ fn obstacle(inventory: &Result<Inventory, String>, id: &VolumeId, node: &NodeId)
     })
 }
 
-impl<P: Platform> DeadNodes<P> {
+impl DeadNodes {
     /// Asks each server at most once, and none unless the ledger was restored or rebuilt.
     pub(super) async fn hold_back_unknown_exports(&self, node: &NodeId, choices: &mut [Choice]) {
         let mut inventories = BTreeMap::new();
@@ -48,7 +47,7 @@ impl<P: Platform> DeadNodes<P> {
     async fn inventory_of(&self, name: &ApplianceName) -> Result<Inventory, String> {
         let server = self.appliances.require(name).map_err(|status| status.message().to_owned())?;
         let asking = async { server.backend().require_inspection()?.inventory().await };
-        let answer = before::<P, _>(P::now() + ANSWER_TIMEOUT, asking).await;
-        answer.ok_or("the server does not answer")?.map_err(|error| error.to_string())
+        let answer = tasks::timeout(ANSWER_TIMEOUT, asking).await;
+        answer.map_err(|_| "the server does not answer")?.map_err(|error| error.to_string())
     }
 }

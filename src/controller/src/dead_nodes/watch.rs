@@ -10,7 +10,6 @@ use state_machine::{Command, DeathProof, HostAddress, LedgerTime, NodeId, Recove
 use super::DeadNodes;
 use super::witnesses::{ROUND, Verdict, Witnesses};
 use crate::config::RecoveryMode;
-use crate::platform::Platform;
 use crate::sessions::Answers;
 
 /// Keeps the probes of a large cluster below 2,000 a second.
@@ -19,7 +18,7 @@ const PAUSE_PER_NODE: Duration = Duration::from_micros(500);
 const URGENT_ROUNDS: u32 = 120;
 const LATER_ROUNDS: u32 = 10;
 
-impl<P: Platform> DeadNodes<P> {
+impl DeadNodes {
     /// Never returns.
     pub(super) async fn watch(&self, term: u64) {
         let mut witnesses = Witnesses::default();
@@ -32,7 +31,7 @@ impl<P: Platform> DeadNodes<P> {
             }
             let nodes =
                 self.replica.read_local(|ledger| u32::try_from(ledger.nodes().len()).unwrap_or(u32::MAX));
-            P::sleep(ROUND.max(PAUSE_PER_NODE * nodes)).await;
+            tasks::sleep(ROUND.max(PAUSE_PER_NODE * nodes)).await;
         }
     }
 

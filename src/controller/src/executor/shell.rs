@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::BackendError;
 use replica::Replica;
 use state_machine::{ApplianceName, Command, POOL_VERSION, Response, State, Step, Subject, plan};
+use tasks::Instant;
 use tokio::sync::mpsc;
 
 use super::{Action, Effect, Event, Executor, Outcome, key_of, millis};
@@ -15,37 +16,44 @@ use crate::appliance::record_capabilities;
 use crate::appliances::{Appliance, Appliances};
 use crate::leading::{Duty, Led, LedAppliances, Supervisor};
 use crate::ownership::{Member, Standing};
-use crate::platform::{Platform, timer};
 
 /// Capacity of the event queue. Each volume has at most one running action, so senders rarely have to wait.
 const EVENT_QUEUE_LENGTH: usize = 1024;
 
 type LaneEvent = (ApplianceName, Event);
 
-pub(crate) struct Shell<P: Platform> {
-    replica: Replica<P>,
+pub(crate) struct Shell {
+    replica: Replica,
     /// The appliances on which each attachment changes the export.
     restricting: BTreeSet<ApplianceName>,
     supervisor: Supervisor,
 }
 
 /// The work on one appliance.
-struct Lane<P: Platform> {
+struct Lane {
     executor: Executor,
-    performer: Performer<P>,
+    performer: Performer,
 }
 
 /// Runs the effects of one executor.
 #[derive(Clone)]
-struct Performer<P: Platform> {
-    replica: Replica<P>,
+struct Performer {
+    replica: Replica,
     led: Led,
     events: mpsc::Sender<LaneEvent>,
     begun: Instant,
 }
 
-impl<P: Platform> Shell<P> {
-    pub(crate) fn new(replica: Replica<P>, appliances: &Appliances, supervisor: Supervisor) -> Self {
+/// Waits for ever without a time.
+async fn timer(at: Option<Instant>) {
+    match at {
+        Some(at) => tasks::sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}
+
+impl Shell {
+    pub(crate) fn new(replica: Replica, appliances: &Appliances, supervisor: Supervisor) -> Self {
         let restricting = appliances.iter().filter(|one| one.backend().restricts_hosts());
         let shell =
             Self { replica, restricting: restricting.map(|one| one.name.clone()).collect(), supervisor };
@@ -58,16 +66,16 @@ impl<P: Platform> Shell<P> {
         self.replica.confirm_exports_itself(self.restricting.iter().cloned().chain(failed).collect());
     }
 
-    fn perform(&self, performer: &Performer<P>, effect: Effect) {
-        self.supervisor.spawn::<P>("step on the appliance", performer.clone().perform(effect));
+    fn perform(&self, performer: &Performer, effect: Effect) {
+        self.supervisor.spawn("step on the appliance", performer.clone().perform(effect));
     }
 
-    fn handle(&self, lane: &mut Lane<P>, event: Event) {
+    fn handle(&self, lane: &mut Lane, event: Event) {
         lane.executor.step(event).into_iter().for_each(|effect| self.perform(&lane.performer, effect));
     }
 
     /// The steps on an appliance that is not in the settings wait for a leader that has it.
-    fn hand_out_steps(&self, lanes: &mut BTreeMap<ApplianceName, Lane<P>>, now_ms: u64) {
+    fn hand_out_steps(&self, lanes: &mut BTreeMap<ApplianceName, Lane>, now_ms: u64) {
         let mut steps = BTreeMap::<ApplianceName, Vec<Step>>::new();
         for step in self.replica.read_local(plan) {
             steps.entry(step.appliance().clone()).or_default().push(step);
@@ -79,9 +87,9 @@ impl<P: Platform> Shell<P> {
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Duty<LedAppliances> for Shell<P> {
+impl Duty<LedAppliances> for Shell {
     async fn run(&self, all: LedAppliances) {
-        let ((sender, mut events), begun) = (mpsc::channel(EVENT_QUEUE_LENGTH), P::now());
+        let ((sender, mut events), begun) = (mpsc::channel(EVENT_QUEUE_LENGTH), tasks::now());
         let (mut applied, mut lanes) = (self.replica.watch_applied(), BTreeMap::new());
         for (name, led) in all {
             let (executor, first) = Executor::begin(led.term);
@@ -95,7 +103,7 @@ impl<P: Platform> Duty<LedAppliances> for Shell<P> {
                 biased;
                 event = events.recv() => event,
                 Ok(()) = applied.changed() => None,
-                () = timer::<P>(wake_at.map(|at| begun + Duration::from_millis(at))) => None,
+                () = timer(wake_at.map(|at| begun + Duration::from_millis(at))) => None,
             };
             for (name, event) in first.into_iter().chain(iter::from_fn(|| events.try_recv().ok())) {
                 if let Some(lane) = lanes.get_mut(&name) {
@@ -104,7 +112,7 @@ impl<P: Platform> Duty<LedAppliances> for Shell<P> {
             }
             // The end of a step, or a new term, may allow the next step. One plan serves all events that were waiting.
             applied.mark_unchanged();
-            self.hand_out_steps(&mut lanes, millis(P::since(begun)));
+            self.hand_out_steps(&mut lanes, millis(tasks::since(begun)));
             let failed = lanes.iter().filter(|(_, lane)| lane.executor.has_term_failed());
             self.distrust_seen_exports(failed.map(|(name, _)| name.clone()));
         }
@@ -115,7 +123,7 @@ impl<P: Platform> Duty<LedAppliances> for Shell<P> {
     }
 }
 
-impl<P: Platform> Performer<P> {
+impl Performer {
     async fn begin_term(&self, term: u64) -> Result<(), BackendError> {
         let appliance = self.led.appliance.name.clone();
         record_capabilities(&self.replica, &self.led.appliance, &self.led.runner.backend).await?;
@@ -152,7 +160,7 @@ impl<P: Platform> Performer<P> {
                     }
                 }
                 let result = result.map_err(|error| self.led.appliance.named(error));
-                Event::TermBegun { now_ms: millis(P::since(self.begun)), result }
+                Event::TermBegun { now_ms: millis(tasks::since(self.begun)), result }
             }
             Effect::Perform { term, step, action } => {
                 let outcome = match self.led.runner.run(&step, &action).await {
@@ -175,7 +183,7 @@ impl<P: Platform> Performer<P> {
                     let ((volume, snapshot), generation) = (log_fields(&key.0), key.1.0);
                     tracing::info!(volume, snapshot, generation, term, %error, "cannot record the outcome of a step");
                 }
-                Event::Proposed { now_ms: millis(P::since(self.begun)), key, committed: proposed.is_ok() }
+                Event::Proposed { now_ms: millis(tasks::since(self.begun)), key, committed: proposed.is_ok() }
             }
         };
         // Fails once the term is over.

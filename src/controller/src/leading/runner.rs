@@ -18,7 +18,6 @@ use tokio_util::sync::CancellationToken;
 use super::{Lead, Panicked, Supervisor};
 use crate::appliances::{Appliance, Appliances};
 use crate::executor::StepRunner;
-use crate::platform::Platform;
 
 /// A task of the leader. `Given` is the term, a [`Led`] appliance, or all of them.
 #[tonic::async_trait]
@@ -46,22 +45,22 @@ pub(crate) type LedAppliances = BTreeMap<ApplianceName, Led>;
 /// Starts one duty.
 type Start<Given> = Box<dyn Fn(&Shift, &Given) + Send + Sync>;
 
-pub(crate) struct Runner<P: Platform> {
-    duties: Duties<P>,
+pub(crate) struct Runner {
+    duties: Duties,
     panics: mpsc::UnboundedReceiver<Panicked>,
     always: Vec<(&'static str, BoxFuture<'static, ()>)>,
 }
 
-struct Duties<P: Platform> {
-    replica: Replica<P>,
+struct Duties {
+    replica: Replica,
     appliances: Appliances,
     supervisor: Supervisor,
     of_term: Vec<Start<u64>>,
     of_epoch: Vec<Start<LedAppliances>>,
 }
 
-impl<P: Platform> Runner<P> {
-    pub(crate) fn new(replica: Replica<P>, appliances: Appliances) -> Self {
+impl Runner {
+    pub(crate) fn new(replica: Replica, appliances: Appliances) -> Self {
         let (supervisor, panics) = Supervisor::new();
         let duties = Duties { replica, appliances, supervisor, of_term: Vec::new(), of_epoch: Vec::new() };
         Self { duties, panics, always: Vec::new() }
@@ -78,15 +77,13 @@ impl<P: Platform> Runner<P> {
 
     pub(crate) fn in_each_term(&mut self, name: &'static str, duty: impl Duty<u64>) {
         let duty = Arc::new(duty);
-        self.duties.of_term.push(Box::new(move |shift, term| shift.start::<P, _>(name, duty.clone(), *term)));
+        self.duties.of_term.push(Box::new(move |shift, term| shift.start(name, duty.clone(), *term)));
     }
 
     /// The duty also begins again after a restore or a rebuild, which raises the epoch.
     pub(crate) fn on_all_appliances(&mut self, name: &'static str, duty: impl Duty<LedAppliances>) {
         let duty = Arc::new(duty);
-        self.duties
-            .of_epoch
-            .push(Box::new(move |shift, all| shift.start::<P, _>(name, duty.clone(), all.clone())));
+        self.duties.of_epoch.push(Box::new(move |shift, all| shift.start(name, duty.clone(), all.clone())));
     }
 
     /// The same for one appliance.
@@ -94,7 +91,7 @@ impl<P: Platform> Runner<P> {
         let (duty, on) = (Arc::new(duty), on.name.clone());
         self.duties.of_epoch.push(Box::new(move |shift, all| {
             if let Some(led) = all.get(&on) {
-                shift.start::<P, _>(name, duty.clone(), led.clone());
+                shift.start(name, duty.clone(), led.clone());
             }
         }));
     }
@@ -103,7 +100,7 @@ impl<P: Platform> Runner<P> {
     pub(crate) async fn run(self, stop: CancellationToken) -> Result<(), Panicked> {
         let Self { duties, mut panics, always } = self;
         for (name, task) in always {
-            duties.supervisor.spawn::<P>(name, until(stop.clone(), task));
+            duties.supervisor.spawn(name, until(stop.clone(), task));
         }
         tokio::select! {
             biased;
@@ -113,7 +110,7 @@ impl<P: Platform> Runner<P> {
     }
 }
 
-impl<P: Platform> Duties<P> {
+impl Duties {
     async fn follow_leadership(&self, stop: &CancellationToken) {
         // The replica keeps the channel open.
         let mut leadership = self.replica.watch_leadership();
@@ -178,14 +175,9 @@ impl Shift {
         shift
     }
 
-    fn start<P: Platform, Given: Send + 'static>(
-        &self,
-        name: &'static str,
-        duty: Arc<impl Duty<Given>>,
-        given: Given,
-    ) {
+    fn start<Given: Send + 'static>(&self, name: &'static str, duty: Arc<impl Duty<Given>>, given: Given) {
         let (is_over, running) = (self.is_over.clone(), self.running.0.clone());
-        self.supervisor.spawn::<P>(name, async move {
+        self.supervisor.spawn(name, async move {
             until(is_over, duty.run(given)).await;
             duty.end();
             drop(running);
@@ -212,7 +204,6 @@ async fn until(end: CancellationToken, task: impl Future<Output = ()>) {
 #[cfg(test)]
 mod tests {
     use parking_lot::Mutex;
-    use storage::TypeConfig;
     use tokio::task::yield_now;
 
     use super::*;
@@ -238,7 +229,7 @@ mod tests {
 
     fn duties(diary: &Arc<Diary>) -> [Start<u64>; 1] {
         let diary = diary.clone();
-        [Box::new(move |shift, term| shift.start::<TypeConfig, _>("diary", diary.clone(), *term))]
+        [Box::new(move |shift, term| shift.start("diary", diary.clone(), *term))]
     }
 
     #[tokio::test]

@@ -7,8 +7,6 @@ use futures::FutureExt;
 use futures::channel::mpsc;
 use thiserror::Error;
 
-use crate::platform::Platform;
-
 #[derive(Debug, PartialEq, Eq, Error)]
 #[error("the controller's task `{task}` has panicked: {message}")]
 pub struct Panicked {
@@ -26,13 +24,9 @@ impl Supervisor {
     }
 
     /// The task runs to its end, also if this replica stops leading.
-    pub(crate) fn spawn<P: Platform>(
-        &self,
-        name: &'static str,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) {
+    pub(crate) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let panics = self.0.clone();
-        P::spawn(AssertUnwindSafe(task).catch_unwind().map(move |ended| {
+        tasks::spawn(AssertUnwindSafe(task).catch_unwind().map(move |ended| {
             if let Err(panic) = ended {
                 let message =
                     panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());

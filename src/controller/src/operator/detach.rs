@@ -1,10 +1,11 @@
 //! `ctl detach`: an operator confirms that a node is off, or has the appliance cut it off.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use csi::status;
 use proto::operator::v1::DetachVolumeRequest;
 use state_machine::{Command, CutReason, Generation, NodeId, OffProof, Refusal, Response, State, VolumeId};
+use tasks::Instant;
 use tonic::Status;
 
 use super::{OperatorService, field};
@@ -51,7 +52,7 @@ impl OperatorService {
         let Order { volume, node, .. } = &order;
         tracing::warn!(by = operator, %volume, %node, generation = generation.0, "volume force-detached by an operator");
         let is_cut = |state: &State| (!state.is_being_cut(volume, node)).then_some(());
-        wait_for(&self.replica, decided.index, deadline.min(Instant::now() + CUT_WAIT), is_cut).await?;
+        wait_for(&self.replica, decided.index, deadline.min(tasks::now() + CUT_WAIT), is_cut).await?;
         let unconfirmed = self.replica.read_local(|state| unconfirmed_cut(state, volume, node));
         unconfirmed.map_or(Ok(true), |problem| Err(Status::failed_precondition(problem)))
     }

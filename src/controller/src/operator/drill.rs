@@ -1,6 +1,6 @@
 //! The controller's part of `ctl drill leader`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use csi::SocketPath;
 use proto::csi::v1::ControllerUnpublishVolumeRequest;
@@ -8,6 +8,7 @@ use proto::csi::v1::controller_client::ControllerClient;
 use proto::operator::v1;
 use replica::{Replica, ReplicaStatus, Role};
 use state_machine::Command;
+use tasks::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
@@ -39,7 +40,7 @@ impl CsiCaller {
             node_id: UNUSED_ID.to_owned(),
             ..Default::default()
         });
-        request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+        request.set_timeout(tasks::until(deadline));
         self.0.clone().controller_unpublish_volume(request).await.map(drop)
     }
 }
@@ -49,15 +50,15 @@ pub(super) async fn end_leadership(
     by: &Role,
     request: &v1::EndLeadershipRequest,
 ) -> Result<(), Status> {
-    let deadline = Instant::now() + CHECK_TIMEOUT;
+    let deadline = tasks::now() + CHECK_TIMEOUT;
     let entry = replica.decide(Command::Tick, deadline).await;
     let entry =
         entry.map_err(|error| Status::failed_precondition(format!("a drill needs a quorum: {error}")))?;
     while let Err(reason) = check(&replica.status(), request.term, entry.index) {
-        if Instant::now() >= deadline {
+        if tasks::now() >= deadline {
             return Err(Status::failed_precondition(reason));
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tasks::sleep(CHECK_INTERVAL).await;
     }
     if request.kill {
         tracing::warn!(%by, term = request.term, "drill: exiting without a transfer of leadership");

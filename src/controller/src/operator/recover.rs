@@ -1,6 +1,6 @@
 //! `ctl recover`: an operator's word takes the place of the node's session and Lease, and of the limits on automatic recoveries.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto::operator::v1::{RecoverNodeReply, RecoverNodeRequest, RecoveredPod};
 use state_machine::{DeathProof, NodeId, PodRef, State, Workload};
@@ -46,7 +46,7 @@ impl OperatorService {
             let is_done = |ledger: &State| {
                 ledger.recovery(&node).is_none_or(|one| one.pending.is_empty()).then_some(())
             };
-            wait_for(&self.replica, 0, Instant::now() + STEPS_WAIT, is_done).await?;
+            wait_for(&self.replica, 0, tasks::now() + STEPS_WAIT, is_done).await?;
         }
         let mut pods = Vec::new();
         let recovery = self.replica.read_local(|ledger| ledger.recovery(&node).cloned()).unwrap_or_default();

@@ -10,18 +10,18 @@ use state_machine::{AppliancePath, NodeId, VolumeId};
 use super::decide::{NodeConnections, PersistentVolume};
 use super::reconciler::{Lookup, References};
 use crate::appliances::Appliance;
-use crate::platform::{Observe, Platform};
+use crate::observe::Observe;
 use crate::sessions::{ConnectionState, NodeSessions};
 
 #[derive(Clone)]
-pub(crate) struct LeaderLookup<P: Platform> {
-    pub(crate) replica: Replica<P>,
-    pub(crate) sessions: NodeSessions<P>,
-    pub(crate) observer: P::Observer,
+pub(crate) struct LeaderLookup {
+    pub(crate) replica: Replica,
+    pub(crate) sessions: NodeSessions,
+    pub(crate) observer: Arc<dyn Observe>,
     pub(crate) appliance: Arc<Appliance>,
 }
 
-impl<P: Platform> Lookup for LeaderLookup<P> {
+impl Lookup for LeaderLookup {
     fn references(&self, volume: &VolumeId) -> References {
         let persistent_volume = match self.observer.index_of(volume).persistent_volume(volume) {
             Answer::Known(()) => PersistentVolume::Present,

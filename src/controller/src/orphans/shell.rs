@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::{Backend, BackendError};
 use futures::stream::FuturesUnordered;
@@ -10,6 +10,7 @@ use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use proto::operator::v1;
 use state_machine::ApplianceName;
+use tasks::Instant;
 use tokio::sync::{mpsc, oneshot};
 
 use super::decide::Verdict;
@@ -21,7 +22,6 @@ use crate::appliances::{Appliance, Appliances};
 use crate::config::OrphansConfig;
 use crate::leading::{Duty, Led};
 use crate::metrics::ApplianceMetrics;
-use crate::platform::Platform;
 
 /// The longest delay of a new leader's first pass. More urgent work after a failover comes first.
 const MAX_FIRST_PASS_DELAY: Duration = Duration::from_secs(60);
@@ -48,7 +48,7 @@ impl Orphans {
     /// Lists the orphans now. Fails unless this replica is the leader, and at least one appliance answers.
     pub(crate) async fn look(&self, deadline: Instant) -> Answer {
         let asking = |one: &Arc<Appliance>| ask(self.requests.lock().get(&one.name).cloned());
-        let answers = gather(Vec::from_iter(self.appliances.iter().map(asking)), deadline.into()).await;
+        let answers = gather(Vec::from_iter(self.appliances.iter().map(asking)), deadline).await;
         let asked = answers.len();
         let mut all = v1::ListOrphansReply::default();
         for (appliance, answer) in self.appliances.iter().zip(answers) {
@@ -79,13 +79,13 @@ async fn ask(requests: Option<Requests>) -> Answer {
 }
 
 /// A list has to reach the caller in time. So once there is one, the other appliances get only half of the time.
-async fn gather(requests: Vec<impl Future<Output = Answer>>, deadline: tokio::time::Instant) -> Vec<Answer> {
-    let half_time = deadline - deadline.saturating_duration_since(tokio::time::Instant::now()) / 2;
+async fn gather(requests: Vec<impl Future<Output = Answer>>, deadline: Instant) -> Vec<Answer> {
+    let half_time = deadline - tasks::until(deadline) / 2;
     let mut answers = vec![Err("timeout while listing the orphans in the pool".to_owned()); requests.len()];
     let numbered =
         requests.into_iter().enumerate().map(|(at, request)| request.map(move |answer| (at, answer)));
     let (mut pending, mut until) = (FuturesUnordered::from_iter(numbered), deadline);
-    while let Ok(Some((at, answer))) = tokio::time::timeout_at(until, pending.next()).await {
+    while let Ok(Some((at, answer))) = tasks::timeout_at(until, pending.next()).await {
         if answer.is_ok() {
             until = half_time;
         }
@@ -95,37 +95,37 @@ async fn gather(requests: Vec<impl Future<Output = Answer>>, deadline: tokio::ti
 }
 
 /// The leader's task for one appliance.
-pub(crate) struct Search<P: Platform> {
-    pub(crate) lookup: LeaderLookup<P>,
+pub(crate) struct Search {
+    pub(crate) lookup: LeaderLookup,
     pub(crate) kubernetes: Option<observer::Client>,
     pub(crate) settings: OrphansConfig,
     pub(crate) orphans: Orphans,
 }
 
 /// The passes of one term. One can be dropped at any point: the next leader starts with a new one.
-struct Passes<P: Platform> {
+struct Passes {
     appliance: ApplianceName,
     backend: Backend,
-    reconciler: Reconciler<LeaderLookup<P>>,
-    snapshots: OrphanedSnapshots<P>,
+    reconciler: Reconciler<LeaderLookup>,
+    snapshots: OrphanedSnapshots,
     metrics: ApplianceMetrics,
     begun: Instant,
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Duty<Led> for Search<P> {
+impl Duty<Led> for Search {
     async fn run(&self, led: Led) {
         let (sender, mut requests) = mpsc::channel(REQUEST_QUEUE_SIZE);
         self.orphans.requests.lock().insert(led.appliance.name.clone(), sender);
         let (mut passes, interval) =
             (self.begin(led), Duration::from_secs(self.settings.interval_seconds.into()));
-        let mut next_pass_at = P::now() + interval.min(MAX_FIRST_PASS_DELAY);
+        let mut next_pass_at = tasks::now() + interval.min(MAX_FIRST_PASS_DELAY);
         loop {
             tokio::select! {
                 biased;
-                () = P::sleep_until(next_pass_at) => {
+                () = tasks::sleep_until(next_pass_at) => {
                     passes.pass().await;
-                    next_pass_at = P::now() + interval;
+                    next_pass_at = tasks::now() + interval;
                 }
                 // Sending fails if the request was cancelled.
                 Some(answer) = requests.recv() => drop(answer.send(passes.list().await)),
@@ -138,8 +138,8 @@ impl<P: Platform> Duty<Led> for Search<P> {
     }
 }
 
-impl<P: Platform> Search<P> {
-    fn begin(&self, Led { appliance, runner, .. }: Led) -> Passes<P> {
+impl Search {
+    fn begin(&self, Led { appliance, runner, .. }: Led) -> Passes {
         let exclusive_volume_paths = appliance.settings.exclusive_volume_paths.clone();
         let settings = OrphansConfig { exclusive_volume_paths, ..self.settings.clone() };
         Passes {
@@ -154,20 +154,20 @@ impl<P: Platform> Search<P> {
             },
             reconciler: Reconciler::new(settings, self.lookup.clone()),
             metrics: appliance.metrics.clone(),
-            begun: P::now(),
+            begun: tasks::now(),
         }
     }
 }
 
-impl<P: Platform> Passes<P> {
+impl Passes {
     /// Returns the orphaned volumes and snapshots.
     async fn find_orphans(&mut self) -> Result<(Vec<Orphan>, Vec<v1::Orphan>), String> {
         let snapshots = self
             .snapshots
-            .find(&self.backend, P::since(self.begun))
+            .find(&self.backend, tasks::since(self.begun))
             .await
             .map_err(|error| error.to_string())?;
-        let orphans = self.reconciler.find_orphans(&self.backend, P::since(self.begun)).await;
+        let orphans = self.reconciler.find_orphans(&self.backend, tasks::since(self.begun)).await;
         let orphans = orphans.map_err(|error| error.to_string())?;
         let removable = orphans.iter().filter(|orphan| orphan.verdict.is_removable()).count();
         self.metrics.orphans(Some((orphans.len() + snapshots.len() - removable, removable)));
@@ -246,9 +246,8 @@ mod tests {
 
     /// Which of the appliances that need these seconds get into a list that is due in ten.
     async fn listed(seconds: &[u64]) -> Vec<bool> {
-        let answer =
-            |&seconds| tokio::time::sleep(Duration::from_secs(seconds)).map(|()| Ok(Default::default()));
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
+        let answer = |&seconds| tasks::sleep(Duration::from_secs(seconds)).map(|()| Ok(Default::default()));
+        let deadline = tasks::now() + Duration::from_secs(10);
         gather(seconds.iter().map(answer).collect(), deadline).await.iter().map(Result::is_ok).collect()
     }
 

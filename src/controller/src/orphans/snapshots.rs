@@ -10,21 +10,20 @@ use replica::Replica;
 use state_machine::{ApplianceName, SnapshotId, State};
 
 use super::first_seen::FirstSeen;
-use crate::platform::Platform;
 
 const NOT_IN_LEDGER: &str = "the ledger does not have this snapshot; `ctl adopt` imports it";
 const NO_CONTENT: &str =
     "the ledger has this snapshot, and no VolumeSnapshotContent names it; see docs/snapshots.md, \"Orphans\"";
 
-pub(super) struct OrphanedSnapshots<P: Platform> {
-    pub(super) replica: Replica<P>,
+pub(super) struct OrphanedSnapshots {
+    pub(super) replica: Replica,
     pub(super) appliance: ApplianceName,
     pub(super) kubernetes: Option<Client>,
     pub(super) grace: Duration,
     pub(super) seen: FirstSeen<SnapshotId>,
 }
 
-impl<P: Platform> OrphanedSnapshots<P> {
+impl OrphanedSnapshots {
     pub(super) async fn find(
         &mut self,
         backend: &Backend,

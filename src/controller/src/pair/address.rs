@@ -1,8 +1,9 @@
 //! When the leader counts the floating address as lost.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use state_machine::Side;
+use tasks::Instant;
 
 /// Longer than the standby needs to notice that the address answers again.
 const LOST_AFTER: Duration = Duration::from_secs(10);
@@ -39,7 +40,7 @@ mod tests {
 
     #[test]
     fn only_an_unbroken_silence_counts_and_a_dead_network_seldom_changes_the_roles() {
-        let (start, mut silence) = (Instant::now(), Silence::default());
+        let (start, mut silence) = (tasks::now(), Silence::default());
         for (seconds, missed, expected) in [
             (0, Some(First), false),
             (9, None, false),

@@ -7,7 +7,7 @@ mod describe;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::pair::messages::OperatorAction;
 use backend::pair::{Maintenance, Order, Report, Request, Seen, Situation};
@@ -18,12 +18,12 @@ use replica::Replica;
 use state_machine::{
     ApplianceName, ClusterId, Command, Finding, POOL_VERSION, Pair, PairChange, PairPhase, State, Topic,
 };
+use tasks::Instant;
 use tokio::sync::watch;
 use tonic::Status;
 
 use crate::appliances::{Appliance, Appliances};
 use crate::leading::Duty;
-use crate::platform::{Platform, before};
 use crate::sessions::NodeSessions;
 
 /// Time between two requests to a server.
@@ -58,8 +58,8 @@ impl Heard {
         self.maintenance.is_some()
     }
 
-    fn seen<P: Platform>(&self) -> Seen<'_> {
-        let silence = self.asking_since.map(P::since).unwrap_or_default();
+    fn seen(&self) -> Seen<'_> {
+        let silence = self.asking_since.map(tasks::since).unwrap_or_default();
         match &self.answer {
             Ok(report) if silence < ANSWER_DUE => Seen::Answer(report),
             Ok(_) | Err(_) => Seen::SilentFor(silence),
@@ -85,7 +85,7 @@ impl Servers {
     }
 
     /// Waits for a server whose answer is late, unless it counts as gone. A busy moment must not get an operator's request refused.
-    pub(crate) async fn await_late_answers<P: Platform>(&self, action: Option<OperatorAction>) {
+    pub(crate) async fn await_late_answers(&self, action: Option<OperatorAction>) {
         let is_switch_over = action == Some(OperatorAction::SwitchOver);
         let is_settled = |seen: Seen<'_>| match seen {
             Seen::Answer(_) => true,
@@ -95,41 +95,41 @@ impl Servers {
         let patience = if is_switch_over { SWITCH_OVER_PATIENCE } else { LATE_ANSWER_DUE };
         let mut answers = self.heard.subscribe();
         let settled = async {
-            drop(answers.wait_for(|heard| heard.iter().map(Heard::seen::<P>).all(is_settled)).await);
+            drop(answers.wait_for(|heard| heard.iter().map(Heard::seen).all(is_settled)).await);
         };
-        before::<P, _>(P::now() + patience, settled).await;
+        let _ = tasks::timeout(patience, settled).await;
     }
 
-    fn unchanged_for<P: Platform>(&self, pair: Option<Pair>, leads: bool) -> Duration {
+    fn unchanged_for(&self, pair: Option<Pair>, leads: bool) -> Duration {
         let mut known = self.known.lock();
         known.take_if(|(last, _)| *last != pair || !leads);
-        P::since(known.get_or_insert_with(|| (pair, P::now())).1)
+        tasks::since(known.get_or_insert_with(|| (pair, tasks::now())).1)
     }
 }
 
 /// One pair, as one replica sees it.
-pub(crate) struct Arbiter<'a, P: Platform> {
-    replica: &'a Replica<P>,
+pub(crate) struct Arbiter<'a> {
+    replica: &'a Replica,
     appliance: &'a Appliance,
     servers: &'a Servers,
 }
 
 /// Keeps asking both servers. Never returns, unless the appliance is no pair.
-pub(crate) async fn ask<P: Platform>(replica: Replica<P>, appliance: Arc<Appliance>) {
+pub(crate) async fn ask(replica: Replica, appliance: Arc<Appliance>) {
     if let Some(arbiter) = Arbiter::of(&replica, &appliance) {
         futures::join!(arbiter.keep_asking(0), arbiter.keep_asking(1));
     }
 }
 
 /// The leader's part.
-pub(crate) struct Decisions<P: Platform> {
-    pub(crate) replica: Replica<P>,
-    pub(crate) sessions: NodeSessions<P>,
+pub(crate) struct Decisions {
+    pub(crate) replica: Replica,
+    pub(crate) sessions: NodeSessions,
     pub(crate) appliance: Arc<Appliance>,
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Duty<u64> for Decisions<P> {
+impl Duty<u64> for Decisions {
     async fn run(&self, _: u64) {
         if let Some(arbiter) = Arbiter::of(&self.replica, &self.appliance) {
             futures::join!(
@@ -174,8 +174,8 @@ pub(crate) async fn forget(
 }
 
 /// Commits the first step of an operator's request, and returns its epoch.
-pub(crate) async fn change<P: Platform>(
-    replica: &Replica<P>,
+pub(crate) async fn change(
+    replica: &Replica,
     appliances: &Appliances,
     name: &ApplianceName,
     asked: &v1::ChangePairRequest,
@@ -187,8 +187,8 @@ pub(crate) async fn change<P: Platform>(
         .await
 }
 
-async fn propose<P: Platform>(replica: &Replica<P>, command: Command) -> Result<(), Status> {
-    let response = replica.propose(command, P::now() + COMMIT_TIMEOUT).await;
+async fn propose(replica: &Replica, command: Command) -> Result<(), Status> {
+    let response = replica.propose(command, tasks::now() + COMMIT_TIMEOUT).await;
     let response = response.map_err(|error| csi::status::no_quorum(&error.to_string()))?;
     response.into_result().map_err(|refusal| Status::failed_precondition(refusal.to_string()))
 }
@@ -197,8 +197,8 @@ fn record(ledger: &State, name: &ApplianceName) -> Option<Pair> {
     ledger.appliance(name).pair
 }
 
-impl<'a, P: Platform> Arbiter<'a, P> {
-    pub(crate) fn of(replica: &'a Replica<P>, appliance: &'a Appliance) -> Option<Self> {
+impl<'a> Arbiter<'a> {
+    pub(crate) fn of(replica: &'a Replica, appliance: &'a Appliance) -> Option<Self> {
         Some(Self { replica, appliance, servers: appliance.pair.as_ref()? })
     }
 
@@ -223,12 +223,12 @@ impl<'a, P: Platform> Arbiter<'a, P> {
         let situation = Situation {
             cluster: &cluster,
             pair: known.pair,
-            servers: heard.each_ref().map(Heard::seen::<P>),
+            servers: heard.each_ref().map(Heard::seen),
             owns_pool: known.pool.is_some(),
             // If the disks of all controllers were rolled back, only the primary may know that the standby is stale.
             takes_over_automatically: self.servers.config.automatic_takeover
                 && heard.iter().all(Heard::has_answered),
-            unchanged_for: self.servers.unchanged_for::<P>(known.pair, self.leads()),
+            unchanged_for: self.servers.unchanged_for(known.pair, self.leads()),
             misses_pool: self.servers.misses_pool.load(Ordering::Relaxed),
         };
         Some(look(&situation, &heard))
@@ -250,7 +250,7 @@ impl<'a, P: Platform> Arbiter<'a, P> {
             };
             let order = self.with_situation(order).flatten().filter(|_| leads);
             heard.send_if_modified(|heard| {
-                heard[index].asking_since.get_or_insert_with(P::now);
+                heard[index].asking_since.get_or_insert_with(tasks::now);
                 false
             });
             let answer = logins[index].follow(order.as_ref()).await.map_err(|error| error.to_string());
@@ -262,19 +262,19 @@ impl<'a, P: Platform> Arbiter<'a, P> {
             });
             let changed = async { while self.record() == record && applied.changed().await.is_ok() {} };
             let is_urgent = leads && heard.borrow()[index].answer.is_ok();
-            before::<P, _>(P::now() + if is_urgent { LEADER_INTERVAL } else { FOLLOWER_INTERVAL }, changed)
-                .await;
+            let _ =
+                tasks::timeout(if is_urgent { LEADER_INTERVAL } else { FOLLOWER_INTERVAL }, changed).await;
         }
     }
 
     /// A node that knows of a change of the primary need not wait until its connections time out.
-    async fn keep_telling(&self, sessions: &NodeSessions<P>) {
+    async fn keep_telling(&self, sessions: &NodeSessions) {
         let mut applied = self.replica.watch_applied();
         let is_changing = |pair: Pair| matches!(pair.phase, PairPhase::SwitchingOver | PairPhase::TakingOver);
         loop {
             if self.record().is_some_and(is_changing) {
                 sessions.announce_change_of(&self.appliance.name);
-                P::sleep(NOTICE_INTERVAL).await;
+                tasks::sleep(NOTICE_INTERVAL).await;
             } else if applied.changed().await.is_err() {
                 return;
             }
@@ -292,20 +292,20 @@ impl<'a, P: Platform> Arbiter<'a, P> {
         };
         loop {
             let mut missed = self.with_situation(doubted).flatten();
-            let attempt = before::<P, _>(P::now() + POOL_DUE, self.appliance.monitor.measure_now());
-            if missed.is_some() && matches!(attempt.await, Some(Ok(_))) {
+            let attempt = tasks::timeout(POOL_DUE, self.appliance.monitor.measure_now());
+            if missed.is_some() && matches!(attempt.await, Ok(Ok(_))) {
                 missed = None;
             }
-            self.servers.misses_pool.store(silence.is_lost(missed, P::now()), Ordering::Relaxed);
-            P::sleep(FOLLOWER_INTERVAL).await;
+            self.servers.misses_pool.store(silence.is_lost(missed, tasks::now()), Ordering::Relaxed);
+            tasks::sleep(FOLLOWER_INTERVAL).await;
         }
     }
 
     async fn keep_deciding(&self) {
         let mut answers = self.servers.heard.subscribe();
-        let (mut last_finding, mut found_since) = (None, P::now());
+        let (mut last_finding, mut found_since) = (None, tasks::now());
         loop {
-            before::<P, _>(P::now() + LEADER_INTERVAL, answers.changed()).await;
+            let _ = tasks::timeout(LEADER_INTERVAL, answers.changed()).await;
             let look = |situation: &Situation<'_>, heard: &[Heard; 2]| {
                 (
                     situation.pair,
@@ -316,7 +316,7 @@ impl<'a, P: Platform> Arbiter<'a, P> {
             let Some((pair, change, (shown, finding))) = self.with_situation(look).filter(|_| self.leads())
             else {
                 self.appliance.metrics.pair(&self.servers.config, None);
-                found_since = P::now();
+                found_since = tasks::now();
                 continue;
             };
             self.appliance.metrics.pair(&self.servers.config, Some(&shown));
@@ -325,8 +325,8 @@ impl<'a, P: Platform> Arbiter<'a, P> {
                     tracing::warn!(appliance = %self.appliance.name, ?change, error = status.message(), "cannot change the pair");
                 }
             } else if finding != last_finding {
-                (last_finding, found_since) = (finding, P::now());
-            } else if finding.is_none() || P::since(found_since) >= FINDING_AFTER {
+                (last_finding, found_since) = (finding, tasks::now());
+            } else if finding.is_none() || tasks::since(found_since) >= FINDING_AFTER {
                 self.record_finding(finding).await;
             }
         }
@@ -403,7 +403,6 @@ mod tests {
     use backend::BackendError;
     use futures::FutureExt;
     use state_machine::{HostAddress, Side};
-    use storage::TypeConfig;
 
     use super::*;
 
@@ -428,9 +427,9 @@ mod tests {
                 PairConfig { servers, automatic_takeover: false },
                 [Arc::new(Unasked), Arc::new(Unasked)],
             );
-            let since = Instant::now().checked_sub(Duration::from_secs(silent_s));
+            let since = tasks::now().checked_sub(Duration::from_secs(silent_s));
             servers.heard.send_modify(|heard| heard[0].asking_since = since);
-            let mut waiting = pin!(servers.await_late_answers::<TypeConfig>(Some(action)));
+            let mut waiting = pin!(servers.await_late_answers(Some(action)));
             assert!(waiting.as_mut().now_or_never().is_none());
 
             let (note, facts, checks) = Default::default();

@@ -9,10 +9,9 @@ use tokio::sync::mpsc;
 
 use super::{About, Answer, Effect, Event, Evidence, Reaper, Report, View};
 use crate::leading::{Duty, Supervisor};
-use crate::platform::Platform;
 
-pub(crate) struct Shell<P: Platform, E> {
-    pub(crate) replica: Replica<P>,
+pub(crate) struct Shell<E> {
+    pub(crate) replica: Replica,
     pub(crate) evidence: E,
     /// How long a side has to be stale before it is reaped.
     pub(crate) reap_after: Duration,
@@ -20,26 +19,26 @@ pub(crate) struct Shell<P: Platform, E> {
 }
 
 #[tonic::async_trait]
-impl<P: Platform, E: Evidence + Send + Sync + 'static> Duty<u64> for Shell<P, E> {
+impl<E: Evidence + Send + Sync + 'static> Duty<u64> for Shell<E> {
     async fn run(&self, term: u64) {
         // There is one proposal at a time.
         let (sender, mut answers) = mpsc::channel(1);
         let (mut applied, mut reports) = (self.replica.watch_applied(), self.evidence.watch());
-        let (mut reaper, started) = (Reaper::new(term, self.reap_after, Duration::ZERO), P::now());
+        let (mut reaper, started) = (Reaper::new(term, self.reap_after, Duration::ZERO), tasks::now());
         loop {
             let event = tokio::select! {
                 biased;
                 Some(event) = answers.recv() => event,
                 Ok(()) = applied.changed() => Event::Changed,
                 Ok(()) = reports.changed(), if reaper.needs_reports() => Event::ReportReceived,
-                () = P::sleep_until(started + reaper.wake_at()) => Event::Timer,
+                () = tasks::sleep_until(started + reaper.wake_at()) => Event::Timer,
             };
-            self.handle(&mut reaper, event, P::since(started), &sender);
+            self.handle(&mut reaper, event, tasks::since(started), &sender);
         }
     }
 }
 
-impl<P: Platform, E: Evidence> Shell<P, E> {
+impl<E: Evidence> Shell<E> {
     /// Handles an event, and the events that follow from its effects.
     fn handle(&self, reaper: &mut Reaper, event: Event, now: Duration, sender: &mpsc::Sender<Event>) {
         let mut queue = VecDeque::from([event]);
@@ -55,7 +54,7 @@ impl<P: Platform, E: Evidence> Shell<P, E> {
                     }
                     Effect::Propose { term, command } => {
                         let proposal = propose(self.replica.clone(), term, command, sender.clone());
-                        self.supervisor.spawn::<P>("proposal of the reaper", proposal);
+                        self.supervisor.spawn("proposal of the reaper", proposal);
                     }
                     Effect::Report(report) => log(&report),
                 }
@@ -64,7 +63,7 @@ impl<P: Platform, E: Evidence> Shell<P, E> {
     }
 }
 
-async fn propose<P: Platform>(replica: Replica<P>, term: u64, command: Command, sender: mpsc::Sender<Event>) {
+async fn propose(replica: Replica, term: u64, command: Command, sender: mpsc::Sender<Event>) {
     let answer = match replica.propose_as_leader(term, command).await {
         Ok(response) => Answer::from(response),
         Err(error) => {

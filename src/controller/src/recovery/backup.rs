@@ -1,7 +1,6 @@
 //! The format of a backup: lines of text. First the format's name and version, then a header, the ledger's
 //! pieces as JSON, and the SHA-256 of all previous lines. A large backup is that text in gzip, and is never in memory as text.
 
-use crate::platform::Platform;
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::iter;
@@ -76,7 +75,7 @@ pub(super) struct Backup {
     pub(super) sha256: String,
 }
 
-impl<P: Platform> Recovery<P> {
+impl Recovery {
     pub(crate) fn backup(&self, state: State) -> Result<BackupStream, Status> {
         if let Some(why) = state.unfinished_import() {
             return Err(Status::failed_precondition(why.to_string()));

@@ -4,7 +4,7 @@
 use futures::{Stream, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use tasks::Instant;
 
 use backend::{BackendError, Disk, Inventory, StoredSnapshot};
 use futures::future::try_join_all;
@@ -17,7 +17,6 @@ use super::import_rules::{Facts, NodeReports};
 use super::objects::{Objects, PersistentVolume};
 use super::{MAX_CONCURRENT, Recovery, collect, unreached};
 use crate::appliances::Appliance;
-use crate::platform::Platform;
 use crate::sessions::ConnectionState;
 
 /// What the operator has asked for.
@@ -60,7 +59,7 @@ impl Survey {
     }
 }
 
-impl<P: Platform> Recovery<P> {
+impl Recovery {
     /// Evaluates all volumes, and imports the accepted ones if the first part has `apply`. Can be repeated
     /// safely.
     pub(crate) async fn import(

@@ -23,7 +23,7 @@ mod takeover;
 mod tests;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::BackendError;
 use csi::status;
@@ -31,13 +31,12 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use proto::operator::v1::FilePart;
 use state_machine::{Command, FIRST_VERSION, IMPORT_VERSION, Refusal, State};
-use tasks::{timeout, timeout_at};
+use tasks::{Instant, timeout, timeout_at};
 use tokio::sync::{Mutex, MutexGuard};
 use tonic::Status;
 
 use crate::appliance;
 use crate::appliances::{Appliance, Appliances};
-use crate::platform::Platform;
 use crate::service::wait_for;
 use crate::sessions::LeaderQueries;
 pub(crate) use schedule::RegularBackups;
@@ -62,8 +61,8 @@ pub fn rehearse_backup(file: &[u8]) -> Result<state_machine::State, String> {
 pub(crate) type BackupStream = BoxStream<'static, Result<FilePart, Status>>;
 
 #[derive(Clone)]
-pub(crate) struct Recovery<P: Platform> {
-    pub(crate) leader: LeaderQueries<P>,
+pub(crate) struct Recovery {
+    pub(crate) leader: LeaderQueries,
     appliances: Appliances,
     /// Locked while a file is in memory.
     upload: Arc<Mutex<()>>,
@@ -73,14 +72,14 @@ pub(crate) struct Recovery<P: Platform> {
     storing: Arc<Mutex<()>>,
 }
 
-impl<P: Platform> Recovery<P> {
-    pub(crate) fn new(leader: LeaderQueries<P>, appliances: Appliances) -> Self {
+impl Recovery {
+    pub(crate) fn new(leader: LeaderQueries, appliances: Appliances) -> Self {
         Self { leader, appliances, upload: Arc::default(), coding: Arc::default(), storing: Arc::default() }
     }
 
     /// Waits until no other request has a file in memory. Until then, the caller's file stays unread.
     pub(crate) async fn begin_upload(&self, deadline: Instant) -> Result<MutexGuard<'_, ()>, Status> {
-        let locked = timeout_at(deadline.into(), self.upload.lock()).await;
+        let locked = timeout_at(deadline, self.upload.lock()).await;
         locked.map_err(|_| {
             Status::unavailable("another restore or import is running on this replica; try again")
         })
@@ -111,7 +110,7 @@ impl<P: Platform> Recovery<P> {
     /// The state, once it has the cluster version that can suspend the ledger. A new cluster needs a moment for that.
     async fn state_for_takeover(&self, deadline: Instant) -> Result<State, Status> {
         let raised = |state: &State| (state.cluster_version() != FIRST_VERSION).then_some(());
-        let limit = deadline.min(P::now() + VERSION_TIMEOUT);
+        let limit = deadline.min(tasks::now() + VERSION_TIMEOUT);
         if wait_for(&self.leader.replica, 0, limit, raised).await?.is_none() {
             return Err(Status::unavailable(
                 "the cluster is new, and waits for each replica to report its version; see `rds-csi ctl status`, and try again",

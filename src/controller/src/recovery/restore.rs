@@ -2,7 +2,8 @@
 
 use futures::{Stream, StreamExt};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tasks::Instant;
 
 use futures::future::try_join_all;
 use proto::operator::v1::{RestorePart, RestoreReply};
@@ -13,7 +14,6 @@ use super::backup::{Backup, Header, decode};
 use super::{MAX_CONCURRENT, Recovery, collect};
 use crate::appliances::Appliance;
 use crate::operator_messages::volume_message;
-use crate::platform::Platform;
 use crate::service::wait_for;
 
 /// The most volumes in a reply. A volume takes more memory there than in the ledger.
@@ -30,7 +30,7 @@ struct Rehearsed {
     used: Vec<ApplianceName>,
 }
 
-impl<P: Platform> Recovery<P> {
+impl Recovery {
     /// Checks the file, and restores it if the first part has `apply`. An interrupted restore is continued by
     /// repeating the request with the same file.
     pub(crate) async fn restore(
@@ -93,7 +93,7 @@ impl<P: Platform> Recovery<P> {
         };
         let ended =
             |state: &State| (!state.is_importing() && !plan(state).iter().any(is_adoption)).then_some(());
-        let _ = wait_for(&self.leader.replica, 0, deadline.min(P::now() + ADOPTION_TIMEOUT), ended).await;
+        let _ = wait_for(&self.leader.replica, 0, deadline.min(tasks::now() + ADOPTION_TIMEOUT), ended).await;
     }
 
     /// The appliances that the lost cluster had. One that it had not may be in use by another cluster, and is not taken over.

@@ -9,7 +9,6 @@ use state_machine::State;
 use super::Recovery;
 use crate::config::LedgerBackupsConfig;
 use crate::leading::{Duty, Led};
-use crate::platform::Platform;
 
 /// The longest time between two checks whether a backup is due. It also passes before a leader's first one.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -18,25 +17,25 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE_FACTOR: u32 = 20;
 
 /// The leader's task for one appliance.
-pub(crate) struct RegularBackups<P: Platform> {
-    pub(crate) recovery: Recovery<P>,
+pub(crate) struct RegularBackups {
+    pub(crate) recovery: Recovery,
     pub(crate) config: LedgerBackupsConfig,
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Duty<Led> for RegularBackups<P> {
+impl Duty<Led> for RegularBackups {
     async fn run(&self, Led { appliance, runner, .. }: Led) {
         let interval = Duration::from_secs(self.config.interval_seconds.into());
         let Some(store) = runner.backend.ledger_backups.filter(|_| !interval.is_zero()) else { return };
         let (mut last_problem, mut retry_pause) = (None, Duration::ZERO);
         loop {
-            P::sleep(CHECK_INTERVAL.min(interval).max(retry_pause)).await;
-            let begun = P::now();
+            tasks::sleep(CHECK_INTERVAL.min(interval).max(retry_pause)).await;
+            let begun = tasks::now();
             let stored = self.recovery.back_up_if_due(&*store, self.config).await;
             retry_pause = if stored.is_ok() {
                 Duration::ZERO
             } else {
-                (P::since(begun) * RETRY_PAUSE_FACTOR).min(interval)
+                (tasks::since(begun) * RETRY_PAUSE_FACTOR).min(interval)
             };
             let problem = match stored {
                 Ok(false) => continue,
@@ -51,7 +50,7 @@ impl<P: Platform> Duty<Led> for RegularBackups<P> {
     }
 }
 
-impl<P: Platform> Recovery<P> {
+impl Recovery {
     /// Returns whether it has stored one.
     async fn back_up_if_due(
         &self,
@@ -59,7 +58,7 @@ impl<P: Platform> Recovery<P> {
         config: LedgerBackupsConfig,
     ) -> Result<bool, String> {
         let ledger =
-            self.state(P::now() + READ_TIMEOUT).await.map_err(|status| status.message().to_owned())?;
+            self.state(tasks::now() + READ_TIMEOUT).await.map_err(|status| status.message().to_owned())?;
         if may_await_a_backup(&ledger) {
             return Ok(false);
         }

@@ -1,17 +1,15 @@
 //! Restore and rebuild take the pool from its owner. Nothing else does.
 
-use std::time::Instant;
-
 use backend::{Claimant, PoolIdentity};
 use state_machine::{Command, PoolId, State};
+use tasks::Instant;
 use tonic::Status;
 
 use super::{Recovery, unreached};
 use crate::appliances::Appliance;
 use crate::ownership::Member;
-use crate::platform::Platform;
 
-impl<P: Platform> Recovery<P> {
+impl Recovery {
     fn member(&self, on: &Appliance) -> Result<Member, Status> {
         Member::of(&self.leader.replica, &on.name, self.leader.replica.term())
             .map_err(|error| on.status_of(error))

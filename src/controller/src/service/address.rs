@@ -2,17 +2,15 @@
 //!
 //! Nodes get the address in the ledger. It cannot simply follow the setting: it may be that of a StorageClass.
 
-use std::time::Instant;
-
 use csi::parse;
 use observer::{Answer, Event, EventReason};
 use state_machine::{Command, HostAddress, VolumeId};
+use tasks::Instant;
 use tonic::Status;
 
 use super::ControllerService;
-use crate::platform::{Observe, Platform};
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     /// Gives the volume the address of its PersistentVolume, if the settings name that address.
     pub(super) async fn follow_address(
         &self,

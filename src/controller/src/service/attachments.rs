@@ -1,6 +1,6 @@
 //! Publish and unpublish: `docs/design.md`, "Publish" and "Unpublish". The ledger decides.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use csi::context::PublishContext;
 use csi::{parse, status};
@@ -10,13 +10,13 @@ use state_machine::{
     AWAITED_GRANT_VERSION, AccessType, AttachmentMode, AttachmentPhase, Command, FsType, Generation, NodeId,
     Problem, ProblemKind, Refusal, Response, SecondNode, State, Subject, Volume, VolumeId, VolumeParameters,
 };
+use tasks::Instant;
 use tonic::Status;
 
 use super::ControllerService;
 use super::second_node::{migration_unknown, wait_for_pod};
 use super::wait::{accepted, wait_for};
 use crate::export_check::ExportCheck;
-use crate::platform::Platform;
 use crate::sessions::{ConnectionState, Usage};
 
 /// How long an unpublish waits for proof of detachment. After that it fails, and the sidecar retries.
@@ -64,17 +64,17 @@ enum Grant {
     Gone,
 }
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     pub(super) async fn do_publish(
         &self,
         request: v1::ControllerPublishVolumeRequest,
         deadline: Instant,
     ) -> Result<v1::ControllerPublishVolumeResponse, Status> {
         let wanted = parse::ControllerPublish::parse(&request)?;
-        let begun = P::now();
+        let begun = tasks::now();
         let result = self.attach(&wanted, deadline).await;
         let is_conflict = result.as_ref().is_err_and(|error| error.is_conflict);
-        self.metrics.attach(P::since(begun), result.is_ok(), is_conflict);
+        self.metrics.attach(tasks::since(begun), result.is_ok(), is_conflict);
         if let Err(PublishError { status, .. }) = &result {
             let (volume, node, reason) = (&wanted.volume, &wanted.node, status.message());
             let term = self.replica.term();
@@ -189,7 +189,7 @@ impl<P: Platform> ControllerService<P> {
     ) -> Result<(Generation, u64), PublishError> {
         let mut holder = self.other_holder(id, node);
         if holder.is_some() {
-            wait_for_pod::<P>(&self.observer, id, node, deadline).await;
+            wait_for_pod(&*self.observer, id, node, deadline).await;
         }
         loop {
             let exported = self.seen_export(id, node, deadline).await;
@@ -231,7 +231,7 @@ impl<P: Platform> ControllerService<P> {
                 if holder.as_ref() != Some(found) {
                     // This replica's state was stale. Observe again, now with the node that has the volume.
                     holder = Some(found.clone());
-                    wait_for_pod::<P>(&self.observer, id, node, deadline).await;
+                    wait_for_pod(&*self.observer, id, node, deadline).await;
                     continue;
                 }
                 if let SecondNode::Unknown { why } = &second {
@@ -258,9 +258,9 @@ impl<P: Platform> ControllerService<P> {
         deadline: Instant,
     ) -> Result<v1::ControllerUnpublishVolumeResponse, Status> {
         let wanted = parse::ControllerUnpublish::parse(&request)?;
-        let begun = P::now();
+        let begun = tasks::now();
         let result = self.detach(&wanted, deadline).await;
-        self.metrics.detach(P::since(begun), result.is_ok());
+        self.metrics.detach(tasks::since(begun), result.is_ok());
         let (volume, node) = (&wanted.volume, wanted.node.as_ref().map_or("all nodes", NodeId::as_str));
         let term = self.replica.term();
         match &result {
@@ -281,7 +281,7 @@ impl<P: Platform> ControllerService<P> {
         let Decided { response, index, .. } = accepted(self.propose_unpublish(wanted, deadline).await?)?;
         let Response::Revoking { nodes } = response else {
             // Catch up, or the next publish through this replica looks like a retry and skips the export check.
-            let _ = self.replica.read_from(index, deadline.min(P::now() + CATCH_UP_WAIT), |_| ()).await;
+            let _ = self.replica.read_from(index, deadline.min(tasks::now() + CATCH_UP_WAIT), |_| ()).await;
             return Ok(());
         };
         self.wait_until_free(&wanted.volume, &nodes, index, deadline).await
@@ -313,7 +313,7 @@ impl<P: Platform> ControllerService<P> {
         index: u64,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let wait_until = deadline.min(P::now() + Duration::from_millis(DETACH_WAIT_MS));
+        let wait_until = deadline.min(tasks::now() + Duration::from_millis(DETACH_WAIT_MS));
         let detached = |state: &State| still_revoking(state, id, nodes).is_empty().then_some(());
         match wait_for(&self.replica, index, wait_until, detached).await? {
             Some(()) => Ok(()),
@@ -333,7 +333,7 @@ impl<P: Platform> ControllerService<P> {
         if nodes.is_empty() {
             return Ok(());
         }
-        let until = deadline.min(P::now() + Duration::from_millis(USAGE_TIMEOUT_MS));
+        let until = deadline.min(tasks::now() + Duration::from_millis(USAGE_TIMEOUT_MS));
         let (in_use, _) = self.usage(id, &nodes, true, until).await;
         if in_use.is_empty() { Ok(()) } else { Err(status::of_holders(id, &in_use)) }
     }
@@ -345,7 +345,7 @@ impl<P: Platform> ControllerService<P> {
         if let Some(problem) = self.replica.read_local(cut) {
             return Status::unavailable(problem);
         }
-        let until = deadline.min(P::now() + Duration::from_millis(REASON_TIMEOUT_MS));
+        let until = deadline.min(tasks::now() + Duration::from_millis(REASON_TIMEOUT_MS));
         let (in_use, unknown) = self.usage(id, &nodes, false, until).await;
         if in_use.is_empty() {
             status::of_revoking(id, &nodes, &unknown)
@@ -398,8 +398,8 @@ pub(crate) fn unconfirmed_cut(state: &State, id: &VolumeId, node: &NodeId) -> Op
 
 /// Gives the ledger time to record an export of which a publish has learnt first. Fails with UNAVAILABLE if that is still to come.
 /// Returns any other reason why the export has failed.
-pub(crate) async fn await_recorded_grant<P: Platform>(
-    replica: &Replica<P>,
+pub(crate) async fn await_recorded_grant(
+    replica: &Replica,
     id: &VolumeId,
     node: &NodeId,
     generation: Generation,
@@ -410,7 +410,7 @@ pub(crate) async fn await_recorded_grant<P: Platform>(
         // A follower may not know the attachment yet.
         replica.read(deadline, |_| ()).await.map_err(|error| status::no_quorum(&error.to_string()))?;
     }
-    let why = match wait_for(replica, 0, P::now() + P::until(deadline) / 2, recorded).await? {
+    let why = match wait_for(replica, 0, tasks::now() + tasks::until(deadline) / 2, recorded).await? {
         Some(Grant::Granted { .. } | Grant::Gone) => return Ok(None),
         Some(Grant::Retrying(problem)) if problem.kind != ProblemKind::Unavailable => {
             return Ok(Some(problem));

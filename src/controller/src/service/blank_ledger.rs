@@ -1,16 +1,14 @@
 //! The detachment or deletion of something unknown succeeds, as CSI requires. A ledger that never had a volume may stand in
 //! the place of a lost one, though, and Kubernetes would take its answer for a proof.
 
-use std::time::Instant;
-
 use backend::{Backend, BackendError};
 use state_machine::{State, Subject};
+use tasks::Instant;
 use tonic::Status;
 
 use super::ControllerService;
-use crate::platform::{Platform, before};
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     /// Fails if the ledger never had a complete volume, unless it has the subject, or each appliance answers that it does not have the subject either.
     pub(super) async fn refuse_for_lost_ledger(
         &self,
@@ -23,9 +21,9 @@ impl<P: Platform> ControllerService<P> {
             return Ok(());
         }
         for appliance in self.appliances.iter() {
-            let late = || Err(BackendError::unavailable("no answer in time"));
+            let late = |_| Err(BackendError::unavailable("no answer in time"));
             let found =
-                before::<P, _>(deadline, has(appliance.backend(), &subject)).await.unwrap_or_else(late);
+                tasks::timeout_at(deadline, has(appliance.backend(), &subject)).await.unwrap_or_else(late);
             if found.map_err(|error| appliance.status_of(error))? {
                 return Err(Status::unavailable(appliance.about(format!(
                     "the pool has {subject}, but the ledger is empty; import it with `rds-csi ctl restore`, `rebuild` or \

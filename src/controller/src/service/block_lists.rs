@@ -16,7 +16,6 @@ use tonic::{Request, Response, Status};
 
 use super::ControllerService;
 use super::snapshots::{is_ready, not_found};
-use crate::platform::{Platform, before};
 
 const VARIABLE_LENGTH: i32 = v1::BlockMetadataType::VariableLength as i32;
 
@@ -31,15 +30,15 @@ struct Image {
 }
 
 #[derive(Clone)]
-struct Listing<P: Platform> {
-    service: ControllerService<P>,
+struct Listing {
+    service: ControllerService,
     wanted: parse::BlockList,
     /// The target and the base, as the ledger had them when the request came.
     images: (Image, Option<Image>),
 }
 
 #[tonic::async_trait]
-impl<P: Platform> SnapshotMetadata for ControllerService<P> {
+impl SnapshotMetadata for ControllerService {
     async fn get_metadata_allocated(
         &self,
         request: Request<v1::GetMetadataAllocatedRequest>,
@@ -65,7 +64,7 @@ impl<P: Platform> SnapshotMetadata for ControllerService<P> {
     }
 }
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     /// The stream has at least one message, from which the caller learns the volume's size.
     async fn list_blocks<M: Send + 'static>(
         &self,
@@ -73,7 +72,7 @@ impl<P: Platform> ControllerService<P> {
         message: fn(i64, Vec<v1::BlockMetadata>) -> M,
     ) -> Result<Response<BoxStream<M>>, Status> {
         self.check_can_copy()?;
-        let images = self.read(P::now() + self.call_timeout, |state| images(state, &wanted)).await??;
+        let images = self.read(tasks::now() + self.call_timeout, |state| images(state, &wanted)).await??;
         check(&wanted, &images)?;
         let (size_bytes, max_results) = (signed(images.0.size_bytes), wanted.max_results);
         let listing = Listing { service: self.clone(), wanted, images };
@@ -95,7 +94,7 @@ impl<P: Platform> ControllerService<P> {
     }
 }
 
-impl<P: Platform> Listing<P> {
+impl Listing {
     /// Only the last page may be empty.
     async fn page_with_ranges(&self, mut start_bytes: u64) -> Result<BlockPage, Status> {
         loop {
@@ -117,12 +116,14 @@ impl<P: Platform> Listing<P> {
         };
         let appliance = service.appliances.require(&expected.0.appliance)?;
         let asking = async { appliance.backend().require_block_lists()?.blocks(&query).await };
-        let page = before::<P, _>(P::now() + service.call_timeout, asking).await;
+        let page = tasks::timeout(service.call_timeout, asking).await;
         // Afterwards, so that the page was not of other snapshots under the same names.
-        if service.read(P::now() + service.call_timeout, |state| images(state, wanted)).await?? != *expected {
+        if service.read(tasks::now() + service.call_timeout, |state| images(state, wanted)).await??
+            != *expected
+        {
             return Err(Status::not_found("a snapshot was deleted and taken again during this request"));
         }
-        page.ok_or_else(|| {
+        page.map_err(|_| {
             Status::unavailable("the server has not answered in time; resume at the last offset")
         })?
         .map_err(|error| appliance.status_of(error))

@@ -4,9 +4,8 @@ use observer::{Answer, Event, EventReason};
 use state_machine::{NodeId, State, VolumeId};
 
 use super::ControllerService;
-use crate::platform::{Observe, Platform};
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     /// Posts the event on the volume's claim. Retries repeat the same event until the attachments change.
     pub(super) fn post_conflict(&self, volume: &VolumeId, node: &NodeId, reason: &str) {
         let Answer::Known(claim) = self.observer.index_of(volume).claim(volume) else { return };

@@ -1,16 +1,14 @@
 //! Snapshots that the ledger has, but that cannot be restored: given up for lack of space, damaged or missing.
 
-use std::time::Instant;
-
 use backend::{BackendError, BlockPage, BlockQuery};
 use csi::parse;
 use state_machine::{Snapshot, SnapshotId, Source, State, Topic};
+use tasks::Instant;
 use tonic::Status;
 
 use super::ControllerService;
 use super::snapshots::is_ready;
 use crate::appliance::OPTIONAL_READ_TIMEOUT;
-use crate::platform::{Platform, before};
 
 /// The leader's finding. It is about a whole group, and as old as the last comparison.
 pub(super) fn recorded_loss(state: &State, snapshot: &Snapshot) -> Option<String> {
@@ -27,7 +25,7 @@ fn loss(answer: Option<Result<BlockPage, BackendError>>, recorded: Option<String
     }
 }
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     /// Why one snapshot, or one member of a group, cannot be restored. The caller has read the ledger.
     pub(super) async fn why_lost(&self, id: &SnapshotId, deadline: Instant) -> Option<String> {
         let (appliance, query, recorded) = self.replica.read_local(|state| {
@@ -41,9 +39,9 @@ impl<P: Platform> ControllerService<P> {
                 recorded_loss(state, member.snapshot),
             ))
         })?;
-        let limit = P::now() + OPTIONAL_READ_TIMEOUT.min(P::until(deadline) / 2);
+        let limit = OPTIONAL_READ_TIMEOUT.min(tasks::until(deadline) / 2);
         let answer = match &appliance.backend().block_lists {
-            Some(lists) => before::<P, _>(limit, lists.blocks(&query)).await,
+            Some(lists) => tasks::timeout(limit, lists.blocks(&query)).await.ok(),
             None => None,
         };
         loss(answer, recorded)

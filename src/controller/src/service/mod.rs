@@ -36,7 +36,7 @@ use tonic::{Request, Response, Status};
 use crate::appliances::{Appliance, Appliances};
 use crate::deadline;
 use crate::metrics::Metrics;
-use crate::platform::Platform;
+use crate::observe::Observe;
 use crate::sessions::LeaderQueries;
 pub(crate) use attachments::{await_recorded_grant, unconfirmed_cut};
 pub use ledger_limit::MAX_VOLUMES;
@@ -44,11 +44,11 @@ pub(crate) use second_node::refusal_beside_holder;
 pub(crate) use wait::wait_for;
 
 #[derive(Clone)]
-pub struct ControllerService<P: Platform> {
-    pub(crate) replica: Replica<P>,
+pub struct ControllerService {
+    pub(crate) replica: Replica,
     /// Reads the leader's node sessions.
-    pub(crate) leader: LeaderQueries<P>,
-    pub(crate) observer: P::Observer,
+    pub(crate) leader: LeaderQueries,
+    pub(crate) observer: Arc<dyn Observe>,
     pub(crate) events: Events,
     /// Attach the volumes of one VM one after the other.
     pub(crate) one_publish_per_vm: bool,
@@ -60,7 +60,7 @@ pub struct ControllerService<P: Platform> {
     pub(crate) metrics: Metrics,
 }
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     fn nqn(&self, volume: &VolumeId) -> Result<Nqn, Status> {
         Nqn::of_volume(&self.nqn_prefix, volume).map_err(|error| invalid_nqn(volume, &error))
     }
@@ -140,16 +140,16 @@ const COPY_CAPABILITIES: [rpc::Type; 4] = [
 
 macro_rules! rpc {
     ($service:expr, $operation:literal, $method:ident, $request:expr) => {{
-        let deadline = deadline::of::<P>($request.metadata(), $service.call_timeout);
-        let begun = P::now();
+        let deadline = deadline::of($request.metadata(), $service.call_timeout);
+        let begun = tasks::now();
         let result = $service.$method($request.into_inner(), deadline).await;
-        $service.metrics.operation($operation, P::since(begun), result.is_ok());
+        $service.metrics.operation($operation, tasks::since(begun), result.is_ok());
         result.map(Response::new)
     }};
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Controller for ControllerService<P> {
+impl Controller for ControllerService {
     async fn create_volume(
         &self,
         request: Request<v1::CreateVolumeRequest>,
@@ -266,7 +266,7 @@ impl<P: Platform> Controller for ControllerService<P> {
 }
 
 #[tonic::async_trait]
-impl<P: Platform> GroupController for ControllerService<P> {
+impl GroupController for ControllerService {
     async fn group_controller_get_capabilities(
         &self,
         _: Request<v1::GroupControllerGetCapabilitiesRequest>,

@@ -6,9 +6,8 @@ use observer::{Answer, PodSeen, Users};
 use state_machine::{NodeId, Observed, SecondNode, State, VM_RESULT_VERSION, VolumeId};
 
 use super::ControllerService;
-use crate::platform::{Observe, Platform};
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     /// The observation to propose for publishing `volume` to `node` while `holder` has it attached, and
     /// whether the VM migrates from `holder` to `node`.
     pub(super) fn observe(

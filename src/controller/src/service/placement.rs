@@ -6,13 +6,14 @@ mod class;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::Capacity;
 use csi::{parse, status};
 use proto::csi::v1;
 use replica::ReplicaStatus;
 use state_machine::{Refusal, Source, State, Topic};
+use tasks::Instant;
 use text::units;
 use tonic::Status;
 
@@ -21,7 +22,6 @@ use super::snapshots::CANNOT_COPY;
 use crate::appliance::OPTIONAL_READ_TIMEOUT;
 use crate::appliances::choices::{Choice, Chooser};
 use crate::appliances::{Appliance, join, roster};
-use crate::platform::Platform;
 use candidates::Candidates;
 pub(super) use class::Class;
 
@@ -63,7 +63,7 @@ impl Rank {
     }
 }
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     /// At least one, whatever their space. It does not matter with which appliance's defaults `wanted` was parsed.
     pub(super) async fn candidates(
         &self,
@@ -165,12 +165,12 @@ impl<P: Platform> ControllerService<P> {
 
     /// After a start, the pool that answers first would otherwise get all claims that have waited.
     async fn await_measurements(&self, pools: &Candidates<'_>, deadline: Instant) {
-        let until = P::now() + OPTIONAL_READ_TIMEOUT.min(P::until(deadline) / 2);
+        let until = tasks::now() + OPTIONAL_READ_TIMEOUT.min(tasks::until(deadline) / 2);
         let is_awaited = |ledger: &State| {
             pools.left.iter().any(|one| one.monitor.is_awaited() && !one.is_disabled(ledger))
         };
-        while P::now() < until && self.replica.read_local(is_awaited) {
-            P::sleep(MEASUREMENT_POLL).await;
+        while tasks::now() < until && self.replica.read_local(is_awaited) {
+            tasks::sleep(MEASUREMENT_POLL).await;
         }
     }
 

@@ -1,22 +1,19 @@
 //! Validate, list, get and capacity. Reads of the ledger are linearizable.
 
-use std::time::Instant;
-
 use csi::{parse, status};
 use proto::csi::v1;
 use proto::csi::v1::list_volumes_response::{Entry, VolumeStatus};
 use proto::csi::v1::validate_volume_capabilities_response::Confirmed;
 use state_machine::{LedgerTime, Refusal, Volume, VolumePhase};
+use tasks::Instant;
 use tonic::Status;
 
 use super::ControllerService;
 
-use crate::platform::{Platform, before};
-
 /// The largest page of a list, so that it fits into one message.
 const MAX_LIST_ENTRIES: usize = 1_000;
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     pub(super) async fn do_validate(
         &self,
         request: v1::ValidateVolumeCapabilitiesRequest,
@@ -132,12 +129,12 @@ impl<P: Platform> ControllerService<P> {
             return Ok(v1::GetCapacityResponse { available_capacity: signed(bytes), ..Default::default() });
         }
         let answer = if is_monitored {
-            before::<P, _>(deadline, appliance.monitor.measure_now()).await
+            tasks::timeout_at(deadline, appliance.monitor.measure_now()).await
         } else {
-            before::<P, _>(deadline, appliance.backend().volumes.capacity(&wanted.volume_path)).await
+            tasks::timeout_at(deadline, appliance.backend().volumes.capacity(&wanted.volume_path)).await
         };
         let capacity = answer
-            .ok_or_else(|| Status::unavailable("the server did not respond in time; try again"))?
+            .map_err(|_| Status::unavailable("the server did not respond in time; try again"))?
             .map_err(|error| appliance.status_of(error))?;
         // Less the volumes that are on their way to the pool.
         let room = self.room_bytes(appliance, wanted.is_preallocated).filter(|_| is_monitored);

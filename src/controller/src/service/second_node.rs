@@ -1,15 +1,16 @@
 //! Whether a node may use a volume while another node has it attached: only as the target of a live
 //! migration.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use observer::{Answer, Users};
 use replica::Replica;
 use state_machine::{NodeId, Refusal, SecondNode, VolumeId, truncate};
+use tasks::Instant;
 use tonic::Status;
 
 use super::observation::describe;
-use crate::platform::{Observe, Platform};
+use crate::observe::Observe;
 
 /// How long to wait until this replica's watches show the pod that the volume is published for, and its
 /// migration.
@@ -20,15 +21,15 @@ const POD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// Both exist, because they caused the publish, but this replica's watches may lag behind. Without them, a
 /// migration cannot be told from a restart.
-pub(super) async fn wait_for_pod<P: Platform>(
-    observer: &P::Observer,
+pub(super) async fn wait_for_pod(
+    observer: &dyn Observe,
     volume: &VolumeId,
     node: &NodeId,
     deadline: Instant,
 ) {
-    let until = deadline.min(P::now() + POD_TIMEOUT);
-    while observer.index_of(volume).is_behind(volume, node) && P::now() + POD_POLL_INTERVAL < until {
-        P::sleep(POD_POLL_INTERVAL).await;
+    let until = deadline.min(tasks::now() + POD_TIMEOUT);
+    while observer.index_of(volume).is_behind(volume, node) && tasks::now() + POD_POLL_INTERVAL < until {
+        tasks::sleep(POD_POLL_INTERVAL).await;
     }
 }
 
@@ -38,9 +39,9 @@ pub(super) async fn wait_for_pod<P: Platform>(
 /// This is checked again after the publish: the migration may have failed since, and the VM may have been
 /// restarted on `node` while it is not proven to have stopped on the other one. Or another pod that uses the claim
 /// was scheduled to one of the two nodes.
-pub(crate) async fn refusal_beside_holder<P: Platform>(
-    replica: &Replica<P>,
-    observer: &P::Observer,
+pub(crate) async fn refusal_beside_holder(
+    replica: &Replica,
+    observer: &dyn Observe,
     volume: &VolumeId,
     node: &NodeId,
     deadline: Instant,
@@ -50,7 +51,7 @@ pub(crate) async fn refusal_beside_holder<P: Platform>(
         Some((known.connected_peer(node)?.clone(), known.parameters.same_vm_check))
     });
     let Some((holder, checks_vm)) = beside else { return Ok(None) };
-    wait_for_pod::<P>(observer, volume, node, deadline).await;
+    wait_for_pod(observer, volume, node, deadline).await;
     let index = observer.index_of(volume);
     if checks_vm && let Answer::Known(Users::NotOneVm { pods }) = index.users_on(volume, Some(&holder), node)
     {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use backend::BackendError;
 use csi::parse::Access;
@@ -16,6 +16,7 @@ use state_machine::{
     Command, OperationStatus, Refusal, Response, Snapshot, SnapshotId, SnapshotMember, SnapshotPhase, State,
     Subject, VolumeId,
 };
+use tasks::Instant;
 use tonic::Status;
 
 use super::ControllerService;
@@ -24,12 +25,11 @@ use super::lost_snapshots::recorded_loss;
 use super::queries::take_page;
 use super::wait::{accepted, wait_for};
 use crate::appliances::Appliance;
-use crate::platform::{Platform, before};
 
 pub(super) const CANNOT_COPY: &str =
     "RouterOS cannot copy a volume's data; snapshots and clones need a Linux server";
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     /// Whether one of the appliances can.
     pub(crate) fn can_copy(&self) -> bool {
         self.appliances.iter().any(|one| one.backend().copies.is_some())
@@ -76,9 +76,9 @@ impl<P: Platform> ControllerService<P> {
         // The ledger answers a repeated request, and one whose source does not exist.
         let image = |state: &State| state.image_of(source).filter(|_| state.volume(&wanted.volume).is_none());
         let Some(image) = self.read(deadline, image).await? else { return Ok(()) };
-        let found = before::<P, _>(deadline, copies.file_system_of(&image)).await;
+        let found = tasks::timeout_at(deadline, copies.file_system_of(&image)).await;
         let found =
-            found.ok_or_else(|| Status::unavailable(format!("cannot read {source} in time; try again")))?;
+            found.map_err(|_| Status::unavailable(format!("cannot read {source} in time; try again")))?;
         match found {
             Ok(Some(found)) if found != wanted.parameters.fs_type => {
                 let (found, wanted) = (found.as_str(), wanted.parameters.fs_type.as_str());

@@ -3,7 +3,7 @@
 //! An undeletion makes the volume on its server, and then imports it. In between it is an orphan, whose removal would only put it
 //! back into the trash.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::{BackendError, Claimant, MAX_LABEL_BYTES, TrashEntry};
 use csi::parse::ClassParameters;
@@ -15,6 +15,7 @@ use state_machine::{
     ApplianceName, ByteSize, ClusterId, Command, CopySource, FormerClaim, State, TRASH_VERSION, TrashLabel,
     Volume, VolumeId, VolumePhase,
 };
+use tasks::Instant;
 use tonic::Status;
 
 use super::ControllerService;
@@ -22,38 +23,37 @@ use super::wait::accepted;
 use crate::appliances::Appliance;
 use crate::executor::StepRunner;
 use crate::operator::field;
-use crate::platform::{Observe, Platform, before};
 
 /// How long a deletion waits until a replica that has just started knows the PersistentVolumes.
 const LISTING_PATIENCE: Duration = Duration::from_secs(3);
 const LISTING_POLL: Duration = Duration::from_millis(100);
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     /// The PersistentVolume exists until the deletion has succeeded. Without it, the volume is kept without its names.
     pub(super) async fn former_claim(&self, id: &VolumeId) -> Option<Box<FormerClaim>> {
         let has_trash = self.appliance_of(id).ok()??.backend().trash.is_some();
         if !has_trash || self.replica.read_local(State::cluster_version) < TRASH_VERSION {
             return None;
         }
-        let until = P::now() + LISTING_PATIENCE;
+        let until = tasks::now() + LISTING_PATIENCE;
         loop {
             let answer = self.observer.index_of(id).former_claim(id);
-            if !matches!(answer, Answer::Unknown(UnknownReason::NotListed(_))) || P::now() >= until {
+            if !matches!(answer, Answer::Unknown(UnknownReason::NotListed(_))) || tasks::now() >= until {
                 return answer.known().map(Box::new);
             }
-            P::sleep(LISTING_POLL).await;
+            tasks::sleep(LISTING_POLL).await;
         }
     }
 
     pub async fn list_trash(&self, deadline: Instant) -> v1::ListTrashReply {
         // The other lists have to reach the caller although one appliance hangs.
-        let deadline = deadline - P::until(deadline) / 4;
+        let deadline = deadline - tasks::until(deadline) / 4;
         let appliances = Vec::from_iter(self.appliances.iter());
         let asked =
-            Vec::from_iter(appliances.iter().map(|one| before::<P, _>(deadline, entries_of(one, None))));
+            Vec::from_iter(appliances.iter().map(|one| tasks::timeout_at(deadline, entries_of(one, None))));
         let (answers, mut reply) = (join_all(asked).await, v1::ListTrashReply::default());
         for (one, answer) in appliances.iter().zip(answers) {
-            match answer.unwrap_or_else(|| Err(BackendError::unavailable("no answer in time"))) {
+            match answer.unwrap_or_else(|_| Err(BackendError::unavailable("no answer in time"))) {
                 Ok(entries) => reply.entries.extend(entries.iter().map(|entry| message(entry, &one.name))),
                 Err(BackendError::Rejected { .. }) => reply.without_trash.push(one.name.to_string()),
                 Err(error) => drop(reply.problems.insert(one.name.to_string(), error.to_string())),

@@ -1,7 +1,7 @@
 //! Create, delete and expand: the operation is recorded in the ledger, and the request waits until the
 //! executor has run it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::BackendError;
 use csi::{parse, status};
@@ -11,6 +11,7 @@ use state_machine::{
     ApplianceName, ByteSize, Command, OperationStatus, Problem, ProblemKind, Refusal, Response, State,
     Subject, Volume, VolumeId, VolumeParameters, VolumePhase,
 };
+use tasks::{Instant, TimedOut};
 use tonic::Status;
 
 use super::ControllerService;
@@ -20,14 +21,13 @@ use super::snapshots::CANNOT_COPY;
 use super::wait::accepted;
 use crate::appliance;
 use crate::appliances::Appliance;
-use crate::platform::{Platform, before};
 use crate::sessions::ConnectionState;
 
 /// How long a deletion waits until every node that may have the volume connected has reported.
 const REPORTS_TIMEOUT_MS: u64 = 10_000;
 const REPORTS_POLL_MS: u64 = 100;
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     pub(super) async fn do_create_volume(
         &self,
         mut request: v1::CreateVolumeRequest,
@@ -146,12 +146,12 @@ impl<P: Platform> ControllerService<P> {
         deadline: Instant,
     ) -> Result<(), Status> {
         let capacity = appliance.backend().volumes.capacity(&wanted.parameters.volume_path);
-        match before::<P, _>(deadline, capacity).await {
-            Some(Err(BackendError::Rejected { message })) => {
+        match tasks::timeout_at(deadline, capacity).await {
+            Ok(Err(BackendError::Rejected { message })) => {
                 Err(without_pool(&appliance.about(message), wanted.given.volume_path.is_some()))
             }
             // The caller returns the original error.
-            Some(Ok(_) | Err(_)) | None => Ok(()),
+            Ok(Ok(_) | Err(_)) | Err(TimedOut) => Ok(()),
         }
     }
 
@@ -190,13 +190,13 @@ impl<P: Platform> ControllerService<P> {
         }
         // A node that was cut off may never report again, and without an export it cannot be connected.
         if has_cuts
-            && appliance::exports::<P>(appliance.backend(), Some(id))
+            && appliance::exports(appliance.backend(), Some(id))
                 .await
                 .is_some_and(|exports| exports.is_empty())
         {
             return Ok(());
         }
-        let wait_until = deadline.min(P::now() + Duration::from_millis(REPORTS_TIMEOUT_MS));
+        let wait_until = deadline.min(tasks::now() + Duration::from_millis(REPORTS_TIMEOUT_MS));
         loop {
             let reports = self.leader.connection_states(id, &[], true, wait_until).await;
             let mut connected = Vec::new();
@@ -212,13 +212,13 @@ impl<P: Platform> ControllerService<P> {
                 return Err(status::of_connected(id, &connected));
             }
             let Some((node, why)) = unknown else { return Ok(()) };
-            if P::now() >= wait_until {
+            if tasks::now() >= wait_until {
                 let problem =
                     format!("volume {id} is not deleted: node {node} may be connected to it; {why}");
                 return Err(Status::unavailable(problem));
             }
             // After a change of leader, the nodes need some time to connect to the new one.
-            P::sleep(Duration::from_millis(REPORTS_POLL_MS)).await;
+            tasks::sleep(Duration::from_millis(REPORTS_POLL_MS)).await;
         }
     }
 

@@ -1,18 +1,18 @@
 //! Proposes commands and waits for their effect in the replicated state, within the caller's deadline.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use csi::status;
 use replica::{Decided, Replica};
 use state_machine::{Command, Generation, OperationStatus, Response, State, Topic, VolumeId};
+use tasks::{Instant, TimedOut};
 use tonic::Status;
 
 use super::ControllerService;
-use crate::platform::{Platform, before};
 
 const PATIENCE_WITH_ABSENT: Duration = Duration::from_secs(1);
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     /// Proposes `command`. A refusal is returned as a response; see [`accepted`].
     pub(super) async fn propose(&self, command: Command, deadline: Instant) -> Result<Decided, Status> {
         let decided = self.replica.decide(command, deadline).await;
@@ -35,7 +35,7 @@ impl<P: Platform> ControllerService<P> {
             self.appliances.error_in_the_way(one, ledger, &[Topic::Pair, Topic::Comparison])
         };
         let is_away = self.replica.read_local(error).is_some();
-        if is_away { deadline.min(P::now() + PATIENCE_WITH_ABSENT) } else { deadline }
+        if is_away { deadline.min(tasks::now() + PATIENCE_WITH_ABSENT) } else { deadline }
     }
 
     /// Waits until the operation that the log entry `index` started has ended or failed an attempt; `Running` after
@@ -59,8 +59,8 @@ impl<P: Platform> ControllerService<P> {
 ///
 /// Only states that contain the log entry `index` count, so that a follower sees what the caller has just
 /// proposed.
-pub(crate) async fn wait_for<P: Platform, T>(
-    replica: &Replica<P>,
+pub(crate) async fn wait_for<T>(
+    replica: &Replica,
     index: u64,
     deadline: Instant,
     find: impl Fn(&State) -> Option<T>,
@@ -69,10 +69,10 @@ pub(crate) async fn wait_for<P: Platform, T>(
     let first = replica.read_from(index, deadline, &find).await;
     let mut found = first.map_err(|error| status::no_quorum(&error.to_string()))?;
     while found.is_none() {
-        match before::<P, _>(deadline, applied.changed()).await {
-            Some(Ok(())) => found = replica.read_local(&find),
-            Some(Err(_)) => return Err(Status::unavailable("the replica is shutting down; try again")),
-            None => return Ok(None),
+        match tasks::timeout_at(deadline, applied.changed()).await {
+            Ok(Ok(())) => found = replica.read_local(&find),
+            Ok(Err(_)) => return Err(Status::unavailable("the replica is shutting down; try again")),
+            Err(TimedOut) => return Ok(None),
         }
     }
     Ok(found)

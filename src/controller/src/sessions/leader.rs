@@ -1,21 +1,20 @@
 //! Requests to the leader about the nodes, from any replica. Only the leader has node sessions.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto::leader::v1;
 use proto::leader::v1::check_reboot_reply::Outcome;
 use proto::leader::v1::leader_client::LeaderClient;
 use proto::leader::v1::leader_server::Leader;
-use replica::platform::Host;
-use replica::{LeaderLocation, Replica};
+use replica::{Channel, LeaderLocation, Replica};
 use state_machine::{BootId, NodeId, VolumeId};
+use tasks::{Instant, TimedOut};
 use tonic::{Code, Request, Response, Status};
 
 use super::connection::ConnectionState;
 use super::reboot::NotReplaced;
 use super::shell::NodeSessions;
 use crate::deadline;
-use crate::platform::{Platform, before};
 
 /// How long to wait for a requested report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(3_000);
@@ -28,14 +27,14 @@ const MAX_NODES: usize = 256;
 
 /// Answers requests from the other replicas.
 #[derive(Clone)]
-pub struct LeaderService<P: Platform> {
-    pub(crate) sessions: NodeSessions<P>,
+pub struct LeaderService {
+    pub(crate) sessions: NodeSessions,
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Leader for LeaderService<P> {
+impl Leader for LeaderService {
     async fn sights(&self, request: Request<v1::SightsRequest>) -> Result<Response<v1::SightsReply>, Status> {
-        let deadline = deadline::of::<P>(request.metadata(), REPORT_TIMEOUT);
+        let deadline = deadline::of(request.metadata(), REPORT_TIMEOUT);
         let asked = request.into_inner();
         if asked.node_ids.len() > MAX_NODES {
             let problem = format!("node_ids has {} entries; the limit is {MAX_NODES}", asked.node_ids.len());
@@ -67,7 +66,7 @@ impl<P: Platform> Leader for LeaderService<P> {
     }
 }
 
-impl<P: Platform> NodeSessions<P> {
+impl NodeSessions {
     /// The volume's connection on these nodes, or, if `nodes` is empty, on all that may have it. `None` if
     /// this replica is not the leader, or did not remain leader until the answer was complete.
     async fn connections(
@@ -102,14 +101,12 @@ impl<P: Platform> NodeSessions<P> {
 
 /// Sends requests to the leader, which may be this replica.
 #[derive(Clone)]
-pub(crate) struct LeaderQueries<P: Platform> {
-    pub(crate) replica: Replica<P>,
-    pub(crate) sessions: NodeSessions<P>,
+pub(crate) struct LeaderQueries {
+    pub(crate) replica: Replica,
+    pub(crate) sessions: NodeSessions,
 }
 
-type Client<P> = LeaderClient<<<P as replica::platform::Platform>::Host as Host<P>>::Channel>;
-
-impl<P: Platform> LeaderQueries<P> {
+impl LeaderQueries {
     /// The volume's connection on these nodes, or, if `nodes` is empty, on all that may have it. With
     /// `refresh`, the nodes send a new report first. While there is no leader, retries until `deadline`; the
     /// error is the last cause.
@@ -124,22 +121,21 @@ impl<P: Platform> LeaderQueries<P> {
             let why = match self.replica.leader_location() {
                 LeaderLocation::Unknown => NO_LEADER.to_owned(),
                 LeaderLocation::ThisReplica => {
-                    let until = deadline.min(P::now() + REPORT_TIMEOUT);
+                    let until = deadline.min(tasks::now() + REPORT_TIMEOUT);
                     match self.sessions.connections(volume, nodes, refresh, until).await {
                         Some(connections) => return Ok(connections),
                         None => NOT_READY.to_owned(),
                     }
                 }
                 LeaderLocation::Other(channel) => {
-                    match connections_from::<P>(LeaderClient::new(channel), volume, nodes, refresh, deadline)
-                        .await
+                    match connections_from(LeaderClient::new(channel), volume, nodes, refresh, deadline).await
                     {
                         Ok(connections) => return Ok(connections),
                         Err(status) => leader_error(&status),
                     }
                 }
             };
-            pause_before::<P>(deadline).await.ok_or(why)?;
+            pause_before(deadline).await.ok_or(why)?;
         }
     }
 
@@ -155,7 +151,7 @@ impl<P: Platform> LeaderQueries<P> {
                 LeaderLocation::Unknown => Err(NO_LEADER.to_owned()),
                 LeaderLocation::ThisReplica => Ok(reboot_outcome(self.sessions.may_replace(node, boot))),
                 LeaderLocation::Other(channel) => {
-                    check_reboot_at::<P>(LeaderClient::new(channel), node, boot, deadline).await
+                    check_reboot_at(LeaderClient::new(channel), node, boot, deadline).await
                 }
             };
             let why = match outcome {
@@ -164,7 +160,7 @@ impl<P: Platform> LeaderQueries<P> {
                 Ok(Outcome::Wait(why)) => return Err(Status::unavailable(why)),
                 Err(why) => why,
             };
-            pause_before::<P>(deadline).await.ok_or_else(|| Status::unavailable(why))?;
+            pause_before(deadline).await.ok_or_else(|| Status::unavailable(why))?;
         }
     }
 }
@@ -177,11 +173,11 @@ fn leader_error(status: &Status) -> String {
 }
 
 /// Waits before the next attempt; `None` if the deadline comes first.
-async fn pause_before<P: Platform>(deadline: Instant) -> Option<()> {
-    if P::now() + RETRY_PAUSE >= deadline {
+async fn pause_before(deadline: Instant) -> Option<()> {
+    if tasks::now() + RETRY_PAUSE >= deadline {
         return None;
     }
-    P::sleep(RETRY_PAUSE).await;
+    tasks::sleep(RETRY_PAUSE).await;
     Some(())
 }
 
@@ -193,44 +189,44 @@ fn reboot_outcome(answer: Result<(), NotReplaced>) -> Outcome {
     }
 }
 
-async fn check_reboot_at<P: Platform>(
-    mut leader: Client<P>,
+async fn check_reboot_at(
+    mut leader: LeaderClient<Channel>,
     node: &NodeId,
     boot: &BootId,
     deadline: Instant,
 ) -> Result<Outcome, String> {
-    let limit = P::until(deadline).min(REPORT_TIMEOUT);
+    let limit = tasks::until(deadline).min(REPORT_TIMEOUT);
     let mut request =
         Request::new(v1::CheckRebootRequest { node_id: node.to_string(), boot_id: boot.to_string() });
     request.set_timeout(limit);
-    match before::<P, _>(P::now() + limit, leader.check_reboot(request)).await {
-        None => Err("the leader did not answer in time".to_owned()),
-        Some(Ok(reply)) => reply
+    match tasks::timeout(limit, leader.check_reboot(request)).await {
+        Err(TimedOut) => Err("the leader did not answer in time".to_owned()),
+        Ok(Ok(reply)) => reply
             .into_inner()
             .outcome
             .ok_or_else(|| "this replica cannot decode the leader's answer".to_owned()),
         // A leader of the previous version accepts each new boot as a reboot, and so does its ledger.
-        Some(Err(status)) if status.code() == Code::Unimplemented => Ok(Outcome::Rebooted(v1::Rebooted {})),
-        Some(Err(status)) => Err(leader_error(&status)),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(Outcome::Rebooted(v1::Rebooted {})),
+        Ok(Err(status)) => Err(leader_error(&status)),
     }
 }
 
-async fn connections_from<P: Platform>(
-    mut leader: Client<P>,
+async fn connections_from(
+    mut leader: LeaderClient<Channel>,
     volume: &VolumeId,
     nodes: &[NodeId],
     refresh: bool,
     deadline: Instant,
 ) -> Result<Vec<(NodeId, ConnectionState)>, Status> {
-    let limit = P::until(deadline).min(REPORT_TIMEOUT + NETWORK_MARGIN);
+    let limit = tasks::until(deadline).min(REPORT_TIMEOUT + NETWORK_MARGIN);
     let mut request = Request::new(v1::SightsRequest {
         volume_id: volume.to_string(),
         node_ids: nodes.iter().map(ToString::to_string).collect(),
         look_again: refresh,
     });
     request.set_timeout(limit);
-    let reply = before::<P, _>(P::now() + limit, leader.sights(request)).await;
-    let reply = reply.ok_or_else(|| Status::deadline_exceeded("no answer in time"))??.into_inner();
+    let reply = tasks::timeout(limit, leader.sights(request)).await;
+    let reply = reply.map_err(|_| Status::deadline_exceeded("no answer in time"))??.into_inner();
     let parse = |sight: v1::NodeSight| {
         let node =
             NodeId::parse(&sight.node_id).map_err(|error| Status::internal(format!("node_id {error}")))?;

@@ -7,10 +7,11 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use state_machine::NodeId;
+use tasks::Instant;
 use tonic::{Code, Status};
 
 use crate::node_callers::{BearerToken, NodeCallers};
@@ -101,7 +102,7 @@ mod tests {
 
     #[test]
     fn an_invalid_token_ends_the_session_and_an_unreachable_api_server_does_not() {
-        let started = Instant::now();
+        let started = tasks::now();
         let answers = vec![
             Err(Status::unauthenticated("expired")),
             Err(Status::unavailable("no API server")),
@@ -118,7 +119,7 @@ mod tests {
     #[test]
     fn a_token_of_another_node_or_account_ends_the_session() {
         for answer in [Ok(node("node-b")), Err(Status::permission_denied("another account"))] {
-            let started = Instant::now();
+            let started = tasks::now();
             let mut recheck = recheck(vec![answer], started);
             assert_eq!(report(&mut recheck, started + RECHECK_INTERVAL), Err(Code::Unavailable));
         }

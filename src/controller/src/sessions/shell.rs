@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::channel::{mpsc, oneshot};
 use parking_lot::{Mutex, MutexGuard};
 use proto::node::v1;
 use replica::{ProposeError, Replica};
 use state_machine::{ApplianceName, BootId, Command, IoLimits, NodeId, Response, State, VolumeId};
+use tasks::{Instant, TimedOut};
 use tokio::sync::{Notify, Semaphore, watch};
 use tonic::Status;
 
@@ -21,7 +22,6 @@ use super::reboot::NotReplaced;
 use super::report::Report;
 use crate::leading::Duty;
 use crate::metrics::Metrics;
-use crate::platform::{Platform, before};
 
 /// Orders that can wait for one node. If the queue is full, the order is dropped; disconnects are ordered
 /// again.
@@ -45,12 +45,12 @@ pub(super) type Orders = mpsc::Receiver<Result<v1::LeaderOrder, Status>>;
 
 /// The sessions of this replica. Clones share them.
 #[derive(Clone)]
-pub(crate) struct NodeSessions<P: Platform> {
-    shared: Arc<Shared<P>>,
+pub(crate) struct NodeSessions {
+    shared: Arc<Shared>,
 }
 
-struct Shared<P: Platform> {
-    replica: Replica<P>,
+struct Shared {
+    replica: Replica,
     started: Instant,
     metrics: Metrics,
     inner: Mutex<Inner>,
@@ -82,16 +82,16 @@ struct Inner {
     last_session: u64,
 }
 
-impl<P: Platform> NodeSessions<P> {
+impl NodeSessions {
     pub(crate) fn new(
-        replica: Replica<P>,
+        replica: Replica,
         metrics: Metrics,
         reboot_silence: Duration,
         cut_after: Duration,
     ) -> Self {
         let shared = Shared {
             replica,
-            started: P::now(),
+            started: tasks::now(),
             metrics,
             inner: Mutex::new(Inner { core: Sessions::cutting_after(cut_after), ..Inner::default() }),
             cut_after,
@@ -289,12 +289,12 @@ impl<P: Platform> NodeSessions<P> {
         node: &NodeId,
         deadline: Instant,
     ) -> Observation {
-        let silent_at = P::now() + self.shared.cut_after;
+        let silent_at = tasks::now() + self.shared.cut_after;
         loop {
             let changed = self.shared.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            let now = P::now();
+            let now = tasks::now();
             let observation = self.connection(volume, node);
             if observation.answers(order) || now >= deadline {
                 return observation;
@@ -306,7 +306,7 @@ impl<P: Platform> NodeSessions<P> {
                 return Observation::unknown(format!("node {node} does not answer"));
             }
             let wake_at = if now < silent_at { silent_at.min(deadline) } else { deadline };
-            before::<P, _>(wake_at, changed).await;
+            let _ = tasks::timeout_at(wake_at, changed).await;
         }
     }
 
@@ -340,7 +340,7 @@ impl<P: Platform> NodeSessions<P> {
 
     /// The monotonic clock of these times.
     pub(crate) fn now(&self) -> Duration {
-        P::since(self.shared.started)
+        tasks::since(self.shared.started)
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -404,31 +404,31 @@ impl<P: Platform> NodeSessions<P> {
             return;
         };
         let (replica, metrics) = (self.shared.replica.clone(), self.shared.metrics.clone());
-        P::spawn(async move {
+        tasks::spawn(async move {
             let _permit = permit;
             let what = format!("{command:?}");
             let is_cut = matches!(command, Command::Cut { .. });
             let proposed = replica.propose_as_leader(term, command);
-            match before::<P, _>(P::now() + PROPOSAL_TIMEOUT, proposed).await {
-                Some(Ok(Response::Refused(refusal))) => {
+            match tasks::timeout(PROPOSAL_TIMEOUT, proposed).await {
+                Ok(Ok(Response::Refused(refusal))) => {
                     tracing::info!(%refusal, "proof of detachment rejected");
                 }
-                Some(Ok(_)) if is_cut => {
+                Ok(Ok(_)) if is_cut => {
                     metrics.session_cut("unanswered");
                     tracing::warn!(cut = what, term, "node does not answer; cutting it off at the server");
                 }
-                Some(Ok(_)) => {
+                Ok(Ok(_)) => {
                     metrics.session_cut("proven");
                     tracing::info!(proof = what, term, "proof of detachment accepted");
                 }
-                Some(Err(ProposeError::NotLeader { .. })) | None => {
+                Ok(Err(ProposeError::NotLeader { .. })) | Err(TimedOut) => {
                     tracing::debug!(
                         proof = what,
                         term,
                         "proof of detachment not committed; the next report repeats it"
                     );
                 }
-                Some(Err(error)) => {
+                Ok(Err(error)) => {
                     tracing::warn!(proof = what, term, %error, "proof of detachment not committed");
                 }
             }
@@ -451,18 +451,18 @@ impl<P: Platform> NodeSessions<P> {
 }
 
 #[tonic::async_trait]
-impl<P: Platform> Duty<u64> for NodeSessions<P> {
+impl Duty<u64> for NodeSessions {
     /// Forwards changes of the quorum and the ledger to the core.
     async fn run(&self, term: u64) {
         let mut applied = self.shared.replica.watch_applied();
-        let (mut next_check, mut failed_checks) = (P::now() + QUORUM_CHECK_INTERVAL, 0);
+        let (mut next_check, mut failed_checks) = (tasks::now() + QUORUM_CHECK_INTERVAL, 0);
         self.step(Event::BecameLeader { term });
         loop {
             let are_accepted = self.accepted_since().is_some();
             tokio::select! {
                 biased;
-                () = P::sleep_until(next_check) => {
-                    next_check = P::now() + QUORUM_CHECK_INTERVAL;
+                () = tasks::sleep_until(next_check) => {
+                    next_check = tasks::now() + QUORUM_CHECK_INTERVAL;
                     failed_checks = if self.shared.replica.status().quorum_ok { 0 } else { failed_checks + 1 };
                     self.step(match failed_checks {
                         // Another replica may be leader by now. Nodes look for it only after their session has ended.
@@ -473,7 +473,7 @@ impl<P: Platform> Duty<u64> for NodeSessions<P> {
                 }
                 Ok(()) = applied.changed(), if are_accepted => {
                     self.step(Event::LedgerChanged);
-                    P::sleep(LEDGER_PASS_PAUSE).await;
+                    tasks::sleep(LEDGER_PASS_PAUSE).await;
                 }
             }
         }

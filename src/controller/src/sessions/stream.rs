@@ -18,7 +18,6 @@ use super::report::Report;
 use super::shell::{NodeSessions, Orders};
 use crate::node_callers::check_own_node;
 use crate::node_callers::{AdmittedNode, NodeCallers};
-use crate::platform::{Platform, before};
 
 /// Limit for the first report of a session.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,8 +25,8 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const REPORTS_PER_POLL: usize = 8;
 
 /// The response stream of a session.
-pub struct SessionStream<P: Platform, R> {
-    sessions: NodeSessions<P>,
+pub struct SessionStream<R> {
+    sessions: NodeSessions,
     session: SessionId,
     node: NodeId,
     reports: R,
@@ -46,23 +45,23 @@ pub trait Reports: Stream<Item = Result<v1::NodeReport, Status>> + Unpin {}
 
 impl<T: Stream<Item = Result<v1::NodeReport, Status>> + Unpin> Reports for T {}
 
-impl<P: Platform> NodeSessions<P> {
+impl NodeSessions {
     /// Starts a session with the node's first report, if this replica is the leader.
     pub(crate) async fn serve<R: Reports>(
         &self,
         AdmittedNode { node, token }: AdmittedNode,
         mut reports: R,
         callers: &NodeCallers,
-    ) -> Result<SessionStream<P, R>, Status> {
-        let first = before::<P, _>(P::now() + FIRST_REPORT_TIMEOUT, reports.next()).await;
-        let first = first.ok_or_else(|| Status::deadline_exceeded("no report in time"))?;
+    ) -> Result<SessionStream<R>, Status> {
+        let first = tasks::timeout(FIRST_REPORT_TIMEOUT, reports.next()).await;
+        let first = first.map_err(|_| Status::deadline_exceeded("no report in time"))?;
         let first =
             first.ok_or_else(|| Status::invalid_argument("the stream ended before its first report"))??;
         check_own_node(&node, &first.node_id)?;
         self.note_answer(&node, &first);
         let version = proto::version::received(&first.version);
         let report = Report::parse(first).map_err(Status::invalid_argument)?;
-        let recheck = token.map(|token| Recheck::of(token, &node, callers, P::now()));
+        let recheck = token.map(|token| Recheck::of(token, &node, callers, tasks::now()));
         let (session, orders) = self.start_session(&node, report, version);
         let sessions = self.clone();
         let mut stream = SessionStream {
@@ -84,7 +83,7 @@ impl<P: Platform> NodeSessions<P> {
     }
 }
 
-impl<P: Platform, R> SessionStream<P, R> {
+impl<R> SessionStream<R> {
     fn receive(&mut self, message: v1::NodeReport) -> Result<(), Status> {
         if message.node_id != self.node.as_str() {
             tracing::warn!(node = %self.node, claimed = message.node_id, "report refused: not this node");
@@ -100,7 +99,7 @@ impl<P: Platform, R> SessionStream<P, R> {
         }
         let report = Report::parse(message).map_err(Status::invalid_argument)?;
         if let Some(recheck) = &mut self.recheck {
-            recheck.report_received(P::now());
+            recheck.report_received(tasks::now());
         }
         self.sessions.receive(self.session, &self.node, report);
         Ok(())
@@ -112,7 +111,7 @@ impl<P: Platform, R> SessionStream<P, R> {
     }
 }
 
-impl<P: Platform, R: Reports> Stream for SessionStream<P, R> {
+impl<R: Reports> Stream for SessionStream<R> {
     type Item = Result<v1::LeaderOrder, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -154,7 +153,7 @@ impl<P: Platform, R: Reports> Stream for SessionStream<P, R> {
     }
 }
 
-impl<P: Platform, R> Drop for SessionStream<P, R> {
+impl<R> Drop for SessionStream<R> {
     fn drop(&mut self) {
         self.sessions.end_session(self.session, &self.node);
         if self.needs_new_token {

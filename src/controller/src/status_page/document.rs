@@ -3,13 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use backend::{ExportStatus, StoredSnapshot};
 use proto::operator::v1;
 use replica::Replica;
 use serde_json::{Value, json};
 use state_machine::{State, Volume, VolumeId};
+use tasks::Instant;
 use tokio::sync::Mutex;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -104,7 +105,7 @@ impl Page {
 
     async fn measure(&self) -> Arc<Measured> {
         let mut last = self.measured.lock().await;
-        if let Some(current) = last.as_ref().filter(|last| last.at.elapsed() < MEASUREMENT_VALID) {
+        if let Some(current) = last.as_ref().filter(|last| tasks::since(last.at) < MEASUREMENT_VALID) {
             return current.clone();
         }
         let (view, ledger) = (&self.view, self.replica.read_local(State::clone));
@@ -114,8 +115,7 @@ impl Page {
             view.exports(&ledger, None),
             view.snapshots()
         );
-        last.insert(Arc::new(Measured { at: Instant::now(), appliances, written, exports, snapshots }))
-            .clone()
+        last.insert(Arc::new(Measured { at: tasks::now(), appliances, written, exports, snapshots })).clone()
     }
 
     /// The number of volumes that match, and the first of them: those that are changing, then attached ones, by claim.

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use replica::{ProposeError, ReadError};
 use state_machine::Response;
+use tasks::Instant;
 
 use crate::harness::{Cluster, deadline, register};
 

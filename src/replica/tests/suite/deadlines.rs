@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use replica::{MonotonicClock, ProposeError};
+use replica::ProposeError;
 use state_machine::{LedgerTime, MigrationPhase, State, VolumeId};
 
 use crate::harness::{Cluster, DEADLINE, MAX_REPLICAS, register};
@@ -31,7 +31,7 @@ impl MigrationTest {
         let clocks: [_; MAX_REPLICAS] =
             std::array::from_fn(|i| Arc::new(FakeClock(AtomicU64::new(31_000_000 * (i as u64 + 1)))));
         let mut cluster = Cluster::new();
-        cluster.clocks = clocks.clone().map(|clock| clock as Arc<dyn MonotonicClock>);
+        cluster.clocks = Some(clocks.clone());
         cluster.start_all().await;
         let volume = volume_on_two_nodes(&cluster).await;
         let started = Self { cluster, clocks, volume, passed_ms: 0, unplanned_ms: 0 };

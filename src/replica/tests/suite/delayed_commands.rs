@@ -4,13 +4,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use replica::ProposeError;
 use state_machine::{
     AppliancePath, ByteSize, Command, HostAddress, NodeId, Response, State, VolumeId, VolumeName,
     VolumeParameters,
 };
+use tasks::Instant;
 use tokio::sync::watch;
 use tonic::codegen::http::Request;
 use tower::Service;

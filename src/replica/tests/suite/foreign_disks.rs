@@ -1,7 +1,7 @@
 //! Replicas on directories that were copied, swapped, or rolled back to an older copy.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bincode::Options;
 use openraft::alias::LeaderIdOf;
@@ -12,6 +12,7 @@ use proto::peer::v1::{KnownPromise, LogPosition, Promise, RaftMessage};
 use replica::{Failure, StartError};
 use state_machine::{Command, Entry, LedgerTime};
 use storage::{LogEntry, LogId, StorageError, TypeConfig, Vote};
+use tasks::Instant;
 use tonic::Code;
 
 use crate::harness::Cluster;

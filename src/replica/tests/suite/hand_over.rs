@@ -1,9 +1,8 @@
 //! Transfer of leadership on request.
 
-use std::time::Instant;
-
 use proto::peer::v1::HandOverRequest;
 use replica::ask_to_hand_over;
+use tasks::Instant;
 use tonic::Code;
 
 use crate::harness::Cluster;

@@ -6,21 +6,22 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Once};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use replica::{
-    MonotonicClock, PeerAddress, ProposeError, ReadError, Replica, ReplicaConfig, StartError, SystemClock,
-    Timing, TlsFiles,
+    PeerAddress, ProposeError, ReadError, Replica, ReplicaConfig, StartError, Started, Timing, TlsFiles,
 };
 use state_machine::{BootId, Command, NodeId, Nqn, Response};
+use tasks::Instant;
 use tempfile::TempDir;
-use tls::ClientCertificates;
+use tls::{ClientCertificates, Tls};
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use tower::layer::layer_fn;
 
 use crate::delayed_commands::ProposalGate;
+use crate::time::FakeClock;
 
 /// Time limit for expected conditions; long, as the machine may be busy.
 const WAIT_LIMIT: Duration = Duration::from_secs(30);
@@ -86,6 +87,7 @@ impl Authority {
 
 pub(crate) struct Running {
     pub(crate) replica: Replica,
+    pub(crate) tls: Tls,
     runtime: Runtime,
     serving: CancellationToken,
 }
@@ -141,8 +143,8 @@ pub(crate) struct Cluster {
     /// The addresses of all replicas. The first three are configured.
     pub(crate) peers: Vec<PeerAddress>,
     pub(crate) snapshot_every: u64,
-    /// The replicas' clocks.
-    pub(crate) clocks: [Arc<dyn MonotonicClock>; MAX_REPLICAS],
+    /// Take the place of the system's clock for the ledger's time.
+    pub(crate) clocks: Option<[Arc<FakeClock>; MAX_REPLICAS]>,
     /// Can delay the commands that replicas forward to each other.
     pub(crate) gate: ProposalGate,
     running: BTreeMap<usize, Running>,
@@ -160,13 +162,12 @@ impl Cluster {
         let authority = Authority::new(&dir.path().join("tls"));
         let peer = |i| PeerAddress { name: format!("r{i}"), address: format!("127.0.0.1:{}", free_port()) };
         let peers = (0..MAX_REPLICAS).map(peer).collect();
-        let clocks = std::array::from_fn(|_| Arc::new(SystemClock::new()) as Arc<dyn MonotonicClock>);
         Self {
             dir,
             authority,
             peers,
             snapshot_every: 10_000,
-            clocks,
+            clocks: None,
             gate: ProposalGate::default(),
             running: BTreeMap::new(),
         }
@@ -218,27 +219,32 @@ impl Cluster {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(WORKERS).enable_all().build().unwrap();
         let address = self.peers[i].address.clone();
-        let (clock, gate) = (self.clocks[i].clone(), self.gate.clone());
+        let gate = self.gate.clone();
+        let starting = match &self.clocks {
+            Some(clocks) => {
+                let clock = clocks[i].clone();
+                Replica::start_with_clock(config, Box::new(move || clock.elapsed()))
+            }
+            None => Replica::start(config),
+        };
         let started = runtime
             .spawn(async move {
-                let replica = Replica::start_with_clock(config, clock).await?;
+                let Started { replica, routes, tls } = starting.await?;
                 let listener = tokio::net::TcpListener::bind(address).await.unwrap();
                 let serving = CancellationToken::new();
                 let mut server = Server::builder().layer(layer_fn(move |service| gate.wrap(service)));
-                let server = server.add_service(replica.peer_service());
-                let incoming = replica
-                    .tls()
-                    .incoming(listener, ClientCertificates::Required, MAX_UNKNOWN_CALLERS)
-                    .unwrap();
+                let server = server.add_routes(routes);
+                let incoming =
+                    tls.incoming(listener, ClientCertificates::Required, MAX_UNKNOWN_CALLERS).unwrap();
                 let stop = serving.clone().cancelled_owned();
                 tokio::spawn(server.serve_with_incoming_shutdown(incoming, stop));
-                Ok((replica, serving))
+                Ok((replica, tls, serving))
             })
             .await
             .unwrap();
         match started {
-            Ok((replica, serving)) => {
-                self.running.insert(i, Running { replica, runtime, serving });
+            Ok((replica, tls, serving)) => {
+                self.running.insert(i, Running { replica, tls, runtime, serving });
                 Ok(())
             }
             Err(error) => {
@@ -262,7 +268,7 @@ impl Cluster {
 
     /// The same; returns the leader that the replica knew at its end.
     pub(crate) async fn stop_with_last_leader(&mut self, i: usize) -> Option<u64> {
-        let Running { replica, runtime, serving } = self.running.remove(&i).unwrap();
+        let Running { replica, runtime, serving, .. } = self.running.remove(&i).unwrap();
         let stopping = runtime.spawn(async move {
             replica.shutdown().await;
             replica.status().leader

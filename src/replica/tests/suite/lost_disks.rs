@@ -1,8 +1,9 @@
 //! Replicas that restart without their data, or after a long time.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use replica::ProposeError;
+use tasks::Instant;
 
 use crate::harness::Cluster;
 

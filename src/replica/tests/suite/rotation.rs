@@ -25,7 +25,7 @@ fn files_of(cluster: &Cluster, i: usize) -> TlsFiles {
 /// Makes all replicas read their files.
 fn reread(cluster: &Cluster) {
     for i in 0..3 {
-        assert!(cluster.replica(i).tls().reread().unwrap(), "replica {i} found no change");
+        assert!(cluster.running(i).tls.reread().unwrap(), "replica {i} found no change");
     }
 }
 
@@ -104,7 +104,7 @@ async fn invalid_files_do_not_replace_the_certificate_in_use() {
         (&files.ca, Vec::new()),
     ] {
         fs::write(path, content).unwrap();
-        let error = cluster.replica(0).tls().reread().unwrap_err().to_string();
+        let error = cluster.running(0).tls.reread().unwrap_err().to_string();
         let named = [path, &files.cert].iter().any(|path| error.contains(&*path.to_string_lossy()));
         assert!(named, "{error}");
         for (path, content) in &good {
@@ -113,7 +113,7 @@ async fn invalid_files_do_not_replace_the_certificate_in_use() {
         client(&cluster, 0, &caller).await.unwrap().identify(IdentifyRequest::default()).await.unwrap();
     }
     fs::remove_file(&files.cert).unwrap();
-    assert!(cluster.replica(0).tls().reread().unwrap_err().to_string().contains("cannot read"));
+    assert!(cluster.running(0).tls.reread().unwrap_err().to_string().contains("cannot read"));
     client(&cluster, 0, &caller).await.unwrap().identify(IdentifyRequest::default()).await.unwrap();
     // A newly started program has no earlier certificate to use.
     assert!(ask_to_hand_over(files, "127.0.0.1:1").await.unwrap_err().contains("cannot read"));

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use replica::MonotonicClock;
 use state_machine::{
     AccessMode, AccessType, AppliancePath, AttachmentMode, ByteSize, Command, Generation, HostAddress,
     LedgerTime, MigrationPhase, NodeId, Observed, Response, State, VolumeId, VolumeName, VolumeParameters,
@@ -18,8 +17,8 @@ pub(crate) const MIGRATION_TIMEOUT_SECONDS: u32 = 600;
 /// Advances only when a test changes it.
 pub(crate) struct FakeClock(pub(crate) AtomicU64);
 
-impl MonotonicClock for FakeClock {
-    fn elapsed(&self) -> Duration {
+impl FakeClock {
+    pub(crate) fn elapsed(&self) -> Duration {
         Duration::from_millis(self.0.load(Ordering::SeqCst))
     }
 }
@@ -80,7 +79,7 @@ pub(crate) async fn volume_on_two_nodes(cluster: &Cluster) -> VolumeId {
 async fn a_deadline_follows_the_leaders_clock_and_survives_a_change_of_leader() {
     let clock = Arc::new(FakeClock(AtomicU64::new(77_000_000)));
     let mut cluster = Cluster::new();
-    cluster.clocks = std::array::from_fn(|_| clock.clone() as Arc<dyn MonotonicClock>);
+    cluster.clocks = Some(std::array::from_fn(|_| clock.clone()));
     cluster.start_all().await;
     let now = || cluster.replica(0).read_local(State::clock);
     propose(&cluster, register(9)).await;

@@ -129,7 +129,7 @@ impl Cluster {
             if plan(&self.ledger).is_empty() {
                 return;
             }
-            tokio::time::sleep(PREALLOCATION_POLL).await;
+            tasks::sleep(PREALLOCATION_POLL).await;
         }
         panic!("steps are left: {:?}", plan(&self.ledger));
     }

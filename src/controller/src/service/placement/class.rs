@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
 
 use csi::parse::{self, Pools};
 use proto::csi::v1;
 use state_machine::{ApplianceName, State, VolumeParameters};
+use tasks::Instant;
 use tonic::Status;
 
 use crate::appliances::{Appliance, join};
-use crate::platform::Platform;
 use crate::service::ControllerService;
 
 /// The parameters whose value fits one appliance only.
@@ -49,7 +48,7 @@ impl<'a> Class<'a> {
     }
 }
 
-impl<P: Platform> ControllerService<P> {
+impl ControllerService {
     pub(crate) fn class(&self, parameters: &BTreeMap<String, String>) -> Result<Class<'_>, Status> {
         let (pools, known) = (Pools::parse(parameters)?, &self.appliances);
         let refuse = |problem: &str| {

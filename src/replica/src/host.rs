@@ -1,23 +1,24 @@
-//! What a replica runs on: an async runtime, a disk, and connections to its peers.
+//! What a replica runs on: a runtime for openraft, a disk, and connections to its peers.
 //!
 //! The driver runs on tokio, sled and gRPC over TLS ([`TypeConfig`], in `production.rs`). The simulator of the chaos
 //! suite implements the same traits, so that it runs everything else in this crate as it is shipped.
 
 use std::path::PathBuf;
-use std::time::Instant;
 
-use openraft::alias::{CommittedLeaderIdOf, InstantOf, OneshotReceiverOf, WatchReceiverOf, WriteResponderOf};
+use openraft::alias::{CommittedLeaderIdOf, OneshotReceiverOf, WriteResponderOf};
 use openraft::raft::ClientWriteResult;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::{EntryPayload, RaftTypeConfig};
 use state_machine::{Response, State};
 use storage::{LogEntry, LogId, Proposal, ReplicaNode, StorageError, StoredMembership, TypeConfig, Vote};
+use tasks::Watcher;
 use tonic::body::Body;
-use tonic::client::GrpcService;
+use tonic::codegen::http;
+use tower::{BoxError, Service};
 use uuid::Uuid;
 
-/// The types of a platform. openraft's are the same everywhere, except for the runtime.
-pub trait Platform:
+/// openraft's types, and those of the disk and the network under a replica. Of openraft's, only the runtime may differ.
+pub trait ReplicaTypes:
     RaftTypeConfig<
         D = Proposal,
         R = Response,
@@ -39,15 +40,12 @@ pub trait Platform:
     /// The machine with its disk and its network.
     type Host: Host<Self>;
 
-    /// The instant of a deadline by the runtime's clock.
-    fn instant(deadline: Instant) -> InstantOf<Self>;
-
     /// A responder for a write, and what receives the result.
     fn responder() -> (WriteResponderOf<Self>, OneshotReceiverOf<Self, ClientWriteResult<Self>>);
 }
 
 /// The Raft log, with what a replica reads of it directly. Only consensus writes.
-pub trait Log<P: Platform>: RaftLogStorage<P> + Clone + Send + Sync + 'static {
+pub trait Log<C: ReplicaTypes>: RaftLogStorage<C> + Clone + Send + Sync + 'static {
     /// The term of the last vote on disk, and the last entry.
     fn position(&self) -> (u64, Option<LogId>);
 
@@ -56,8 +54,8 @@ pub trait Log<P: Platform>: RaftLogStorage<P> + Clone + Send + Sync + 'static {
 }
 
 /// The applied state.
-pub trait Machine<P: Platform>:
-    RaftStateMachine<P, SnapshotData = Vec<u8>> + Clone + Send + Sync + 'static
+pub trait Machine<C: ReplicaTypes>:
+    RaftStateMachine<C, SnapshotData = Vec<u8>> + Clone + Send + Sync + 'static
 {
     /// Reads the state. `read` must be quick, and not wait for anything.
     fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T;
@@ -66,7 +64,10 @@ pub trait Machine<P: Platform>:
     fn applied(&self) -> Option<LogId>;
 
     /// Wakes at each batch of applied entries, with the last index.
-    fn watch_applied(&self) -> WatchReceiverOf<P, u64>;
+    fn watch_applied(&self) -> Watcher<u64>;
+
+    /// The last applied index, and [`storage::hash_of`] the state there. It takes long, and blocks.
+    fn state_hash(&self) -> (u64, [u8; 32]);
 }
 
 /// Who a replica is. Each change is on disk before its method returns.
@@ -97,15 +98,15 @@ pub trait Identity: Send + 'static {
 }
 
 /// A replica's opened directory.
-pub struct Directory<P: Platform> {
+pub struct Directory<C: ReplicaTypes> {
     /// For messages.
     pub path: PathBuf,
     /// The Raft log.
-    pub log: P::Log,
+    pub log: C::Log,
     /// The state and its snapshots.
-    pub machine: P::Machine,
+    pub machine: C::Machine,
     /// Who the replica is.
-    pub identity: P::Identity,
+    pub identity: C::Identity,
     /// Why the former content was abandoned, if this start removed it.
     pub abandoned: Option<String>,
     /// The last membership in the directory, committed or not.
@@ -115,13 +116,13 @@ pub struct Directory<P: Platform> {
 }
 
 /// The machine that a replica runs on.
-pub trait Host<P: Platform>: Send + Sync + 'static {
+pub trait Host<C: ReplicaTypes>: Send + Sync + 'static {
     /// A connection to another replica's gRPC server.
-    type Channel: GrpcService<
-            Body,
-            ResponseBody = Body,
-            Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send,
-            Future: Send,
+    type Channel: Service<
+            http::Request<Body>,
+            Response = http::Response<Body>,
+            Error: Into<BoxError> + Send,
+            Future: Send + 'static,
         > + Clone
         + Send
         + Sync
@@ -133,7 +134,7 @@ pub trait Host<P: Platform>: Send + Sync + 'static {
     }
 
     /// Opens the replica's directory.
-    fn open(&self) -> impl Future<Output = Result<Directory<P>, StorageError>> + Send;
+    fn open(&self) -> impl Future<Output = Result<Directory<C>, StorageError>> + Send;
 
     /// The connection to the replica `name`, which the membership has at `address`. It is opened when it is first used.
     fn channel(&self, name: &str, address: &str) -> Result<Self::Channel, String>;
@@ -143,6 +144,6 @@ pub trait Host<P: Platform>: Send + Sync + 'static {
 }
 
 /// Compares a term with a committed leader's ID, which is the same in standard Raft.
-pub(crate) fn leader_of<P: Platform>(term: u64) -> CommittedLeaderIdOf<P> {
+pub(crate) fn leader_of<C: ReplicaTypes>(term: u64) -> CommittedLeaderIdOf<C> {
     term.into()
 }
