@@ -3,13 +3,15 @@
 //! This is only a shortcut. Without a quick answer, or with another one than expected, the leader confirms or repairs the
 //! export after the publish is recorded, and reports what is wrong.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use backend::BackendError;
 use backoff::Backoff;
+use parking_lot::Mutex;
 use replica::Replica;
-use state_machine::{Generation, State, VolumeId};
+use state_machine::{ApplianceName, Command, Generation, State, VolumeId};
 use tasks::{Instant, TimedOut};
 
 use crate::appliances::Appliance;
@@ -69,6 +71,83 @@ impl ExportCheck {
                 None
             }
             Ok(Ok(answer)) => (answer == Ok(true)).then_some(generation),
+        }
+    }
+}
+
+/// The pools on which the leader confirms each export itself, whatever a proposer has seen.
+#[derive(Default)]
+pub(crate) struct DistrustedPools(Mutex<BTreeSet<ApplianceName>>);
+
+impl DistrustedPools {
+    pub(crate) fn set(&self, pools: BTreeSet<ApplianceName>) {
+        *self.0.lock() = pools;
+    }
+
+    /// Removes the result of the proposer's check from a publish on such a pool.
+    pub(crate) fn amend(&self, command: &mut Command, ledger: &State) {
+        let Command::Publish { volume, exported: exported @ Some(_), .. } = command else { return };
+        let pools = self.0.lock();
+        let is_distrusted = match ledger.volume(volume) {
+            Some(known) => pools.contains(&known.appliance),
+            // A volume that the leader has not applied yet may be in any pool.
+            None => !pools.is_empty(),
+        };
+        if is_distrusted {
+            *exported = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use state_machine::{
+        AccessMode, AccessType, AppliancePath, AttachmentMode, ByteSize, Entry, HostAddress, NodeId,
+        Observed, VolumeName, VolumeParameters,
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_seen_export_does_not_count_if_its_volume_may_be_in_a_distrusted_pool() {
+        let name = VolumeName::parse("a-volume").unwrap();
+        let id = VolumeId::for_name(&name);
+        let path = AppliancePath::parse("/volumes").unwrap();
+        let command = Command::CreateVolume {
+            id: id.clone(),
+            name,
+            required: ByteSize::at_least(1).unwrap(),
+            limit_bytes: None,
+            parameters: VolumeParameters::with_defaults(path, HostAddress::parse("10.0.0.1").unwrap(), 4420),
+            source: None,
+            appliance: ApplianceName::default(),
+        };
+        let empty = State::default();
+        let mut with_volume = State::default();
+        with_volume.apply(Entry { at: empty.clock(), command });
+        let mode = AttachmentMode {
+            access_mode: AccessMode::MultiNodeMultiWriter,
+            access_type: AccessType::Block,
+            read_only: false,
+        };
+        let node = NodeId::parse("node").unwrap();
+        let publish =
+            |exported| Command::publish(id.clone(), node.clone(), mode, Observed::default(), exported);
+
+        let seen = Some(Generation(1));
+        let other = ApplianceName::parse("other").unwrap();
+        for (ledger, pool, expected) in [
+            (&with_volume, None, seen),
+            (&with_volume, Some(other.clone()), seen),
+            (&with_volume, Some(ApplianceName::default()), None),
+            (&empty, None, seen),
+            (&empty, Some(other), None),
+        ] {
+            let distrusted = DistrustedPools::default();
+            distrusted.set(pool.iter().cloned().collect());
+            let mut command = publish(seen);
+            distrusted.amend(&mut command, ledger);
+            assert_eq!(command, publish(expected), "{pool:?}");
         }
     }
 }

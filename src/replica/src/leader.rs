@@ -5,17 +5,14 @@
 //! the term's first entry. Each write is bound to the term, so that nothing that was stamped in one
 //! term is appended in another.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::{Mutex, MutexGuard};
 use planted::Bug;
-use state_machine::{
-    ApplianceName, Command, Entry, InLayout, LedgerTime, Refusal, Response, State, VolumeId,
-};
+use state_machine::{Command, Entry, InLayout, LedgerTime, Refusal, Response, State};
 use storage::ReplicaNode;
 use tasks::{Watched, Watcher};
 
@@ -30,6 +27,10 @@ use crate::recent::{RecentProposals, Since};
 const TICK_INTERVAL: Duration = Duration::from_millis(1_000);
 /// The reason for the rejection of a delayed command.
 pub(crate) const STALE_COMMAND: &str = "stale command: a newer one for the same volume or node was proposed";
+
+/// Changes a command by what only the leader's process knows. It gets the applied state, which may lack the latest entries. It must
+/// be quick, and not use the replica.
+pub type Amendment = dyn Fn(&mut Command, &State) + Send + Sync;
 
 /// A term in which this replica leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,8 +97,7 @@ pub(crate) struct Leadership<C: ReplicaTypes> {
     leader: Watched<Leader>,
     leader_term: Watched<Option<LeaderTerm>>,
     recent: Mutex<RecentProposals>,
-    /// The appliances on which a proposer's check of an export does not count.
-    confirms_exports: Mutex<BTreeSet<ApplianceName>>,
+    amendment: OnceLock<Box<Amendment>>,
     pub(crate) read_rounds: ReadRounds,
 }
 
@@ -109,7 +109,7 @@ impl<C: ReplicaTypes> Leadership<C> {
             leader: Watched::new(Leader::Unknown),
             leader_term: Watched::new(None),
             recent: Mutex::default(),
-            confirms_exports: Mutex::default(),
+            amendment: OnceLock::new(),
             read_rounds: ReadRounds::default(),
         }
     }
@@ -142,15 +142,8 @@ impl<C: ReplicaTypes> Leadership<C> {
         self.leader_term().map(|leader| leader.ledger_time(&*self.clock))
     }
 
-    pub(crate) fn confirm_exports_itself(&self, on: BTreeSet<ApplianceName>) {
-        *self.confirms_exports.lock() = on;
-    }
-
-    /// A volume that the leader has not applied yet may be on any appliance.
-    fn must_confirm_export(&self, volume: &VolumeId) -> bool {
-        let appliance = self.local.machine.read(|state| Some(state.volume(volume)?.appliance.clone()));
-        let on = self.confirms_exports.lock();
-        appliance.map_or(!on.is_empty(), |appliance| on.contains(&appliance))
+    pub(crate) fn amend_commands(&self, amendment: Box<Amendment>) {
+        assert!(self.amendment.set(amendment).is_ok(), "a replica has one amendment");
     }
 
     /// Advances the ledger's time while a deadline is pending, until the replica stops.
@@ -263,12 +256,13 @@ impl<C: ReplicaTypes> Leadership<C> {
         mut command: Command,
         since: Option<Since>,
     ) -> Attempt<Applied> {
-        // If the leader must confirm the export itself, the proposer's check does not count.
-        if let Command::Publish { volume, exported, .. } = &mut command {
-            exported.take_if(|_| self.must_confirm_export(volume));
-        }
+        let (current, layout) = self.local.machine.read(|state| {
+            if let Some(amend) = self.amendment.get() {
+                amend(&mut command, state);
+            }
+            (state.cluster_version(), state.layout())
+        });
         let needed = command.since_version();
-        let (current, layout) = self.local.machine.read(|state| (state.cluster_version(), state.layout()));
         if needed > current && current == state_machine::FIRST_VERSION {
             return Attempt::Retry(
                 "the cluster is new, and waits for each replica to report its version".to_owned(),
@@ -390,6 +384,21 @@ mod tests {
             let entry = leadership.local.log.entries(index, index).await.remove(0);
             assert!(matches!(entry.payload, EntryPayload::Normal(InLayout(_, found)) if found == layout));
         }
+    }
+
+    #[tokio::test]
+    async fn the_log_has_the_amended_command() {
+        let dir = tempfile::tempdir().unwrap();
+        let (leadership, term) = elected(dir.path()).await;
+        leadership.amend_commands(Box::new(|command, _| *command = Command::Tick));
+        let leader = leadership.await_writable(term, &Command::Tick).await.unwrap();
+        let written = leadership.write(&leader, Command::SetClusterVersion { version: 7 }, None).await;
+        let Attempt::Answered(Applied { index, .. }) = written else { panic!("{written:?}") };
+        let entry = leadership.local.log.entries(index, index).await.remove(0);
+        assert!(matches!(
+            entry.payload,
+            EntryPayload::Normal(InLayout(Entry { command: Command::Tick, .. }, _))
+        ));
     }
 
     #[tokio::test]

@@ -72,7 +72,7 @@ pub use forward::LeaderLocation;
 pub use hand_over::ask_to_hand_over;
 pub use heartbeats::PUNCTUAL_FOR;
 pub use identity::{RequireRole, Role, RoleKind, caller};
-pub use leader::LeaderTerm;
+pub use leader::{Amendment, LeaderTerm};
 pub use replica::{Decided, Operations, Replica};
 pub use running::Started;
 pub use service::PeerService;

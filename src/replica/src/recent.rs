@@ -39,7 +39,8 @@ impl Subject {
 pub(crate) enum Since {
     /// This log entry, which the sender had applied.
     Index(u64),
-    /// This number of proposals, as the leader reported it: from replicas of cluster version 2.
+    /// This number of proposals, as the leader reported it. Each retry has it, since the sender may not have applied the newer
+    /// command yet. Below cluster version 6 the first attempt has it too.
     Count(u64),
 }
 

@@ -1,17 +1,16 @@
 //! The handle of a replica. It has no type parameter, so its users do not compile openraft.
 
-use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use state_machine::{ApplianceName, Command, LedgerTime, Response, State};
+use state_machine::{Command, LedgerTime, Response, State};
 use tasks::{Closed, Instant, TimedOut, Watcher};
 
 use crate::config::PeerAddress;
 use crate::error::{Failure, MembershipError, ProposeError, ReadError};
 use crate::forward::LeaderLocation;
-use crate::leader::LeaderTerm;
+use crate::leader::{Amendment, LeaderTerm};
 use crate::status::ReplicaStatus;
 
 /// One replica, with its [`Operations`]. Clones are handles to the same one.
@@ -91,8 +90,9 @@ pub trait Operations: Send + Sync {
     /// take as long as the term lasts: a leader that has lost its quorum may find it again in the same term.
     async fn propose_as_leader(&self, term: u64, command: Command) -> Result<Response, ProposeError>;
 
-    /// While this replica leads, it ignores the proposers' export checks on these appliances, and confirms each export.
-    fn confirm_exports_itself(&self, on: BTreeSet<ApplianceName>);
+    /// While this replica leads, each command passes `amendment` before it is appended, whoever has proposed it. Panics at a
+    /// second call.
+    fn amend_commands(&self, amendment: Box<Amendment>);
 
     /// The log entry that [`Replica::read`] has to wait for, as the leader confirms it.
     async fn read_index(&self, deadline: Instant) -> Result<u64, ReadError>;

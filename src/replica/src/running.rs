@@ -1,12 +1,11 @@
 //! The replica behind the handle: its start, its operations and its stop.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
-use state_machine::{ApplianceName, Command, LedgerTime, Response, State};
+use state_machine::{Command, LedgerTime, Response, State};
 use storage::TypeConfig;
 use tasks::{Instant, Watcher};
 use tls::Tls;
@@ -22,7 +21,7 @@ use crate::forward::{
 };
 use crate::hand_over::hand_over;
 use crate::host::{Machine, ReplicaTypes};
-use crate::leader::{Applied, Attempt, LeaderTerm};
+use crate::leader::{Amendment, Applied, Attempt, LeaderTerm};
 use crate::local::LocalReplica;
 use crate::membership::{Change, ChangeRequest};
 use crate::parts::Parts;
@@ -171,8 +170,8 @@ impl<C: ReplicaTypes> Operations for Running<C> {
         }
     }
 
-    fn confirm_exports_itself(&self, on: BTreeSet<ApplianceName>) {
-        self.parts.leadership.confirm_exports_itself(on);
+    fn amend_commands(&self, amendment: Box<Amendment>) {
+        self.parts.leadership.amend_commands(amendment);
     }
 
     async fn read_index(&self, deadline: Instant) -> Result<u64, ReadError> {

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
+use std::sync::Arc;
 use std::time::Duration;
 
 use backend::BackendError;
@@ -14,6 +15,7 @@ use tokio::sync::mpsc;
 use super::{Action, Effect, Event, Executor, Outcome, key_of, millis};
 use crate::appliance::record_capabilities;
 use crate::appliances::{Appliance, Appliances};
+use crate::export_check::DistrustedPools;
 use crate::leading::{Duty, Led, LedAppliances, Supervisor};
 use crate::ownership::{Member, Standing};
 
@@ -26,6 +28,7 @@ pub(crate) struct Shell {
     replica: Replica,
     /// The appliances on which each attachment changes the export.
     restricting: BTreeSet<ApplianceName>,
+    distrusted: Arc<DistrustedPools>,
     supervisor: Supervisor,
 }
 
@@ -55,15 +58,18 @@ async fn timer(at: Option<Instant>) {
 impl Shell {
     pub(crate) fn new(replica: Replica, appliances: &Appliances, supervisor: Supervisor) -> Self {
         let restricting = appliances.iter().filter(|one| one.backend().restricts_hosts());
-        let shell =
-            Self { replica, restricting: restricting.map(|one| one.name.clone()).collect(), supervisor };
+        let restricting = restricting.map(|one| one.name.clone()).collect();
+        let distrusted = Arc::<DistrustedPools>::default();
+        let on_leader = distrusted.clone();
+        replica.amend_commands(Box::new(move |command, ledger| on_leader.amend(command, ledger)));
+        let shell = Self { replica, restricting, distrusted, supervisor };
         shell.distrust_seen_exports([]);
         shell
     }
 
     /// An export that a replica has seen grants nothing on the appliances whose term has `failed`.
     fn distrust_seen_exports(&self, failed: impl IntoIterator<Item = ApplianceName>) {
-        self.replica.confirm_exports_itself(self.restricting.iter().cloned().chain(failed).collect());
+        self.distrusted.set(self.restricting.iter().cloned().chain(failed).collect());
     }
 
     fn perform(&self, performer: &Performer, effect: Effect) {
