@@ -31,7 +31,7 @@ use crate::node_callers::NodeCallers;
 use crate::node_gateway::Gateway;
 use crate::observe::Observe;
 use crate::orphans::{LeaderLookup, Orphans, Search};
-use crate::recovery::{Recovery, RegularBackups};
+use crate::recovery::{RegularBackups, Restorer};
 use crate::service::ControllerService;
 use crate::sessions::{LeaderQueries, LeaderService, NodeSessions};
 use crate::{comparison, executor, pair, reaper};
@@ -47,7 +47,7 @@ pub struct Core {
     /// `None` if their recovery is off.
     pub(crate) dead_nodes: Option<DeadNodes>,
     pub(crate) orphans: Orphans,
-    pub(crate) recovery: Recovery,
+    pub(crate) restorer: Restorer,
     backup_settings: LedgerBackupsConfig,
     orphan_settings: OrphansConfig,
     reap_after: Duration,
@@ -109,7 +109,7 @@ impl Core {
         let leader = LeaderService { sessions };
         let (orphans, orphan_settings) = (Orphans::new(service.appliances.clone()), config.orphans.clone());
         Self {
-            recovery: Recovery::new(service.leader.clone(), service.appliances.clone()),
+            restorer: Restorer::new(service.leader.clone(), service.appliances.clone()),
             backup_settings: config.ledger_backups,
             service,
             gateway,
@@ -208,7 +208,7 @@ impl Core {
             one,
             Search { lookup, kubernetes, settings, orphans: self.orphans.clone() },
         );
-        let backups = RegularBackups { recovery: self.recovery.clone(), config: self.backup_settings };
+        let backups = RegularBackups { restorer: self.restorer.clone(), config: self.backup_settings };
         runner.on_appliance("backups of the ledger", one, backups);
         if one.pair.is_some() {
             runner.always("reports of a pair", pair::ask(replica(), appliance()));
@@ -222,12 +222,12 @@ impl Core {
 
     /// `ctl backup`, without the operators' service.
     pub async fn backup(&self, deadline: Instant) -> Result<Vec<u8>, Status> {
-        self.recovery.encode(self.recovery.state(deadline).await?).await.map_err(Status::internal)
+        self.restorer.encode(self.restorer.state(deadline).await?).await.map_err(Status::internal)
     }
 
     /// The same for `ctl restore`.
     pub async fn restore(&self, data: Vec<u8>, deadline: Instant) -> Result<RestoreReply, Status> {
-        self.recovery.restore(stream::iter([Ok(RestorePart { apply: true, data })]), deadline).await
+        self.restorer.restore(stream::iter([Ok(RestorePart { apply: true, data })]), deadline).await
     }
 
     /// The same for `ctl rebuild` and `ctl adopt`.
@@ -237,7 +237,7 @@ impl Core {
         by: &str,
         deadline: Instant,
     ) -> Result<TakeInReply, Status> {
-        self.recovery.import(stream::iter([Ok(asked)]), by, deadline).await
+        self.restorer.import(stream::iter([Ok(asked)]), by, deadline).await
     }
 
     /// The same for `ctl pair`. Returns the epoch of the first step.

@@ -24,7 +24,7 @@ use crate::health;
 use crate::operator_messages::{add_exports, add_report, all_migrations, findings, history, volume_message};
 use crate::orphans::Orphans;
 use crate::pair;
-use crate::recovery::{BackupStream, Recovery};
+use crate::recovery::{BackupStream, Restorer};
 use crate::service::ControllerService;
 use crate::view::{View, add_written};
 pub(crate) use drill::CsiCaller;
@@ -41,7 +41,7 @@ pub(crate) struct OperatorService {
     pub(crate) orphans: Orphans,
     /// `None`: the hotplug webhook is off.
     pub(crate) webhook: Option<Webhook>,
-    pub(crate) recovery: Recovery,
+    pub(crate) restorer: Restorer,
     /// `None`: the recovery of dead nodes is off.
     pub(crate) dead_nodes: Option<DeadNodes>,
     pub(crate) csi: CsiCaller,
@@ -90,7 +90,7 @@ impl OperatorService {
         let nodes: Vec<NodeId> =
             attachments.iter().filter_map(|one| NodeId::parse(&one.node_id).ok()).collect();
         let reports =
-            self.recovery.leader.connection_states(id, &nodes, false, tasks::now() + USAGE_TIMEOUT).await;
+            self.restorer.leader.connection_states(id, &nodes, false, tasks::now() + USAGE_TIMEOUT).await;
         self.view.add_limit_problems(id, attachments).await;
         for attachment in attachments {
             let report = reports.iter().flatten().find(|(node, _)| node.as_str() == attachment.node_id);
@@ -114,7 +114,7 @@ impl Operator for OperatorService {
 
     async fn backup(&self, request: Request<v1::BackupRequest>) -> Result<Response<BackupStream>, Status> {
         let state = self.read(&request, State::clone).await?;
-        self.recovery.backup(state).map(Response::new)
+        self.restorer.backup(state).map(Response::new)
     }
 
     async fn restore(
@@ -123,8 +123,8 @@ impl Operator for OperatorService {
     ) -> Result<Response<v1::RestoreReply>, Status> {
         let who = replica::caller(&request)?;
         let deadline = crate::deadline::of(request.metadata(), IMPORT_TIMEOUT);
-        let _upload = self.recovery.begin_upload(deadline).await?;
-        let reply = self.recovery.restore(request.into_inner(), deadline).await?;
+        let _upload = self.restorer.begin_upload(deadline).await?;
+        let reply = self.restorer.restore(request.into_inner(), deadline).await?;
         if reply.applied {
             let volumes = reply.volumes.len() as u64 + reply.unlisted_volumes;
             tracing::warn!(by = %who, backup = reply.sha256, volumes, "restored a backup");
@@ -138,8 +138,8 @@ impl Operator for OperatorService {
     ) -> Result<Response<v1::TakeInReply>, Status> {
         let who = replica::caller(&request)?;
         let deadline = crate::deadline::of(request.metadata(), IMPORT_TIMEOUT);
-        let _upload = self.recovery.begin_upload(deadline).await?;
-        let reply = self.recovery.import(request.into_inner(), &who.to_string(), deadline).await?;
+        let _upload = self.restorer.begin_upload(deadline).await?;
+        let reply = self.restorer.import(request.into_inner(), &who.to_string(), deadline).await?;
         if reply.applied {
             tracing::warn!(by = %who, rows = reply.rows.len(), "imported volumes from the pool");
         }

@@ -142,7 +142,7 @@ async fn serve(config: ControllerConfig, shutdown: CancellationToken) -> Result<
         replica: replica.clone(),
         orphans: core.orphans.clone(),
         webhook: webhook.clone(),
-        recovery: core.recovery.clone(),
+        restorer: core.restorer.clone(),
         dead_nodes: core.dead_nodes.clone(),
         csi,
         volumes: core.service.clone(),

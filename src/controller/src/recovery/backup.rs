@@ -17,7 +17,7 @@ use state_machine::{
 };
 use tonic::Status;
 
-use super::{BackupStream, MAX_FILE_BYTES, Recovery};
+use super::{BackupStream, MAX_FILE_BYTES, Restorer};
 
 /// The first line. A later version of the format needs another number, and must still read this one.
 const FORMAT: &str = "rds-csi backup 1";
@@ -75,16 +75,16 @@ pub(super) struct Backup {
     pub(super) sha256: String,
 }
 
-impl Recovery {
+impl Restorer {
     pub(crate) fn backup(&self, state: State) -> Result<BackupStream, Status> {
         if let Some(why) = state.unfinished_import() {
             return Err(Status::failed_precondition(why.to_string()));
         }
         check_count(object_count(&state)).map_err(Status::resource_exhausted)?;
         // Inside the stream, because the caller waits only briefly for a replica's first answer.
-        let recovery = self.clone();
+        let restorer = self.clone();
         let parts = async move {
-            let file = recovery.encode(state).await.map_err(Status::resource_exhausted)?;
+            let file = restorer.encode(state).await.map_err(Status::resource_exhausted)?;
             let starts = stream::iter((0..file.len()).step_by(PART_BYTES));
             let part = move |start: usize| {
                 Ok(FilePart { data: file[start..file.len().min(start + PART_BYTES)].to_vec() })

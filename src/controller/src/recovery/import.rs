@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 use super::import_plan::{Planned, Planner};
 use super::import_rules::{Facts, NodeReports};
 use super::objects::{Objects, PersistentVolume};
-use super::{MAX_CONCURRENT, Recovery, collect, unreached};
+use super::{MAX_CONCURRENT, Restorer, collect, unreached};
 use crate::appliances::Appliance;
 use crate::sessions::ConnectionState;
 
@@ -59,7 +59,7 @@ impl Survey {
     }
 }
 
-impl Recovery {
+impl Restorer {
     /// Evaluates all volumes, and imports the accepted ones if the first part has `apply`. Can be repeated
     /// safely.
     pub(crate) async fn import(

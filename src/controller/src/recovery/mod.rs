@@ -60,8 +60,9 @@ pub fn rehearse_backup(file: &[u8]) -> Result<state_machine::State, String> {
 
 pub(crate) type BackupStream = BoxStream<'static, Result<FilePart, Status>>;
 
+/// Writes backups of the ledger, and fills the ledger from a backup or from the pools.
 #[derive(Clone)]
-pub(crate) struct Recovery {
+pub(crate) struct Restorer {
     pub(crate) leader: LeaderQueries,
     appliances: Appliances,
     /// Locked while a file is in memory.
@@ -72,7 +73,7 @@ pub(crate) struct Recovery {
     storing: Arc<Mutex<()>>,
 }
 
-impl Recovery {
+impl Restorer {
     pub(crate) fn new(leader: LeaderQueries, appliances: Appliances) -> Self {
         Self { leader, appliances, upload: Arc::default(), coding: Arc::default(), storing: Arc::default() }
     }

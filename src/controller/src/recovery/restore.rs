@@ -11,7 +11,7 @@ use state_machine::{ApplianceName, Command, FIRST_VERSION, SnapshotStepKind, Sta
 use tonic::Status;
 
 use super::backup::{Backup, Header, decode};
-use super::{MAX_CONCURRENT, Recovery, collect};
+use super::{MAX_CONCURRENT, Restorer, collect};
 use crate::appliances::Appliance;
 use crate::operator_messages::volume_message;
 use crate::service::wait_for;
@@ -30,7 +30,7 @@ struct Rehearsed {
     used: Vec<ApplianceName>,
 }
 
-impl Recovery {
+impl Restorer {
     /// Checks the file, and restores it if the first part has `apply`. An interrupted restore is continued by
     /// repeating the request with the same file.
     pub(crate) async fn restore(

@@ -6,7 +6,7 @@ use std::time::Duration;
 use backend::LedgerBackups;
 use state_machine::State;
 
-use super::Recovery;
+use super::Restorer;
 use crate::config::LedgerBackupsConfig;
 use crate::leading::{Duty, Led};
 
@@ -18,7 +18,7 @@ const RETRY_PAUSE_FACTOR: u32 = 20;
 
 /// The leader's task for one appliance.
 pub(crate) struct RegularBackups {
-    pub(crate) recovery: Recovery,
+    pub(crate) restorer: Restorer,
     pub(crate) config: LedgerBackupsConfig,
 }
 
@@ -31,7 +31,7 @@ impl Duty<Led> for RegularBackups {
         loop {
             tasks::sleep(CHECK_INTERVAL.min(interval).max(retry_pause)).await;
             let begun = tasks::now();
-            let stored = self.recovery.back_up_if_due(&*store, self.config).await;
+            let stored = self.restorer.back_up_if_due(&*store, self.config).await;
             retry_pause = if stored.is_ok() {
                 Duration::ZERO
             } else {
@@ -50,7 +50,7 @@ impl Duty<Led> for RegularBackups {
     }
 }
 
-impl Recovery {
+impl Restorer {
     /// Returns whether it has stored one.
     async fn back_up_if_due(
         &self,

@@ -5,11 +5,11 @@ use state_machine::{Command, PoolId, State};
 use tasks::Instant;
 use tonic::Status;
 
-use super::{Recovery, unreached};
+use super::{Restorer, unreached};
 use crate::appliances::Appliance;
 use crate::ownership::Member;
 
-impl Recovery {
+impl Restorer {
     fn member(&self, on: &Appliance) -> Result<Member, Status> {
         Member::of(&self.leader.replica, &on.name, self.leader.replica.term())
             .map_err(|error| on.status_of(error))
