@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
-use crate::codec::{MAX_ENTRIES_PER_APPEND, SNAPSHOT_CHUNK_BYTES};
-use crate::identity::MAX_NAME_BYTES;
-use crate::tls::TlsFiles;
+use crate::transport::codec::{MAX_ENTRIES_PER_APPEND, SNAPSHOT_CHUNK_BYTES};
+use crate::transport::identity::MAX_NAME_BYTES;
+use crate::transport::tls::TlsFiles;
 
 /// Entries between two snapshots, unless configured otherwise.
 pub const DEFAULT_SNAPSHOT_EVERY: u64 = 20_000;

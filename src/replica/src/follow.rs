@@ -10,7 +10,7 @@ use crate::error::Failure;
 use crate::host::ReplicaTypes;
 use crate::leader::{Leader, Leadership, leader, led_term};
 use crate::membership::Members;
-use crate::promises::{KnownPromises, Promise};
+use crate::rollback::promises::{KnownPromises, Promise};
 
 /// Follows Raft's state until the replica stops: begins and ends leader terms, and reports a failure of Raft.
 pub(crate) async fn follow_raft<C: ReplicaTypes>(

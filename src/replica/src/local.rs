@@ -9,12 +9,12 @@ use tasks::{Watched, Watcher};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::client::{Client, client};
 use crate::config::Settings;
 use crate::consensus::{Consensus, Metrics};
 use crate::error::Failure;
 use crate::host::{Directory, Identity, ReplicaTypes};
-use crate::promises::Promise;
+use crate::rollback::promises::Promise;
+use crate::transport::client::{Client, client};
 
 /// What the last round of questions found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -4,20 +4,20 @@ use std::sync::{Arc, OnceLock};
 
 use tasks::Watched;
 
-use crate::bootstrap::Bootstrap;
-use crate::clock::Elapsed;
 use crate::config::Settings;
 use crate::consensus::Consensus;
-use crate::disk_guard::DiskGuard;
+use crate::election::fast_election::FastElection;
 use crate::error::StartError;
-use crate::fast_election::FastElection;
 use crate::host::{Identity, ReplicaTypes};
 use crate::leader::Leadership;
+use crate::leader::clock::Elapsed;
 use crate::local::LocalReplica;
 use crate::membership::Members;
-use crate::network::Network;
-use crate::opening::{self, Opened};
-use crate::promises::KnownPromises;
+use crate::membership::bootstrap::Bootstrap;
+use crate::rollback::disk_guard::DiskGuard;
+use crate::rollback::opening::{self, Opened};
+use crate::rollback::promises::KnownPromises;
+use crate::transport::network::Network;
 
 pub(crate) struct Parts<C: ReplicaTypes> {
     pub(crate) local: Arc<LocalReplica<C>>,

@@ -9,7 +9,7 @@ use tasks::{Closed, Instant, TimedOut, Watcher};
 
 use crate::config::PeerAddress;
 use crate::error::{Failure, MembershipError, ProposeError, ReadError};
-use crate::forward::LeaderLocation;
+use crate::leader::forward::LeaderLocation;
 use crate::leader::{Amendment, LeaderTerm};
 use crate::status::ReplicaStatus;
 

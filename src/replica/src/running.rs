@@ -12,24 +12,24 @@ use tls::Tls;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-use crate::clock::{Elapsed, process_clock};
 use crate::config::{PeerAddress, ReplicaConfig, Settings};
+use crate::election::hand_over::hand_over;
 use crate::error::{Failure, MembershipError, ProposeError, ReadError, StartError};
 use crate::follow::follow_raft;
-use crate::forward::{
+use crate::host::production::Server;
+use crate::host::{Machine, ReplicaTypes};
+use crate::leader::clock::{Elapsed, process_clock};
+use crate::leader::forward::{
     Answered, LeaderLocation, Propose, RETRY_PAUSE, ReadIndex, Unanswered, ask_leader, leader_location,
 };
-use crate::hand_over::hand_over;
-use crate::host::{Machine, ReplicaTypes};
 use crate::leader::{Amendment, Applied, Attempt, LeaderTerm};
 use crate::local::LocalReplica;
 use crate::membership::{Change, ChangeRequest};
 use crate::parts::Parts;
-use crate::production::Server;
 use crate::replica::{Decided, Operations, Replica};
 use crate::serial_work::SerialWork;
-use crate::service::PeerService;
 use crate::status::{self, ReplicaStatus};
+use crate::transport::service::PeerService;
 
 /// How long a leader waits at its shutdown for its successor.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1_000);

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use storage::TypeConfig;
 use testkit::{Authority, Issued};
 
-use crate::clock::process_clock;
+use crate::host::production::Server;
+use crate::leader::clock::process_clock;
 use crate::parts::Parts;
-use crate::production::Server;
 use crate::{DEFAULT_SNAPSHOT_EVERY, PeerAddress, ReplicaConfig, Timing, TlsFiles};
 
 fn certificate(dir: &Path) -> TlsFiles {

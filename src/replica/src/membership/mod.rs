@@ -6,6 +6,10 @@
 //!
 //! Each change is bound to the term and to the membership that it was decided on.
 
+pub(crate) mod bootstrap;
+pub(crate) mod past_members;
+pub(crate) mod report;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,16 +26,16 @@ use state_machine::{Command, State};
 use storage::{LogId, Membership, ReplicaNode, check_membership_size};
 use tasks::Instant;
 
-use crate::client::Client;
 use crate::config::PeerAddress;
 use crate::consensus::Metrics;
-use crate::forward::{Envelope, LeaderRequest, failed, invalid_answer};
 use crate::host::{Host, Machine, ReplicaTypes, leader_of};
+use crate::leader::forward::{Envelope, LeaderRequest, failed, invalid_answer};
 use crate::leader::{Attempt, LeaderTerm, Leadership};
 use crate::local::LocalReplica;
-use crate::past_members::PastMembers;
-use crate::report::{IDENTIFY_TIMEOUT, identify};
+use crate::membership::past_members::PastMembers;
+use crate::membership::report::{IDENTIFY_TIMEOUT, identify};
 use crate::status::{MemberStatus, is_membership_committed, members};
+use crate::transport::client::Client;
 
 /// How often the leader checks for learners that have caught up and for incomplete changes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -468,7 +472,7 @@ impl Change {
 mod tests {
     use super::*;
     use crate::config::MAX_ADDRESS_BYTES;
-    use crate::identity::MAX_NAME_BYTES;
+    use crate::transport::identity::MAX_NAME_BYTES;
 
     fn member(id: u64, name: &str, voter: bool, matched_index: Option<u64>, answers: bool) -> MemberStatus {
         let (name, address) = (name.to_owned(), format!("{name}:1"));

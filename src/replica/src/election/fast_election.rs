@@ -4,7 +4,7 @@
 //! try. If a majority is refused, the one with the longest log campaigns as if leadership had been transferred to it.
 //!
 //! A leader that hangs or is cut off refuses nothing. The same election follows if its heartbeats to a majority suddenly
-//! stop ([`crate::heartbeats`]), and it does not answer a call that needs no disk.
+//! stop ([`crate::election::heartbeats`]), and it does not answer a call that needs no disk.
 //!
 //! A last message of the leader can make a log longer after it was compared. Then two voters campaign in one term, and each
 //! refuses the other. The one with the longer log campaigns again at once.
@@ -26,12 +26,12 @@ use tasks::Watched;
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
-use crate::disk_guard::DiskGuard;
-use crate::heartbeats::Heartbeats;
+use crate::election::heartbeats::Heartbeats;
 use crate::host::{Log, ReplicaTypes};
 use crate::leader::{Leader, Leadership};
 use crate::local::LocalReplica;
-use crate::tcp::is_caused_by;
+use crate::rollback::disk_guard::DiskGuard;
+use crate::transport::tcp::is_caused_by;
 
 /// The duration of each call that watches the leader.
 pub(crate) const WATCH_MS: u32 = 10_000;

@@ -21,12 +21,12 @@ use tasks::Watched;
 use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
-use crate::client::{Client, client};
-use crate::codec::{self, SNAPSHOT_CHUNK_BYTES};
-use crate::fast_election::is_split_vote;
+use crate::election::fast_election::is_split_vote;
 use crate::host::{Log, Machine, ReplicaTypes};
-use crate::log_search::{Search, Step, VoterLogs};
-use crate::promises::{KnownPromises, Promise, promise_in};
+use crate::rollback::promises::{KnownPromises, Promise, promise_in};
+use crate::transport::client::{Client, client};
+use crate::transport::codec::{self, SNAPSHOT_CHUNK_BYTES};
+use crate::transport::log_search::{Search, Step, VoterLogs};
 
 /// How long a replica may take to store a batch of entries. Heartbeats have a shorter limit of their own.
 const APPEND_TIMEOUT: Duration = Duration::from_millis(1_000);

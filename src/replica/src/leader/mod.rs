@@ -5,6 +5,11 @@
 //! the term's first entry. Each write is bound to the term, so that nothing that was stamped in one
 //! term is appended in another.
 
+pub(crate) mod clock;
+pub(crate) mod forward;
+pub(crate) mod read_rounds;
+pub(crate) mod recent;
+
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -16,12 +21,12 @@ use state_machine::{Command, Entry, InLayout, LedgerTime, Refusal, Response, Sta
 use storage::ReplicaNode;
 use tasks::{Watched, Watcher};
 
-use crate::clock::{Elapsed, LedgerClock};
 use crate::consensus::{Metrics, Write};
 use crate::host::{Machine, ReplicaTypes};
+use crate::leader::clock::{Elapsed, LedgerClock};
+use crate::leader::read_rounds::ReadRounds;
+use crate::leader::recent::{RecentProposals, Since};
 use crate::local::LocalReplica;
-use crate::read_rounds::ReadRounds;
-use crate::recent::{RecentProposals, Since};
 
 /// Interval of ticks while a deadline is pending: a leader's maximum delay in noticing it.
 const TICK_INTERVAL: Duration = Duration::from_millis(1_000);
@@ -326,8 +331,8 @@ mod tests {
     use storage::TypeConfig;
 
     use super::*;
-    use crate::forward::{LeaderRequest, ReadIndex};
     use crate::host::Log;
+    use crate::leader::forward::{LeaderRequest, ReadIndex};
     use crate::testing::opened;
 
     /// The time limit; the answers come at once.

@@ -1,6 +1,6 @@
-//! Keeps a running replica whose disk may have been rolled back from breaking its promises ([`crate::promises`]).
+//! Keeps a running replica whose disk may have been rolled back from breaking its promises ([`crate::rollback::promises`]).
 //!
-//! A rollback that is detected here ends the process, and the next start abandons the disk ([`crate::opening`]).
+//! A rollback that is detected here ends the process, and the next start abandons the disk ([`crate::rollback::opening`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use planted::Bug;
 use state_machine::State;
 use storage::{LogEntry, LogId, Vote};
 
-use crate::disk_state::{DiskState, Participation, check_disk, needs_new_term};
 use crate::error::Failure;
 use crate::host::{Host, Identity, Log, Machine, ReplicaTypes};
 use crate::local::LocalReplica;
-use crate::promises::{KnownPromises, Promise, Promises};
-use crate::report::{Report, known_membership};
+use crate::membership::report::{Report, known_membership};
+use crate::rollback::disk_state::{DiskState, Participation, check_disk, needs_new_term};
+use crate::rollback::promises::{KnownPromises, Promise, Promises};
 use crate::status;
 
 /// From this cluster version on no older program may start on a member's directory, so the name can be recorded in a form

@@ -3,6 +3,8 @@
 //! The driver runs on tokio, sled and gRPC over TLS ([`TypeConfig`], in `production.rs`). The simulator of the chaos
 //! suite implements the same traits, so that it runs everything else in this crate as it is shipped.
 
+pub(crate) mod production;
+
 use std::path::PathBuf;
 
 use openraft::alias::{CommittedLeaderIdOf, OneshotReceiverOf, WriteResponderOf};

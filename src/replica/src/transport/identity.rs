@@ -12,7 +12,7 @@ use tonic::{Extensions, Request, Status};
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
-use crate::tls::SERVER_NAME;
+use crate::transport::tls::SERVER_NAME;
 
 /// What every role's URI begins with.
 const PREFIX: &str = "spiffe://rds-csi/";

@@ -1,9 +1,9 @@
-//! What the reports of the other replicas say about this replica's disk. [`crate::promises`] has the reasons.
+//! What the reports of the other replicas say about this replica's disk. [`crate::rollback::promises`] has the reasons.
 
 use planted::Bug;
 
-use crate::promises::{Promise, Promises};
-use crate::report::{Known, Report};
+use crate::membership::report::{Known, Report};
+use crate::rollback::promises::{Promise, Promises};
 
 impl Promises {
     /// Adds what the other replicas of `own`'s cluster know.
@@ -153,7 +153,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::report::KnownMember;
+    use crate::membership::report::KnownMember;
 
     fn log(term: u64, index: u64) -> Option<LogId> {
         Some(LogId { leader_id: term.into(), index })

@@ -2,7 +2,7 @@
 //!
 //! A request is repeated after each failure until its deadline, so it must be idempotent. Each attempt is bound to the term
 //! of the leader that it is sent to: a later leader rejects it. The same leader rejects a delayed command
-//! ([`crate::recent`]).
+//! ([`crate::leader::recent`]).
 
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ use storage::check_entry_size;
 use tasks::Instant;
 use tonic::Status;
 
-use crate::client::{Channel, Client, boxed};
-use crate::codec;
 use crate::error::ProposeError;
 use crate::host::{Host, Machine, ReplicaTypes};
+use crate::leader::recent::Since;
 use crate::leader::{Applied, Attempt, Leader, Leadership, leader};
 use crate::local::LocalReplica;
-use crate::recent::Since;
+use crate::transport::client::{Channel, Client, boxed};
+use crate::transport::codec;
 
 /// Pause between two attempts, unless the leader changes.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(10);

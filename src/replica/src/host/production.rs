@@ -22,9 +22,9 @@ use uuid::Uuid;
 
 use crate::config::ReplicaConfig;
 use crate::host::{Directory, Host, Identity, Log, Machine, ReplicaTypes};
-use crate::identity::own_names_problem;
-use crate::tcp;
-use crate::tls::SERVER_NAME;
+use crate::transport::identity::own_names_problem;
+use crate::transport::tcp;
+use crate::transport::tls::SERVER_NAME;
 
 /// How long opening a connection may take, TLS included.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -8,10 +8,10 @@ use state_machine::CLUSTER_VERSION;
 use storage::StoredMembership;
 use uuid::Uuid;
 
-use crate::client::client;
 use crate::config::{PeerAddress, Settings};
 use crate::host::{Directory, Identity, Log, ReplicaTypes};
-use crate::promises::{Promise, Promises};
+use crate::rollback::promises::{Promise, Promises};
+use crate::transport::client::client;
 
 /// How long a replica may take to answer who it is.
 pub(crate) const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(1_000);

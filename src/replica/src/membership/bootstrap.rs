@@ -12,7 +12,7 @@
 //!   with its old data.
 //!
 //! Two checks come first: the directory must not be a copy of another replica's, nor an older copy of its own
-//! ([`crate::promises`]).
+//! ([`crate::rollback::promises`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,12 +26,12 @@ use tasks::{Instant, Watched};
 use uuid::Uuid;
 
 use crate::config::{PeerAddress, Settings};
-use crate::disk_guard::DiskGuard;
 use crate::error::Failure;
 use crate::host::{Host, ReplicaTypes};
 use crate::local::{ClusterView, LocalReplica};
+use crate::membership::report::{IDENTIFY_TIMEOUT, Known, Report, identify, parse_cluster_id};
 use crate::membership::{Members, check_size};
-use crate::report::{IDENTIFY_TIMEOUT, Known, Report, identify, parse_cluster_id};
+use crate::rollback::disk_guard::DiskGuard;
 
 /// Pause between two rounds of questions of a replica that is no member yet.
 const JOINING_PAUSE: Duration = Duration::from_millis(200);
@@ -434,8 +434,8 @@ pub(crate) async fn ask_all<C: ReplicaTypes>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::promises::Promises;
-    use crate::report::KnownMember;
+    use crate::membership::report::KnownMember;
+    use crate::rollback::promises::Promises;
 
     const CLUSTER: Uuid = Uuid::from_u128(1);
 

@@ -1,5 +1,5 @@
 //! Checks of a replica's directory before openraft starts on it: whether it is this replica's, and whether it was rolled
-//! back ([`crate::promises`]).
+//! back ([`crate::rollback::promises`]).
 //!
 //! The other replicas are asked once. A rolled-back disk is abandoned, and the replica starts as a new one. If no replica
 //! answers, as when all start at once, openraft starts without taking part, and `bootstrap` goes on asking.
@@ -9,13 +9,13 @@ use std::time::Duration;
 use planted::Bug;
 use proto::peer::v1::IdentifyRequest;
 
-use crate::bootstrap::{JoinDecision, ask_all, decide};
 use crate::config::Settings;
-use crate::disk_state::{DiskState, Participation, check_disk};
 use crate::error::StartError;
 use crate::host::{Directory, Host, Identity, ReplicaTypes};
-use crate::promises::{Promise, Promises};
-use crate::report::Report;
+use crate::membership::bootstrap::{JoinDecision, ask_all, decide};
+use crate::membership::report::Report;
+use crate::rollback::disk_state::{DiskState, Participation, check_disk};
+use crate::rollback::promises::{Promise, Promises};
 
 /// How long the others may take to answer before openraft starts. If all start at once, none of them answers.
 const OPENING_TIMEOUT: Duration = Duration::from_millis(500);

@@ -7,8 +7,8 @@ use tonic::codegen::http;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, Service, ServiceExt};
 
-use crate::codec::MAX_MESSAGE_BYTES;
 use crate::host::{Host, ReplicaTypes};
+use crate::transport::codec::MAX_MESSAGE_BYTES;
 
 pub(crate) type Client<C> = PeerClient<<<C as ReplicaTypes>::Host as Host<C>>::Channel>;
 

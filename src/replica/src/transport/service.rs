@@ -24,21 +24,21 @@ use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::codec::{self, MAX_MESSAGE_BYTES};
 use crate::config::PeerAddress;
-use crate::disk_state::Participation;
-use crate::fast_election::WATCH_MS;
-use crate::forward::{LeaderRequest, ProposalCount, Propose, ReadIndex};
-use crate::hand_over::hand_over;
+use crate::election::fast_election::WATCH_MS;
+use crate::election::hand_over::hand_over;
 use crate::host::{Machine, ReplicaTypes};
-use crate::identity::{RequireRole, Role, RoleKind, caller};
+use crate::leader::forward::{LeaderRequest, ProposalCount, Propose, ReadIndex};
+use crate::leader::recent::Since;
 use crate::leader::{Attempt, STALE_COMMAND};
+use crate::membership::report::parse_cluster_id;
 use crate::membership::{Change, ChangeRequest};
-use crate::network::SnapshotHeader;
 use crate::parts::Parts;
-use crate::promises::{Promise, Promises};
-use crate::recent::Since;
-use crate::report::parse_cluster_id;
+use crate::rollback::disk_state::Participation;
+use crate::rollback::promises::{Promise, Promises};
+use crate::transport::codec::{self, MAX_MESSAGE_BYTES};
+use crate::transport::identity::{RequireRole, Role, RoleKind, caller};
+use crate::transport::network::SnapshotHeader;
 
 /// Upper limit of the time that a forwarded request may ask for.
 const MAX_REQUEST_TIMEOUT: Duration = Duration::from_millis(60_000);

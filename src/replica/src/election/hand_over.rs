@@ -14,10 +14,10 @@ use tls::Tls;
 
 use crate::consensus::Metrics;
 use crate::host::ReplicaTypes;
+use crate::host::production::connect;
 use crate::local::LocalReplica;
-use crate::production::connect;
 use crate::status;
-use crate::tls::TlsFiles;
+use crate::transport::tls::TlsFiles;
 
 /// How long another process waits for the transfer. The replica gives up a little earlier, to report the reason.
 const ASK_TIMEOUT: Duration = Duration::from_millis(10_000);
