@@ -247,7 +247,7 @@ async fn the_mode_report_changes_nothing() -> Result<()> {
     .await
 }
 
-/// `src/controller/src/dead_nodes/tests.rs` has the same failures without processes, and at every moment.
+/// `src/controller/src/nodes/dead_nodes/tests.rs` has the same failures without processes, and at every moment.
 mod long_run {
     use std::time::Duration;
 

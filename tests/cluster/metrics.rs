@@ -9,7 +9,7 @@ use tests::requests::{MIB, create, retry};
 const DOCS: &str = include_str!("../../docs/metrics.md");
 const SOURCES: [&str; 5] = [
     include_str!("../../src/controller/src/metrics/appliance.rs"),
-    include_str!("../../src/controller/src/metrics.rs"),
+    include_str!("../../src/controller/src/metrics/mod.rs"),
     include_str!("../../src/controller/src/metrics/hotplug.rs"),
     include_str!("../../src/controller/src/metrics/pair.rs"),
     include_str!("../../src/node/src/metrics.rs"),

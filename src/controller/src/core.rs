@@ -18,23 +18,25 @@ use tasks::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::appliances::{Appliance, Appliances, forecast, monitor, roster};
 use crate::config::{ControllerConfig, LedgerBackupsConfig, OrphansConfig};
-use crate::dead_nodes::{Board, DeadNodes, Recoveries};
-use crate::event_poster::EventPoster;
-use crate::evidence::LeaderEvidence;
-use crate::export_check::ExportCheck;
+use crate::csi_service::ControllerService;
+use crate::kubernetes::event_poster::EventPoster;
+use crate::kubernetes::observe::Observe;
 use crate::leading::{Panicked, Runner};
 use crate::metrics::Metrics;
-use crate::migration_results::MigrationResults;
-use crate::node_callers::NodeCallers;
-use crate::node_gateway::Gateway;
-use crate::observe::Observe;
-use crate::orphans::{LeaderLookup, Orphans, Search};
-use crate::recovery::{RegularBackups, Restorer};
-use crate::service::ControllerService;
-use crate::sessions::{LeaderQueries, LeaderService, NodeSessions};
-use crate::{comparison, executor, pair, reaper};
+use crate::migrations::evidence::LeaderEvidence;
+use crate::migrations::reaper;
+use crate::migrations::results::MigrationResults;
+use crate::nodes::callers::NodeCallers;
+use crate::nodes::dead_nodes::{Board, DeadNodes, Recoveries};
+use crate::nodes::gateway::Gateway;
+use crate::nodes::sessions::{LeaderQueries, LeaderService, NodeSessions};
+use crate::pair;
+use crate::pools::export_check::ExportCheck;
+use crate::pools::orphans::{LeaderLookup, Orphans, Search};
+use crate::pools::{Appliance, Appliances, forecast, monitor, roster};
+use crate::pools::{comparison, executor};
+use crate::restore::{RegularBackups, Restorer};
 
 pub struct Core {
     /// For the sidecars.

@@ -22,20 +22,20 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use crate::admission::Admission;
-use crate::appliances::Appliances;
 use crate::config::{ControllerConfig, LimitsConfig, count};
 use crate::core::{Core, Surroundings};
-use crate::hotplug;
-use crate::http::Http;
 use crate::kubernetes::Kubernetes;
+use crate::kubernetes::hotplug;
 use crate::leading::{Panicked, Runner};
 use crate::metrics::Metrics;
-use crate::node_callers::AdmitNodes;
+use crate::nodes::callers::AdmitNodes;
+use crate::operator::view::View;
 use crate::operator::{CsiCaller, OperatorService};
-use crate::port::Port;
+use crate::pools::Appliances;
+use crate::pools::admission::Admission;
+use crate::ports::grpc::Port;
+use crate::ports::http::Http;
 use crate::status_page;
-use crate::view::View;
 
 /// How long to wait for open connections at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);

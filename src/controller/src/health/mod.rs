@@ -7,8 +7,8 @@ use proto::operator::v1;
 use replica::ReplicaStatus;
 use state_machine::{State, VolumeId};
 
-use crate::operator_messages::findings;
-use crate::view::{Answers, View};
+use crate::operator::messages::findings;
+use crate::operator::view::{Answers, View};
 pub(crate) use pools::{Pool, cause_of, is_error, is_full};
 use problems::Problems;
 

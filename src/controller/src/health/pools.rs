@@ -4,8 +4,8 @@ use proto::operator::v1;
 use replica::ReplicaStatus;
 use state_machine::{Severity, State, Topic};
 
-use crate::appliances::Appliance;
-use crate::view::outage_of;
+use crate::operator::view::outage_of;
+use crate::pools::Appliance;
 
 /// The last words that the comparison, the client, a failed login and the server put before an error.
 const LAYER_ENDS: &[&str] = &[

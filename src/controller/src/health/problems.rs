@@ -7,8 +7,8 @@ use state_machine::{AttachmentPhase, MigrationPhase, NodeId, Problem, ProblemKin
 use text::units;
 
 use super::pools::{Outage, Pool, cause_of, is_error};
+use crate::operator::messages::IMPORT;
 use crate::operator::not_ready_reason;
-use crate::operator_messages::IMPORT;
 
 /// For each code, so that many problems of one kind hide no other kind.
 const MAX_CAUSES: usize = 200;

@@ -4,6 +4,7 @@
 //! - `runner`: the only task that watches Raft's leadership. It sets that answer, and starts and ends the leader's tasks
 //! - `supervisor`: starts a task, and reports its panic
 
+pub(crate) mod hand_over;
 mod runner;
 mod supervisor;
 

@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{Lead, Panicked, Supervisor};
-use crate::appliances::{Appliance, Appliances};
-use crate::executor::StepRunner;
+use crate::pools::executor::StepRunner;
+use crate::pools::{Appliance, Appliances};
 
 /// A task of the leader. `Given` is the term, a [`Led`] appliance, or all of them.
 #[tonic::async_trait]

@@ -9,7 +9,7 @@ use tasks::Instant;
 use tonic::Status;
 
 use super::{OperatorService, field};
-use crate::service::{unconfirmed_cut, wait_for};
+use crate::csi_service::{unconfirmed_cut, wait_for};
 
 /// How long to wait for the appliance's confirmation of a cut.
 const CUT_WAIT: Duration = Duration::from_secs(5);

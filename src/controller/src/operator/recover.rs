@@ -9,7 +9,7 @@ use tonic::Status;
 use super::detach::check_node;
 use super::{OperatorService, field};
 use crate::config::RecoveryMode;
-use crate::service::wait_for;
+use crate::csi_service::wait_for;
 
 /// How long to wait for the cuts and the deletions. They go on afterwards.
 const STEPS_WAIT: Duration = Duration::from_secs(3);

@@ -6,7 +6,7 @@ use backend::StoredSnapshot;
 use proto::operator::v1;
 use state_machine::{Snapshot, SnapshotMember, SnapshotPhase};
 
-use crate::view::Answers;
+use crate::operator::view::Answers;
 
 /// `stored` has to be newer than `snapshots`.
 pub(crate) fn list(snapshots: &[Snapshot], stored: &Answers<StoredSnapshot>) -> v1::ListSnapshotsReply {

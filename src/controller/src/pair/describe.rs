@@ -9,7 +9,7 @@ use proto::operator::v1;
 use state_machine::{ApplianceName, Finding, Pair, PairPhase, Severity, Side};
 
 use super::Heard;
-use crate::appliances::Appliance;
+use crate::pools::Appliance;
 
 pub(super) const NO_ANSWER: &str = "no answer";
 const CURRENT: &str = "current";

@@ -22,9 +22,9 @@ use tasks::Instant;
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::appliances::{Appliance, Appliances};
 use crate::leading::Duty;
-use crate::sessions::NodeSessions;
+use crate::nodes::sessions::NodeSessions;
+use crate::pools::{Appliance, Appliances};
 
 /// Time between two requests to a server.
 const LEADER_INTERVAL: Duration = Duration::from_millis(300);

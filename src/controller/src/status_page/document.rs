@@ -17,9 +17,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::health::Health;
 use super::traffic::{self, Busiest, Traffic};
 use crate::health::{self, cause_of};
+use crate::operator::messages::{all_migrations, volume_message};
+use crate::operator::view::{Answers, Named, View, add_written, names_of};
 use crate::operator::{members, snapshots};
-use crate::operator_messages::{all_migrations, volume_message};
-use crate::view::{Answers, Named, View, add_written, names_of};
 
 /// The most entries of each list.
 const MAX_ROWS: usize = 200;

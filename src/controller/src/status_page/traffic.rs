@@ -7,7 +7,7 @@ use std::time::Duration;
 use proto::operator::v1;
 use serde::Serialize;
 
-use crate::view::Named;
+use crate::operator::view::Named;
 
 /// Time between two readings of the nodes' counters.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
