@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::config::ServerConfig;
 use crate::firewall::{TABLE, nft};
@@ -45,9 +46,9 @@ impl Admission {
         *noted = obstacle.map(|why| (since, why));
     }
 
-    pub(crate) fn warning(&self, now: impl FnOnce() -> Instant) -> Option<String> {
+    pub(crate) fn warning(&self, now: Instant) -> Option<String> {
         let (since, why) = self.0.lock().clone()?;
-        (now().saturating_duration_since(since) >= LEASE)
+        (now.saturating_duration_since(since) >= LEASE)
             .then(|| format!("the storage port is open to all hosts, so that no node is cut off: {why}"))
     }
 }
@@ -151,10 +152,10 @@ mod tests {
     fn only_a_doubt_that_outlasts_the_lease_is_a_warning() {
         let (admission, start) = (Admission::default(), Instant::now());
         admission.note(Some("node a".to_owned()), start);
-        assert_eq!(admission.warning(|| start), None);
+        assert_eq!(admission.warning(start), None);
         admission.note(Some("node b".to_owned()), start + LEASE);
-        assert!(admission.warning(|| start + LEASE).unwrap().ends_with("node b"));
+        assert!(admission.warning(start + LEASE).unwrap().ends_with("node b"));
         admission.note(None, start + LEASE);
-        assert_eq!(admission.warning(|| start + LEASE), None);
+        assert_eq!(admission.warning(start + LEASE), None);
     }
 }

@@ -153,8 +153,8 @@ pub(crate) fn indexed_findings(pool: &Pool) -> Vec<Finding> {
     let config: &ServerConfig = &pool.config;
     let mut outcomes =
         vec![("settings", settings), ("authentication", machine::authentication(config, &pool.nvmet))];
-    outcomes.extend(pool.admission.warning(|| pool.clock.now()).map(|why| ("admission", warning(why))));
-    outcomes.extend(pool.late_work(pool.clock.now()).map(|why| ("service", failed(why))));
+    outcomes.extend(pool.admission.warning(tasks::now()).map(|why| ("admission", warning(why))));
+    outcomes.extend(pool.late_work().map(|why| ("service", failed(why))));
     // With attached volumes, the leader's comparison reports the missing exports.
     if pool.is_stopped() && pool.index().exported().is_empty() {
         outcomes.push(("stopped", failed(pool.why_stopped())));

@@ -6,7 +6,7 @@
 //!
 //! - `owner`, `relay`: the service, and a login
 //! - `pool`: the fence and the order of changes; the index; volumes, copies, exports and keys; the background work
-//! - `platform`: time, disks and the kernel, as the pool sees them
+//! - `platform`: disks and the kernel, as the pool sees them
 //! - `store`, `reflink`, `extents`, `differences`: what holds the data of volumes and snapshots
 //! - `records`, `durable`: the pool's other files, which a power cut leaves whole
 //! - `witness`: what the machine remembers outside the pool, to notice an older copy
@@ -48,6 +48,8 @@ mod service;
 mod settings;
 mod stopping;
 mod store;
+#[cfg(test)]
+mod test_clock;
 mod tool;
 mod witness;
 mod workers;

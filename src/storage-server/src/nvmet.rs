@@ -11,17 +11,18 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use appliance::Remedy;
 use parking_lot::{Mutex, MutexGuard};
 use state_machine::{HostKey, Nqn, VolumeId};
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::config::ServerConfig;
 use crate::durable::at;
 use crate::error::{PoolError, Result};
-use crate::platform::{Clock, Configfs, Hold, Kernel, Platform, PortRule};
+use crate::platform::{Configfs, Hold, Kernel, Platform, PortRule};
 use crate::store::{Store, TargetIo};
 pub(crate) use barrier::RULE_RENEWAL;
 use listing::Listing;
@@ -47,7 +48,6 @@ const FIRMWARE: &str = "attr_firmware";
 pub(crate) struct Nvmet {
     configfs: Arc<dyn Configfs>,
     kernel: Arc<dyn Kernel>,
-    clock: Arc<dyn Clock>,
     /// The target's group in configfs.
     root: PathBuf,
     /// The pool.
@@ -75,7 +75,6 @@ impl Nvmet {
         Ok(Self {
             configfs: platform.configfs.clone(),
             kernel: platform.kernel.clone(),
-            clock: platform.clock.clone(),
             root: platform.configfs.root().map_err(PoolError::Failed)?,
             directory: config.directory.clone(),
             listen: config.listen,

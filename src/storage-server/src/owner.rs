@@ -161,7 +161,7 @@ impl Owner {
             stopping::withdraw_if_shut_down(&self.config)?;
         }
         let pool = self.state.lock().open.clone();
-        let late = pool.and_then(|pool| pool.late_work(Instant::now()));
+        let late = pool.and_then(|pool| pool.late_work());
         let file = self.door.late_work_file();
         if late == fs::read_to_string(&file).ok() {
             return Ok(());

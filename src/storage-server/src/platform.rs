@@ -1,13 +1,13 @@
-//! All that a [`Pool`](crate::Pool) needs of its machine. The pool, its records, its witness and its target reach time, disks and
-//! the kernel only through these traits, so that a model can take the place of each.
+//! All that a [`Pool`](crate::Pool) needs of its machine. The pool, its records, its witness and its target reach disks and
+//! the kernel only through these traits, so that a model can take the place of each. Time and threads come from [`tasks`].
 
-mod clock;
 mod configfs;
 mod disk;
 mod kernel;
 
 use std::any::Any;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::config::ServerConfig;
 pub use crate::file_system::FileSystem;
@@ -15,7 +15,6 @@ use crate::store::Files;
 pub use crate::store::{
     Estimate, Held, ImageCopy, OtherFiles, Preallocator, Store, Stored, Survey, TargetIo, Turn, Usage,
 };
-pub use clock::Clock;
 pub use configfs::{Configfs, Watch};
 pub use disk::{Disk, Draft, Entry, Naming, Unsynced};
 pub use kernel::{Kernel, PortRule, TimedWork};
@@ -25,7 +24,6 @@ pub type Hold = Box<dyn Any + Send + Sync>;
 
 #[derive(Debug, Clone)]
 pub struct Platform {
-    pub clock: Arc<dyn Clock>,
     /// For the records and the witness.
     pub disk: Arc<dyn Disk>,
     /// For the data of volumes and snapshots.
@@ -38,7 +36,6 @@ impl Platform {
     /// This machine. With the setting `simulated_nvmet`, a plain directory stands for its kernel.
     pub(crate) fn of(config: &ServerConfig) -> Self {
         Self {
-            clock: Arc::new(clock::System),
             disk: Arc::new(disk::Local),
             store: Arc::new(Files::of(config)),
             configfs: Arc::new(configfs::Tree { plain_directory: config.simulated_nvmet.clone() }),
@@ -48,6 +45,11 @@ impl Platform {
             },
         }
     }
+}
+
+/// The age of a file's time; `None` if that is in the future.
+pub(crate) fn age_of(time: SystemTime) -> Option<Duration> {
+    (UNIX_EPOCH + tasks::since_1970()).duration_since(time).ok()
 }
 
 #[cfg(test)]

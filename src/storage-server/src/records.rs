@@ -47,7 +47,7 @@ use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, PoolId, Vol
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there};
 use crate::error::{PoolError, Result};
-use crate::platform::{Clock, Disk, Naming, Platform};
+use crate::platform::{Disk, Naming, Platform};
 use crate::store::Store;
 pub(crate) use ballast::BALLAST_BYTES;
 pub(crate) use snapshots::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
@@ -134,7 +134,6 @@ pub(crate) struct HostRecord {
 #[derive(Debug)]
 pub(crate) struct Records {
     disk: Arc<dyn Disk>,
-    clock: Arc<dyn Clock>,
     store: Arc<dyn Store>,
     root: PathBuf,
     state: PathBuf,
@@ -152,7 +151,6 @@ impl Records {
     fn of(config: &ServerConfig, platform: &Platform) -> Self {
         Self {
             disk: platform.disk.clone(),
-            clock: platform.clock.clone(),
             store: platform.store.clone(),
             root: config.directory.clone(),
             state: config.directory.join(STATE_DIRECTORY),

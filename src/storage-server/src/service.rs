@@ -85,7 +85,7 @@ impl Service {
     ) -> Result<T, Status> {
         let failure = async {
             loop {
-                if let Err(error) = self.pool.check_health(self.pool.clock.now()) {
+                if let Err(error) = self.pool.check_health(tasks::now().into_std()) {
                     return to_status(error);
                 }
                 sleep(HEALTH_POLL).await;
@@ -227,7 +227,7 @@ impl StorageServer for Service {
         self.run(Work::Read, move |pool| {
             pool.identity()?.admit(claimant.as_ref())?;
             pool.config.reload();
-            pool.admission.admit(&pool.config, &nodes, doubt, pool.clock.now());
+            pool.admission.admit(&pool.config, &nodes, doubt, tasks::now());
             Ok(())
         })
         .await?;

@@ -13,7 +13,7 @@ use state_machine::{Generation, PoolId, SnapshotId, VolumeId};
 
 use crate::config::ServerConfig;
 use crate::durable::if_there;
-use crate::platform::{Clock, Disk, Naming, Platform};
+use crate::platform::{Disk, Naming, Platform, age_of};
 
 /// One sector, so that the file is overwritten in place.
 const LAST_CUT_BYTES: usize = 512;
@@ -38,7 +38,6 @@ impl LastCut {
 #[derive(Debug)]
 pub(crate) struct Witness {
     disk: Arc<dyn Disk>,
-    clock: Arc<dyn Clock>,
     directory: PathBuf,
     /// A machine has one pool for each port.
     port: u16,
@@ -50,7 +49,6 @@ impl Witness {
     pub(crate) fn of(config: &ServerConfig, platform: &Platform) -> Self {
         Self {
             disk: platform.disk.clone(),
-            clock: platform.clock.clone(),
             directory: config.state_directory(),
             port: config.listen.port(),
             writing: Mutex::default(),
@@ -159,7 +157,7 @@ impl Witness {
     /// The last snapshot that was given up, and how long ago.
     pub(crate) fn last_given_up(&self) -> Option<(SnapshotId, Duration)> {
         let path = self.path("given-up");
-        let age = self.clock.age_of(self.disk.find(&path).ok()?.modified_at).unwrap_or_default();
+        let age = age_of(self.disk.find(&path).ok()?.modified_at).unwrap_or_default();
         Some((SnapshotId::parse(&self.disk.read_text(&path).ok()?).ok()?, age))
     }
 

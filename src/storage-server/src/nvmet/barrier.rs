@@ -48,9 +48,9 @@ impl Nvmet {
 
     fn set_rule_if_due(&self) -> Result<()> {
         let mut set_at = self.rule_set_at.lock();
-        if set_at.is_none_or(|at| self.clock.since(at) >= RULE_RENEWAL / 2) {
+        if set_at.is_none_or(|at| tasks::now() - at >= RULE_RENEWAL / 2) {
             self.kernel.let_hosts_retry_when_busy(self.listen.port())?;
-            *set_at = Some(self.clock.now());
+            *set_at = Some(tasks::now());
         }
         Ok(())
     }

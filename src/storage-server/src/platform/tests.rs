@@ -1,8 +1,7 @@
-//! A pool on a platform whose clock and disk the test controls.
+//! A pool whose clock and disk the test controls.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
 
 use appliance::{BackendError, Claim, DiskSpec, ExportSpec, FenceNumber, Host};
@@ -13,23 +12,8 @@ use tempfile::TempDir;
 use super::disk::{Entry, Local};
 use super::*;
 use crate::file_system::FileSystem;
+use crate::test_clock::TestClock;
 use crate::{Change, Pool};
-
-/// The system's clock, so many seconds ahead.
-#[derive(Debug, Default)]
-struct Ahead(AtomicU64);
-
-impl Clock for Ahead {
-    fn now(&self) -> Instant {
-        Instant::now()
-    }
-
-    fn wall(&self) -> SystemTime {
-        SystemTime::now() + Duration::from_secs(self.0.load(Ordering::Relaxed))
-    }
-
-    fn sleep(&self, _: Duration) {}
-}
 
 /// The local disk, on which one call that writes fails.
 #[derive(Debug)]
@@ -124,13 +108,14 @@ fn make(pool: &Pool, change: &Change) -> Result<(), BackendError> {
 }
 
 #[test]
-fn a_key_is_due_when_the_platforms_clock_says_so() {
-    let ((_root, config), clock) = (new_pool(), Arc::new(Ahead::default()));
+fn a_key_is_due_when_the_clock_says_so() {
+    TestClock::enter();
+    let (_root, config) = new_pool();
     let lifetime_seconds = config.key_lifetime_seconds;
-    let pool = Pool::open_on(&Platform { clock: clock.clone(), ..Platform::of(&config) }, config).unwrap();
+    let pool = Pool::open(config).unwrap();
     life_of_a_volume()[..2].iter().for_each(|(change, ..)| make(&pool, change).unwrap());
-    for (ahead_seconds, is_due) in [(lifetime_seconds / 2, false), (lifetime_seconds, true)] {
-        clock.0.store(ahead_seconds, Ordering::Relaxed);
+    for is_due in [false, true] {
+        tasks::block_for(Duration::from_secs(lifetime_seconds) / 2);
         assert_eq!(pool.host_key(&host()).unwrap().unwrap().is_due, is_due);
     }
 }

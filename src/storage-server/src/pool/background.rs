@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use appliance::Remedy;
 
@@ -24,23 +24,25 @@ impl Pool {
         self.repeat(Task::Patrol, |pool| {
             // The operator may be about to unmount the pool.
             if !pool.is_stopped() {
-                pool.patrol(pool.clock.now())?;
+                pool.patrol(tasks::now())?;
             }
             Ok(2 * MAX_PAUSE)
         })?;
         self.repeat(Task::Health, |pool| {
-            pool.probe_disk(pool.clock.now());
+            pool.probe_disk(tasks::now().into_std());
             Ok(PROBE_INTERVAL)
         })?;
-        self.repeat(Task::Space, move |pool| Ok(pool.guard_space(&mut guard, || pool.clock.now())?.1))?;
+        self.repeat(Task::Space, move |pool| {
+            Ok(pool.guard_space(&mut guard, || tasks::now().into_std())?.1)
+        })?;
         self.repeat(Task::Trash, Self::tend_trash)?;
-        self.repeat(Task::Restores, move |pool| pool.guard_restores(&mut reviews, pool.clock.now()))?;
+        self.repeat(Task::Restores, move |pool| pool.guard_restores(&mut reviews, tasks::now()))?;
         self.repeat(Task::Barrier, |pool| pool.nvmet.renew_barrier_rule().map(|()| RULE_RENEWAL))
     }
 
     /// Names the tasks that have not completed a round in time. It touches no disk.
-    pub(crate) fn late_work(&self, now: Instant) -> Option<String> {
-        let problems = Vec::from_iter(self.rounds.late(now).into_iter().map(Task::problem));
+    pub(crate) fn late_work(&self) -> Option<String> {
+        let problems = Vec::from_iter(self.rounds.late(tasks::now()).into_iter().map(Task::problem));
         if problems.is_empty() {
             return None;
         }
@@ -58,20 +60,19 @@ impl Pool {
         mut step: impl FnMut(&Self) -> Result<Duration> + Send + 'static,
     ) -> io::Result<()> {
         let (weak, mut has_failed) = (Arc::downgrade(self), false);
-        let clock = self.clock.clone();
-        self.rounds.expect(task, clock.now());
+        self.rounds.expect(task, tasks::now());
         let repeat = move || {
             while let Some(pool) = weak.upgrade().filter(|_| caller::check().is_ok()) {
                 let pause = step(&pool);
                 if let Ok(pause) = pause {
-                    pool.rounds.expect(task, clock.now() + pause);
+                    pool.rounds.expect(task, tasks::now() + pause);
                 }
                 drop(pool);
                 if let Some(error) = pause.as_ref().err().filter(|_| !has_failed && caller::check().is_ok()) {
                     tracing::error!(%error, "{}", task.problem());
                 }
                 has_failed = pause.is_err();
-                clock.sleep(pause.unwrap_or(MAX_PAUSE));
+                tasks::block_for(pause.unwrap_or(MAX_PAUSE));
             }
         };
         self.spawn(task.thread_name(), repeat)
@@ -87,31 +88,10 @@ impl Pool {
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
-    use std::time::SystemTime;
-
-    use parking_lot::Mutex;
 
     use super::*;
-    use crate::platform::{Clock, Platform};
+    use crate::test_clock::TestClock;
     use crate::{PoolError, ServerConfig, standing_findings};
-
-    /// Only a sleep advances it.
-    #[derive(Debug)]
-    struct Sleeps(Mutex<Instant>);
-
-    impl Clock for Sleeps {
-        fn now(&self) -> Instant {
-            *self.0.lock()
-        }
-
-        fn wall(&self) -> SystemTime {
-            SystemTime::now()
-        }
-
-        fn sleep(&self, duration: Duration) {
-            *self.0.lock() += duration;
-        }
-    }
 
     #[test]
     fn a_task_that_hangs_or_fails_is_a_finding_until_it_completes_a_round() {
@@ -122,8 +102,8 @@ mod tests {
             ..ServerConfig::default()
         };
         Pool::init(&config).unwrap();
-        let platform = Platform { clock: Arc::new(Sleeps(Instant::now().into())), ..Platform::of(&config) };
-        let pool = Arc::new(Pool::open_on(&platform, config).unwrap());
+        TestClock::enter();
+        let pool = Arc::new(Pool::open(config).unwrap());
         let (end_round, results) = mpsc::channel();
         let (begin_round, beginnings) = mpsc::channel();
         let step = move |_: &Pool| {
@@ -136,7 +116,7 @@ mod tests {
 
         beginnings.recv().unwrap();
         assert!(!is_late());
-        pool.clock.sleep(hour);
+        tasks::block_for(hour);
         assert!(is_late());
         for (result, stays_late) in [(Err(PoolError::Abandoned), true), (Ok(hour), false)] {
             end_round.send(result).unwrap();

@@ -81,14 +81,14 @@ impl Pool {
         caller::check()?;
         // The login of an earlier release would work during the pauses of this one.
         let _turn = self.records.lock_for_chore()?;
-        let begun = self.clock.now();
+        let begun = tasks::now();
         let rest = match chore {
             Chore::Preallocate => self.preallocate_piece(volume)?.then_some(chore),
             Chore::Thin { start } => self.thin_piece(volume, start)?.map(|start| Chore::Thin { start }),
         };
         if rest.is_some() {
             // Guests get the disk for at least half of the time.
-            self.clock.sleep(self.clock.since(begun).max(MIN_PAUSE));
+            tasks::block_for((tasks::now() - begun).max(MIN_PAUSE));
         }
         Ok(rest)
     }

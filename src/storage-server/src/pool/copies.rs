@@ -121,7 +121,7 @@ impl Pool {
             too_slow.iter().try_for_each(|(volume, why)| self.check_detached(volume, why, max_stall))
         };
         self.capture(&files, check).map_err(as_final)?;
-        let now = self.clock.since_1970();
+        let now = tasks::since_1970();
         files.values().try_for_each(|copy| copy.sync()).map_err(as_final)?;
         // Random, because a change may reach another process after a reconnect.
         let handle = tasks::random();

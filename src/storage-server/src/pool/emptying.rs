@@ -62,7 +62,7 @@ impl Pool {
         }
         // Otherwise the oldest entry may be unknown.
         self.complete_index()?;
-        let is_over = |entry: &Trashed| entry.left(Sighting::now(&*self.clock)) == Some(Duration::ZERO);
+        let is_over = |entry: &Trashed| entry.left(Sighting::now()) == Some(Duration::ZERO);
         let expire = |id: &VolumeId| {
             let _work = caller::lock(&self.emptying.work)?;
             let entry = self.read_trashed(id)?;

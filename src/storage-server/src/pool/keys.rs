@@ -28,8 +28,7 @@ impl Pool {
         // A renewal may have been interrupted, and the node must not have the new key before the disk and the kernel.
         self.records.sync_hosts()?;
         let HostRecord { key, issued_at, .. } = self.load_host(&host.nqn)?;
-        let is_due =
-            self.clock.since_1970().as_secs().abs_diff(issued_at) >= self.config.key_lifetime_seconds;
+        let is_due = tasks::since_1970().as_secs().abs_diff(issued_at) >= self.config.key_lifetime_seconds;
         Ok(key.map(|key| IssuedKey { key, is_due }))
     }
 
@@ -253,7 +252,7 @@ impl Pool {
     }
 
     fn new_record(&self, host: &Host, key: Option<HostKey>) -> HostRecord {
-        HostRecord { node: host.node.clone(), key, issued_at: self.clock.since_1970().as_secs() }
+        HostRecord { node: host.node.clone(), key, issued_at: tasks::since_1970().as_secs() }
     }
 }
 

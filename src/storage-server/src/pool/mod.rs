@@ -51,7 +51,7 @@ use crate::error::{PoolError, Result};
 use crate::file_system;
 use crate::nvmet::Nvmet;
 use crate::pair::{self, PairFiles};
-use crate::platform::{Clock, Hold, Platform};
+use crate::platform::{Hold, Platform};
 use crate::records::Records;
 use crate::settings::Settings;
 use crate::store::Store;
@@ -78,7 +78,6 @@ pub struct Pool {
     pub(crate) records: Records,
     pub(crate) nvmet: Nvmet,
     pub(crate) witness: Witness,
-    pub(crate) clock: Arc<dyn Clock>,
     store: Arc<dyn Store>,
     turns: Turns,
     index: Mutex<Index>,
@@ -137,7 +136,6 @@ impl Pool {
             records: Records::open(&config, platform)?,
             nvmet: Nvmet::open(&config, platform)?,
             witness: Witness::of(&config, platform),
-            clock: platform.clock.clone(),
             store: platform.store.clone(),
             config: Settings::new(config),
             turns: Turns::default(),

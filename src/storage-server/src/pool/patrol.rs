@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::MutexGuard;
 use state_machine::{SnapshotId, VolumeId};
+use tokio::time::Instant;
 
 use super::Pool;
 use super::index::{Index, Key, Member, Recorded, SnapshotEntry, Surroundings, VolumeEntry};
@@ -130,7 +131,7 @@ impl Pool {
             self.nvmet.read_ids_ahead();
         }
         let stepped = self.advance(&mut patrol.round);
-        patrol.last_step_at = Some(self.clock.now());
+        patrol.last_step_at = Some(tasks::now());
         // Without its disk, the pool has looked empty.
         self.records.check_format().inspect_err(|_| self.index().doubt()).and(stepped)
     }

@@ -7,11 +7,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use appliance::SnapshotSpec;
 use parking_lot::{Mutex, MutexGuard};
 use state_machine::VolumeId;
+use tokio::time::Instant;
 
 use super::Pool;
 use super::copies::MAX_STALL;
@@ -20,6 +21,7 @@ use super::space::size;
 use super::turns::Scope;
 use crate::caller;
 use crate::error::{PoolError, Result};
+use crate::platform::age_of;
 use crate::records::{BALLAST_BYTES, Origin, VolumeRecord};
 use crate::store::{Stored, Usage};
 
@@ -202,8 +204,7 @@ impl Pool {
         if let Some(known) = self.restores.of(&restore.volume, stored).filter(holds) {
             return Ok(Some(known));
         }
-        let is_settled =
-            stored.modified_at.and_then(|at| self.clock.age_of(at)).is_some_and(|age| age >= SETTLING_TIME);
+        let is_settled = stored.modified_at.and_then(age_of).is_some_and(|age| age >= SETTLING_TIME);
         Ok(Some(Measured { stored, own_bytes: self.store.own_bytes(&file, &base)?, is_settled }))
     }
 

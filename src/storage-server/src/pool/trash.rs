@@ -27,7 +27,7 @@ impl Pool {
             return Err(BackendError::unavailable(error));
         }
         let entries = self.index().trash().into_iter().filter(|(id, _)| only.is_none_or(|only| only == id));
-        Ok(entries.filter_map(|(id, entry)| entry.describe(id, &*self.clock)).collect())
+        Ok(entries.filter_map(|(id, entry)| entry.describe(id)).collect())
     }
 
     /// The errors of the entries that cannot be read.
@@ -86,7 +86,7 @@ impl Pool {
         TrashRecord {
             volume: volume.clone(),
             directory: directory.clone(),
-            deleted_at_ms: self.clock.since_1970().as_millis() as u64,
+            deleted_at_ms: tasks::since_1970().as_millis() as u64,
             keep_seconds: keeping.seconds.unwrap_or(DEFAULT_TRASH_SECONDS),
             label: if keeping.label.len() <= MAX_LABEL_BYTES { keeping.label.clone() } else { String::new() },
         }
@@ -182,7 +182,7 @@ impl Pool {
             }
         };
         let known = self.index().trashed(id).map(|known| known.first_seen);
-        Ok(Some(Trashed { record, place, first_seen: known.unwrap_or_else(|| Sighting::now(&*self.clock)) }))
+        Ok(Some(Trashed { record, place, first_seen: known.unwrap_or_else(Sighting::now) }))
     }
 }
 

@@ -1,11 +1,11 @@
 //! An entry of the trash, and the time that it has left. There is no IO here.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use appliance::{DEFAULT_TRASH_SECONDS, TrashEntry};
 use state_machine::VolumeId;
+use tokio::time::Instant;
 
-use crate::platform::Clock;
 use crate::records::TrashRecord;
 use crate::store::Stored;
 
@@ -41,8 +41,8 @@ pub(super) struct Sighting {
 }
 
 impl Sighting {
-    pub(super) fn now(clock: &(dyn Clock + 'static)) -> Self {
-        Self { at: clock.now(), since_1970: clock.since_1970() }
+    pub(super) fn now() -> Self {
+        Self { at: tasks::now(), since_1970: tasks::since_1970() }
     }
 }
 
@@ -78,7 +78,7 @@ impl Trashed {
         (!matches!(self.place, Place::Volume(_))).then_some(left)
     }
 
-    pub(super) fn describe(&self, id: VolumeId, clock: &(dyn Clock + 'static)) -> Option<TrashEntry> {
+    pub(super) fn describe(&self, id: VolumeId) -> Option<TrashEntry> {
         let (size_bytes, data_bytes) = match self.place {
             Place::Trash(image) | Place::Volume(image) => (image.size_bytes, image.data_bytes()),
             Place::Unknown(_) => (0, 0),
@@ -92,7 +92,7 @@ impl Trashed {
             size_bytes,
             data_bytes,
             deleted_at_ms: self.deleted_at().as_millis() as u64,
-            left: self.left(Sighting::now(clock)),
+            left: self.left(Sighting::now()),
             label: label.unwrap_or_default(),
         })
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Records;
 use crate::durable::{at, if_there};
 use crate::error::{PoolError, Result};
-use crate::platform::Naming;
+use crate::platform::{Naming, age_of};
 
 const DIRECTORY: &str = "ledger";
 const SUFFIX: &str = ".backup";
@@ -25,7 +25,7 @@ impl Records {
     pub(crate) fn ledger_backup_age(&self) -> Result<Option<Duration>> {
         let path = self.backup_path(LATEST);
         let latest = if_there(self.disk.find(&path)).map_err(at(&path))?;
-        Ok(latest.and_then(|latest| self.clock.age_of(latest.modified_at)))
+        Ok(latest.and_then(|latest| age_of(latest.modified_at)))
     }
 
     /// Then removes the oldest ones, until at most `keep` are left, which have at most `room_bytes` together.

@@ -1,17 +1,17 @@
-//! The process of the pool's service, with its clock and its records. It may be killed at each change, and each sync blocks it.
+//! The process of the pool's service, with its records. It may be killed at each change, and each sync blocks it.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
-use storage_server::platform::{self, Clock, Disk, Draft, FileSystem, Hold, Naming, Platform, Unsynced};
+use storage_server::platform::{self, Disk, Draft, FileSystem, Hold, Naming, Platform, Unsynced};
 
 use super::files::{Entry, File, Files, names_in};
 use super::{POOL, Server};
-use crate::runtime::{ProcessId, SimInstant, block_for, block_for_ms, has_ended, kill, now_micros, random};
+use crate::runtime::{ProcessId, block_for, block_for_ms, has_ended, kill, now_micros, random};
 use crate::situations::Situation;
 use crate::world::{World, lock};
 
@@ -53,13 +53,7 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 impl Process {
     pub(super) fn platform(world: Arc<World>, on: usize, id: ProcessId) -> Platform {
         let this = Arc::new(Self { world, on, id, locked: Arc::default() });
-        Platform {
-            clock: this.clone(),
-            disk: this.clone(),
-            store: this.clone(),
-            configfs: this.clone(),
-            kernel: this,
-        }
+        Platform { disk: this.clone(), store: this.clone(), configfs: this.clone(), kernel: this }
     }
 
     /// A thread of a killed process runs on until it blocks, without any effect.
@@ -139,20 +133,6 @@ impl Process {
 impl Server {
     fn files_of(&mut self, path: &str) -> &mut Files {
         if path.starts_with(POOL) { &mut self.pool } else { &mut self.system_disks[self.side] }
-    }
-}
-
-impl Clock for Process {
-    fn now(&self) -> Instant {
-        SimInstant::now().into()
-    }
-
-    fn wall(&self) -> SystemTime {
-        UNIX_EPOCH + tasks::since_1970()
-    }
-
-    fn sleep(&self, duration: Duration) {
-        block_for(duration);
     }
 }
 
