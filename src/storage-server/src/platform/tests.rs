@@ -201,11 +201,17 @@ fn the_pool_has_no_way_past_its_platform() {
         ".is_symlink()",
     ];
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let directories = ["pool", "records", "nvmet"].map(|name| fs::read_dir(source.join(name)).unwrap());
-    let files = directories.into_iter().flatten().map(|entry| entry.unwrap().path());
+    let files = ["pool", "records", "nvmet"].into_iter().flat_map(|name| files_below(&source.join(name)));
     for path in files.chain(["records.rs", "nvmet.rs", "witness.rs"].map(|name| source.join(name))) {
         let text = fs::read_to_string(&path).unwrap();
         let product = text.split("#[cfg(test)]").next().unwrap();
         assert_eq!(WAYS.iter().find(|way| product.contains(*way)), None, "{}", path.display());
     }
+}
+
+fn files_below(path: &Path) -> Vec<PathBuf> {
+    if path.is_file() {
+        return vec![path.to_owned()];
+    }
+    fs::read_dir(path).unwrap().flat_map(|entry| files_below(&entry.unwrap().path())).collect()
 }

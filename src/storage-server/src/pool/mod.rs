@@ -9,30 +9,44 @@
 
 mod background;
 mod changes;
+#[path = "volumes/chores.rs"]
 mod chores;
 mod copies;
+#[path = "trash/emptying.rs"]
 mod emptying;
+#[path = "guard/expendable.rs"]
 mod expendable;
 mod exports;
+#[path = "copies/forecast.rs"]
 mod forecast;
 mod guard;
 mod health;
+#[path = "fence.rs"]
 mod identity;
+#[path = "index/entries.rs"]
 mod index;
 mod inventory;
+#[path = "exports/hosts.rs"]
 mod keys;
 mod ledger_backups;
+#[path = "index/mod.rs"]
 mod patrol;
+#[path = "volumes/preallocation.rs"]
 mod preallocation;
+#[path = "guard/restores.rs"]
 mod restores;
 mod rounds;
 mod second_key;
 mod space;
+#[path = "exports/strays.rs"]
 mod strays;
+#[path = "volumes/thinning.rs"]
 mod thinning;
 mod trash;
+#[path = "index/trashed.rs"]
 mod trashed;
 mod turns;
+#[path = "guard/victims.rs"]
 mod victims;
 mod volumes;
 
