@@ -1,5 +1,6 @@
 //! Whether anybody still waits for the work of this thread. Each wait and each long loop asks; a change that has begun does not.
 
+use std::io;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -16,6 +17,15 @@ pub(crate) fn on_behalf_of<T>(gone: CancellationToken, work: impl FnOnce() -> T)
     let result = work();
     tasks::replace_caller(None);
     result
+}
+
+/// The thread's work learns from [`check`] when `gone` is cancelled.
+pub(crate) fn start_thread(
+    name: &str,
+    gone: CancellationToken,
+    work: impl FnOnce() + Send + 'static,
+) -> io::Result<()> {
+    tasks::start_thread(name, move || on_behalf_of(gone, work))
 }
 
 pub(crate) fn check() -> Result<()> {

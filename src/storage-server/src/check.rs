@@ -104,8 +104,8 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
     }
     if let Ok(pool) = Pool::open(config.clone()) {
         outcomes.push(("identity", pool::identity(&pool)));
-        if pool.is_stopped() {
-            outcomes.push(("stopped", failed(pool.why_stopped())));
+        if pool.exports.is_stopped() {
+            outcomes.push(("stopped", failed(pool.exports.why_stopped())));
         }
         outcomes.extend(pool::all(&pool));
         if has_own_disk(config) && config.pair.is_none() {
@@ -137,7 +137,7 @@ pub fn service_finding(config: &ServerConfig, door: &Door) -> Finding {
 ///
 /// This runs regularly beside the changes: it writes nothing to the pool, and does not bind the port.
 pub fn standing_findings(pool: &Pool) -> Vec<Finding> {
-    match pool.look_around() {
+    match pool.index.look_around() {
         Ok(()) => indexed_findings(pool),
         Err(error) => findings(vec![("pool", Err(error.into()))]),
     }
@@ -156,8 +156,8 @@ pub(crate) fn indexed_findings(pool: &Pool) -> Vec<Finding> {
     outcomes.extend(pool.admission.warning(tasks::now()).map(|why| ("admission", warning(why))));
     outcomes.extend(pool.late_work().map(|why| ("service", failed(why))));
     // With attached volumes, the leader's comparison reports the missing exports.
-    if pool.is_stopped() && pool.index().exported().is_empty() {
-        outcomes.push(("stopped", failed(pool.why_stopped())));
+    if pool.exports.is_stopped() && pool.index.entries().exported().is_empty() {
+        outcomes.push(("stopped", failed(pool.exports.why_stopped())));
     }
     let has_own_disk = has_own_disk(config);
     if has_own_disk {

@@ -5,7 +5,7 @@
 //! refused, whenever it arrives.
 //!
 //! - `owner`, `relay`: the service, and a login
-//! - `pool`: the fence and the order of changes; the index; volumes, copies, exports and keys; the background work
+//! - `pool`: the requests, and a part for each subject: the fence, the index, space, the trash, volumes, copies, exports
 //! - `platform`: disks and the kernel, as the pool sees them
 //! - `store`, `reflink`, `extents`, `differences`: what holds the data of volumes and snapshots
 //! - `records`, `durable`: the pool's other files, which a power cut leaves whole

@@ -255,9 +255,9 @@ impl Owner {
         self.state.lock().may_open = true;
     }
 
-    /// See [`Pool::probing_since`].
+    /// When the write began by which the pool probes its disk, unless that has completed.
     pub(crate) fn probing_since(&self) -> Option<Instant> {
-        self.state.lock().open.as_ref()?.probing_since()
+        self.state.lock().open.as_ref()?.health.probing_since()
     }
 
     /// From now on no request begins, and no caller gets an answer. It never waits for the disk.
@@ -271,7 +271,7 @@ impl Owner {
     /// Waits for the changes that were running at [`Owner::close`]: one of them could make an export.
     pub(crate) fn await_closed(&self, limit: Duration) -> io::Result<()> {
         let (closed, deadline) = (self.state.lock().closed.clone(), Instant::now() + limit);
-        if !closed.iter().all(|pool| pool.await_last_turn(deadline)) {
+        if !closed.iter().all(|pool| pool.turns.await_last(deadline)) {
             return Err(io::Error::other("a change of the pool is still waiting for the disk"));
         }
         self.state.lock().closed.retain(|pool| !closed.iter().any(|ended| Arc::ptr_eq(pool, ended)));

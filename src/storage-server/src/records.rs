@@ -38,7 +38,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use appliance::{ExportId, FenceNumber, PoolIdentity};
+use appliance::{DiskSpec, ExportId, FenceNumber, PoolIdentity};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -87,6 +87,24 @@ pub(crate) struct VolumeRecord {
 }
 
 impl VolumeRecord {
+    pub(crate) fn of(spec: &DiskSpec) -> Self {
+        Self {
+            volume: spec.volume.clone(),
+            directory: spec.directory.clone(),
+            size_bytes: spec.size.bytes(),
+            nqn: spec.nqn.clone(),
+            nvme_port: spec.nvme_port,
+            is_preallocated: spec.is_preallocated,
+            unfinished: None,
+            origin: None,
+        }
+    }
+
+    /// `None` unless the volume is a read-only restore that is not expendable.
+    pub(crate) fn kept_origin(&self) -> Option<&Origin> {
+        self.origin.as_ref().filter(|origin| !origin.is_expendable)
+    }
+
     /// 0 unless a growth is being preallocated.
     pub(crate) fn growing_to_bytes(&self) -> u64 {
         match self.unfinished {

@@ -23,7 +23,7 @@ pub(crate) enum Unapplied {
 /// Dereferences to the settings in effect, so that there is no stale copy to read by mistake.
 pub(crate) struct Settings {
     first: ServerConfig,
-    read: Option<ReadSettings>,
+    read: Mutex<Option<ReadSettings>>,
     latest: Mutex<Latest>,
 }
 
@@ -36,16 +36,16 @@ struct Latest {
 
 impl Settings {
     pub(crate) fn new(first: ServerConfig) -> Self {
-        Self { first, read: None, latest: Mutex::default() }
+        Self { first, read: Mutex::default(), latest: Mutex::default() }
     }
 
-    pub(crate) fn follow(&mut self, read: ReadSettings) {
-        self.read = Some(read);
+    pub(crate) fn follow(&self, read: ReadSettings) {
+        *self.read.lock() = Some(read);
     }
 
     /// Applies what the file has now. Returns what could not be applied.
     pub(crate) fn reload(&self) -> Option<Unapplied> {
-        let read = self.read.as_ref()?;
+        let read = self.read.lock().clone()?;
         let (found, mut latest) = (read(), self.latest.lock());
         let unapplied = match found {
             Err(mistakes) => Some(Unapplied::Invalid(mistakes.join("; "))),

@@ -161,7 +161,7 @@ impl Witness {
         Some((SnapshotId::parse(&self.disk.read_text(&path).ok()?).ok()?, age))
     }
 
-    /// The mark can be a leftover, so only [`Pool::is_stopped`](crate::Pool::is_stopped) says whether the pool is stopped.
+    /// The mark can be a leftover, so only `Exports::is_stopped` says whether the pool is stopped.
     pub(crate) fn has_stop_mark(&self) -> bool {
         self.disk.exists(&self.path("stopped"))
     }

@@ -43,7 +43,12 @@ pub(super) fn disk_size(config: &ServerConfig) -> Outcome {
 
 /// Reads the whole pool first.
 pub(super) fn all(pool: &Pool) -> Vec<(&'static str, Outcome)> {
-    match pool.look_around().and_then(|()| pool.confirm_problems()).and_then(|()| pool.records.repaired()) {
+    match pool
+        .index
+        .look_around()
+        .and_then(|()| pool.index.confirm_problems())
+        .and_then(|()| pool.records.repaired())
+    {
         Err(error) => vec![("records", Err(error.into()))],
         Ok(repaired) => {
             let mut outcomes = standing(pool, true, &repaired);
@@ -73,7 +78,7 @@ pub(super) fn standing(
     if has_own_disk && FileSystem::of(&pool.config.directory).is_ok_and(|kind| kind == FileSystem::Btrfs) {
         outcomes.push(("btrfs", btrfs(pool)));
     }
-    outcomes.extend(pool.recent_loss().map(|loss| ("backups", warning(loss))));
+    outcomes.extend(pool.expendables.recent_loss().map(|loss| ("backups", warning(loss))));
     outcomes
 }
 
@@ -99,8 +104,8 @@ pub(super) fn identity(pool: &Pool) -> Outcome {
 }
 
 fn space(pool: &Pool, has_own_disk: bool) -> Outcome {
-    let space = pool.indexed_space()?;
-    let capacity = space.capacity();
+    let account = pool.space.indexed_account()?;
+    let capacity = account.capacity();
     let [total, writable, free] =
         [capacity.total_bytes, capacity.writable_bytes, capacity.free_bytes].map(size);
     let detail = format!(
@@ -108,8 +113,8 @@ fn space(pool: &Pool, has_own_disk: bool) -> Outcome {
     );
     if let Some(doubt) = doubt_about_capacity(&pool.config)? {
         Ok(doubt)
-    } else if capacity.free_bytes <= space.limit_bytes() / 100 * NEARLY_FULL_PERCENT {
-        warning(format!("nearly full: {detail}; {}", space.why_short()))
+    } else if capacity.free_bytes <= account.limit_bytes() / 100 * NEARLY_FULL_PERCENT {
+        warning(format!("nearly full: {detail}; {}", account.why_short()))
     } else if has_own_disk && capacity.is_nearly_full() {
         warning(format!(
             "nearly full: {detail}; delete volumes or snapshots, or {}",
@@ -137,12 +142,12 @@ fn doubt_about_capacity(config: &ServerConfig) -> io::Result<Option<(Verdict, St
 
 /// Each with whether the kernel offers it.
 fn all_exports(pool: &Pool) -> Vec<(ExportRecord, bool)> {
-    let exported = pool.index().exported();
+    let exported = pool.index.entries().exported();
     exported.values().flat_map(|entry| entry.exports.clone()).collect()
 }
 
 fn records(pool: &Pool, repaired: &[PathBuf]) -> Outcome {
-    let volumes = pool.index().volumes();
+    let volumes = pool.index.entries().volumes();
     let of_volumes = volumes.iter().filter_map(|(_, entry)| entry.damage.as_ref());
     let of_exports = volumes.iter().flat_map(|(_, entry)| &entry.damaged_exports);
     let mut problems = Vec::from_iter(
@@ -154,13 +159,13 @@ fn records(pool: &Pool, repaired: &[PathBuf]) -> Outcome {
     let restore = pool.config.command(Remedy::Restore);
     problems.extend(pool.records.damaged_hosts()?.iter().map(|(_, why)| format!("{why} (run {restore})")));
     for host in BTreeSet::from_iter(all_exports(pool).into_iter().map(|(export, _)| export.host)) {
-        if pool.lacks_record(&host)? {
+        if pool.hosts.lacks_record(&host)? {
             problems.push(format!("the record of the host {host} is missing (run {restore})"));
         }
     }
-    let snapshots = pool.index().snapshots();
+    let snapshots = pool.index.entries().snapshots();
     problems.extend(snapshots.iter().filter_map(|(_, entry)| entry.damage.clone()));
-    problems.extend(pool.damage_in_trash());
+    problems.extend(pool.trash.damage());
     let repaired = Vec::from_iter(repaired.iter().map(|path| path.display().to_string()));
     let note = list(&repaired)
         .map(|names| format!("; these were lost and written again, so check the disk: {names}"));
@@ -168,11 +173,11 @@ fn records(pool: &Pool, repaired: &[PathBuf]) -> Outcome {
 }
 
 fn paths(pool: &Pool) -> Outcome {
-    let volumes = pool.index().volumes();
+    let volumes = pool.index.entries().volumes();
     let directories = BTreeSet::from_iter(
         volumes.iter().filter_map(|(_, entry)| Some(&entry.recorded.as_ref()?.record.directory)),
     );
-    let flaws = directories.iter().filter_map(|directory| pool.flaw_of(directory).transpose());
+    let flaws = directories.iter().filter_map(|directory| pool.images.flaw_of(directory).transpose());
     match list(&flaws.collect::<Result<Vec<_>, _>>()?) {
         None => ok("all are on the pool's file system"),
         Some(flaws) => warning(format!(
@@ -195,10 +200,10 @@ fn btrfs(pool: &Pool) -> Outcome {
             pool.config.command(Remedy::RestartExports)
         ));
     }
-    let volumes = pool.index().volumes();
+    let volumes = pool.index.entries().volumes();
     let recorded = volumes.iter().filter_map(|(_, entry)| entry.recorded.as_ref());
     let images = recorded.filter(|one| one.image.is_some_and(|image| image.is_image));
-    let mut files = Vec::from_iter(images.map(|one| pool.file_of(&one.record)));
+    let mut files = Vec::from_iter(images.map(|one| pool.images.file_of(&one.record)));
     files.retain(|path| File::open(path).is_ok_and(|file| !is_written_in_place(&file)));
     if let Some(file) = files.first() {
         problems.push(format!(
@@ -211,7 +216,7 @@ fn btrfs(pool: &Pool) -> Outcome {
 }
 
 fn volumes(pool: &Pool) -> Outcome {
-    let mut volumes = pool.index().volumes();
+    let mut volumes = pool.index.entries().volumes();
     volumes.retain(|(_, entry)| entry.recorded.is_some());
     let mut problems =
         Vec::from_iter(volumes.iter().filter_map(|(_, entry)| entry.recorded.as_ref()?.problem.clone()));
@@ -225,7 +230,7 @@ fn volumes(pool: &Pool) -> Outcome {
 }
 
 fn unrecorded_files(pool: &Pool) -> Outcome {
-    let volumes = pool.index().volumes();
+    let volumes = pool.index.entries().volumes();
     let files = Vec::from_iter(
         volumes.iter().flat_map(|(_, entry)| &entry.loose).map(|(path, _)| path.display().to_string()),
     );
@@ -239,7 +244,7 @@ fn unrecorded_files(pool: &Pool) -> Outcome {
 }
 
 fn exports(pool: &Pool) -> Outcome {
-    let strays: Vec<_> = pool.stray_subsystems()?.iter().map(ToString::to_string).collect();
+    let strays: Vec<_> = pool.exports.strays()?.iter().map(ToString::to_string).collect();
     match list(&strays) {
         None => ok(all_exports(pool).len()),
         Some(strays) => failed(format!(
@@ -269,7 +274,7 @@ fn barriers(pool: &Pool) -> Outcome {
 }
 
 fn snapshots(pool: &Pool) -> Outcome {
-    let mut snapshots = pool.index().snapshots();
+    let mut snapshots = pool.index.entries().snapshots();
     snapshots.retain(|(_, entry)| entry.damage.is_none());
     let problems = Vec::from_iter(snapshots.iter().flat_map(|(_, entry)| entry.problems()).cloned());
     list(&problems).map_or_else(|| ok(snapshots.len()), failed)

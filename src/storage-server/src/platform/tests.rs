@@ -209,6 +209,20 @@ fn the_pool_has_no_way_past_its_platform() {
     }
 }
 
+#[test]
+fn no_part_of_the_pool_reaches_the_whole() {
+    const ENTRY: [&str; 5] = ["mod.rs", "changes.rs", "requests.rs", "inventory.rs", "background.rs"];
+    let pool = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/pool");
+    for path in files_below(&pool) {
+        let text = fs::read_to_string(&path).unwrap();
+        let product = text.split("#[cfg(test)]").next().unwrap();
+        let code = product.lines().filter(|line| !line.trim_start().starts_with("//"));
+        let words = Vec::from_iter(code.flat_map(|line| line.split(|it: char| !it.is_alphanumeric())));
+        let is_entry = ENTRY.iter().any(|name| path == pool.join(name));
+        assert!(is_entry || !words.contains(&"Pool"), "{}", path.display());
+    }
+}
+
 fn files_below(path: &Path) -> Vec<PathBuf> {
     if path.is_file() {
         return vec![path.to_owned()];

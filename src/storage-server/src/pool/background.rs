@@ -2,16 +2,16 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use appliance::Remedy;
+use state_machine::{SnapshotId, VolumeId};
 
 use super::Pool;
-use super::guard::{Guard, MAX_PAUSE};
+use super::guard::{Guard, Reviews};
 use super::health::PROBE_INTERVAL;
-use super::restores::Reviews;
 use super::rounds::Task;
+use super::usage::MAX_PAUSE;
 use crate::caller;
 use crate::error::Result;
 use crate::nvmet::RULE_RENEWAL;
@@ -19,25 +19,77 @@ use crate::nvmet::RULE_RENEWAL;
 impl Pool {
     /// Starts what a server does on its own, until the pool is closed. Each task has a thread, as the others can take long.
     pub fn start_background(self: &Arc<Self>) -> io::Result<()> {
-        self.is_patrolled.store(true, Ordering::Relaxed);
-        let (mut guard, mut reviews) = (Guard::default(), Reviews::default());
-        self.repeat(Task::Patrol, |pool| {
-            // The operator may be about to unmount the pool.
-            if !pool.is_stopped() {
-                pool.patrol(tasks::now())?;
-            }
-            Ok(2 * MAX_PAUSE)
-        })?;
-        self.repeat(Task::Health, |pool| {
-            pool.probe_disk(tasks::now().into_std());
+        let now = || tasks::now().into_std();
+        let mut guard = Guard::default();
+        let mut reviews = Reviews::default();
+        self.index.expect_patrol();
+        self.repeat(Task::Patrol, |pool| pool.patrol().map(|()| 2 * MAX_PAUSE))?;
+        self.repeat(Task::Health, move |pool| {
+            pool.probe_disk(now());
             Ok(PROBE_INTERVAL)
         })?;
-        self.repeat(Task::Space, move |pool| {
-            Ok(pool.guard_space(&mut guard, || tasks::now().into_std())?.1)
-        })?;
+        self.repeat(Task::Space, move |pool| Ok(pool.guard_space(&mut guard, now)?.1))?;
         self.repeat(Task::Trash, Self::tend_trash)?;
-        self.repeat(Task::Restores, move |pool| pool.guard_restores(&mut reviews, tasks::now()))?;
+        self.repeat(Task::Restores, move |pool| pool.restores.guard(&mut reviews, tasks::now()))?;
         self.repeat(Task::Barrier, |pool| pool.nvmet.renew_barrier_rule().map(|()| RULE_RENEWAL))
+    }
+
+    /// Only the first call reads the whole pool.
+    fn patrol(&self) -> Result<()> {
+        // The operator may be about to unmount the pool.
+        if self.exports.is_stopped() {
+            return Ok(());
+        }
+        let now = tasks::now();
+        self.index.update()?;
+        self.space.renew_provisions();
+        self.hosts.release_later()?;
+        self.index.step_if_due(now)
+    }
+
+    /// Writes once, which may never return.
+    pub fn probe_disk(&self, now: Instant) {
+        // An open file would keep the operator from unmounting the pool.
+        if self.exports.is_stopped() { self.health.forget() } else { self.health.probe(now) }
+    }
+
+    /// Looks at the file system once. Returns the snapshots that it has given up, and the pause until the next look.
+    pub fn guard_space(
+        &self,
+        guard: &mut Guard,
+        now: impl Fn() -> Instant,
+    ) -> Result<(Vec<SnapshotId>, Duration)> {
+        self.expendables.guard(guard, now)
+    }
+
+    /// Removes what has expired or is in the way. Returns the pause until the next look.
+    pub fn tend_trash(&self) -> Result<Duration> {
+        let has_entries = self.index.entries().has_trash();
+        // The operator may have unmounted the pool.
+        if !has_entries || self.exports.is_stopped() {
+            return Ok(MAX_PAUSE);
+        }
+        self.trash.tend(|| self.copies.has_waiting())
+    }
+
+    /// Returns the read-only restore that it has revoked.
+    pub fn revoke_if_overdrawn(&self) -> Result<Option<VolumeId>> {
+        self.restores.revoke_if_overdrawn()
+    }
+
+    /// Gives each read-only restore without a base one with its present data.
+    pub fn copy_missing_bases(&self) -> Result<()> {
+        self.restores.copy_missing_bases()
+    }
+
+    /// Writes the next piece of a volume. Returns false if there was none.
+    pub fn preallocate_piece(&self, volume: &VolumeId) -> Result<bool> {
+        self.volumes.preallocate_piece(volume)
+    }
+
+    /// Frees the first zeroed range from `start` on. Returns where to go on.
+    pub fn thin_piece(&self, volume: &VolumeId, start: u64) -> Result<Option<u64>> {
+        self.volumes.thin_piece(volume, start)
     }
 
     /// Names the tasks that have not completed a round in time. It touches no disk.
@@ -59,29 +111,29 @@ impl Pool {
         task: Task,
         mut step: impl FnMut(&Self) -> Result<Duration> + Send + 'static,
     ) -> io::Result<()> {
-        let (weak, mut has_failed) = (Arc::downgrade(self), false);
+        let weak = Arc::downgrade(self);
+        let mut has_failed = false;
         self.rounds.expect(task, tasks::now());
         let repeat = move || {
-            while let Some(pool) = weak.upgrade().filter(|_| caller::check().is_ok()) {
+            while let Some(pool) = weak.upgrade()
+                && caller::check().is_ok()
+            {
                 let pause = step(&pool);
                 if let Ok(pause) = pause {
                     pool.rounds.expect(task, tasks::now() + pause);
                 }
                 drop(pool);
-                if let Some(error) = pause.as_ref().err().filter(|_| !has_failed && caller::check().is_ok()) {
+                if let Err(error) = &pause
+                    && !has_failed
+                    && caller::check().is_ok()
+                {
                     tracing::error!(%error, "{}", task.problem());
                 }
                 has_failed = pause.is_err();
                 tasks::block_for(pause.unwrap_or(MAX_PAUSE));
             }
         };
-        self.spawn(task.thread_name(), repeat)
-    }
-
-    /// The thread works until [`Pool::close`].
-    pub(super) fn spawn(&self, name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-        let closed = self.closed.clone();
-        tasks::start_thread(name, move || caller::on_behalf_of(closed, work))
+        caller::start_thread(task.thread_name(), self.closed.clone(), repeat)
     }
 }
 

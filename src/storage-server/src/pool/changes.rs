@@ -1,7 +1,6 @@
 //! The controllers' changes. Those of a group share one [turn](super::turns), the write of the fence number, and the final syncs.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use appliance::{
     BackendError, Claimant, DiskSpec, ExportId, ExportSpec, FenceNumber, Host, Keeping, KeyChange,
@@ -10,9 +9,11 @@ use appliance::{
 use planted::Bug;
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
 
-use super::chores::Chore;
+use super::Pool;
+use super::copies::CopyError;
 use super::turns::Scope;
-use super::{Pool, not_stored};
+use super::volumes::Chore;
+use crate::error::Result;
 
 /// `Ok(None)` if the change was made, or the number by which the fence has refused it.
 pub type Changed = Result<Option<FenceNumber>, BackendError>;
@@ -59,13 +60,15 @@ impl Pool {
 
     /// Makes each change as [`Pool::change_for`] does, unless its volume is being copied, and starts what it leaves to be done.
     pub fn change_group(
-        self: &Arc<Self>,
+        &self,
         claimant: Option<&Claimant>,
         changes: &[(FenceNumber, Change)],
     ) -> Result<Vec<Changed>, BackendError> {
-        let (mut free, mut busy, mut no_copy_meanwhile) = (Vec::new(), Vec::new(), Vec::new());
+        let mut free = Vec::new();
+        let mut busy = Vec::new();
+        let mut no_copy_meanwhile = Vec::new();
         for (position, (number, change)) in changes.iter().enumerate() {
-            match self.hold_off_copies(change) {
+            match self.copies.hold_off(change) {
                 Ok(locks) => {
                     no_copy_meanwhile.extend(locks);
                     free.push((*number, change));
@@ -80,7 +83,7 @@ impl Pool {
         for (volume, chore) in
             changes.iter().zip(&results).filter_map(|((_, change), result)| change.chore(result))
         {
-            self.begin_chore(volume, chore);
+            self.chores.begin(volume, chore);
         }
         Ok(results)
     }
@@ -93,12 +96,12 @@ impl Pool {
     ) -> Result<Vec<Changed>, BackendError> {
         if changes.iter().any(|(_, change)| change.needs_index()) {
             // Not in the turn, for which a new term would wait.
-            self.complete_index()?;
+            self.index.complete()?;
         }
         let scope =
             changes.iter().fold(Scope::NOTHING, |scope, (_, change)| scope.and(self.scope_of(change)));
         let highest = changes.iter().map(|(number, _)| *number).max().unwrap_or(FenceNumber::from_raw(0));
-        let (turn, mut accepted) = self.join_queue(scope.clone(), || self.pass_fence(claimant, highest))?;
+        let (turn, mut accepted) = self.turns.join(scope.clone(), || self.fence.pass(claimant, highest))?;
         if highest <= accepted {
             return Ok(vec![Ok(Some(accepted)); changes.len()]);
         }
@@ -109,10 +112,10 @@ impl Pool {
         if highest.term() > accepted.term()
             || !changes.iter().all(|(_, change)| matches!(change, Change::Attach(..)))
         {
-            self.records.sync_fence().map_err(not_stored)?;
+            self.fence.sync()?;
         }
         self.config.reload();
-        let _changing = self.changing(scope.keys);
+        let _changing = self.index.changing(scope.keys);
         let mut group =
             Group { fence: highest, may_export: scope.exports, has_cut: false, hosts: BTreeSet::new() };
         let in_turn = |&(number, change): &(FenceNumber, &Change)| {
@@ -125,9 +128,9 @@ impl Pool {
             Ok(None)
         };
         let results = self.durably(changes, scope.exports, || changes.iter().map(in_turn).collect())?;
-        self.release_hosts_soon(group.hosts);
+        self.hosts.release_soon(group.hosts);
         if group.has_cut {
-            self.after_cut(highest)?;
+            self.fence.after_cut(highest)?;
         }
         self.records.fill_ballast();
         Ok(results)
@@ -144,7 +147,7 @@ impl Pool {
         }
         let expected = Vec::from_iter(changes.iter().filter_map(|(_, change)| {
             let Change::Attach(spec, export) = change else { return None };
-            self.expected_export(spec, export)
+            self.exports.expected(spec, export)
         }));
         // Not final, whatever its cause: the changes may be in effect.
         let not_durable = |error| BackendError::unavailable(format!("cannot commit: {error}"));
@@ -162,7 +165,7 @@ impl Pool {
             | Change::Remove(volume, ..)
             | Change::UndoCreate(volume, _) => Scope::DATA.with(volume),
             Change::CreateSnapshot(spec, _) => Scope::DATA.with(&spec.id),
-            Change::RemoveSnapshot(spec) => self.scope_with_restores(&spec.id),
+            Change::RemoveSnapshot(spec) => self.index.scope_with_restores(&spec.id),
             Change::Cut(..) if planted::is(Bug::CutWaitsForDeletions) => Scope::EVERYTHING,
             Change::Export(DiskSpec { volume, .. })
             | Change::Attach(DiskSpec { volume, .. }, _)
@@ -175,39 +178,50 @@ impl Pool {
 
     fn make(&self, change: &Change, group: &mut Group) -> Result<(), BackendError> {
         match change {
-            Change::Create(spec) => self.create(spec)?,
+            Change::Create(spec) => self.volumes.create(spec)?,
             Change::Export(spec) => self.export_again(spec)?,
-            Change::Resize(spec) => self.resize(spec)?,
+            Change::Resize(spec) => self.volumes.resize(spec)?,
             Change::Remove(volume, directory, keeping) => {
-                self.check_removal(volume)?;
-                self.remove(volume, directory, keeping)?;
+                self.second_key.check_removal(volume)?;
+                self.volumes.remove(volume, directory, keeping)?;
             }
             Change::UndoCreate(volume, directory) => {
                 if !planted::is(Bug::UndoAfterRestore) {
-                    self.check_undo(volume, directory)?;
+                    self.second_key.check_undo(volume, directory)?;
                 }
-                self.remove(volume, directory, &Keeping::default())?;
+                self.volumes.remove(volume, directory, &Keeping::default())?;
             }
-            Change::Attach(spec, export) => self.attach(spec, export)?,
+            Change::Attach(spec, export) => {
+                self.volumes.check_port_of(spec)?;
+                let (record, image) = self.volumes.find_exportable(spec)?;
+                self.volumes.check_created(&record)?;
+                self.exports.attach(spec, &record, image, export)?;
+            }
             Change::Cut(volume, node, nqn) => {
-                group.hosts.extend(self.cut(volume, node, nqn)?);
+                let found = self.exports.find(volume)?;
+                self.second_key.check_cut(volume, &found, node, nqn)?;
+                group.hosts.extend(self.exports.cut(volume, found, node, nqn)?);
                 group.has_cut = true;
             }
             Change::EndExport(export) => {
                 if !planted::is(Bug::ComparisonDuringRestore) {
-                    self.check_end(export)?;
+                    self.second_key.check_end(export)?;
                 }
-                self.end_export(export)?;
+                self.exports.end(export)?;
                 group.has_cut = true;
             }
             Change::ConfirmExports(counted) => self.confirm(counted, group.fence)?,
-            Change::Key(host, change) => self.change_key(host, change)?,
+            Change::Key(host, KeyChange::Renew(old)) => self.hosts.renew_key(host, old)?,
+            Change::Key(host, KeyChange::Remove) => self.exports.remove_key(host)?,
             Change::CloneVolume(spec, handle) => self.clone_volume(spec, *handle)?,
-            Change::CreateSnapshot(spec, handle) => self.create_snapshot(spec, *handle)?,
-            Change::RemoveSnapshot(spec) if self.is_other_snapshot(spec)? => {
+            Change::CreateSnapshot(spec, handle) => self.snapshots.create(spec, *handle)?,
+            Change::RemoveSnapshot(spec) if self.second_key.is_other_snapshot(spec)? => {
                 tracing::warn!(snapshot = %spec.id, "kept a snapshot that is not the one in the ledger");
             }
-            Change::RemoveSnapshot(spec) => self.records.with_room(|| self.remove_snapshot(spec))?,
+            Change::RemoveSnapshot(spec) => self.records.with_room(|| {
+                self.restores.keep_bases_of(spec)?;
+                self.snapshots.remove(spec)
+            })?,
         }
         if let Change::Create(spec) | Change::CloneVolume(spec, _) = change
             && group.may_export
@@ -215,6 +229,32 @@ impl Pool {
             self.export_again(spec)?;
         }
         Ok(())
+    }
+
+    /// Repairs the volume's record, and creates its exports that the kernel does not have.
+    fn export_again(&self, spec: &DiskSpec) -> Result<(), BackendError> {
+        self.volumes.find_exportable(spec)?;
+        Ok(self.exports.offer_missing(&spec.volume)?)
+    }
+
+    /// The ledger counts these exports, so the pool may serve them.
+    fn confirm(&self, counted: &BTreeSet<ExportId>, number: FenceNumber) -> Result<()> {
+        self.exports.check_counted(counted)?;
+        if !self.fence.is_current()? && !self.exports.is_stopped() {
+            for problem in self.exports.restore_all()?.problems {
+                tracing::warn!(problem, "an export is missing");
+            }
+        }
+        self.fence.confirm(number)
+    }
+
+    fn clone_volume(&self, spec: &DiskSpec, handle: Option<u64>) -> Result<(), CopyError> {
+        let origin = if spec.is_read_only { self.copies.origin_of(handle)? } else { None };
+        if let Some(file) = self.volumes.begin_creation(spec, origin.as_ref()).map_err(CopyError::Naming)? {
+            let prepared = self.copies.take(handle).map_err(CopyError::Other)?;
+            self.copies.name_as_volume(prepared, spec, &file).map_err(CopyError::Naming)?;
+        }
+        self.volumes.end_creation(spec, origin).map_err(CopyError::Naming)
     }
 }
 
@@ -276,7 +316,8 @@ impl Change {
             Self::CreateSnapshot(spec, _) => return of_snapshot("snapshot", spec),
             Self::RemoveSnapshot(spec) => return of_snapshot("remove snapshot", spec),
         };
-        let (volume, node) = (volume.map(VolumeId::as_str), node.map(NodeId::as_str));
+        let volume = volume.map(VolumeId::as_str);
+        let node = node.map(NodeId::as_str);
         tracing::info!(change, volume, node, fence = number.raw(), turn, "change completed");
     }
 }

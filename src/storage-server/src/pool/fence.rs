@@ -1,23 +1,73 @@
-//! Whose pool this is, and whether it is the current copy.
+//! Who may change the pool: its owner and the fence number. And whether it is the current copy.
 
-use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use appliance::{BackendError, Claim, Claimant, ExportId, FenceNumber, PoolIdentity};
+use appliance::{BackendError, Claim, Claimant, FenceNumber, PoolIdentity};
 
-use super::turns::Scope;
-use super::{Pool, not_stored};
+use super::Shared;
+use super::turns::{Scope, Turns};
 use crate::error::{PoolError, Result};
+use crate::records::Records;
+use crate::witness::Witness;
 
-impl Pool {
-    pub fn identity(&self) -> Result<PoolIdentity, BackendError> {
-        let _turn = self.turn(Scope::NOTHING)?;
+#[derive(Debug)]
+pub(super) struct Fence {
+    records: Arc<Records>,
+    witness: Arc<Witness>,
+    turns: Arc<Turns>,
+}
+
+impl Fence {
+    pub(super) fn new(shared: &Shared) -> Self {
+        let Shared { records, witness, turns, .. } = shared.clone();
+        Self { records, witness, turns }
+    }
+
+    pub(super) fn number(&self) -> Result<FenceNumber, BackendError> {
+        let _turn = self.turns.take(Scope::NOTHING)?;
+        Ok(self.records.fence()?.max(self.witness.floor(&self.records.identity()?)))
+    }
+
+    /// Raises the fence number, unless it is higher already. Returns the present one, when all earlier changes have ended.
+    pub(super) fn raise(
+        &self,
+        claimant: Option<&Claimant>,
+        to: FenceNumber,
+    ) -> Result<FenceNumber, BackendError> {
+        let (turn, before) = self.turns.join(Scope::EVERYTHING, || self.pass(claimant, to))?;
+        turn.wait()?;
+        self.sync()?;
+        self.records.fill_ballast();
+        Ok(before.max(to))
+    }
+
+    /// Admits the caller and raises the number, as the caller joins the queue. Returns the number before.
+    pub(super) fn pass(
+        &self,
+        claimant: Option<&Claimant>,
+        to: FenceNumber,
+    ) -> Result<FenceNumber, BackendError> {
+        let before = self.admit(claimant)?;
+        if to > before {
+            self.records.write_fence(to).map_err(not_stored)?;
+        }
+        Ok(before)
+    }
+
+    pub(super) fn sync(&self) -> Result<(), BackendError> {
+        self.records.sync_fence().map_err(not_stored)
+    }
+
+    pub(super) fn identity(&self) -> Result<PoolIdentity, BackendError> {
+        let _turn = self.turns.take(Scope::NOTHING)?;
         Ok(self.records.durable_identity()?)
     }
 
     /// Changes the owner, unless the identity is no longer the one that was found. Returns the present one.
-    pub fn claim(&self, claim: &Claim) -> Result<PoolIdentity, BackendError> {
-        let _turn = self.turn(Scope::EVERYTHING)?;
-        let (present, new) = (self.records.durable_identity()?, claim.result());
+    pub(super) fn claim(&self, claim: &Claim) -> Result<PoolIdentity, BackendError> {
+        let _turn = self.turns.take(Scope::EVERYTHING)?;
+        let present = self.records.durable_identity()?;
+        let new = claim.result();
         if present != claim.found {
             return Ok(present);
         }
@@ -36,11 +86,12 @@ impl Pool {
     }
 
     /// Refuses a stranger. Called before the fence is raised, and returns its number.
-    pub(super) fn admit(&self, claimant: Option<&Claimant>) -> Result<FenceNumber, BackendError> {
+    fn admit(&self, claimant: Option<&Claimant>) -> Result<FenceNumber, BackendError> {
         let identity = self.records.identity()?;
         identity.admit(claimant)?;
         // An older copy has an older fence, which would let a deposed leader undo the cuts of its successor.
-        let (floor, fence) = (self.witness.floor(&identity), self.records.fence()?);
+        let floor = self.witness.floor(&identity);
+        let fence = self.records.fence()?;
         if fence < floor || self.has_cut_export() {
             self.remember(floor, false);
         }
@@ -51,7 +102,7 @@ impl Pool {
     }
 
     /// Whether the records are known to have every cut.
-    pub fn is_current(&self) -> Result<bool> {
+    pub(super) fn is_current(&self) -> Result<bool> {
         let identity = self.records.identity().unwrap_or_default();
         Ok(self.witness.vouches_for(&identity, || self.records.fence())? && !self.has_cut_export())
     }
@@ -67,34 +118,34 @@ impl Pool {
         Ok(())
     }
 
-    pub(super) fn remember(&self, number: FenceNumber, is_current: bool) {
+    /// A machine that has never served the pool knows nothing against this copy.
+    pub(super) fn trust_if_unknown(&self) -> Result<()> {
+        if self.witness.is_blank() {
+            self.remember(self.records.fence()?, true);
+        }
+        Ok(())
+    }
+
+    /// A leader has confirmed the exports, so this copy is the current one.
+    pub(super) fn confirm(&self, number: FenceNumber) -> Result<()> {
+        if let Some(pool) = self.records.identity()?.pool {
+            self.witness.store(&pool, number, true, None)?;
+        }
+        Ok(())
+    }
+
+    fn remember(&self, number: FenceNumber, is_current: bool) {
         if let Ok(PoolIdentity { pool: Some(pool), owner: Some(_) }) = self.records.identity() {
-            let export =
-                self.records.take_last_cut().or_else(|| self.witness.cut_export()).filter(|_| is_current);
+            let last_cut = self.records.take_last_cut().or_else(|| self.witness.cut_export());
+            let export = if is_current { last_cut } else { None };
             warn_of(self.witness.store(&pool, number, is_current, export));
         }
     }
+}
 
-    /// The ledger counts these exports, so the pool may serve them.
-    pub(super) fn confirm(&self, counted: &BTreeSet<ExportId>, number: FenceNumber) -> Result<()> {
-        let mut recorded = self.records.all_exports()?.into_iter();
-        if let Some(other) = recorded.find(|export| !counted.contains(&export.id())) {
-            return Err(PoolError::Conflict(format!(
-                "the export of {} to node {} is not among them",
-                other.volume, other.node
-            )));
-        }
-        if !self.is_current()? && !self.is_stopped() {
-            for problem in self.restore_exports()?.problems {
-                tracing::warn!(problem, "an export is missing");
-            }
-        }
-        Ok(self
-            .records
-            .identity()?
-            .pool
-            .map_or(Ok(()), |pool| self.witness.store(&pool, number, true, None))?)
-    }
+/// No error is final before the number is stored: an earlier attempt could still take effect.
+fn not_stored(error: PoolError) -> BackendError {
+    BackendError::unavailable(format!("cannot store the fence number: {error}"))
 }
 
 /// Cuts have to go on while the machine's own disk is full or read-only.

@@ -1,38 +1,49 @@
 //! The pool is healthy if a write to its disk has just completed. Answers from the index would not show a disk that has failed.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use appliance::BackendError;
+use parking_lot::Mutex;
 
-use super::Pool;
+use crate::records::Records;
 
 /// The pause between two writes.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A write that takes longer counts as hung.
 const WRITE_LIMIT: Duration = Duration::from_secs(5);
 
+#[derive(Debug)]
+pub(crate) struct Health {
+    records: Arc<Records>,
+    probe: Mutex<Probe>,
+}
+
 #[derive(Debug, Default)]
-pub(super) struct Health {
+struct Probe {
     writing_since: Option<Instant>,
     /// Why the last write has failed.
     failure: Option<String>,
 }
 
-impl Pool {
+impl Health {
+    pub(super) fn new(records: Arc<Records>) -> Self {
+        Self { records, probe: Mutex::default() }
+    }
+
+    pub(super) fn forget(&self) {
+        *self.probe.lock() = Probe::default();
+    }
+
     /// Writes once, which may never return. So it needs a thread of its own, and one is enough.
-    pub fn probe_disk(&self, now: Instant) {
-        // An open file would keep the operator from unmounting the pool.
-        if self.is_stopped() {
-            *self.health.lock() = Health::default();
-            return;
-        }
-        self.health.lock().writing_since = Some(now);
+    pub(super) fn probe(&self, now: Instant) {
+        self.probe.lock().writing_since = Some(now);
         // A full pool has its own finding, and has to answer so that volumes can be deleted.
         let failure =
             self.records.write_probe().err().filter(|error| !error.is_full()).map(|error| error.to_string());
         let before = std::mem::replace(
-            &mut *self.health.lock(),
-            Health { writing_since: None, failure: failure.clone() },
+            &mut *self.probe.lock(),
+            Probe { writing_since: None, failure: failure.clone() },
         );
         match (before.failure, failure) {
             (None, Some(error)) => tracing::error!(error, "cannot write to the pool"),
@@ -43,12 +54,12 @@ impl Pool {
 
     /// When the write began that has not completed yet.
     pub(crate) fn probing_since(&self) -> Option<Instant> {
-        self.health.lock().writing_since
+        self.probe.lock().writing_since
     }
 
     /// Touches no disk.
-    pub fn check_health(&self, now: Instant) -> Result<(), BackendError> {
-        let health = self.health.lock();
+    pub(super) fn check(&self, now: Instant) -> Result<(), BackendError> {
+        let health = self.probe.lock();
         let is_hung =
             health.writing_since.is_some_and(|since| now.saturating_duration_since(since) >= WRITE_LIMIT);
         let hang = is_hung.then(|| format!("a write has not completed within {WRITE_LIMIT:?}"));

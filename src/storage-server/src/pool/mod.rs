@@ -1,67 +1,59 @@
-//! The pool and its fence. Public methods take a turn, and everything is on disk before they return.
+//! The pool. [`Pool`] only orders the steps of a request across its parts (`changes`, `requests`, `inventory`, `background`).
+//! Everything is on disk before a request returns.
 //!
-//! - `turns`, `changes`, `identity`: who may change what, and in which order
-//! - `index`, `patrol`, `space`, `inventory`: what the pool has, and how that is kept up to date
-//! - `volumes`, `copies`, `exports`, `keys`, `strays`, `second_key`: the changes themselves
-//! - `background`, `rounds`, `health`, `chores`, `preallocation`, `thinning`: what the server does on its own
-//! - `guard`, `victims`, `expendable`, `restores`: what is given up when space runs short
-//! - `trash`, `trashed`, `emptying`: deleted volumes
+//! Each part owns its state and its locks, and uses only parts above it:
+//!
+//! | Part | Subject |
+//! |---|---|
+//! | `usage`, `images` | the thresholds of the file system; whether an image matches its record |
+//! | `turns`, `fence` | in which order the pool is changed, and by whom |
+//! | `health`, `rounds` | whether the disk and the background tasks work |
+//! | `index` | what the pool has, and how that is kept up to date |
+//! | `trash` | deleted volumes |
+//! | `space` | what is promised, and what can still be |
+//! | `exports` | the kernel's exports, with their hosts and keys |
+//! | `second_key` | what is checked before data is removed or an export ends |
+//! | `volumes` | volumes, with their preallocation and thinning |
+//! | `copies` | the copies for clones and snapshots, and the snapshots |
+//! | `guard` | what is given up when space runs short |
+//!
+//! # The order of locks
+//!
+//! A thread waits for a lock only while it holds none that is further down in this list. `records`, `nvmet` and `witness` have
+//! mutexes of their own, under which they call no part.
+//!
+//! 1. The lock for a chore, or that for a group's pause (`records/locks.rs`).
+//! 2. The locks of images, for a copy or a preallocation. A change does not wait for them, but is refused.
+//! 3. One turn, which includes the lock between processes.
+//! 4. The index's `patrol`, or the trash's `leaving`, but never both.
+//! 5. Any other mutex of a part, one at a time, and not across IO.
 
 mod background;
 mod changes;
-#[path = "volumes/chores.rs"]
-mod chores;
 mod copies;
-#[path = "trash/emptying.rs"]
-mod emptying;
-#[path = "guard/expendable.rs"]
-mod expendable;
 mod exports;
-#[path = "copies/forecast.rs"]
-mod forecast;
+mod fence;
 mod guard;
 mod health;
-#[path = "fence.rs"]
-mod identity;
-#[path = "index/entries.rs"]
+mod images;
 mod index;
 mod inventory;
-#[path = "exports/hosts.rs"]
-mod keys;
-mod ledger_backups;
-#[path = "index/mod.rs"]
-mod patrol;
-#[path = "volumes/preallocation.rs"]
-mod preallocation;
-#[path = "guard/restores.rs"]
-mod restores;
+mod requests;
 mod rounds;
 mod second_key;
 mod space;
-#[path = "exports/strays.rs"]
-mod strays;
-#[path = "volumes/thinning.rs"]
-mod thinning;
 mod trash;
-#[path = "index/trashed.rs"]
-mod trashed;
 mod turns;
-#[path = "guard/victims.rs"]
-mod victims;
+mod usage;
 mod volumes;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 
-use appliance::{BackendError, Claimant, FenceNumber};
-use parking_lot::Mutex;
-use state_machine::Nqn;
 use tokio_util::sync::CancellationToken;
 
 use crate::admission::Admission;
 use crate::config::ServerConfig;
-use crate::error::{PoolError, Result};
+use crate::error::Result;
 use crate::file_system;
 use crate::nvmet::Nvmet;
 use crate::pair::{self, PairFiles};
@@ -72,50 +64,64 @@ use crate::store::Store;
 use crate::witness::Witness;
 use crate::workers::Workers;
 pub use changes::{Change, Changed};
-use chores::Chores;
-use copies::Prepared;
+use copies::{Copies, Snapshots};
 pub use copies::{PreparedCopy, Purpose};
-use emptying::Emptying;
 pub use exports::Restored;
+use exports::{Exports, Hosts};
+use fence::Fence;
 pub use guard::Guard;
+use guard::{Expendables, Restores};
 use health::Health;
+use images::Images;
 use index::Index;
-use patrol::Patrol;
-use restores::Measurements;
 use rounds::Rounds;
-pub(crate) use space::size;
-use turns::{Scope, Turns};
+use second_key::SecondKey;
+use space::Space;
+use trash::Trash;
+use turns::Turns;
+pub(crate) use usage::size;
+use volumes::{Chores, Volumes};
 
 #[derive(Debug)]
 pub struct Pool {
-    pub(crate) config: Settings,
-    pub(crate) records: Records,
-    pub(crate) nvmet: Nvmet,
-    pub(crate) witness: Witness,
-    store: Arc<dyn Store>,
-    turns: Turns,
-    index: Mutex<Index>,
-    patrol: Mutex<Patrol>,
-    is_patrolled: AtomicBool,
-    health: Mutex<Health>,
+    pub(crate) config: Arc<Settings>,
+    pub(crate) records: Arc<Records>,
+    pub(crate) nvmet: Arc<Nvmet>,
+    pub(crate) witness: Arc<Witness>,
+    pub(crate) images: Images,
+    pub(crate) turns: Arc<Turns>,
+    fence: Fence,
+    pub(crate) health: Health,
     rounds: Rounds,
+    pub(crate) index: Arc<Index>,
+    pub(crate) trash: Arc<Trash>,
+    pub(crate) space: Arc<Space>,
+    pub(crate) hosts: Arc<Hosts>,
+    pub(crate) exports: Arc<Exports>,
+    second_key: SecondKey,
+    volumes: Arc<Volumes>,
+    chores: Arc<Chores>,
+    copies: Arc<Copies>,
+    snapshots: Snapshots,
+    pub(crate) expendables: Expendables,
+    restores: Restores,
     pub(crate) workers: Workers,
     pub(crate) admission: Admission,
     pub(crate) closed: CancellationToken,
-    /// Done when this process has looked at the files that were attached before it started.
-    provided: Once,
-    /// A failing device was tried.
-    can_give_up: AtomicBool,
-    /// Hosts that may have lost their last export, until the patrol has looked.
-    later_hosts: Mutex<BTreeSet<Nqn>>,
-    has_swept_hosts: AtomicBool,
-    /// Copies that wait for their change, by handle.
-    prepared: Mutex<BTreeMap<u64, Prepared>>,
-    chores: Chores,
-    restores: Measurements,
-    emptying: Emptying,
     /// Marks this process as one to end before a pair unmounts the pool.
     _registration: Option<Hold>,
+}
+
+/// What several parts need. It lasts only while the pool is opened: each part keeps what it uses.
+#[derive(Clone)]
+struct Shared {
+    config: Arc<Settings>,
+    records: Arc<Records>,
+    store: Arc<dyn Store>,
+    images: Images,
+    nvmet: Arc<Nvmet>,
+    witness: Arc<Witness>,
+    turns: Arc<Turns>,
 }
 
 impl Pool {
@@ -146,36 +152,63 @@ impl Pool {
     }
 
     pub fn open_on(platform: &Platform, config: ServerConfig) -> Result<Self> {
-        Ok(Self {
-            records: Records::open(&config, platform)?,
-            nvmet: Nvmet::open(&config, platform)?,
-            witness: Witness::of(&config, platform),
+        let records = Arc::new(Records::open(&config, platform)?);
+        let shared = Shared {
             store: platform.store.clone(),
-            config: Settings::new(config),
-            turns: Turns::default(),
-            index: Mutex::default(),
-            patrol: Mutex::default(),
-            is_patrolled: AtomicBool::default(),
-            health: Mutex::default(),
+            images: Images::new(records.clone(), platform.store.clone()),
+            nvmet: Arc::new(Nvmet::open(&config, platform)?),
+            witness: Arc::new(Witness::of(&config, platform)),
+            turns: Arc::new(Turns::new(records.clone())),
+            config: Arc::new(Settings::new(config)),
+            records,
+        };
+        let closed = CancellationToken::new();
+        let index = Arc::new(Index::new(&shared));
+        let trash = Arc::new(Trash::new(&shared, index.clone()));
+        let space = Arc::new(Space::new(&shared, index.clone(), trash.clone()));
+        let hosts = Arc::new(Hosts::new(&shared, index.clone()));
+        let exports = Arc::new(Exports::new(&shared, index.clone(), hosts.clone()));
+        let volumes =
+            Arc::new(Volumes::new(&shared, index.clone(), space.clone(), trash.clone(), exports.clone()));
+        let copies = Arc::new(Copies::new(&shared, index.clone(), space.clone()));
+        Ok(Self {
+            fence: Fence::new(&shared),
+            health: Health::new(shared.records.clone()),
             rounds: Rounds::default(),
+            second_key: SecondKey::new(&shared, exports.clone()),
+            chores: Arc::new(Chores::new(volumes.clone(), closed.clone())),
+            snapshots: Snapshots::new(&shared, index.clone(), space.clone(), exports.clone(), copies.clone()),
+            expendables: Expendables::new(
+                &shared,
+                index.clone(),
+                space.clone(),
+                exports.clone(),
+                copies.clone(),
+            ),
+            restores: Restores::new(&shared, index.clone(), space.clone(), exports.clone()),
+            config: shared.config,
+            records: shared.records,
+            nvmet: shared.nvmet,
+            witness: shared.witness,
+            images: shared.images,
+            turns: shared.turns,
+            index,
+            trash,
+            space,
+            hosts,
+            exports,
+            volumes,
+            copies,
             workers: Workers::default(),
             admission: Admission::default(),
-            closed: CancellationToken::new(),
-            provided: Once::new(),
-            can_give_up: AtomicBool::default(),
-            later_hosts: Mutex::default(),
-            has_swept_hosts: AtomicBool::default(),
-            prepared: Mutex::default(),
-            chores: Chores::default(),
-            restores: Measurements::default(),
-            emptying: Emptying::default(),
+            closed,
             _registration: None,
         })
     }
 
     /// Makes each request that depends on a setting call `read` first, which returns the present settings or their mistakes.
     pub fn following(
-        mut self,
+        self,
         read: impl Fn() -> Result<ServerConfig, Vec<String>> + Send + Sync + 'static,
     ) -> Self {
         self.config.follow(Arc::new(read));
@@ -186,48 +219,6 @@ impl Pool {
     pub(crate) fn close(&self) {
         self.closed.cancel();
     }
-
-    pub fn fence(&self) -> Result<FenceNumber, BackendError> {
-        let _turn = self.turn(Scope::NOTHING)?;
-        Ok(self.records.fence()?.max(self.witness.floor(&self.records.identity()?)))
-    }
-
-    /// [`Pool::raise_fence_for`] a caller that names no cluster, which only a pool without an owner admits.
-    pub fn raise_fence(&self, to: FenceNumber) -> Result<FenceNumber, BackendError> {
-        self.raise_fence_for(None, to)
-    }
-
-    /// Raises the fence number, unless it is higher already. Returns the present one, when all earlier changes have ended.
-    pub fn raise_fence_for(
-        &self,
-        claimant: Option<&Claimant>,
-        to: FenceNumber,
-    ) -> Result<FenceNumber, BackendError> {
-        let (turn, before) = self.join_queue(Scope::EVERYTHING, || self.pass_fence(claimant, to))?;
-        turn.wait()?;
-        self.records.sync_fence().map_err(not_stored)?;
-        self.records.fill_ballast();
-        drop(turn);
-        if !self.is_patrolled() {
-            self.complete_index()?;
-            self.renew_provisions();
-        }
-        Ok(before.max(to))
-    }
-
-    /// Admits the caller and raises the number, as the caller joins the queue. Returns the number before.
-    fn pass_fence(&self, claimant: Option<&Claimant>, to: FenceNumber) -> Result<FenceNumber, BackendError> {
-        let before = self.admit(claimant)?;
-        if to > before {
-            self.records.write_fence(to).map_err(not_stored)?;
-        }
-        Ok(before)
-    }
-}
-
-/// No error is final before the number is stored: an earlier attempt could still take effect.
-fn not_stored(error: PoolError) -> BackendError {
-    BackendError::unavailable(format!("cannot store the fence number: {error}"))
 }
 
 fn open_on_pair(config: &ServerConfig) -> Result<Hold> {

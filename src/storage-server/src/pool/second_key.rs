@@ -1,24 +1,46 @@
 //! What the server checks by itself before it removes data or ends an export (`docs/design.md`, Destroying takes two keys).
 //! The request is the first key. It may come from a ledger that is older than the pool.
 
+use std::sync::Arc;
+
 use appliance::rules::not_undone;
 use appliance::{BackendError, ExportId, Remedy, SnapshotSpec};
 use state_machine::{AppliancePath, NodeId, Nqn, VolumeId};
 
-use super::Pool;
-use super::exports::FoundExports;
+use super::Shared;
+use super::exports::{Exports, FoundExports};
+use super::images::Images;
 use crate::error::{PoolError, Result};
 use crate::nvmet::Subsystem;
+use crate::records::Records;
+use crate::settings::Settings;
+use crate::store::Store;
 
 const IMPORT: &str = "import the attachment with `rds-csi ctl rebuild`";
 
-impl Pool {
+#[derive(Debug)]
+pub(super) struct SecondKey {
+    config: Arc<Settings>,
+    records: Arc<Records>,
+    store: Arc<dyn Store>,
+    images: Images,
+    exports: Arc<Exports>,
+}
+
+impl SecondKey {
+    pub(super) fn new(shared: &Shared, exports: Arc<Exports>) -> Self {
+        let Shared { config, records, store, images, .. } = shared.clone();
+        Self { config, records, store, images, exports }
+    }
+
     /// A ledger deletes only a volume without attachments, so an export shows that it lacks one.
     pub(super) fn check_removal(&self, volume: &VolumeId) -> Result<()> {
         let (exports, damaged) = self.records.read_exports(volume)?;
         let node = match exports.first() {
             Some(export) => Some(&export.node),
-            None if damaged.is_empty() && self.unrecorded_of(volume, &[])?.is_empty() => return Ok(()),
+            None if damaged.is_empty() && self.exports.unrecorded_of(volume, &[])?.is_empty() => {
+                return Ok(());
+            }
             None => None,
         };
         Err(PoolError::Conflict(format!(
@@ -32,10 +54,10 @@ impl Pool {
         volume: &VolumeId,
         directory: &AppliancePath,
     ) -> Result<(), BackendError> {
-        if self.records.was_exported(volume)? || !self.unrecorded_of(volume, &[])?.is_empty() {
+        if self.records.was_exported(volume)? || !self.exports.unrecorded_of(volume, &[])?.is_empty() {
             return Err(not_undone(volume, "it was exported"));
         }
-        let exists = self.readable_record(volume)?.is_some()
+        let exists = self.images.readable_record(volume)?.is_some()
             || self.store.find(&self.store.device_path(directory, volume))?.is_some();
         if exists && !self.records.is_made_by_owner(volume.as_str())? {
             return Err(not_undone(volume, "this cluster did not make it"));
@@ -54,7 +76,7 @@ impl Pool {
         let Some(named) = Nqn::attachment_of(nqn.as_str()) else { return Ok(()) };
         let of_records =
             found.recorded.iter().filter(|export| export.node == *node).map(|export| export.generation);
-        let of_kernel = found.unrecorded.iter().filter(|subsystem| self.admits(subsystem, node));
+        let of_kernel = found.unrecorded.iter().filter(|subsystem| self.exports.admits(subsystem, node));
         let of_kernel = of_kernel.filter_map(|subsystem| Nqn::attachment_of(subsystem.nqn.as_str()));
         match of_records.chain(of_kernel).find(|generation| *generation > named) {
             None => Ok(()),
@@ -75,7 +97,7 @@ impl Pool {
         let node = exports.iter().find(|export| export.generation == *generation).map(|export| &export.node);
         let is_it = |subsystem: &Subsystem| Nqn::attachment_of(subsystem.nqn.as_str()) == Some(*generation);
         // A damaged record alone is never offered.
-        if node.is_none() && !self.unrecorded_of(volume, &exports)?.iter().any(is_it) {
+        if node.is_none() && !self.exports.unrecorded_of(volume, &exports)?.iter().any(is_it) {
             return Ok(());
         }
         Err(PoolError::Conflict(format!(

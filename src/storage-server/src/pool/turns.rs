@@ -6,15 +6,38 @@
 //! A change compares and stores its fence number as it joins the queue. So conflicting changes run in the order of their numbers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use parking_lot::{Condvar, Mutex};
+use state_machine::{SnapshotId, VolumeId};
 
-use super::Pool;
-use super::index::Key;
 use crate::caller;
-use crate::error::Result;
+use crate::error::{PoolError, Result};
 use crate::platform::Hold;
+use crate::records::Records;
+
+/// An object of the pool.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Key {
+    Volume(VolumeId),
+    Snapshot(SnapshotId),
+    Trash(VolumeId),
+}
+
+impl From<&VolumeId> for Key {
+    fn from(volume: &VolumeId) -> Self {
+        Self::Volume(volume.clone())
+    }
+}
+
+impl From<&SnapshotId> for Key {
+    /// The members of a group have one record.
+    fn from(snapshot: &SnapshotId) -> Self {
+        Self::Snapshot(snapshot.whole())
+    }
+}
 
 /// What a turn needs for itself.
 #[derive(Debug, Clone, Default)]
@@ -64,12 +87,14 @@ impl Scope {
     }
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Turns {
+#[derive(Debug)]
+pub(crate) struct Turns {
+    records: Arc<Records>,
     /// Held while one turn joins the queue.
     door: Mutex<()>,
     queue: Mutex<Queue>,
     shortened: Condvar,
+    foreign_changes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -111,6 +136,62 @@ impl Drop for Turn<'_> {
 }
 
 impl Turns {
+    pub(super) fn new(records: Arc<Records>) -> Self {
+        Self {
+            records,
+            door: Mutex::default(),
+            queue: Mutex::default(),
+            shortened: Condvar::new(),
+            foreign_changes: AtomicU64::default(),
+        }
+    }
+
+    /// Returns when it is this caller's turn.
+    pub(super) fn take(&self, scope: Scope) -> Result<Turn<'_>> {
+        let (turn, ()) = self.join(scope, || Result::<()>::Ok(()))?;
+        turn.wait().map(|()| turn)
+    }
+
+    /// Runs `on_arrival` before any other turn can join. The caller has yet to [`Turn::wait`].
+    pub(super) fn join<T, E: From<PoolError>>(
+        &self,
+        scope: Scope,
+        on_arrival: impl FnOnce() -> Result<T, E>,
+    ) -> Result<(Turn<'_>, T), E> {
+        let _door = caller::lock(&self.door)?;
+        let is_locked = self.queue.lock().lock.is_some();
+        if is_locked && self.records.is_lock_wanted() {
+            self.wait_until(|queue| queue.scopes.is_empty())?;
+        }
+        let mut queue = self.queue.lock();
+        let ticket = queue.last_ticket + 1;
+        queue.last_ticket = ticket;
+        queue.scopes.insert(ticket, scope);
+        let is_locked = queue.lock.is_some();
+        drop(queue);
+        let turn = Turn { turns: self, ticket };
+        if !is_locked {
+            let lock = self.records.lock();
+            if self.records.has_foreign_change() {
+                self.foreign_changes.fetch_add(1, Ordering::SeqCst);
+            }
+            self.queue.lock().lock = Some(lock?);
+        }
+        Ok((turn, on_arrival()?))
+    }
+
+    /// How often a turn has found that another process had changed the pool.
+    pub(super) fn foreign_changes(&self) -> u64 {
+        self.foreign_changes.load(Ordering::SeqCst)
+    }
+
+    /// Returns false if a turn still runs at the deadline.
+    pub(crate) fn await_last(&self, deadline: Instant) -> bool {
+        let mut queue = self.queue.lock();
+        self.shortened.wait_while_until(&mut queue, |queue| !queue.scopes.is_empty(), deadline);
+        queue.scopes.is_empty()
+    }
+
     fn wait_until(&self, holds: impl Fn(&Queue) -> bool) -> Result<()> {
         let mut queue = self.queue.lock();
         while caller::check().map(|()| !holds(&queue))? {
@@ -120,55 +201,12 @@ impl Turns {
     }
 }
 
-impl Pool {
-    /// Returns when it is this caller's turn.
-    pub(crate) fn turn(&self, scope: Scope) -> Result<Turn<'_>> {
-        let (turn, ()) = self.join_queue(scope, || Result::<()>::Ok(()))?;
-        turn.wait().map(|()| turn)
-    }
-
-    /// Runs `on_arrival` before any other turn can join. The caller has yet to [`Turn::wait`].
-    pub(super) fn join_queue<T, E: From<crate::PoolError>>(
-        &self,
-        scope: Scope,
-        on_arrival: impl FnOnce() -> Result<T, E>,
-    ) -> Result<(Turn<'_>, T), E> {
-        let (turns, _door) = (&self.turns, caller::lock(&self.turns.door)?);
-        let is_locked = turns.queue.lock().lock.is_some();
-        if is_locked && self.records.is_lock_wanted() {
-            turns.wait_until(|queue| queue.scopes.is_empty())?;
-        }
-        let (turn, is_locked) = {
-            let mut queue = turns.queue.lock();
-            let ticket = queue.last_ticket + 1;
-            queue.last_ticket = ticket;
-            queue.scopes.insert(ticket, scope);
-            (Turn { turns, ticket }, queue.lock.is_some())
-        };
-        if !is_locked {
-            let lock = self.records.lock();
-            if self.records.has_foreign_change() {
-                self.index().doubt();
-            }
-            turns.queue.lock().lock = Some(lock?);
-        }
-        Ok((turn, on_arrival()?))
-    }
-
-    /// Returns false if a turn still runs at the deadline.
-    pub(crate) fn await_last_turn(&self, deadline: Instant) -> bool {
-        let mut queue = self.turns.queue.lock();
-        self.turns.shortened.wait_while_until(&mut queue, |queue| !queue.scopes.is_empty(), deadline);
-        queue.scopes.is_empty()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::{PoolError, ServerConfig};
+    use crate::{Pool, ServerConfig};
 
     #[test]
     fn a_turn_whose_caller_is_gone_leaves_the_queue() {
@@ -180,11 +218,12 @@ mod tests {
             ..ServerConfig::default()
         };
         let pool = Pool::init(&config).and_then(|_| Pool::open(config)).unwrap();
-        let (_running, gone) = (pool.turn(Scope::DATA).unwrap(), CancellationToken::new());
-        let (waiting, ()) = pool.join_queue(Scope::EVERYTHING, || Result::<()>::Ok(())).unwrap();
+        let _running = pool.turns.take(Scope::DATA).unwrap();
+        let gone = CancellationToken::new();
+        let (waiting, ()) = pool.turns.join(Scope::EVERYTHING, || Result::<()>::Ok(())).unwrap();
         gone.cancel();
         assert!(matches!(caller::on_behalf_of(gone, || waiting.wait()), Err(PoolError::Abandoned)));
         drop(waiting);
-        pool.turn(Scope::EXPORTS).unwrap();
+        pool.turns.take(Scope::EXPORTS).unwrap();
     }
 }

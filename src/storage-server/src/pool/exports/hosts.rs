@@ -4,22 +4,52 @@
 //! request: a node that reconnects with an old key, or without one, is refused and fails all I/O.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use appliance::{BackendError, Host, IssuedKey, KeyChange};
+use appliance::{BackendError, Host, IssuedKey};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use parking_lot::Mutex;
 use state_machine::{HostKey, Nqn, VolumeId};
 
-use super::Pool;
-use super::turns::Scope;
 use crate::error::{PoolError, Result};
-use crate::records::{ExportRecord, HostRecord};
+use crate::nvmet::Nvmet;
+use crate::pool::Shared;
+use crate::pool::index::Index;
+use crate::pool::turns::{Scope, Turns};
+use crate::records::{ExportRecord, HostRecord, Records};
+use crate::settings::Settings;
 
 const NO_AUTHENTICATION: &str = "the server's kernel has no DH-HMAC-CHAP";
 
-impl Pool {
-    pub fn host_key(&self, host: &Host) -> Result<Option<IssuedKey>, BackendError> {
-        let _turn = self.turn(Scope::EXPORTS)?;
+#[derive(Debug)]
+pub(crate) struct Hosts {
+    config: Arc<Settings>,
+    records: Arc<Records>,
+    nvmet: Arc<Nvmet>,
+    turns: Arc<Turns>,
+    index: Arc<Index>,
+    /// Hosts that may have lost their last export, until the patrol has looked.
+    later: Mutex<BTreeSet<Nqn>>,
+    has_swept: AtomicBool,
+}
+
+impl Hosts {
+    pub(in crate::pool) fn new(shared: &Shared, index: Arc<Index>) -> Self {
+        let Shared { config, records, nvmet, turns, .. } = shared.clone();
+        Self {
+            config,
+            records,
+            nvmet,
+            turns,
+            index,
+            later: Mutex::default(),
+            has_swept: AtomicBool::default(),
+        }
+    }
+
+    pub(crate) fn key(&self, host: &Host) -> Result<Option<IssuedKey>, BackendError> {
+        let _turn = self.turns.take(Scope::EXPORTS)?;
         self.config.reload();
         self.release_if_left(&host.nqn);
         if self.record_of(host)?.is_none() {
@@ -27,51 +57,47 @@ impl Pool {
         }
         // A renewal may have been interrupted, and the node must not have the new key before the disk and the kernel.
         self.records.sync_hosts()?;
-        let HostRecord { key, issued_at, .. } = self.load_host(&host.nqn)?;
+        let HostRecord { key, issued_at, .. } = self.load(&host.nqn)?;
         let is_due = tasks::since_1970().as_secs().abs_diff(issued_at) >= self.config.key_lifetime_seconds;
         Ok(key.map(|key| IssuedKey { key, is_due }))
     }
 
-    pub(super) fn change_key(&self, host: &Host, change: &KeyChange) -> Result<()> {
+    /// Replaces the host's key, if that is still `old`.
+    pub(crate) fn renew_key(&self, host: &Host, old: &HostKey) -> Result<()> {
         self.release_if_left(&host.nqn);
         let Some(record) = self.record_of(host)? else { return Ok(()) };
-        match change {
-            KeyChange::Renew(old) => {
-                let is_present = record.key.as_ref() == Some(old);
-                let record = if is_present { self.new_record(host, Some(new_key()?)) } else { record };
-                self.records.store_host(&host.nqn, &record)?;
-                self.load_host(&host.nqn).map(drop)
-            }
-            KeyChange::Remove => {
-                self.check_may_be_open(&format!("the kernel of node {} has no DH-HMAC-CHAP", host.node))?;
-                let exports = self.exports_to(&host.nqn)?;
-                if record.key.is_some() {
-                    // The node cannot be connected to them without the key.
-                    exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
-                    self.nvmet.remove_host(&host.nqn)?;
-                }
-                self.records.store_host(&host.nqn, &HostRecord { key: None, ..record })?;
-                self.check_restored()?;
-                // A damaged volume must not keep the node from its others.
-                for error in exports.iter().filter_map(|export| self.offer(export).err()) {
-                    tracing::warn!(node = %host.node, %error, "cannot export a volume again");
-                }
-                Ok(())
-            }
+        let is_present = record.key.as_ref() == Some(old);
+        let record = if is_present { new_record(host, Some(new_key()?)) } else { record };
+        self.records.store_host(&host.nqn, &record)?;
+        self.load(&host.nqn).map(drop)
+    }
+
+    /// Returns the host's exports, which have to be offered again; `None` for a host without a record.
+    pub(super) fn remove_key(&self, host: &Host) -> Result<Option<Vec<ExportRecord>>> {
+        self.release_if_left(&host.nqn);
+        let Some(record) = self.record_of(host)? else { return Ok(None) };
+        self.check_may_be_open(&format!("the kernel of node {} has no DH-HMAC-CHAP", host.node))?;
+        let exports = self.exports_to(&host.nqn)?;
+        if record.key.is_some() {
+            // The node cannot be connected to them without the key.
+            exports.iter().try_for_each(|export| self.nvmet.withdraw(&export.nqn))?;
+            self.nvmet.remove_host(&host.nqn)?;
         }
+        self.records.store_host(&host.nqn, &HostRecord { key: None, ..record })?;
+        Ok(Some(exports))
     }
 
     /// Creates the record of a host that is about to get an export, unless it has one.
-    pub(super) fn admit_host(&self, host: &Host) -> Result<()> {
+    pub(super) fn admit(&self, host: &Host) -> Result<()> {
         let record = self.record_of(host).or_else(|_| {
             // It may be left of a node that had this host NQN before.
-            self.release_host(&host.nqn);
+            self.release(&host.nqn);
             self.record_of(host)
         })?;
         if record.is_some() {
             return Ok(());
         }
-        if self.nvmet.has_host(&host.nqn) && !self.is_own_host(&host.nqn)? {
+        if self.nvmet.has_host(&host.nqn) && !self.is_own(&host.nqn)? {
             return Err(PoolError::Conflict(format!(
                 "another program on the server uses the host NQN {}, and a key would lock it out; give node {} another host_nqn",
                 host.nqn, host.node
@@ -81,13 +107,18 @@ impl Pool {
         if key.is_none() {
             self.check_may_be_open(NO_AUTHENTICATION)?;
         }
-        self.records.store_host(&host.nqn, &self.new_record(host, key))
+        self.records.store_host(&host.nqn, &new_record(host, key))
     }
 
     /// Whether a host without a readable record is this pool's.
-    fn is_own_host(&self, host: &Nqn) -> Result<bool> {
-        Ok(self.records.host(host).is_err_and(|error| error.is_damage())
-            || self.unrecorded(&[], |_| true)?.iter().any(|subsystem| subsystem.hosts.contains(host)))
+    fn is_own(&self, host: &Nqn) -> Result<bool> {
+        if self.records.host(host).is_err_and(|error| error.is_damage()) {
+            return Ok(true);
+        }
+        let subsystems = self.nvmet.own_subsystems(|_| true)?;
+        Ok(subsystems
+            .iter()
+            .any(|found| found.file.starts_with(&self.config.directory) && found.hosts.contains(host)))
     }
 
     /// The key for a new record: the kernel's, with which the node may be connected, or else a new one.
@@ -99,29 +130,29 @@ impl Pool {
     }
 
     /// A host's record. If that is damaged, or missing although the kernel has the host, it is repaired first.
-    pub(super) fn read_host(&self, host: &Nqn) -> Result<Option<HostRecord>> {
+    pub(super) fn read(&self, host: &Nqn) -> Result<Option<HostRecord>> {
         match self.records.host(host) {
-            Ok(None) if self.nvmet.has_host(host) => self.repair_host(host),
-            Err(error) if error.is_damage() => self.repair_host(host),
+            Ok(None) if self.nvmet.has_host(host) => self.repair(host),
+            Err(error) if error.is_damage() => self.repair(host),
             record => record,
         }
     }
 
     /// Writes a host's record again, if an export names its node.
-    fn repair_host(&self, nqn: &Nqn) -> Result<Option<HostRecord>> {
+    fn repair(&self, nqn: &Nqn) -> Result<Option<HostRecord>> {
         let Some(export) = self.exports_to(nqn)?.pop() else {
             return Ok(None);
         };
-        let record = self.new_record(&Host { node: export.node, nqn: export.host }, self.key_for(nqn)?);
+        let record = new_record(&Host { node: export.node, nqn: export.host }, self.key_for(nqn)?);
         self.records.store_host(nqn, &record)?;
         tracing::warn!(host = %nqn, node = %record.node, "wrote a missing or damaged record again");
         Ok(Some(record))
     }
 
     /// Gives the kernel a host as its record has it.
-    pub(super) fn load_host(&self, host: &Nqn) -> Result<HostRecord> {
-        let record = match self.read_host(host)? {
-            None => self.repair_host(host)?,
+    pub(super) fn load(&self, host: &Nqn) -> Result<HostRecord> {
+        let record = match self.read(host)? {
+            None => self.repair(host)?,
             record => record,
         };
         let mut record =
@@ -142,17 +173,17 @@ impl Pool {
     }
 
     /// Removes a host that has no export left.
-    pub(super) fn release_host(&self, host: &Nqn) {
+    pub(super) fn release(&self, host: &Nqn) {
         self.release_if_unused(host, || self.records.remove_host(host));
     }
 
     /// Leaves the records to the patrol, which spares a cut one sync. A record without a key goes at once, so that the node's next
     /// attachment makes one.
-    pub(super) fn release_hosts_soon(&self, hosts: BTreeSet<Nqn>) {
+    pub(crate) fn release_soon(&self, hosts: BTreeSet<Nqn>) {
         for host in &hosts {
             self.release_if_unused(host, || match self.records.host(host) {
-                Ok(Some(HostRecord { key: Some(_), .. })) if self.is_patrolled() => {
-                    self.later_hosts.lock().insert(host.clone());
+                Ok(Some(HostRecord { key: Some(_), .. })) if self.index.is_patrolled() => {
+                    self.later.lock().insert(host.clone());
                     Ok(())
                 }
                 Ok(_) | Err(_) => self.records.remove_host(host),
@@ -161,22 +192,24 @@ impl Pool {
     }
 
     /// The first call also finds those that an earlier process has left.
-    pub(super) fn release_later_hosts(&self) -> Result<()> {
-        if !self.has_swept_hosts.load(Ordering::Relaxed) {
+    pub(crate) fn release_later(&self) -> Result<()> {
+        if !self.has_swept.load(Ordering::Relaxed) {
             let recorded = self.records.host_names()?;
-            self.later_hosts.lock().extend(recorded);
-            self.has_swept_hosts.store(true, Ordering::Relaxed);
+            self.later.lock().extend(recorded);
+            self.has_swept.store(true, Ordering::Relaxed);
         }
-        let hosts = self.later_hosts.lock().clone();
+        let hosts = self.later.lock().clone();
         // A turn for each, as attachments wait.
-        hosts.iter().try_for_each(|host| self.turn(Scope::EXPORTS).map(|_turn| self.release_if_left(host)))
+        hosts
+            .iter()
+            .try_for_each(|host| self.turns.take(Scope::EXPORTS).map(|_turn| self.release_if_left(host)))
     }
 
     /// Does the patrol's work now. The caller has the turn for exports.
     fn release_if_left(&self, host: &Nqn) {
-        let is_left = self.later_hosts.lock().remove(host);
-        if is_left && !self.index().is_exported_to(host) {
-            self.release_host(host);
+        let is_left = self.later.lock().remove(host);
+        if is_left && !self.index.entries().is_exported_to(host) {
+            self.release(host);
         }
     }
 
@@ -184,8 +217,8 @@ impl Pool {
     /// failure is only logged.
     fn release_if_unused(&self, host: &Nqn, release_record: impl FnOnce() -> Result<()>) {
         // A cut does not wait until the whole pool is read.
-        if self.is_patrolled() && !self.index().is_complete() {
-            self.later_hosts.lock().insert(host.clone());
+        if self.index.is_patrolled() && !self.index.is_complete() {
+            self.later.lock().insert(host.clone());
             return;
         }
         let release = || {
@@ -214,8 +247,8 @@ impl Pool {
     }
 
     fn may_be_exported_to(&self, host: &Nqn) -> Result<Vec<VolumeId>> {
-        self.complete_index()?;
-        Ok(self.index().may_be_exported_to(host))
+        self.index.complete()?;
+        Ok(self.index.entries().may_be_exported_to(host))
     }
 
     /// Whether a host with an export has no record.
@@ -225,15 +258,15 @@ impl Pool {
             return Ok(false);
         }
         // Its last export may just have ended.
-        let _turn = self.turn(Scope::EXPORTS)?;
-        let volumes = self.index().may_be_exported_to(host);
+        let _turn = self.turns.take(Scope::EXPORTS)?;
+        let volumes = self.index.entries().may_be_exported_to(host);
         let exports = volumes.iter().flat_map(|volume| self.records.exports_of(volume).unwrap_or_default());
         Ok(is_missing() && exports.into_iter().any(|export| export.host == *host))
     }
 
     /// Fails if the host NQN is another node's: a node chooses its host NQN, and must not get the key of another one.
     fn record_of(&self, host: &Host) -> Result<Option<HostRecord>> {
-        match self.read_host(&host.nqn)? {
+        match self.read(&host.nqn)? {
             Some(record) if record.node != host.node => Err(PoolError::Conflict(format!(
                 "nodes {} and {} have the same host NQN {}; give each its own machine ID, or its own host_nqn",
                 record.node, host.node, host.nqn
@@ -250,10 +283,10 @@ impl Pool {
         }
         Ok(())
     }
+}
 
-    fn new_record(&self, host: &Host, key: Option<HostKey>) -> HostRecord {
-        HostRecord { node: host.node.clone(), key, issued_at: tasks::since_1970().as_secs() }
-    }
+fn new_record(host: &Host, key: Option<HostKey>) -> HostRecord {
+    HostRecord { node: host.node.clone(), key, issued_at: tasks::since_1970().as_secs() }
 }
 
 /// 32 random bytes and their checksum, to be used without a transformation (`00`).

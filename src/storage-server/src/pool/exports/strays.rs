@@ -5,23 +5,23 @@ use std::collections::BTreeSet;
 
 use state_machine::{NodeId, Nqn, VolumeId};
 
-use super::Pool;
-use super::turns::Scope;
+use super::Exports;
 use crate::error::Result;
 use crate::nvmet::Subsystem;
+use crate::pool::turns::Scope;
 use crate::records::ExportRecord;
 use crate::store::volume_of_file;
 
-impl Pool {
+impl Exports {
     /// The subsystems with this program's model and a file in this pool, but without a record. The subsystem of a damaged
     /// record is not among them: its node may use it by right.
-    pub(crate) fn stray_subsystems(&self) -> Result<Vec<Nqn>> {
+    pub(crate) fn strays(&self) -> Result<Vec<Nqn>> {
         Ok(self.strays_among(self.unrecorded_now()?)?.into_iter().map(|stray| stray.nqn).collect())
     }
 
-    /// Ends [`Pool::stray_subsystems`], and returns them. The caller has the turn for everything, and has read all `exports` in it.
+    /// Ends [`Exports::strays`], and returns them. The caller has the turn for everything, and has read all `exports` in it.
     pub(super) fn withdraw_strays(&self, exports: &[ExportRecord]) -> Result<Vec<Nqn>> {
-        let strays = self.strays_among(self.unrecorded(exports, |_| true)?)?;
+        let strays = self.strays_among(self.unrecorded(exports)?)?;
         self.withdraw_all(&strays)?;
         for Subsystem { nqn, .. } in &strays {
             tracing::warn!(%nqn, "removed an export without a record");
@@ -30,18 +30,19 @@ impl Pool {
     }
 
     /// The subsystems without a readable record. Only those that the index lacks are checked, each in its volume's turn.
-    pub(super) fn unrecorded_now(&self) -> Result<Vec<Subsystem>> {
-        let (exported, mut found) = (self.index().exported(), Vec::new());
+    pub(crate) fn unrecorded_now(&self) -> Result<Vec<Subsystem>> {
+        let exported = self.index.entries().exported();
+        let mut found = Vec::new();
         let indexed = Vec::from_iter(
             exported.values().flat_map(|entry| &entry.exports).map(|(export, _)| export.clone()),
         );
-        for suspect in self.unrecorded(&indexed, |_| true)? {
+        for suspect in self.unrecorded(&indexed)? {
             let Some(volume) = volume_of_file(&suspect.file) else {
                 found.push(suspect);
                 continue;
             };
-            let _turn = self.turn(Scope::of(&volume))?;
-            self.refresh(&(&volume).into());
+            let _turn = self.turns.take(Scope::of(&volume))?;
+            self.index.refresh(&(&volume).into());
             if self.records.exports_of(&volume)?.iter().all(|export| export.nqn != suspect.nqn) {
                 found.extend(self.nvmet.own_subsystem(&suspect.nqn)?);
             }
@@ -63,7 +64,7 @@ impl Pool {
     }
 
     /// The subsystems with a volume's file that are not among `exports`.
-    pub(super) fn unrecorded_of(
+    pub(crate) fn unrecorded_of(
         &self,
         volume: &VolumeId,
         exports: &[ExportRecord],
@@ -77,26 +78,22 @@ impl Pool {
         Ok(found)
     }
 
-    pub(super) fn unrecorded(
-        &self,
-        exports: &[ExportRecord],
-        is_wanted: impl Fn(&str) -> bool,
-    ) -> Result<Vec<Subsystem>> {
+    fn unrecorded(&self, exports: &[ExportRecord]) -> Result<Vec<Subsystem>> {
         let recorded: BTreeSet<&str> = exports.iter().map(|export| export.nqn.as_str()).collect();
-        let mut found = self.nvmet.own_subsystems(|nqn| !recorded.contains(nqn) && is_wanted(nqn))?;
+        let mut found = self.nvmet.own_subsystems(|nqn| !recorded.contains(nqn))?;
         found.retain(|subsystem| subsystem.file.starts_with(&self.config.directory));
         Ok(found)
     }
 
     /// Whether the records of its hosts show that this node can connect to a subsystem.
-    pub(super) fn admits(&self, subsystem: &Subsystem, node: &NodeId) -> bool {
+    pub(crate) fn admits(&self, subsystem: &Subsystem, node: &NodeId) -> bool {
         let is_of_node = |host| matches!(self.records.host(host), Ok(Some(record)) if record.node == *node);
         subsystem.hosts.iter().any(is_of_node)
     }
 
     pub(super) fn withdraw_all(&self, subsystems: &[Subsystem]) -> Result<()> {
         subsystems.iter().try_for_each(|subsystem| self.nvmet.withdraw(&subsystem.nqn))?;
-        subsystems.iter().flat_map(|subsystem| &subsystem.hosts).for_each(|host| self.release_host(host));
+        subsystems.iter().flat_map(|subsystem| &subsystem.hosts).for_each(|host| self.hosts.release(host));
         Ok(())
     }
 }

@@ -1,40 +1,43 @@
-//! When the file system runs short, [expendable snapshots](super::expendable) are given up until its margin is free again: a
+//! When the file system runs short, [expendable snapshots](expendable) are given up until its margin is free again: a
 //! backup has to fail before a guest's write does.
+//!
+//! - `victims`, `expendable`: which snapshot is next; how it is given up
+//! - `restores`: read-only restores that have written too much
+
+mod expendable;
+mod restores;
+mod victims;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use state_machine::{SnapshotId, VolumeId};
 
-use super::Pool;
-use super::expendable::Expendable;
-use super::victims::Holdings;
+use super::Shared;
+use super::copies::Copies;
+use super::exports::Exports;
+use super::images::Images;
+use super::index::Index;
+use super::space::Space;
+use super::turns::Turns;
+use super::usage::{MAX_PAUSE, MIN_PAUSE, WATCHFUL_PAUSE};
 use crate::caller;
 use crate::error::Result;
-use crate::records::Origin;
-use crate::store::{Held, Usage};
-
-/// The next look at the file system comes before guests that write this fast can have reached the margin.
-const FASTEST_BYTES_PER_MS: u64 = 10 << 20;
-const MIN_PAUSE: Duration = Duration::from_millis(20);
-/// The longest pause while there are expendable snapshots: zeroing takes space without writing it, at any speed.
-pub(super) const WATCHFUL_PAUSE: Duration = Duration::from_millis(100);
-pub(super) const MAX_PAUSE: Duration = Duration::from_secs(1);
+use crate::records::{Origin, Records};
+use crate::settings::Settings;
+use crate::store::{Held, Store, Usage};
+use crate::witness::Witness;
+use expendable::Expendable;
+pub(super) use restores::{Restores, Reviews};
+use victims::Holdings;
 
 /// How long XFS may take to free the blocks of a removed file, which it does in the background.
 const FREEING_TIME: Duration = Duration::from_secs(30);
 /// If nothing could be gained, the snapshots are measured again after this time, or when this part of the rest was written.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 const REVIEWS_PER_REST: u64 = 16;
-
-impl Usage {
-    /// Until the next look at the file system.
-    pub(super) fn pause(self) -> Duration {
-        Duration::from_millis(self.spare_bytes().unwrap_or(0) / FASTEST_BYTES_PER_MS)
-            .clamp(MIN_PAUSE, MAX_PAUSE)
-    }
-}
 
 /// What the guard remembers between two looks.
 #[derive(Debug, Default)]
@@ -106,27 +109,50 @@ struct Candidates {
     interrupted: BTreeSet<Expendable>,
 }
 
-impl Pool {
+#[derive(Debug)]
+pub(crate) struct Expendables {
+    config: Arc<Settings>,
+    records: Arc<Records>,
+    store: Arc<dyn Store>,
+    images: Images,
+    witness: Arc<Witness>,
+    turns: Arc<Turns>,
+    index: Arc<Index>,
+    space: Arc<Space>,
+    exports: Arc<Exports>,
+    copies: Arc<Copies>,
+}
+
+impl Expendables {
+    pub(super) fn new(
+        shared: &Shared,
+        index: Arc<Index>,
+        space: Arc<Space>,
+        exports: Arc<Exports>,
+        copies: Arc<Copies>,
+    ) -> Self {
+        let Shared { config, records, store, images, witness, turns, .. } = shared.clone();
+        Self { config, records, store, images, witness, turns, index, space, exports, copies }
+    }
+
     /// Looks at the file system once. Returns the snapshots that it has given up, and the pause until the next look.
-    pub fn guard_space(
+    pub(super) fn guard(
         &self,
         guard: &mut Guard,
         now: impl Fn() -> Instant,
     ) -> Result<(Vec<SnapshotId>, Duration)> {
         // The operator may have unmounted the pool.
-        if self.is_stopped() {
+        if self.exports.is_stopped() {
             return Ok((Vec::new(), MAX_PAUSE));
         }
-        let (is_complete, has_expendables) = {
-            let index = self.index();
-            (index.is_complete(), index.may_have_expendables())
-        };
-        let has_work = has_expendables || self.has_waiting_copies();
-        if is_complete && self.is_patrolled() && !has_work {
+        let is_complete = self.index.is_complete();
+        let has_expendables = self.index.entries().may_have_expendables();
+        let has_work = has_expendables || self.copies.has_waiting();
+        if is_complete && self.index.is_patrolled() && !has_work {
             return Ok((Vec::new(), MAX_PAUSE));
         }
-        let usage = if has_work { self.usage()? } else { self.steady_usage()? };
-        if self.drop_waiting_copies(usage) {
+        let usage = if has_work { self.space.usage()? } else { self.space.steady_usage()? };
+        if self.copies.drop_waiting(usage) {
             guard.futile = None;
             return Ok((Vec::new(), MIN_PAUSE));
         }
@@ -136,18 +162,21 @@ impl Pool {
     }
 
     fn relieve(&self, guard: &mut Guard, first: Usage, now: impl Fn() -> Instant) -> Result<Vec<SnapshotId>> {
-        self.update_index()?;
+        self.index.update()?;
         let Candidates { families, shares, interrupted } = self.candidates();
-        let (mut holdings, mut given_up, mut failure) = (Holdings::new(shares), Vec::new(), None);
+        let mut holdings = Holdings::new(shares);
+        let mut given_up = Vec::new();
+        let mut failure = None;
         self.measure_families(families, first, &mut holdings)?;
-        let (mut interrupted, mut last_resort) = (interrupted.into_iter(), holdings.last_resort());
+        let mut interrupted = interrupted.into_iter();
+        let mut last_resort = holdings.last_resort();
         loop {
             let (victim, urgency) = if let Some(lost) = interrupted.next() {
                 (lost, Urgency::IsLost)
             } else if let Some(victim) = holdings.next() {
                 (victim, Urgency::BelowMargin)
             } else {
-                guard.futile = Some((now(), self.steady_usage()?.writable_bytes));
+                guard.futile = Some((now(), self.space.steady_usage()?.writable_bytes));
                 let Some(victim) = last_resort.take() else { break };
                 (victim, Urgency::BelowHalfMargin)
             };
@@ -169,22 +198,33 @@ impl Pool {
                 }
             }
         }
-        failure.filter(|_| given_up.is_empty()).map_or(Ok(given_up), Err)
+        if given_up.is_empty()
+            && let Some(error) = failure
+        {
+            return Err(error);
+        }
+        Ok(given_up)
     }
 
     fn candidates(&self) -> Candidates {
-        let snapshots = self.index().snapshots();
-        let restores = self.index().restores();
-        let (mut found, mut reserved, mut lost) = (Candidates::default(), BTreeSet::new(), BTreeSet::new());
+        let snapshots = self.index.entries().snapshots();
+        let restores = self.index.entries().restores();
+        let mut found = Candidates::default();
+        let mut reserved = BTreeSet::new();
+        let mut lost = BTreeSet::new();
         let mut add = |origin: Origin, path: PathBuf| {
             let expendable = Expendable::of(&origin);
             found.families.entry(origin.volume.clone()).or_default().0.push((path, expendable.clone()));
-            if let Some(expendable) = expendable.filter(|_| reserved.insert(origin.clone())) {
+            if reserved.insert(origin.clone())
+                && let Some(expendable) = expendable
+            {
                 *found.shares.entry(expendable).or_default() += origin.reserved_bytes;
             }
         };
         for (origin, member) in snapshots.iter().flat_map(|(id, entry)| entry.origins(id)) {
-            lost.extend(Expendable::of(&origin).filter(|_| member.is_given_up));
+            if member.is_given_up {
+                lost.extend(Expendable::of(&origin));
+            }
             if member.has_image {
                 add(origin.clone(), self.records.snapshot_file(&origin.snapshot, &origin.volume));
             }
@@ -196,12 +236,12 @@ impl Pool {
                 .record
                 .origin
                 .iter()
-                .for_each(|origin| add(origin.clone(), self.file_of(&restore.record)));
+                .for_each(|origin| add(origin.clone(), self.images.file_of(&restore.record)));
         }
         found.families.retain(|_, family| family.0.iter().any(|(_, expendable)| expendable.is_some()));
         for (volume, family) in &mut found.families {
-            let entry = self.index().volume(volume).unwrap_or_default();
-            family.0.extend(entry.recorded.as_ref().map(|own| (self.file_of(&own.record), None)));
+            let entry = self.index.entries().volume(volume).unwrap_or_default();
+            family.0.extend(entry.recorded.as_ref().map(|own| (self.images.file_of(&own.record), None)));
         }
         found.interrupted = lost.into_iter().filter(|one| found.shares.contains_key(one)).collect();
         found
@@ -277,7 +317,8 @@ mod tests {
             (&[90], FREEING_TIME, 10),
             (&[44], second, 56),
         ] {
-            let (mut guard, start) = (Guard::default(), Instant::now());
+            let mut guard = Guard::default();
+            let start = Instant::now();
             guard.expect(40, usage(90), start);
             let found = looks.iter().map(|bytes| guard.missing_bytes(usage(*bytes), start + after));
             assert_eq!(Vec::from_iter(found).pop(), Some(missing_bytes), "{looks:?}");

@@ -1,7 +1,7 @@
 //! What the pool has, in memory: the sums for its space, and the answers to questions about all volumes. There is no IO here.
 //!
 //! The files are the truth. A change reads the files of its own volume, and nothing is removed on the index's word alone. An entry
-//! is read again after each change of its object, and by the [patrol](super::patrol).
+//! is read again after each change of its object, and by the [patrol](super).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -10,28 +10,9 @@ use std::sync::Arc;
 use state_machine::{ByteSize, Generation, Nqn, SnapshotId, VolumeId};
 
 use super::trashed::Trashed;
+use crate::pool::turns::Key;
 use crate::records::{ExportRecord, Origin, Preallocation, VolumeRecord};
 use crate::store::{OtherFiles, Stored};
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Key {
-    Volume(VolumeId),
-    Snapshot(SnapshotId),
-    Trash(VolumeId),
-}
-
-impl From<&VolumeId> for Key {
-    fn from(volume: &VolumeId) -> Self {
-        Self::Volume(volume.clone())
-    }
-}
-
-impl From<&SnapshotId> for Key {
-    /// The members of a group have one record.
-    fn from(snapshot: &SnapshotId) -> Self {
-        Self::Snapshot(snapshot.whole())
-    }
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct VolumeEntry {
@@ -45,7 +26,7 @@ pub(crate) struct VolumeEntry {
     pub(crate) exports: Vec<(ExportRecord, bool)>,
     pub(crate) damaged_exports: Vec<(Generation, String)>,
     /// The data of a restore's own base.
-    pub(super) base_bytes: Option<u64>,
+    pub(crate) base_bytes: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -54,32 +35,32 @@ pub(crate) struct Recorded {
     /// What its path leads to.
     pub(crate) image: Option<Stored>,
     /// False if a link leads out of the pool, whose space the image then does not take.
-    pub(super) is_inside: bool,
+    pub(crate) is_inside: bool,
     /// Why the image cannot be used.
     pub(crate) problem: Option<String>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotEntry {
-    pub(super) taken_at_ms: u64,
-    pub(super) reserved_percent: Option<u8>,
-    pub(super) members: Vec<Member>,
+    pub(crate) taken_at_ms: u64,
+    pub(crate) reserved_percent: Option<u8>,
+    pub(crate) members: Vec<Member>,
     /// Why the record cannot be read. There are no members then.
     pub(crate) damage: Option<String>,
     /// What the files take that no readable record explains.
-    pub(super) unlisted_bytes: u64,
+    pub(crate) unlisted_bytes: u64,
 }
 
 #[derive(Debug)]
-pub(super) struct Member {
-    pub(super) volume: VolumeId,
-    pub(super) size: ByteSize,
+pub(crate) struct Member {
+    pub(crate) volume: VolumeId,
+    pub(crate) size: ByteSize,
     /// `None` if the member was deleted.
-    pub(super) data_bytes: Option<u64>,
-    pub(super) is_given_up: bool,
-    pub(super) has_image: bool,
+    pub(crate) data_bytes: Option<u64>,
+    pub(crate) is_given_up: bool,
+    pub(crate) has_image: bool,
     /// Why it cannot be restored.
-    pub(super) problem: Option<String>,
+    pub(crate) problem: Option<String>,
 }
 
 impl Recorded {
@@ -97,11 +78,11 @@ impl Recorded {
 }
 
 impl VolumeEntry {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.recorded.is_none() && self.base_bytes.is_none() && self.exports.is_empty() && !self.has_problem()
     }
 
-    pub(super) fn has_problem(&self) -> bool {
+    pub(crate) fn has_problem(&self) -> bool {
         self.damage.is_some()
             || !self.loose.is_empty()
             || !self.damaged_exports.is_empty()
@@ -109,17 +90,17 @@ impl VolumeEntry {
             || self.recorded.as_ref().is_some_and(|recorded| recorded.problem.is_some())
     }
 
-    pub(super) fn origin(&self) -> Option<&Origin> {
+    pub(crate) fn origin(&self) -> Option<&Origin> {
         self.recorded.as_ref()?.record.origin.as_ref()
     }
 
-    pub(super) fn image(&self) -> Option<Stored> {
+    pub(crate) fn image(&self) -> Option<Stored> {
         self.recorded.as_ref()?.image
     }
 
     fn sums(&self) -> Sums {
         let mut sums = Sums::default();
-        let own = self.recorded.iter().filter(|_| self.origin().is_none());
+        let own = self.recorded.iter().filter(|recorded| recorded.record.origin.is_none());
         let own = own.filter_map(|own| Some((own.image?, own.record.growing_to_bytes(), own.is_inside)));
         for (image, growing_to_bytes, is_inside) in
             own.chain(self.loose.iter().map(|(_, image)| (*image, 0, true)))
@@ -136,13 +117,13 @@ impl VolumeEntry {
 
     /// A restore keeps the reservation of its snapshot.
     fn reservation(&self) -> Option<Origin> {
-        self.origin().filter(|_| self.image().is_some() || self.base_bytes.is_some()).cloned()
+        if self.image().is_some() || self.base_bytes.is_some() { self.origin().cloned() } else { None }
     }
 }
 
 impl SnapshotEntry {
     /// The members that are not deleted.
-    pub(super) fn origins<'a>(&'a self, id: &'a SnapshotId) -> impl Iterator<Item = (Origin, &'a Member)> {
+    pub(crate) fn origins<'a>(&'a self, id: &'a SnapshotId) -> impl Iterator<Item = (Origin, &'a Member)> {
         self.members.iter().filter_map(|member| {
             Some((
                 Origin::of(id, self.taken_at_ms, &member.volume, member.data_bytes?, self.reserved_percent),
@@ -156,7 +137,7 @@ impl SnapshotEntry {
         self.members.iter().filter_map(|member| member.problem.as_ref())
     }
 
-    pub(super) fn has_problem(&self) -> bool {
+    pub(crate) fn has_problem(&self) -> bool {
         self.damage.is_some() || self.problems().next().is_some()
     }
 
@@ -167,29 +148,29 @@ impl SnapshotEntry {
 
 /// Wide enough for any number of images of any size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Sums {
+pub(crate) struct Sums {
     /// What the volumes occupy once they are full.
-    pub(super) volume_bytes: u128,
+    pub(crate) volume_bytes: u128,
     /// What they occupied when they were last read.
-    pub(super) written_bytes: u128,
+    pub(crate) written_bytes: u128,
     /// What their preallocations had yet to write then.
-    pub(super) unfinished_bytes: u128,
+    pub(crate) unfinished_bytes: u128,
     /// What is set aside for snapshots.
-    pub(super) snapshot_bytes: u128,
-    pub(super) trash_volumes: u128,
-    pub(super) trash_bytes: u128,
+    pub(crate) snapshot_bytes: u128,
+    pub(crate) trash_volumes: u128,
+    pub(crate) trash_bytes: u128,
 }
 
 /// What the last round of the patrol has found beside volumes and snapshots.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Surroundings {
-    pub(super) others: OtherFiles,
+pub(crate) struct Surroundings {
+    pub(crate) others: OtherFiles,
     /// The unwritten space and what the index had as written, together.
-    pub(super) found_bytes: u64,
+    pub(crate) found_bytes: u64,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Index {
+pub(crate) struct Entries {
     volumes: BTreeMap<VolumeId, Arc<VolumeEntry>>,
     snapshots: BTreeMap<SnapshotId, Arc<SnapshotEntry>>,
     trash: BTreeMap<VolumeId, Arc<Trashed>>,
@@ -201,13 +182,12 @@ pub(crate) struct Index {
     /// The read-only restores of each snapshot.
     restores: Groups<SnapshotId>,
     expendables: BTreeSet<SnapshotId>,
-    pub(super) surroundings: Surroundings,
+    surroundings: Surroundings,
     /// The objects of running changes. What the patrol would read of them may be half done.
     pub(super) changing: BTreeSet<Key>,
     /// What the patrol is reading, unless a change has overtaken it.
     pub(super) reading: Option<Key>,
-    /// How often the index was doubted, and that number at the start of the last complete round.
-    doubts: u64,
+    /// The number of the index's doubts at the start of the last complete round.
     verified: Option<u64>,
 }
 
@@ -234,18 +214,11 @@ impl<K: Ord> Groups<K> {
     }
 }
 
-impl Index {
-    /// Anything may have changed, so that a whole round is needed.
-    pub(super) fn doubt(&mut self) {
-        self.doubts += 1;
-    }
-
-    pub(super) fn doubts(&self) -> u64 {
-        self.doubts
-    }
-
-    pub(super) fn verify(&mut self, doubts: u64) {
+impl Entries {
+    /// A round that began after that many doubts has ended.
+    pub(super) fn verify(&mut self, doubts: u64, surroundings: Surroundings) {
         self.verified = Some(doubts);
+        self.surroundings = surroundings;
     }
 
     /// Whether a round has begun after that many doubts, and has ended.
@@ -253,8 +226,8 @@ impl Index {
         self.verified >= Some(doubts)
     }
 
-    pub(super) fn is_complete(&self) -> bool {
-        self.is_verified_since(self.doubts)
+    pub(crate) fn surroundings(&self) -> Surroundings {
+        self.surroundings.clone()
     }
 
     pub(super) fn set_volume(&mut self, volume: &VolumeId, entry: VolumeEntry) {
@@ -337,11 +310,11 @@ impl Index {
         };
     }
 
-    pub(super) fn sums(&self) -> Sums {
+    pub(crate) fn sums(&self) -> Sums {
         self.sums
     }
 
-    pub(super) fn has(&self, key: &Key) -> bool {
+    pub(crate) fn has(&self, key: &Key) -> bool {
         match key {
             Key::Volume(volume) => self.volumes.contains_key(volume),
             Key::Snapshot(id) => self.snapshots.contains_key(id),
@@ -349,7 +322,7 @@ impl Index {
         }
     }
 
-    pub(super) fn volume(&self, volume: &VolumeId) -> Option<Arc<VolumeEntry>> {
+    pub(crate) fn volume(&self, volume: &VolumeId) -> Option<Arc<VolumeEntry>> {
         self.volumes.get(volume).cloned()
     }
 
@@ -362,20 +335,24 @@ impl Index {
         self.snapshots.iter().map(|(id, entry)| (id.clone(), entry.clone())).collect()
     }
 
-    pub(super) fn trashed(&self, id: &VolumeId) -> Option<Arc<Trashed>> {
+    pub(crate) fn trashed(&self, id: &VolumeId) -> Option<Arc<Trashed>> {
         self.trash.get(id).cloned()
     }
 
-    pub(super) fn trash(&self) -> Vec<(VolumeId, Arc<Trashed>)> {
+    pub(crate) fn trash(&self) -> Vec<(VolumeId, Arc<Trashed>)> {
         self.trash.iter().map(|(id, entry)| (id.clone(), entry.clone())).collect()
     }
 
-    pub(super) fn is_exported_to(&self, host: &Nqn) -> bool {
+    pub(crate) fn has_trash(&self) -> bool {
+        !self.trash.is_empty()
+    }
+
+    pub(crate) fn is_exported_to(&self, host: &Nqn) -> bool {
         self.exported.of(&Some(host.clone())).next().is_some()
     }
 
     /// The volumes that may have an export to this host, the likeliest first.
-    pub(super) fn may_be_exported_to(&self, host: &Nqn) -> Vec<VolumeId> {
+    pub(crate) fn may_be_exported_to(&self, host: &Nqn) -> Vec<VolumeId> {
         let changing = self.changing.iter().filter_map(|key| match key {
             Key::Volume(volume) => Some(volume),
             Key::Snapshot(_) | Key::Trash(_) => None,
@@ -394,20 +371,20 @@ impl Index {
         volumes.filter_map(|volume| Some((volume.clone(), self.volume(volume)?))).collect()
     }
 
-    pub(super) fn restores_of(&self, snapshot: &SnapshotId) -> Vec<VolumeId> {
+    pub(crate) fn restores_of(&self, snapshot: &SnapshotId) -> Vec<VolumeId> {
         self.restores.of(snapshot).cloned().collect()
     }
 
-    pub(super) fn restores(&self) -> Vec<Arc<VolumeEntry>> {
+    pub(crate) fn restores(&self) -> Vec<Arc<VolumeEntry>> {
         self.restores.0.values().flatten().filter_map(|volume| self.volume(volume)).collect()
     }
 
-    pub(super) fn has_restores(&self) -> bool {
+    pub(crate) fn has_restores(&self) -> bool {
         !self.restores.0.is_empty()
     }
 
     /// Whether there is a snapshot with a share, or a restore that may have outlived one.
-    pub(super) fn may_have_expendables(&self) -> bool {
+    pub(crate) fn may_have_expendables(&self) -> bool {
         !self.expendables.is_empty() || self.has_restores()
     }
 }

@@ -1,31 +1,64 @@
-//! Reads the pool's files into the [index](super::index): all of them once, then a bounded number at each step, so that changes
+//! The index of the pool's files. The *patrol* reads them: all of them once, then a bounded number at each step, so that changes
 //! by hand are found. Reading takes no turn, so nothing waits for it.
+//!
+//! - `entries`, `trashed`: what is known, and its sums
+//! - `reading`: an entry from its files
+//! - `measurements`: what read-only restores have written
 
-use std::collections::BTreeSet;
+mod entries;
+mod measurements;
+mod reading;
+mod trashed;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::MutexGuard;
+use parking_lot::{Mutex, MutexGuard};
 use state_machine::{SnapshotId, VolumeId};
 use tokio::time::Instant;
 
-use super::Pool;
-use super::index::{Index, Key, Member, Recorded, SnapshotEntry, Surroundings, VolumeEntry};
-use super::trashed::Trashed;
-use super::turns::Scope;
+use super::Shared;
+use super::images::Images;
+use super::turns::{Key, Scope, Turns};
+use super::usage::narrow;
 use crate::caller;
-use crate::error::{PoolError, Result};
-use crate::records::{SnapshotRecord, VolumeRecord};
-use crate::store::Stored;
+use crate::error::Result;
+use crate::nvmet::Nvmet;
+use crate::records::{Records, VolumeRecord};
+use crate::settings::Settings;
+use crate::store::Store;
+use entries::Entries;
+pub(super) use entries::{Recorded, SnapshotEntry, Surroundings, VolumeEntry};
+pub(super) use measurements::Measured;
+pub(super) use trashed::{Place, Sighting, Trashed};
 
 /// How many volumes and snapshots one step reads. A pool with no more than that is read completely at each step.
 const STEP_OBJECTS: usize = 4_000;
 /// The time between two steps, unless the leader's comparisons make them.
 const PATROL_INTERVAL: Duration = Duration::from_secs(10);
 
+#[derive(Debug)]
+pub(crate) struct Index {
+    config: Arc<Settings>,
+    records: Arc<Records>,
+    store: Arc<dyn Store>,
+    images: Images,
+    nvmet: Arc<Nvmet>,
+    turns: Arc<Turns>,
+    entries: Mutex<Entries>,
+    patrol: Mutex<Patrol>,
+    is_patrolled: AtomicBool,
+    /// How often a reading has failed so that the whole pool had to be read again.
+    failed_readings: AtomicU64,
+    /// The last measurement of each restore.
+    measurements: Mutex<BTreeMap<VolumeId, Measured>>,
+}
+
 #[derive(Debug, Default)]
-pub(super) struct Patrol {
+struct Patrol {
     round: Option<Round>,
     last_step_at: Option<Instant>,
 }
@@ -41,50 +74,65 @@ struct Round {
 
 /// Reads the objects of a change again when it is dropped.
 pub(super) struct Changing<'a> {
-    pool: &'a Pool,
+    index: &'a Index,
     keys: BTreeSet<Key>,
 }
 
 impl Drop for Changing<'_> {
     fn drop(&mut self) {
-        self.keys.iter().for_each(|key| self.pool.refresh(key));
-        self.pool.index().changing.retain(|key| !self.keys.contains(key));
+        self.keys.iter().for_each(|key| self.index.refresh(key));
+        self.index.entries().changing.retain(|key| !self.keys.contains(key));
     }
 }
 
-enum Read {
-    Volume(VolumeId, Box<VolumeEntry>),
-    Snapshot(SnapshotId, Option<SnapshotEntry>),
-    Trash(VolumeId, Option<Trashed>),
-}
-
-impl Read {
-    fn store(self, index: &mut Index) {
-        match self {
-            Self::Volume(volume, entry) => index.set_volume(&volume, *entry),
-            Self::Snapshot(id, entry) => index.set_snapshot(&id, entry),
-            Self::Trash(id, entry) => index.set_trashed(&id, entry),
+impl Index {
+    pub(super) fn new(shared: &Shared) -> Self {
+        let Shared { config, records, store, images, nvmet, turns, .. } = shared.clone();
+        Self {
+            config,
+            records,
+            store,
+            images,
+            nvmet,
+            turns,
+            entries: Mutex::default(),
+            patrol: Mutex::default(),
+            is_patrolled: AtomicBool::default(),
+            failed_readings: AtomicU64::default(),
+            measurements: Mutex::default(),
         }
     }
-}
 
-impl Pool {
-    /// It may be incomplete: see [`Pool::complete_index`].
-    pub(crate) fn index(&self) -> MutexGuard<'_, Index> {
-        self.index.lock()
+    /// They may be incomplete: see [`Index::complete`].
+    pub(crate) fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.entries.lock()
     }
 
-    /// Whether a thread calls [`Pool::patrol`]. Otherwise each question about the whole pool makes a step itself.
+    /// Anything may have changed, so that a whole round is needed.
+    fn doubt(&self) {
+        self.failed_readings.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// How often a whole round has become necessary.
+    fn doubts(&self) -> u64 {
+        self.failed_readings.load(Ordering::SeqCst) + self.turns.foreign_changes()
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.entries().is_verified_since(self.doubts())
+    }
+
+    /// From now on, a thread calls [`Index::step_if_due`].
+    pub(super) fn expect_patrol(&self) {
+        self.is_patrolled.store(true, Ordering::Relaxed);
+    }
+
+    /// Otherwise each question about the whole pool makes a step itself.
     pub(super) fn is_patrolled(&self) -> bool {
         self.is_patrolled.load(Ordering::Relaxed)
     }
 
-    /// One step, if it is due. Only the first one reads the whole pool.
-    pub(crate) fn patrol(&self, now: Instant) -> Result<()> {
-        drop(self.turn(Scope::NOTHING)?);
-        self.complete_index()?;
-        self.renew_provisions();
-        self.release_later_hosts()?;
+    pub(super) fn step_if_due(&self, now: Instant) -> Result<()> {
         let last_step_at = caller::lock(&self.patrol)?.last_step_at;
         // Later than the leader, whose step makes this one needless.
         if last_step_at
@@ -97,28 +145,28 @@ impl Pool {
 
     /// Makes a step now. The caller has no turn.
     pub(crate) fn look_around(&self) -> Result<()> {
-        drop(self.turn(Scope::NOTHING)?);
-        if !self.index().is_complete() {
-            return self.complete_index();
+        drop(self.turns.take(Scope::NOTHING)?);
+        if !self.is_complete() {
+            return self.complete();
         }
         self.step(&mut *caller::lock(&self.patrol)?)
     }
 
     /// Before an answer about the whole pool. The caller has no turn.
-    pub(super) fn update_index(&self) -> Result<()> {
+    pub(super) fn update(&self) -> Result<()> {
         if !self.is_patrolled() {
             return self.look_around();
         }
-        drop(self.turn(Scope::NOTHING)?);
-        self.complete_index()
+        drop(self.turns.take(Scope::NOTHING)?);
+        self.complete()
     }
 
     /// Returns at once, unless the pool is being read for the first time, or another process has changed it.
-    pub(super) fn complete_index(&self) -> Result<()> {
-        let doubts = self.index().doubts();
-        while !self.index().is_verified_since(doubts) {
+    pub(super) fn complete(&self) -> Result<()> {
+        let doubts = self.doubts();
+        while !self.entries().is_verified_since(doubts) {
             let mut patrol = caller::lock(&self.patrol)?;
-            if !self.index().is_verified_since(doubts) {
+            if !self.entries().is_verified_since(doubts) {
                 patrol.round.take_if(|round| round.doubts < doubts);
                 self.step(&mut patrol)?;
             }
@@ -133,7 +181,7 @@ impl Pool {
         let stepped = self.advance(&mut patrol.round);
         patrol.last_step_at = Some(tasks::now());
         // Without its disk, the pool has looked empty.
-        self.records.check_format().inspect_err(|_| self.index().doubt()).and(stepped)
+        self.records.check_format().inspect_err(|_| self.doubt()).and(stepped)
     }
 
     fn advance(&self, round: &mut Option<Round>) -> Result<()> {
@@ -156,17 +204,17 @@ impl Pool {
 
     fn begin_round(&self) -> Result<Round> {
         self.records.check_format()?;
-        let doubts = self.index().doubts();
+        let doubts = self.doubts();
         let writable_bytes = self.store.usage()?.writable_bytes;
-        let volumes = self.index().volumes();
-        let snapshots = self.index().snapshots();
+        let volumes = self.entries().volumes();
+        let snapshots = self.entries().snapshots();
         let mut keys = self.listed_keys()?;
         keys.extend(self.records.exported_volumes()?.into_iter().map(Key::Volume));
         keys.extend(self.records.volumes_with_base_file()?.into_iter().map(Key::Volume));
         keys.extend(volumes.into_iter().map(|(volume, _)| Key::Volume(volume)));
         keys.extend(snapshots.into_iter().map(|(id, _)| Key::Snapshot(id)));
         keys.extend(self.records.trash_ids()?.into_iter().map(Key::Trash));
-        keys.extend(self.index().trash().into_iter().map(|(id, _)| Key::Trash(id)));
+        keys.extend(self.entries().trash().into_iter().map(|(id, _)| Key::Trash(id)));
         Ok(Round { left: keys.into_iter().collect(), doubts, writable_bytes })
     }
 
@@ -176,7 +224,7 @@ impl Pool {
     }
 
     fn end_round(&self, round: &Round) -> Result<()> {
-        let volumes = self.index().volumes();
+        let volumes = self.entries().volumes();
         let inside =
             volumes.iter().filter_map(|(_, entry)| entry.recorded.as_ref()).filter(|one| one.is_inside);
         let survey = self
@@ -193,25 +241,23 @@ impl Pool {
         let found_bytes =
             writable_bytes.saturating_add(self.written_in_all()).saturating_add(self.trash_bytes());
         self.records.check_format()?;
-        let mut index = self.index();
-        index.surroundings = Surroundings { others: survey.others, found_bytes };
-        index.verify(round.doubts);
+        self.entries().verify(round.doubts, Surroundings { others: survey.others, found_bytes });
         Ok(())
     }
 
     /// Before a list from which the controllers import or delete: reads the records that were added or removed by hand.
     pub(super) fn discover(&self) -> Result<()> {
-        self.update_index()?;
+        self.update()?;
         let listed = self.listed_keys()?;
-        let volumes = self.index().volumes().into_iter();
-        let snapshots = self.index().snapshots().into_iter().map(|(id, _)| Key::Snapshot(id));
+        let volumes = self.entries().volumes().into_iter();
+        let snapshots = self.entries().snapshots().into_iter().map(|(id, _)| Key::Snapshot(id));
         let volumes =
             volumes.filter(|(_, entry)| entry.recorded.is_some()).map(|(volume, _)| Key::Volume(volume));
         self.look_again(listed.symmetric_difference(&volumes.chain(snapshots).collect()).cloned())
     }
 
     /// Reads these objects out of turn.
-    pub(super) fn look_again(&self, keys: impl IntoIterator<Item = Key>) -> Result<()> {
+    fn look_again(&self, keys: impl IntoIterator<Item = Key>) -> Result<()> {
         for key in keys {
             let _only_reader = caller::lock(&self.patrol)?;
             self.look_at(&key, None)?;
@@ -219,14 +265,28 @@ impl Pool {
         Ok(())
     }
 
+    /// Reads again each volume with an export that is not offered, by the kernel or by the index: an operator's command may have
+    /// cut or restored it.
+    pub(super) fn compare_offers(&self) -> Result<()> {
+        let offered = self.nvmet.offered()?;
+        let mut exported = self.entries().exported();
+        exported.retain(|_, entry| {
+            entry
+                .exports
+                .iter()
+                .any(|(export, is_offered)| !(*is_offered && offered.contains(export.nqn.as_str())))
+        });
+        self.look_again(exported.into_keys().map(Key::Volume))
+    }
+
     /// For a process that is not the pool's service: what it has read during a change of that one is no problem.
     pub(crate) fn confirm_problems(&self) -> Result<()> {
-        let volumes = self.index().volumes().into_iter().filter(|(_, entry)| entry.has_problem());
-        let snapshots = self.index().snapshots().into_iter().filter(|(_, entry)| entry.has_problem());
+        let volumes = self.entries().volumes().into_iter().filter(|(_, entry)| entry.has_problem());
+        let snapshots = self.entries().snapshots().into_iter().filter(|(_, entry)| entry.has_problem());
         for key in
             volumes.map(|(volume, _)| Key::Volume(volume)).chain(snapshots.map(|(id, _)| Key::Snapshot(id)))
         {
-            let _turn = self.turn(Scope::of(key.clone()))?;
+            let _turn = self.turns.take(Scope::of(key.clone()))?;
             self.refresh(&key);
         }
         Ok(())
@@ -234,12 +294,12 @@ impl Pool {
 
     /// The caller holds the patrol's lock. `image` may be another image of the volume.
     fn look_at(&self, key: &Key, image: Option<PathBuf>) -> Result<()> {
-        self.index().reading = Some(key.clone());
+        self.entries().reading = Some(key.clone());
         let read = self.read(key, image)?;
-        let mut index = self.index();
+        let mut entries = self.entries();
         // The sums must not lack an object for as long as its change runs.
-        if index.reading.take().is_some() && !(index.changing.contains(key) && index.has(key)) {
-            read.store(&mut index);
+        if entries.reading.take().is_some() && !(entries.changing.contains(key) && entries.has(key)) {
+            read.store(&mut entries);
         }
         Ok(())
     }
@@ -247,122 +307,43 @@ impl Pool {
     /// The caller has the turn for these objects.
     pub(super) fn changing(&self, keys: impl IntoIterator<Item = Key>) -> Changing<'_> {
         let keys = BTreeSet::from_iter(keys);
-        self.index().changing.extend(keys.iter().cloned());
-        Changing { pool: self, keys }
+        self.entries().changing.extend(keys.iter().cloned());
+        Changing { index: self, keys }
     }
 
     /// The caller has the turn for this object.
     pub(super) fn refresh(&self, key: &Key) {
         let read = self.read(key, None);
-        let mut index = self.index();
-        index.reading.take_if(|reading| reading == key);
+        let mut entries = self.entries();
+        entries.reading.take_if(|reading| reading == key);
         match read {
-            Ok(read) => read.store(&mut index),
+            Ok(read) => read.store(&mut entries),
             Err(error) => {
                 tracing::warn!(?key, %error, "cannot read the result of a change; reading the whole pool again");
-                index.doubt();
+                self.doubt();
             }
         }
     }
 
-    /// Fails only if the process is the cause: one damaged object must not stop the pool.
-    fn read(&self, key: &Key, image: Option<PathBuf>) -> Result<Read> {
-        Ok(match key {
-            Key::Volume(volume) => Read::Volume(volume.clone(), Box::new(self.read_volume(volume, image)?)),
-            Key::Snapshot(id) => Read::Snapshot(id.clone(), self.read_snapshot(id)?),
-            Key::Trash(id) => Read::Trash(id.clone(), self.read_trashed(id)?),
-        })
+    pub(super) fn trash_bytes(&self) -> u64 {
+        narrow(self.entries().sums().trash_bytes)
     }
 
-    fn read_volume(&self, volume: &VolumeId, image: Option<PathBuf>) -> Result<VolumeEntry> {
-        let mut entry = VolumeEntry::default();
-        match self.records.volume(volume) {
-            Ok(record) => entry.recorded = record.map(|record| self.read_image(record)),
-            Err(damage @ PoolError::Damaged { .. }) => entry.damage = Some(damage.to_string()),
-            Err(error) => return Err(error),
-        }
-        entry.loose = self.loose_images(volume, entry.recorded.as_ref(), image);
-        match self.records.read_exports(volume) {
-            Ok((exports, damaged)) => {
-                let offered = exports.into_iter().map(|export| (self.nvmet.is_offered(&export.nqn), export));
-                entry.exports = offered.map(|(is_offered, export)| (export, is_offered)).collect();
-                entry.damaged_exports =
-                    damaged.into_iter().map(|(generation, why)| (generation, why.to_string())).collect();
-            }
-            Err(error) if error.is_of_process() => return Err(error),
-            Err(error) => entry.damage = entry.damage.or(Some(error.to_string())),
-        }
-        if entry.recorded.is_none() || entry.origin().is_some() {
-            entry.base_bytes =
-                self.store.find(&self.records.base_file(volume)).ok().flatten().map(Stored::data_bytes);
-        }
-        Ok(entry)
+    /// What the index has as written, with the reservations of snapshots.
+    pub(super) fn written_in_all(&self) -> u64 {
+        let sums = self.entries().sums();
+        narrow(sums.written_bytes + sums.snapshot_bytes).saturating_add(self.written_by_restores())
     }
 
-    fn read_image(&self, record: VolumeRecord) -> Recorded {
-        match self.intact_file(&record) {
-            Ok(image) => {
-                Recorded { image: Some(image), is_inside: self.store.is_inside(image), problem: None, record }
-            }
-            Err(problem) => {
-                let image = self.store.follow(&self.file_of(&record));
-                let is_inside = image.is_some_and(|image| self.store.is_inside(image));
-                Recorded { image, is_inside, problem: Some(problem.to_string()), record }
-            }
-        }
+    /// The turn for a snapshot's end.
+    pub(super) fn scope_with_restores(&self, snapshot: &SnapshotId) -> Scope {
+        let restores = self.entries().restores_of(&snapshot.whole());
+        restores.iter().fold(Scope::DATA.with(snapshot), Scope::with)
     }
 
-    /// Looks where the index has seen an image of this volume, so that one whose record is lost keeps its space.
-    fn loose_images(
-        &self,
-        volume: &VolumeId,
-        own: Option<&Recorded>,
-        new: Option<PathBuf>,
-    ) -> Vec<(PathBuf, Stored)> {
-        let known = self.index().volume(volume).unwrap_or_default();
-        let former =
-            known.recorded.iter().filter(|_| own.is_none()).map(|former| self.file_of(&former.record));
-        let paths =
-            BTreeSet::from_iter(known.loose.iter().map(|(path, _)| path.clone()).chain(former).chain(new));
-        let own = own.and_then(|own| own.image).map(|image| image.id);
-        let found = paths.into_iter().filter_map(|path| Some((self.store.find(&path).ok()??, path)));
-        found
-            .filter(|(image, _)| image.is_image && Some(image.id) != own)
-            .map(|(image, path)| (path, image))
-            .collect()
-    }
-
-    pub(super) fn read_snapshot(&self, id: &SnapshotId) -> Result<Option<SnapshotEntry>> {
-        Ok(match self.records.snapshot(id) {
-            Ok(record) => record.map(|record| self.read_members(&record)),
-            Err(error) if error.is_of_process() => return Err(error),
-            Err(damage) => Some(SnapshotEntry {
-                damage: Some(damage.to_string()),
-                unlisted_bytes: self.records.bytes_of_snapshot(id),
-                ..SnapshotEntry::default()
-            }),
-        })
-    }
-
-    fn read_members(&self, record: &SnapshotRecord) -> SnapshotEntry {
-        let member = |(volume, size): (&VolumeId, _)| {
-            let origin = record.member(volume);
-            let problem = origin.as_ref().and_then(|origin| self.check_member(record, origin).err());
-            let is_sound = origin.is_some() && problem.is_none();
-            Member {
-                volume: volume.clone(),
-                size,
-                data_bytes: record.data_bytes.get(volume).copied(),
-                is_given_up: matches!(problem, Some(PoolError::GivenUp(_))),
-                has_image: is_sound || self.has_image(&self.records.snapshot_file(&record.id, volume)),
-                problem: problem.map(|problem| problem.to_string()),
-            }
-        };
-        SnapshotEntry {
-            taken_at_ms: record.taken_at_ms,
-            reserved_percent: record.reserved_percent,
-            members: record.sizes.iter().map(|(volume, size)| member((volume, *size))).collect(),
-            ..SnapshotEntry::default()
-        }
+    /// The records, as they are now, of the volumes that the index has as restores of a snapshot with this ID.
+    pub(super) fn restores_of(&self, snapshot: &SnapshotId) -> Result<Vec<VolumeRecord>> {
+        let restores = self.entries().restores_of(snapshot);
+        restores.iter().filter_map(|volume| self.images.readable_record(volume).transpose()).collect()
     }
 }

@@ -13,17 +13,17 @@ use crate::store::Stored;
 const CLOCK_SETTLES: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
-pub(super) struct Trashed {
+pub(crate) struct Trashed {
     /// `None` if it is missing or damaged. The volume then counts as deleted when it was first seen.
-    pub(super) record: Option<TrashRecord>,
-    pub(super) place: Place,
+    pub(crate) record: Option<TrashRecord>,
+    pub(crate) place: Place,
     /// By this process.
-    pub(super) first_seen: Sighting,
+    pub(crate) first_seen: Sighting,
 }
 
 /// Where an entry's image is.
 #[derive(Debug, Clone)]
-pub(super) enum Place {
+pub(crate) enum Place {
     Trash(Stored),
     /// It was undeleted.
     Volume(Stored),
@@ -35,50 +35,51 @@ pub(super) enum Place {
 
 /// One moment on both clocks.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sighting {
+pub(crate) struct Sighting {
     at: Instant,
     since_1970: Duration,
 }
 
 impl Sighting {
-    pub(super) fn now() -> Self {
+    pub(crate) fn now() -> Self {
         Self { at: tasks::now(), since_1970: tasks::since_1970() }
     }
 }
 
 impl Trashed {
     /// The image, while it is in the trash.
-    pub(super) fn kept(&self) -> Option<Stored> {
+    pub(crate) fn kept(&self) -> Option<Stored> {
         if let Place::Trash(image) = self.place { Some(image) } else { None }
     }
 
-    pub(super) fn damage(&self) -> Option<&str> {
+    pub(crate) fn damage(&self) -> Option<&str> {
         if let Place::Unknown(error) = &self.place { Some(error) } else { None }
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.kept().map_or(0, |image| image.allocated_bytes)
     }
 
     /// Since 1970.
-    pub(super) fn deleted_at(&self) -> Duration {
+    pub(crate) fn deleted_at(&self) -> Duration {
         self.record
             .as_ref()
             .map_or(self.first_seen.since_1970, |record| Duration::from_millis(record.deleted_at_ms))
     }
 
     /// A jump of the time of day ends no entry, and none stays for longer than its whole time since it was first seen.
-    pub(super) fn left(&self, now: Sighting) -> Option<Duration> {
+    pub(crate) fn left(&self, now: Sighting) -> Option<Duration> {
         let seconds = self.record.as_ref().map_or(DEFAULT_TRASH_SECONDS, |record| record.keep_seconds);
         let seconds = if planted::is(planted::Bug::TrashEndsEarly) { seconds / 10 } else { seconds };
-        let (whole, seen_for) = (Duration::from_secs(seconds.into()), now.at - self.first_seen.at);
+        let whole = Duration::from_secs(seconds.into());
+        let seen_for = now.at - self.first_seen.at;
         let left_at = |moment: Sighting| (self.deleted_at() + whole).saturating_sub(moment.since_1970);
         let counted_down = left_at(self.first_seen).max(CLOCK_SETTLES).saturating_sub(seen_for);
         let left = left_at(now).max(counted_down).min(whole.saturating_sub(seen_for));
         (!matches!(self.place, Place::Volume(_))).then_some(left)
     }
 
-    pub(super) fn describe(&self, id: VolumeId) -> Option<TrashEntry> {
+    pub(crate) fn describe(&self, id: VolumeId) -> Option<TrashEntry> {
         let (size_bytes, data_bytes) = match self.place {
             Place::Trash(image) | Place::Volume(image) => (image.size_bytes, image.data_bytes()),
             Place::Unknown(_) => (0, 0),
@@ -106,7 +107,8 @@ mod tests {
 
     #[test]
     fn an_entry_ends_on_time_and_a_wrong_clock_ends_none() {
-        let (start, minutes) = (Instant::now(), |count: u64| Duration::from_secs(60 * count));
+        let start = Instant::now();
+        let minutes = |count: u64| Duration::from_secs(60 * count);
         let moment = |passed, clock| Sighting { at: start + minutes(passed), since_1970: minutes(clock) };
         // Deleted at minute 1,000, to be kept for 100.
         for (case, first_clock, passed, clock, left) in [

@@ -4,34 +4,18 @@
 //! - Where more can be written than is promised, it leaves twice the pool's margin unwritten. So it is empty before anything else
 //!   is given up.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use appliance::{BackendError, Claimant, MAX_TRASH_ENTRIES, TrashTotals};
-use parking_lot::Mutex;
+use appliance::{BackendError, MAX_TRASH_ENTRIES};
 use state_machine::VolumeId;
 
-use super::Pool;
-use super::guard::{MAX_PAUSE, WATCHFUL_PAUSE};
-use super::index::Key;
-use super::space::{Space, narrow};
-use super::trashed::{Place, Sighting, Trashed};
+use super::Trash;
 use crate::caller;
 use crate::error::Result;
+use crate::pool::index::{Place, Sighting, Trashed};
+use crate::pool::turns::Key;
+use crate::pool::usage::WATCHFUL_PAUSE;
 use crate::store::{Store, Usage};
-
-#[derive(Debug, Default)]
-pub(super) struct Emptying {
-    /// Held while an entry leaves the trash, in either direction. Its holder never waits for a turn.
-    pub(super) work: Mutex<()>,
-    early_removals: AtomicU64,
-}
-
-impl Emptying {
-    pub(super) fn count_early_removal(&self) {
-        self.early_removals.fetch_add(1, Ordering::Relaxed);
-    }
-}
 
 /// Why entries go before their time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,30 +26,16 @@ enum Need {
     FewerEntries,
 }
 
-impl Pool {
-    pub(super) fn trash_bytes(&self) -> u64 {
-        narrow(self.index().sums().trash_bytes)
-    }
-
-    pub(super) fn trash_totals(&self) -> TrashTotals {
-        let (sums, early_removals) =
-            (self.index().sums(), self.emptying.early_removals.load(Ordering::Relaxed));
-        TrashTotals { volumes: narrow(sums.trash_volumes), bytes: narrow(sums.trash_bytes), early_removals }
-    }
-
+impl Trash {
     /// Removes what has expired or is in the way. Returns the pause until the next look.
-    pub fn tend_trash(&self) -> Result<Duration> {
-        let entries = self.index().trash();
-        // The operator may have unmounted the pool.
-        if entries.is_empty() || self.is_stopped() {
-            return Ok(MAX_PAUSE);
-        }
+    pub(crate) fn tend(&self, has_waiting_copies: impl Fn() -> bool) -> Result<Duration> {
+        let entries = self.index.entries().trash();
         // Otherwise the oldest entry may be unknown.
-        self.complete_index()?;
+        self.index.complete()?;
         let is_over = |entry: &Trashed| entry.left(Sighting::now()) == Some(Duration::ZERO);
         let expire = |id: &VolumeId| {
-            let _work = caller::lock(&self.emptying.work)?;
-            let entry = self.read_trashed(id)?;
+            let _leaving = caller::lock(&self.leaving)?;
+            let entry = self.index.read_trashed(id)?;
             if entry.is_none_or(|entry| is_over(&entry)) {
                 self.remove_entry(id, None)?;
                 tracing::info!(entry = %id, "an entry of the trash has expired");
@@ -75,36 +45,36 @@ impl Pool {
         // One that cannot be removed must not keep the others.
         let mut result = Ok(());
         for (id, _) in entries.iter().filter(|(_, entry)| is_over(entry)) {
-            result = result.and(self.keep_room_for_writes()).and(expire(id));
+            result = result.and(self.keep_room_for_writes(has_waiting_copies())).and(expire(id));
         }
-        let is_too_long = || Ok(self.trash_totals().volumes > MAX_TRASH_ENTRIES as u64);
-        result.and(self.keep_room_for_writes()).and(self.empty_while(Need::FewerEntries, is_too_long))?;
+        let is_too_long = || Ok(self.totals().volumes > MAX_TRASH_ENTRIES as u64);
+        result
+            .and(self.keep_room_for_writes(has_waiting_copies()))
+            .and(self.empty_while(Need::FewerEntries, is_too_long))?;
         Ok(self.store.usage()?.pause().max(WATCHFUL_PAUSE))
     }
 
-    /// Call it when `space` has admitted a request, and before the promise is stored.
-    pub(super) fn make_room_for_promise(&self, space: &Space, bytes: u64) -> Result<()> {
-        let is_in_the_way =
-            || Ok(bytes > 0 && self.trash_bytes() > space.unpromised_bytes().saturating_sub(bytes));
-        self.empty_while(Need::RoomToPromise, is_in_the_way)
+    /// Makes room for a promise.
+    pub(crate) fn shrink_to(&self, bytes: u64) -> Result<()> {
+        self.empty_while(Need::RoomToPromise, || Ok(self.index.trash_bytes() > bytes))
     }
 
-    fn keep_room_for_writes(&self) -> Result<()> {
-        let has_expendables = self.index().may_have_expendables();
+    fn keep_room_for_writes(&self, has_waiting_copies: bool) -> Result<()> {
+        let has_expendables = self.index.entries().may_have_expendables();
         let is_overcommitted = self.config.overcommit_percent > 0 || self.config.capacity_bytes.is_some();
-        if has_expendables || is_overcommitted || self.has_waiting_copies() {
+        if has_expendables || is_overcommitted || has_waiting_copies {
             return self.clear_margins();
         }
         // Only other files can take this.
         self.make_room_until(&|usage| usage.writable_bytes >= usage.reserve_bytes())
     }
 
-    pub(super) fn clear_margins(&self) -> Result<()> {
+    pub(crate) fn clear_margins(&self) -> Result<()> {
         self.make_room_until(&|usage| usage.writable_bytes >= 2 * usage.margin_bytes())
     }
 
-    pub(super) fn make_room_until(&self, is_enough: &dyn Fn(Usage) -> bool) -> Result<()> {
-        let is_short = || Ok(self.trash_bytes() > 0 && !is_enough(self.store.steady_usage(is_enough)?));
+    pub(crate) fn make_room_until(&self, is_enough: &dyn Fn(Usage) -> bool) -> Result<()> {
+        let is_short = || Ok(self.index.trash_bytes() > 0 && !is_enough(self.store.steady_usage(is_enough)?));
         self.empty_while(Need::RoomToWrite, is_short)
     }
 
@@ -113,8 +83,9 @@ impl Pool {
         if !is_needed()? || planted::is(planted::Bug::TrashMakesNoRoom) {
             return Ok(());
         }
-        let _work = caller::lock(&self.emptying.work)?;
-        let (mut entries, mut result) = (self.index().trash(), Ok(()));
+        let _leaving = caller::lock(&self.leaving)?;
+        let mut entries = self.index.entries().trash();
+        let mut result = Ok(());
         entries
             .retain(|(_, entry)| entry.kept().is_some() && (entry.bytes() > 0 || need == Need::FewerEntries));
         entries.sort_by_key(|(_, entry)| {
@@ -128,7 +99,7 @@ impl Pool {
                 result = Err(error);
                 continue;
             }
-            self.emptying.count_early_removal();
+            self.count_early_removal();
             let volume = entry.record.as_ref().map(|record| record.volume.as_str());
             tracing::warn!(entry = %id, volume, ?need, "removed a volume from the trash before its time");
         }
@@ -136,15 +107,9 @@ impl Pool {
     }
 
     /// Removes an entry, if it exists. The volume that it may have become stays.
-    pub fn purge(
-        &self,
-        claimant: Option<&Claimant>,
-        id: &VolumeId,
-        only_if_undeleted: bool,
-    ) -> Result<(), BackendError> {
-        self.identity()?.admit(claimant)?;
-        let _work = caller::lock(&self.emptying.work)?;
-        match (self.read_trashed(id)?.map(|entry| entry.place), only_if_undeleted) {
+    pub(crate) fn purge(&self, id: &VolumeId, only_if_undeleted: bool) -> Result<(), BackendError> {
+        let _leaving = caller::lock(&self.leaving)?;
+        match (self.index.read_trashed(id)?.map(|entry| entry.place), only_if_undeleted) {
             (Some(Place::Trash(_)), true) => {
                 return Err(BackendError::conflict(format!("{id} is still in the trash")));
             }
@@ -159,9 +124,10 @@ impl Pool {
         Ok(())
     }
 
-    /// The caller holds [`Emptying::work`].
+    /// The caller holds [`Trash::leaving`].
     fn remove_entry(&self, id: &VolumeId, need: Option<Need>) -> Result<()> {
-        let (_changing, file) = (self.changing([Key::Trash(id.clone())]), self.records.trash_file(id));
+        let _changing = self.index.changing([Key::Trash(id.clone())]);
+        let file = self.records.trash_file(id);
         // A promise need not wait for the blocks: XFS frees them before it fails a write.
         let remove = if need == Some(Need::RoomToPromise) { <dyn Store>::remove } else { <dyn Store>::erase };
         self.records.with_room(|| remove(&*self.store, &file))?;

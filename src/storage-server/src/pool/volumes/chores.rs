@@ -2,15 +2,16 @@
 //!
 //! The list is only in memory. The controllers repeat an unfinished change, and thinning begins again after the next cut.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use state_machine::VolumeId;
+use tokio_util::sync::CancellationToken;
 
-use super::Pool;
+use super::Volumes;
 use crate::caller;
 use crate::error::{PoolError, Result};
 
@@ -18,20 +19,23 @@ use crate::error::{PoolError, Result};
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Chore {
+pub(crate) enum Chore {
     Preallocate,
     Thin { start: u64 },
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Chores(Mutex<List>);
+#[derive(Debug)]
+pub(in crate::pool) struct Chores {
+    volumes: Arc<Volumes>,
+    /// Ends the thread.
+    closed: CancellationToken,
+    list: Mutex<List>,
+}
 
 #[derive(Debug, Default)]
 struct List {
     waiting: VecDeque<(VolumeId, Chore)>,
     has_thread: bool,
-    /// Of preallocations, until a change has reported them.
-    failures: BTreeMap<VolumeId, PoolError>,
 }
 
 impl List {
@@ -44,38 +48,34 @@ impl List {
 }
 
 impl Chores {
-    fn list(&self) -> MutexGuard<'_, List> {
-        self.0.lock()
+    pub(in crate::pool) fn new(volumes: Arc<Volumes>, closed: CancellationToken) -> Self {
+        Self { volumes, closed, list: Mutex::default() }
     }
 
-    /// After `None`, the thread has to end.
-    fn next(&self) -> Option<(VolumeId, Chore)> {
-        let mut list = self.list();
-        list.has_thread = !list.waiting.is_empty();
-        list.waiting.pop_front()
-    }
-
-    pub(super) fn take_failure(&self, volume: &VolumeId) -> Option<PoolError> {
-        self.list().failures.remove(volume)
-    }
-}
-
-impl Pool {
-    pub(super) fn begin_chore(self: &Arc<Self>, volume: &VolumeId, chore: Chore) {
-        let mut list = self.chores.list();
+    pub(crate) fn begin(self: &Arc<Self>, volume: &VolumeId, chore: Chore) {
+        let mut list = self.list.lock();
         list.add(volume.clone(), chore);
         if !list.has_thread {
-            let pool = Arc::downgrade(self);
-            let started = self.spawn("chores", move || work(&pool));
+            let chores = Arc::downgrade(self);
+            let started = caller::start_thread("chores", self.closed.clone(), move || work(&chores));
             list.has_thread =
                 started.inspect_err(|error| tracing::warn!(%error, "cannot start a thread")).is_ok();
         }
     }
 
+    /// After `None`, the thread has to end.
+    fn next(&self) -> Option<(VolumeId, Chore)> {
+        let mut list = self.list.lock();
+        list.has_thread = !list.waiting.is_empty();
+        list.waiting.pop_front()
+    }
+}
+
+impl Volumes {
     /// Returns what is left of the chore.
     fn do_piece(&self, volume: &VolumeId, chore: Chore) -> Result<Option<Chore>> {
         // An open file would keep the operator from unmounting the pool.
-        if self.is_stopped() {
+        if self.exports.is_stopped() {
             return Ok(None);
         }
         caller::check()?;
@@ -94,18 +94,18 @@ impl Pool {
     }
 }
 
-fn work(pool: &Weak<Pool>) {
-    while let Some(pool) = pool.upgrade()
-        && let Some((volume, chore)) = pool.chores.next()
+fn work(chores: &Weak<Chores>) {
+    while let Some(chores) = chores.upgrade()
+        && let Some((volume, chore)) = chores.next()
     {
-        match pool.do_piece(&volume, chore) {
+        match chores.volumes.do_piece(&volume, chore) {
             Ok(None) => {}
-            Ok(Some(rest)) => pool.chores.list().add(volume, rest),
+            Ok(Some(rest)) => chores.list.lock().add(volume, rest),
             // The volume was deleted meanwhile.
             Err(error) if error.is_system(ErrorKind::NotFound) => {}
             Err(PoolError::Abandoned) => {}
             Err(error) if chore == Chore::Preallocate => {
-                drop(pool.chores.list().failures.insert(volume, error))
+                chores.volumes.failures.lock().insert(volume, error);
             }
             Err(error) => tracing::warn!(%volume, %error, "cannot give back zeroed space"),
         }

@@ -1,34 +1,90 @@
 //! Volumes. A file is made before its record and removed after it, so what an interrupted change leaves is a file without a
 //! volume, which the controllers remove.
+//!
+//! - `preallocation`, `thinning`: a piece of the work that outlasts a change
+//! - `chores`: the thread that does those pieces
 
-use std::path::{Path, PathBuf};
+mod chores;
+mod preallocation;
+mod thinning;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use appliance::rules::{check_create, check_export, check_resize, check_size};
 use appliance::{BackendError, Disk, DiskSpec, Keeping, Presence, file_path};
+use parking_lot::Mutex;
 use state_machine::{AppliancePath, VolumeId};
 
-use super::Pool;
-use super::index::{Key, Recorded, VolumeEntry};
-use super::restores::revoked;
-use super::turns::Scope;
+use super::Shared;
+use super::exports::Exports;
+use super::images::{Images, lacks_record};
+use super::index::{Index, Recorded, VolumeEntry};
+use super::space::Space;
+use super::trash::Trash;
+use super::turns::{Key, Scope, Turns};
 use crate::error::{PoolError, Result};
-use crate::records::{Origin, Preallocation, VolumeRecord};
-use crate::store::{Stored, volume_of_file};
+use crate::records::{Origin, Preallocation, Records, VolumeRecord};
+use crate::settings::Settings;
+use crate::store::{Store, Stored, volume_of_file};
+pub(super) use chores::{Chore, Chores};
 
-/// The free space for the shared rules: [`super::space::Space::check`] decides afterwards, as it can explain a refusal.
+/// The free space for the shared rules: [`super::space::Account::check`] decides afterwards, as it can explain a refusal.
 const UNLIMITED_BYTES: u64 = u64::MAX;
 
-impl Pool {
-    pub fn presence(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence, BackendError> {
-        let _turn = self.turn(Scope::of(volume))?;
+#[derive(Debug)]
+pub(super) struct Volumes {
+    config: Arc<Settings>,
+    records: Arc<Records>,
+    store: Arc<dyn Store>,
+    images: Images,
+    turns: Arc<Turns>,
+    index: Arc<Index>,
+    space: Arc<Space>,
+    trash: Arc<Trash>,
+    exports: Arc<Exports>,
+    /// Why preallocations have stopped, until a change has reported that.
+    failures: Mutex<BTreeMap<VolumeId, PoolError>>,
+}
+
+impl Volumes {
+    pub(super) fn new(
+        shared: &Shared,
+        index: Arc<Index>,
+        space: Arc<Space>,
+        trash: Arc<Trash>,
+        exports: Arc<Exports>,
+    ) -> Self {
+        let Shared { config, records, store, images, turns, .. } = shared.clone();
+        Self {
+            config,
+            records,
+            store,
+            images,
+            turns,
+            index,
+            space,
+            trash,
+            exports,
+            failures: Mutex::default(),
+        }
+    }
+
+    pub(super) fn presence(
+        &self,
+        volume: &VolumeId,
+        directory: &AppliancePath,
+    ) -> Result<Presence, BackendError> {
+        let _turn = self.turns.take(Scope::of(volume))?;
         Ok(self.find(volume, directory)?)
     }
 
     /// All volumes with a readable record, sorted.
-    pub fn volumes(&self) -> Result<Vec<Disk>, BackendError> {
-        self.discover()?;
-        self.compare_offers()?;
-        let volumes = self.index().volumes();
+    pub(super) fn list(&self) -> Result<Vec<Disk>, BackendError> {
+        self.index.discover()?;
+        self.index.compare_offers()?;
+        let volumes = self.index.entries().volumes();
         let disk = |entry: &VolumeEntry| {
             let Recorded { record, image, .. } = entry.recorded.as_ref()?;
             Some(disk(record, *image, entry.exports.iter().all(|(_, is_offered)| *is_offered)))
@@ -37,70 +93,93 @@ impl Pool {
     }
 
     /// Names of the files in a directory that no volume uses, sorted.
-    pub fn unused_files(&self, directory: &AppliancePath) -> Result<Vec<String>, BackendError> {
-        self.update_index()?;
-        let (path, mut unused) = (self.records.path(directory.as_str()), Vec::new());
+    pub(super) fn unused_files(&self, directory: &AppliancePath) -> Result<Vec<String>, BackendError> {
+        self.index.update()?;
+        let path = self.records.path(directory.as_str());
+        let mut unused = Vec::new();
         for name in self.records.names_in(directory)? {
             let Some(volume) = volume_of_file(name.as_ref()) else {
                 unused.push(name);
                 continue;
             };
-            let entry = self.index().volume(&volume).unwrap_or_default();
+            let entry = self.index.entries().volume(&volume).unwrap_or_default();
             if entry.recorded.as_ref().is_none_or(|recorded| recorded.record.directory != *directory) {
                 // The controllers may delete it, so the files decide.
-                let (_turn, file) = (self.turn(Scope::of(&volume))?, path.join(&name));
-                let is_used =
-                    self.readable_record(&volume)?.is_some_and(|record| self.file_of(&record) == file);
-                unused.extend((!is_used && self.has_image(&file)).then_some(name));
+                let _turn = self.turns.take(Scope::of(&volume))?;
+                let file = path.join(&name);
+                let is_used = self
+                    .images
+                    .readable_record(&volume)?
+                    .is_some_and(|record| self.images.file_of(&record) == file);
+                unused.extend((!is_used && self.images.has(&file)).then_some(name));
             }
         }
         Ok(unused)
     }
 
-    pub(crate) fn flaw_of(&self, directory: &AppliancePath) -> Result<Option<String>> {
-        Ok(self.store.flaw_of(directory)?)
-    }
-
-    pub(crate) fn file_of(&self, record: &VolumeRecord) -> PathBuf {
-        self.store.device_path(&record.directory, &record.volume)
+    /// The space that the data of one volume takes now, or that of each when it was last read.
+    pub(super) fn written_bytes(
+        &self,
+        only: Option<&VolumeId>,
+    ) -> Result<BTreeMap<VolumeId, u64>, BackendError> {
+        if let Some(volume) = only {
+            let image = self
+                .images
+                .readable_record(volume)?
+                .and_then(|record| self.store.find(&self.images.file_of(&record)).ok()?);
+            return Ok(BTreeMap::from_iter(image.map(|image| (volume.clone(), image.data_bytes()))));
+        }
+        self.index.update()?;
+        let volumes = self.index.entries().volumes();
+        Ok(volumes
+            .into_iter()
+            .filter_map(|(volume, entry)| Some((volume, entry.image()?.data_bytes())))
+            .collect())
     }
 
     pub(super) fn create(&self, spec: &DiskSpec) -> Result<(), BackendError> {
-        self.create_with(spec, None, |path| Ok(self.store.create(path, spec.size.bytes())?))
+        if let Some(file) = self.begin_creation(spec, None)? {
+            self.store.create(&file, spec.size.bytes())?;
+        }
+        self.end_creation(spec, None)
     }
 
-    pub(super) fn create_with(
+    /// Admits a volume. Returns the path at which the caller has to make its image, unless the volume exists.
+    pub(super) fn begin_creation(
         &self,
         spec: &DiskSpec,
-        origin: Option<Origin>,
-        make_file: impl FnOnce(&Path) -> Result<(), BackendError>,
-    ) -> Result<(), BackendError> {
+        origin: Option<&Origin>,
+    ) -> Result<Option<PathBuf>, BackendError> {
         self.check_port_of(spec)?;
         let exists = check_create(spec, &self.find(&spec.volume, &spec.directory)?, UNLIMITED_BYTES)?;
-        let file = self.store.device_path(&spec.directory, &spec.volume);
-        if !exists {
-            if let Some(flaw) = self.flaw_of(&spec.directory)? {
-                let message =
-                    format!("{flaw}; use a StorageClass whose volumePath is a plain directory of the pool");
-                return Err(BackendError::Rejected { message });
-            }
-            let needed_bytes = if origin.is_some() { 0 } else { spec.size.bytes() };
-            let space = self.space()?;
-            space.check(needed_bytes)?;
-            if spec.is_preallocated {
-                self.check_writable(spec.size.bytes(), self.unfinished_bytes())?;
-            }
-            self.make_room_for_promise(&space, needed_bytes)?;
-            self.records.create_directory(&spec.directory)?;
-            self.records.store_maker(spec.volume.as_str())?;
-            make_file(&file)?;
+        if exists {
+            return Ok(None);
         }
-        self.store.limit_space(&file)?;
-        let (unfinished, origin) = match self.readable_record(&spec.volume)? {
+        if let Some(flaw) = self.images.flaw_of(&spec.directory)? {
+            let message =
+                format!("{flaw}; use a StorageClass whose volumePath is a plain directory of the pool");
+            return Err(BackendError::Rejected { message });
+        }
+        let needed_bytes = if origin.is_some() { 0 } else { spec.size.bytes() };
+        let account = self.space.account()?;
+        account.check(needed_bytes)?;
+        if spec.is_preallocated {
+            self.space.check_writable(spec.size.bytes(), self.space.unfinished_bytes())?;
+        }
+        self.space.make_room_for_promise(&account, needed_bytes)?;
+        self.records.create_directory(&spec.directory)?;
+        self.records.store_maker(spec.volume.as_str())?;
+        Ok(Some(self.store.device_path(&spec.directory, &spec.volume)))
+    }
+
+    /// Stores the record of a volume whose image exists.
+    pub(super) fn end_creation(&self, spec: &DiskSpec, origin: Option<Origin>) -> Result<(), BackendError> {
+        self.store.limit_space(&self.store.device_path(&spec.directory, &spec.volume))?;
+        let (unfinished, origin) = match self.images.readable_record(&spec.volume)? {
             Some(record) => (record.unfinished, record.origin),
             None => (spec.is_preallocated.then_some(Preallocation::Creation { written_bytes: 0 }), origin),
         };
-        let record = VolumeRecord { unfinished, origin, ..record_of(spec) };
+        let record = VolumeRecord { unfinished, origin, ..VolumeRecord::of(spec) };
         self.records.store_volume(&record)?;
         self.check_preallocated(record)
     }
@@ -112,19 +191,20 @@ impl Pool {
         }
         let found = self.find(&spec.volume, &spec.directory)?;
         check_resize(spec, &found, UNLIMITED_BYTES)?;
-        if let (Presence::Disk(disk), Some(record)) = (found, self.readable_record(&spec.volume)?) {
+        if let (Presence::Disk(disk), Some(record)) = (found, self.images.readable_record(&spec.volume)?) {
             self.check_created(&record)?;
-            let (to_bytes, promised_bytes) =
-                (spec.size.bytes(), disk.size_bytes.max(record.growing_to_bytes()));
+            let to_bytes = spec.size.bytes();
+            let promised_bytes = disk.size_bytes.max(record.growing_to_bytes());
             // The file may have been grown by hand.
-            self.refresh(&(&spec.volume).into());
-            let (space, needed_bytes) = (self.space()?, to_bytes.saturating_sub(promised_bytes));
-            space.check(needed_bytes)?;
+            self.index.refresh(&(&spec.volume).into());
+            let account = self.space.account()?;
+            let needed_bytes = to_bytes.saturating_sub(promised_bytes);
+            account.check(needed_bytes)?;
             let is_written = spec.is_preallocated && disk.size_bytes < to_bytes;
             if is_written && record.unfinished.is_none() {
-                self.check_writable(to_bytes - disk.size_bytes, self.unfinished_bytes())?;
+                self.space.check_writable(to_bytes - disk.size_bytes, self.space.unfinished_bytes())?;
             }
-            self.make_room_for_promise(&space, needed_bytes)?;
+            self.space.make_room_for_promise(&account, needed_bytes)?;
             if is_written {
                 let record = VolumeRecord { unfinished: Some(Preallocation::Growth { to_bytes }), ..record };
                 self.records.with_room(|| self.records.store_volume(&record))?;
@@ -132,19 +212,14 @@ impl Pool {
             }
         }
         self.store.grow(&self.store.device_path(&spec.directory, &spec.volume), spec.size.bytes())?;
-        let origin = self.readable_record(&spec.volume)?.and_then(|record| record.origin);
-        Ok(self.end_growth(&VolumeRecord { origin, ..record_of(spec) })?)
+        let origin = self.images.readable_record(&spec.volume)?.and_then(|record| record.origin);
+        Ok(self.end_growth(&VolumeRecord { origin, ..VolumeRecord::of(spec) })?)
     }
 
     /// Stores the new size, and notifies the nodes.
-    pub(super) fn end_growth(&self, record: &VolumeRecord) -> Result<()> {
+    fn end_growth(&self, record: &VolumeRecord) -> Result<()> {
         self.records.store_volume(record)?;
-        for export in self.records.exports_of(&record.volume)? {
-            if self.nvmet.is_offered(&export.nqn) {
-                self.nvmet.announce_size(&export.nqn)?;
-            }
-        }
-        Ok(())
+        self.exports.announce_size(&record.volume)
     }
 
     /// The caller has checked that the volume has no export.
@@ -154,41 +229,32 @@ impl Pool {
         directory: &AppliancePath,
         keeping: &Keeping,
     ) -> Result<()> {
-        if let Some(record) = self.readable_record(volume)?.filter(|record| record.directory != *directory) {
+        if let Some(record) =
+            self.images.readable_record(volume)?.filter(|record| record.directory != *directory)
+        {
             return Err(PoolError::Conflict(format!(
                 "{volume} is in {}, not in {directory}",
                 record.directory
             )));
         }
-        self.chores.take_failure(volume);
-        self.restores.forget(volume);
+        self.failures.lock().remove(volume);
+        self.index.forget_measurement(volume);
         // The entry from which it may have come has no volume afterwards.
-        let is_undeleted = self.index().trashed(volume).is_some();
-        let _changing = self.changing(is_undeleted.then(|| Key::Trash(volume.clone())));
-        self.move_to_trash(volume, directory, keeping)?;
+        let is_undeleted = self.index.entries().trashed(volume).is_some();
+        let _changing = self.index.changing(is_undeleted.then(|| Key::Trash(volume.clone())));
+        self.trash.take_in(volume, directory, keeping)?;
         self.records.with_room(|| {
-            self.remove_base(volume)?;
+            self.images.remove_base(volume)?;
             self.records.remove_volume(volume)?;
             self.store.remove(&self.store.device_path(directory, volume))?;
             self.records.remove_maker(volume.as_str())
         })
     }
 
-    pub(super) fn end_all_exports(&self, volume: &VolumeId) -> Result<()> {
-        let exports = self.records.exports_of(volume)?;
-        self.withdraw_all(&self.unrecorded_of(volume, &exports)?)?;
-        self.end_exports(volume, &exports)
-    }
-
-    /// `None` if the record is missing or damaged.
-    pub(super) fn readable_record(&self, volume: &VolumeId) -> Result<Option<VolumeRecord>> {
-        self.records.volume(volume).or_else(|error| if error.is_damage() { Ok(None) } else { Err(error) })
-    }
-
     /// The record and the image of a volume, if they are as the ledger describes them. Writes the record again if that is
     /// missing or damaged, and the file has the size.
     pub(super) fn find_exportable(&self, spec: &DiskSpec) -> Result<(VolumeRecord, Stored), BackendError> {
-        let record = match self.readable_record(&spec.volume)? {
+        let record = match self.images.readable_record(&spec.volume)? {
             Some(record) => record,
             None => {
                 if let Some(file_bytes) = self.unrecorded_bytes(spec)? {
@@ -199,14 +265,14 @@ impl Pool {
                 self.records.volume(&spec.volume)?.ok_or_else(|| lacks_record(&spec.volume))?
             }
         };
-        let image = self.intact_file(&record)?;
+        let image = self.images.intact_file(&record)?;
         check_export(spec, &Presence::Disk(disk(&record, Some(image), true)))?;
         Ok((record, image))
     }
 
     /// The size of a volume's file, if that is a regular one without a readable record.
     fn unrecorded_bytes(&self, spec: &DiskSpec) -> Result<Option<u64>> {
-        if self.readable_record(&spec.volume)?.is_some() {
+        if self.images.readable_record(&spec.volume)?.is_some() {
             return Ok(None);
         }
         Ok(self
@@ -219,13 +285,14 @@ impl Pool {
     fn repair_record(&self, spec: &DiskSpec, file_bytes: u64) -> Result<()> {
         let size_bytes = file_bytes.min(spec.size.bytes());
         self.records.mark_repaired(&spec.volume)?;
-        self.records.store_volume(&VolumeRecord { size_bytes, ..record_of(spec) })?;
+        self.records.store_volume(&VolumeRecord { size_bytes, ..VolumeRecord::of(spec) })?;
         tracing::warn!(volume = %spec.volume, "wrote a missing or damaged record again");
         Ok(())
     }
 
     pub(super) fn check_port_of(&self, spec: &DiskSpec) -> Result<(), BackendError> {
-        let (wanted, port) = (spec.nvme_port, self.config.listen.port());
+        let wanted = spec.nvme_port;
+        let port = self.config.listen.port();
         if wanted == port {
             return Ok(());
         }
@@ -233,7 +300,7 @@ impl Pool {
         Err(BackendError::Rejected { message })
     }
 
-    pub(super) fn find(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence> {
+    fn find(&self, volume: &VolumeId, directory: &AppliancePath) -> Result<Presence> {
         let has_file =
             || self.store.find(&self.store.device_path(directory, volume)).map(|found| found.is_some());
         let record = match self.records.volume(volume) {
@@ -243,40 +310,11 @@ impl Pool {
             // The file may be in another directory.
             Err(error) => return Err(error),
         };
-        self.intact_file(&record)?;
-        self.disk_of(&record).map(Presence::Disk)
+        self.images.intact_file(&record)?;
+        let is_exported = self.exports.are_offered(volume)?;
+        let image = self.store.find(&self.images.file_of(&record)).ok().flatten();
+        Ok(Presence::Disk(disk(&record, image, is_exported)))
     }
-
-    /// Fails if the volume's file was changed by hand so that it cannot have the volume's data.
-    pub(super) fn intact_file(&self, record: &VolumeRecord) -> Result<Stored> {
-        let file = self.file_of(record);
-        let problem = match self.store.find(&file)? {
-            None if self.is_revoked(record) => return Err(revoked(&record.volume)),
-            None => match record.origin.as_ref().filter(|origin| origin.is_expendable) {
-                Some(origin) => return Err(PoolError::GivenUp(origin.snapshot.clone())),
-                None => "is missing".to_owned(),
-            },
-            Some(found) if !found.is_image => "is not a regular file".to_owned(),
-            Some(found) if found.size_bytes < record.size_bytes => {
-                format!("was truncated from {} to {} bytes", record.size_bytes, found.size_bytes)
-            }
-            Some(found) => return Ok(found),
-        };
-        Err(PoolError::Conflict(format!(
-            "the file {} {problem}: stop its pod and then restore it from a backup, or delete the claim",
-            file.display()
-        )))
-    }
-
-    fn disk_of(&self, record: &VolumeRecord) -> Result<Disk> {
-        let exports = self.records.exports_of(&record.volume)?;
-        let is_exported = exports.iter().all(|export| self.nvmet.is_offered(&export.nqn));
-        Ok(disk(record, self.store.find(&self.file_of(record)).ok().flatten(), is_exported))
-    }
-}
-
-pub(super) fn lacks_record(volume: &VolumeId) -> PoolError {
-    PoolError::Conflict(format!("the record of {volume} is missing or damaged"))
 }
 
 fn disk(record: &VolumeRecord, image: Option<Stored>, is_exported: bool) -> Disk {
@@ -288,18 +326,5 @@ fn disk(record: &VolumeRecord, image: Option<Stored>, is_exported: bool) -> Disk
         nqn: Some(record.nqn.clone()),
         nvme_port: Some(record.nvme_port),
         hazard: None,
-    }
-}
-
-pub(super) fn record_of(spec: &DiskSpec) -> VolumeRecord {
-    VolumeRecord {
-        volume: spec.volume.clone(),
-        directory: spec.directory.clone(),
-        size_bytes: spec.size.bytes(),
-        nqn: spec.nqn.clone(),
-        nvme_port: spec.nvme_port,
-        is_preallocated: spec.is_preallocated,
-        unfinished: None,
-        origin: None,
     }
 }
