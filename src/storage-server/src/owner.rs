@@ -22,7 +22,9 @@ use tokio::time::sleep;
 use crate::config::ServerConfig;
 use crate::durable::{at, by_descriptor, if_there};
 use crate::error::{PoolError, Result};
-use crate::pair;
+use crate::file_system;
+use crate::pair::{self, PairFiles};
+use crate::platform::{Hold, Platform};
 use crate::pool::Pool;
 use crate::service::serve;
 use crate::settings::ReadSettings;
@@ -283,6 +285,36 @@ impl State {
     fn allowed(&mut self) -> Result<&mut Option<Arc<Pool>>> {
         self.may_open.then_some(&mut self.open).ok_or_else(pair::not_primary)
     }
+}
+
+/// A pool of this machine, which may be one server of a pair.
+impl Pool {
+    /// Makes the configured directory a pool. Returns false if it is one already.
+    pub fn init(config: &ServerConfig) -> Result<bool> {
+        register_with_pair(config)?;
+        let kind = file_system::probe(config)?;
+        if config.simulated_nvmet.is_none() && !Self::exists(config)? {
+            kind.check_for_new_pool(&config.directory)?;
+        }
+        Self::init_on(&Platform::of(config), config)
+    }
+
+    pub fn open(config: ServerConfig) -> Result<Self> {
+        let registration = register_with_pair(&config)?;
+        Ok(Self::open_on(&Platform::of(&config), config)?.holding(registration))
+    }
+}
+
+/// Marks this process as one to end before a pair unmounts the pool. Fails on a server of a pair that does not have the pool.
+fn register_with_pair(config: &ServerConfig) -> Result<Option<Hold>> {
+    if config.pair.is_none() {
+        return Ok(None);
+    }
+    let registration = PairFiles::of(config).register_user()?;
+    if !file_system::is_mount_point(&config.directory) {
+        return Err(pair::not_primary());
+    }
+    Ok(Some(Box::new(registration)))
 }
 
 /// `start` was read from the login already.

@@ -210,7 +210,7 @@ fn the_pool_has_no_way_past_its_platform() {
 }
 
 #[test]
-fn no_part_of_the_pool_reaches_the_whole() {
+fn no_part_of_the_pool_reaches_the_whole_or_the_pair() {
     const ENTRY: [&str; 5] = ["mod.rs", "changes.rs", "requests.rs", "inventory.rs", "background.rs"];
     let pool = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/pool");
     for path in files_below(&pool) {
@@ -220,6 +220,7 @@ fn no_part_of_the_pool_reaches_the_whole() {
         let words = Vec::from_iter(code.flat_map(|line| line.split(|it: char| !it.is_alphanumeric())));
         let is_entry = ENTRY.iter().any(|name| path == pool.join(name));
         assert!(is_entry || !words.contains(&"Pool"), "{}", path.display());
+        assert!(!words.contains(&"pair"), "{}", path.display());
     }
 }
 

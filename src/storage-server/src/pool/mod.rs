@@ -54,9 +54,7 @@ use tokio_util::sync::CancellationToken;
 use crate::admission::Admission;
 use crate::config::ServerConfig;
 use crate::error::Result;
-use crate::file_system;
 use crate::nvmet::Nvmet;
-use crate::pair::{self, PairFiles};
 use crate::platform::{Hold, Platform};
 use crate::records::Records;
 use crate::settings::Settings;
@@ -108,8 +106,8 @@ pub struct Pool {
     pub(crate) workers: Workers,
     pub(crate) admission: Admission,
     pub(crate) closed: CancellationToken,
-    /// Marks this process as one to end before a pair unmounts the pool.
-    _registration: Option<Hold>,
+    /// See [`Pool::holding`].
+    _held: Option<Hold>,
 }
 
 /// What several parts need. It lasts only while the pool is opened: each part keeps what it uses.
@@ -125,25 +123,8 @@ struct Shared {
 }
 
 impl Pool {
-    /// Makes the configured directory a pool. Returns false if it is one already.
-    pub fn init(config: &ServerConfig) -> Result<bool> {
-        if config.pair.is_some() {
-            open_on_pair(config)?;
-        }
-        let kind = file_system::probe(config)?;
-        if config.simulated_nvmet.is_none() && !Self::exists(config)? {
-            kind.check_for_new_pool(&config.directory)?;
-        }
-        Records::create(config, &Platform::of(config))
-    }
-
     pub fn exists(config: &ServerConfig) -> Result<bool> {
         Records::exist(config, &Platform::of(config))
-    }
-
-    pub fn open(config: ServerConfig) -> Result<Self> {
-        let _registration = config.pair.as_ref().map(|_| open_on_pair(&config)).transpose()?;
-        Ok(Self { _registration, ..Self::open_on(&Platform::of(&config), config)? })
     }
 
     /// [`Pool::init`] on another machine than this one, without its checks.
@@ -202,8 +183,13 @@ impl Pool {
             workers: Workers::default(),
             admission: Admission::default(),
             closed,
-            _registration: None,
+            _held: None,
         })
+    }
+
+    /// Keeps `held` for as long as the pool is open.
+    pub(crate) fn holding(self, held: Option<Hold>) -> Self {
+        Self { _held: held, ..self }
     }
 
     /// Makes each request that depends on a setting call `read` first, which returns the present settings or their mistakes.
@@ -219,9 +205,4 @@ impl Pool {
     pub(crate) fn close(&self) {
         self.closed.cancel();
     }
-}
-
-fn open_on_pair(config: &ServerConfig) -> Result<Hold> {
-    let registration: Hold = Box::new(PairFiles::of(config).register_user()?);
-    file_system::is_mount_point(&config.directory).then_some(registration).ok_or_else(pair::not_primary)
 }
