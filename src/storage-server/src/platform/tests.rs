@@ -126,6 +126,7 @@ fn whichever_write_of_a_record_fails_the_repeated_change_completes() {
         let ((_root, config), disk) = (new_pool(), Arc::new(Failing { calls: 0.into(), failing_call }));
         let pool =
             Pool::open_on(&Platform { disk: disk.clone(), ..Platform::of(&config) }, config.clone()).unwrap();
+        let pool = pool.auditing();
         for (change, volumes, exports) in life_of_a_volume() {
             let made = make(&pool, &change).or_else(|_| {
                 // As the controllers do: a file without a record is never adopted.

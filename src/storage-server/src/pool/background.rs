@@ -59,7 +59,7 @@ impl Pool {
         guard: &mut Guard,
         now: impl Fn() -> Instant,
     ) -> Result<(Vec<SnapshotId>, Duration)> {
-        self.expendables.guard(guard, now)
+        self.step(|| self.expendables.guard(guard, now))
     }
 
     /// Removes what has expired or is in the way. Returns the pause until the next look.
@@ -69,27 +69,32 @@ impl Pool {
         if !has_entries || self.exports.is_stopped() {
             return Ok(MAX_PAUSE);
         }
-        self.trash.tend(|| self.copies.has_waiting())
+        self.step(|| self.trash.tend(|| self.copies.has_waiting()))
     }
 
     /// Returns the read-only restore that it has revoked.
     pub fn revoke_if_overdrawn(&self) -> Result<Option<VolumeId>> {
-        self.restores.revoke_if_overdrawn()
+        self.step(|| self.restores.revoke_if_overdrawn())
     }
 
     /// Gives each read-only restore without a base one with its present data.
     pub fn copy_missing_bases(&self) -> Result<()> {
-        self.restores.copy_missing_bases()
+        self.step(|| self.restores.copy_missing_bases())
     }
 
     /// Writes the next piece of a volume. Returns false if there was none.
     pub fn preallocate_piece(&self, volume: &VolumeId) -> Result<bool> {
-        self.volumes.preallocate_piece(volume)
+        self.step(|| self.volumes.preallocate_piece(volume))
     }
 
     /// Frees the first zeroed range from `start` on. Returns where to go on.
     pub fn thin_piece(&self, volume: &VolumeId, start: u64) -> Result<Option<u64>> {
         self.volumes.thin_piece(volume, start)
+    }
+
+    /// A step is audited if a test makes it. The threads make too many.
+    fn step<T>(&self, step: impl FnOnce() -> T) -> T {
+        if self.index.is_patrolled() { step() } else { self.index.audit(step) }
     }
 
     /// Names the tasks that have not completed a round in time. It touches no disk.

@@ -55,7 +55,7 @@ impl Pool {
 
     /// Makes a change if `number` is higher than all before it. Otherwise changes nothing, and returns the stored number.
     pub fn change_for(&self, claimant: Option<&Claimant>, number: FenceNumber, change: &Change) -> Changed {
-        self.commit(claimant, &[(number, change)])?.remove(0)
+        self.index.audit(|| self.commit(claimant, &[(number, change)]))?.remove(0)
     }
 
     /// Makes each change as [`Pool::change_for`] does, unless its volume is being copied, and starts what it leaves to be done.
@@ -76,7 +76,7 @@ impl Pool {
                 Err(error) => busy.push((position, error)),
             }
         }
-        let mut results = self.commit(claimant, &free)?;
+        let mut results = self.index.audit(|| self.commit(claimant, &free))?;
         for (position, error) in busy {
             results.insert(position, Err(error));
         }

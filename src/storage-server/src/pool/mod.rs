@@ -187,6 +187,12 @@ impl Pool {
         })
     }
 
+    /// For tests and the simulator: a changing request panics if it leaves the index different from the files.
+    pub fn auditing(self) -> Self {
+        self.index.start_auditing();
+        self
+    }
+
     /// Keeps `held` for as long as the pool is open.
     pub(crate) fn holding(self, held: Option<Hold>) -> Self {
         Self { _held: held, ..self }

@@ -124,7 +124,9 @@ impl Pool {
         let _turn = self.turns.take(Scope::DATA.with(&spec.volume))?;
         self.records.identity()?.admit(claimant)?;
         self.config.reload();
-        self.trash.undelete(spec, |needed_bytes| self.space.check_room_beside_trash(needed_bytes))
+        self.index.audit(|| {
+            self.trash.undelete(spec, |needed_bytes| self.space.check_room_beside_trash(needed_bytes))
+        })
     }
 
     /// Removes an entry, if it exists. The volume that it may have become stays.
@@ -135,7 +137,7 @@ impl Pool {
         only_if_undeleted: bool,
     ) -> Result<(), BackendError> {
         self.fence.identity()?.admit(claimant)?;
-        self.trash.purge(id, only_if_undeleted)
+        self.index.audit(|| self.trash.purge(id, only_if_undeleted))
     }
 }
 
@@ -234,11 +236,11 @@ impl Pool {
 
     /// Ends a node's exports of a volume without the controllers. Returns whether it had one.
     pub fn cut_by_operator(&self, volume: &VolumeId, node: &NodeId) -> Result<bool> {
-        self.exports.cut_by_operator(volume, node)
+        self.index.audit(|| self.exports.cut_by_operator(volume, node))
     }
 
     /// Ends all exports, for a cluster that is lost. Returns their number. Refuses while a host is connected.
     pub fn cut_all_by_operator(&self) -> Result<usize> {
-        self.exports.cut_all_by_operator()
+        self.index.audit(|| self.exports.cut_all_by_operator())
     }
 }

@@ -48,6 +48,12 @@ impl Records {
         std::mem::replace(&mut *self.last_fence.lock(), found) != found
     }
 
+    /// The opposite, without noting the number.
+    pub(crate) fn has_own_fence(&self) -> bool {
+        let last = self.last_fence.lock();
+        self.read_fence().is_ok_and(|found| Some(found) == *last)
+    }
+
     /// All processes see the number from now on. A power cut may lose it until [`Records::sync_fence`].
     pub(crate) fn write_fence(&self, number: FenceNumber) -> Result<()> {
         let mut last = self.last_fence.lock();

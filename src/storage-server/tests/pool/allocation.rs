@@ -124,8 +124,9 @@ fn a_growth_has_its_space_from_the_start_and_ends_with_its_volume() {
 #[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_preallocation_never_fills_an_overcommitted_pool() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
-    let pool =
-        Arc::new(Pool::open(ServerConfig { overcommit_percent: 1_000, ..machine.config.clone() }).unwrap());
+    let pool = Arc::new(
+        Pool::open(ServerConfig { overcommit_percent: 1_000, ..machine.config.clone() }).unwrap().auditing(),
+    );
     assert_refused(&pool, &Change::Create(preallocated(400)), "are to be written");
     assert_progress(&pool, &Change::Create(preallocated(100)), " 0 %");
     // Guests leave room for one piece, but not for the reserve too.
@@ -206,7 +207,8 @@ fn a_preallocated_volume_keeps_its_zeroed_ranges() {
 #[ignore = "needs root or file system tools: tests/all runs it"]
 fn an_overcommitted_pool_admits_what_it_reports_beside_a_running_preallocation() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
-    let pool = Pool::open(ServerConfig { overcommit_percent: 1_000, ..machine.config.clone() }).unwrap();
+    let pool =
+        Pool::open(ServerConfig { overcommit_percent: 1_000, ..machine.config.clone() }).unwrap().auditing();
     let room_mib = || pool.capacity().unwrap().room_bytes(true) / MIB;
     let before = room_mib();
     assert_progress(&pool, &Change::Create(preallocated(100)), " 0 %");

@@ -56,7 +56,9 @@ fn change_at_random(pool: &Pool, machine: &Machine, volume: &str, rng: &mut StdR
 fn holds_after_random_changes(file_system: &str) {
     let OnDisk { machine, .. } = &OnDisk::new(file_system);
     let pool = Arc::new(
-        Pool::open(ServerConfig { capacity_bytes: Some(u64::MAX), ..machine.config.clone() }).unwrap(),
+        Pool::open(ServerConfig { capacity_bytes: Some(u64::MAX), ..machine.config.clone() })
+            .unwrap()
+            .auditing(),
     );
     for seed in SEEDS {
         let (rng, volume) = (&mut StdRng::seed_from_u64(seed), &format!("pvc-{seed}"));
@@ -111,7 +113,9 @@ fn no_change_is_missed_on_btrfs() {
 fn a_list_has_only_the_changes_and_its_pages_follow_the_extents_not_the_size() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
     let pool = Arc::new(
-        Pool::open(ServerConfig { capacity_bytes: Some(u64::MAX), ..machine.config.clone() }).unwrap(),
+        Pool::open(ServerConfig { capacity_bytes: Some(u64::MAX), ..machine.config.clone() })
+            .unwrap()
+            .auditing(),
     );
     make(&pool, &Change::Create(spec("pvc-1", 1 << 40))).unwrap();
     let file = File::options().write(true).open(file_of(machine, "pvc-1")).unwrap();

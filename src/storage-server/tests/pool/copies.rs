@@ -369,8 +369,9 @@ fn a_fragmented_volume_is_free_between_the_pieces_of_its_copy() {
 #[ignore = "needs root or file system tools: tests/all runs it"]
 fn a_group_whose_captures_cannot_fit_into_the_pause_together_is_refused_before_it() {
     let Mounted(machine) = &Mounted::new("xfs");
-    let pool =
-        Arc::new(Pool::open(ServerConfig { max_group_pause_ms: 1, ..machine.config.clone() }).unwrap());
+    let pool = Arc::new(
+        Pool::open(ServerConfig { max_group_pause_ms: 1, ..machine.config.clone() }).unwrap().auditing(),
+    );
     let volumes = ["pvc-1", "pvc-2", "pvc-3"];
     for volume in volumes {
         make(&pool, &Change::Create(spec(volume, 8 * MIB))).unwrap();
@@ -388,7 +389,9 @@ fn a_group_whose_captures_cannot_fit_into_the_pause_together_is_refused_before_i
 fn the_flushes_of_a_copy_do_not_grow_with_the_size_of_its_volume() {
     let Mounted(machine) = &Mounted::new("xfs");
     let pool = Arc::new(
-        Pool::open(ServerConfig { capacity_bytes: Some(1 << 40), ..machine.config.clone() }).unwrap(),
+        Pool::open(ServerConfig { capacity_bytes: Some(1 << 40), ..machine.config.clone() })
+            .unwrap()
+            .auditing(),
     );
     make(&pool, &Change::Create(spec("pvc-1", 2_000 * 16 * MIB))).unwrap();
     machine.scatter("pvc-1", 2_000, 16 * MIB);

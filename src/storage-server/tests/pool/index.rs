@@ -12,7 +12,11 @@ use super::order::{finish, make_hang, start};
 use super::*;
 
 fn served(machine: &Machine) -> Arc<Pool> {
-    let pool = Arc::new(machine.open());
+    serve(machine.open())
+}
+
+fn serve(pool: Pool) -> Arc<Pool> {
+    let pool = Arc::new(pool);
     pool.start_background().unwrap();
     pool.capacity().unwrap();
     pool
@@ -55,7 +59,7 @@ fn after_any_changes_the_index_is_what_a_new_process_reads() {
 #[test]
 fn no_request_about_one_volume_reads_another_and_neither_does_the_capacity() {
     let machine = Machine::new();
-    let pool = served(&machine);
+    let pool = serve(machine.open_unaudited());
     for change in [Change::Create(spec("pvc-2", MIB)), attach("pvc-2", "c", 9)] {
         make(&pool, &change).unwrap();
     }

@@ -66,6 +66,11 @@ impl Machine {
 
     /// What one process of the program opens.
     fn open(&self) -> Pool {
+        self.open_unaudited().auditing()
+    }
+
+    /// For a test in which a record must not be read.
+    fn open_unaudited(&self) -> Pool {
         Pool::open(self.config.clone()).unwrap()
     }
 
@@ -305,8 +310,9 @@ fn a_copy_of_a_pool_on_the_same_machine_leaves_the_exports_of_the_original_alone
     let (from, to) = (machine.root.path().join("."), directory.path());
     assert!(std::process::Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
     let listen = ([0, 0, 0, 0], 4421).into();
-    let copy =
-        Pool::open(ServerConfig { directory: to.to_owned(), listen, ..machine.config.clone() }).unwrap();
+    let copy = Pool::open(ServerConfig { directory: to.to_owned(), listen, ..machine.config.clone() })
+        .unwrap()
+        .auditing();
     let answer = format!("{:?}", copy.restore());
     assert!(answer.contains("another pool exports"), "{answer}");
     copy.stop().unwrap();
@@ -354,7 +360,9 @@ fn a_key_is_renewed_once_and_belongs_to_one_node() {
 fn a_key_is_removed_only_if_authentication_is_not_required() {
     let machine = Machine::new();
     let pool = machine.open_attached();
-    let strict = Pool::open(ServerConfig { require_authentication: true, ..machine.config.clone() }).unwrap();
+    let strict = Pool::open(ServerConfig { require_authentication: true, ..machine.config.clone() })
+        .unwrap()
+        .auditing();
     let removal = Change::Key(host("a"), KeyChange::Remove);
     assert_refused(&strict, &removal, "require_authentication");
     make(&pool, &removal).unwrap();

@@ -39,8 +39,13 @@ fn await_reader(record: &Path) -> File {
 
 /// With the attached volume pvc-1, and pvc-2, whose record hangs.
 fn open_with_hanging_volume(machine: &Machine) -> (Arc<Pool>, PathBuf) {
-    let (pool, path) = (machine.open_attached(), record(machine, "volumes/pvc-2"));
-    make(&pool, &Change::Create(spec("pvc-2", MIB))).unwrap();
+    let pool = machine.open_unaudited();
+    for change in
+        [Change::Create(spec("pvc-1", MIB)), attach("pvc-1", "a", 1), Change::Create(spec("pvc-2", MIB))]
+    {
+        make(&pool, &change).unwrap();
+    }
+    let path = record(machine, "volumes/pvc-2");
     make_hang(&path);
     (Arc::new(pool), path)
 }
@@ -104,7 +109,7 @@ fn an_operator_gets_the_lock_before_the_next_change_of_a_busy_service() {
     let deletion = start(&pool, |pool| pool.change(number(1, 1), &removal("pvc-2")));
     let hang = await_reader(&path);
     await_empty_line(&machine);
-    let operator = start(&Arc::new(machine.open()), |pool| {
+    let operator = start(&Arc::new(machine.open_unaudited()), |pool| {
         pool.cut_by_operator(&spec("pvc-1", MIB).volume, &host("a").node)
     });
     while File::open(machine.root.path().join(".rds-csi/hosts")).unwrap().try_lock_shared().is_ok() {

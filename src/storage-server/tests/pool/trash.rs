@@ -165,7 +165,8 @@ fn a_short_pool_removes_as_much_as_it_needs_and_does_so_before_it_gives_up_a_bac
 #[ignore = "needs root or file system tools: tests/all runs it"]
 fn an_overcommitted_pool_makes_room_for_a_preallocated_volume() {
     let OnDisk { machine, .. } = &OnDisk::new("xfs");
-    let pool = Pool::open(ServerConfig { overcommit_percent: 500, ..machine.config.clone() }).unwrap();
+    let pool =
+        Pool::open(ServerConfig { overcommit_percent: 500, ..machine.config.clone() }).unwrap().auditing();
     fill_trash(machine, &pool, &["pvc-b", "pvc-a"], 50);
     let create =
         |mib| make(&pool, &Change::Create(DiskSpec { is_preallocated: true, ..spec("pvc-1", mib * MIB) }));

@@ -161,7 +161,7 @@ impl World {
     fn open_pool(&self, on: usize, platform: &Platform) -> Result<(), PoolError> {
         let config = self.server(on).config();
         Pool::init_on(platform, &config)?;
-        let pool = Arc::new(Pool::open_on(platform, config)?);
+        let pool = Arc::new(Pool::open_on(platform, config)?.auditing());
         let is_booting = self.server(on).is_booting;
         if is_booting {
             let is_pair = self.appliances[on].pair.is_some();

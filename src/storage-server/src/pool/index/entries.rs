@@ -187,6 +187,8 @@ pub(crate) struct Entries {
     pub(super) changing: BTreeSet<Key>,
     /// What the patrol is reading, unless a change has overtaken it.
     pub(super) reading: Option<Key>,
+    /// How often the object of a change was read again.
+    pub(super) refreshes: u64,
     /// The number of the index's doubts at the start of the last complete round.
     verified: Option<u64>,
 }
@@ -251,16 +253,11 @@ impl Entries {
     }
 
     pub(super) fn set_trashed(&mut self, id: &VolumeId, entry: Option<Trashed>) {
-        let sums = |entry: &Trashed| Sums {
-            trash_volumes: entry.kept().is_some().into(),
-            trash_bytes: entry.bytes().into(),
-            ..Sums::default()
-        };
         if let Some(old) = self.trash.remove(id) {
-            self.count(sums(&old), false);
+            self.count_trashed(&old, false);
         }
         if let Some(entry) = entry {
-            self.count(sums(&entry), true);
+            self.count_trashed(&entry, true);
             self.trash.insert(id.clone(), Arc::new(entry));
         }
     }
@@ -287,6 +284,11 @@ impl Entries {
         }
     }
 
+    fn count_trashed(&mut self, entry: &Trashed, is_added: bool) {
+        let trash_volumes = entry.kept().is_some().into();
+        self.count(Sums { trash_volumes, trash_bytes: entry.bytes().into(), ..Sums::default() }, is_added);
+    }
+
     fn count_reservation(&mut self, origin: Origin, is_added: bool) {
         let before = self.reservations.remove(&origin).unwrap_or(0);
         let after = if is_added { before + 1 } else { before - 1 };
@@ -310,6 +312,19 @@ impl Entries {
         };
     }
 
+    /// Panics unless the sums and the groups are what counting all entries gives.
+    pub(super) fn assert_sums(&self) {
+        let mut counted = Self::default();
+        self.volumes.iter().for_each(|(volume, entry)| counted.count_volume(volume, entry, true));
+        self.snapshots.iter().for_each(|(id, entry)| counted.count_snapshot(id, entry, true));
+        self.trash.values().for_each(|entry| counted.count_trashed(entry, true));
+        assert_eq!(self.sums, counted.sums);
+        assert_eq!(self.reservations, counted.reservations);
+        assert_eq!(self.exported.0, counted.exported.0);
+        assert_eq!(self.restores.0, counted.restores.0);
+        assert_eq!(self.expendables, counted.expendables);
+    }
+
     pub(crate) fn sums(&self) -> Sums {
         self.sums
     }
@@ -329,6 +344,10 @@ impl Entries {
     /// A copy, so that no change waits while the caller works with it.
     pub(crate) fn volumes(&self) -> Vec<(VolumeId, Arc<VolumeEntry>)> {
         self.volumes.iter().map(|(volume, entry)| (volume.clone(), entry.clone())).collect()
+    }
+
+    pub(super) fn snapshot(&self, id: &SnapshotId) -> Option<Arc<SnapshotEntry>> {
+        self.snapshots.get(id).cloned()
     }
 
     pub(crate) fn snapshots(&self) -> Vec<(SnapshotId, Arc<SnapshotEntry>)> {

@@ -4,7 +4,9 @@
 //! - `entries`, `trashed`: what is known, and its sums
 //! - `reading`: an entry from its files
 //! - `measurements`: what read-only restores have written
+//! - `audit`: the check of the entries against the files, in tests
 
+mod audit;
 mod entries;
 mod measurements;
 mod reading;
@@ -51,6 +53,7 @@ pub(crate) struct Index {
     entries: Mutex<Entries>,
     patrol: Mutex<Patrol>,
     is_patrolled: AtomicBool,
+    is_audited: AtomicBool,
     /// How often a reading has failed so that the whole pool had to be read again.
     failed_readings: AtomicU64,
     /// The last measurement of each restore.
@@ -98,6 +101,7 @@ impl Index {
             entries: Mutex::default(),
             patrol: Mutex::default(),
             is_patrolled: AtomicBool::default(),
+            is_audited: AtomicBool::default(),
             failed_readings: AtomicU64::default(),
             measurements: Mutex::default(),
         }
@@ -206,6 +210,11 @@ impl Index {
         self.records.check_format()?;
         let doubts = self.doubts();
         let writable_bytes = self.store.usage()?.writable_bytes;
+        Ok(Round { left: self.all_keys()?.into_iter().collect(), doubts, writable_bytes })
+    }
+
+    /// The objects that the files or the entries have.
+    fn all_keys(&self) -> Result<BTreeSet<Key>> {
         let volumes = self.entries().volumes();
         let snapshots = self.entries().snapshots();
         let mut keys = self.listed_keys()?;
@@ -215,7 +224,7 @@ impl Index {
         keys.extend(snapshots.into_iter().map(|(id, _)| Key::Snapshot(id)));
         keys.extend(self.records.trash_ids()?.into_iter().map(Key::Trash));
         keys.extend(self.entries().trash().into_iter().map(|(id, _)| Key::Trash(id)));
-        Ok(Round { left: keys.into_iter().collect(), doubts, writable_bytes })
+        Ok(keys)
     }
 
     fn listed_keys(&self) -> Result<BTreeSet<Key>> {
@@ -315,6 +324,7 @@ impl Index {
     pub(super) fn refresh(&self, key: &Key) {
         let read = self.read(key, None);
         let mut entries = self.entries();
+        entries.refreshes += 1;
         entries.reading.take_if(|reading| reading == key);
         match read {
             Ok(read) => read.store(&mut entries),
