@@ -75,7 +75,7 @@ impl Nvmet {
         Ok(Self {
             configfs: platform.configfs.clone(),
             kernel: platform.kernel.clone(),
-            root: platform.configfs.root().map_err(PoolError::Failed)?,
+            root: platform.configfs.root()?,
             directory: config.directory.clone(),
             listen: config.listen,
             can_authenticate: Mutex::default(),

@@ -13,6 +13,7 @@ use rustix::io::Errno;
 
 use super::Hold;
 use crate::durable::{self, at, if_there};
+use crate::error::PoolError;
 
 const ROOT: &str = "/sys/kernel/config/nvmet";
 const TCP_MODULE: &str = "/sys/module/nvmet_tcp";
@@ -22,7 +23,7 @@ const ATTRIBUTE_BYTES: usize = 4096;
 
 pub trait Configfs: Debug + Send + Sync {
     /// The target's group, or what the machine lacks.
-    fn root(&self) -> Result<PathBuf, String>;
+    fn root(&self) -> Result<PathBuf, PoolError>;
 
     /// True if a group has each attribute that is written to it, and none before.
     fn takes_any_attribute(&self) -> bool;
@@ -77,15 +78,15 @@ pub(super) struct Tree {
 }
 
 impl Configfs for Tree {
-    fn root(&self) -> Result<PathBuf, String> {
+    fn root(&self) -> Result<PathBuf, PoolError> {
         match &self.plain_directory {
             Some(directory) => Ok(directory.clone()),
             None if !Path::new(TCP_MODULE).exists() => {
-                Err("the kernel module nvmet-tcp is not loaded; run `modprobe nvmet-tcp`. Ubuntu has it in the package \
+                Err(PoolError::Failed("the kernel module nvmet-tcp is not loaded; run `modprobe nvmet-tcp`. Ubuntu has it in the package \
                      linux-modules-extra, which linux-image-generic keeps installed"
-                    .to_owned())
+                    .to_owned()))
             }
-            None if !Path::new(ROOT).exists() => Err(format!("{ROOT} does not exist; mount configfs")),
+            None if !Path::new(ROOT).exists() => Err(PoolError::Failed(format!("{ROOT} does not exist; mount configfs"))),
             None => Ok(ROOT.into()),
         }
     }

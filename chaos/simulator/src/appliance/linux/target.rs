@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use backend::ExportId;
 use state_machine::{Nqn, VolumeId};
+use storage_server::PoolError;
 use storage_server::platform::{Configfs, Hold, Kernel, PortRule, TimedWork, Watch};
 
 use super::files::{File, below, names_in, parent_of};
@@ -73,7 +74,7 @@ impl Target {
 }
 
 impl Configfs for Process {
-    fn root(&self) -> Result<PathBuf, String> {
+    fn root(&self) -> Result<PathBuf, PoolError> {
         Ok(ROOT.into())
     }
 
