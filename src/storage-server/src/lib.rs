@@ -7,30 +7,27 @@
 //! - `owner`, `relay`: the service, and a login
 //! - `pool`: the requests, and a part for each subject: the fence, the index, space, the trash, volumes, copies, exports
 //! - `platform`: disks and the kernel, as the pool sees them
-//! - `store`, `reflink`, `extents`, `differences`: what holds the data of volumes and snapshots
+//! - `store`, `extents`: what holds the data of volumes and snapshots
 //! - `records`, `durable`: the pool's other files, which a power cut leaves whole
 //! - `witness`: what the machine remembers outside the pool, to notice an older copy
 //! - `nvmet`, `firewall`: the kernel's target, and its port while exports are restored or a group is copied
 //! - `file_system`, `settings`: what the pool is on; the settings file, which may change at any time
 //! - `stopping`: the end of all exports, which needs no pool
 //! - `growth`: the room of an enlarged disk
-//! - `peers`, `admission`: who is connected to the target; who may connect
+//! - `admission`: who may connect
 //! - `pair`: this machine as one of two that mirror the pool
 //! - `login`: the SSH keys of the controllers
 //! - `check`: what the machine lacks
-//! - `service`: the protocol
-//! - `workers`, `caller`: the threads that run requests; whether anybody still waits for one
+//! - `service`, `caller`: the protocol, and the threads that run its requests; whether anybody still waits for one
 //! - `error`, `tool`: why something has failed; other programs, with a deadline
 
 mod admission;
 mod caller;
 mod check;
 mod config;
-mod differences;
 mod durable;
 mod error;
 mod extents;
-mod failing_device;
 mod file_system;
 mod firewall;
 mod growth;
@@ -38,11 +35,9 @@ mod login;
 mod nvmet;
 mod owner;
 pub mod pair;
-mod peers;
 pub mod platform;
 mod pool;
 mod records;
-mod reflink;
 mod relay;
 mod service;
 mod settings;
@@ -52,7 +47,6 @@ mod store;
 mod test_clock;
 mod tool;
 mod witness;
-mod workers;
 
 pub use check::{Finding, Verdict, check, service_finding, standing_findings};
 pub use config::ServerConfig;

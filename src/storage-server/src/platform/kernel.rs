@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use super::Hold;
+use super::failing_device::FailingDevice;
+use super::peers;
 use crate::durable::names;
-use crate::failing_device::FailingDevice;
-use crate::{firewall, pair, peers};
+use crate::{firewall, pair};
 
 /// What the packet filter does to the target's port.
 #[derive(Debug, Clone, Copy)]

@@ -202,8 +202,9 @@ fn the_pool_has_no_way_past_its_platform() {
         ".is_symlink()",
     ];
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let files = ["pool", "records", "nvmet"].into_iter().flat_map(|name| files_below(&source.join(name)));
-    for path in files.chain(["records.rs", "nvmet.rs", "witness.rs"].map(|name| source.join(name))) {
+    for path in
+        ["pool", "records", "nvmet", "witness.rs"].iter().flat_map(|name| files_below(&source.join(name)))
+    {
         let text = fs::read_to_string(&path).unwrap();
         let product = text.split("#[cfg(test)]").next().unwrap();
         assert_eq!(WAYS.iter().find(|way| product.contains(*way)), None, "{}", path.display());

@@ -16,13 +16,13 @@ use state_machine::{AppliancePath, VolumeId};
 
 use super::allocation::{self, LockedFile};
 use super::copying::{ImageLocks, unless_sharing};
+use super::differences;
+use super::reflink::{FileCopy, why_too_fragmented};
 use super::{Held, ImageCopy, Preallocator, Store, Stored, Survey, TargetIo, Usage, sharing};
 use crate::config::ServerConfig;
-use crate::differences;
 use crate::durable::{self, BLOCK_BYTES, at, if_there};
 use crate::file_system::{FileSystem, is_mount_point, limit_cow};
 use crate::platform::Hold;
-use crate::reflink::{FileCopy, why_too_fragmented};
 
 /// What an empty XFS shows as used: this part for its trees, and an emergency reserve.
 const STRUCTURES_PERCENT: u64 = 2;

@@ -3,7 +3,9 @@
 
 mod configfs;
 mod disk;
+pub(crate) mod failing_device;
 mod kernel;
+mod peers;
 
 use std::any::Any;
 use std::sync::Arc;

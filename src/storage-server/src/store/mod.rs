@@ -6,7 +6,9 @@
 
 mod allocation;
 mod copying;
+mod differences;
 mod files;
+mod reflink;
 mod sharing;
 mod survey;
 

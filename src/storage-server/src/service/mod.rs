@@ -1,5 +1,7 @@
 //! The protocol `rdscsi.storage.v1`, on one connection.
 
+mod workers;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
@@ -36,7 +38,8 @@ use tonic::transport::server::Connected;
 use tonic::{Request, Response, Status};
 
 use crate::pool::{Change, Pool, Purpose};
-use crate::workers::{self, Work};
+use workers::Work;
+pub(crate) use workers::Workers;
 
 /// The largest request is a backup of the ledger, and a restore accepts no larger one.
 const MAX_REQUEST_BYTES: usize = 256 << 20;

@@ -190,7 +190,7 @@ impl Nvmet {
         self.make_new(nqn, file, store.prepare_export(file)?, host)
     }
 
-    /// The same for a [failing device](crate::failing_device) in place of a file. Nothing changes if there is none.
+    /// The same for a [failing device](crate::platform::failing_device) in place of a file. Nothing changes if there is none.
     pub(crate) fn make_failing(&self, nqn: &Nqn, scratch: &Path, size_bytes: u64, host: &Nqn) -> Result<()> {
         let (device, _exists) = self.failing_device(scratch, size_bytes)?;
         self.withdraw(nqn)?;
