@@ -6,7 +6,7 @@
 //!
 //! - `owner`, `relay`: the service, and a login
 //! - `pool`: the requests, and a part for each subject: the fence, the index, space, the trash, volumes, copies, exports
-//! - `platform`: disks and the kernel, as the pool sees them
+//! - `system`: disks and the kernel, as the pool sees them
 //! - `store`, `extents`: what holds the data of volumes and snapshots
 //! - `records`, `durable`: the pool's other files, which a power cut leaves whole
 //! - `witness`: what the machine remembers outside the pool, to notice an older copy
@@ -35,7 +35,6 @@ mod login;
 mod nvmet;
 mod owner;
 pub mod pair;
-pub mod platform;
 mod pool;
 mod records;
 mod relay;
@@ -43,6 +42,7 @@ mod service;
 mod settings;
 mod stopping;
 mod store;
+pub mod system;
 #[cfg(test)]
 mod test_clock;
 mod tool;
@@ -55,12 +55,12 @@ pub use file_system::{XFS_OPTION_WITH_CACHE, has_volatile_cache, is_mount_point}
 pub use growth::grow;
 pub use login::{PublicKey, authorized_keys};
 pub use owner::{Door, Owner};
-pub use platform::Hold;
 pub use pool::{Change, Changed, Guard, Pool, PreparedCopy, Purpose, Restored};
 pub use relay::{connect, relay};
 pub use service::{serve, service};
 pub use settings::ReadSettings;
 pub use stopping::{is_serving, stop};
+pub use system::Hold;
 
 /// The name under which the first pool's encrypted disk is unlocked, and the start of that name for a further pool.
 pub const LUKS_MAPPING: &str = "rds_csi_luks";

@@ -24,11 +24,11 @@ use crate::durable::{at, by_descriptor, if_there};
 use crate::error::{PoolError, Result};
 use crate::file_system;
 use crate::pair::{self, PairFiles};
-use crate::platform::{Hold, Platform};
 use crate::pool::Pool;
 use crate::service::serve;
 use crate::settings::ReadSettings;
 use crate::stopping;
+use crate::system::{Hold, System};
 use crate::tool::tool;
 
 /// Between two attempts to open the pool, or to get the socket from another process.
@@ -296,12 +296,12 @@ impl Pool {
         if config.simulated_nvmet.is_none() && !Self::exists(config)? {
             kind.check_for_new_pool(&config.directory)?;
         }
-        Self::init_on(&Platform::of(config), config)
+        Self::init_on(&System::of(config), config)
     }
 
     pub fn open(config: ServerConfig) -> Result<Self> {
         let registration = register_with_pair(&config)?;
-        Ok(Self::open_on(&Platform::of(&config), config)?.holding(registration))
+        Ok(Self::open_on(&System::of(&config), config)?.holding(registration))
     }
 }
 

@@ -10,8 +10,8 @@ use crate::config::ServerConfig;
 use crate::error::{PoolError, Result};
 use crate::file_system::is_shut_down;
 use crate::nvmet::Nvmet;
-use crate::platform::{Hold, Platform};
 use crate::records::Records;
+use crate::system::{Hold, System};
 use crate::witness::Witness;
 
 /// How long a stop waits for the pool's running changes.
@@ -21,8 +21,8 @@ const MAX_PASSES: usize = 5;
 
 /// Removes all exports from the kernel, so that the pool can be unmounted. Nodes wait for [`Pool::restore`](crate::Pool::restore).
 pub fn stop(config: &ServerConfig) -> Result<()> {
-    let platform = Platform::of(config);
-    let nvmet = Nvmet::open(config, &platform)?;
+    let system = System::of(config);
+    let nvmet = Nvmet::open(config, &system)?;
     let request = request_lock(config.clone())?;
     let lock = request.recv_timeout(LOCK_TIMEOUT);
     if let Ok(Err(error)) = &lock {
@@ -30,7 +30,7 @@ pub fn stop(config: &ServerConfig) -> Result<()> {
     }
     let is_changing = lock.is_err();
     // A lock that comes late stays in the channel, and keeps further changes out.
-    mark_and_withdraw(&Witness::of(config, &platform), &nvmet, (lock, request))?;
+    mark_and_withdraw(&Witness::of(config, &system), &nvmet, (lock, request))?;
     if is_changing {
         return Err(PoolError::Failed(
             "the exports are removed, but a change of the pool still waits for the disk, and may create one; repeat the \
@@ -43,7 +43,7 @@ pub fn stop(config: &ServerConfig) -> Result<()> {
 
 /// Whether the kernel has the pool's port. It does not read the pool.
 pub fn is_serving(config: &ServerConfig) -> bool {
-    Nvmet::open(config, &Platform::of(config)).is_ok_and(|nvmet| nvmet.has_port())
+    Nvmet::open(config, &System::of(config)).is_ok_and(|nvmet| nvmet.has_port())
 }
 
 /// The target would fail each request to a file system that has shut down, and its open files would prevent a new mount.
@@ -51,7 +51,7 @@ pub(crate) fn withdraw_if_shut_down(config: &ServerConfig) -> Result<()> {
     if !is_shut_down(&config.directory) {
         return Ok(());
     }
-    let nvmet = Nvmet::open(config, &Platform::of(config))?;
+    let nvmet = Nvmet::open(config, &System::of(config))?;
     if nvmet.subsystems_of_pool()?.is_empty() {
         return Ok(());
     }
@@ -102,7 +102,7 @@ fn withdraw(nvmet: &Nvmet, lock: impl Sized) -> Result<()> {
 fn request_lock(config: ServerConfig) -> Result<Receiver<Result<Hold>>> {
     let (sender, receiver) = mpsc::channel();
     thread::Builder::new().spawn(move || {
-        let lock = Records::open(&config, &Platform::of(&config)).and_then(|records| records.lock());
+        let lock = Records::open(&config, &System::of(&config)).and_then(|records| records.lock());
         // The stop may be over.
         let _ = sender.send(lock);
     })?;

@@ -13,7 +13,7 @@ use state_machine::{Generation, PoolId, SnapshotId, VolumeId};
 
 use crate::config::ServerConfig;
 use crate::durable::if_there;
-use crate::platform::{Disk, Naming, Platform, age_of};
+use crate::system::{Disk, Naming, System, age_of};
 
 /// One sector, so that the file is overwritten in place.
 const LAST_CUT_BYTES: usize = 512;
@@ -46,9 +46,9 @@ pub(crate) struct Witness {
 }
 
 impl Witness {
-    pub(crate) fn of(config: &ServerConfig, platform: &Platform) -> Self {
+    pub(crate) fn of(config: &ServerConfig, system: &System) -> Self {
         Self {
-            disk: platform.disk.clone(),
+            disk: system.disk.clone(),
             directory: config.state_directory(),
             port: config.listen.port(),
             writing: Mutex::default(),

@@ -19,9 +19,9 @@ use crate::login;
 use crate::nvmet::Nvmet;
 use crate::owner::Door;
 use crate::pair;
-use crate::platform::Platform;
 use crate::pool::Pool;
 use crate::settings::Unapplied;
+use crate::system::System;
 pub(crate) use machine::kernel_version;
 
 /// Maximum number of problems that one finding spells out.
@@ -82,7 +82,7 @@ pub fn check(config: &ServerConfig, authorized_keys: &Path) -> Vec<Finding> {
             ("pool", pool::presence(config)),
         ]);
     }
-    match Nvmet::open(config, &Platform::of(config)) {
+    match Nvmet::open(config, &System::of(config)) {
         Ok(nvmet) => outcomes.extend([
             ("modules", ok("nvmet-tcp")),
             ("authentication", machine::authentication(config, &nvmet)),

@@ -11,17 +11,17 @@ use super::{Outcome, Verdict, failed, list, ok, warning};
 use crate::config::ServerConfig;
 use crate::file_system::{FileSystem, is_written_in_place};
 use crate::growth;
-use crate::platform::Platform;
 use crate::pool::{Pool, size};
 use crate::records::{ExportRecord, Records};
+use crate::system::System;
 use crate::witness::Witness;
 
 pub(super) fn presence(config: &ServerConfig) -> Outcome {
-    let platform = Platform::of(config);
-    match Records::open(config, &platform) {
+    let system = System::of(config);
+    match Records::open(config, &system) {
         Ok(_) => ok(config.directory.display()),
         // On a machine that has served a cluster, a new pool would hide that the disk is missing.
-        Err(error) if Witness::of(config, &platform).is_blank() && !Records::exist(config, &platform)? => {
+        Err(error) if Witness::of(config, &system).is_blank() && !Records::exist(config, &system)? => {
             failed(format!(
                 "{error}. Only if there never was a pool, create one with {}",
                 config.command(Remedy::Init)

@@ -14,9 +14,9 @@ use crate::config::ServerConfig;
 use crate::durable::at;
 use crate::file_system::{self, FileSystem, is_mount_point};
 use crate::pair;
-use crate::platform::Platform;
 use crate::pool::size;
 use crate::records::Records;
+use crate::system::System;
 use crate::tool::{tool, tool_within};
 use device::Device;
 
@@ -140,7 +140,7 @@ pub fn grow(config: &ServerConfig, is_dry_run: bool) -> io::Result<Vec<String>> 
     let mirror = config.pair.as_ref().map(|_| pair::growth::grow_device(config, MIN_ROOM_BYTES, is_dry_run));
     let mut lines = Vec::from_iter(mirror.transpose()?.flatten());
     // Without its disk, the directory is on the system's file system.
-    Records::open(config, &Platform::of(config))?;
+    Records::open(config, &System::of(config))?;
     if !file_system::has_own_disk(config) {
         return Err(io::Error::other(
             "this simulated pool has no disk of its own; change capacity_bytes instead",

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use state_machine::{Nqn, VolumeId};
 
-use crate::platform::{Configfs, Watch};
+use crate::system::{Configfs, Watch};
 
 #[derive(Debug, Default)]
 pub(super) struct Listing {
@@ -86,7 +86,7 @@ mod tests {
 
     use super::*;
     use crate::ServerConfig;
-    use crate::platform::Platform;
+    use crate::system::System;
 
     #[test]
     fn the_list_follows_other_programs_and_a_new_directory() {
@@ -96,7 +96,7 @@ mod tests {
         let [one, two] = ["pvc-1", "pvc-2"].map(|name| VolumeId::parse(name).unwrap());
         let [of_one, of_two] = [&one, &two]
             .map(|volume| Nqn::of_attachment(&prefix, volume, Generation(1)).unwrap().to_string());
-        let configfs = Platform::of(&ServerConfig::default()).configfs;
+        let configfs = System::of(&ServerConfig::default()).configfs;
         let mut listed =
             || listing.update(&*configfs, &directory).map(|()| listing.candidates_for(&one)).unwrap();
         assert!(listed().is_empty());

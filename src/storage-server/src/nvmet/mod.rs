@@ -22,8 +22,8 @@ use uuid::Uuid;
 use crate::config::ServerConfig;
 use crate::durable::at;
 use crate::error::{PoolError, Result};
-use crate::platform::{Configfs, Hold, Kernel, Platform, PortRule};
 use crate::store::{Store, TargetIo};
+use crate::system::{Configfs, Hold, Kernel, PortRule, System};
 pub(crate) use barrier::RULE_RENEWAL;
 use listing::Listing;
 
@@ -71,11 +71,11 @@ pub(crate) struct Subsystem {
 }
 
 impl Nvmet {
-    pub(crate) fn open(config: &ServerConfig, platform: &Platform) -> Result<Self> {
+    pub(crate) fn open(config: &ServerConfig, system: &System) -> Result<Self> {
         Ok(Self {
-            configfs: platform.configfs.clone(),
-            kernel: platform.kernel.clone(),
-            root: platform.configfs.root()?,
+            configfs: system.configfs.clone(),
+            kernel: system.kernel.clone(),
+            root: system.configfs.root()?,
             directory: config.directory.clone(),
             listen: config.listen,
             can_authenticate: Mutex::default(),
@@ -190,7 +190,7 @@ impl Nvmet {
         self.make_new(nqn, file, store.prepare_export(file)?, host)
     }
 
-    /// The same for a [failing device](crate::platform::failing_device) in place of a file. Nothing changes if there is none.
+    /// The same for a [failing device](crate::system::failing_device) in place of a file. Nothing changes if there is none.
     pub(crate) fn make_failing(&self, nqn: &Nqn, scratch: &Path, size_bytes: u64, host: &Nqn) -> Result<()> {
         let (device, _exists) = self.failing_device(scratch, size_bytes)?;
         self.withdraw(nqn)?;

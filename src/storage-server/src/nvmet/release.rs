@@ -6,7 +6,7 @@ use super::{NAMESPACE, Nvmet, Subsystem};
 use crate::error::{PoolError, Result};
 
 impl Subsystem {
-    /// Whether it has a [failing device](crate::platform::failing_device) in place of a file.
+    /// Whether it has a [failing device](crate::system::failing_device) in place of a file.
     pub(crate) fn is_failing(&self) -> bool {
         self.file.parent().is_some_and(|directory| directory == "/dev")
     }

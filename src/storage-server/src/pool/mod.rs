@@ -55,11 +55,11 @@ use crate::admission::Admission;
 use crate::config::ServerConfig;
 use crate::error::Result;
 use crate::nvmet::Nvmet;
-use crate::platform::{Hold, Platform};
 use crate::records::Records;
 use crate::service::Workers;
 use crate::settings::Settings;
 use crate::store::Store;
+use crate::system::{Hold, System};
 use crate::witness::Witness;
 pub use changes::{Change, Changed};
 use copies::{Copies, Snapshots};
@@ -124,21 +124,21 @@ struct Shared {
 
 impl Pool {
     pub fn exists(config: &ServerConfig) -> Result<bool> {
-        Records::exist(config, &Platform::of(config))
+        Records::exist(config, &System::of(config))
     }
 
     /// [`Pool::init`] on another machine than this one, without its checks.
-    pub fn init_on(platform: &Platform, config: &ServerConfig) -> Result<bool> {
-        Records::create(config, platform)
+    pub fn init_on(system: &System, config: &ServerConfig) -> Result<bool> {
+        Records::create(config, system)
     }
 
-    pub fn open_on(platform: &Platform, config: ServerConfig) -> Result<Self> {
-        let records = Arc::new(Records::open(&config, platform)?);
+    pub fn open_on(system: &System, config: ServerConfig) -> Result<Self> {
+        let records = Arc::new(Records::open(&config, system)?);
         let shared = Shared {
-            store: platform.store.clone(),
-            images: Images::new(records.clone(), platform.store.clone()),
-            nvmet: Arc::new(Nvmet::open(&config, platform)?),
-            witness: Arc::new(Witness::of(&config, platform)),
+            store: system.store.clone(),
+            images: Images::new(records.clone(), system.store.clone()),
+            nvmet: Arc::new(Nvmet::open(&config, system)?),
+            witness: Arc::new(Witness::of(&config, system)),
             turns: Arc::new(Turns::new(records.clone())),
             config: Arc::new(Settings::new(config)),
             records,

@@ -14,7 +14,7 @@ use super::copies::MAX_STALL;
 use super::turns::Scope;
 use super::{Change, Pool, PreparedCopy, Purpose, Restored};
 use crate::error::Result;
-use crate::platform::Hold;
+use crate::system::Hold;
 
 /// The fence and the owner.
 impl Pool {

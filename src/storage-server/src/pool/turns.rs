@@ -15,8 +15,8 @@ use state_machine::{SnapshotId, VolumeId};
 
 use crate::caller;
 use crate::error::{PoolError, Result};
-use crate::platform::Hold;
 use crate::records::Records;
+use crate::system::Hold;
 
 /// An object of the pool.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,7 +7,7 @@ use appliance::FenceNumber;
 
 use super::Records;
 use crate::error::{PoolError, Result};
-use crate::platform::Unsynced;
+use crate::system::Unsynced;
 
 /// Always of the same length.
 fn text_of(number: FenceNumber) -> String {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::Records;
 use crate::durable::{at, if_there};
 use crate::error::{PoolError, Result};
-use crate::platform::{Naming, age_of};
+use crate::system::{Naming, age_of};
 
 const DIRECTORY: &str = "ledger";
 const SUFFIX: &str = ".backup";

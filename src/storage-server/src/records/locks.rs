@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::Records;
 use crate::durable::if_there;
 use crate::error::{PoolError, Result};
-use crate::platform::Hold;
+use crate::system::Hold;
 
 impl Records {
     /// The lock under which the pool is changed.

@@ -47,8 +47,8 @@ use state_machine::{AppliancePath, Generation, HostKey, NodeId, Nqn, PoolId, Vol
 use crate::config::ServerConfig;
 use crate::durable::{at, if_there};
 use crate::error::{PoolError, Result};
-use crate::platform::{Disk, Naming, Platform};
 use crate::store::Store;
+use crate::system::{Disk, Naming, System};
 pub(crate) use ballast::BALLAST_BYTES;
 pub(crate) use snapshots::{Origin, SnapshotRecord, reserved_bytes, snapshot_path};
 pub(crate) use trash::TrashRecord;
@@ -166,10 +166,10 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    fn of(config: &ServerConfig, platform: &Platform) -> Self {
+    fn of(config: &ServerConfig, system: &System) -> Self {
         Self {
-            disk: platform.disk.clone(),
-            store: platform.store.clone(),
+            disk: system.disk.clone(),
+            store: system.store.clone(),
             root: config.directory.clone(),
             state: config.directory.join(STATE_DIRECTORY),
             group: Mutex::default(),
@@ -179,14 +179,14 @@ impl Records {
         }
     }
 
-    pub(crate) fn exist(config: &ServerConfig, platform: &Platform) -> Result<bool> {
-        Ok(platform.disk.try_exists(&Self::of(config, platform).state.join("format"))?)
+    pub(crate) fn exist(config: &ServerConfig, system: &System) -> Result<bool> {
+        Ok(system.disk.try_exists(&Self::of(config, system).state.join("format"))?)
     }
 
     /// Makes the directory a pool. Returns false if it is one already.
-    pub(crate) fn create(config: &ServerConfig, platform: &Platform) -> Result<bool> {
-        let (records, root) = (Self::of(config, platform), &config.directory);
-        if Self::exist(config, platform)? {
+    pub(crate) fn create(config: &ServerConfig, system: &System) -> Result<bool> {
+        let (records, root) = (Self::of(config, system), &config.directory);
+        if Self::exist(config, system)? {
             return Ok(false);
         }
         for directory in ["volumes", "exports", "hosts"] {
@@ -201,8 +201,8 @@ impl Records {
     }
 
     /// Never creates a pool: the mount point of a missing disk would look like one without volumes.
-    pub(crate) fn open(config: &ServerConfig, platform: &Platform) -> Result<Self> {
-        let records = Self::of(config, platform);
+    pub(crate) fn open(config: &ServerConfig, system: &System) -> Result<Self> {
+        let records = Self::of(config, system);
         records.check_format().map(|()| records)
     }
 

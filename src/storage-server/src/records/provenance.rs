@@ -7,7 +7,7 @@ use state_machine::Generation;
 use super::Records;
 use crate::durable::if_there;
 use crate::error::Result;
-use crate::platform::Naming;
+use crate::system::Naming;
 
 /// The maker in a pool without an owner.
 const NO_OWNER: &str = "-";

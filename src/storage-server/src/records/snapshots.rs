@@ -13,8 +13,8 @@ use state_machine::{ByteSize, SnapshotId, VolumeId};
 use super::{Records, STATE_DIRECTORY};
 use crate::durable::if_there;
 use crate::error::{PoolError, Result};
-use crate::platform::Naming;
 use crate::store::ImageCopy;
+use crate::system::Naming;
 
 const DIRECTORY: &str = "snapshots";
 const RECORD: &str = "snapshot.json";

@@ -16,7 +16,7 @@ use super::{ExportRecord, Records, to_json};
 use crate::durable::at;
 use crate::error::Result;
 use crate::file_system::FileSystem;
-use crate::platform::{Draft, Naming};
+use crate::system::{Draft, Naming};
 
 #[derive(Debug, Default)]
 pub(super) struct Group {

@@ -8,8 +8,8 @@ use state_machine::{AppliancePath, VolumeId};
 
 use super::{RECORD_SUFFIX, Records, random_id, to_json};
 use crate::error::Result;
-use crate::platform::Naming;
 use crate::store::volume_of_file;
+use crate::system::Naming;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct TrashRecord {

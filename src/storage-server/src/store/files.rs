@@ -22,7 +22,7 @@ use super::{Held, ImageCopy, Preallocator, Store, Stored, Survey, TargetIo, Usag
 use crate::config::ServerConfig;
 use crate::durable::{self, BLOCK_BYTES, at, if_there};
 use crate::file_system::{FileSystem, is_mount_point, limit_cow};
-use crate::platform::Hold;
+use crate::system::Hold;
 
 /// What an empty XFS shows as used: this part for its trees, and an emergency reserve.
 const STRUCTURES_PERCENT: u64 = 2;

@@ -23,7 +23,7 @@ use std::time::{Duration, SystemTime};
 use appliance::BlockPage;
 use state_machine::{AppliancePath, VolumeId};
 
-use crate::platform::Hold;
+use crate::system::Hold;
 pub(crate) use copying::{ImageLocks, while_sharing};
 pub(crate) use files::Files;
 pub use survey::OtherFiles;

@@ -10,7 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use backend::BlockPage;
 use state_machine::{AppliancePath, VolumeId};
-use storage_server::platform::{
+use storage_server::system::{
     Disk, Estimate, Held, Hold, ImageCopy, Naming, Preallocator, Store, Stored, Survey, TargetIo, Turn, Usage,
 };
 

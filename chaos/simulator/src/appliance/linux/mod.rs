@@ -16,7 +16,7 @@ use std::sync::{Arc, MutexGuard};
 use backend::ExportId;
 use invariants::history::{DataEvent, Rollback};
 use state_machine::{NodeId, VolumeId};
-use storage_server::platform::Platform;
+use storage_server::system::System;
 use storage_server::{Pool, PoolError, ServerConfig};
 
 pub(crate) use self::files::BLOCK_BYTES;
@@ -140,7 +140,7 @@ impl World {
             self.server(on).process = Some(id);
             let world = self.clone();
             let start = move || {
-                if let Err(error) = world.open_pool(on, &Process::platform(world.clone(), on, id)) {
+                if let Err(error) = world.open_pool(on, &Process::system(world.clone(), on, id)) {
                     world.log_event(|| format!("appliance {on}: cannot open the pool: {error}"));
                     kill(id);
                 }
@@ -158,10 +158,10 @@ impl World {
         server.is_on && !server.is_held_down
     }
 
-    fn open_pool(&self, on: usize, platform: &Platform) -> Result<(), PoolError> {
+    fn open_pool(&self, on: usize, system: &System) -> Result<(), PoolError> {
         let config = self.server(on).config();
-        Pool::init_on(platform, &config)?;
-        let pool = Arc::new(Pool::open_on(platform, config)?.auditing());
+        Pool::init_on(system, &config)?;
+        let pool = Arc::new(Pool::open_on(system, config)?.auditing());
         let is_booting = self.server(on).is_booting;
         if is_booting {
             let is_pair = self.appliances[on].pair.is_some();
@@ -175,7 +175,7 @@ impl World {
         }
         pool.start_background()?;
         // The process may have been killed meanwhile.
-        platform.store.usage()?;
+        system.store.usage()?;
         let mut server = self.server(on);
         (server.is_booting, server.service) = (false, Some(pool));
         server.logins.send_replace(());

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, UNIX_EPOCH};
 
-use storage_server::platform::{self, Disk, Draft, FileSystem, Hold, Naming, Platform, Unsynced};
+use storage_server::system::{self, Disk, Draft, FileSystem, Hold, Naming, System, Unsynced};
 
 use super::files::{Entry, File, Files, names_in};
 use super::{POOL, Server};
@@ -51,9 +51,9 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 }
 
 impl Process {
-    pub(super) fn platform(world: Arc<World>, on: usize, id: ProcessId) -> Platform {
+    pub(super) fn system(world: Arc<World>, on: usize, id: ProcessId) -> System {
         let this = Arc::new(Self { world, on, id, locked: Arc::default() });
-        Platform { disk: this.clone(), store: this.clone(), configfs: this.clone(), kernel: this }
+        System { disk: this.clone(), store: this.clone(), configfs: this.clone(), kernel: this }
     }
 
     /// A thread of a killed process runs on until it blocks, without any effect.
@@ -141,7 +141,7 @@ impl Disk for Process {
         Ok(FileSystem::Xfs)
     }
 
-    fn find(&self, path: &Path) -> io::Result<platform::Entry> {
+    fn find(&self, path: &Path) -> io::Result<system::Entry> {
         let (is_file, size_bytes, modified_at) = match self.file(path) {
             Err(error) if error.kind() == ErrorKind::IsADirectory => (false, 0, Duration::ZERO),
             file => file.map(|file| {
@@ -150,7 +150,7 @@ impl Disk for Process {
             })?,
         };
         let (is_directory, modified_at) = (!is_file, UNIX_EPOCH + modified_at);
-        Ok(platform::Entry { is_file, is_directory, size_bytes, allocated_bytes: size_bytes, modified_at })
+        Ok(system::Entry { is_file, is_directory, size_bytes, allocated_bytes: size_bytes, modified_at })
     }
 
     fn read(&self, path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use backend::ExportId;
 use state_machine::{Nqn, VolumeId};
 use storage_server::PoolError;
-use storage_server::platform::{Configfs, Hold, Kernel, PortRule, TimedWork, Watch};
+use storage_server::system::{Configfs, Hold, Kernel, PortRule, TimedWork, Watch};
 
 use super::files::{File, below, names_in, parent_of};
 use super::process::{OnDrop, Process, text};

@@ -27,10 +27,10 @@ use super::{Change, Shared};
 use crate::caller;
 use crate::error::{PoolError, Result};
 use crate::nvmet::Nvmet;
-use crate::platform::Hold;
 use crate::records::{Origin, Records};
 use crate::settings::Settings;
 use crate::store::{ImageCopy, Store, Turn, Usage};
+use crate::system::Hold;
 pub(super) use error::CopyError;
 pub(super) use snapshots::Snapshots;
 

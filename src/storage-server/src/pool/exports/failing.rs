@@ -1,4 +1,4 @@
-//! Before an image is given up, its exports are moved to a [failing device](crate::platform::failing_device).
+//! Before an image is given up, its exports are moved to a [failing device](crate::system::failing_device).
 
 use std::sync::atomic::Ordering;
 

@@ -1,7 +1,7 @@
 //! Expendable snapshots reserve only a share of their data. The [guard](super) gives one up with its read-only restores.
 //!
 //! The loss is recorded first. A file is only ever unlinked, after its exports were moved to a
-//! [failing device](crate::platform::failing_device). So a reader gets the right data or an error, and a copy that has begun is whole. An
+//! [failing device](crate::system::failing_device). So a reader gets the right data or an error, and a copy that has begun is whole. An
 //! interrupted attempt is completed by the next one.
 
 use std::time::Duration;

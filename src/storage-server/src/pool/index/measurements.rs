@@ -7,9 +7,9 @@ use state_machine::VolumeId;
 use super::Index;
 use crate::caller;
 use crate::error::Result;
-use crate::platform::age_of;
 use crate::records::VolumeRecord;
 use crate::store::Stored;
+use crate::system::age_of;
 
 /// A write changes a file's time when it begins, and its extents when it ends.
 const SETTLING_TIME: Duration = Duration::from_secs(60);

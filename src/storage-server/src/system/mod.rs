@@ -24,8 +24,9 @@ pub use kernel::{Kernel, PortRule, TimedWork};
 /// Keeps a lock, or keeps something open, until it is dropped or the process ends.
 pub type Hold = Box<dyn Any + Send + Sync>;
 
+/// The operating system under a pool, or a model of it.
 #[derive(Debug, Clone)]
-pub struct Platform {
+pub struct System {
     /// For the records and the witness.
     pub disk: Arc<dyn Disk>,
     /// For the data of volumes and snapshots.
@@ -34,7 +35,7 @@ pub struct Platform {
     pub kernel: Arc<dyn Kernel>,
 }
 
-impl Platform {
+impl System {
     /// This machine. With the setting `simulated_nvmet`, a plain directory stands for its kernel.
     pub(crate) fn of(config: &ServerConfig) -> Self {
         Self {

@@ -125,7 +125,7 @@ fn whichever_write_of_a_record_fails_the_repeated_change_completes() {
     for failing_call in 0.. {
         let ((_root, config), disk) = (new_pool(), Arc::new(Failing { calls: 0.into(), failing_call }));
         let pool =
-            Pool::open_on(&Platform { disk: disk.clone(), ..Platform::of(&config) }, config.clone()).unwrap();
+            Pool::open_on(&System { disk: disk.clone(), ..System::of(&config) }, config.clone()).unwrap();
         let pool = pool.auditing();
         for (change, volumes, exports) in life_of_a_volume() {
             let made = make(&pool, &change).or_else(|_| {
@@ -160,8 +160,7 @@ fn whichever_write_of_a_record_fails_the_repeated_change_completes() {
 #[test]
 fn an_owner_that_another_process_has_written_is_synced_before_it_is_shown() {
     let ((_root, config), disk) = (new_pool(), Arc::new(Failing { calls: 0.into(), failing_call: 1 }));
-    let pool =
-        Pool::open_on(&Platform { disk: disk.clone(), ..Platform::of(&config) }, config.clone()).unwrap();
+    let pool = Pool::open_on(&System { disk: disk.clone(), ..System::of(&config) }, config.clone()).unwrap();
     let (cluster, new_pool) = (ClusterId::parse("ours").unwrap(), PoolId::parse("unused").unwrap());
     let claim = Claim { found: pool.identity().unwrap(), cluster, new_pool };
     Pool::open(config).unwrap().claim(&claim).unwrap();
@@ -178,13 +177,13 @@ fn a_key_that_another_process_has_written_is_synced_before_a_node_gets_it() {
     let ((_root, config), disk) = (new_pool(), Arc::new(Failing { calls: 0.into(), failing_call: 0 }));
     let other = Pool::open(config.clone()).unwrap();
     life_of_a_volume()[..2].iter().for_each(|(change, ..)| make(&other, change).unwrap());
-    let pool = Pool::open_on(&Platform { disk, ..Platform::of(&config) }, config).unwrap();
+    let pool = Pool::open_on(&System { disk, ..System::of(&config) }, config).unwrap();
     pool.host_key(&host()).expect_err("the sync has failed");
     assert!(pool.host_key(&host()).unwrap().is_some());
 }
 
 #[test]
-fn the_pool_has_no_way_past_its_platform() {
+fn the_pool_has_no_way_past_its_system() {
     const WAYS: [&str; 14] = [
         "fs::",
         "File::",
