@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use csi_client::{Csi, Kubelet, Volume};
 use proto::csi::v1::controller_client::ControllerClient;
 use proto::csi::v1::identity_client::IdentityClient;
 use proto::csi::v1::node_client::NodeClient;
@@ -43,6 +44,21 @@ impl Cluster {
         let endpoint = Endpoint::from_shared(format!("unix://{}", self.csi_socket(name).display()))
             .with_context(|| format!("{name} has no usable socket"))?;
         Ok(endpoint.connect_lazy())
+    }
+
+    /// The CSI services of the controller or node `name`.
+    pub fn csi(&self, name: &str) -> anyhow::Result<Csi> {
+        Ok(Csi::new(self.csi_channel(name)?))
+    }
+
+    /// kubelet of the node, for one volume. Its directories are created.
+    pub fn kubelet(&self, node: &str, volume: &Volume) -> anyhow::Result<Kubelet> {
+        let directory = self.directory().join("kubelet").join(node);
+        let kubelet = Kubelet::new(self.csi(node)?, &directory, volume.clone());
+        kubelet
+            .create_directories()
+            .with_context(|| format!("cannot create directories in {}", directory.display()))?;
+        Ok(kubelet)
     }
 
     /// The CSI Controller service of the controller `name`.
